@@ -9,8 +9,10 @@ from typing import Any, Final
 
 from jepsen_like.guards.catalog import Guard
 from raftcache.raft.transport import secure_stream
+from raftcache.raft.transport.handshake import Handshake
 from raftcache.raft.transport.identity import Membership
-from raftcache.raft.transport.peers import PeerLink, Peers
+from raftcache.raft.transport.link import PeerLink
+from raftcache.raft.transport.peers import Peers
 from raftcache.storage.member_file import MemberFile
 
 
@@ -46,7 +48,7 @@ GUARDS: Final = (
         (1, 6),
         "a delayed connection from a node's previous process replaces the connection from its"
         " current process",
-        ((Peers, "_check_incarnation", _noop),),
+        ((Handshake, "_check_incarnation", _noop),),
     ),
     Guard(
         "duplicate-node-id",

@@ -46,7 +46,7 @@ from raftcache.raft.log import Log
 from raftcache.raft.log_entries import COMMAND, CONFIGURATION, CorruptDataError
 from raftcache.raft.member_list import MemberEntry
 from raftcache.raft.proposals import ProposalCallback, ProposalOutcome
-from raftcache.raft.transport import peers as raft_peers
+from raftcache.raft.transport import link as peer_link
 from raftcache.raft.transport.identity import MembershipState
 from raftcache.server.frontends import FrontEnds
 from raftcache.storage import group_log as durable
@@ -839,7 +839,7 @@ class Cluster:
         durable.SNAPSHOT_AFTER_BYTES = self._snapshot_bytes  # type: ignore[misc]
         segments.SEGMENT_BYTES = self._segment_bytes  # type: ignore[misc]
         raft_group.MAX_APPLY_ENTRIES = self.apply_entries  # type: ignore[misc]
-        raft_peers.WRITE_HIGH_WATER_BYTES = self.network.window // 4  # type: ignore[misc]
+        peer_link.WRITE_HIGH_WATER_BYTES = self.network.window // 4  # type: ignore[misc]
         try:
             node = SimNode(settings, runtime, self._retention_bytes, self)
         except Exception as error:

@@ -118,7 +118,7 @@ KNOBS: Final[dict[str, dict[str, float]]] = {
     "cluster.watch.watchers": {"TAKE_BYTES": 1, "WAKEUPS_PER_TICK": 1, "WAKEUP_BUDGET_S": -1.0},
     "raft.batching": {"LARGE_OPERATIONS": 2},
     "raft.group": {"MAX_APPLY_BYTES": 1, "MAX_READ_LAG": 1, "MAX_COPY_BYTES": 10},
-    "raft.transport.peers": {"ATTACHMENT_BYTES": 50},
+    "raft.transport.link": {"ATTACHMENT_BYTES": 50},
     "raft.transport.secure_stream": {"MAX_SESSION_BYTES": 50_000},
     "raft.thrifty": {"LARGE_BYTES": 100},
     "runtime.disk": {"TRUNCATE_STEP_BYTES": 500},

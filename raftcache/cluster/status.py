@@ -97,8 +97,8 @@ class StatusReporter:
         pending_reason = self._node.bootstrapper.pending_reason
         if not membership.cluster_id:
             return f"{pending_reason}{self._unreachable_suffix(self._peers.other_members)}"
-        if self._peers.conflicts.claimed_by_majority:
-            return self._peers.conflicts.warning
+        if self._peers.handshake.conflicts.claimed_by_majority:
+            return self._peers.handshake.conflicts.warning
         if not self._node.removals.is_member:
             return self.non_member_reason()
         if not self._peers.id_stored:
@@ -281,7 +281,7 @@ class StatusReporter:
             cluster_id=self._peers.membership.cluster_id,
             move=self._node.controller.plan.move,
             rebalance_blocked_reason=self.rebalance_blocked_reason(),
-            conflict=self._peers.conflicts.warning,
+            conflict=self._peers.handshake.conflicts.warning,
             stopped=tuple(
                 StoppedReplica(group, stop.index, stop.cause.value, replica.raft.is_leader)
                 for group, replica in self._node.replica_manager.replicas.items()

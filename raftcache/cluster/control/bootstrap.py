@@ -117,7 +117,7 @@ class Bootstrap:
         membership = self._membership
         if membership.cluster_id:
             return _UNCONFIRMED if self._needs_confirmation else None
-        if cluster_id := self._peers.contacted_by:
+        if cluster_id := self._peers.handshake.contacted_by:
             return (
                 f"this node has no data and is waiting for more members to confirm that it belongs"
                 f" to cluster {cluster_id}"
@@ -220,7 +220,9 @@ class Bootstrap:
         peers, membership = self._peers, self._membership
         view = {node: peers.incarnation_of(node) for node in peers.other_members}
         view[peers.node] = membership.incarnation
-        return BootstrapReply(membership.cluster_id or peers.contacted_by, view, self._nonce)
+        return BootstrapReply(
+            membership.cluster_id or peers.handshake.contacted_by, view, self._nonce
+        )
 
     def on_reply(self, node: str, reply: BootstrapReply) -> None:
         """Record the bootstrap state of ``node``, and bootstrap the cluster once all members have

@@ -14,25 +14,25 @@ because the peer may be down.
 
 from __future__ import annotations
 
-import asyncio
-import enum
-import struct
 from collections import Counter
-from collections.abc import Callable, Collection, Sequence
-from fnmatch import fnmatchcase
-from typing import Final, NamedTuple, Protocol, cast
+from collections.abc import Callable, Collection
+from typing import Final, NamedTuple, Protocol
 
 import structlog
 
-from raftcache import __version__
 from raftcache.raft import messages as wire
 from raftcache.raft.batching import Batching
 from raftcache.raft.member_list import MemberList
 from raftcache.raft.messages import GroupMessage, Message, WireError
 from raftcache.raft.transport.addresses import AddressBook
-from raftcache.raft.transport.conflicts import ConflictDetector
+from raftcache.raft.transport.handshake import Handshake
 from raftcache.raft.transport.identity import Membership, MembershipState
-from raftcache.raft.transport.secure_stream import PeerAuthError, SecureStream
+from raftcache.raft.transport.link import (
+    HANDSHAKE_TIMEOUT_S,
+    NOT_CONNECTED_REASON,
+    PeerLink,
+)
+from raftcache.raft.transport.secure_stream import PeerAuthError
 from raftcache.runtime import cluster_version
 from raftcache.runtime.addresses import describe_address_error
 from raftcache.runtime.buggify import buggify, mark
@@ -49,12 +49,6 @@ within this delay. If it has not, the node with the larger ID connects briefly, 
 own ID and address.
 """
 DIAL_BACKOFF_MAX_S: Final = 0.25
-HANDSHAKE_TIMEOUT_S: Final = 1.5
-"""Timeout for each handshake phase: ``Hello``, TLS and ``Introduction``.
-
-The value allows for round trips of up to 1 s. The timeout also closes connections to a host that
-lost power during the handshake.
-"""
 MAX_HANDSHAKES: Final = 64
 """Maximum number of unauthenticated incoming connections, each of which uses a file descriptor.
 
@@ -79,20 +73,12 @@ kind of error is rate-limited separately.
 """
 UNREACHABLE_LOG_DELAY_S: Final = 5.0
 """Time after which an unreachable peer is logged. Shorter outages are usually restarts."""
-BOOTSTRAP_HOLD_OFF_S: Final = 1.0
-"""Time for which a node without a cluster ID refuses to bootstrap after an existing cluster has
-contacted it.
-
-The node should join that cluster instead of creating another one.
-"""
 INCARNATION_ACK_TIMEOUT_S: Final = 1.0
 """Maximum time that a starting node waits for its peers to record the restart.
 
 Each peer must persist the node's new incarnation (process start ID). The node sends no votes or
 acknowledgments while it waits. The timeout is needed because some peers may be down.
 """
-WRITE_HIGH_WATER_BYTES: Final = 4 * 1024 * 1024
-"""Send buffer size above which replication to a peer pauses until the buffer drains."""
 MAX_FRAME_BYTES: Final = 3 * 2**30
 """Maximum size of a frame between peers, including its attachments.
 
@@ -100,16 +86,7 @@ The limit is fixed by the protocol instead of being configurable, so that every 
 data that another node has accepted. Client requests and replies are limited to 1 GiB, so they
 always fit.
 """
-ATTACHMENT_BYTES: Final = 16 * 1024
-"""Minimum size of data that is sent directly, instead of being copied into a frame.
 
-This applies to the fields that can be attachments (see ``messages.Attachments``), and to the body
-of a frame, which is otherwise concatenated with its length prefix.
-"""
-
-NOT_CONNECTED_REASON: Final = "peer has not connected to this node"
-
-_LENGTH: Final = struct.Struct("<I")
 _logger = structlog.get_logger()
 
 
@@ -199,273 +176,6 @@ class PeerEvents(Protocol):
         ...
 
 
-class _LinkState(enum.Enum):
-    INTRODUCTION = 0
-    PERSISTING = 1
-    """Last handshake phase, in which each side persists the other's incarnation (process start ID).
-
-    Each side then sends an empty frame as its acknowledgment.
-    """
-    LIVE = 2
-    CLOSED = 3
-
-
-class PeerLink(asyncio.Protocol):
-    """One inbound or outbound peer connection, including its handshake and framing."""
-
-    def __init__(self, peers: Peers, dialing: str | None) -> None:
-        self._peers = peers
-        self._options = peers.options
-        self._dialing = dialing
-        self.node = dialing
-        self.host = ""
-        """IP address of the peer."""
-        self._state = _LinkState.INTRODUCTION
-        self._transport: asyncio.Transport | None = None
-        self._chunks: list[bytes] = []
-        """Chunks of an incomplete length prefix, body or attachment. They are joined only when all
-        have arrived, because copying is the main cost of receiving a large value.
-        """
-        self._missing_bytes = wire.LENGTH_BYTES
-        """Number of bytes still missing from the length prefix, body or attachment that is being
-        received.
-        """
-        self._in_body = False
-        """Whether the length prefix of the next frame has been read."""
-        self._messages: list[Message] = []
-        """The messages of a frame whose attachments are still arriving."""
-        self._attachments: list[tuple[int, int, int]] = []
-        """The items of ``Attachments`` that have yet to arrive, in reverse order."""
-        self.incarnation = 0
-        self.reason = "peer closed the connection during the handshake; see its log"
-        """Reason why the connection closed before the handshake completed."""
-        self._ack_sent = self._ack_received = False
-        """Whether this side has sent the final handshake acknowledgment, and whether the peer's has
-        arrived.
-
-        Each side sends its acknowledgment after persisting the other side's incarnation (process
-        start ID).
-        """
-        self._introduced_at = self.last_received = self.last_sent = peers.runtime.now()
-
-    # -- asyncio.Protocol
-
-    def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        # uvloop's transports do not derive from asyncio.Transport.
-        self._transport = transport = cast(asyncio.Transport, transport)
-        self.host = (transport.get_extra_info("peername") or ("",))[0]
-        transport.set_write_buffer_limits(high=WRITE_HIGH_WATER_BYTES)
-        self.stream = SecureStream(self._peers, self._dialing, transport.write, self._introduce)
-        self._peers.register(self)
-        if self._state is not _LinkState.CLOSED:
-            self.stream.open()
-
-    def data_received(self, data: bytes) -> None:
-        self.last_received = self._peers.runtime.now()
-        try:
-            for chunk in self.stream.receive(data):
-                self._parse(chunk)
-        except WireError as error:
-            self.reject(error)
-
-    def eof_received(self) -> None:
-        """Close the transport on EOF by returning None."""
-
-    def connection_lost(self, exc: Exception | None) -> None:
-        self._close()
-        self.stream.detach()
-
-    def pause_writing(self) -> None:
-        if self._state is _LinkState.LIVE and self.node is not None:
-            self._peers.events.on_congested(self.node, True)
-
-    def resume_writing(self) -> None:
-        if self._state is _LinkState.LIVE and self.node is not None:
-            self._peers.events.on_congested(self.node, False)
-
-    # -- frames
-
-    def _parse(self, data: bytes) -> None:
-        """Handle the frames and attachments that ``data`` completes, and buffer the remainder."""
-        start, size = 0, len(data)
-        while start < size and self._state is not _LinkState.CLOSED:
-            end = start + self._missing_bytes
-            if end > size:
-                self._chunks.append(data[start:])
-                self._missing_bytes = end - size
-                return
-            complete, start = data[start:end], end
-            if self._chunks:
-                complete, self._chunks = b"".join([*self._chunks, complete]), []
-            self._missing_bytes = wire.LENGTH_BYTES
-            if self._attachments:
-                self._on_attachment(complete)
-            elif self._in_body:
-                self._in_body = False
-                self._on_frame(complete)
-            else:
-                (length,) = _LENGTH.unpack(complete)
-                self._check_length(length)
-                self._missing_bytes, self._in_body = length, True
-
-    def _check_length(self, length: int) -> None:
-        """Raise ``WireError`` for an oversized frame before any of it is buffered."""
-        if not length:
-            raise WireError("malformed frame: the body is empty")
-        if length > self._options.max_frame_bytes:
-            mark("oversized peer frame rejected")
-            raise WireError(
-                f"frame of {length} bytes exceeds the limit of {self._options.max_frame_bytes}"
-                " bytes"
-            )
-
-    def _on_frame(self, frame: bytes) -> None:
-        if self._state is _LinkState.LIVE:
-            messages = wire.decode_messages(frame)
-            if messages and type(last := messages[-1]) is wire.Attachments:
-                sizes = [size for _, _, size in last.items]
-                if min(sizes, default=0) < 1:
-                    raise WireError("malformed frame: an attachment is empty")
-                self._check_length(len(frame) + sum(sizes))
-                self._messages, self._attachments = messages[:-1], last.items[::-1]
-                self._missing_bytes = sizes[0]
-            else:
-                self._deliver(messages)
-        elif self._state is _LinkState.INTRODUCTION:
-            self._on_introduction(frame)
-        elif wire.decode_messages(frame):
-            raise WireError("received messages before the handshake completed")
-        else:
-            self._ack_received = True
-            self._go_live_if_acked()
-
-    def _on_attachment(self, data: bytes) -> None:
-        index, entry, _ = self._attachments.pop()
-        wire.attach(self._messages, index, entry, data)
-        if self._attachments:
-            self._missing_bytes = self._attachments[-1][2]
-        else:
-            messages, self._messages = self._messages, []
-            self._deliver(messages)
-
-    def _deliver(self, messages: list[Message]) -> None:
-        groups, node = self._peers.groups, self.node
-        assert node is not None
-        for message in messages:
-            if type(message) is wire.Payload:
-                self._peers.events.on_message(node, message)
-            elif type(message) is wire.ClusterInfo:
-                self._peers.on_cluster_info(node, message)
-            elif type(message) is wire.Attachments:
-                raise WireError("malformed frame: Attachments is not the last message")
-            else:
-                handler = groups.get(message.group) or self._peers.events.on_absent_group
-                handler(node, message)
-            if self._state is not _LinkState.LIVE:
-                return
-
-    def write_frame(self, body: bytes, attachments: Sequence[bytes] = ()) -> None:
-        """Send ``body`` as one length-prefixed frame, followed by its ``attachments``."""
-        length = _LENGTH.pack(len(body))
-        if len(body) < ATTACHMENT_BYTES:
-            self.stream.send(length + body, *attachments)
-        else:
-            self.stream.send(length, body, *attachments)
-        self.last_sent = self._peers.runtime.now()
-
-    # -- handshake
-
-    @property
-    def timed_out(self) -> bool:
-        """Whether a handshake phase or a TLS session renewal has timed out."""
-        since = self.stream.handshake_started_at
-        if since is None and not self.live:
-            since = self._introduced_at
-        return since is not None and self._peers.runtime.now() - since > HANDSHAKE_TIMEOUT_S
-
-    def _introduce(self) -> None:
-        self.node = self.stream.node
-        assert self.node is not None
-        allowed = (*self._options.seeds, *self._options.allowed_names)
-        if not any(fnmatchcase(self.node, each) for each in allowed):
-            raise PeerAuthError("peer name is not in members or peer_allowed_names")
-        self.write_frame(wire.encode_body(self._peers.build_introduction(self.node)))
-        self._introduced_at = self.last_sent
-
-    def _on_introduction(self, body: wire.Bytes) -> None:
-        introduction = wire.decode_introduction(body)
-        self.incarnation = introduction.incarnation
-        self._peers.check_introduction(self, introduction)
-        assert self.node is not None
-        if self.inbound == (self.node > self._options.node):  # a dial-back request
-            self.reason = NOT_CONNECTED_REASON
-            self.finish()
-            self._peers.dial_now(self.node)
-            return
-        self._state = _LinkState.PERSISTING
-        self._peers.when_stored(self._on_stored)
-
-    def _on_stored(self) -> None:
-        """Notify the peer that this node has persisted the peer's incarnation (process start
-        ID).
-        """
-        if self._state is _LinkState.PERSISTING:
-            self._ack_sent = True
-            self.write_frame(wire.encode_body([]))
-            self._go_live_if_acked()
-
-    def _go_live_if_acked(self) -> None:
-        if self._ack_sent and self._ack_received:
-            self._state = _LinkState.LIVE
-            self._peers.on_link_live(self)
-
-    # -- status and closing
-
-    @property
-    def inbound(self) -> bool:
-        """Whether the peer initiated the connection."""
-        return self._dialing is None
-
-    @property
-    def live(self) -> bool:
-        """Whether the handshake has completed and the connection is open."""
-        return self._state is _LinkState.LIVE
-
-    @property
-    def authenticated(self) -> bool:
-        """Whether the peer has proven its identity."""
-        return self.stream.authenticated
-
-    def reject(self, error: WireError) -> None:
-        """Close the connection because of an error caused by the peer."""
-        self.reason = str(error)
-        self._peers.on_rejected(self, error)
-        if self._state is _LinkState.LIVE and not isinstance(error, PeerAuthError):
-            self.abort()
-        else:
-            # Flush pending data, from which the peer may learn what is wrong with its certificate
-            # or that it needs a higher incarnation.
-            self.finish()
-
-    def abort(self) -> None:
-        """Close immediately, discarding unsent data."""
-        if self._transport is not None:
-            self._transport.abort()
-        self._close()
-
-    def finish(self) -> None:
-        """Close after all buffered data has been sent."""
-        if self._transport is not None:
-            self._transport.close()
-        self._close()
-
-    def _close(self) -> None:
-        if self._state is not _LinkState.CLOSED:
-            was_live, self._state = self._state is _LinkState.LIVE, _LinkState.CLOSED
-            self._chunks, self._messages, self._attachments = [], [], []
-            self._peers.on_link_closed(self, was_live)
-
-
 class Peers:
     """Manager of all peer connections of one node.
 
@@ -504,16 +214,9 @@ class Peers:
         )
         self._addresses = AddressBook(options.node, options.seeds)
         self._addresses.set_member_list(self.membership.member_list)
-        self.conflicts = ConflictDetector(runtime, options.node, options.address)
+        self.handshake = Handshake(self, self._addresses)
         self.id_stored = bool(self.membership.cluster_id)
         """Whether this node has a cluster ID and, if it has a disk, has persisted the ID."""
-        self._contacted_by = ("", 0.0)
-        """The ID of the last existing cluster that contacted this node, and the monotonic time of
-        that contact.
-
-        It is recorded only while this node has no cluster ID, so that the node joins that cluster
-        instead of bootstrapping another one.
-        """
         self.incarnations = self.membership.incarnations
         """Latest known incarnation (process start ID) of each other node."""
         self.merge_incarnations = self.membership.merge_incarnations
@@ -531,13 +234,6 @@ class Peers:
         """Message handler of each local group. All other messages go to ``events``."""
         self.batching = Batching(runtime)
         """Batch schedulers and peer latency rankings shared by the groups on this node."""
-        self._unrecorded_loss = 0
-        """An earlier incarnation (process start ID) of this node whose state is known to be lost,
-        or 0.
-
-        It is reset once the loss is recorded on disk. Until then, the node rejects every peer
-        handshake.
-        """
         self._links: dict[str, PeerLink] = {}
         self._open_links: dict[PeerLink, None] = {}
         self._queues: dict[str, list[Message]] = {}
@@ -566,7 +262,7 @@ class Peers:
     async def start(self, host: str, port: int) -> int:
         """Start listening and dialing peers. Return the bound port."""
         self._listener = await self.runtime.listen(host, port, lambda: PeerLink(self, None))
-        self._dial_missing()
+        self.dial_missing()
         self._timer = self.runtime.call_later(PING_INTERVAL_S, self._on_timer)
         self.runtime.call_later(INCARNATION_ACK_TIMEOUT_S, self._finish_incarnation_wait)
         self._check_incarnation_acked()
@@ -613,16 +309,6 @@ class Peers:
         """
         return max(1, int(self.runtime.wall() * 1e6))
 
-    @property
-    def contacted_by(self) -> str:
-        """ID of an existing cluster that this node should join instead of bootstrapping.
-
-        The ID is recorded when a cluster contacts this node while the node has no cluster ID. It is
-        empty if there was no such contact within the last ``BOOTSTRAP_HOLD_OFF_S`` seconds.
-        """
-        cluster_id, at = self._contacted_by
-        return cluster_id if self.runtime.now() - at < BOOTSTRAP_HOLD_OFF_S else ""
-
     def connected(self, node: str) -> bool:
         """Return whether there is a live, authenticated connection to ``node``."""
         return node in self._links
@@ -644,6 +330,11 @@ class Peers:
         """
         now = self.runtime.now()
         return 0.0 if node in self._links else now - self._disconnected_since.get(node, now)
+
+    def unreachable_nodes(self) -> set[str]:
+        """Return the nodes whose last connection attempt has failed or is overdue."""
+        silent = (x for x in self._addresses if self.disconnected_s(x) > HANDSHAKE_TIMEOUT_S)
+        return {*self._failure_reasons, *silent}
 
     def incarnation_of(self, node: str) -> int:
         """Return the incarnation (process start ID) of ``node``, or 0 if it is not connected."""
@@ -681,10 +372,9 @@ class Peers:
         was_uninitialized = not self.membership.cluster_id
         if self.membership.join(cluster_id, member_list):
             self._addresses.set_member_list(self.membership.member_list)
-            for node in self._links:
-                self._send_cluster_info(node)
+            self.broadcast_cluster_info()
             self.events.on_member_list()
-            self._dial_missing()
+            self.dial_missing()
             if was_uninitialized:
                 self.when_stored(self._on_id_stored)
 
@@ -699,8 +389,12 @@ class Peers:
         group, which stores the list).
         """
         if self.membership.confirm():
-            for node in self._links:
-                self._send_cluster_info(node)
+            self.broadcast_cluster_info()
+
+    def broadcast_cluster_info(self) -> None:
+        """Send the cluster ID and the membership list to all connected peers."""
+        for node in self._links:
+            self._send_cluster_info(node)
 
     def _send_cluster_info(self, node: str) -> None:
         membership = self.membership
@@ -751,26 +445,11 @@ class Peers:
         for node, queue in queues.items():
             link = self._links.get(node)
             if link is not None:
-                self._write(link, queue)
-
-    def _write(self, link: PeerLink, messages: list[Message]) -> None:
-        body, attachments = wire.encode_messages(messages, ATTACHMENT_BYTES)
-        size = sum(map(len, attachments), len(body)) if attachments else len(body)
-        single_frame = len(messages) == 1 or not buggify("frame split")
-        if single_frame and size <= self.options.max_frame_bytes:
-            link.write_frame(body, attachments)
-        elif len(messages) > 1:
-            middle = len(messages) // 2
-            self._write(link, messages[:middle])
-            self._write(link, messages[middle:])
-        else:
-            # Dropping only this message would break ordering, so close the connection.
-            _logger.error("message exceeds the frame limit", peer=link.node, bytes=size)
-            link.abort()
+                link.write_messages(queue)
 
     # -- connections
 
-    def _dial_missing(self) -> None:
+    def dial_missing(self) -> None:
         """Connect to the nodes in the address book that are not connected yet."""
         if self._listener is not None:
             for node in self._addresses:
@@ -832,205 +511,10 @@ class Peers:
         if self._stopped:
             link.abort()
 
-    def build_introduction(self, receiver: str) -> wire.Introduction:
-        """Build this node's ``Introduction`` for the authenticated peer ``receiver``."""
-        membership, options = self.membership, self.options
-        return wire.Introduction(
-            options.bootstrap_digest,
-            membership.cluster_id,
-            membership.incarnation,
-            {**membership.incarnations},
-            self.live_incarnation(receiver),
-            self.survivor,
-            membership.member_list,
-            options.groups,
-            options.address,
-            options.explicit_address,
-            __version__,
-            (cluster_version.MIN_CLUSTER_VERSION, cluster_version.CLUSTER_VERSION),
-            cluster_version.releases_of(membership.member_list.cluster_version),
-            options.colocate_prefixes,
-            options.fixed_members,
-            membership.superseded.get(receiver, ()),
-        )
-
-    def check_introduction(self, link: PeerLink, introduction: wire.Introduction) -> None:
-        """Validate a peer's handshake, and record its address and incarnations (process start IDs).
-
-        The peer validates this node in the same way.
-
-        Raises:
-            WireError: The peer must not connect to this node.
-        """
-        node, membership = link.node, self.membership
-        assert node is not None
-        self._check_cluster(node, introduction)
-        self._check_lost_state(introduction)
-        self._check_incarnation(node, introduction.incarnation)
-        if buggify("handshake rejected"):
-            raise WireError("fault injected by the simulator")
-        if self.live_incarnation(node) not in (0, introduction.incarnation):
-            mark("peer with duplicate node ID rejected")
-            raise WireError(
-                "duplicate node ID: another process with the peer's ID is already connected"
-            )
-        if introduction.connected not in (0, membership.incarnation):
-            raise WireError(
-                "duplicate node ID: another process with this node's ID is connected to the peer"
-            )
-        self.merge_incarnations({**introduction.incarnations, node: introduction.incarnation}, node)
-        if introduction.address is not None:
-            self._addresses.record_address(
-                node, introduction.address, introduction.explicit_address, self.runtime.now()
-            )
-
-    def _check_cluster(self, node: str, introduction: wire.Introduction) -> None:
-        """Adopt the peer's cluster ID and membership list if they are newer and trustworthy.
-
-        Raises:
-            WireError: The nodes neither belong to the same cluster nor can bootstrap one together.
-        """
-        membership, options = self.membership, self.options
-        joining = bool(introduction.cluster_id) and not membership.cluster_id
-        if joining:
-            self._contacted_by = introduction.cluster_id, self.runtime.now()
-        self.conflicts.on_introduction(node, introduction, membership.cluster_id)
-        self._check_fixed_members(introduction)
-        if not (
-            joining
-            or membership.cluster_id
-            or introduction.bootstrap_digest == options.bootstrap_digest
-        ):
-            raise WireError(
-                "peer has different members, groups, colocate_prefixes or replication settings"
-            )
-        if (
-            not introduction.cluster_id
-            and membership.member_list.revision
-            and node not in self.other_members
-        ):
-            self._check_colocate_prefixes(introduction)
-            return  # a new node, which will adopt this node's cluster ID
-        address = None if options.explicit_address else options.address
-        silent = (x for x in self._addresses if self.disconnected_s(x) > HANDSHAKE_TIMEOUT_S)
-        unreachable = {*self._failure_reasons, *silent}
-        trusted = membership.accepts_cluster_id(node, introduction, address, unreachable)
-        if (joining and trusted) or introduction.cluster_id == membership.cluster_id:
-            self._check_cluster_version(node, introduction)
-            if joining and (introduction.groups, introduction.colocate_prefixes) != (
-                options.groups,
-                options.colocate_prefixes,
-            ):
-                self.events.on_layout_mismatch(introduction.groups, introduction.colocate_prefixes)
-            if introduction.groups != options.groups:
-                raise WireError(
-                    f"groups is {introduction.groups} on the peer and {options.groups} on this node"
-                )
-            self._check_colocate_prefixes(introduction)
-        if trusted:
-            self.join_cluster(introduction.cluster_id, introduction.member_list)
-        elif joining:
-            self._addresses.add_unverified_list(introduction.member_list, self.runtime.now())
-            self._dial_missing()
-        membership.check_cluster(introduction.cluster_id)
-
-    def _check_fixed_members(self, introduction: wire.Introduction) -> None:
-        """Raise ``WireError`` unless both nodes agree on ``fixed_membership`` and its members."""
-        remote, local = sorted(introduction.fixed_members), sorted(self.options.fixed_members)
-        if remote != local:
-            raise WireError(
-                f"fixed_membership is {f'set for {remote}' if remote else 'not set'} on the peer"
-                f" and {f'set for {local}' if local else 'not set'} on this node. All nodes must"
-                " agree, and no node can join a cluster with fixed membership"
-            )
-
-    def _check_colocate_prefixes(self, introduction: wire.Introduction) -> None:
-        """Raise ``WireError`` if the peer would map some keys to different groups."""
-        if introduction.colocate_prefixes != self.options.colocate_prefixes:
-            remote, local = [*introduction.colocate_prefixes], [*self.options.colocate_prefixes]
-            raise WireError(f"colocate_prefixes is {remote} on the peer and {local} on this node")
-
-    def _check_cluster_version(self, node: str, introduction: wire.Introduction) -> None:
-        """Raise ``WireError`` unless both nodes support the cluster version in effect.
-
-        The cluster version identifies the peer protocol and log format. The one in effect is the
-        higher of the versions in the two nodes' membership lists. If neither node has a list, any
-        version that both support is sufficient.
-        """
-        local_list = self.membership.member_list
-        version = max(local_list.cluster_version, introduction.member_list.cluster_version)
-        lowest, highest = introduction.cluster_versions
-        if (
-            version
-            and not cluster_version.MIN_CLUSTER_VERSION
-            <= version
-            <= cluster_version.CLUSTER_VERSION
-        ):
-            required = (
-                introduction.required_releases
-                if version > cluster_version.CLUSTER_VERSION
-                else cluster_version.releases_of(version)
-            )
-            error = cluster_version.ReleaseError(
-                cluster_version.describe_mismatch(self.node, __version__, required)
-            )
-            self.events.on_unsupported_release(error)
-            raise WireError(str(error))
-        version = version or min(highest, cluster_version.CLUSTER_VERSION)
-        if not max(lowest, cluster_version.MIN_CLUSTER_VERSION) <= version <= highest:
-            mark("cluster version mismatch")
-            required = cluster_version.releases_of(
-                max(version, cluster_version.MIN_CLUSTER_VERSION)
-            )
-            raise WireError(cluster_version.describe_mismatch(node, introduction.release, required))
-
-    def _check_lost_state(self, introduction: wire.Introduction) -> None:
-        """Start recovery if a peer's handshake shows that this node's stored state is outdated.
-
-        The state is outdated if the peer has seen an incarnation (process start ID) of this node
-        that is not recorded locally, as when the data directory is an older copy.
-
-        Raises:
-            WireError: The state loss could not be recorded on disk, or this node had to change its
-                incarnation and must reconnect.
-        """
-        membership = self.membership
-        for known in (*introduction.superseded, introduction.incarnations.get(self.node, 0)):
-            if membership.has_lost_incarnation(known):
-                self._unrecorded_loss = max(self._unrecorded_loss, known)
-        if not (latest := self._unrecorded_loss):
-            return
-        if not self.events.on_lost_state():
-            raise WireError(
-                "this node has lost votes or log entries, and cannot connect to peers until it"
-                " has recorded the loss on disk"
-            )
-        before, self._unrecorded_loss = membership.incarnation, 0
-        membership.record_lost_incarnation(latest)
-        for node in self._links:
-            self._send_cluster_info(node)  # withdraws the confirmation of the membership list
-        if membership.incarnation != before:
-            # Close connections made with the old incarnation, which peers would soon treat as a
-            # dead process.
-            for link in list(self._open_links):
-                link.abort()
-            raise WireError(
-                "an earlier process of this node used a higher incarnation (process start ID);"
-                " reconnecting with a new one"
-            )
-
-    def _check_incarnation(self, node: str, incarnation: int) -> None:
-        """Raise ``WireError`` if a connection comes from an earlier process of ``node``.
-
-        ``incarnation`` identifies the connecting process and increases with each restart, so a
-        value below the highest one seen for ``node`` is stale.
-        """
-        if incarnation < self.incarnations.get(node, 0):
-            mark("connection from peer's earlier process rejected")
-            raise WireError(
-                "connection from a stale incarnation: the peer has restarted, and this"
-                " connection comes from its earlier process"
-            )
+    def abort_links(self) -> None:
+        """Close all connections, including those that are not live yet."""
+        for link in list(self._open_links):
+            link.abort()
 
     def on_rejected(self, link: PeerLink, error: WireError) -> None:
         """Log, with rate limiting, that a connection was rejected."""

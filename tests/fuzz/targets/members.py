@@ -33,6 +33,6 @@ def run(data: bytes) -> None:
             member.send(wire.frame(body))
     assert transport.closed or link.live
     # Whatever the node learned must be encodable for other peers and for storage.
-    announcement = peers.build_introduction("a")
+    announcement = peers.handshake.build_introduction("a")
     assert wire.decode_introduction(wire.encode_body(announcement)) == announcement
     msgspec.msgpack.encode(peers.membership.state)

@@ -17,7 +17,8 @@ from jepsen_like.simulation.env.network import Network
 from jepsen_like.simulation.env.runtime import SimRuntime
 from jepsen_like.simulation.env.scheduler import Scheduler
 from raftcache.raft import messages as wire
-from raftcache.raft.transport.peers import PeerLink, PeerOptions, Peers
+from raftcache.raft.transport.link import PeerLink
+from raftcache.raft.transport.peers import PeerOptions, Peers
 from raftcache.runtime import certificates
 from raftcache.runtime.mutual_tls import Credentials, OpenSsl, Tls
 

@@ -19,15 +19,10 @@ from jepsen_like.simulation.env.runtime import SimRuntime
 from raftcache.raft import messages as wire
 from raftcache.raft.member_list import MemberList
 from raftcache.raft.messages import Payload, WireError, frame
-from raftcache.raft.transport import peers as peers_module
+from raftcache.raft.transport import link as link_module
 from raftcache.raft.transport.identity import Membership, MembershipState
-from raftcache.raft.transport.peers import (
-    ATTACHMENT_BYTES,
-    HANDSHAKE_TIMEOUT_S,
-    MAX_HANDSHAKES,
-    READ_TIMEOUT_S,
-    Peers,
-)
+from raftcache.raft.transport.link import ATTACHMENT_BYTES, HANDSHAKE_TIMEOUT_S
+from raftcache.raft.transport.peers import MAX_HANDSHAKES, READ_TIMEOUT_S, Peers
 from raftcache.runtime.effects import AsyncioRuntime, Runtime
 from raftcache.runtime.mutual_tls import Credentials
 from tests.support.logs import logs, reasons
@@ -529,7 +524,7 @@ def test_stalled_peer_is_congested_until_it_drains(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Backpressure makes Raft stop sending, which bounds the memory used for buffers."""
-    monkeypatch.setattr(peers_module, "WRITE_HIGH_WATER_BYTES", 100_000)
+    monkeypatch.setattr(link_module, "WRITE_HIGH_WATER_BYTES", 100_000)
     net = Net("ab").start_all()
     net.network.block("a", "b")
     for _ in range(10):

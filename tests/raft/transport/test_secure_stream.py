@@ -21,7 +21,8 @@ from jepsen_like.simulation.env.tls import SimCertificate
 from raftcache.raft import messages as wire
 from raftcache.raft.messages import Payload
 from raftcache.raft.transport import secure_stream
-from raftcache.raft.transport.peers import HANDSHAKE_TIMEOUT_S, PING_INTERVAL_S
+from raftcache.raft.transport.link import HANDSHAKE_TIMEOUT_S
+from raftcache.raft.transport.peers import PING_INTERVAL_S
 from raftcache.runtime import certificates, mutual_tls
 from raftcache.runtime import tls as contexts
 from raftcache.runtime.mutual_tls import Credentials, OpenSsl, PeerAuthMethod, TlsError

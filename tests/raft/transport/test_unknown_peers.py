@@ -8,8 +8,9 @@ import pytest
 
 from raftcache.raft.member_list import MemberEntry, MemberList, NodeProfile
 from raftcache.raft.transport.addresses import GUEST_TTL_S
+from raftcache.raft.transport.handshake import BOOTSTRAP_HOLD_OFF_S
 from raftcache.raft.transport.identity import MembershipState
-from raftcache.raft.transport.peers import BOOTSTRAP_HOLD_OFF_S, Peers
+from raftcache.raft.transport.peers import Peers
 from raftcache.runtime import cluster_version
 from tests.support.logs import logs, reasons
 from tests.support.raft.peers import PORT, Net, connect_authenticated
@@ -189,10 +190,10 @@ def test_unconfirmed_contact_blocks_bootstrap_while_repeated() -> None:
     empty = start(net, "a", address=("elsewhere", PORT))
     start(net, "x", make_member_list("axy"))
     net.run(1.0)
-    assert empty.contacted_by == "id" and not empty.membership.cluster_id
+    assert empty.handshake.contacted_by == "id" and not empty.membership.cluster_id
     net.runtimes["x"].process.crash()
     net.run(BOOTSTRAP_HOLD_OFF_S + 0.1)
-    assert not empty.contacted_by
+    assert not empty.handshake.contacted_by
 
 
 @pytest.mark.parametrize("fixed", [(), ("a", "b", "c")])

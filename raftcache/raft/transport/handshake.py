@@ -1,0 +1,256 @@
+"""The ``Introduction`` that authenticated peers exchange, and the checks that it must pass."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from raftcache import __version__
+from raftcache.raft import messages as wire
+from raftcache.raft.messages import WireError
+from raftcache.raft.transport.addresses import AddressBook
+from raftcache.raft.transport.conflicts import ConflictDetector
+from raftcache.runtime import cluster_version
+from raftcache.runtime.buggify import buggify, mark
+
+if TYPE_CHECKING:
+    from raftcache.raft.transport.peers import Peers
+
+BOOTSTRAP_HOLD_OFF_S: Final = 1.0
+"""Time for which a node without a cluster ID refuses to bootstrap after an existing cluster has
+contacted it.
+
+The node should join that cluster instead of creating another one.
+"""
+
+
+class Handshake:
+    """Builds this node's introductions and decides which peers may connect."""
+
+    def __init__(self, peers: Peers, addresses: AddressBook) -> None:
+        self._peers, self._addresses, self._now = peers, addresses, peers.runtime.now
+        self._options, self._membership = peers.options, peers.membership
+        self.conflicts = ConflictDetector(peers.runtime, peers.node, peers.options.address)
+        self._contacted_by = ("", 0.0)
+        """The ID of the last existing cluster that contacted this node, and the monotonic time of
+        that contact.
+
+        It is recorded only while this node has no cluster ID, so that the node joins that cluster
+        instead of bootstrapping another one.
+        """
+        self._unrecorded_loss = 0
+        """An earlier incarnation (process start ID) of this node whose state is known to be lost,
+        or 0.
+
+        It is reset once the loss is recorded on disk. Until then, the node rejects every peer
+        handshake.
+        """
+
+    @property
+    def contacted_by(self) -> str:
+        """ID of an existing cluster that this node should join instead of bootstrapping.
+
+        The ID is recorded when a cluster contacts this node while the node has no cluster ID. It is
+        empty if there was no such contact within the last ``BOOTSTRAP_HOLD_OFF_S`` seconds.
+        """
+        cluster_id, at = self._contacted_by
+        return cluster_id if self._now() - at < BOOTSTRAP_HOLD_OFF_S else ""
+
+    def build_introduction(self, receiver: str) -> wire.Introduction:
+        """Build this node's ``Introduction`` for the authenticated peer ``receiver``."""
+        membership, options = self._membership, self._options
+        return wire.Introduction(
+            options.bootstrap_digest,
+            membership.cluster_id,
+            membership.incarnation,
+            {**membership.incarnations},
+            self._peers.live_incarnation(receiver),
+            self._peers.survivor,
+            membership.member_list,
+            options.groups,
+            options.address,
+            options.explicit_address,
+            __version__,
+            (cluster_version.MIN_CLUSTER_VERSION, cluster_version.CLUSTER_VERSION),
+            cluster_version.releases_of(membership.member_list.cluster_version),
+            options.colocate_prefixes,
+            options.fixed_members,
+            membership.superseded.get(receiver, ()),
+        )
+
+    def check_introduction(self, node: str, introduction: wire.Introduction) -> None:
+        """Validate a peer's handshake, and record its address and incarnations (process start IDs).
+
+        The peer validates this node in the same way.
+
+        Raises:
+            WireError: The peer must not connect to this node.
+        """
+        membership = self._membership
+        self._check_cluster(node, introduction)
+        self._check_lost_state(introduction)
+        self._check_incarnation(node, introduction.incarnation)
+        if buggify("handshake rejected"):
+            raise WireError("fault injected by the simulator")
+        if self._peers.live_incarnation(node) not in (0, introduction.incarnation):
+            mark("peer with duplicate node ID rejected")
+            raise WireError(
+                "duplicate node ID: another process with the peer's ID is already connected"
+            )
+        if introduction.connected not in (0, membership.incarnation):
+            raise WireError(
+                "duplicate node ID: another process with this node's ID is connected to the peer"
+            )
+        membership.merge_incarnations(
+            {**introduction.incarnations, node: introduction.incarnation}, node
+        )
+        if introduction.address is not None:
+            self._addresses.record_address(
+                node, introduction.address, introduction.explicit_address, self._now()
+            )
+
+    def _check_cluster(self, node: str, introduction: wire.Introduction) -> None:
+        """Adopt the peer's cluster ID and membership list if they are newer and trustworthy.
+
+        Raises:
+            WireError: The nodes neither belong to the same cluster nor can bootstrap one together.
+        """
+        membership, options = self._membership, self._options
+        joining = bool(introduction.cluster_id) and not membership.cluster_id
+        if joining:
+            self._contacted_by = introduction.cluster_id, self._now()
+        self.conflicts.on_introduction(node, introduction, membership.cluster_id)
+        self._check_fixed_members(introduction)
+        if not (
+            joining
+            or membership.cluster_id
+            or introduction.bootstrap_digest == options.bootstrap_digest
+        ):
+            raise WireError(
+                "peer has different members, groups, colocate_prefixes or replication settings"
+            )
+        if (
+            not introduction.cluster_id
+            and membership.member_list.revision
+            and node not in membership.other_members
+        ):
+            self._check_colocate_prefixes(introduction)
+            return  # a new node, which will adopt this node's cluster ID
+        address = None if options.explicit_address else options.address
+        unreachable = self._peers.unreachable_nodes()
+        trusted = membership.accepts_cluster_id(node, introduction, address, unreachable)
+        if (joining and trusted) or introduction.cluster_id == membership.cluster_id:
+            self._check_cluster_version(node, introduction)
+            if joining and (introduction.groups, introduction.colocate_prefixes) != (
+                options.groups,
+                options.colocate_prefixes,
+            ):
+                self._peers.events.on_layout_mismatch(
+                    introduction.groups, introduction.colocate_prefixes
+                )
+            if introduction.groups != options.groups:
+                raise WireError(
+                    f"groups is {introduction.groups} on the peer and {options.groups} on this node"
+                )
+            self._check_colocate_prefixes(introduction)
+        if trusted:
+            self._peers.join_cluster(introduction.cluster_id, introduction.member_list)
+        elif joining:
+            self._addresses.add_unverified_list(introduction.member_list, self._now())
+            self._peers.dial_missing()
+        membership.check_cluster(introduction.cluster_id)
+
+    def _check_fixed_members(self, introduction: wire.Introduction) -> None:
+        """Raise ``WireError`` unless both nodes agree on ``fixed_membership`` and its members."""
+        remote, local = sorted(introduction.fixed_members), sorted(self._options.fixed_members)
+        if remote != local:
+            raise WireError(
+                f"fixed_membership is {f'set for {remote}' if remote else 'not set'} on the peer"
+                f" and {f'set for {local}' if local else 'not set'} on this node. All nodes must"
+                " agree, and no node can join a cluster with fixed membership"
+            )
+
+    def _check_colocate_prefixes(self, introduction: wire.Introduction) -> None:
+        """Raise ``WireError`` if the peer would map some keys to different groups."""
+        if introduction.colocate_prefixes != self._options.colocate_prefixes:
+            remote, local = [*introduction.colocate_prefixes], [*self._options.colocate_prefixes]
+            raise WireError(f"colocate_prefixes is {remote} on the peer and {local} on this node")
+
+    def _check_cluster_version(self, node: str, introduction: wire.Introduction) -> None:
+        """Raise ``WireError`` unless both nodes support the cluster version in effect.
+
+        The cluster version identifies the peer protocol and log format. The one in effect is the
+        higher of the versions in the two nodes' membership lists. If neither node has a list, any
+        version that both support is sufficient.
+        """
+        local_list = self._membership.member_list
+        version = max(local_list.cluster_version, introduction.member_list.cluster_version)
+        lowest, highest = introduction.cluster_versions
+        if (
+            version
+            and not cluster_version.MIN_CLUSTER_VERSION
+            <= version
+            <= cluster_version.CLUSTER_VERSION
+        ):
+            required = (
+                introduction.required_releases
+                if version > cluster_version.CLUSTER_VERSION
+                else cluster_version.releases_of(version)
+            )
+            error = cluster_version.ReleaseError(
+                cluster_version.describe_mismatch(self._peers.node, __version__, required)
+            )
+            self._peers.events.on_unsupported_release(error)
+            raise WireError(str(error))
+        version = version or min(highest, cluster_version.CLUSTER_VERSION)
+        if not max(lowest, cluster_version.MIN_CLUSTER_VERSION) <= version <= highest:
+            mark("cluster version mismatch")
+            required = cluster_version.releases_of(
+                max(version, cluster_version.MIN_CLUSTER_VERSION)
+            )
+            raise WireError(cluster_version.describe_mismatch(node, introduction.release, required))
+
+    def _check_lost_state(self, introduction: wire.Introduction) -> None:
+        """Start recovery if a peer's handshake shows that this node's stored state is outdated.
+
+        The state is outdated if the peer has seen an incarnation (process start ID) of this node
+        that is not recorded locally, as when the data directory is an older copy.
+
+        Raises:
+            WireError: The state loss could not be recorded on disk, or this node had to change its
+                incarnation and must reconnect.
+        """
+        membership = self._membership
+        for known in (*introduction.superseded, introduction.incarnations.get(self._peers.node, 0)):
+            if membership.has_lost_incarnation(known):
+                self._unrecorded_loss = max(self._unrecorded_loss, known)
+        if not (latest := self._unrecorded_loss):
+            return
+        if not self._peers.events.on_lost_state():
+            raise WireError(
+                "this node has lost votes or log entries, and cannot connect to peers until it"
+                " has recorded the loss on disk"
+            )
+        before, self._unrecorded_loss = membership.incarnation, 0
+        membership.record_lost_incarnation(latest)
+        self._peers.broadcast_cluster_info()  # withdraws the confirmation of the membership list
+        if membership.incarnation != before:
+            # Close connections made with the old incarnation, which peers would soon treat as a
+            # dead process.
+            self._peers.abort_links()
+            raise WireError(
+                "an earlier process of this node used a higher incarnation (process start ID);"
+                " reconnecting with a new one"
+            )
+
+    def _check_incarnation(self, node: str, incarnation: int) -> None:
+        """Raise ``WireError`` if a connection comes from an earlier process of ``node``.
+
+        ``incarnation`` identifies the connecting process and increases with each restart, so a
+        value below the highest one seen for ``node`` is stale.
+        """
+        if incarnation < self._membership.incarnations.get(node, 0):
+            mark("connection from peer's earlier process rejected")
+            raise WireError(
+                "connection from a stale incarnation: the peer has restarted, and this"
+                " connection comes from its earlier process"
+            )
