@@ -9,9 +9,8 @@ from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
 from raftcache.cache.databases import database_of, name_of
-from raftcache.compat.redis.commands.spec import TABLE
-from raftcache.compat.redis.server.permissions import required_permissions
 from raftcache.server.acl import Denial, RequiredPermissions
+from raftcache.server.acl.user import KEY_MODES
 
 if TYPE_CHECKING:
     from raftcache.server.net.connection import ClientConnection
@@ -26,8 +25,7 @@ def permissions_for_keys(command: str, keys: Iterable[bytes]) -> list[RequiredPe
     Args:
         keys: Keys in their stored form, including the prefix that identifies their database.
     """
-    name = command.upper().encode()
-    ((mode, _), *_) = required_permissions(TABLE[name], [name, b"key"], 0).keys
+    mode = KEY_MODES[command]
     return [
         RequiredPermissions(command, ((mode, (name_of(key),)),), (database_of(key),))
         for key in keys

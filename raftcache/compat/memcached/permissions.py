@@ -16,8 +16,8 @@ from raftcache.compat.memcached.operations import (
     Operations,
     key_of,
 )
-from raftcache.compat.redis.server.permissions import denial_message
 from raftcache.server.acl import ALL_DATABASES, WRITE, RequiredPermissions
+from raftcache.server.acl.user import denial_message
 from raftcache.server.net.connection import ClientConnection
 from raftcache.server.permissions import check_permissions, permissions_for_keys
 

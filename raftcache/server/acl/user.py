@@ -19,9 +19,21 @@ from raftcache.server.acl.categories import COMMAND_CATEGORIES
 DEFAULT: Final = b"default"
 ANY, READ, WRITE = 0, 1, 2
 """Key access modes. ``ANY`` is satisfied by either read or write permission, as for ``EXISTS``."""
+KEY_MODES: Final = {
+    "get": READ,
+    "set": WRITE,
+    "del": WRITE,
+    "expire": WRITE,
+    "append": WRITE,
+    "getex": READ | WRITE,
+    "incrby": READ | WRITE,
+    "decrby": READ | WRITE,
+}
+"""The access mode of each command under which HTTP and memcached requests use a key."""
 ALL_DATABASES: Final = range(DATABASES)
 REASONS: Final = ("database", "command", "key", "channel")
 """Denial reasons, in the order in which they are checked."""
+_OBJECT_NAMES: Final = {"key": "a key", "channel": "a channel", "database": "database"}
 _PREFIX: Final = re.compile(rb"[^*?\[\\]*\*")
 
 
@@ -247,3 +259,16 @@ class User:
 
 DEFAULT_USER: Final = User(DEFAULT, enabled=True, configured=True, selectors=(ALL_PERMISSIONS,))
 """The initial definition of the user ``default``."""
+
+
+def denial_message(user: User, denial: Denial, *, verbose: bool = False) -> str:
+    """Return Redis's error text for a denial, naming the denied object if ``verbose`` is true."""
+    name, subject = (each.decode(errors="replace") for each in (user.name, denial.object))
+    if denial.reason == "command":
+        return f"User {name} has no permissions to run the '{subject}' command"
+    if not verbose:
+        return f"No permissions to access {_OBJECT_NAMES[denial.reason]}"
+    subject = (
+        f"database {subject}" if denial.reason == "database" else f"the '{subject}' {denial.reason}"
+    )
+    return f"User {name} has no permissions to access {subject}"

@@ -11,9 +11,8 @@ from typing import TYPE_CHECKING, Final
 from aiohttp import StreamReader, web
 
 from raftcache.cache.ops import INT64_MAX, Read, Result, Status, Write
-from raftcache.compat.redis.server.permissions import denial_message
 from raftcache.server.acl import RequiredPermissions, User
-from raftcache.server.acl.user import DEFAULT
+from raftcache.server.acl.user import DEFAULT, denial_message
 from raftcache.server.http.endpoint import ENDPOINT
 from raftcache.server.http.problems import (
     ProblemError,

@@ -73,12 +73,6 @@ FAST_WRITE: Final = "write denyoom fast"
 CONNECTION: Final = "noscript loading stale fast"
 SERVER: Final = "noscript loading stale"
 
-CATEGORIES: Final = (
-    *("keyspace", "read", "write", "set", "sortedset", "list", "hash", "string", "bitmap"),
-    *("hyperloglog", "geo", "stream", "pubsub", "admin", "fast", "slow", "blocking", "dangerous"),
-    *("connection", "transaction", "scripting"),
-)
-"""Redis's ACL categories, in the order in which Redis lists them."""
 _CATEGORY_OF_GROUP: Final = {
     "generic": "keyspace",
     "sorted-set": "sortedset",
@@ -287,7 +281,6 @@ class CommandSpec:
             raise ValueError(f"the command {spec.name} is already declared")
         if not spec.internal:
             TABLE[spec.name.upper().encode()] = spec
-            COMMAND_CATEGORIES.update((x, frozenset(spec.categories(x))) for x in spec.names)
         return handler
 
     @property
@@ -327,7 +320,7 @@ class CommandSpec:
                 found |= {"admin", "dangerous"}
         for change in self.subcommand_acl.get(subcommand, self.acl).split():
             found = found | {change[1:]} if change[0] == "+" else found - {change[1:]}
-        return found & {*CATEGORIES}
+        return found - {"server", "cluster"}  # these groups have no category
 
     def accepts(self, count: int) -> bool:
         """Return whether ``count`` arguments, including the name, satisfy the arity."""
@@ -494,8 +487,6 @@ TABLE: Final[dict[bytes, CommandSpec]] = {}
 The commands that need a connection or a node are added when ``compat.redis.server.dispatch`` is
 imported.
 """
-COMMAND_CATEGORIES: Final[dict[str, frozenset[str]]] = {}
-"""The ACL categories of each command and subcommand."""
 
 
 def operation_for(

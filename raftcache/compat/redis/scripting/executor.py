@@ -36,7 +36,7 @@ from raftcache.compat.redis.server.session import Session
 from raftcache.native import ENABLED, core
 from raftcache.runtime.buggify import buggify, mark
 from raftcache.server.acl.rules import unpack
-from raftcache.server.acl.user import DEFAULT_USER
+from raftcache.server.acl.user import DEFAULT_USER, denial_message
 
 MAX_DENIALS: Final = 16
 """Maximum number of denials per script call that are recorded in ``ACL LOG``."""
@@ -269,7 +269,7 @@ class ScriptCommands:
         if denial := permissions.denial_of(session.user, spec, args, session.database):
             if len(self._record().denials) < MAX_DENIALS:
                 self._record().denials.append(denial)
-            text = permissions.denial_message(session.user, denial)
+            text = denial_message(session.user, denial)
             raise RedisError(f"ERR ACL failure in script: {text}")
         if self._overlay.all_groups and not self._crosses:
             undeclared = [key for key in keys if key not in self._declared]

@@ -21,7 +21,7 @@ from raftcache.compat.redis.server.replies import RedisError
 from raftcache.compat.redis.server.session import Session
 from raftcache.server.acl import ALL_DATABASES, ANY, READ, WRITE, Denial, RequiredPermissions, User
 from raftcache.server.acl.categories import COMMAND_CATEGORIES
-from raftcache.server.acl.user import closest_denial
+from raftcache.server.acl.user import closest_denial, denial_message
 
 _READ_WRITE_FLAGS: Final = "RW access update"
 _DATA_CATEGORIES: Final = frozenset({"keyspace", "read", "write"})
@@ -33,7 +33,6 @@ _KEYSPACE_CHANNELS: Final = (b"__keyspace@", b"__keyevent@")
 A message on such a channel can report a change to any key, so publishing one requires permission to
 write all keys.
 """
-_OBJECT_NAMES: Final = {"key": "a key", "channel": "a channel", "database": "database"}
 
 
 def key_flags(command: CommandSpec, args: Sequence[bytes] = ()) -> str:
@@ -116,19 +115,6 @@ def denial_of(user: User, command: CommandSpec, args: list[bytes], database: int
     if user.unrestricted or command.no_auth:
         return None
     return user.denial(required_permissions(command, args, database))
-
-
-def denial_message(user: User, denial: Denial, *, verbose: bool = False) -> str:
-    """Return Redis's error text for a denial, naming the denied object if ``verbose`` is true."""
-    name, subject = (each.decode(errors="replace") for each in (user.name, denial.object))
-    if denial.reason == "command":
-        return f"User {name} has no permissions to run the '{subject}' command"
-    if not verbose:
-        return f"No permissions to access {_OBJECT_NAMES[denial.reason]}"
-    subject = (
-        f"database {subject}" if denial.reason == "database" else f"the '{subject}' {denial.reason}"
-    )
-    return f"User {name} has no permissions to access {subject}"
 
 
 def log_denial(session: Session, denial: Denial, context: str) -> None:

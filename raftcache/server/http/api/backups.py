@@ -39,7 +39,6 @@ from raftcache.cluster.metadata import users
 from raftcache.compat.redis.scripting import libraries
 from raftcache.config.limits import FRAME_OVERHEAD_BYTES, MAX_GROUPS, Limits
 from raftcache.server.acl import READ, WRITE, Access, RequiredPermissions, rules
-from raftcache.server.acl.categories import ADMIN, register
 from raftcache.server.acl.user import DEFAULT, DEFAULT_USER
 from raftcache.server.http.endpoint import CACHE_CONTROL, Content, endpoint
 from raftcache.server.http.problems import (
@@ -78,9 +77,6 @@ _RESTORE_COMMANDS: Final = (
     "acl|deluser",
 )
 _INT64_MAX: Final = 2**63 - 1
-
-register("backup", ADMIN)
-register("restore-backup", ADMIN)
 
 
 class FrozenGroup(msgspec.Struct):

@@ -19,7 +19,6 @@ from raftcache.cache.databases import database_of, name_of
 from raftcache.cache.ops import AcquireLease, Get, Result
 from raftcache.cluster.replica.near_holders import Holder, TooManyHoldersError
 from raftcache.server.acl import READ, RequiredPermissions
-from raftcache.server.acl.categories import register
 from raftcache.server.http.endpoint import Content, Json, endpoint
 from raftcache.server.http.problems import RETRY_AFTER_S, ProblemError, ProblemType, bad_request
 from raftcache.server.http.query import Query
@@ -43,8 +42,6 @@ LEASE_HEADER: Final[Json] = {
     }
 }
 HolderId = Annotated[str, Meta(pattern=r"^[0-9a-f]{32}\.[!-~]{1,253}$")]
-
-register("lease", "dangerous slow")
 
 
 class _ClientMessage(msgspec.Struct, forbid_unknown_fields=True):

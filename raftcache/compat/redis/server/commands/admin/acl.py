@@ -40,7 +40,7 @@ from raftcache.server.acl import RequiredPermissions, User, rules
 from raftcache.server.acl.audit import AclLogEntry
 from raftcache.server.acl.categories import CATEGORIES
 from raftcache.server.acl.passwords import SALT_BYTES
-from raftcache.server.acl.user import DEFAULT, DEFAULT_USER, Selector
+from raftcache.server.acl.user import DEFAULT, DEFAULT_USER, Selector, denial_message
 
 MAX_PASSWORD_BITS: Final = 4096
 USERS_PER_TICK: Final = 128
@@ -178,11 +178,7 @@ def _dry_run(session: Session, name: bytes, args: list[bytes]) -> bytes:
         raise RedisError(str(exc) if "wrong number" in str(exc) else unknown) from None
     command.check_lengths(session, args)
     denial = permissions.denial_of(user, command, args, session.database)
-    return (
-        OK
-        if denial is None
-        else bulk(permissions.denial_message(user, denial, verbose=True).encode())
-    )
+    return OK if denial is None else bulk(denial_message(user, denial, verbose=True).encode())
 
 
 def _list_category(name: str) -> bytes:
@@ -283,7 +279,7 @@ def _change(
         # Check again, or a queued change could undo the revocation of its own user.
         if denial := backend.context.access.latest(actor).denial(RequiredPermissions(action)):
             permissions.log_denial(session, denial, "toplevel")
-            raise RedisError(f"NOPERM {permissions.denial_message(actor, denial)}")
+            raise RedisError(f"NOPERM {denial_message(actor, denial)}")
         return backend.service.runtime.in_thread(partial(edit_packed, before.value))
 
     async def change(deadline: float) -> bytes:

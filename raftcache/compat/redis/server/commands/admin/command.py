@@ -20,7 +20,7 @@ from raftcache.compat.redis.server.replies import (
     simple,
 )
 from raftcache.compat.redis.server.session import Session
-from raftcache.server.acl.categories import CATEGORIES, COMMAND_CATEGORIES
+from raftcache.server.acl.categories import CATEGORIES
 
 _command = partial(CommandSpec, "server")
 
@@ -91,8 +91,7 @@ def _list_names(args: list[bytes]) -> list[str]:
 
 def names_in_category(category: str) -> list[str]:
     """Return the names of the commands and subcommands in an ACL category."""
-    names = (name for each in TABLE.values() for name in each.names)
-    return [name for name in names if category in COMMAND_CATEGORIES[name]]
+    return [x for spec in TABLE.values() for x in spec.names if category in spec.categories(x)]
 
 
 def _keys_of(args: list[bytes], *, with_flags: bool) -> bytes:
@@ -118,12 +117,13 @@ def _keys_of(args: list[bytes], *, with_flags: bool) -> bytes:
 @cache
 def _describe_command(name: bytes, resp3: bool) -> bytes:
     spec = TABLE[name]
+    categories = spec.categories(spec.name)
     parts = [
         bulk(spec.name.encode()),
         integer(spec.arity),
         set_of([*map(simple, spec.flags.split())], resp3),
         *map(integer, spec.keys_at),
-        set_of([simple(f"@{x}") for x in CATEGORIES if x in COMMAND_CATEGORIES[spec.name]], resp3),
+        set_of([simple(f"@{x}") for x in CATEGORIES if x in categories], resp3),
         EMPTY,
         EMPTY,
         EMPTY,

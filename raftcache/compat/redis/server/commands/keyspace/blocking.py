@@ -50,6 +50,7 @@ from raftcache.compat.redis.server.replies import (
     join_chunks,
 )
 from raftcache.compat.redis.server.session import Session
+from raftcache.server.acl.user import denial_message
 
 MAX_BLOCKING_KEYS: Final = 1024
 """Maximum number of keys in a blocking command."""
@@ -174,7 +175,7 @@ class BlockedCommand:
         denial = permissions.denial_of(
             session.user, TABLE[name], [name, *self._arguments], session.database
         )
-        return denial and error(f"NOPERM {permissions.denial_message(session.user, denial)}")
+        return denial and error(f"NOPERM {denial_message(session.user, denial)}")
 
     def on_closing(self) -> None:
         """Wake the command because the client has disconnected or the connection is closing."""
