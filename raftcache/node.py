@@ -108,7 +108,8 @@ from raftcache.cluster.txn.coordinator import Transactions, combine_atomic, spli
 from raftcache.cluster.txn.sequencer import Sequencer
 from raftcache.cluster.watch.watchers import Watches
 from raftcache.compat.redis.blocking.blocked_clients import BlockedClients
-from raftcache.compat.redis.evaluation.cross_group import CrossGroupEvaluator
+from raftcache.compat.redis.evaluation.cross_group import CrossGroupCommandEvaluator
+from raftcache.compat.redis.evaluation.evaluator import CommandEvaluator
 from raftcache.compat.redis.evaluation.large_replies import ReplyBuilder
 from raftcache.compat.redis.evaluation.overlay import Overlay
 from raftcache.compat.redis.pubsub.changefeed import ChangeFeeds
@@ -229,8 +230,7 @@ class Node:
         self.router = Router(runtime, peers, topology, self.replicas, self.group_metrics, settings)
         self.router.rejections.would_fit = self.budgets.would_fit
         self.transactions = Transactions(runtime, topology.slots, self.replicas, self.router)
-        evaluator = CrossGroupEvaluator(self.transactions, self.replicas, self, near_prefixes)
-        self.sequencer = Sequencer(self.transactions, evaluator)
+        self.sequencer = Sequencer(self.transactions, near_prefixes)
         self.router.forwarder.to_sequencer = self.sequencer.submit
         self.backups = BackupCoordinator(runtime, peers, topology, self.replicas, settings)
         manager = self.replica_manager
@@ -255,6 +255,10 @@ class Node:
         self.watches = Watches(self, settings)
         self.run_script: Callable[[Eval, Overlay], Result] = lambda op, _: Result(Status.INVALID)
         self.reply_builder = ReplyBuilder(runtime.tick, settings.max_memory_clients // 4)
+        self.replica_manager.make_evaluator = partial(CommandEvaluator, self)
+        self.sequencer.evaluator = CrossGroupCommandEvaluator(
+            self.transactions, self.replicas, self, near_prefixes
+        )
         self.client_memory.sources.append(self._shared_client_bytes)
         self._status = StatusReporter(self)
         self.metrics = Metrics(self.status, self.group_metrics)

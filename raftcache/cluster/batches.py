@@ -45,6 +45,10 @@ MAX_SHARED_BATCH_BYTES: Final = 64 * 1024
 """Maximum bytes of keys and values in a batch that several requests share. A larger request gets
 its own batch so that it does not delay small requests.
 """
+MAX_BATCH_REPLY_FACTOR: Final = 4
+"""Maximum total size of the replies of one batch or log entry, as a multiple of
+``max_response_bytes``.
+"""
 DEADLINE_TOLERANCE_S: Final = 0.005
 """Maximum difference between the deadlines of requests that share a batch. The deadline of the
 first request applies to all.

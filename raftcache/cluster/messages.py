@@ -13,7 +13,7 @@ import msgspec
 
 from raftcache.cache.keyspace.eviction import DEFAULT_POLICY
 from raftcache.cache.ops import Configure, Idempotent, Query, Result
-from raftcache.compat.redis.commands.blocking import WaitCondition
+from raftcache.cache.types.collection import WaitCondition
 from raftcache.config import split_address
 from raftcache.raft import messages as wire
 from raftcache.raft.configuration import Configuration

@@ -197,7 +197,7 @@ ALLOWED: Final[dict[str, Bound]] = {
     "NearLeases.sessions": _lease_sessions,
     "NearLeases.bytes": lambda _, leases: sum(each.bytes for each in leases.sessions.values()),
     "_LeaseSession.keys|_LeaseSession.bytes": _unbounded,
-    "NearLeases._prefixes|NearCacheCounters.timeouts": lambda *_: 1,
+    "NearLeases.prefixes|NearCacheCounters.timeouts": lambda *_: 1,
     # Function libraries and users are permanent.
     "LibraryCache._value|LibraryCache._parsed|LibraryCache._parsed[]": _unbounded,
     "LibraryCache._functions|LibraryCache._functions[]": _unbounded,

@@ -26,8 +26,8 @@ from jepsen_like.simulation.cluster import (
     Cluster,
 )
 from jepsen_like.simulation.env.process import Process
+from raftcache.cluster.replica.evaluator import BUSY_S
 from raftcache.cluster.slots import SlotMap
-from raftcache.compat.redis.evaluation.evaluator import BUSY_S
 
 CRASH_GRACE_S: Final = 0.5
 """Seconds after a node restarts during which a client timeout is not reported as a hang.

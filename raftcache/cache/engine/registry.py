@@ -64,6 +64,8 @@ class OperationSpec(NamedTuple):
     """Whether the operation may copy the whole value."""
     keys: Callable[[Any], Sequence[bytes]] = _key
     """Returns every key that the operation reads or writes."""
+    reads_other_keys: Callable[[Any], bool] = lambda op: False
+    """Returns whether the operation may also read keys that are only known at run time."""
     multi_key: bool = False
     """Whether the operation can have multiple keys."""
     work: Callable[[Any, Callable[[bytes], int]], int] | None = None

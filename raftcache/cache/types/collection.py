@@ -294,3 +294,18 @@ def unpack(data: bytes) -> Collection:
     if collection is None:
         raise ValueError("serialized collection has no chunks")
     return collection
+
+
+class WaitCondition(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """The condition that a blocked client waits for: elements become available in ``key``.
+
+    ``kind`` is the type number of the expected collection (``Collection.number``). For a stream,
+    the client waits for entries that have not been delivered to the consumer group ``group``. If
+    ``group`` is None, it waits for entries after the ID ``after``, which is in the binary form of
+    ``pack_id``.
+    """
+
+    key: bytes
+    kind: int
+    after: bytes = b""
+    group: bytes | None = None

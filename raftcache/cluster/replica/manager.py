@@ -14,13 +14,14 @@ other reason for deletion is a forced recovery that has superseded the replica (
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Final, Protocol
 
 import structlog
 
 from raftcache.cache.types.btree import free_dropped
 from raftcache.cluster.messages import GroupReport
+from raftcache.cluster.replica.evaluator import Evaluator
 from raftcache.cluster.replica.replica import FREED_PER_TIMER, Replica, ReplicaHost
 from raftcache.raft import messages as wire
 from raftcache.raft.recovery import reply_without_replica
@@ -54,6 +55,8 @@ class ReplicaManager:
 
     def __init__(self, owner: ReplicaOwner) -> None:
         self._owner = owner
+        self.make_evaluator: Callable[[Replica], Evaluator] = lambda replica: Evaluator()
+        """Creates the evaluator of each replica. It must be set before the first ``add``."""
         self.peer_epochs: Mapping[str, Sequence[int]] = {}
         """For each connected peer, the epoch of each group as known to that peer.
 
@@ -73,7 +76,8 @@ class ReplicaManager:
             OSError: The log cannot be opened or created.
             CorruptJournalError: The log is damaged.
         """
-        self.replicas[group] = self._owner.make_replica(group)
+        replica = self.replicas[group] = self._owner.make_replica(group)
+        replica.evaluator = self.make_evaluator(replica)
         self.update(group)
 
     @property

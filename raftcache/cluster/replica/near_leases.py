@@ -19,19 +19,17 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
-from functools import partial
 from itertools import accumulate, chain, pairwise
 from typing import TYPE_CHECKING, Any, Final
 
 from msgspec.structs import replace
 
 from raftcache.cache.command_batch import CommandBatch, Results, find_prefixed_writes
-from raftcache.cache.engine.written_keys import ALL_KEYS, SINGLE_KEY, written_keys
+from raftcache.cache.engine.written_keys import ALL_KEYS, written_keys
 from raftcache.cache.errors import KeyLockedError
 from raftcache.cache.ops import AcquireLease, Configure, Effects, Result, Status
 from raftcache.cluster.batches import Batch, sub_batch
 from raftcache.cluster.messages import RevocationAck, RevokeCopies
-from raftcache.compat.redis.evaluation.overlay import Overlay
 from raftcache.raft.proposals import ProposalOutcome
 from raftcache.runtime.buggify import buggify, mark
 from raftcache.runtime.callbacks import for_each
@@ -177,7 +175,7 @@ class NearLeases:
         """The term in which this replica is the leader, or -1 if it is not the leader."""
         self._elected_at = 0.0
         self._settings = replica.machine.settings
-        self._prefixes: tuple[bytes, ...] = ()
+        self.prefixes: tuple[bytes, ...] = ()
         self._lease_s = 0.0
         self.sessions: dict[str, _LeaseSession] = {}
         """The leader's record of each near cache client, by client ID."""
@@ -215,7 +213,7 @@ class NearLeases:
         if term >= 0 and settings.near_cache_prefixes:
             # The entries in flight were checked against the previous prefixes.
             self._in_flight.append((raft.log.last_index, frozenset((ALL_KEYS,))))
-        self._settings, self._prefixes = settings, settings.near_cache_prefixes
+        self._settings, self.prefixes = settings, settings.near_cache_prefixes
         self._lease_s = settings.near_cache_lease_ms / 1000
 
     def _differs(self, new: Configure) -> bool:
@@ -244,7 +242,7 @@ class NearLeases:
     def _grant(self, op: AcquireLease, read: Result, now_ms: int) -> Result:
         mark("near cache lease requested")
         key, cache, now = op.key, self._replica.machine.cache, self._runtime.now()
-        if read.status not in _CACHEABLE or not key.startswith(self._prefixes):
+        if read.status not in _CACHEABLE or not key.startswith(self.prefixes):
             return read
         if key not in cache.protected:  # an earlier change of the eviction policy is in progress
             return read
@@ -353,7 +351,7 @@ class NearLeases:
 
     def _written(self, ops: CommandBatch) -> dict[int, list[bytes | None]]:
         """Return the near-cacheable keys that each operation may change, by operation index."""
-        prefixes, staged, written = self._prefixes, self._replica.machine.cache.staged, {}
+        prefixes, staged, written = self.prefixes, self._replica.machine.cache.staged, {}
         for index in find_prefixed_writes(ops, prefixes):
             op = ops[index]
             if type(op) is Configure:
@@ -383,25 +381,9 @@ class NearLeases:
                     self._counters.wait_seconds.observe(now - write.since)
                     write.expires_at = now + min(now - write.since, MAX_COOLDOWN_S)
 
-    def evaluator(self, overlay: Overlay) -> Callable[[Any], Result]:
-        """Return a wrapper for ``overlay.evaluate`` that delays writes to keys in near caches.
-
-        If an operation changes a key that a client may still have cached, the wrapper rolls the
-        operation back and raises ``KeyLockedError``. The caller must evaluate the operation again
-        once ``blocks`` returns False for the error's ``key``.
-        """
-        if not self._replica.machine.settings.near_cache_prefixes:
-            return overlay.evaluate
-        self.update()
-        return partial(self._evaluate, overlay)
-
-    def _evaluate(self, overlay: Overlay, op: Any) -> Result:
-        if type(op) in SINGLE_KEY and not op.key.startswith(self._prefixes):
-            return overlay.evaluate(op)
-        return overlay.evaluate_checked(op, self._check_changes)
-
-    def _check_changes(self, changed: Iterable[bytes]) -> None:
-        prefixes = self._prefixes
+    def check_changes(self, changed: Iterable[bytes]) -> None:
+        """Revoke the keys that a command changes. Raise ``KeyLockedError`` if it must wait."""
+        prefixes = self.prefixes
         keys: Keys = frozenset([key for key in changed if key.startswith(prefixes)])
         if keys and (write := self._revoke(keys, self._runtime.now())) is not None:
             mark("command or script waits for a near cache lease to end")
@@ -410,8 +392,7 @@ class NearLeases:
     def blocks(self, lock: object) -> bool:
         """Return whether a write must still wait for near cache leases to be revoked or to expire.
 
-        ``lock`` is the ``key`` of the ``KeyLockedError`` that the wrapper from ``evaluator`` raised
-        for the write.
+        ``lock`` is the ``key`` of the ``KeyLockedError`` that ``check_changes`` raised.
         """
         write = self._delayed_by_name.get(lock)
         return write is not None and self._blocks(write, self._runtime.now())

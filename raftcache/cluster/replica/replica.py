@@ -3,7 +3,7 @@
 The replica proposes write batches, serves read batches, and reports the outcome of each. All writes
 queued by the end of an event-loop iteration become one log entry, whichever node they came from.
 Redis commands and scripts are not logged: the leader evaluates them and logs their effects (see
-``evaluation``).
+``evaluator``).
 
 The leader also maintains the group clock (the replicated monotonic clock by which keys expire),
 replicates which keys were read so that all replicas share one eviction order, and proposes an empty
@@ -21,7 +21,6 @@ from msgspec.structs import replace
 from raftcache import __version__
 from raftcache.cache import Machine, SnapshotRestorer
 from raftcache.cache.command_batch import CommandBatch, Results, encode_entry
-from raftcache.cache.engine import staging
 from raftcache.cache.engine.cost import ENTRY_WORK, WorkEstimator
 from raftcache.cache.engine.fiber import in_steps
 from raftcache.cache.engine.state_machine import EPOCH_SLACK_MS, merge_settings
@@ -30,9 +29,10 @@ from raftcache.cache.keyspace.table import DEFAULT_TABLE, AnyTable
 from raftcache.cache.ops import (
     POSTPONED,
     Configure,
-    Eval,
+    Effects,
     Idempotent,
     Op,
+    Prepare,
     Restore,
     Result,
     Stage,
@@ -47,21 +47,13 @@ from raftcache.cluster.batches import (
 )
 from raftcache.cluster.messages import BatchKind, Touches, payload
 from raftcache.cluster.replica.demand import BudgetSource, DemandTracker, entry_overhead, usage
+from raftcache.cluster.replica.evaluator import BUSY_S, Evaluator
 from raftcache.cluster.replica.lock_table import LockTable
 from raftcache.cluster.replica.near_holders import NearHolders
 from raftcache.cluster.replica.near_leases import NearLeases
 from raftcache.cluster.replica.scans import Scans
 from raftcache.cluster.replica.touches import Recency, TokenBucket
 from raftcache.cluster.topology import Topology
-from raftcache.compat.redis.commands.replies import resolve_placeholders
-from raftcache.compat.redis.evaluation.evaluator import (
-    BUSY_S,
-    Evaluator,
-    has_large_effects,
-    is_evaluated,
-)
-from raftcache.compat.redis.evaluation.large_replies import ReplyBuilder
-from raftcache.compat.redis.evaluation.overlay import Overlay
 from raftcache.config.limits import WorkLimits
 from raftcache.raft.batching import LARGE_OPERATIONS, BatchLimits, InFlight
 from raftcache.raft.clock import GroupClock
@@ -207,9 +199,6 @@ class ReplicaHost(Protocol):
     """Rate limiter for LRU/LFU access updates, shared by all groups on the node."""
     group_metrics: dict[int, GroupMetrics]
     holders: NearHolders
-    reply_builder: ReplyBuilder
-    run_script: Callable[[Eval, Overlay], Result]
-    """Runs a Lua script on an overlay. The RESP server provides this function."""
 
     @property
     def clock(self) -> EpochSource:
@@ -293,9 +282,9 @@ class Replica:
         moving. Set by ``control.controller``.
         """
         self._host = host
-        self._runtime = runtime = host.runtime
-        self._topology = host.topology
-        self._options = options
+        self.runtime = runtime = host.runtime
+        self.topology = host.topology
+        self.options = options
         self._small: list[Batch] = []
         self._large: list[Batch] = []
         """Large write batches waiting for a log entry. Small batches wait in ``_small``."""
@@ -304,7 +293,7 @@ class Replica:
         and large batches alternate.
         """
         limits = BatchLimits(options.max_in_flight, small_in_flight=1)
-        self._in_flight = InFlight(host.peers.batching.writes, self._schedule, limits)
+        self._in_flight = InFlight(host.peers.batching.writes, self.schedule, limits)
         """Flow control that decides when the next log entry may be proposed."""
         self._recency = Recency(runtime.now, options.touch_interval_s, host.touches)
         self._read_work = 0
@@ -316,7 +305,7 @@ class Replica:
         self._configure_next = False
         """Whether the next log entry is reserved for a settings change (``Configure``)."""
         self.demand = DemandTracker(
-            group, runtime.now, host.budgets, lambda: self.machine, self._schedule
+            group, runtime.now, host.budgets, lambda: self.machine, self.schedule
         )
         self._pauses = 0
         """Number of backups that have paused this replica's proposals and not yet resumed them."""
@@ -367,7 +356,7 @@ class Replica:
         self.leases = NearLeases(
             self, host.holders, self._on_unlocked, options.raft.max_clock_drift
         )
-        self.evaluator = Evaluator(runtime, self, self._schedule)
+        self.evaluator = Evaluator()
         self._plain_next = False
         """Whether the next log entry is reserved for writes that the leader need not evaluate."""
         expected = host.topology.configurations[group]
@@ -426,11 +415,11 @@ class Replica:
             return True
         if self._steps is None:
             self._steps, self.applying = self._apply_in_steps(data, decoded), True
-            self._steps_since = self._runtime.now()
-        deadline = self._runtime.now() + APPLY_STEP_S
+            self._steps_since = self.runtime.now()
+        deadline = self.runtime.now() + APPLY_STEP_S
         try:
             for _ in self._steps:
-                if self._runtime.now() >= deadline or buggify("entry applied in small steps"):
+                if self.runtime.now() >= deadline or buggify("entry applied in small steps"):
                     return False
         except Exception:
             self._end_steps()
@@ -451,7 +440,7 @@ class Replica:
             steps.close()
         reads, self._held_reads = self._held_reads, []
         for read in reads:
-            self._runtime.tick.defer(read)
+            self.runtime.tick.defer(read)
 
     def listen(self, listener: ChangeListener) -> None:
         """Register ``listener`` for subsequent log entries. Idempotent."""
@@ -478,7 +467,7 @@ class Replica:
                     listener.on_changes(self, index, keys, cleared)
                     continue
                 except Exception as error:  # the replicated state is intact
-                    self._runtime.call_soon(reraise, error)
+                    self.runtime.call_soon(reraise, error)
             listener.on_gap(self)
 
     def _reject_cluster_version(self) -> None:
@@ -488,7 +477,7 @@ class Replica:
         needed = releases_of(self.machine.settings.cluster_version)
         self.close()
         self._host.on_unsupported_release(
-            ReleaseError(describe_mismatch(self._topology.node, __version__, needed))
+            ReleaseError(describe_mismatch(self.topology.node, __version__, needed))
         )
 
     def snapshot(self) -> Iterator[bytes]:
@@ -501,7 +490,7 @@ class Replica:
 
     def snapshot_reader(self) -> SnapshotRestorer:
         """Return a reader for a snapshot that arrives in chunks."""
-        return SnapshotRestorer(self._options.table_type)
+        return SnapshotRestorer(self.options.table_type)
 
     def install(self, restored: Machine) -> None:
         """Replace the state with a restored snapshot, preserving this replica's statistics."""
@@ -525,7 +514,7 @@ class Replica:
         try:
             callback(*args)
         except Exception as error:
-            self._runtime.call_soon(reraise, error)
+            self.runtime.call_soon(reraise, error)
 
     # -- batches
 
@@ -538,14 +527,7 @@ class Replica:
         if self.raft.closed or self.raft.fail_stop.stop is not None:
             batch.end_attempt(ProposalOutcome.NOT_APPLIED)
         elif batch.kind is BatchKind.WRITE:
-            waiters = self.evaluator.waiters
-            if waiters and (batch.ops.heavy or batch.waiting_since) and waiters.awaits(batch.ops):
-                # A write such as RENAME can make a key ready.
-                batch.pipelines = batch.pipeline_lengths() or [1] * len(batch.ops)
-                self.evaluator.submit(batch)
-            elif batch.size > staging.STAGE_BYTES and has_large_effects(batch):
-                self.evaluator.stage(batch)
-            else:
+            if not ((batch.ops.heavy or batch.waiting_since) and self.evaluator.claim(batch)):
                 self._write(batch)
         elif batch.kind is BatchKind.EVALUATE:
             self.evaluator.submit(batch)
@@ -565,19 +547,20 @@ class Replica:
             batch.end_attempt(ProposalOutcome.NOT_APPLIED)
             self.update_settings()
             return
-        self._large_next = batch.size > self._options.large_bytes
+        self._large_next = batch.size > self.options.large_bytes
         self.submit(batch)
 
     # -- writes
 
     def _write(self, batch: Batch) -> None:
         """Queue a write batch to be proposed at the end of the current event-loop iteration."""
-        (self._small if batch.size <= self._options.large_bytes else self._large).append(batch)
-        self._schedule()
+        (self._small if batch.size <= self.options.large_bytes else self._large).append(batch)
+        self.schedule()
 
-    def _schedule(self) -> None:
+    def schedule(self) -> None:
+        """Propose whatever is waiting at the end of this event-loop iteration."""
         if self._small or self._large or self.evaluator.active or self._configure_next:
-            self._runtime.tick.schedule(PROPOSE, self._propose_waiting)
+            self.runtime.tick.schedule(PROPOSE, self._propose_waiting)
 
     def _propose_waiting(self) -> None:
         evaluator = self.evaluator
@@ -639,7 +622,7 @@ class Replica:
     def _requeue(self, batches: Sequence[Batch]) -> None:
         """Return ``batches`` to the front of their queues."""
         for batch in reversed(batches):
-            queue = self._small if batch.size <= self._options.large_bytes else self._large
+            queue = self._small if batch.size <= self.options.large_bytes else self._large
             queue.insert(0, batch)
 
     def _admit(self, batches: list[Batch]) -> list[Batch]:
@@ -657,7 +640,7 @@ class Replica:
         effects.
 
         Other write batches do not overtake an evaluation. They share its log entry, and those that
-        do not fit get the next one, so neither kind of batch can starve the other. ``_schedule`` is
+        do not fit get the next one, so neither kind of batch can starve the other. ``schedule`` is
         called when there is more to do.
         """
         evaluator = self.evaluator
@@ -669,7 +652,7 @@ class Replica:
             if not self._may_propose(operations, alone):
                 return
             self._evaluation_epoch_ms = self._epoch_ms
-            evaluator.start()
+            evaluator.start(self._epoch_ms)
         if evaluator.suspended:
             return
         batches, evaluated = evaluator.finish()
@@ -679,14 +662,7 @@ class Replica:
         if (self._small or self._large) and (batches := self._admit_next(len(batches))):
             self._propose(batches, extra, self._evaluation_epoch_ms)
         self._plain_next = bool(self._small or self._large)
-        self._schedule()
-
-    def overlay(self) -> Overlay:
-        """Return a new overlay of the applied state, at the current time."""
-        now_ms, epoch_ms = self.clock.now_ms(), self._evaluation_epoch_ms
-        overlay = self.machine.overlay(now_ms, epoch_ms, owns=self._owns)
-        overlay.run_script = self._host.run_script
-        return overlay
+        self.schedule()
 
     def propose_stage(self, stage: Stage, finish: Callable[[bool], None]) -> None:
         """Propose a log entry that holds one chunk of a large command's effects.
@@ -694,14 +670,14 @@ class Replica:
         ``finish`` is called with whether the group has stored the chunk.
         """
         if self._pauses or self.raft.throttled:
-            self._runtime.call_later(
+            self.runtime.call_later(
                 PAUSE_POLL_S, self._retry_stage, self.raft.log.term, stage, finish
             )
             return
 
         def ended(_outcome: ProposalOutcome, results: list[Results] | None) -> None:
             stored = results is not None and [*map(list, results)] == [[_OK]]
-            self._runtime.call_soon(finish, stored)
+            self.runtime.call_soon(finish, stored)
 
         ops = [CommandBatch([stage])]
         self.raft.propose(encode_entry(self.clock.now_ms(), (), ops, 0, 0), ops, ended)
@@ -716,7 +692,7 @@ class Replica:
     def busy(self) -> bool:
         """Whether this replica has spent more than ``BUSY_S`` on one large command."""
         if self.applying:
-            return self._runtime.now() - self._steps_since > BUSY_S
+            return self.runtime.now() - self._steps_since > BUSY_S
         return self.evaluator.busy
 
     def note_large_transactions(self, holders: set[bytes]) -> None:
@@ -728,9 +704,6 @@ class Replica:
         if self.delayed:
             mark("command waits for the locks of a large transaction")
 
-    def _owns(self, key: bytes) -> bool:
-        return self._topology.slots.group_of(key) == self.id
-
     def pause(self) -> None:
         """Pause proposals for a backup, until ``resume`` is called."""
         self._pauses += 1
@@ -738,13 +711,13 @@ class Replica:
     def resume(self) -> None:
         """End a ``pause``."""
         self._pauses -= 1
-        self._schedule()
+        self.schedule()
 
     def throttle(self, throttled: bool) -> None:
         """Set whether writes are delayed because the node is low on memory (see ``reserve``)."""
         self.raft.throttled, resumed = throttled, self.raft.throttled and not throttled
         if resumed:
-            self._schedule()
+            self.schedule()
 
     @property
     def epoch_ms(self) -> int:
@@ -768,7 +741,7 @@ class Replica:
         ``CLUSTER_TIME_TIMEOUT_S``, the leader falls back to the offset in the log
         (``Cache.epoch_ms``), which omits any time for which the whole cluster was down.
         """
-        waited_s = self._runtime.now() - self._leader_since
+        waited_s = self.runtime.now() - self._leader_since
         return self.machine.cache.epoch_ms > 0 and waited_s > CLUSTER_TIME_TIMEOUT_S
 
     @property
@@ -779,7 +752,7 @@ class Replica:
         return bool(self.machine.participant.locks or self.locks.proposed)
 
     def _may_propose(self, evaluated: int = 0, alone: bool = False) -> bool:
-        """Return whether a log entry may be proposed now. If not, ``_schedule`` is called later.
+        """Return whether a log entry may be proposed now. If not, ``schedule`` is called later.
 
         Args:
             evaluated: Number of operations that are waiting for evaluation.
@@ -794,7 +767,7 @@ class Replica:
         Each dropped batch gets the outcome ``NOT_APPLIED``. A write must not take effect after its
         client has given up or has been informed that the write was not applied.
         """
-        now = self._runtime.now()
+        now = self.runtime.now()
         abandoned = [batch for batch in batches if batch.is_abandoned(now)]
         if not abandoned:
             return batches
@@ -810,7 +783,7 @@ class Replica:
         """
         small, large = self._small, self._large
         if large:
-            max_bytes = MIXED_ENTRY_FACTOR * self._options.large_bytes if small else MAX_ENTRY_BYTES
+            max_bytes = MIXED_ENTRY_FACTOR * self.options.large_bytes if small else MAX_ENTRY_BYTES
             if small and sum(batch.size for batch in (*small, *large)) <= max_bytes:
                 small[:] = large + small if self._large_next else small + large
                 large.clear()
@@ -862,7 +835,7 @@ class Replica:
                 operations. One ``Effects`` can replace many operations.
             epoch_ms: The entry's ``LogCommand.epoch_ms``, or 0 for the current value.
         """
-        now = self._runtime.now()
+        now = self.runtime.now()
         now_ms, epoch_ms = self.clock.at_ms(now), epoch_ms or self._epoch_ms or self._update_epoch()
         touched = self._recency.take() if self._recency.waiting else ()
         ops = [batch.ops for batch in batches]
@@ -874,7 +847,7 @@ class Replica:
         raise_version = term != self._raised_term and (epoch_ms or batches)
         min_version = self._host.clock.now_us() if raise_version else 0
         entry = encode_entry(now_ms, touched, ops, epoch_ms, min_version)
-        if len(entry) > self._options.max_frame and self._reject_oversized(batches):
+        if len(entry) > self.options.max_frame and self._reject_oversized(batches):
             return
         for batch in batches:
             batch.in_flight_write = True
@@ -893,7 +866,7 @@ class Replica:
         Returns:
             Whether any batch was rejected. If False, nothing was proposed either.
         """
-        oversized = [x for x in batches if len(x.ops.encode()) > self._options.max_frame]
+        oversized = [x for x in batches if len(x.ops.encode()) > self.options.max_frame]
         if not oversized:
             return False
         if others := [batch for batch in batches if batch not in oversized]:
@@ -915,7 +888,7 @@ class Replica:
         logged_ms = self.machine.cache.epoch_ms
         self._epoch_ms = self._host.clock.epoch_ms(self.clock.now_ms(), logged_ms)
         if not known and self._epoch_ms:
-            self._schedule()
+            self.schedule()
         return self._epoch_ms
 
     def _entry_ended(
@@ -935,7 +908,7 @@ class Replica:
             self._raised_term = raised_term
             metrics.applied += operations - self.machine.postponed
             metrics.batch_operations.observe(operations)
-            metrics.commit_seconds.observe(self._runtime.now() - started)
+            metrics.commit_seconds.observe(self.runtime.now() - started)
         elif outcome is ProposalOutcome.UNKNOWN:
             metrics.unknown += operations
         else:
@@ -946,7 +919,7 @@ class Replica:
         if table.used < self.demand.report_below:
             self._host.budgets.report_soon()  # other groups may need the memory at once
         if table.used > table.budget:
-            self._runtime.call_soon(self._continue_eviction)
+            self.runtime.call_soon(self._continue_eviction)
         if self.locks.proposed:
             self.locks.entry_ended(op for batch in batches for op in batch.ops)
         if results is None:
@@ -956,7 +929,7 @@ class Replica:
         if self.machine.postponed:
             mark("log entry hit work limit, operations postponed")
             self._requeue_postponed(completed)
-        self._end_applied(completed)
+        for_each(completed, lambda pair: pair[0].end_attempt(ProposalOutcome.APPLIED, pair[1]))
 
     def _requeue_postponed(self, completed: list[tuple[Batch, Results]]) -> None:
         """Requeue the batches of a log entry that the state machine did not start to execute.
@@ -966,43 +939,12 @@ class Replica:
         behind the expensive batch again.
         """
         first = completed[0][0].ops
-        self._plain_next |= bool(first) and is_evaluated(first[0])
+        self._plain_next |= bool(first) and _is_evaluated(first[0])
         while completed and completed[-1][1] and completed[-1][1][0] == POSTPONED:
             batch, _ = completed.pop()
             batch.in_flight_write = False
             self._requeue([batch])
-        self._schedule()
-
-    def _end_applied(
-        self,
-        completed: Sequence[tuple[Batch, Results]],
-        long_replies: Sequence[Iterator[bytes]] = (),
-    ) -> None:
-        """Deliver the results of applied batches.
-
-        ``long_replies`` are large replies to reads, whose encoding was deferred. They are
-        encoded first, which may take several event-loop iterations.
-        """
-        if not long_replies:
-            for_each(completed, lambda pair: pair[0].end_attempt(ProposalOutcome.APPLIED, pair[1]))
-            return
-
-        for batch, _ in completed:
-            batch.working = True
-
-        def on_built(replies: Sequence[Result]) -> None:
-            resolved = (
-                (b, Results([resolve_placeholders(x, replies) for x in xs])) for b, xs in completed
-            )
-            self._end_applied([*resolved])
-
-        self.build_replies(long_replies, on_built)
-
-    def build_replies(
-        self, replies: Sequence[Iterator[bytes]], finish: Callable[[Sequence[Result]], None]
-    ) -> None:
-        """Encode large replies incrementally, and call ``finish`` with one result for each."""
-        self._host.reply_builder.write(replies, self._options.max_response_bytes, finish)
+        self.schedule()
 
     def _reject_waiting(self, outcome: ProposalOutcome = ProposalOutcome.NOT_APPLIED) -> None:
         waiting = self._small + self._large
@@ -1014,7 +956,7 @@ class Replica:
 
     def _read(self, batch: Batch) -> None:
         """Serve a read batch as soon as this replica's state is confirmed to be fresh enough."""
-        confirmed = partial(self._isolated, self._on_read_confirmed, batch, self._runtime.now())
+        confirmed = partial(self._isolated, self._on_read_confirmed, batch, self.runtime.now())
         if batch.kind is BatchKind.STALE_READ:
             if batch.max_staleness_s is not None:
                 self.raft.confirm_bounded_read(batch.max_staleness_s, confirmed)
@@ -1033,7 +975,7 @@ class Replica:
             return
         if batch.kind is not BatchKind.STALE_READ:
             count = len(batch.ops)
-            self.metrics.read_seconds.observe(self._runtime.now() - started, count)
+            self.metrics.read_seconds.observe(self.runtime.now() - started, count)
             if not self.raft.is_leader:
                 self.metrics.follower_reads += count
         self._serve_read(batch, self.clock.now_ms())
@@ -1049,7 +991,7 @@ class Replica:
             return
         if self._read_work >= MAX_TICK_READ_WORK and batch.ops.heavy:
             mark("reads wait for the next event-loop iteration")
-            self._runtime.tick.defer(partial(self._resume_reads, batch, now_ms), long=True)
+            self.runtime.tick.defer(partial(self._resume_reads, batch, now_ms), long=True)
             return
         if batch.max_staleness_s is None and batch.kind is BatchKind.STALE_READ:
             pass  # an unbounded stale read may return a value that a transaction is replacing
@@ -1075,7 +1017,7 @@ class Replica:
             else:
                 batch.end_attempt(ProposalOutcome.AT_LEADER)
         elif long_replies:
-            self._end_applied([(batch, results)], long_replies)
+            self.evaluator.complete_read(batch, results, long_replies)
         elif batch.kind is BatchKind.ACQUIRE:
             granted = self.leases.grant(batch.ops, results, now_ms)
             batch.end_attempt(ProposalOutcome.APPLIED, granted)
@@ -1090,14 +1032,14 @@ class Replica:
         """
         if work := self.machine.read_meter.work:
             if not self._read_work:
-                self._runtime.call_soon(self._reset_read_work)
+                self.runtime.call_soon(self._reset_read_work)
             self._read_work += work
 
     def _reset_read_work(self) -> None:
         self._read_work = 0
 
     def _resume_reads(self, batch: Batch, now_ms: int) -> None:
-        if batch.is_abandoned(self._runtime.now()):
+        if batch.is_abandoned(self.runtime.now()):
             batch.end_attempt(ProposalOutcome.NOT_APPLIED)
         else:
             self._read_work = 0
@@ -1148,7 +1090,7 @@ class Replica:
 
         The updates only improve eviction, so they are dropped if there is no leader.
         """
-        leader = self._topology.leaders[self.id]
+        leader = self.topology.leaders[self.id]
         for keys in self._recency.messages():
             connected = leader is not None and self._host.peers.connected(leader)
             if (
@@ -1164,7 +1106,7 @@ class Replica:
         """Start a leadership transfer. The batch ends when the transfer succeeds or fails."""
         if not self.raft.is_leader:
             batch.end_attempt(ProposalOutcome.NOT_APPLIED)
-        elif batch.target == self._topology.node:
+        elif batch.target == self.topology.node:
             batch.end_attempt(ProposalOutcome.APPLIED, Results([_OK]))
         else:
             self.raft.transfers.begin(batch.target or None)
@@ -1198,8 +1140,8 @@ class Replica:
         self._isolated(self._on_leadership)
 
     def _on_leadership(self) -> None:
-        if self.raft.is_leader and self._topology.leaders[self.id] != self._topology.node:
-            self._leader_since = self._runtime.now()
+        if self.raft.is_leader and self.topology.leaders[self.id] != self.topology.node:
+            self._leader_since = self.runtime.now()
         self._publish_leader()
         self.leases.update()
         self._update_epoch()
@@ -1208,7 +1150,7 @@ class Replica:
             self.demand.reset()
             self._reject_waiting()
             self.locks.expire_waiters(force=True)
-        self._schedule()
+        self.schedule()
         self._host.on_group_change(self.id)
         self._check_transfers()
 
@@ -1220,14 +1162,14 @@ class Replica:
         """
         if self.serves:
             leader = None if self.raft.no_leader_expected else self.raft.leader
-            self._topology.set_leader(self.id, leader)
+            self.topology.set_leader(self.id, leader)
 
     def set_serving(self, serves: bool) -> None:
         """Set whether client requests are routed to this replica."""
         self.serves, self.target_voters = serves, None
         self._publish_leader()
-        if not serves and self._topology.leaders[self.id] == self._topology.node:
-            self._topology.set_leader(self.id, None)
+        if not serves and self.topology.leaders[self.id] == self.topology.node:
+            self.topology.set_leader(self.id, None)
 
     def on_timer(self) -> None:
         """Run the Raft timers and periodic maintenance. Called every half heartbeat."""
@@ -1235,7 +1177,7 @@ class Replica:
         self.machine.cache.table.shrink(FREED_PER_TIMER)
         if buggify("entries moved in memory"):
             self.machine.cache.table.defragment(256)
-        self._schedule()
+        self.schedule()
         self.raft.on_timer()
         self._publish_leader()
         self._update_raft_metrics()
@@ -1264,7 +1206,7 @@ class Replica:
 
         They no longer count toward the router's queue limits, so they would accumulate.
         """
-        now = self._runtime.now()
+        now = self.runtime.now()
         for queue in (self._small, self._large, self.evaluator.prepares):
             if abandoned := [batch for batch in queue if batch.is_abandoned(now)]:
                 waiting = [batch for batch in queue if not batch.is_abandoned(now)]
@@ -1291,7 +1233,7 @@ class Replica:
         """
         if self.update_settings():
             return
-        if self.machine.settings.revision == self._topology.member_list.revision:
+        if self.machine.settings.revision == self.topology.member_list.revision:
             self.raft.reconfiguration.advance(self.target_voters if self._is_reserved() else None)
         if not self.raft.accepts_proposals:
             return  # a leadership transfer is in progress
@@ -1303,7 +1245,7 @@ class Replica:
             deadline = self.machine.next_deadline_ms()
             tail_bytes = sum([len(entry[0]) for entry in self.raft.log.entries[-2:]])
             expired = deadline is not None and deadline <= self.clock.now_ms()
-            if expired or (tail_bytes > self._options.max_idle_log_bytes and not self.raft.lag):
+            if expired or (tail_bytes > self.options.max_idle_log_bytes and not self.raft.lag):
                 self._propose(())
 
     @property
@@ -1360,7 +1302,7 @@ class Replica:
             return False
         if self._configuring is None:
             self._configure_next = True
-            self._schedule()
+            self.schedule()
         return True
 
     def _propose_settings(self) -> None:
@@ -1371,11 +1313,11 @@ class Replica:
             self._propose(batches)
 
     def _desired_settings(self) -> Configure:
-        settings, members = self.machine.settings, self._topology.member_list
+        settings, members = self.machine.settings, self.topology.member_list
         # Keep the share if an earlier leader had a newer list, or if there is no list yet.
         share_bytes = settings.share_bytes
         if not share_bytes or members.revision >= max(1, settings.revision):
-            share_bytes = self._topology.share_bytes(
+            share_bytes = self.topology.share_bytes(
                 (*self.raft.voters, *(self.target_voters or ()))
             )
         budgets = self._host.budgets
@@ -1435,7 +1377,12 @@ class Replica:
 
         ``Cache.reclaim`` frees the memory of the old state machine incrementally.
         """
-        self.install(Machine(table_type=self._options.table_type))
+        self.install(Machine(table_type=self.options.table_type))
+
+
+def _is_evaluated(op: object) -> bool:
+    """Return whether ``op`` is an ``Effects`` operation, or a ``Prepare`` that contains one."""
+    return type(op.part if type(op) is Prepare else op) is Effects
 
 
 def _must_not_evict(op: Op) -> bool:

@@ -53,6 +53,7 @@ from raftcache.cache.ops import (
 from raftcache.cluster.batches import (
     DECLINED,
     ENCODED_TOO_LARGE,
+    MAX_BATCH_REPLY_FACTOR,
     MUTATING_KINDS,
     PIPELINED_KINDS,
     Batch,
@@ -75,7 +76,6 @@ from raftcache.cluster.routing.forwarder import Forwarder
 from raftcache.cluster.routing.leader_hints import LeaderHints
 from raftcache.cluster.routing.rejections import MemoryRejections
 from raftcache.cluster.topology import Topology
-from raftcache.compat.redis.evaluation.large_replies import MAX_BATCH_REPLY_FACTOR
 from raftcache.config.limits import Limits
 from raftcache.raft.batching import Linger
 from raftcache.raft.proposals import ProposalOutcome

@@ -37,8 +37,8 @@ from raftcache.cache.ops import (
 from raftcache.cluster.batches import DECLINED, FinishCallback
 from raftcache.cluster.slots import SlotMap
 from raftcache.cluster.txn.coordinator import Coordinator, Transactions, TransactionVoters
+from raftcache.cluster.txn.evaluator import needs_all_groups
 from raftcache.cluster.txn.slices import split_by_group
-from raftcache.compat.redis.evaluation.cross_group import needs_all_groups
 from raftcache.runtime.buggify import buggify, mark
 
 _OK: Final = Status.OK
@@ -72,7 +72,7 @@ class Member:
         """The keys that the transaction locks, and its idempotency session if it has one."""
         self.evaluated = False
         """Whether the sequencer must evaluate the transaction itself, because its effects in one
-        group can depend on keys in another (see ``evaluation``).
+        group can depend on keys in another (see ``evaluator``).
         """
         self.may_wait = False
         """Whether the transaction may have to wait for clients to drop a written key from their

@@ -30,8 +30,8 @@ from raftcache.cluster.batches import (
 )
 from raftcache.cluster.txn.coordinator import STEP_TIMEOUT_S, Transactions, split_result
 from raftcache.cluster.txn.epochs import Epoch, Member
+from raftcache.cluster.txn.evaluator import CrossGroupEvaluator, needs_all_groups
 from raftcache.cluster.txn.slices import SLICE_BYTES, has_more_keys, is_long
-from raftcache.compat.redis.evaluation.cross_group import CrossGroupEvaluator, needs_all_groups
 from raftcache.raft.proposals import ProposalOutcome
 from raftcache.runtime.buggify import buggify, mark
 from raftcache.runtime.counters import SequencerCounters
@@ -207,8 +207,9 @@ class _Commit:
 class Sequencer:
     """A node's scheduler for cross-group transactions."""
 
-    def __init__(self, transactions: Transactions, evaluator: CrossGroupEvaluator) -> None:
-        self._transactions, self._evaluator = transactions, evaluator
+    def __init__(self, transactions: Transactions, near_prefixes: tuple[bytes, ...]) -> None:
+        self._transactions, self._near_prefixes = transactions, near_prefixes
+        self.evaluator = CrossGroupEvaluator()
         self._runtime, self._router = transactions.runtime, transactions.router
         self._slots = transactions.slots
         self.counters = SequencerCounters()
@@ -250,7 +251,7 @@ class Sequencer:
         """
         now, slots = self._runtime.now(), self._slots
         members = [Member(op, slots, len(batch.ops) == 1) for op in batch.ops]
-        for member in members if (prefixes := self._evaluator.near_prefixes) else ():
+        for member in members if (prefixes := self._near_prefixes) else ():
             if written_keys(member.op, prefixes):
                 member.parts, member.may_wait = None, True
         submission, start = _Submission(batch, now), 0
@@ -274,7 +275,7 @@ class Sequencer:
         """Start no further transactions."""
         self._pipelines = []
         self._end_epoch()
-        self._evaluator.close()
+        self.evaluator.close()
 
     # -- scheduling
 
@@ -483,7 +484,7 @@ class Sequencer:
 
         ops, on_end = [each.op for each in commit.members], partial(self._on_unlocked, commit)
         as_deadline = ExtensibleDeadline if commit.pipelines[0].submission.extensible else float
-        self._evaluator.begin(ops, as_deadline(commit.deadline), finish, on_end, renew)
+        self.evaluator.begin(ops, as_deadline(commit.deadline), finish, on_end, renew)
 
     def _run_alone(self, commit: _Commit) -> None:
         (member,) = commit.members

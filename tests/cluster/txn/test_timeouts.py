@@ -8,10 +8,10 @@ import pytest
 
 from raftcache.cache.ops import Atomic, Get, Result, Set, Status
 from raftcache.cluster.batches import ExtensibleDeadline
-from raftcache.cluster.replica.replica import Replica
 from raftcache.cluster.txn import coordinator
 from raftcache.compat.redis.evaluation import execute
 from raftcache.compat.redis.evaluation.cross_group_overlay import KeyReader
+from raftcache.compat.redis.evaluation.large_replies import ReplyBuilder
 from raftcache.compat.redis.server.plans import CHUNK_KEYS
 from tests.support.cache.overlay import call
 from tests.support.cluster.stage import Stage
@@ -30,14 +30,14 @@ def copy_slowly(
     stage.lead(0, "n1")
     stage.lead(1, "n2")
     stage.write(call("sadd", stage.key_of(1), b"a", b"b"))
-    build, node, results = Replica.build_replies, stage.node("n3"), list[Result]()
+    build, node, results = ReplyBuilder.write, stage.node("n3"), list[Result]()
     monkeypatch.setattr(execute, "_IMMEDIATE_EXPORT_BYTES", 0)
     monkeypatch.setattr(KeyReader, "has_replica", lambda reader, key: False)
     monkeypatch.setattr(stage.node("n1").router, "_replicas", {0: stage.node("n1").replicas[0]})
     monkeypatch.setattr(
-        Replica,
-        "build_replies",
-        lambda self, *args: self._runtime.call_later(SLOW_S, build, self, *args),
+        ReplyBuilder,
+        "write",
+        lambda self, *args: stage.node("n2").runtime.call_later(SLOW_S, build, self, *args),
     )
     op = call("sunionstore", stage.key_of(0), stage.key_of(1))
     node.sequence((op,), deadline_type(node.now() + TIMEOUT_S), results.extend)

@@ -20,13 +20,13 @@ from typing import Final
 from msgspec.msgpack import encode
 
 from raftcache.cache.ops import Idempotent, Query, Result
+from raftcache.cache.types.collection import WaitCondition
 from raftcache.cluster.messages import Wait, WaitUpdate, Wakeup, payload
 from raftcache.cluster.replica.replica import Replica
 from raftcache.cluster.routing.forwarder import REPLY_TIMEOUT_S
 from raftcache.cluster.routing.router import Router
 from raftcache.cluster.topology import Topology
 from raftcache.compat.redis.blocking.wait_queues import MAX_SILENCE_S, WaitQueues
-from raftcache.compat.redis.commands.blocking import WaitCondition
 from raftcache.raft.transport.peers import Peers
 from raftcache.runtime.buggify import buggify, mark
 from raftcache.runtime.callbacks import for_each

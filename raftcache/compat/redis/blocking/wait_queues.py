@@ -28,10 +28,12 @@ from raftcache.cache.engine.participant import all_keys
 from raftcache.cache.engine.registry import OPERATIONS, keys_used, needs_memory
 from raftcache.cache.errors import KeyLockedError
 from raftcache.cache.ops import Atomic, Execute, Idempotent, Restore, Result, Status
+from raftcache.cache.types.collection import WaitCondition
 from raftcache.cluster.batches import Batch, size_of
 from raftcache.cluster.messages import BatchKind, Wait, WaitUpdate, Wakeup
 from raftcache.cluster.replica.replica import Replica
-from raftcache.compat.redis.commands.blocking import WaitCondition, available, has_wrong_type
+from raftcache.compat.redis.commands.blocking import available, has_wrong_type
+from raftcache.compat.redis.evaluation.evaluator import CommandEvaluator
 from raftcache.compat.redis.evaluation.overlay import Overlay
 from raftcache.raft.proposals import ProposalOutcome
 from raftcache.runtime.buggify import buggify, mark
@@ -162,7 +164,9 @@ class WaitQueues:
         to.
         """
         replica.listen(self)
-        replica.evaluator.waiters = self
+        assert isinstance(replica.evaluator, CommandEvaluator)
+        self._evaluator = replica.evaluator
+        self._evaluator.waiters = self
 
     def __len__(self) -> int:
         return len(self._queued) + len(self._evaluated)
@@ -178,7 +182,7 @@ class WaitQueues:
         leader.
         """
         self._replica.unlisten(self)
-        self._replica.evaluator.waiters = None
+        self._evaluator.waiters = None
         for client in [*self._queued, *self._evaluated]:
             self._message_to(client).rejected = True
             self._withdraw(client)
@@ -486,7 +490,7 @@ class _Serving:
         overlay, result = self._overlay, None
         deferred, overlay.deferred = overlay.deferred, None
         try:
-            result = queues._replica.leases.evaluator(overlay)(op)
+            result = queues._evaluator.with_lease_check(overlay)(op)
             self._bytes += (size := len(result.value or b""))
             if not queued.delegated and (result.status is not Status.OK or size > MAX_SERVED_BYTES):
                 result = None  # the client's own read has a higher limit, and is sent in fragments

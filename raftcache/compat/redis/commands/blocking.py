@@ -12,11 +12,9 @@ from functools import partial
 from math import ceil
 from typing import Final
 
-import msgspec
-
 from raftcache.cache.errors import RedisError
 from raftcache.cache.ops import INT64_MAX
-from raftcache.cache.types.collection import Collection
+from raftcache.cache.types.collection import Collection, WaitCondition
 from raftcache.compat.redis.commands import Args, Keys, lists
 from raftcache.compat.redis.commands.encodings.floats import parse_double
 from raftcache.compat.redis.commands.lists import List
@@ -198,21 +196,6 @@ def expect(keys: Keys, args: Args) -> Reply:
 
 
 # -- wait conditions
-
-
-class WaitCondition(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """The condition that a blocked client waits for: elements become available in ``key``.
-
-    ``kind`` is the type number of the expected collection (``Collection.number``). For a stream,
-    the client waits for entries that have not been delivered to the consumer group ``group``. If
-    ``group`` is None, it waits for entries after the ID ``after``, which is in the binary form of
-    ``pack_id``.
-    """
-
-    key: bytes
-    kind: int
-    after: bytes = b""
-    group: bytes | None = None
 
 
 def has_wrong_type(value: object, condition: WaitCondition) -> bool:

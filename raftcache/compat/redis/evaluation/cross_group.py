@@ -30,23 +30,19 @@ from raftcache.cache.keyspace.table import Table
 from raftcache.cache.ops import (
     LIMITS,
     Atomic,
-    Call,
     Effects,
     Eval,
     Export,
     Idempotent,
     Inspect,
-    Move,
     Packed,
     Prepare,
     Result,
-    SetMany,
     Status,
 )
 from raftcache.cluster import packing
 from raftcache.cluster.batches import FinishCallback, extended, size_of
 from raftcache.cluster.replica.replica import Replica
-from raftcache.cluster.slots import SlotMap
 from raftcache.cluster.txn import coordinator
 from raftcache.cluster.txn.coordinator import (
     INDETERMINATE,
@@ -59,14 +55,14 @@ from raftcache.cluster.txn.coordinator import (
     outcome_of,
     votes_of,
 )
-from raftcache.cluster.txn.slices import SINGLE_KEY, SLICE_BYTES, SLICE_KEYS
+from raftcache.cluster.txn.evaluator import CrossGroupEvaluator, Renew
+from raftcache.cluster.txn.slices import SLICE_BYTES, SLICE_KEYS
 from raftcache.compat.redis.evaluation.cross_group_overlay import (
     ClusterOverlay,
     KeyReader,
     ReadFailedError,
     sleep,
 )
-from raftcache.compat.redis.evaluation.execute import reads_other_keys
 from raftcache.compat.redis.evaluation.overlay import Overlay
 from raftcache.runtime.buggify import buggify, mark
 
@@ -88,44 +84,12 @@ RENEWALS_PER_TIMEOUT: Final = 8
 ``default_timeout``.
 """
 
-Renew = Callable[[float], float]
-"""A function that extends the timeout of running operations and returns the new deadline.
-
-If the clients allow it, the timeout restarts and grows by the given number of seconds.
-"""
-
 _UNAVAILABLE: Final = Result(Status.UNAVAILABLE)
 _UNKNOWN: Final = Result(Status.UNKNOWN)
 _TRANSIENT: Final = INDETERMINATE | {Status.OK, Status.ABORTED}
 """The vote statuses that indicate a temporary problem, after which the operations are retried."""
 
 _log: Any = structlog.get_logger("raftcache.cluster")
-
-
-def needs_all_groups(op: Any, slots: SlotMap) -> bool:
-    """Return whether ``op`` must be evaluated on a view of all groups, instead of being split by
-    group.
-
-    This is the case if ``op`` has a script, or a command whose keys span groups or are only known
-    at run time.
-    """
-    op = op.op if type(op) is Idempotent else op
-    # The failure of ``MSETNX`` in one group aborts a transaction, unless that is independent.
-    independent = type(op) is Atomic and op.independent
-    ops = op.ops if type(op) is Atomic else (op,)
-    return not SINGLE_KEY.issuperset(map(type, ops)) and any(
-        type(each) in (Eval, Packed)
-        or (isinstance(each, Call) and reads_other_keys(each))
-        or (
-            (
-                isinstance(each, Move | Call)
-                or (type(each) is SetMany and each.only_new and independent)
-            )
-            and len({*slots.groups_of(keys_used(each))}) > 1
-        )
-        for each in ops
-        if type(each) not in SINGLE_KEY
-    )
 
 
 class EvaluationHost(Protocol):
@@ -138,7 +102,7 @@ class EvaluationHost(Protocol):
         ...
 
 
-class CrossGroupEvaluator:
+class CrossGroupCommandEvaluator(CrossGroupEvaluator):
     """The evaluator of commands and scripts whose keys span groups. Each node has one.
 
     Args:
@@ -163,21 +127,8 @@ class CrossGroupEvaluator:
         deadline: float,
         finish: FinishCallback,
         on_end: Callable[[], None],
-        renew: Renew = lambda extra_s: 0.0,
+        renew: Renew,
     ) -> None:
-        """Evaluate and commit one or more operations from the start of ``ops``, in order.
-
-        Each operation is atomic.
-
-        Args:
-            ops: ``Simple`` or ``Atomic`` operations, or a single ``Idempotent``.
-            finish: Receives the results of at least one operation. Their key versions are 0. The
-                remaining operations were not applied. If the first of several operations writes a
-                key in ``near_prefixes``, its result is ``LOCKED`` and it must be evaluated alone.
-            on_end: Called after ``finish``, once the groups have released their locks or have
-                failed to confirm that.
-        """
-
         def run() -> None:
             evaluation = _Evaluation(self, ops, deadline, renew)
             try:
@@ -198,7 +149,6 @@ class CrossGroupEvaluator:
         fiber.start()
 
     def close(self) -> None:
-        """Abandon the evaluations in progress. The groups' leaders recover their transactions."""
         for fiber in [*self._fibers]:
             fiber.cancel()
 
@@ -219,7 +169,7 @@ class _Evaluation:
     """One cross-group evaluation, with its retries. All methods except ``end`` run in a fiber."""
 
     def __init__(
-        self, owner: CrossGroupEvaluator, ops: Sequence[Any], deadline: float, renew: Renew
+        self, owner: CrossGroupCommandEvaluator, ops: Sequence[Any], deadline: float, renew: Renew
     ) -> None:
         self._renew = renew
         self._owner, self._transactions = owner, owner.transactions

@@ -25,7 +25,6 @@ from typing import Any, Final, Protocol
 
 from msgspec.structs import replace
 
-from raftcache.cache import Machine
 from raftcache.cache.command_batch import LIGHT, CommandBatch, Results, total_value_bytes
 from raftcache.cache.engine import staging
 from raftcache.cache.engine.cost import WorkEstimator
@@ -33,40 +32,41 @@ from raftcache.cache.engine.effects import rebase
 from raftcache.cache.engine.fiber import Fiber, checkpoint, wait
 from raftcache.cache.engine.participant import Lockable
 from raftcache.cache.engine.sessions import fingerprint
+from raftcache.cache.engine.written_keys import SINGLE_KEY
 from raftcache.cache.errors import CrossGroupError, KeyLockedError
 from raftcache.cache.ops import (
     POSTPONED,
     Atomic,
     Effects,
+    Eval,
     Op,
     Packed,
     Prepare,
     Result,
-    Stage,
     Status,
 )
 from raftcache.cluster import packing
-from raftcache.cluster.batches import ENCODED_TOO_LARGE, AttemptEnded, Batch, size_of, sub_batch
+from raftcache.cluster.batches import (
+    ENCODED_TOO_LARGE,
+    MAX_BATCH_REPLY_FACTOR,
+    AttemptEnded,
+    Batch,
+    size_of,
+    sub_batch,
+)
 from raftcache.cluster.messages import BatchKind
 from raftcache.cluster.replica import lock_table
-from raftcache.cluster.replica.demand import DemandTracker, entry_overhead
-from raftcache.cluster.replica.near_leases import NearLeases
+from raftcache.cluster.replica.demand import entry_overhead
+from raftcache.cluster.replica.evaluator import BUSY_S, Evaluator
+from raftcache.cluster.replica.replica import Replica
 from raftcache.compat.redis.commands.replies import resolve_placeholders
-from raftcache.compat.redis.evaluation.large_replies import MAX_BATCH_REPLY_FACTOR
+from raftcache.compat.redis.evaluation.large_replies import ReplyBuilder
 from raftcache.compat.redis.evaluation.overlay import Overlay, Savepoint, evaluate_prepare
 from raftcache.raft.proposals import ProposalOutcome
 from raftcache.runtime.buggify import buggify, mark
 from raftcache.runtime.callbacks import for_each, reraise
-from raftcache.runtime.counters import GroupMetrics
-from raftcache.runtime.effects import Runtime
 from raftcache.runtime.tick import Tick
 
-BUSY_S: Final = 0.25
-"""Time after which the leader counts as busy with a large command, if it is still evaluating the
-command or applying its log entry.
-
-Request timeouts are extended while the leader is busy.
-"""
 MAX_EVALUATION_S: Final = 0.02
 MAX_EVALUATION_WORK: Final = 8 * 1024 * 1024
 MAX_EVALUATION_BYTES: Final = 4 * 1024 * 1024
@@ -98,37 +98,11 @@ _APPLIED: Final = ProposalOutcome.APPLIED
 _NOT_APPLIED: Final = ProposalOutcome.NOT_APPLIED
 
 
-class Leader(Protocol):
-    """The replica interface that an ``Evaluator`` requires."""
+class EvaluatorHost(Protocol):
+    """The components that the evaluators of a node share."""
 
-    id: int
-    machine: Machine
-    metrics: GroupMetrics
-    locks: lock_table.LockTable
-    leases: NearLeases
-    demand: DemandTracker
-
-    def overlay(self) -> Overlay:
-        """Return a new overlay of the applied state, at the current time."""
-        ...
-
-    @property
-    def busy(self) -> bool:
-        """Whether the replica has been working on one large command for longer than ``BUSY_S``."""
-        ...
-
-    def propose_stage(self, stage: Stage, finish: Callable[[bool], None]) -> None:
-        """Propose a log entry that holds one chunk of a large command's effects.
-
-        ``finish`` is called with whether the group has stored the chunk.
-        """
-        ...
-
-    def build_replies(
-        self, replies: Sequence[Iterator[bytes]], finish: Callable[[Sequence[Result]], None]
-    ) -> None:
-        """Encode large replies incrementally, and call ``finish`` with one result for each."""
-        ...
+    run_script: Callable[[Eval, Overlay], Result]
+    reply_builder: ReplyBuilder
 
 
 class Serving(Protocol):
@@ -277,29 +251,18 @@ class _Evaluation:
             self.serving.end(outcome)
 
 
-class Evaluator:
-    """The queue of batches that a group's leader has to evaluate.
+class CommandEvaluator(Evaluator):
+    """The queue of batches that a group's leader has to evaluate."""
 
-    The replica calls ``start`` when no log entry is in flight, and proposes the batches that
-    ``finish`` returns once the evaluation is no longer ``suspended``.
+    blocked: list[_Pipeline]
 
-    Args:
-        schedule: Called when the replica may have something to propose.
-    """
-
-    def __init__(self, runtime: Runtime, leader: Leader, schedule: Callable[[], None]) -> None:
-        self._runtime, self._leader, self._schedule = runtime, leader, schedule
+    def __init__(self, host: EvaluatorHost, leader: Replica) -> None:
+        super().__init__()
+        self._host, self._leader = host, leader
+        self._runtime, self._schedule = leader.runtime, leader.schedule
+        self._epoch_ms = 0
         self._submissions: dict[_Submission, None] = {}
         self._runnable: deque[_Pipeline] = deque()
-        self.blocked: list[_Pipeline] = []
-        """The client pipelines that are waiting for a locked key."""
-        self.prepares: deque[Batch] = deque()
-        """Batches of two-phase commit ``Prepare`` operations that must be evaluated or logged in
-        chunks.
-
-        They are never evaluated together with ordinary commands, whose effects could invalidate
-        theirs. Evaluations of the two kinds alternate.
-        """
         self._prepares_next = False
         self._first_budgets: dict[bool, int] = {}
         """The memory budget at the first evaluation of the operations that are waiting for memory.
@@ -315,22 +278,13 @@ class Evaluator:
         """
         self.waiters: Waiters | None = None
         """The clients that are blocked on the group's keys, or None if there are none."""
-        self.active = False
-        """Whether there is work: operations to evaluate, or effects that have yet to be proposed.
-        """
 
     @property
     def started(self) -> bool:
-        """Whether an evaluation has been started, and ``finish`` has not been called for it yet."""
         return self._evaluation is not None
 
     @property
     def busy(self) -> bool:
-        """Whether the current command evaluation has run for longer than ``BUSY_S`` and is still
-        making progress.
-
-        Waiting for other nodes is not progress, because the leader may be partitioned.
-        """
         evaluation, now = self._evaluation, self._runtime.now()
         if evaluation is None or not evaluation.fiber.suspended or evaluation.fiber.idle:
             return False
@@ -339,19 +293,13 @@ class Evaluator:
 
     @property
     def suspended(self) -> bool:
-        """Whether an evaluation is paused before completion.
-
-        The ``schedule`` callback is called when it completes.
-        """
         return self._evaluation is not None and self._evaluation.fiber.suspended
 
     @property
     def operations(self) -> int:
-        """Approximate number of operations that are waiting to be evaluated."""
         return sum(len(each.ops) for each in self._submissions) + len(self.prepares)
 
     def submit(self, batch: Batch) -> None:
-        """Queue a batch of commands that the leader must evaluate (``BatchKind.EVALUATE``)."""
         if type(batch.ops[0]) is Prepare:  # such a batch holds nothing else
             self.prepares.append(batch)
         else:
@@ -363,10 +311,32 @@ class Evaluator:
             self._runnable += submission.pipelines
         self._update()
 
-    def stage(self, batch: Batch) -> None:
-        """Queue a batch of ``Prepare`` operations whose effects are too large for one log entry."""
-        self.prepares.append(batch)
-        self._update()
+    def claim(self, batch: Batch) -> bool:
+        if self.waiters and self.waiters.awaits(batch.ops):
+            # A write such as RENAME can make a key ready.
+            batch.pipelines = batch.pipeline_lengths() or [1] * len(batch.ops)
+            self.submit(batch)
+            return True
+        if batch.size > staging.STAGE_BYTES and _has_large_effects(batch):
+            self.prepares.append(batch)
+            self._update()
+            return True
+        return False
+
+    def complete_read(
+        self, batch: Batch, results: Results, long_replies: Sequence[Iterator[bytes]]
+    ) -> None:
+        def on_built(replies: Sequence[Result]) -> None:
+            resolved = [resolve_placeholders(each, replies) for each in results]
+            batch.end_attempt(_APPLIED, Results(resolved))
+
+        batch.working = True
+        self._build_replies(long_replies, on_built)
+
+    def _build_replies(
+        self, replies: Sequence[Iterator[bytes]], finish: Callable[[Sequence[Result]], None]
+    ) -> None:
+        self._host.reply_builder.write(replies, self._leader.options.max_response_bytes, finish)
 
     def _update(self) -> None:
         self.active = bool(self._runnable or self.prepares or self._evaluation)
@@ -374,8 +344,8 @@ class Evaluator:
 
     # -- evaluation
 
-    def start(self) -> None:
-        """Evaluate the operations for one log entry, or until the evaluation is suspended."""
+    def start(self, epoch_ms: int) -> None:
+        self._epoch_ms = epoch_ms
         evaluation = self._evaluation = _Evaluation(self._runtime.now())
         prepares = bool(self.prepares) and (self._prepares_next or not self._runnable)
         self._prepares_next = not prepares
@@ -391,6 +361,34 @@ class Evaluator:
         self._leader.metrics.evaluation_seconds.observe(self._runtime.now() - evaluation.started)
         self._schedule()
 
+    def _overlay(self) -> Overlay:
+        """Return a new overlay of the applied state, at the current time."""
+        now_ms, epoch_ms = self._leader.clock.now_ms(), self._epoch_ms
+        overlay = self._leader.machine.overlay(now_ms, epoch_ms, owns=self._owns)
+        overlay.run_script = self._host.run_script
+        return overlay
+
+    def _owns(self, key: bytes) -> bool:
+        return self._leader.topology.slots.group_of(key) == self._leader.id
+
+    def with_lease_check(self, overlay: Overlay) -> Callable[[Any], Result]:
+        """Return a wrapper for ``overlay.evaluate`` that delays writes to keys in near caches.
+
+        If an operation changes a key that a client may still have cached, the wrapper rolls the
+        operation back and raises ``KeyLockedError``. The caller must evaluate the operation again
+        once ``NearLeases.blocks`` returns False for the error's ``key``.
+        """
+        if not self._leader.machine.settings.near_cache_prefixes:
+            return overlay.evaluate
+        self._leader.leases.update()
+        return partial(self._evaluate_checked, overlay)
+
+    def _evaluate_checked(self, overlay: Overlay, op: Any) -> Result:
+        leases = self._leader.leases
+        if type(op) in SINGLE_KEY and not op.key.startswith(leases.prefixes):
+            return overlay.evaluate(op)
+        return overlay.evaluate_checked(op, leases.check_changes)
+
     def _is_full(self, evaluation: _Evaluation, work: int) -> bool:
         return evaluation.operations > 0 and (
             evaluation.operations >= MAX_EVALUATION_OPERATIONS
@@ -402,7 +400,7 @@ class Evaluator:
         )
 
     def _evaluate_pipelines(self, evaluation: _Evaluation) -> None:
-        overlay = self._leader.overlay()
+        overlay = self._overlay()
         # Operations that arrive from now on must not take effect at the overlay's earlier time.
         queue, self._runnable = self._runnable, deque()
         try:
@@ -500,7 +498,7 @@ class Evaluator:
         max_work = meter.work + MAX_EVALUATION_WORK // SLICES_PER_EVALUATION
         deadline = now() + MAX_EVALUATION_S / SLICES_PER_EVALUATION
         light: tuple[int, Savepoint] | None = None
-        evaluate = self._leader.leases.evaluator(overlay)
+        evaluate = self.with_lease_check(overlay)
         locked_at = -1
         if start + 1 < pipeline.stop and buggify("key in a pipeline presumed locked"):
             last_or_any = pipeline.stop - 1, self._runtime.random.randrange(start, pipeline.stop)
@@ -566,7 +564,7 @@ class Evaluator:
                     if batch.kind is BatchKind.WRITE:
                         admitted = leader.demand.admit(_growth_of(op), size_of(op))
                     else:
-                        overlay = leader.overlay()
+                        overlay = self._overlay()
                         logged = self._evaluate_prepare(overlay, logged)
                         work += overlay.work
                         admitted = self._admit(overlay, (), prepare=True)
@@ -614,12 +612,6 @@ class Evaluator:
     # -- proposal
 
     def finish(self) -> tuple[list[Batch], int]:
-        """End the evaluation that ``start`` began.
-
-        Returns:
-            The batches with which the next log entry must start, and the number of client
-            operations whose effects they contain.
-        """
         evaluation, self._evaluation = self._evaluation, None
         assert evaluation is not None
         self._isolated = max(0, self._isolated - 1)
@@ -718,7 +710,7 @@ class Evaluator:
         for pipeline in [each for each in pipelines if each.long_replies]:
             replies, pipeline.long_replies = pipeline.long_replies, ()
             pipeline.submission.batch.working = True
-            self._leader.build_replies(replies, partial(self._on_replies_built, pipeline))
+            self._build_replies(replies, partial(self._on_replies_built, pipeline))
         now = self._runtime.now()
         for pipeline in ready:
             submission, start, stop = pipeline.submission, pipeline.applied, pipeline.evaluated
@@ -834,7 +826,6 @@ class Evaluator:
     # -- events
 
     def blocked_by(self, holders: set[bytes]) -> list[Batch]:
-        """Return the batches that wait for a key locked by one of the transactions ``holders``."""
         locks = self._leader.machine.participant.locks
         return [
             each.submission.batch
@@ -843,7 +834,6 @@ class Evaluator:
         ]
 
     def release(self) -> None:
-        """Resume the client pipelines that were waiting for keys that are now unlocked."""
         locks, blocked, self.blocked = self._leader.machine.participant.locks, self.blocked, []
         for pipeline in blocked:
             if pipeline.submission.due:
@@ -860,7 +850,6 @@ class Evaluator:
         self._update()
 
     def on_timer(self) -> None:
-        """End the batches that have waited too long. Called every half heartbeat."""
         if not (self._submissions or self._evaluation or self.blocked):
             return
         now, evaluation = self._runtime.now(), self._evaluation
@@ -878,11 +867,6 @@ class Evaluator:
             self.release()
 
     def cancel(self, outcome: ProposalOutcome | None = None) -> None:
-        """Discard the current command evaluation, unless its effects have already been proposed.
-
-        Args:
-            outcome: The outcome with which its batches end. If it is None, they are retried.
-        """
         evaluation, self._evaluation = self._evaluation, None
         if evaluation is not None:
             evaluation.fiber.cancel()
@@ -891,11 +875,6 @@ class Evaluator:
             for_each(evaluation.prepared, lambda x: x.end_attempt(outcome or _NOT_APPLIED))
 
     def reject(self, outcome: ProposalOutcome) -> None:
-        """End all waiting batches, because this replica cannot propose their effects.
-
-        A batch that is partly applied ends with its results so far. A batch with effects in flight
-        ends when their outcome is known.
-        """
         self.cancel(outcome)
         now, prepares, submissions = self._runtime.now(), self.prepares, [*self._submissions]
         self._runnable, self.blocked, self.prepares, self.active = deque(), [], deque(), False
@@ -903,11 +882,6 @@ class Evaluator:
             submission.due = True
         for_each(submissions, lambda submission: self._end_if_due(submission, now, outcome))
         for_each(prepares, lambda batch: batch.end_attempt(outcome))
-
-
-def is_evaluated(op: object) -> bool:
-    """Return whether ``op`` is an ``Effects`` operation, or a ``Prepare`` that contains one."""
-    return type(op.part if type(op) is Prepare else op) is Effects
 
 
 def _end_serving(
@@ -926,7 +900,7 @@ def _growth_of(op: Op) -> int:
     return size_of(op) + entry_overhead(WorkEstimator(lambda _: 0).estimate(op))
 
 
-def has_large_effects(batch: Batch) -> bool:
+def _has_large_effects(batch: Batch) -> bool:
     """Return whether ``batch`` has a ``Prepare`` whose effects are too large for one log entry."""
     return bool(batch.ops.heavy) and any(map(staging.has_large_part, batch.ops))
 

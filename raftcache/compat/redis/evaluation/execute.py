@@ -105,7 +105,7 @@ def _keys(op: Call) -> Sequence[bytes]:
         return (op.key,)
 
 
-def reads_other_keys(op: Call) -> bool:
+def _reads_other_keys(op: Call) -> bool:
     """Return whether the command may read keys besides its declared ones, as ``SORT`` with ``BY``
     does.
     """
@@ -279,7 +279,13 @@ def _change_string(
     return replace(result, status=Status.OK, value=reply), effect
 
 
-@operation(ExecuteMany, multi_key=True, keys=_keys, needs_memory=_needs_memory)
+@operation(
+    ExecuteMany,
+    multi_key=True,
+    keys=_keys,
+    reads_other_keys=_reads_other_keys,
+    needs_memory=_needs_memory,
+)
 def _execute_many(transaction: Transaction, op: ExecuteMany) -> Result:
     cache, live = transaction.cache, transaction.live
     try:
@@ -313,7 +319,7 @@ def _execute_many(transaction: Transaction, op: ExecuteMany) -> Result:
     return Result(Status.OK, transaction.version(op.key), text)
 
 
-@operation(Query, multi_key=True, reads=True, keys=_keys)
+@operation(Query, multi_key=True, reads=True, keys=_keys, reads_other_keys=_reads_other_keys)
 def _query_in_transaction(transaction: Transaction, op: Query) -> Result:
     cache = transaction.cache
     return query(cache, op, transaction.live, cache.time_ms, transaction.long_replies)

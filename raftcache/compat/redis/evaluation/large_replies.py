@@ -13,14 +13,11 @@ from typing import Final
 
 from raftcache.cache.errors import RedisError
 from raftcache.cache.ops import Result, Status
+from raftcache.cluster.batches import MAX_BATCH_REPLY_FACTOR
 from raftcache.compat.redis.commands.replies import CollectionReply, ReservedReply
 from raftcache.compat.redis.evaluation.execute import HANDLER_BUGS, result_of_error
 from raftcache.runtime.tick import Tick
 
-MAX_BATCH_REPLY_FACTOR: Final = 4
-"""Maximum total size of the replies of one batch or log entry, as a multiple of
-``max_response_bytes``.
-"""
 ENCODING_FACTOR: Final = 3
 """Upper bound on the size of a collection's RESP encoding, as a multiple of its stored size."""
 EVALUATION_BYTES: Final = 64 * 1024

@@ -270,7 +270,7 @@ def test_effects_that_are_too_large_fail_only_their_command(
     stage: Stage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     key, leader = stage.key_of(0), leader_of(stage)
-    monkeypatch.setattr(leader, "_options", leader._options._replace(max_frame=1000))
+    monkeypatch.setattr(leader, "options", leader.options._replace(max_frame=1000))
     ops = [call("rpush", key, value) for value in (b"a", bytes(2000), b"c")]
     small, large, last = run(stage, stage.leader(0), *ops)
     assert (small.value, large.status, last.value) == (b":1\r\n", Status.LIMIT_EXCEEDED, b":2\r\n")

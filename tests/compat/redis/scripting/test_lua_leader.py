@@ -9,7 +9,7 @@ import pytest
 
 from raftcache.cache import Machine
 from raftcache.cluster import messages
-from raftcache.compat.redis.evaluation.evaluator import BUSY_S
+from raftcache.cluster.replica.evaluator import BUSY_S
 from raftcache.compat.redis.scripting.executor import ScriptCommands
 from tests.support.cluster.stage import Stage
 from tests.support.resp.simulated_client import Client

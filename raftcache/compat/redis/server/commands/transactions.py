@@ -38,6 +38,7 @@ from raftcache.cache.result_size import trim_results
 from raftcache.cluster import packing
 from raftcache.cluster.batches import keys_and_size
 from raftcache.cluster.txn.coordinator import cause_of, split_result
+from raftcache.cluster.txn.evaluator import needs_all_groups
 from raftcache.cluster.txn.sequencer import suits_sequencer
 from raftcache.cluster.txn.slices import SINGLE_KEY, can_be_split
 from raftcache.compat.redis.commands.spec import (
@@ -47,7 +48,6 @@ from raftcache.compat.redis.commands.spec import (
     PAIRS,
     CommandSpec,
 )
-from raftcache.compat.redis.evaluation.cross_group import needs_all_groups
 from raftcache.compat.redis.scripting.keyspace import KEYSPACE_COMMANDS
 from raftcache.compat.redis.scripting.outcomes import record_outcomes
 from raftcache.compat.redis.scripting.scripts import plan_keyspace_command

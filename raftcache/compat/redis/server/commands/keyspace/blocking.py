@@ -22,11 +22,12 @@ from itertools import chain
 from typing import Final, NamedTuple
 
 from raftcache.cache.ops import Atomic, Idempotent, Query, Result, Simple, Status
+from raftcache.cache.types.collection import WaitCondition
 from raftcache.cluster.batches import FinishCallback
 from raftcache.compat.redis.blocking.blocked_clients import Waiter
 from raftcache.compat.redis.blocking.wait_queues import memory_of
 from raftcache.compat.redis.commands import COMMANDS_BY_NAME, CommandSpec
-from raftcache.compat.redis.commands.blocking import WaitCondition, timeout_ms
+from raftcache.compat.redis.commands.blocking import timeout_ms
 from raftcache.compat.redis.commands.lists import List, is_left, parse_mpop
 from raftcache.compat.redis.commands.plans import render_call
 from raftcache.compat.redis.commands.sorted_sets.members import SortedSetPopArgs

@@ -1,0 +1,87 @@
+"""The sequencer's interface to the evaluation of Redis commands whose keys span groups."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Any
+
+from raftcache.cache.engine.registry import keys_used, spec_of
+from raftcache.cache.ops import (
+    Atomic,
+    Call,
+    Eval,
+    Idempotent,
+    Move,
+    Packed,
+    Result,
+    SetMany,
+    Status,
+)
+from raftcache.cluster.batches import FinishCallback
+from raftcache.cluster.slots import SlotMap
+from raftcache.cluster.txn.slices import SINGLE_KEY
+
+Renew = Callable[[float], float]
+"""A function that extends the timeout of running operations and returns the new deadline.
+
+If the clients allow it, the timeout restarts and grows by the given number of seconds.
+"""
+
+
+def needs_all_groups(op: Any, slots: SlotMap) -> bool:
+    """Return whether ``op`` must be evaluated on a view of all groups, instead of being split by
+    group.
+
+    This is the case if ``op`` has a script, or a command whose keys span groups or are only known
+    at run time.
+    """
+    op = op.op if type(op) is Idempotent else op
+    # The failure of ``MSETNX`` in one group aborts a transaction, unless that is independent.
+    independent = type(op) is Atomic and op.independent
+    ops = op.ops if type(op) is Atomic else (op,)
+    return not SINGLE_KEY.issuperset(map(type, ops)) and any(
+        type(each) in (Eval, Packed)
+        or spec_of(each).reads_other_keys(each)
+        or (
+            (
+                isinstance(each, Move | Call)
+                or (type(each) is SetMany and each.only_new and independent)
+            )
+            and len({*slots.groups_of(keys_used(each))}) > 1
+        )
+        for each in ops
+        if type(each) not in SINGLE_KEY
+    )
+
+
+class CrossGroupEvaluator:
+    """An evaluator of the operations that satisfy ``needs_all_groups``.
+
+    This base class rejects them as ``INVALID``. ``compat`` installs a subclass.
+    """
+
+    def begin(
+        self,
+        ops: Sequence[Any],
+        deadline: float,
+        finish: FinishCallback,
+        on_end: Callable[[], None],
+        renew: Renew,
+    ) -> None:
+        """Evaluate and commit one or more operations from the start of ``ops``, in order.
+
+        Each operation is atomic.
+
+        Args:
+            ops: ``Simple`` or ``Atomic`` operations, or a single ``Idempotent``.
+            finish: Receives the results of at least one operation. Their key versions are 0. The
+                remaining operations were not applied. If the first of several operations writes a
+                near-cacheable key, its result is ``LOCKED`` and it must be evaluated alone.
+            on_end: Called after ``finish``, once the groups have released their locks or have
+                failed to confirm that.
+        """
+        finish([Result(Status.INVALID)] * len(ops))
+        on_end()
+
+    def close(self) -> None:
+        """Abandon the evaluations in progress. The groups' leaders recover their transactions."""
