@@ -24,7 +24,7 @@ from .stats import (
 )
 
 PAGE = "docs/reference/benchmarks.md"
-RESULTS = "docs/reference/benchmarks.json"
+RESULTS = "benchmarks/benchmarks.json"
 IMAGES = "docs/images/benchmarks"
 README = "README.md"
 README_BEGIN = "<!-- begin: written by `make bench` -->\n"
@@ -398,7 +398,7 @@ class Page:
                 "Hardware: {cores} cores ({cpu}), {memory_gib} GiB".format(**results["machine"]),
                 "Software: Linux {kernel}, Python {python}, ".format(**results["machine"])
                 + software,
-                "Raw results of every round: [benchmarks.json](benchmarks.json)",
+                f"Raw results of every round: `{RESULTS}`",
             ),
             _wrap(f"""The last two columns are the shares of the CPU capacity that unrelated
                 processes and the hypervisor took. Above {MAX_BUSY_SHARE:.0%}, a section counts as
@@ -446,5 +446,6 @@ def write(results: Json, root: Path, readme: str) -> None:
         image.unlink()
     for name, arguments in page.charts.items():
         chart.draw(root / IMAGES / f"{name}.svg", *arguments)
+    (root / PAGE).parent.mkdir(parents=True, exist_ok=True)
     (root / PAGE).write_text(page.text)
     (root / README).write_text(render_readme(results, readme))
