@@ -40,12 +40,11 @@ import uvloop
 
 from raftcache.cache.ops import Get, Result, Set
 from raftcache.cli.serve import GC_THRESHOLDS
-from raftcache.compat.redis.server import RespServer
+from raftcache.compat.install import install
 from raftcache.config import Member, Settings
 from raftcache.node import Node
 from raftcache.runtime.effects import AsyncioRuntime, Listener
-from raftcache.server.http import HttpServer
-from raftcache.server.net.context import ServerContext
+from raftcache.server.frontends import FrontEnds
 from raftcache.tools.loadgen.protocols import DIALECTS, LoadRun
 from raftcache.tools.loadgen.workload import Workload, requests
 
@@ -139,7 +138,18 @@ class InProcessRuntime(AsyncioRuntime):
         return cast(asyncio.Transport, ends[0])
 
 
-async def start(groups: int, spread: bool, slowdown: int, data: Path | None) -> list[Node]:
+class BenchmarkNode(Node):
+    """A node whose servers are not bound to any address."""
+
+    def __init__(self, settings: Settings, runtime: InProcessRuntime) -> None:
+        super().__init__(settings, runtime)
+        front_ends = FrontEnds(self, settings, self.metrics, native=self.native)
+        install(self, front_ends)
+        self.servers = front_ends.context.servers
+        self.open()
+
+
+async def start(groups: int, spread: bool, slowdown: int, data: Path | None) -> list[BenchmarkNode]:
     """Start three nodes and return them once leaders are in place.
 
     Args:
@@ -151,7 +161,7 @@ async def start(groups: int, spread: bool, slowdown: int, data: Path | None) -> 
         Member(id=f"n{i}", peer=f"127.0.0.1:{i}", http=f"127.0.0.1:{i + 10}") for i in (1, 2, 3)
     ]
     nodes = [
-        Node(
+        BenchmarkNode(
             Settings(
                 node=member.id,
                 members=members,
@@ -175,7 +185,7 @@ async def start(groups: int, spread: bool, slowdown: int, data: Path | None) -> 
     for group in range(groups):
         leader = first.topology.placement[group][0] if spread else first.name
         while first.topology.leaders[group] != leader:
-            await first.transfer(group, leader, first.now() + 5.0)
+            await first.balancer.transfer(group, leader, first.now() + 5.0)
             await asyncio.sleep(0.02)
     return nodes
 
@@ -234,21 +244,14 @@ class SocketClients:
             await loop.create_connection(lambda: self._dialect.client(self._run), HOST, port)
 
 
-async def start_server(node: Node, protocol: str) -> int:
-    """Start the HTTP or RESP server of ``node`` and return its port."""
-    context = ServerContext(node, node.settings)
-    if protocol == "http":
-        return await HttpServer(context, node.metrics.front_end("http")).start(HOST, 0)
-    redis = RespServer(context, node.metrics.resp)
-    return await redis.start(HOST, 0)
-
-
-async def start_load(node: Node, args: argparse.Namespace) -> DirectClients | SocketClients:
+async def start_load(
+    node: BenchmarkNode, args: argparse.Namespace
+) -> DirectClients | SocketClients:
     """Start the clients that the command-line options select."""
     if args.protocol == "none":
         return DirectClients(node, args.op, args.pipeline, args.clients)
     load = SocketClients(args.protocol, args.op, args.pipeline)
-    await load.start(await start_server(node, args.protocol), args.clients)
+    await load.start(await node.servers[args.protocol].start(HOST, 0), args.clients)
     return load
 
 

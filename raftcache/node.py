@@ -1,8 +1,8 @@
 """A cluster node, assembled from its components.
 
-``Node`` constructs the components in dependency order, and then dispatches timer ticks, peer
-messages, connection events and client requests to them. ``server.frontends`` provides the client
-listeners, and ``cli.process`` runs the node as a process.
+``Node`` constructs the components in dependency order and passes client requests to them.
+``cluster.dispatch`` delivers timer ticks, peer messages and connection events. ``server.frontends``
+provides the client listeners, and ``cli.process`` runs the node as a process.
 """
 
 from __future__ import annotations
@@ -20,73 +20,30 @@ from raftcache.cache.keyspace.table import DEFAULT_TABLE, Table
 from raftcache.cache.ops import (
     Atomic,
     Configure,
-    Eval,
     Get,
     Idempotent,
     Read,
     ReadUnchanged,
     Result,
-    Status,
     Write,
 )
 from raftcache.cluster.backup.coordinator import BackupCoordinator
 from raftcache.cluster.batches import Callers, FinishCallback
 from raftcache.cluster.control.agreement import SettingsAgreement
-from raftcache.cluster.control.bootstrap import Bootstrap, BootstrapResult
+from raftcache.cluster.control.bootstrap import Bootstrap
 from raftcache.cluster.control.controller import Controller
-from raftcache.cluster.control.decommission import RemovalClient, check_members
+from raftcache.cluster.control.decommission import RemovalClient
+from raftcache.cluster.control.forced_recovery import ForcedRecovery
 from raftcache.cluster.control.leader_balancer import LeaderBalancer
 from raftcache.cluster.control.reports import Reports
 from raftcache.cluster.control.shutdown import GracefulStop
+from raftcache.cluster.dispatch import Dispatcher, NodeEvent, handles
 from raftcache.cluster.hint_file import HintFile
 from raftcache.cluster.memory_pressure import MemoryPressure
 from raftcache.cluster.messages import (
-    Allocation,
-    BackupReply,
-    BackupRequest,
     BatchKind,
-    BootstrapQuery,
-    BootstrapReply,
-    Changes,
     ClientAddresses,
-    FeedRequest,
-    Forward,
-    ForwardReply,
-    Fragment,
-    HistoryPage,
-    HistoryRequest,
-    InProgress,
-    LastPublished,
-    ListConfirmed,
-    LoadReport,
     NodeReport,
-    NodeStatistics,
-    PinLeader,
-    PublishRequest,
-    RebalancePlan,
-    ReleaseLeases,
-    RemoveReply,
-    RemoveRequest,
-    RevocationAck,
-    RevokeCopies,
-    ScriptReply,
-    ScriptRequest,
-    ScriptUpdate,
-    SentinelNames,
-    ShutdownQuery,
-    ShutdownReply,
-    SubscriptionsReply,
-    SubscriptionsRequest,
-    TimeReply,
-    TimeRequest,
-    Touches,
-    UsersAck,
-    UsersChanged,
-    UsersReply,
-    UsersRequest,
-    WaitUpdate,
-    Wakeup,
-    WatchedGroups,
     decode_payload,
     payload,
 )
@@ -98,28 +55,18 @@ from raftcache.cluster.replica.near_holders import NearHolders
 from raftcache.cluster.replica.replica import Replica, ReplicaOptions
 from raftcache.cluster.replica.reserve import MemoryReserve
 from raftcache.cluster.replica.touches import TokenBucket
-from raftcache.cluster.routing.client_memory import ClientMemory
 from raftcache.cluster.routing.exactly_once import ExactlyOnce
 from raftcache.cluster.routing.router import Router
-from raftcache.cluster.service import ClusterStatus, Consistency, Overview
+from raftcache.cluster.service import Consistency
 from raftcache.cluster.status import StatusReporter
+from raftcache.cluster.status_schema import ClusterStatus
 from raftcache.cluster.topology import Topology
 from raftcache.cluster.txn.coordinator import Transactions, combine_atomic, split_result
 from raftcache.cluster.txn.sequencer import Sequencer
 from raftcache.cluster.watch.watchers import Watches
-from raftcache.compat.redis.blocking.blocked_clients import BlockedClients
-from raftcache.compat.redis.evaluation.cross_group import CrossGroupCommandEvaluator
-from raftcache.compat.redis.evaluation.evaluator import CommandEvaluator
-from raftcache.compat.redis.evaluation.large_replies import ReplyBuilder
-from raftcache.compat.redis.evaluation.overlay import Overlay
-from raftcache.compat.redis.pubsub.changefeed import ChangeFeeds
-from raftcache.compat.redis.pubsub.channels import Channels
-from raftcache.compat.redis.scripting.script_cache import ScriptStore
-from raftcache.compat.redis.sentinel_names import ServiceNames
 from raftcache.config import Settings, split_address
 from raftcache.config.memory import capacity_bytes, reserve_bytes
 from raftcache.native import ENABLED
-from raftcache.raft.configuration import Configuration
 from raftcache.raft.log import Log
 from raftcache.raft.log_entries import CORRUPTION_REMEDY, CorruptDataError
 from raftcache.raft.member_list import BootstrapConfig, NodeProfile
@@ -186,9 +133,9 @@ class Node:
         or ``colocate_prefixes`` setting is incompatible with the cluster's.
         """
         self._credentials = NodeCredentials(runtime, settings, self._on_credentials)
-        self._data = self._open_data()
+        self.data = self._open_data()
         self.bootstrap_config = (
-            self.identity.layout if self._data is None else self._data.bootstrap_config
+            self.identity.layout if self.data is None else self.data.bootstrap_config
         )
         self.topology = topology = Topology(
             self._profile(), settings.members, self.bootstrap_config
@@ -228,6 +175,7 @@ class Node:
         self.budgets = self.controller.budgets
         self.removals = RemovalClient(runtime, peers, topology, self.controller.on_remove)
         self.router = Router(runtime, peers, topology, self.replicas, self.group_metrics, settings)
+        self.client_memory = self.router.memory
         self.router.rejections.would_fit = self.budgets.would_fit
         self.transactions = Transactions(runtime, topology.slots, self.replicas, self.router)
         self.sequencer = Sequencer(self.transactions, near_prefixes)
@@ -236,31 +184,22 @@ class Node:
         manager = self.replica_manager
         self.reserve = MemoryReserve(runtime, settings, manager.replicas, manager.deleted)
         self.reserve.abort_backups = self.backups.frozen.abort_all
-        self.waits = BlockedClients(runtime, peers, topology, self.replicas, self.router)
         self.exactly_once = ExactlyOnce(runtime, settings.idempotency_key_ttl, self._attempt_once)
         self.balancer = LeaderBalancer(
-            runtime, peers, topology, self.replicas, settings.leader_placement
+            runtime, peers, topology, self.replicas, settings.leader_placement, self.router.transfer
         )
-        file = None if self._data is None else HintFile(runtime, self._data.scripts)
-        self.scripts = ScriptStore(runtime, peers, file)
-        file = None if self._data is None else HintFile(runtime, self._data.users)
+        file = None if self.data is None else HintFile(runtime, self.data.users)
         dependencies = UserStoreDependencies(
             runtime, peers, self.router, self.replicas, topology, self.clock
         )
         self.users = UserStore(dependencies, settings, file)
         self.controller.awaited_members = self.users.awaited_members
-        self.names = ServiceNames(peers)
-        self.channels = Channels(runtime, peers, topology)
-        self.feeds = ChangeFeeds(self, self.reports, self.channels.subscriptions, settings)
         self.watches = Watches(self, settings)
-        self.run_script: Callable[[Eval, Overlay], Result] = lambda op, _: Result(Status.INVALID)
-        self.reply_builder = ReplyBuilder(runtime.tick, settings.max_memory_clients // 4)
-        self.replica_manager.make_evaluator = partial(CommandEvaluator, self)
-        self.sequencer.evaluator = CrossGroupCommandEvaluator(
-            self.transactions, self.replicas, self, near_prefixes
-        )
         self.client_memory.sources.append(self._shared_client_bytes)
-        self._status = StatusReporter(self)
+        self.forced_recovery = ForcedRecovery(
+            peers, topology, manager, self.reports, self.bootstrapper
+        )
+        self.reporter = StatusReporter(self)
         self.metrics = Metrics(self.status, self.group_metrics)
         self.metrics.watch = self.watches.counters
         self.metrics.near_cache = self.holders.counters
@@ -269,7 +208,7 @@ class Node:
             self.metrics.certificates["peer_cert_file"] = self._credentials.expires_at
         self.memory_pressure = MemoryPressure(runtime.now, self.replicas, self.group_metrics)
         self.overviews = OverviewCollector(
-            self, self._status, self.memory_pressure, self.metrics.traffic_summary
+            self, self.reporter, self.memory_pressure, self.metrics.traffic_summary
         )
         self.graceful_stop = GracefulStop(
             settings,
@@ -284,32 +223,45 @@ class Node:
             self.sequencer.busy and self.router.leaders.select_sequencer() is not None
         )
         self._timer: Cancellable | None = None
-        try:
-            self._open_replicas()
-        except Exception:
-            if self._data is not None:
-                self._data.close()  # a WAL write in flight must not reach groups that never opened
-            raise
+        self.dispatcher = Dispatcher()
+        self.dispatcher.register(
+            self,
+            self.graceful_stop,
+            self.reports,
+            self.bootstrapper,
+            self.agreement,
+            self.controller,
+            self.budgets,
+            self.removals,
+            self.replica_manager,
+            self.reserve,
+            self.forced_recovery,
+            self.clock,
+            self.router,
+            self.router.forwarder,
+            self.transactions,
+            self.sequencer,
+            self.backups,
+            self.backups.frozen,
+            self.users,
+            self.holders,
+            self.reporter,
+            self.watches,
+            self.watches.recorder,
+            self.overviews,
+            self.balancer,
+            self.balancer.preferred,
+        )
 
     @property
     def native(self) -> bool:
         """Whether the C extension is in use."""
         return ENABLED
 
-    @property
-    def client_memory(self) -> ClientMemory:
-        """The tracker of client memory that is not in connection buffers, such as large results in
-        flight.
-        """
-        return self.router.memory
-
     def _shared_client_bytes(self) -> int:
         indexes = (replica.machine.cache.index for replica in self.replicas.values())
         return (
             sum(index.memory for index in indexes if index is not None)
-            + self.reply_builder.held_bytes
-            + self.channels.subscriptions.queued_bytes
-            + self.waits.remote_bytes
             + self.watches.queued_bytes
             + self.holders.queued_bytes
         )
@@ -366,9 +318,9 @@ class Node:
             self.bootstrap_config.colocate_prefixes,
             settings.peer_allowed_names,
         )
-        if self._data is None:
+        if self.data is None:
             return Peers(self.runtime, options, self)
-        file = self._data.members
+        file = self.data.members
         peers = Peers(self.runtime, options, self, file.state, file.write_soon, file.when_durable)
         # The new incarnation must be on disk before any other node learns of it.
         file.write(peers.membership.state)
@@ -398,11 +350,11 @@ class Node:
             raise ReleaseError(cluster_version.describe_mismatch(self.name, __version__, needed))
         if membership.member_list.revision:
             topology.set_member_list(membership.member_list)
-        if self._data is not None:
-            file = HintFile(self.runtime, self._data.placement)
+        if self.data is not None:
+            file = HintFile(self.runtime, self.data.placement)
             topology.persist_to(file, read=bool(membership.cluster_id))
         for group, voters in enumerate(topology.placement):
-            stored = self._data is not None and group in self._data.groups
+            stored = self.data is not None and group in self.data.groups
             if stored or (self.name in voters and not membership.cluster_id):
                 self.replica_manager.add(group)
         logs = (replica.raft.log for replica in self.replica_manager.replicas.values())
@@ -419,11 +371,11 @@ class Node:
 
     def delete_replica(self, group: int) -> None:
         del self.peers.groups[group]
-        if self._data is not None:
-            self._data.remove(group)
+        if self.data is not None:
+            self.data.remove(group)
 
     def _open_log(self, group: int) -> Log:
-        return Log() if self._data is None else self._data.group_log(group)
+        return Log() if self.data is None else self.data.group_log(group)
 
     def _replica_options(self) -> ReplicaOptions:
         settings = self.settings
@@ -465,9 +417,23 @@ class Node:
         )
 
     def _disk_writable(self) -> bool:
-        return self._data is None or self._data.wal.disk_writable
+        return self.data is None or self.data.wal.disk_writable
 
     # -- lifecycle
+
+    def open(self) -> None:
+        """Open the replicas. Call after ``compat.install`` and before ``start``.
+
+        Raises:
+            CorruptDataError: The stored data is damaged.
+            ReleaseError: The data requires a different release.
+        """
+        try:
+            self._open_replicas()
+        except Exception:
+            if self.data is not None:
+                self.data.close()  # a WAL write in flight must not reach groups that never opened
+            raise
 
     async def start(self) -> None:
         """Connect to the other nodes and start participating in the groups.
@@ -491,44 +457,19 @@ class Node:
         self.balancer.stopping = True
         if self._timer is not None:
             self._timer.cancel()
-        self.bootstrapper.close()
-        self.reports.close()
-        self.router.close()
-        self.sequencer.close()
-        self.channels.close()
+        self.dispatcher.emit(NodeEvent.CLOSE)
         self._credentials.stop()
         self.peers.stop()
         for replica in self.replica_manager.replicas.values():
             replica.close()
-        if self._data is not None:
-            self._data.close()
+        if self.data is not None:
+            self.data.close()
 
     def _on_timer(self) -> None:
         """Run the timers of all components, every half heartbeat."""
         self._timer = self.runtime.call_later(self.settings.heartbeat_interval / 2, self._on_timer)
         self.replica_manager.enforce_epochs()
-        self.reports.on_timer()
-        self.bootstrapper.on_timer()
-        self.agreement.on_timer()
-        self.controller.on_timer()
-        self.replica_manager.on_timer()
-        self.reserve.on_timer()
-        if self.peers.survivor and not any(
-            r.raft.recovery.survivor for r in self.replicas.values()
-        ):
-            self.peers.survivor = False
-        self.clock.on_timer()
-        self.router.on_timer()
-        self.transactions.on_timer()
-        self.sequencer.on_timer()
-        self.backups.frozen.on_timer()
-        self.waits.on_timer()
-        self.users.on_timer()
-        self.channels.on_timer()
-        self.feeds.on_timer()
-        self._status.on_timer()
-        self.watches.on_timer()
-        self.overviews.on_timer()
+        self.dispatcher.emit(NodeEvent.TIMER)
         self.balancer.on_timer(
             self.router.total_operations,
             self.metrics.resp.routed,
@@ -560,96 +501,14 @@ class Node:
         Raises:
             WireError: The message is malformed.
         """
-        match decode_payload(message.data):
-            case Forward() as body:
-                self.router.on_forward(node, body)
-            case ForwardReply() as body:
-                self.router.on_reply(node, body)
-            case Fragment() as body:
-                self.router.forwarder.on_fragment(node, body)
-            case InProgress() as body:
-                self.router.forwarder.on_in_progress(node, body)
-            case WaitUpdate() as body:
-                self.waits.on_wait_update(node, body)
-            case Wakeup() as body:
-                self.waits.on_wakeup(node, body)
-            case (RevokeCopies() | RevocationAck() | ReleaseLeases()) as body:
-                self.holders.on_message(node, body)
-            case Touches() as body:
-                if body.group in self.replicas:
-                    self.replicas[body.group].touch(body.keys)
-            case LoadReport() as body:
-                self.balancer.preferred.on_load_report(node, body)
-            case PinLeader() as body:
-                self.balancer.pin(body.group)
-            case ScriptUpdate() as body:
-                self.scripts.on_update(body)
-            case ScriptRequest() as body:
-                self.scripts.on_request(node, body)
-            case ScriptReply() as body:
-                self.scripts.on_reply(node, body)
-            case SentinelNames() as body:
-                self.names.on_update(body)
-            case UsersRequest() as body:
-                self.users.on_request(node, body)
-            case UsersReply() as body:
-                self.users.on_reply(node, body)
-            case UsersChanged() as body:
-                self.users.on_changed(node, body)
-            case UsersAck() as body:
-                self.users.on_ack(node, body)
-            case ClientAddresses() as body:
-                self.topology.set_ports(node, body)
-            case PublishRequest() as body:
-                self.channels.on_publish_request(node, body)
-            case SubscriptionsReply() as body:
-                self.channels.on_reply(node, body)
-            case SubscriptionsRequest() as body:
-                self.channels.on_query(node, body)
-            case LastPublished() as body:
-                self.channels.on_last_published(node, body)
-            case FeedRequest() as body:
-                self.feeds.on_feed_request(node, body)
-            case Changes() as body:
-                self.feeds.on_remote_changes(node, body)
-            case WatchedGroups() as body:
-                self.watches.recorder.on_watched_groups(node, body)
-            case HistoryRequest() as body:
-                self.watches.recorder.on_request(node, body)
-            case HistoryPage() as body:
-                self.watches.recorder.on_page(node, body)
-            case TimeRequest() as body:
-                self.clock.on_request(node, body)
-            case TimeReply() as body:
-                self.clock.on_reply(body)
-            case NodeStatistics() as body:
-                self.overviews.on_load(node, body)
-            case NodeReport() as body:
-                self._on_report(node, body)
-            case BootstrapQuery():
-                self.peers.send(node, payload(self.bootstrapper.reply()))
-            case BootstrapReply() as body:
-                self.bootstrapper.on_reply(node, body)
-            case ListConfirmed():
-                self.bootstrapper.on_decided()
-            case RebalancePlan() as body:
-                self.controller.on_plan(body)
-            case Allocation() as body:
-                self.budgets.on_allocation(body)
-            case RemoveRequest() as body:
-                if (reply := self.controller.on_remove(body)) is not None:
-                    self.peers.send(node, payload(reply))
-            case RemoveReply() as body:
-                self.removals.on_reply(body)
-            case BackupRequest() as body:
-                self.backups.on_request(node, body)
-            case BackupReply() as body:
-                self.backups.on_reply(node, body)
-            case ShutdownQuery():
-                self.peers.send(node, payload(self.graceful_stop.on_shutdown_query(node)))
-            case ShutdownReply() as body:
-                self.graceful_stop.on_reply(node, body)
+        if (reply := self.dispatcher.deliver(node, decode_payload(message.data))) is not None:
+            self.peers.send(node, payload(reply))
 
+    @handles(ClientAddresses)
+    def _on_client_addresses(self, node: str, addresses: ClientAddresses) -> None:
+        self.topology.set_ports(node, addresses)
+
+    @handles(NodeReport)
     def _on_report(self, node: str, report: NodeReport) -> None:
         self.reports.on_report(node, report)
         self.replica_manager.enforce_epochs()
@@ -669,7 +528,7 @@ class Node:
         if before != [*self.topology.listed]:
             _log.info("cluster membership changed", members=[*self.topology.listed])
         if self.name in before and self.name not in self.topology.listed:
-            reason = self._status.non_member_reason(was_member=True)
+            reason = self.reporter.non_member_reason(was_member=True)
             _log.info("no longer a cluster member", reason=reason)
         options = self._replica_options().raft
         for replica in self.replica_manager.replicas.values():
@@ -692,15 +551,8 @@ class Node:
         _log.info("peer connected", peer=node)
         if node not in self.topology.listed:
             self.topology.on_join(node, self.peers.host_of(node))
-        self.peers.send(node, payload(self.scripts.full_update()))
-        self.peers.send(node, payload(self.names.full_update()))
         self.peers.send(node, payload(self._ports))
-        self.users.on_up(node)
-        self.reports.on_up(node)
-        self.graceful_stop.on_up(node)
-        self.clock.on_up(node)
-        self.channels.on_up(node)
-        self.watches.recorder.on_up(node)
+        self.dispatcher.emit(NodeEvent.PEER_UP, node)
         for replica in self.replica_manager.replicas.values():
             replica.raft.on_up(node)
             replica.on_peer_connected()
@@ -710,17 +562,7 @@ class Node:
         _log.info("peer disconnected", peer=node)
         for replica in self.replica_manager.replicas.values():
             replica.raft.on_down(node)
-        self.graceful_stop.on_down(node)
-        self.reports.on_down(node)
-        self.users.on_down(node)
-        self.router.on_down(node)
-        self.waits.on_down(node)
-        self.backups.on_down(node)
-        self.balancer.preferred.on_down(node)
-        self.overviews.on_down(node)
-        self.channels.on_down(node)
-        self.feeds.on_down(node)
-        self.watches.recorder.on_down(node)
+        self.dispatcher.emit(NodeEvent.PEER_DOWN, node)
 
     def on_congested(self, node: str, congested: bool) -> None:
         """Notify all components of whether the connection to ``node`` is congested (its send buffer
@@ -728,10 +570,7 @@ class Node:
         """
         for replica in self.replica_manager.replicas.values():
             replica.raft.on_congested(node, congested)
-        self.router.forwarder.on_congested(node, congested)
-        self.channels.on_congested(node, congested)
-        self.feeds.on_congested(node, congested)
-        self.watches.recorder.on_congested(node, congested)
+        self.dispatcher.emit(NodeEvent.CONGESTION, node, congested)
 
     def on_incarnation_acked(self) -> None:
         """Allow the replicas to vote and to acknowledge log entries.
@@ -873,102 +712,8 @@ class Node:
         groups = self.replicas or range(self.topology.groups)
         return all(map(self.router.leaders.no_leader_expected, groups))
 
-    def advertised_leader(self, group: int) -> str | None:
-        return self.balancer.advertised_leader(group)
-
-    def advertised_groups(self, *, recently: bool = False) -> Sequence[int]:
-        return self.balancer.advertised_groups(recently=recently)
-
-    def cluster_id(self) -> str:
-        return self._status.cluster_id()
-
     def status(self) -> ClusterStatus:
-        return self._status.status()
+        return self.reporter.status()
 
     def not_ready_reason(self) -> str | None:
-        return self._status.not_ready_reason()
-
-    def under_replication_reason(self) -> str | None:
-        return self._status.under_replication_reason()
-
-    def can_become_ready(self) -> bool:
-        """Return whether this node is expected to become ready on its own, without operator
-        action.
-        """
-        have_leaders = bool(self.replicas) and all(
-            x.raft.has_leader for x in self.replicas.values()
-        )
-        moving = self.controller.plan.move is not None
-        return (have_leaders or moving) and self.agreement.memory_conflict() is None
-
-    def overview(self) -> Overview:
-        return self.overviews.overview()
-
-    def transfer(self, group: int, target: str | None, deadline: float) -> asyncio.Future[Result]:
-        future, finish = self._future()
-        nodes = self.topology.placement[group] if 0 <= group < self.topology.groups else ()
-        if not nodes or (target is not None and target not in nodes):
-            finish((Result(Status.NOT_FOUND),))
-        else:
-            if target == self.name:
-                self.balancer.pin(group)
-            elif target is not None:
-                self.peers.send(target, payload(PinLeader(group)))
-            self.router.transfer(group, target or "", deadline, finish)
-        return future
-
-    def bootstrap(self, deadline: float) -> asyncio.Future[BootstrapResult]:
-        return self.bootstrapper.request(deadline)
-
-    def skip_entry(self, group: int, index: int, *, keep_partial: bool, force: bool) -> None:
-        replica = self.replica_manager.replicas.get(group)
-        if replica is None:
-            raise ValueError(f"{self.name} has no replica of group {group}")
-        replica.raft.fail_stop.propose_skip(index, keep_partial=keep_partial, force=force)
-
-    def no_cluster_reason(self) -> str | None:
-        return None if self.peers.membership.cluster_id else self.bootstrapper.pending_reason
-
-    def remove_nodes(
-        self, request: RemoveRequest, deadline: float
-    ) -> asyncio.Future[RemoveReply | None]:
-        return self.removals.submit(request, deadline)
-
-    def groups_to_recover(self, tokens: Sequence[str]) -> list[int]:
-        valid = self._status.recovery_tokens()
-        if any(token not in valid for token in tokens):
-            raise ValueError(
-                f"recovery was not forced: the state of {self.name} has changed since the tokens"
-                " were issued, and an earlier request may have succeeded. Check `raftcache status`"
-            )
-        return [valid[token] for token in tokens]
-
-    def force_recovery(self, without: Sequence[str] = (), only: Sequence[int] = ()) -> list[int]:
-        if not self.peers.id_stored:
-            raise ValueError(self.bootstrapper.pending_reason or "this node has no cluster id yet")
-        if reason := check_members(without, [*self.topology.listed]):
-            raise ValueError(reason)
-        if self.name in without:
-            raise ValueError(
-                f"cannot exclude {self.name}, which received this request: send it to a node that"
-                " remains"
-            )
-        selected = [group for group in range(self.topology.groups) if group in only or not only]
-        groups = [group for group in selected if self._force_recover_group(group, without)]
-        if groups:
-            _log.warning("forcing recovery from local data at operator request", groups=groups)
-            self.peers.survivor = True
-        return groups
-
-    def _force_recover_group(self, group: int, without: Sequence[str]) -> bool:
-        replica, known = self.replica_manager.voters.get(group), self.topology.configurations[group]
-        voters = known.voters if replica is None else replica.raft.voters
-        survivors = [node for node in voters if node not in without]
-        if replica is None:
-            if survivors or self.reports.leader_report(group) is not None:
-                return False
-            if group not in self.replica_manager.replicas:
-                self.replica_manager.add(group)
-        new_voters = voters if len(survivors) == len(voters) else (self.name,)
-        raft = self.replica_manager.replicas[group].raft
-        return raft.recovery.force_recovery(Configuration(known.version, new_voters))
+        return self.reporter.not_ready_reason()

@@ -18,6 +18,7 @@ from xdist.scheduler import LoadScopeScheduling
 
 pytest.register_assert_rewrite("tests.support")
 
+import raftcache.compat.install  # noqa: E402, F401  (declares all commands and endpoints)
 from tests.support import programs  # noqa: E402
 from tests.support.repetitions import EXAMPLES  # noqa: E402
 

@@ -36,6 +36,7 @@ from raftcache.cluster.batches import Batch
 from raftcache.cluster.messages import BatchKind, Demand, Forward, ForwardReply
 from raftcache.cluster.placement import place_groups
 from raftcache.cluster.replica.replica import Replica, ReplicaOptions
+from raftcache.compat.install import install
 from raftcache.config import Member, Settings
 from raftcache.node import Node
 from raftcache.raft import group as raft_group
@@ -346,6 +347,9 @@ class SimNode(Node):
         reads.
         """
         super().__init__(settings, runtime)
+        self.front_ends = FrontEnds(self, self.settings, self.metrics, native=self.native)
+        self.redis = install(self, self.front_ends)
+        self.open()
         self.process.progress = self._entries_applied
         for handler in ("on_forward", "on_reply"):
             handle = partial(self._handle_forwarding, getattr(self.router, handler))
@@ -413,8 +417,8 @@ class SimNode(Node):
     @property
     def members_on_disk(self) -> MembershipState:
         """The last durable contents of the ``members`` file, as tracked by the node itself."""
-        assert self._data is not None
-        return self._data.members.durable
+        assert self.data is not None
+        return self.data.members.durable
 
     @property
     def native(self) -> bool:
@@ -423,7 +427,6 @@ class SimNode(Node):
     async def start(self) -> None:
         """Start the node and its HTTP, Redis and memcached servers."""
         await super().start()
-        self.front_ends = FrontEnds(self, self.settings, self.metrics, native=self.native)
         await self.front_ends.start()
         self._sim.observer.on_started(self)
 
@@ -1241,7 +1244,7 @@ class Cluster:
         async def request(node: SimNode, timeout_s: float) -> None:
             if (
                 self.bootstrapping
-                and not (await node.bootstrap(node.now() + timeout_s)).pending_reason
+                and not (await node.bootstrapper.request(node.now() + timeout_s)).pending_reason
             ):
                 self.bootstrapping = False
 

@@ -10,6 +10,7 @@ import asyncio
 import contextlib
 import gc
 import signal
+from collections.abc import Callable
 from typing import Final
 
 import structlog
@@ -94,28 +95,33 @@ async def _wait_for_dns(settings: Settings, runtime: Runtime, stop: asyncio.Even
                     await stop.wait()
 
 
-async def run(settings: Settings) -> None:
+async def run(settings: Settings, install: Callable[[Node, FrontEnds], object]) -> None:
     """Serve until SIGTERM or SIGINT, then shut down gracefully.
+
+    Args:
+        install: Adds the protocols other than HTTP.
 
     Raises:
         OSError: A listen address is unavailable.
         ReleaseError: This release is incompatible with the cluster.
     """
     try:
-        await _run(settings)
+        await _run(settings, install)
     except LayoutMismatchError as error:
         overrides = {"groups": error.groups, "colocate_prefixes": error.colocate_prefixes}
         _log.info("restarting with the cluster's group configuration", **overrides)
-        await _run(settings.model_copy(update=overrides))
+        await _run(settings.model_copy(update=overrides), install)
 
 
-async def _run(settings: Settings) -> None:
+async def _run(settings: Settings, install: Callable[[Node, FrontEnds], object]) -> None:
     runtime = AsyncioRuntime(writer=core.BlockWriter() if ENABLED else None)
     node = Node(settings, runtime)
     node.memory_pressure.resident = ResidentMemory(settings, node).measure
     front_ends = FrontEnds(node, settings, node.metrics, native=node.native)
+    install(node, front_ends)
+    node.open()
     huge_pages, defragmenter = HugePages(runtime), Defragmenter(node)
-    systemd = SystemdNotifier(runtime, node.not_ready_reason, node.can_become_ready)
+    systemd = SystemdNotifier(runtime, node.not_ready_reason, node.reporter.can_become_ready)
     stop = asyncio.Event()
     fatal_errors: list[Exception] = []
 

@@ -135,6 +135,7 @@ def _serve(
     import uvloop
 
     from raftcache.cli.process import run
+    from raftcache.compat.install import install
     from raftcache.raft.log_entries import CorruptDataError
     from raftcache.runtime import logs as log
     from raftcache.runtime.cluster_version import ReleaseError
@@ -147,7 +148,7 @@ def _serve(
     _check_memory_limit(settings)
     try:
         with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
-            runner.run(run(settings))
+            runner.run(run(settings, install))
     except (OSError, StorageError, CorruptDataError, ReleaseError) as error:
         # Operational errors, such as an address in use or a failed disk, need no traceback.
         print(f"raftcache serve: {error}", file=sys.stderr)

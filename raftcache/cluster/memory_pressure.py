@@ -13,7 +13,7 @@ from typing import Final
 
 from raftcache.cluster.messages import EventCount, MemoryStatistics
 from raftcache.cluster.replica.replica import Replica
-from raftcache.cluster.service import GroupMemory, MemoryState, MemoryStatus, Placement
+from raftcache.cluster.status_schema import GroupMemory, MemoryState, MemoryStatus, Placement
 from raftcache.runtime.counters import GroupMetrics
 
 RECENT_S: Final = 60.0

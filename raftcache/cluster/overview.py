@@ -9,13 +9,20 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Sequence
-from typing import Final, Protocol
+from typing import Final
 
 from raftcache import __version__
+from raftcache.cluster.dispatch import NodeEvent, handles
 from raftcache.cluster.memory_pressure import MemoryPressure
 from raftcache.cluster.messages import GroupStatistics, NodeStatistics, broadcast
 from raftcache.cluster.replica.manager import ReplicaOwner
-from raftcache.cluster.service import ClusterStatus, GroupOverview, History, NodeOverview, Overview
+from raftcache.cluster.status import StatusReporter
+from raftcache.cluster.status_schema import (
+    GroupOverview,
+    History,
+    NodeOverview,
+    Overview,
+)
 from raftcache.runtime.counters import SECONDS, quantile
 
 STEP_S: Final = 2.0
@@ -33,22 +40,6 @@ def quantile_ms(latencies: Sequence[int], fraction: float) -> float | None:
     return round(1000 * quantile(SECONDS, latencies, fraction), 3) if any(latencies) else None
 
 
-class StatusSource(Protocol):
-    """The parts of a node's status that an overview includes."""
-
-    def not_ready_reason(self) -> str | None:
-        """Return why this node should receive no traffic, or None if it is ready."""
-        ...
-
-    def capacity_bytes(self, node: str) -> int:
-        """Return the memory in bytes that the replicas on the member ``node`` share."""
-        ...
-
-    def status(self) -> ClusterStatus:
-        """Return the response body of ``GET /v1/cluster``."""
-        ...
-
-
 class OverviewCollector:
     """Collector of the statistics of all nodes.
 
@@ -60,7 +51,7 @@ class OverviewCollector:
     def __init__(
         self,
         node: ReplicaOwner,
-        status: StatusSource,
+        status: StatusReporter,
         memory: MemoryPressure,
         clients: Callable[[], tuple[Sequence[int], int]],
     ) -> None:
@@ -80,6 +71,7 @@ class OverviewCollector:
         """The latest statistics of each group, from its most recent leader."""
         self._history: deque[tuple[float, float | None, float | None]] = deque(maxlen=STEPS)
 
+    @handles(NodeEvent.TIMER)
     def on_timer(self) -> None:
         """Every ``STEP_S``, broadcast this node's statistics and add a sample to the request
         history.
@@ -126,6 +118,7 @@ class OverviewCollector:
             self._memory.measure(),
         )
 
+    @handles(NodeStatistics)
     def on_load(self, node: str, load: NodeStatistics) -> None:
         """Record the statistics reported by ``node``."""
         self._loads[node] = load
@@ -136,13 +129,14 @@ class OverviewCollector:
             if last is None or last.term <= group.term:
                 self._groups[group.id] = group
 
+    @handles(NodeEvent.PEER_DOWN)
     def on_down(self, node: str) -> None:
         """Discard the statistics of a disconnected peer."""
         self._loads.pop(node, None)
         self._memory.on_down(node)
 
     def overview(self) -> Overview:
-        """Return the cluster overview for ``Service.overview``."""
+        """Return the response body of ``GET /v1/cluster/overview``."""
         topology, status = self._topology, self._status.status()
         rates, medians, p99s = zip(*self._history, strict=True) if self._history else ((),) * 3
         return Overview(

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
 from collections.abc import Iterable
 from typing import Protocol
 
@@ -14,17 +13,19 @@ from raftcache.cluster.control.bootstrap import Bootstrap
 from raftcache.cluster.control.budgets import Budgets
 from raftcache.cluster.control.controller import Controller
 from raftcache.cluster.control.decommission import RemovalClient
+from raftcache.cluster.control.forced_recovery import ForcedRecovery
 from raftcache.cluster.control.leader_balancer import LeaderBalancer
 from raftcache.cluster.control.planner import zone_conflicts
 from raftcache.cluster.control.reports import REPORT_TTL_S, Reports
 from raftcache.cluster.control.shutdown import GracefulStop
+from raftcache.cluster.dispatch import NodeEvent, handles
 from raftcache.cluster.memory_pressure import MemoryPressure
 from raftcache.cluster.metadata.clock import ClusterClock
 from raftcache.cluster.metadata.users import UserStore
 from raftcache.cluster.replica.demand import usage
 from raftcache.cluster.replica.manager import ReplicaManager, ReplicaOwner
 from raftcache.cluster.replica.replica import Replica
-from raftcache.cluster.service import (
+from raftcache.cluster.status_schema import (
     ClusterStatus,
     GroupStatus,
     MemberStatus,
@@ -44,6 +45,7 @@ class StatusSources(ReplicaOwner, Protocol):
     budgets: Budgets
     clock: ClusterClock
     controller: Controller
+    forced_recovery: ForcedRecovery
     memory_pressure: MemoryPressure
     replica_manager: ReplicaManager
     graceful_stop: GracefulStop
@@ -69,6 +71,7 @@ class StatusReporter:
         to have a leader and to be caught up.
         """
 
+    @handles(NodeEvent.TIMER)
     def on_timer(self) -> None:
         """Record which replicas can serve requests. Called every half heartbeat."""
         now = self._node.runtime.now()
@@ -158,6 +161,17 @@ class StatusReporter:
                 )
             return "the node has not yet received the user table from the leader of group 0"
         return self._node.agreement.memory_conflict() or self._restoring_redundancy()
+
+    def can_become_ready(self) -> bool:
+        """Return whether this node is expected to become ready without operator action."""
+        replicas = self._replicas.values()
+        have_leaders = bool(replicas) and all(x.raft.has_leader for x in replicas)
+        moving = self._node.controller.plan.move is not None
+        return (have_leaders or moving) and self._node.agreement.memory_conflict() is None
+
+    def no_cluster_reason(self) -> str | None:
+        """Return why this node has no cluster ID yet, or None if it has one."""
+        return None if self.cluster_id() else self._node.bootstrapper.pending_reason
 
     def _restoring_redundancy(self) -> str | None:
         """Describe an under-replicated group that could get a replica on this node, or return None.
@@ -290,7 +304,7 @@ class StatusReporter:
             ),
             under_replicated=self._groups_below(self._effective_replication()),
             pending_settings=self._node.agreement.pending(),
-            recovery_tokens=(*self.recovery_tokens(),),
+            recovery_tokens=(*self._node.forced_recovery.tokens(),),
             capacity_bytes=self.capacity_bytes(node),
             memory=self._node.memory_pressure.status(placement),
         )
@@ -298,23 +312,6 @@ class StatusReporter:
     def capacity_bytes(self, node: str) -> int:
         """Return the memory in bytes that the replicas on the member ``node`` share."""
         return self._node.budgets.capacity(node)
-
-    def recovery_tokens(self) -> dict[str, int]:
-        """Return a mapping from each of ``ClusterStatus.recovery_tokens`` to its group."""
-        tokens, voters = {}, self._node.replica_manager.voters
-        for group in range(self._topology.groups):
-            replica = voters.get(group)
-            if (
-                self._node.reports.leader_report(group)
-                if replica is None
-                else replica.raft.has_leader
-            ):
-                continue
-            log = None if replica is None else replica.raft.log
-            end = None if log is None else (log.last_term, log.last_index)
-            state = repr((self._topology.node, self._peers.membership.incarnation, end))
-            tokens[f"{group}.{hashlib.sha256(state.encode()).hexdigest()[:12]}"] = group
-        return tokens
 
     def _placement(self, group: int) -> Placement:
         topology, reports = self._topology, self._node.reports

@@ -7,10 +7,7 @@ from functools import partial
 from typing import Any
 
 from raftcache.cluster.service import Service
-from raftcache.compat.memcached import MemcachedServer
-from raftcache.compat.redis.server import RespServer
 from raftcache.config import Settings
-from raftcache.config.settings import PROTOCOLS
 from raftcache.runtime.file_watcher import WatchedFiles, check_last_line, lines
 from raftcache.runtime.logs import LogFile
 from raftcache.server.acl import Access
@@ -24,7 +21,7 @@ from raftcache.server.net.tls import TlsFiles, TlsManager
 
 
 class FrontEnds:
-    """The client listeners of a running node: HTTP and, if configured, RESP and memcached."""
+    """The client listeners of a node: HTTP, and those that ``compat.install`` adds."""
 
     def __init__(
         self, service: Service, settings: Settings, metrics: Metrics, *, native: bool
@@ -57,17 +54,9 @@ class FrontEnds:
 
             context.traces = Traces(settings.traces_endpoint, settings.node, service.wall)
         self._traces = context.traces
-        self._resp = RespServer(
-            context, metrics.resp, settings.readonly_staleness, settings.resp_timeout
-        )
         self._hosts = AllowedHosts(settings.host_names)
-        self._http = HttpServer(
-            context,
-            metrics.front_end("http"),
-            self._hosts,
-            self._resp,
-        )
-        self._memcached = MemcachedServer(context, metrics.front_end("memcached"))
+        context.servers["http"] = HttpServer(context, metrics.front_end("http"), self._hosts)
+        self.context = context
         self._metrics = metrics
         self._watched: list[WatchedFiles[Any]] = []
         self._tls: TlsManager | None = None
@@ -101,8 +90,7 @@ class FrontEnds:
         """
         if self._users_file is not None:
             self._users_file.start()
-        for protocol in PROTOCOLS:
-            server = getattr(self, f"_{protocol}")
+        for protocol, server in self.context.servers.items():
             for bind in self._settings.binds(protocol):
                 if bind.scheme == "unix":
                     await server.start_unix(bind.host, int(self._settings.unix_socket_mode, 8))
@@ -114,8 +102,10 @@ class FrontEnds:
 
     async def drain(self, grace_s: float) -> None:
         """Finish in-flight requests within ``grace_s`` seconds, then close all connections."""
-        await asyncio.gather(self._resp.drain(grace_s / 4), self._memcached.drain(grace_s / 4))
-        await self._http.drain(grace_s / 2)
+        others = dict(self.context.servers)
+        http = others.pop("http")
+        await asyncio.gather(*(server.drain(grace_s / 4) for server in others.values()))
+        await http.drain(grace_s / 2)
 
     async def close(self) -> None:
         """Close all listeners and connections immediately."""
@@ -123,9 +113,8 @@ class FrontEnds:
             watched.stop()
         if self._users_file is not None:
             self._users_file.stop()
-        self._resp.close()
-        self._memcached.close()
-        self._http.close()
+        for server in reversed(self.context.servers.values()):
+            server.close()
         if self._traces is not None:
             self._traces.close()
         if self._audit_log is not None:

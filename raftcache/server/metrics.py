@@ -26,7 +26,7 @@ from prometheus_client.core import (
 from prometheus_client.exposition import CONTENT_TYPE_LATEST
 from prometheus_client.registry import Collector
 
-from raftcache.cluster.service import ClusterStatus, GroupMemory, GroupStatus, MemoryStatus
+from raftcache.cluster.status_schema import ClusterStatus, GroupMemory, GroupStatus, MemoryStatus
 from raftcache.cluster.watch.watchers import ResyncReason
 from raftcache.runtime.counters import (
     RECACHE_OUTCOMES,

@@ -5,7 +5,7 @@ from __future__ import annotations
 from raftcache.cache.ops import Delete, Status
 from raftcache.cluster.memory_pressure import RECENT_S
 from raftcache.cluster.overview import STEP_S
-from raftcache.cluster.service import MemoryState
+from raftcache.cluster.status_schema import MemoryState
 from tests.support.cluster.full_group import VALUE, fill, node_without_replica, small_stage
 from tests.support.cluster.stage import Stage
 from tests.support.resp.simulated_client import Client
@@ -27,7 +27,7 @@ def test_full_group_is_reported_by_every_node_until_it_has_recovered() -> None:
     stage.wait(2 * STEP_S)
     assert states(stage) == {("ok", "rejecting")}
     node = stage.node(name)
-    memory = node.overview().memory
+    memory = node.overviews.overview().memory
     total = sum(x.group_metrics[1].rejected_writes for x in stage.cluster.nodes.values())
     assert memory.groups[1].rejected_writes == total > 1
     assert memory.alarm and memory.alarm.startswith(f"Group 1 rejected {total} writes")

@@ -5,14 +5,14 @@ from __future__ import annotations
 import pytest
 
 from raftcache.cluster.overview import STEP_S, STEPS, quantile_ms
-from raftcache.cluster.service import Overview
+from raftcache.cluster.status_schema import Overview
 from raftcache.runtime.counters import SECONDS, Histogram
 from tests.support.cluster.stage import Stage
 
 
 def settled_overview(stage: Stage, node: str) -> Overview:
     stage.wait(2 * STEP_S)
-    return stage.node(node).overview()
+    return stage.node(node).overviews.overview()
 
 
 def test_overview_covers_all_groups_and_clients() -> None:
@@ -25,13 +25,13 @@ def test_overview_covers_all_groups_and_clients() -> None:
         stage.node(name).metrics.resp.observe("get", 0.0002, 30)
     stage.wait(STEP_S)
     for name in ("n1", "n4"):
-        overview = stage.node(name).overview()
+        overview = stage.node(name).overviews.overview()
         assert [node.requests_per_s for node in overview.nodes] == [30 / STEP_S] * 5
         assert [group.leader for group in overview.groups] == list(map(stage.leader, range(5)))
         assert sum(group.entries for group in overview.groups) == 40
     stage.wait(STEP_S)
     for name in ("n1", "n4"):
-        assert sum(stage.node(name).overview().history.requests_per_s) == 5 * 30 / STEP_S
+        assert sum(stage.node(name).overviews.overview().history.requests_per_s) == 5 * 30 / STEP_S
 
 
 def test_overview_shows_crashed_node_and_new_leaders(stage: Stage) -> None:
@@ -50,15 +50,18 @@ def test_overview_node_is_not_ready_before_first_report(stage: Stage) -> None:
     stage.cluster.crash("n1", power=False)
     stage.wait(STEP_S)
     stage.cluster.start("n1")
-    stage.until(lambda: stage.node("n2").overview().nodes[0].connected)
-    assert stage.node("n2").overview().nodes[0].not_ready_reason == "no status report received yet"
+    stage.until(lambda: stage.node("n2").overviews.overview().nodes[0].connected)
+    assert (
+        stage.node("n2").overviews.overview().nodes[0].not_ready_reason
+        == "no status report received yet"
+    )
     assert settled_overview(stage, "n2").nodes[0].not_ready_reason is None
 
 
 def test_overview_history_is_bounded() -> None:
     stage = Stage(durable=False, size=1, groups=1)
     stage.wait((STEPS + 5) * STEP_S)
-    history = stage.node().overview().history
+    history = stage.node().overviews.overview().history
     assert len(history.requests_per_s) == len(history.p99_ms) == STEPS
 
 
@@ -67,7 +70,7 @@ def test_manual_transfer_pins_leader(stage: Stage) -> None:
     old = stage.leader(0)
     new = stage.followers(0)[0]
     node = stage.node("n1")
-    stage.result(node.transfer(0, new, node.now() + 5.0))
+    stage.result(node.balancer.transfer(0, new, node.now() + 5.0))
     stage.wait(10.0)
     assert stage.leader(0) == new
     stage.cluster.crash(new, power=False)

@@ -73,7 +73,7 @@ def test_version_increases_after_lossy_forced_recovery(durable: bool) -> None:
     stage.cluster.start_all()
     stage.cluster.network.heal()
     stage.wait(2.0)
-    assert stage.node("n3").force_recovery() == [0]
+    assert stage.node("n3").forced_recovery.force() == [0]
     stage.until(stage.ready, 30)
     assert stage.read(b"k").value == b"kept"
     assert stage.set(b"k", b"new").version > lost[-1]

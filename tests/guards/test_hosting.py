@@ -24,7 +24,7 @@ def cluster_with_spare(*, durable: bool = True) -> Stage:
 
 def remove(stage: Stage, name: str) -> None:
     node = stage.node()
-    node.remove_nodes(RemoveRequest((name,)), node.now() + 5.0)
+    node.removals.submit(RemoveRequest((name,)), node.now() + 5.0)
 
 
 def until_moved(stage: Stage, *voters: str) -> None:
@@ -99,7 +99,7 @@ def test_forced_recovery_without_replicas_starts_empty_group(durable: bool) -> N
     for name in lost:
         stage.cluster.lose_permanently(name, power=False)
     stage.wait(0.1)
-    assert stage.node("n4").force_recovery(lost) == [0]
+    assert stage.node("n4").forced_recovery.force(lost) == [0]
     assert stage.write(Set(b"key", b"other"), "n4").status is Status.CREATED
 
 

@@ -10,7 +10,7 @@ from prometheus_client import Metric
 from prometheus_client.parser import text_string_to_metric_families
 
 from raftcache.cluster.messages import MoveStatus
-from raftcache.cluster.service import ClusterStatus, GroupStatus, MemberStatus, Placement
+from raftcache.cluster.status_schema import ClusterStatus, GroupStatus, MemberStatus, Placement
 from raftcache.runtime.counters import SECONDS, GroupMetrics, Histogram
 from raftcache.server.metrics import Metrics
 

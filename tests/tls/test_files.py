@@ -22,6 +22,7 @@ from cryptography.hazmat.primitives.serialization import PrivateFormat as Format
 from cryptography.x509.verification import PolicyBuilder, Store
 from structlog.testing import capture_logs
 
+from raftcache.compat.install import install
 from raftcache.config import Settings
 from raftcache.config.settings import PROTOCOLS
 from raftcache.native import ENABLED
@@ -356,6 +357,8 @@ async def test_fast_path_serves_tls_and_unix_sockets(
 
     monkeypatch.setattr(ClientConnection, "receive", recording_receive)
     try:
+        install(node, front_ends)
+        node.open()
         await node.start()
         await front_ends.start()
         await wait_until(lambda: node.not_ready_reason() is None)

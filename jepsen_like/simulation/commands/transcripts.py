@@ -101,7 +101,7 @@ class TranscriptClient:
             return _text([*reply])
         if args in (["push"], ["closed"]):
             return await self._await_push(client, expected or "closed")
-        waits, blocks = self._cluster.nodes[node].waits, args[-1:] == ["&"]
+        waits, blocks = self._cluster.nodes[node].redis.waits, args[-1:] == ["&"]
         last_id = waits._last_id
         if args:
             wire.write(encode_command([x.encode("latin-1") for x in args[: len(args) - blocks]]))

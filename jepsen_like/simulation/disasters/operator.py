@@ -154,7 +154,7 @@ class Operator:
         node = self._rng.choice(survivors)
         self._scheduler.log("fault", f"force-recovery of group {group} on {node.name}")
         self.cluster.counts["lossy forced recoveries"] += 1
-        node.process.call_soon(node.force_recovery, (), (group,))
+        node.process.call_soon(node.forced_recovery.force, (), (group,))
 
     def _problems(self) -> list[str]:
         """Return the reasons why the cluster is not fully available, or is still rebalancing."""

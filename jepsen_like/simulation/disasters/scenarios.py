@@ -137,7 +137,7 @@ async def _split_brain(operator: Operator, rng: random.Random) -> None:
     for grant in operator.users.grants:
         grant.enforced &= grant.revoked_in(survivor.users.table.value)
     await asyncio.sleep(REPORT_TTL_S + 1.0)
-    survivor.process.call_soon(survivor.force_recovery, excluded)
+    survivor.process.call_soon(survivor.forced_recovery.force, excluded)
     loss.end = cluster.scheduler.now
     cluster.counts["lossy forced recoveries"] += 1
 
@@ -149,7 +149,7 @@ async def _split_brain(operator: Operator, rng: random.Random) -> None:
     await operator.wait_until(leads_all_groups, RECOVERY_TIMEOUT_S)
     await asyncio.sleep(0.5)
     removal = RemoveRequest((*excluded,), allow_under_replication=True, evict=True)
-    survivor.process.call_soon(lambda: survivor.remove_nodes(removal, survivor.now() + 1.0))
+    survivor.process.call_soon(lambda: survivor.removals.submit(removal, survivor.now() + 1.0))
     await asyncio.sleep(FORCE_AFTER_S)
     if cluster.durable_mode:
         restarted = rng.choice(([name], excluded, [*cluster.names]))

@@ -195,6 +195,7 @@ class _MisconfiguredNode(Node):
     ) -> None:
         self._scheduler, self._setting = cluster.scheduler, setting
         super().__init__(settings, runtime)
+        self.open()
 
     def _violation(self, action: str) -> None:
         details = (

@@ -6,7 +6,7 @@ may therefore be lost, and all invariants hold as in any other run. The checkers
 committed state, so recovery from a lagging survivor is tested in
 ``tests/simulation/faults/test_force_recovery.py`` instead.
 
-The simulated operator calls ``Node.force_recovery`` directly. It also repeats its first request at
+The simulated operator calls ``ForcedRecovery.force`` directly. It also repeats its first request at
 arbitrary times, as a real operator would after a timeout. The node must reject a repeated request.
 """
 
@@ -147,12 +147,12 @@ class MajorityLoss:
             return  # like the command, first check that the other nodes have no majority
         else:
             tokens = tuple(
-                x for x in tokens if not self._has_majority(*node.groups_to_recover([x]))
+                x for x in tokens if not self._has_majority(*node.forced_recovery.groups_of([x]))
             )
         self._forced_on = node
         self._cluster.counts["forced recoveries"] += 1
         if tokens:
-            groups = node.force_recovery((), node.groups_to_recover(tokens))
+            groups = node.forced_recovery.force((), node.forced_recovery.groups_of(tokens))
             self._context.log(f"force-recovery on {node.name}: groups {groups}")
 
     def _has_majority(self, group: int) -> bool:
@@ -161,7 +161,7 @@ class MajorityLoss:
 
     def _repeat_request(self, node: SimNode) -> None:
         with contextlib.suppress(ValueError):
-            groups = node.groups_to_recover(self._tokens)
+            groups = node.forced_recovery.groups_of(self._tokens)
             details = f"{node.name} accepted already used recovery tokens for groups {groups}"
             self._context.scheduler.violation("repeated force-recovery accepted", details)
 
@@ -171,7 +171,7 @@ def _check_rejected_with_leader(context: FaultContext, node: SimNode) -> None:
     if not node.peers.id_stored:
         return  # a node without a stored cluster ID rejects the request with an exception
     has_leader = all(replica.raft.has_leader for replica in node.replica_manager.voters.values())
-    if has_leader and (groups := node.force_recovery()):
+    if has_leader and (groups := node.forced_recovery.force()):
         details = f"{node.name}: groups {groups} have a leader"
         context.scheduler.violation("force-recovery accepted despite a leader", details)
 

@@ -127,7 +127,7 @@ def _remove(
                     context.after(0.0, poll)
 
             node.process.call_soon(
-                lambda: node.remove_nodes(removal, node.now() + 0.5).add_done_callback(on_reply)
+                lambda: node.removals.submit(removal, node.now() + 0.5).add_done_callback(on_reply)
             )
 
     def poll() -> None:

@@ -41,7 +41,7 @@ def transfer(context: FaultContext, rng: random.Random, seconds: float) -> None:
         cluster.counts["leadership transfers"] += result.status is Status.OK
 
     def request() -> None:
-        future = node.transfer(group, target, node.now() + seconds)
+        future = node.balancer.transfer(group, target, node.now() + seconds)
         future.add_done_callback(lambda completed: done(completed.result()))
 
     node.process.call_soon(request)

@@ -112,7 +112,9 @@ class PoisonEntry:
 
     def _skip(self, node: SimNode) -> None:
         with contextlib.suppress(ValueError):  # not all replicas have stopped yet
-            node.skip_entry(self._group, self._index, keep_partial=False, force=True)
+            node.replica_manager.skip_entry(
+                self._group, self._index, keep_partial=False, force=True
+            )
 
 
 def _poison(context: FaultContext, rng: random.Random, seconds: float) -> None:

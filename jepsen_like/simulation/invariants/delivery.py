@@ -29,17 +29,17 @@ class DeliveryChecker:
     def on_node(self, node: SimNode) -> None:
         """Install the checks on a new node."""
         hooks: tuple[tuple[object, str, Callable[..., None]], ...] = (
-            (node.waits, "on_timer", self._check_wait_queues),
+            (node.redis.waits, "on_timer", self._check_wait_queues),
             (node.exactly_once, "_attempt", self._check_session),
-            (node.channels, "on_timer", self._check_subscribers),
-            (node.feeds, "on_changes", self._check_forwarding),
+            (node.redis.channels, "on_timer", self._check_subscribers),
+            (node.redis.feeds, "on_changes", self._check_forwarding),
         )
         for owner, method, check in hooks:
             setattr(owner, method, partial(check, node, getattr(owner, method)))
 
     def _check_wait_queues(self, node: SimNode, on_timer: Callable[[], None]) -> None:
         """Check that a leader has work pending for every blocked client that could proceed."""
-        for queues in node.waits._queues.values():
+        for queues in node.redis.waits._queues.values():
             replica = queues._replica
             applying = replica.raft.applied_index < replica.raft.commit_index
             if queues.outdated or queues._requested or applying:
@@ -80,7 +80,7 @@ class DeliveryChecker:
         cleared: bool,
     ) -> None:
         """Check that a remote change feed either receives the changes of a log entry, or ends."""
-        machine, followers = replica.machine, node.feeds._followers
+        machine, followers = replica.machine, node.redis.feeds._followers
         events, flags = machine.cache.table.events or (), machine.settings.events
         kinds = Interest.KEYS if keys or cleared else Interest(0)
         if any(is_event_enabled(event, flags) for event, _ in events):
@@ -103,5 +103,5 @@ class DeliveryChecker:
 
 
 def _subscribers(node: SimNode) -> set[object]:
-    topics = node.channels.subscriptions.topics.values()
+    topics = node.redis.channels.subscriptions.topics.values()
     return {each for names in topics for subscribers in names.values() for each in subscribers}

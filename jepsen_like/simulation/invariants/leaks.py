@@ -139,8 +139,8 @@ def _members_or_groups(node: SimNode, _: Any) -> int:
 
 
 def _open_segments(node: SimNode, _: Any) -> int:
-    assert node._data is not None
-    return 1 + len(node._data.wal.segments.spares)
+    assert node.data is not None
+    return 1 + len(node.data.wal.segments.spares)
 
 
 def _lease_sessions(node: SimNode, leases: Any) -> int:

@@ -207,7 +207,7 @@ class StateChecker:
         node.submit_batch = partial(self._submit_batch, node, node.submit_batch)  # type: ignore[method-assign]
         node.sequence = partial(self._sequence, node, node.sequence)  # type: ignore[method-assign]
         node.atomically = partial(self._atomically, node, node.atomically)  # type: ignore[method-assign]
-        node.waits.begin = partial(self._block, node.waits.begin)  # type: ignore[method-assign]
+        node.redis.waits.begin = partial(self._block, node.redis.waits.begin)  # type: ignore[method-assign]
         for listener in self.node_listeners:
             listener(node)
 

@@ -148,7 +148,7 @@ class NotificationWorkload(PushClient):
         for group, reference in enumerate(self._checker.groups):
             known = (replica.raft.commit_index for _, replica in self._cluster.replicas(group))
             subscription.committed.append(max((reference.index, *known)))
-        feeds = subscription.server.feeds._feeds
+        feeds = subscription.server.redis.feeds._feeds
         local = [feed for feed in feeds.values() if not isinstance(feed.source, str)]
         subscription.forwarded = len(local) < self._cluster.groups
 
@@ -220,8 +220,8 @@ class NotificationWorkload(PushClient):
 
     def _on_node(self, server: SimNode) -> None:
         self._received[server.name] = 0
-        receive = partial(self._on_published, server.name, server.channels.on_publish_request)
-        server.channels.on_publish_request = receive  # type: ignore[method-assign]
+        receive = partial(self._on_published, server.name, server.redis.channels.on_publish_request)
+        server.redis.channels.on_publish_request = receive  # type: ignore[method-assign]
 
     def _on_published(
         self,

@@ -55,7 +55,7 @@ class SimPubSubWorkload(PubSubWorkload):
         return [x for other, x in self._outcomes.items() if other.split()[0] == data.split()[0]]
 
     def _on_node(self, node: SimNode) -> None:
-        channels = node.channels
+        channels = node.redis.channels
         channels.publish = partial(self._submit, node, channels.publish)  # type: ignore[method-assign]
         channels.on_publish_request = partial(self._receive, node, channels.on_publish_request)  # type: ignore[method-assign]
 
@@ -105,7 +105,7 @@ class SimPubSubWorkload(PubSubWorkload):
             self._batches |= {(sender, request.incarnation): request.number}
         receive(sender, request)
         # A node that counts more messages than were sent does not notice when it misses them.
-        for name, each in node.channels._senders.items():
+        for name, each in node.redis.channels._senders.items():
             if max(each.known, each.received) > (sent := self._batches[name, each.incarnation]):
                 details = f"{node.name} has {each} for {name}, which last sent batch {sent}"
                 self._host.violation("wrong Pub/Sub sequence number", details)

@@ -40,7 +40,8 @@ class SimQueueWorkload(QueueWorkload):
         """The blocked clients whose commands a leader has begun to execute."""
 
     def _on_node(self, server: SimNode) -> None:
-        server.waits._is_alive = partial(self._is_alive, server.name, server.waits._is_alive)  # type: ignore[method-assign]
+        waits = server.redis.waits
+        waits._is_alive = partial(self._is_alive, server.name, waits._is_alive)  # type: ignore[method-assign]
 
     def _is_alive(self, leader: str, is_alive: Callable[[str], bool], node: str) -> bool:
         return is_alive(node) and not self._seems_silent(leader, node)
@@ -54,7 +55,7 @@ class SimQueueWorkload(QueueWorkload):
             return
         server = self._cluster.last_incarnation[process.name]
         current = [
-            x for queues in server.waits._queues.values() for x in queues._evaluated.values()
+            x for queues in server.redis.waits._queues.values() for x in queues._evaluated.values()
         ]
         for queued in (each for each in current if each not in self._evaluated):
             self._evaluated.add(queued)
@@ -110,9 +111,10 @@ class SimQueueWorkload(QueueWorkload):
         return [
             queued
             for node in hosts
-            if node.replicas[group].raft.log.term == term and group in node.waits._queues
-            for queued in node.waits._queues[group]._queued.values()
-            if queued.wait.awaited[0].key == key.encode() and not node.waits._queues[group].outdated
+            if node.replicas[group].raft.log.term == term and group in node.redis.waits._queues
+            for queued in node.redis.waits._queues[group]._queued.values()
+            if queued.wait.awaited[0].key == key.encode()
+            and not node.redis.waits._queues[group].outdated
         ]
 
     async def _check_fairness(

@@ -25,6 +25,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
 from raftcache.cluster.backup.snapshots import FrozenGroups
+from raftcache.cluster.dispatch import NodeEvent, handles
 from raftcache.cluster.messages import BackupReply, BackupRequest, BackupStep, broadcast, payload
 from raftcache.cluster.replica.replica import Replica
 from raftcache.cluster.topology import Topology
@@ -203,6 +204,7 @@ class BackupCoordinator:
             if not pending.reply.done():
                 pending.reply.set_result(reply)
 
+    @handles(BackupRequest)
     def on_request(self, node: str, request: BackupRequest) -> None:
         """Perform the backup step that ``node`` requested and send the reply."""
 
@@ -211,11 +213,13 @@ class BackupCoordinator:
 
         self.frozen.on_request(request, send_reply)
 
+    @handles(BackupReply)
     def on_reply(self, node: str, reply: BackupReply) -> None:
         """Complete the pending request that ``reply`` belongs to."""
         if reply.id in self._pending and self._pending[reply.id].node == node:
             self._complete(reply.id, reply)
 
+    @handles(NodeEvent.PEER_DOWN)
     def on_down(self, node: str) -> None:
         """Fail the pending requests to a disconnected peer."""
         for request_id in [x for x, pending in self._pending.items() if pending.node == node]:

@@ -19,6 +19,7 @@ from msgspec.structs import replace
 
 from raftcache.cache.engine.records import StoredKey, pages
 from raftcache.cache.keyspace.table import Entry, rows_in
+from raftcache.cluster.dispatch import NodeEvent, handles
 from raftcache.cluster.messages import BackupReply, BackupRequest, BackupStep, YesVote
 from raftcache.cluster.replica.replica import Replica
 from raftcache.config.limits import Limits
@@ -284,6 +285,7 @@ class FrozenGroups:
             self._aborted = backup
             self._drop(backup)
 
+    @handles(NodeEvent.TIMER)
     def on_timer(self) -> None:
         """Drop the backups that have not been accessed within ``backup_timeout``."""
         for backup in [

@@ -24,6 +24,7 @@ from msgspec.structs import replace
 
 from raftcache.cache.ops import Configure
 from raftcache.cluster.control.reports import REPORT_TTL_S, Reports
+from raftcache.cluster.dispatch import NodeEvent, handles
 from raftcache.cluster.replica.replica import Replica
 from raftcache.cluster.topology import Topology
 from raftcache.runtime.effects import Runtime
@@ -79,6 +80,7 @@ class SettingsAgreement:
         self._next_log_at = runtime.now() + REPORT_TTL_S
         self._logged: tuple[tuple[str, ...], bool] = ((), False)
 
+    @handles(NodeEvent.TIMER)
     def on_timer(self) -> None:
         """Recompute the cluster-wide settings from the nodes' reports, and log which of this node's
         configured values are not in effect.

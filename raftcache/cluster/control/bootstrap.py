@@ -35,6 +35,7 @@ import msgspec
 import structlog
 
 from raftcache.cluster.control.reports import Reports
+from raftcache.cluster.dispatch import NodeEvent, handles
 from raftcache.cluster.messages import BootstrapQuery, BootstrapReply, ListConfirmed, payload
 from raftcache.cluster.topology import Topology
 from raftcache.raft.transport.peers import Peers
@@ -157,6 +158,7 @@ class Bootstrap:
             return not self._membership.cluster_id
         return bool(self._requests) and not self.complete
 
+    @handles(NodeEvent.TIMER)
     def on_timer(self) -> None:
         """Query the members during a bootstrap, complete finished bootstrap requests, and
         periodically log what this node is waiting for.
@@ -209,6 +211,7 @@ class Bootstrap:
             return f"the cluster is already bootstrapped, but {remedy}"
         return None
 
+    @handles(NodeEvent.CLOSE)
     def close(self) -> None:
         """Complete all pending bootstrap requests without waiting for their deadlines."""
         self._finish_requests(float("inf"))
@@ -224,6 +227,11 @@ class Bootstrap:
             membership.cluster_id or peers.handshake.contacted_by, view, self._nonce
         )
 
+    @handles(BootstrapQuery)
+    def on_query(self, node: str, query: BootstrapQuery) -> BootstrapReply:
+        return self.reply()
+
+    @handles(BootstrapReply)
     def on_reply(self, node: str, reply: BootstrapReply) -> None:
         """Record the bootstrap state of ``node``, and bootstrap the cluster once all members have
         replied consistently.
@@ -232,7 +240,8 @@ class Bootstrap:
             self._replies[node] = reply
             self._decide()
 
-    def on_decided(self) -> None:
+    @handles(ListConfirmed)
+    def on_decided(self, node: str, message: ListConfirmed) -> None:
         """Allow the groups to start, because this node or a peer has verified that all members are
         ready to bootstrap.
         """
@@ -276,7 +285,7 @@ class Bootstrap:
             cluster_id = hashlib.blake2b(b"".join(nonces), digest_size=8).hexdigest()
             _log.info("bootstrapping a new cluster", cluster_id=cluster_id)
             peers.join_cluster(cluster_id, membership.member_list)
-        self.on_decided()
+        self.on_decided(peers.node, ListConfirmed())
         for node in peers.other_members:
             peers.send(node, payload(ListConfirmed()))
         self._replies.clear()

@@ -22,6 +22,7 @@ from raftcache.cache.ops import Configure
 from raftcache.cluster.control import budget_planner
 from raftcache.cluster.control.budget_planner import GroupView
 from raftcache.cluster.control.reports import REPORT_INTERVAL_S, Reports
+from raftcache.cluster.dispatch import handles
 from raftcache.cluster.messages import (
     Allocation,
     Demand,
@@ -242,7 +243,8 @@ class Budgets:
             self._peers.send(node, payload(self.allocation))
         self._schedule()
 
-    def on_allocation(self, allocation: Allocation) -> None:
+    @handles(Allocation)
+    def on_allocation(self, sender: str, allocation: Allocation) -> None:
         """Record a committed division of memory among the groups, unless a later one is already
         known.
 
@@ -313,7 +315,9 @@ class Budgets:
         if logged != self._logged:
             self._logged, self._proposed = logged, (0, b"")
             if logged:
-                self.on_allocation(msgspec.msgpack.decode(logged, type=Allocation))
+                self.on_allocation(
+                    self._topology.node, msgspec.msgpack.decode(logged, type=Allocation)
+                )
                 if group_zero.raft.is_leader:
                     broadcast(self._peers, self.allocation)
 

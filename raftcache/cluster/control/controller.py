@@ -31,6 +31,7 @@ from raftcache.cluster.control.decommission import lost_majority, rejection_reas
 from raftcache.cluster.control.planner import ClusterState, NodeState, ReplicaMove
 from raftcache.cluster.control.rebalance import Rebalancer
 from raftcache.cluster.control.reports import REPORT_TTL_S, Reports
+from raftcache.cluster.dispatch import NodeEvent, handles
 from raftcache.cluster.messages import (
     Lifecycle,
     MoveOrder,
@@ -117,7 +118,8 @@ class Controller:
         """
         return self._plan if self._runtime.now() - self._plan_at < REPORT_TTL_S else _IDLE
 
-    def on_plan(self, plan: RebalancePlan) -> None:
+    @handles(RebalancePlan)
+    def on_plan(self, sender: str, plan: RebalancePlan) -> None:
         """Record a rebalancing plan published by a controller.
 
         Ignore the plan if it is based on an older membership list than the current plan.
@@ -125,6 +127,7 @@ class Controller:
         if plan.revision >= self.plan.revision:
             self._plan, self._plan_at = plan, self._runtime.now()
 
+    @handles(NodeEvent.TIMER)
     def on_timer(self) -> None:
         """Run the controller's periodic work. Called every half heartbeat interval.
 
@@ -220,7 +223,7 @@ class Controller:
         plan = self._moves.plan(situation, moves, self.plan.order, now)
         if any(each.move or each.rebalance_blocked_reason for each in (plan, self.plan)):
             broadcast(self._peers, plan)
-            self.on_plan(plan)
+            self.on_plan(self._topology.node, plan)
 
     def _incarnation(self, node: str) -> int:
         """Return the latest known incarnation of ``node``. Each restart of a node begins a new
@@ -408,7 +411,8 @@ class Controller:
 
     # -- removals
 
-    def on_remove(self, request: RemoveRequest) -> RemoveReply | None:
+    @handles(RemoveRequest)
+    def on_remove(self, sender: str, request: RemoveRequest) -> RemoveReply | None:
         """Handle a request to remove members. Return None if the sender should retry later."""
         members, listed = self._topology.member_list, self._topology.listed
         if self._peers.options.fixed_members:

@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from raftcache.cluster.control import planner
 from raftcache.cluster.control.planner import ClusterState, NodeState, Voters
+from raftcache.cluster.dispatch import handles
 from raftcache.cluster.messages import RemoveReply, RemoveRequest, payload
 from raftcache.cluster.topology import Topology
 from raftcache.raft.transport.peers import Peers
@@ -142,7 +143,7 @@ class RemovalClient:
         runtime: Runtime,
         peers: Peers,
         topology: Topology,
-        local_handler: Callable[[RemoveRequest], RemoveReply | None],
+        local_handler: Callable[[str, RemoveRequest], RemoveReply | None],
     ) -> None:
         self._runtime = runtime
         self._peers = peers
@@ -151,7 +152,11 @@ class RemovalClient:
         self._pending: dict[int, asyncio.Future[RemoveReply | None]] = {}
 
     def submit(self, request: RemoveRequest, deadline: float) -> asyncio.Future[RemoveReply | None]:
-        """Send a removal request, retrying until ``deadline``. See ``Service.remove_nodes``."""
+        """Send a removal request, retrying until ``deadline``.
+
+        The future completes when the removal is committed or rejected; replicas move afterward.
+        Its result is None if no reply arrived.
+        """
         request = replace(request, id=self._runtime.random.getrandbits(63))
         future = self._pending[request.id] = self._runtime.future()
         self._send(request, deadline)
@@ -187,8 +192,8 @@ class RemovalClient:
             return
         if leader == self._topology.node:
             sent = True
-            if (reply := self._local_handler(request)) is not None:
-                self.on_reply(reply)
+            if (reply := self._local_handler(self._topology.node, request)) is not None:
+                self.on_reply(self._topology.node, reply)
         elif leader is not None:
             sent |= self._peers.send(leader, payload(request))
         self._runtime.call_later(
@@ -206,7 +211,8 @@ class RemovalClient:
         placement_known = self._topology.configurations[0].version > 0
         return _without_majority(0, voters, unreachable) if placement_known else None
 
-    def on_reply(self, reply: RemoveReply) -> None:
+    @handles(RemoveReply)
+    def on_reply(self, sender: str, reply: RemoveReply) -> None:
         """Complete the pending request that the controller's ``reply`` belongs to."""
         self._complete(reply.id, reply)
 

@@ -17,16 +17,21 @@ leadership only for itself, so two nodes never pass a group back and forth.
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Mapping
 from typing import Final
 
 import structlog
 
-from raftcache.cluster.messages import LoadReport, broadcast
+from raftcache.cache.ops import Result, Status
+from raftcache.cluster.batches import FinishCallback
+from raftcache.cluster.dispatch import NodeEvent, handles
+from raftcache.cluster.messages import LoadReport, PinLeader, broadcast, payload
 from raftcache.cluster.replica.replica import Replica
 from raftcache.cluster.topology import Topology
 from raftcache.raft.transport.peers import Peers
 from raftcache.runtime.buggify import buggify
+from raftcache.runtime.callbacks import set_result_if_pending
 from raftcache.runtime.effects import Runtime
 
 BALANCE_INTERVAL_S: Final = 1.0
@@ -75,13 +80,13 @@ group to count as recently advertised.
 
 Tools such as ``redis-cli --cluster`` send ``SCAN`` or ``FLUSHDB`` to every node. On this node,
 those commands still cover such a group for ``RECENT_S`` after its advertised leader changes (see
-``Service.advertised_groups``).
+``advertised_groups``).
 """
 RECENT_S: Final = 300.0
 """Seconds for which a group still counts as recently advertised after ``CLUSTER SLOTS`` stops
 listing this node as its leader.
 
-A cluster-wide ``SCAN`` still covers such a group on this node (see ``Service.advertised_groups``).
+A cluster-wide ``SCAN`` still covers such a group on this node (see ``advertised_groups``).
 The time is long enough for clients to finish a scan that began before the change.
 """
 
@@ -186,6 +191,7 @@ class PreferredLeaders:
         ):
             self.claims_all, self._contradictions = not self.claims_all, 0
 
+    @handles(LoadReport)
     def on_load_report(self, node: str, load: LoadReport) -> None:
         """Record the client operation counts that ``node`` has reported for leader placement."""
         self._loads[node] = load
@@ -194,6 +200,7 @@ class PreferredLeaders:
             if self._claims_by_default:
                 self.claims_all, self._contradictions = False, 0
 
+    @handles(NodeEvent.PEER_DOWN)
     def on_down(self, node: str) -> None:
         """Discard the client load report of a disconnected peer."""
         self._loads.pop(node, None)
@@ -260,7 +267,9 @@ class LeaderBalancer:
         topology: Topology,
         replicas: Mapping[int, Replica],
         placement: str,
+        route_transfer: Callable[[int, str, float, FinishCallback], None],
     ) -> None:
+        self._route_transfer = route_transfer
         self._runtime = runtime
         self._peers = peers
         self._topology = topology
@@ -369,21 +378,43 @@ class LeaderBalancer:
             if last is not None and not raft.election.was_transfer:
                 self.preferred.on_lost_leadership(last)
 
-    def pin(self, group: int) -> None:
-        """Exempt ``group`` from automatic leadership transfers until this node loses its
-        leadership.
+    def transfer(self, group: int, target: str | None, deadline: float) -> asyncio.Future[Result]:
+        """Transfer the leadership of ``group`` at an operator's request.
+
+        Balancing does not undo the transfer. If ``target`` is None, the replica with the longest
+        log is chosen. The result is ``NOT_FOUND`` if there is no such group or replica, and
+        ``UNAVAILABLE`` if the transfer did not happen and can be retried.
         """
-        self._pinned.add(group)
+        future: asyncio.Future[Result] = self._runtime.future()
+        nodes = self._topology.placement[group] if 0 <= group < self._topology.groups else ()
+        if not nodes or (target is not None and target not in nodes):
+            future.set_result(Result(Status.NOT_FOUND))
+            return future
+        if target == self._topology.node:
+            self._pinned.add(group)
+        elif target is not None:
+            self._peers.send(target, payload(PinLeader(group)))
+        self._route_transfer(
+            group, target or "", deadline, lambda results: set_result_if_pending(future, results[0])
+        )
+        return future
+
+    @handles(PinLeader)
+    def on_pin(self, node: str, message: PinLeader) -> None:
+        self._pinned.add(message.group)
 
     def advertised_leader(self, group: int) -> str | None:
-        """Return the node that ``CLUSTER SLOTS`` and ``MOVED`` name for ``group``. See
-        ``Service.advertised_leader``.
+        """Return the node that ``CLUSTER SLOTS`` and ``MOVED`` name for ``group``.
+
+        While one node leads all groups, the preferred leader is named instead of the current one,
+        because some Redis Cluster clients ignore nodes without slots.
         """
         return self.preferred.advertised_leader(group) or self._topology.leaders[group]
 
     def advertised_groups(self, *, recently: bool = False) -> list[int]:
-        """Return the groups for which this node serves Redis Cluster clients instead of redirecting
-        them. See ``Service.advertised_groups``.
+        """Return the groups whose ``advertised_leader`` is this node or None.
+
+        With ``recently``, include those that were advertised here within ``RECENT_S``.
         """
         local = (self._topology.node, None)
         groups = {group for group in self._replicas if self.advertised_leader(group) in local}

@@ -13,6 +13,7 @@ from typing import Final, NamedTuple
 from raftcache.cache.keyspace.store import ENTRY_BYTES
 from raftcache.cache.ops import Configure
 from raftcache.cluster.control.leader_balancer import MAX_LAG_ENTRIES
+from raftcache.cluster.dispatch import NodeEvent, handles
 from raftcache.cluster.messages import (
     GroupReport,
     Lifecycle,
@@ -204,10 +205,12 @@ class Reports:
         if not self._closed:
             self.on_timer()
 
+    @handles(NodeEvent.CLOSE)
     def close(self) -> None:
         """Cancel the status report that ``send_soon`` has scheduled, if any."""
         self._closed = True
 
+    @handles(NodeEvent.TIMER)
     def on_timer(self) -> None:
         """Broadcast a status report if the state has changed or the reporting interval has elapsed.
 
@@ -268,6 +271,7 @@ class Reports:
             allocation_revision=self.allocation_revision,
         )
 
+    @handles(NodeEvent.PEER_UP)
     def on_up(self, node: str) -> None:
         """Send a full status report to a newly connected peer.
 
@@ -323,6 +327,7 @@ class Reports:
         self._announce_epochs()
         self.listener(node, report)
 
+    @handles(NodeEvent.PEER_DOWN)
     def on_down(self, node: str) -> None:
         """Discard the status report of a disconnected peer."""
         self.nodes.pop(node, None)

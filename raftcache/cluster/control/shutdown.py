@@ -18,6 +18,7 @@ import structlog
 from raftcache.cluster.control.decommission import RemovalClient
 from raftcache.cluster.control.leader_balancer import LeaderBalancer
 from raftcache.cluster.control.reports import Reports
+from raftcache.cluster.dispatch import NodeEvent, handles
 from raftcache.cluster.messages import (
     Lifecycle,
     LoadReport,
@@ -85,7 +86,8 @@ class GracefulStop:
         self._disconnected: set[str] = set()
         """Peers that have disconnected since the shutdown began and have not reconnected."""
 
-    def on_shutdown_query(self, node: str) -> ShutdownReply:
+    @handles(ShutdownQuery)
+    def on_shutdown_query(self, node: str, query: ShutdownQuery) -> ShutdownReply:
         """Return the reply to the ``ShutdownQuery`` of ``node``."""
         if self.stopping:
             self.on_reply(node, ShutdownReply(intact=False, stopping=True))
@@ -95,6 +97,7 @@ class GracefulStop:
         )
         return ShutdownReply(intact=not (incomplete or self.stopping), stopping=self.stopping)
 
+    @handles(ShutdownReply)
     def on_reply(self, node: str, reply: ShutdownReply) -> None:
         """Record a peer's reply to ``ShutdownQuery``: whether its replicas are intact (neither
         stopped nor recovering lost data), and whether it is also shutting down.
@@ -104,6 +107,7 @@ class GracefulStop:
             if belongs:
                 nodes.add(node)
 
+    @handles(NodeEvent.PEER_UP)
     def on_up(self, node: str) -> None:
         """Forget that the reconnected peer ``node`` was disconnected or shutting down, since it may
         have restarted.
@@ -111,6 +115,7 @@ class GracefulStop:
         self._leaving.discard(node)
         self._disconnected.discard(node)
 
+    @handles(NodeEvent.PEER_DOWN)
     def on_down(self, node: str) -> None:
         """Record that ``node`` disconnected and may have lost its data.
 

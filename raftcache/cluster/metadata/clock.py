@@ -25,6 +25,7 @@ from typing import Final
 
 import structlog
 
+from raftcache.cluster.dispatch import NodeEvent, handles
 from raftcache.cluster.messages import TimeReply, TimeRequest, broadcast, payload
 from raftcache.cluster.replica.replica import Replica
 from raftcache.raft.transport.peers import Peers
@@ -185,6 +186,7 @@ class ClusterClock:
     def _is_source(self) -> bool:
         return 0 in self._replicas and self._replicas[0].raft.leader_ready
 
+    @handles(NodeEvent.TIMER)
     def on_timer(self) -> None:
         """Poll the time source (the leader of group 0), or correct the cluster time if this node is
         the source.
@@ -241,10 +243,12 @@ class ClusterClock:
     def _request(self, now: float) -> TimeRequest:
         return TimeRequest(now, self._runtime.wall(), self.now() if self.known else 0.0)
 
+    @handles(NodeEvent.PEER_UP)
     def on_up(self, node: str) -> None:
         """Request the time from a newly connected peer."""
         self._peers.send(node, payload(self._request(self._now())))
 
+    @handles(TimeRequest)
     def on_request(self, node: str, message: TimeRequest) -> None:
         """Record the clock sample of ``node``, and reply with the cluster time if it is known."""
         now = self._now()
@@ -253,7 +257,8 @@ class ClusterClock:
         if self.known:
             self._peers.send(node, payload(TimeReply(message.sent, self.now(), self._is_source)))
 
-    def on_reply(self, message: TimeReply) -> None:
+    @handles(TimeReply)
+    def on_reply(self, sender: str, message: TimeReply) -> None:
         """Update this node's estimate of the cluster time from a peer's reply."""
         now = self._now()
         if self._is_source or (self.known and not message.is_source):

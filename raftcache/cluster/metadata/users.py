@@ -33,6 +33,7 @@ from typing import Final, NamedTuple
 import structlog
 
 from raftcache.cache.ops import DIGEST_BYTES, Result, Status, WriteUsers
+from raftcache.cluster.dispatch import NodeEvent, handles
 from raftcache.cluster.hint_file import HintFile
 from raftcache.cluster.messages import (
     UsersAck,
@@ -252,6 +253,7 @@ class UserStore:
         waiting, self._waiting = self._waiting, []
         for_each(waiting, lambda each: self.when_current(*each) or each[1]())
 
+    @handles(NodeEvent.TIMER)
     def on_timer(self) -> None:
         """Do the periodic maintenance of the ACL user table, twice per heartbeat interval.
 
@@ -309,10 +311,12 @@ class UserStore:
         broadcast(self._peers, request)
         self._confirm_as_leader(self._topology.node, request)
 
+    @handles(NodeEvent.PEER_UP)
     def on_up(self, node: str) -> None:
         """Report the version of this node's user table to a newly connected peer."""
         self._peers.send(node, payload(self._request()))
 
+    @handles(NodeEvent.PEER_DOWN)
     def on_down(self, node: str) -> None:
         """Discard the user table version that a disconnected peer reported."""
         self._peer_versions.pop(node, None)
@@ -321,6 +325,7 @@ class UserStore:
         self._peer_versions[node] = version
         self._has_users = self._has_users or version > NO_USERS
 
+    @handles(UsersRequest)
     def on_request(self, node: str, request: UsersRequest) -> None:
         """Handle a peer's request to confirm that its user table is up to date."""
         self._note_version(node, request.version)
@@ -335,6 +340,7 @@ class UserStore:
             self._peers.send(node, payload(reply))
         self._confirm_as_leader(node, request)
 
+    @handles(UsersReply)
     def on_reply(self, node: str, reply: UsersReply) -> None:
         """Adopt a newer table, and renew the lease if the reply confirms that this node's copy is
         up to date.
@@ -553,6 +559,7 @@ class UserStore:
                 await asyncio.wait_for(future, deadline - self._runtime.now())
         self._unacknowledged = {}
 
+    @handles(UsersChanged)
     def on_changed(self, node: str, message: UsersChanged) -> None:
         """Reload the user table after a change on ``node``, then acknowledge it."""
         mark("ACL change announced by a peer")
@@ -564,6 +571,7 @@ class UserStore:
 
         self._read(self._now() + self._lease_s, acknowledge)
 
+    @handles(UsersAck)
     def on_ack(self, node: str, message: UsersAck) -> None:
         """Record that ``node`` has applied this node's latest ACL change."""
         if message.round == self._round and node in self._unacknowledged:

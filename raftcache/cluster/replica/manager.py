@@ -20,7 +20,8 @@ from typing import Final, Protocol
 import structlog
 
 from raftcache.cache.types.btree import free_dropped
-from raftcache.cluster.messages import GroupReport
+from raftcache.cluster.dispatch import NodeEvent, handles
+from raftcache.cluster.messages import GroupReport, Touches
 from raftcache.cluster.replica.evaluator import Evaluator
 from raftcache.cluster.replica.replica import FREED_PER_TIMER, Replica, ReplicaHost
 from raftcache.raft import messages as wire
@@ -134,6 +135,7 @@ class ReplicaManager:
             del serving[replica.id]
         replica.set_serving(serves)
 
+    @handles(NodeEvent.TIMER)
     def on_timer(self) -> None:
         """Run the replicas' timers and free the memory of deleted ones. Called every half
         heartbeat.
@@ -146,6 +148,18 @@ class ReplicaManager:
             cache.reclaim(FREED_PER_TIMER)
             if not cache.discarded and not free_dropped(FREED_PER_TIMER):
                 del self.deleted[0]
+
+    @handles(Touches)
+    def on_touches(self, node: str, message: Touches) -> None:
+        if message.group in self._owner.replicas:
+            self.replicas[message.group].touch(message.keys)
+
+    def skip_entry(self, group: int, index: int, *, keep_partial: bool, force: bool) -> None:
+        """Call ``FailStop.propose_skip`` on the replica of ``group``, or raise ``ValueError``."""
+        replica = self.replicas.get(group)
+        if replica is None:
+            raise ValueError(f"{self._topology.node} has no replica of group {group}")
+        replica.raft.fail_stop.propose_skip(index, keep_partial=keep_partial, force=force)
 
     def enforce_epochs(self) -> None:
         """Delete the replicas whose data predates a forced recovery of their group.

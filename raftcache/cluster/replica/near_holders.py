@@ -12,6 +12,7 @@ import asyncio
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Final
 
+from raftcache.cluster.dispatch import handles
 from raftcache.cluster.messages import (
     ReleaseLeases,
     RevocationAck,
@@ -171,6 +172,7 @@ class NearHolders:
         broadcast(self._peers, ReleaseLeases(holder))
         self.on_message(self._node, ReleaseLeases(holder))
 
+    @handles(RevokeCopies, RevocationAck, ReleaseLeases)
     def on_message(self, node: str, message: RevokeCopies | RevocationAck | ReleaseLeases) -> None:
         """Handle a message from ``node``."""
         if isinstance(message, RevokeCopies):

@@ -21,6 +21,7 @@ from typing import Final
 import structlog
 
 from raftcache.cache.types.btree import free_dropped
+from raftcache.cluster.dispatch import NodeEvent, handles
 from raftcache.cluster.replica.replica import FREED_PER_TIMER, Replica
 from raftcache.config import Settings
 from raftcache.config.memory import capacity_bytes, reserve_bytes
@@ -99,6 +100,7 @@ class MemoryReserve:
         """
         self._checked_at = self._released_at = self._resume_at = self._warn_at = runtime.now()
 
+    @handles(NodeEvent.TIMER)
     def on_timer(self) -> None:
         """Keep the usage of the memory reserve within its limit.
 

@@ -29,6 +29,7 @@ from raftcache.cache.ops import Atomic, Prepare, Read, Result, Set, Status
 from raftcache.cache.result_size import trim_results
 from raftcache.cluster import packing
 from raftcache.cluster.batches import MUTATING_KINDS, PIPELINED_KINDS, Batch
+from raftcache.cluster.dispatch import NodeEvent, handles
 from raftcache.cluster.messages import (
     BatchKind,
     Forward,
@@ -227,6 +228,7 @@ class Forwarder:
         message.extension_ms = max(0, int((batch.extensible_until - batch.deadline) * 1000))
         yield message
 
+    @handles(Fragment)
     def on_fragment(self, node: str, message: Fragment) -> None:
         """Buffer a part of a large message from ``node``."""
         if message.index <= 0:
@@ -249,6 +251,7 @@ class Forwarder:
     def _fragment_bytes(self) -> int:
         return sum(each.size for each in self._fragments.values())
 
+    @handles(InProgress)
     def on_in_progress(self, node: str, message: InProgress) -> None:
         """Restart the timeouts of forwarded batches that ``node`` reports as still in progress."""
         now = self._runtime.now()
@@ -522,6 +525,7 @@ class Forwarder:
             self._peers.send(node, payload(message))
         self._runtime.call_soon(self._send_next_chunk, node)
 
+    @handles(NodeEvent.CONGESTION)
     def on_congested(self, node: str, congested: bool) -> None:
         """Record whether the connection to ``node`` is congested (its send buffer is full), and
         resume sending if it is not.

@@ -68,6 +68,7 @@ from raftcache.cluster.batches import (
     size_of,
     split_pipelines,
 )
+from raftcache.cluster.dispatch import NodeEvent, handles
 from raftcache.cluster.messages import BatchKind, Forward, ForwardReply
 from raftcache.cluster.packing import has_chunks
 from raftcache.cluster.replica.replica import Replica
@@ -639,11 +640,13 @@ class Router:
 
     # -- peer events and timers
 
+    @handles(Forward)
     def on_forward(self, node: str, message: Forward) -> None:
         """Handle a batch that ``node`` forwarded to the local replica."""
         self.leaders.on_contact(node)
         self.forwarder.on_forward(node, message)
 
+    @handles(ForwardReply)
     def on_reply(self, node: str, message: ForwardReply) -> None:
         """Handle a reply, or a chunk of one, from ``node``."""
         self.leaders.on_contact(node)
@@ -663,6 +666,7 @@ class Router:
             else:
                 self._dispatch(batch)
 
+    @handles(NodeEvent.PEER_DOWN)
     def on_down(self, node: str) -> None:
         """Handle the disconnection of ``node``."""
         self.leaders.on_down(node)
@@ -698,6 +702,7 @@ class Router:
                 for request, _, _ in batch.parts:
                     request.disconnected = request.disconnected or request.finish == finish
 
+    @handles(NodeEvent.TIMER)
     def on_timer(self) -> None:
         """Fail the batches that are past their deadline, and retry those that are waiting for a
         leader.
@@ -722,6 +727,7 @@ class Router:
         for group in list(self._parked):
             self.on_change(group)
 
+    @handles(NodeEvent.CLOSE)
     def close(self) -> None:
         """Fail all outstanding requests."""
         while self.outstanding:

@@ -48,6 +48,7 @@ from raftcache.cluster.batches import (
     extended,
     final_deadline,
 )
+from raftcache.cluster.dispatch import NodeEvent, handles
 from raftcache.cluster.replica.replica import Replica
 from raftcache.cluster.routing.router import Router
 from raftcache.cluster.slots import SlotMap
@@ -323,6 +324,7 @@ class Transactions:
         )
         Round(self.router, steps, deadline, finish).begin()
 
+    @handles(NodeEvent.TIMER)
     def on_timer(self) -> None:
         """Recover abandoned transactions, and discard the records of completed ones.
 

@@ -28,6 +28,7 @@ from raftcache.cluster.batches import (
     FinishCallback,
     size_of,
 )
+from raftcache.cluster.dispatch import NodeEvent, handles
 from raftcache.cluster.txn.coordinator import STEP_TIMEOUT_S, Transactions, split_result
 from raftcache.cluster.txn.epochs import Epoch, Member
 from raftcache.cluster.txn.evaluator import CrossGroupEvaluator, needs_all_groups
@@ -262,6 +263,7 @@ class Sequencer:
             start += length
         self._schedule()
 
+    @handles(NodeEvent.TIMER)
     def on_timer(self) -> None:
         """Retry or fail the transactions that are waiting. Called every half heartbeat."""
         now = self._runtime.now()
@@ -271,6 +273,7 @@ class Sequencer:
                 self._release(commit, except_groups=self._router.awaited_groups())
         self._schedule()
 
+    @handles(NodeEvent.CLOSE)
     def close(self) -> None:
         """Start no further transactions."""
         self._pipelines = []

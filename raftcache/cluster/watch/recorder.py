@@ -24,6 +24,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Final, Protocol
 
+from raftcache.cluster.dispatch import NodeEvent, handles
 from raftcache.cluster.messages import (
     ChangeRecord,
     HistoryPage,
@@ -384,6 +385,7 @@ class Recorder:
         if recording.source and math.isfinite(request.sent):
             self._peers.send(recording.source, payload(request))
 
+    @handles(HistoryPage)
     def on_page(self, node: str, page: HistoryPage) -> None:
         """Append a page of changes from ``node`` to the history, and request the next page."""
         recording = self._recordings.get(page.group)
@@ -404,6 +406,7 @@ class Recorder:
 
     # -- serving other nodes
 
+    @handles(WatchedGroups)
     def on_watched_groups(self, node: str, report: WatchedGroups) -> None:
         """Start recording key changes in the local replicas of the groups that ``node`` watches."""
         now = self._now()
@@ -418,6 +421,7 @@ class Recorder:
             self._choose_source(recording)
         return recording
 
+    @handles(HistoryRequest)
     def on_request(self, node: str, request: HistoryRequest) -> None:
         """Handle a request from ``node`` for the next page of a change history.
 
@@ -483,11 +487,13 @@ class Recorder:
 
     # -- connections
 
+    @handles(NodeEvent.PEER_UP)
     def on_up(self, node: str) -> None:
         """Report the watched groups to a newly connected node."""
         if groups := self._watched_groups():
             self._peers.send(node, payload(WatchedGroups(groups)))
 
+    @handles(NodeEvent.PEER_DOWN)
     def on_down(self, node: str) -> None:
         """Drop the requests of a disconnected node, and stop copying change histories from it."""
         self._congested.pop(node, None)
@@ -496,6 +502,7 @@ class Recorder:
             if recording.source == node:
                 recording.source, recording.confirmed_at = "", -math.inf
 
+    @handles(NodeEvent.CONGESTION)
     def on_congested(self, node: str, congested: bool) -> None:
         """Record whether the send buffer of the connection to ``node`` is full."""
         if congested:

@@ -23,6 +23,7 @@ from typing import Final, Literal, NamedTuple
 
 from raftcache.cache.databases import database_of
 from raftcache.cache.ops import Result
+from raftcache.cluster.dispatch import NodeEvent, handles
 from raftcache.cluster.messages import LogPosition
 from raftcache.cluster.replica.manager import ReplicaOwner
 from raftcache.cluster.watch.cursors import (
@@ -625,6 +626,7 @@ class Watches:
 
     # -- scheduling
 
+    @handles(NodeEvent.TIMER)
     def on_timer(self) -> None:
         """Maintain the change histories, and periodically make all watchers check that this node is
         up to date.

@@ -196,7 +196,7 @@ class Call:
         return sum(map(len, self.reply or ()))
 
     def _fail(self, error: str) -> None:
-        if error == UNAVAILABLE and (reason := self._service.no_cluster_reason()):
+        if error == UNAVAILABLE and (reason := self._service.reporter.no_cluster_reason()):
             error = f"{error}: {reason}"
         self.code = 500 if error.startswith("SERVER_ERROR") else 400
         if error.startswith(FORBIDDEN):

@@ -10,7 +10,8 @@ from collections import Counter
 from collections.abc import Iterator
 from typing import Final
 
-from raftcache.cluster.messages import SentinelNames, broadcast
+from raftcache.cluster.dispatch import NodeEvent, handles
+from raftcache.cluster.messages import SentinelNames, broadcast, payload
 from raftcache.raft.transport.peers import Peers
 
 MAX_NAMES: Final = 64
@@ -59,11 +60,13 @@ class ServiceNames:
             counts = Counter(candidates.values())
             del self._names[max(candidates, key=lambda key: counts[candidates[key]])]
 
-    def full_update(self) -> SentinelNames:
-        """Return a message with all names, for a newly connected peer."""
-        return SentinelNames([(*key, client) for key, client in self._names.items()])
+    @handles(NodeEvent.PEER_UP)
+    def on_up(self, node: str) -> None:
+        names = [(*key, client) for key, client in self._names.items()]
+        self._peers.send(node, payload(SentinelNames(names)))
 
-    def on_update(self, message: SentinelNames) -> None:
+    @handles(SentinelNames)
+    def on_update(self, node: str, message: SentinelNames) -> None:
         """Store the Redis Sentinel service names that a peer's clients have looked up."""
         for name, user, client in message.names:
             self._store(name, user, client)

@@ -6,7 +6,6 @@ from collections.abc import Iterable
 
 from aiohttp import web
 
-from raftcache.compat.redis.server import http_commands as commands  # noqa: F401
 from raftcache.server.http.api import (
     admin,  # noqa: F401
     backups,  # noqa: F401

@@ -67,7 +67,7 @@ async def render_problems(request: web.Request, handler: Handler) -> web.StreamR
     try:
         return await handler(request)
     except ProblemError as problem:
-        problem.explain_unavailability(server_of(request).service.no_cluster_reason)
+        problem.explain_unavailability(server_of(request).service.reporter.no_cluster_reason)
         response = problem.response()
     except web.HTTPRedirection as redirect:
         response = web.Response(status=redirect.status, headers=redirect.headers)

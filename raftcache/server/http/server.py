@@ -9,7 +9,6 @@ from typing import Final
 
 from aiohttp import web
 
-from raftcache.compat.redis.server import RespServer
 from raftcache.runtime.counters import FrontEndCounters, Traffic
 from raftcache.server.http.application import create_application
 from raftcache.server.http.origins import AllowedHosts
@@ -41,11 +40,10 @@ class HttpServer(Server[HttpConnection]):
         context: ServerContext,
         counters: FrontEndCounters,
         hosts: AllowedHosts | None = None,
-        redis: RespServer | None = None,
     ) -> None:
         super().__init__(context, Traffic())
         self.service, self.limits = context.service, context.limits
-        self.counters, self._redis = counters, redis
+        self.counters = counters
         self.encode_lock = asyncio.Lock()
         """Lock that allows only one batch response to be encoded at a time.
 
@@ -60,15 +58,6 @@ class HttpServer(Server[HttpConnection]):
         context.clients.close_idle = self._close_idle_connections
         if context.native:
             self.use_fastpath(HttpFastPath(context, self.hosts, counters).native)
-
-    @property
-    def redis(self) -> RespServer:
-        """The node's RESP server, which executes requests to ``/v1/commands``. It is available even
-        if the node has no RESP listener.
-        """
-        if self._redis is None:
-            self._redis = RespServer(self.context)
-        return self._redis
 
     def metrics_page(self) -> tuple[bytes, str]:
         """Return the body and content type of ``/metrics``, cached for ``METRICS_CACHE_S``."""

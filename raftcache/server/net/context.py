@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from raftcache.cluster.service import Service
 from raftcache.config.limits import Limits
@@ -13,6 +13,7 @@ from raftcache.server.acl.audit import Audit
 from raftcache.server.net.limits import ConnectionLimiter
 
 if TYPE_CHECKING:
+    from raftcache.server.net.listener import Server
     from raftcache.server.traces import Traces
 
 
@@ -28,6 +29,8 @@ class ServerContext:
     native: bool = True
     """Whether to use the C fast path for common commands, if it is available."""
     traces: Traces | None = None
+    servers: dict[str, Server[Any]] = field(default_factory=dict)
+    """The node's servers, by protocol."""
     audit: Audit = field(init=False)
 
     def __post_init__(self) -> None:

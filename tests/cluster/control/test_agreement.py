@@ -58,7 +58,7 @@ def assert_blocked(stage: Stage, name: str) -> None:
     status = stage.node(name).status()
     assert str(status.not_ready_reason).startswith("max_memory is too low")
     assert status.pending_settings == ("max_memory",)
-    assert not stage.node(name).can_become_ready()
+    assert not stage.node(name).reporter.can_become_ready()
     assert count_keys(stage) == KEYS
 
 
@@ -67,7 +67,7 @@ def test_max_memory_of_one_node_evicts_nothing(size: int, durable: bool) -> None
     stage = filled_cluster(size, durable=durable)
     budget, placement = settings_of(stage).budget_bytes, [*stage.node().topology.placement]
     restart(stage, "n1", max_memory=MB)
-    stage.result(stage.node().transfer(0, "n1", stage.node().now() + 5))
+    stage.result(stage.node().balancer.transfer(0, "n1", stage.node().now() + 5))
     stage.wait(0.5)
     assert stage.leader(0) == "n1"
     assert_blocked(stage, "n1")

@@ -71,13 +71,13 @@ def test_blank_members_wait_for_a_bootstrap_request(durable: bool) -> None:
         assert "run `raftcache bootstrap` once" in (node.not_ready_reason() or "")
         assert all(each.raft.recovery.active for each in node.replicas.values())
         with pytest.raises(ValueError, match="raftcache bootstrap"):
-            node.force_recovery()
+            node.forced_recovery.force()
 
 
 def test_bootstrap_waits_for_all_members_and_expires() -> None:
     cluster = blank_nodes(up=2)
     node = cluster.nodes["n1"]
-    request = node.bootstrap(node.now() + 0.5)
+    request = node.bootstrapper.request(node.now() + 0.5)
     run(cluster, 1.0)
     assert (request.result().pending_reason or "").startswith("waiting for n3 (")
     cluster.start("n3")
@@ -88,10 +88,10 @@ def test_bootstrap_waits_for_all_members_and_expires() -> None:
 @MODES
 def test_bootstrap_concurrent_and_repeated_requests_create_one_cluster(durable: bool) -> None:
     cluster = blank_nodes(durable=durable)
-    first = [node.bootstrap(node.now() + 5.0) for node in cluster.nodes.values()]
+    first = [node.bootstrapper.request(node.now() + 5.0) for node in cluster.nodes.values()]
     until_ready(cluster)
     run(cluster, 0.3)
-    repeated = [node.bootstrap(node.now() + 5.0) for node in cluster.nodes.values()]
+    repeated = [node.bootstrapper.request(node.now() + 5.0) for node in cluster.nodes.values()]
     run(cluster, 0.1)
     results = [each.result() for each in (*first, *repeated)]
     assert {each.cluster_id for each in results} == ids(cluster)
@@ -104,7 +104,7 @@ def crash_during_bootstrap(seed: int, durable: bool) -> None:
     cluster = blank_nodes(seed, durable=durable)
     rng = cluster.scheduler.make_rng("test")
     for name in rng.sample(cluster.names, rng.randint(1, 3)):
-        cluster.nodes[name].bootstrap(cluster.nodes[name].now() + 1.0)
+        cluster.nodes[name].bootstrapper.request(cluster.nodes[name].now() + 1.0)
     assert cluster.scheduler.run_until(lambda: ids(cluster) != {""}, 5.0)
     run(cluster, rng.choice((0.0, 0.001, 0.01, 0.1, 0.3)) * rng.random())
     for name in rng.sample(cluster.names, rng.randint(1, 3) if durable else 1):
@@ -202,7 +202,7 @@ def test_fixed_membership_rejects_joins_and_removals() -> None:
     stage = Stage(durable=False, fixed_membership=True)
     stage.cluster.join("n4", {"fixed_membership": False})
     node = stage.node()
-    reply = stage.result(node.remove_nodes(RemoveRequest(("n3",), True, True), node.now() + 5.0))
+    reply = stage.result(node.removals.submit(RemoveRequest(("n3",), True, True), node.now() + 5.0))
     assert reply is not None and "fixed_membership" in (reply.rejection or "")
     stage.wait(2.0)
     assert [*node.topology.listed] == ["n1", "n2", "n3"]
@@ -242,8 +242,8 @@ def test_lost_majority_names_force_recovery_on_every_node(size: int, fixed: bool
         reason = node.not_ready_reason() or ""
         assert remedy in reason and "bootstrap" not in reason
     for node in cluster.nodes.values():
-        assert remedy in (stage.result(node.bootstrap(node.now() + 1.0)).rejection or "")
-    stage.node(survivor).force_recovery()
+        assert remedy in (stage.result(node.bootstrapper.request(node.now() + 1.0)).rejection or "")
+    stage.node(survivor).forced_recovery.force()
     until_ready(cluster)
     assert stage.read(b"key").value == b"value"
 
@@ -253,7 +253,7 @@ def test_bootstrap_request_at_a_joining_node_is_rejected() -> None:
     cluster.join("n4")
     run(cluster, 0.3)
     node = cluster.nodes["n4"]
-    request = node.bootstrap(node.now() + 0.5)
+    request = node.bootstrapper.request(node.now() + 0.5)
     run(cluster, 1.0)
     assert "send the request to n1" in (request.result().rejection or "")
 
@@ -265,10 +265,10 @@ def test_bootstrap_is_not_rejected_while_new_replicas_leave_recovery(
     cluster = blank_nodes()
     node = cluster.nodes["n1"]
     monkeypatch.setattr(type(node.reports), "needs_forced_recovery", lambda _: "lost its majority")
-    first = node.bootstrap(node.now() + 5.0)
+    first = node.bootstrapper.request(node.now() + 5.0)
     run(cluster, 2.0)
     assert (first.result().pending_reason, first.result().rejection) == (None, None)
-    later = node.bootstrap(node.now() + 5.0)
+    later = node.bootstrapper.request(node.now() + 5.0)
     run(cluster, 0.2)
     assert "lost its majority" in (later.result().rejection or "")
 
@@ -285,7 +285,7 @@ def test_bootstrap_is_not_rejected_after_fixed_members_have_begun_it(
     monkeypatch.setattr(Reports, "needs_forced_recovery", lambda _: "lost its majority")
     cluster = blank_nodes(fixed_membership=True)
     run(cluster, 1.0)
-    request = cluster.nodes[name].bootstrap(cluster.nodes[name].now() + 5.0)
+    request = cluster.nodes[name].bootstrapper.request(cluster.nodes[name].now() + 5.0)
     run(cluster, 1.0)
     assert (request.result().pending_reason, request.result().rejection) == (None, None)
 
@@ -304,7 +304,9 @@ def test_node_with_stale_data_does_not_confirm_the_membership_list() -> None:
     cluster.crash("n3", power=False)
     cluster.join("n4")
     stage.until(lambda: "n4" in cluster.nodes and not stage.node("n4").not_ready_reason(), 10.0)
-    stage.result(stage.node().remove_nodes(RemoveRequest(("n1", "n2")), stage.node().now() + 5.0))
+    stage.result(
+        stage.node().removals.submit(RemoveRequest(("n1", "n2")), stage.node().now() + 5.0)
+    )
     stage.until(lambda: [*cluster.committed(0).voters] == ["n4"], 30.0)
     cluster.network.block_all(bidirectional_links(old, ("n4",)), CutMode.REFUSE)
     cluster.restore("n2", copy)

@@ -235,7 +235,7 @@ def test_node_removal_counts_on_a_raised_maxmemory() -> None:
     for group in range(2):
         assert not errors(push(client, FULL * 7 // 10, stage.key_of(group).decode()))
     stage.wait(1.5)
-    stage.result(node.remove_nodes(RemoveRequest(("n2",)), node.now() + 5))
+    stage.result(node.removals.submit(RemoveRequest(("n2",)), node.now() + 5))
     stage.until(lambda: len(node.replicas) == 2, 10)
 
 
@@ -246,7 +246,7 @@ def test_node_removal_is_rejected_if_data_exceeds_a_lowered_maxmemory() -> None:
     for group in range(2):
         assert not errors(push(client, FULL * 35 // 100, stage.key_of(group).decode()))
     stage.wait(1.5)
-    reply = stage.result(node.remove_nodes(RemoveRequest(("n2",)), node.now() + 5))
+    reply = stage.result(node.removals.submit(RemoveRequest(("n2",)), node.now() + 5))
     assert reply is not None and "pass --evict" in (reply.rejection or "")
 
 
@@ -285,11 +285,11 @@ def test_node_removal_moves_a_large_group_only_if_it_fits() -> None:
     first, second = (stage.key_of(group).decode() for group in range(2))
     assert not errors(push(client, FULL * 7 // 10, first) + push(client, FULL * 7 // 10, second))
     stage.wait(1.5)
-    reply = stage.result(node.remove_nodes(RemoveRequest(("n2",), evict=True), node.now() + 5))
+    reply = stage.result(node.removals.submit(RemoveRequest(("n2",), evict=True), node.now() + 5))
     assert reply is not None and "cannot be evicted" in str(reply)
     client.pipeline(("LTRIM", first, "0", str(FULL // 10)))
     stage.wait(1.5)
-    stage.result(node.remove_nodes(RemoveRequest(("n2",)), node.now() + 5))
+    stage.result(node.removals.submit(RemoveRequest(("n2",)), node.now() + 5))
     stage.until(lambda: len(node.replicas) == 2, 10)
     assert client.pipeline(("LLEN", second)) == [b":%d\r\n" % (FULL * 7 // 10)]
     assert sum(budgets(stage)) <= CAPACITY

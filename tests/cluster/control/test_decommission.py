@@ -77,7 +77,7 @@ def test_removal_is_not_reported_as_rejected_if_the_reply_is_lost() -> None:
     stage = Stage(size=4, replication=3, durable=False)
     stage.lead(0, "n1")
     node = stage.node("n3")
-    removal = node.remove_nodes(RemoveRequest(("n4",)), node.now() + 5.0)
+    removal = node.removals.submit(RemoveRequest(("n4",)), node.now() + 5.0)
     stage.until(lambda: stage.node().topology.listed["n4"].remove_up_to > 0)
     stage.isolate("n3")
     assert stage.result(removal) is None

@@ -39,7 +39,7 @@ def assert_all_keys(stage: Stage, via: str) -> None:
 
 def test_readiness_of_joining_nodes_waits_for_redundancy() -> None:
     stage = filled_cluster(1, groups=6)
-    assert "1 of 3" in str(stage.node().under_replication_reason())
+    assert "1 of 3" in str(stage.node().reporter.under_replication_reason())
     stage.cluster.join("n2")
     stage.cluster.join("n3")
     stage.until(lambda: bool(stage.node().status().under_replicated))
@@ -138,12 +138,16 @@ def test_stop_without_reachable_members_is_bounded(second_signal: bool) -> None:
 def test_replicated_probe_fails_but_nodes_stay_ready_while_one_is_down() -> None:
     stage = filled_cluster(4)
     stage.until(
-        lambda: all(x.under_replication_reason() is None for x in stage.cluster.nodes.values())
+        lambda: all(
+            x.reporter.under_replication_reason() is None for x in stage.cluster.nodes.values()
+        )
     )
     stage.cluster.crash("n2", power=False)
     stage.wait(1.0)
     for node in stage.cluster.nodes.values():
-        assert node.not_ready_reason() is None and "2 of 3" in str(node.under_replication_reason())
+        assert node.not_ready_reason() is None and "2 of 3" in str(
+            node.reporter.under_replication_reason()
+        )
     stage.cluster.start("n2")
-    stage.until(lambda: stage.node().under_replication_reason() is None)
+    stage.until(lambda: stage.node().reporter.under_replication_reason() is None)
     assert not any(x.raft.recovery.active for x in stage.node("n2").replicas.values())

@@ -86,7 +86,7 @@ def test_manual_transfer_to_unresponsive_node_fails_fast() -> None:
     process.pause()
     stage.wait(0.5)
     node = stage.node(leader)
-    moved = node.transfer(0, unresponsive, node.now() + 5.0)
+    moved = node.balancer.transfer(0, unresponsive, node.now() + 5.0)
     assert stage.result(moved, 0.1).status is Status.UNAVAILABLE
-    assert stage.result(node.transfer(0, None, node.now() + 5.0)).status is Status.OK
+    assert stage.result(node.balancer.transfer(0, None, node.now() + 5.0)).status is Status.OK
     assert stage.leader(0) not in (leader, unresponsive)

@@ -168,7 +168,7 @@ def test_skip_entry_resumes_all_replicas_and_survives_restarts(size: int) -> Non
     assert stop_of(stage, "n1") == ReplicaStop(index, StopCause.CRASHED)
     assert stage.read(stage.key_of(0)).value == b"other"
     failures = stage.cluster.counts["apply failures"]
-    stopped_leader(stage).skip_entry(1, index, keep_partial=False, force=False)
+    stopped_leader(stage).replica_manager.skip_entry(1, index, keep_partial=False, force=False)
     assert local_values(stage) == [b"old"] * size
     for name in stage.cluster.names:
         stage.cluster.crash(name, power=False)
@@ -186,7 +186,7 @@ def test_skip_entry_rejects_unsafe_requests() -> None:
         node: SimNode, group: int, entry_index: int, reason: str, force: bool = False
     ) -> None:
         with pytest.raises(ValueError, match=reason):
-            node.skip_entry(group, entry_index, keep_partial=False, force=force)
+            node.replica_manager.skip_entry(group, entry_index, keep_partial=False, force=force)
 
     rejected(leader, 1, index - 1, f"stopped at entry {index}, not")
     rejected(stage.node(first), 1, index, "not the leader")
@@ -208,7 +208,7 @@ def test_forced_skip_repairs_a_replica_that_applied_the_entry() -> None:
     stage.isolate(healthy)
     stage.until(lambda: all(stop_of(stage, name) for name in others), 15.0)
     stage.wait(1.0)
-    stopped_leader(stage).skip_entry(1, index, keep_partial=False, force=True)
+    stopped_leader(stage).replica_manager.skip_entry(1, index, keep_partial=False, force=True)
     stage.until(lambda: not any(stop_of(stage, name) for name in others))
     stage.cluster.network.heal()
     assert local_values(stage) == [b"old"] * 3
@@ -229,8 +229,8 @@ def test_skip_entry_in_memory_mode_copies_the_state_of_the_leader(size: int) -> 
     for name, node in stage.cluster.nodes.items():
         node.replica_manager.replicas[1].machine.cache.libraries = name.encode()  # a partial effect
     with pytest.raises(ValueError, match="--keep-partial"):
-        leader.skip_entry(1, index, keep_partial=False, force=False)
-    leader.skip_entry(1, index, keep_partial=True, force=False)
+        leader.replica_manager.skip_entry(1, index, keep_partial=False, force=False)
+    leader.replica_manager.skip_entry(1, index, keep_partial=True, force=False)
     assert local_values(stage) == [b"old"] * size
     kept = {replica.machine.cache.libraries for _, replica in stage.cluster.replicas(1)}
     assert kept == {leader.name.encode()}
@@ -246,9 +246,9 @@ def test_forced_recovery_continues_with_a_diverged_survivor() -> None:
     node.replicas[1].raft.fail_stop.on_diverged()
     stage.wait(3.0)
     assert [group.role for group in node.status().groups][1] == "stopped"
-    assert node.force_recovery(["n2", "n3"]) == [0, 1]
+    assert node.forced_recovery.force(["n2", "n3"]) == [0, 1]
     index = node.status().stopped[0].index
-    stopped_leader(stage).skip_entry(1, index, keep_partial=True, force=False)
+    stopped_leader(stage).replica_manager.skip_entry(1, index, keep_partial=True, force=False)
     assert stage.read(stage.key_of(1)).value == b"old"
     stage.wait(0.5)
     stage.cluster.crash("n1", power=True)

@@ -305,6 +305,6 @@ def test_forced_recovery_restores_data_of_last_node() -> None:
     for name in ("n1", "n2"):
         stage.cluster.start(name)
     stage.wait(2.0)
-    assert stage.node("n3").force_recovery()
+    assert stage.node("n3").forced_recovery.force()
     stage.until(stage.ready)
     assert [stage.read(stage.key_of(0), name).value for name in ("n1", "n2", "n3")] == [b"kept"] * 3

@@ -107,7 +107,7 @@ def test_long_evaluation_extends_only_default_timeouts(stage: Stage, at_leader: 
         wait(lambda finish: stage.node(leader).runtime.call_later(4, finish, None))
         return Result(Status.OK)
 
-    stage.node(leader).run_script = slow_script
+    stage.node(leader).redis.run_script = slow_script
     script = submit(stage, via, Eval(key, b""), ExtensibleDeadline)
     stage.wait(0.1)
     queued = submit(stage, via, Set(key, b"1"), ExtensibleDeadline)
@@ -150,7 +150,7 @@ def test_notifications_survive_a_timer_while_an_entry_is_applied(
     def advance_then_run_timer(*args: Any) -> bool:
         complete = advance(*args)
         interrupted.extend(local.machine.cache.table.events or ())
-        node.feeds.on_timer()
+        node.redis.feeds.on_timer()
         return complete
 
     monkeypatch.setattr(local, "advance", advance_then_run_timer)

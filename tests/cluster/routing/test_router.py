@@ -171,7 +171,7 @@ def test_leadership_transfer_fails_no_requests(stage: Stage) -> None:
         pending.append(node.write(Incr(key), node.now() + 5.0))
         stage.wait(0.0005)
         if len(pending) == 20:
-            moved = stage.node("n1").transfer(0, target, stage.node("n1").now() + 5.0)
+            moved = stage.node("n1").balancer.transfer(0, target, stage.node("n1").now() + 5.0)
     assert stage.result(moved).status is Status.OK
     assert stage.leader(0) == target != leader
     assert {stage.result(f).status for f in pending} <= {Status.OK, Status.CREATED}
@@ -183,7 +183,7 @@ def test_transfer_rejects_unknown_group_or_node(
     stage: Stage, group: int, target: str | None
 ) -> None:
     node = stage.node()
-    future = node.transfer(group, target, node.now() + 1.0)
+    future = node.balancer.transfer(group, target, node.now() + 1.0)
     assert stage.result(future).status is Status.NOT_FOUND
 
 
@@ -191,7 +191,7 @@ def test_transfer_rejects_unknown_group_or_node(
 def test_transfer_to_current_leader_is_a_no_op(stage: Stage, via: str) -> None:
     leader, node = stage.leader(0), stage.node(via)
     term = node.replicas[0].raft.log.term
-    future = node.transfer(0, leader, node.now() + 1.0)
+    future = node.balancer.transfer(0, leader, node.now() + 1.0)
     assert stage.result(future).status is Status.OK
     assert (stage.leader(0), node.replicas[0].raft.log.term) == (leader, term)
 

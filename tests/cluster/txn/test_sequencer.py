@@ -173,7 +173,7 @@ def test_large_command_delays_only_transactions_on_its_group(busy: int) -> None:
         wait(lambda finish: leader.runtime.call_later(duration_s, finish, None))
         return overlay.evaluate(Incr(op.key))
 
-    leader.run_script, large, waiting = run_script, list[Result](), list[Result]()
+    leader.redis.run_script, large, waiting = run_script, list[Result](), list[Result]()
     leader.submit((Eval(delayed, b""),), ExtensibleDeadline(leader.now() + 1.0), large.extend)
     stage.wait(0.01)
     node.atomically(increments(one, delayed), ExtensibleDeadline(node.now() + 2.0), waiting.extend)

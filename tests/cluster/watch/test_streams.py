@@ -86,7 +86,7 @@ def test_stream_continues_through_replica_move_without_resync() -> None:
     (spare,), node = without_replica(stage), stage.node(stage.leader(0))
     leaving = next(name for name in stage.followers(0) if name != spare)
     stream, expected = watch(stage, spare, ALL), list[dict[bytes, int]]()
-    node.remove_nodes(RemoveRequest((leaving,)), node.now() + 5)
+    node.removals.submit(RemoveRequest((leaving,)), node.now() + 5)
     while not stage.node(spare).replicas or len(expected) < 20:
         expected.append(change(stage, b"a", spare))
         stage.wait(0.02)
@@ -150,7 +150,7 @@ def test_forced_recovery_invalidates_all_earlier_cursors() -> None:
     for name in (leader, other):
         stage.cluster.lose_permanently(name, power=True)
     stage.wait(2.5)
-    assert stage.node(survivor).force_recovery([leader, other]) == [0]
+    assert stage.node(survivor).forced_recovery.force([leader, other]) == [0]
     stage.wait(1.0)
     for _ in range(10):
         change(stage, b"new", survivor)

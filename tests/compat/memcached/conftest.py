@@ -25,6 +25,7 @@ async def served(request: pytest.FixtureRequest) -> AsyncIterator[MemcachedFixtu
     settings = Settings(node="n1", members=(member,), memory=True, groups=4, fixed_membership=True)
     runtime = AsyncioRuntime()
     node = Node(settings, runtime)
+    node.open()
     await node.start()
     async with asyncio.timeout(10):
         while node.not_ready_reason() is not None or not all(

@@ -76,7 +76,7 @@ def test_script_commands_leak_no_references() -> None:
 
     def blocks_after_scripts() -> int:
         overlay = Machine().overlay(1)
-        overlay.run_script = node.run_script
+        overlay.run_script = node.redis.run_script
         assert all((overlay.evaluate(op).value or b"").startswith(b"*32") for op in ops)
         del overlay
         gc.collect()

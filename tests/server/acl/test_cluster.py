@@ -159,7 +159,7 @@ def test_users_migrate_with_their_group_to_new_nodes() -> None:
     stage.cluster.join("n2")
     assert connect_early(stage, "n2").call("AUTH app secret") in (OK, STALE_ACLS)
     stage.until(stage.ready, 30)
-    stage.result(stage.node().remove_nodes(RemoveRequest(("n1",)), stage.node().now() + 5))
+    stage.result(stage.node().removals.submit(RemoveRequest(("n1",)), stage.node().now() + 5))
     stage.until(lambda: [*stage.node("n2").topology.listed] == ["n2"], 60)
     stage.cluster.crash("n1", power=True)
     stage.wait(2 * LEASE_S)

@@ -14,6 +14,7 @@ from redis.asyncio import Redis
 from redis.exceptions import AuthenticationError, NoPermissionError, ResponseError
 from structlog.testing import capture_logs
 
+from raftcache.compat.install import install
 from raftcache.config import Member, Settings
 from raftcache.node import Node
 from raftcache.runtime.effects import AsyncioRuntime
@@ -42,6 +43,8 @@ async def serving(**overrides: Any) -> AsyncIterator[tuple[int, Wire]]:
     node = Node(settings, runtime)
     try:
         front_ends = FrontEnds(node, settings, node.metrics, native=node.native)
+        install(node, front_ends)
+        node.open()
         await node.start()
         await front_ends.start()
         wire = await Wire.open(port)

@@ -127,7 +127,7 @@ def assert_revoked(stage: Stage, nodes: Iterable[str], *, available: bool) -> No
 def force_recovery(stage: Stage, survivor: str) -> None:
     stage.wait(LEASE_S)
     stage.until(lambda: not stage.node(survivor).replicas[0].raft.has_leader)
-    assert stage.node(survivor).force_recovery() == [0]
+    assert stage.node(survivor).forced_recovery.force() == [0]
 
 
 def with_users(**options: object) -> Stage:
@@ -174,7 +174,7 @@ def test_forced_recovery_waits_for_holder_of_newer_user_table(holder_returns: bo
         stage.until(stage.ready, 30)
         assert_revoked(stage, cluster.names, available=True)
     else:
-        stage.result(node.remove_nodes(RemoveRequest((holder,)), node.now() + 5))
+        stage.result(node.removals.submit(RemoveRequest((holder,)), node.now() + 5))
         stage.until(lambda: node.not_ready_reason() is None, 30)
         assert Client(stage, survivor).call("AUTH bob secret") == OK
 
@@ -186,7 +186,7 @@ def test_fixed_membership_waits_for_empty_replacements_of_lost_members() -> None
         stage.cluster.crash(name, power=True)
     node = stage.node("n3")
     stage.until(lambda: not node.replicas[0].raft.has_leader, 10)
-    assert node.force_recovery(("n1", "n2")) == [0]
+    assert node.forced_recovery.force(("n1", "n2")) == [0]
     stage.until(lambda: "start these nodes, without data" in (node.not_ready_reason() or ""), 10)
     stage.cluster.start_all()
     stage.until(stage.ready, 30)

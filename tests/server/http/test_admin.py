@@ -65,7 +65,7 @@ async def test_remove_members_passes_ids_and_options(http: RunningServer) -> Non
         RemoveRequest(both, allow_under_replication=True),
         RemoveRequest(both, evict=True),
     ]
-    assert http.service.removals == expected
+    assert http.service.removal_requests == expected
 
 
 @pytest.mark.parametrize(
@@ -164,7 +164,7 @@ async def test_dashboard_is_self_contained_and_has_strict_csp(
 async def test_dashboard_renders_cluster_state_in_browser(
     http: RunningServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, dead: bool
 ) -> None:
-    overview = http.service.overview()
+    overview = http.service.overviews.overview()
     nodes = tuple(msgspec.structs.replace(node, connected=not dead) for node in overview.nodes)
     groups = tuple(msgspec.structs.replace(group, leader="n1") for group in overview.groups)
     overview = msgspec.structs.replace(

@@ -29,7 +29,7 @@ async def test_lone_surrogate_is_named_in_error(
     cases |= {start + text: False for text in truncated}
     served.server.context.access.attach(served.node, from_log=True)
     counters = served.node.metrics.front_end("http")
-    server = HttpServer(served.server.context, counters, redis=served.server)
+    server = HttpServer(served.server.context, counters)
     headers = {"Content-Type": "application/json"}
     async with (
         listening(server) as port,

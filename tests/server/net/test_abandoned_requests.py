@@ -33,7 +33,7 @@ CASES = {
 def test_request_waiting_for_leader_is_dropped_on_disconnect(port: int, request_: bytes) -> None:
     stage = Stage(size=3, groups=1, memcached_bind=f"n1:{MEMCACHED_PORT}")
     if stage.leader(0) == "n1":
-        stage.node().transfer(0, "n2", stage.node().now() + 1.0)
+        stage.node().balancer.transfer(0, "n2", stage.node().now() + 1.0)
         stage.until(lambda: stage.leader(0) != "n1")
     stage.isolate(stage.leader(0))
     stage.wait(0.22)  # the leader is unreachable, and no new one is elected yet

@@ -41,7 +41,7 @@ def force_recovery(stage: Stage) -> None:
     stage.cluster.network.heal()
     stage.wait(2.0)
     stage.until(lambda: not stage.node(SURVIVOR).replicas[0].raft.has_leader)
-    assert stage.node(SURVIVOR).force_recovery() == [0]
+    assert stage.node(SURVIVOR).forced_recovery.force() == [0]
 
 
 def replica_values(stage: Stage, keys: list[bytes]) -> list[list[bytes | None]]:
@@ -121,7 +121,9 @@ def test_repeated_force_recovery_is_rejected_after_restart() -> None:
     stage.until(lambda: bool(stage.node(SURVIVOR).status().recovery_tokens))
     assert "n1 and n2 restarted without data" in (stage.node(SURVIVOR).not_ready_reason() or "")
     tokens = stage.node(SURVIVOR).status().recovery_tokens
-    assert stage.node(SURVIVOR).force_recovery((), stage.node(SURVIVOR).groups_to_recover(tokens))
+    assert stage.node(SURVIVOR).forced_recovery.force(
+        (), stage.node(SURVIVOR).forced_recovery.groups_of(tokens)
+    )
     stage.until(stage.ready)
     stage.cluster.crash(SURVIVOR, power=False)
     stage.wait(2.0)
@@ -131,7 +133,7 @@ def test_repeated_force_recovery_is_rejected_after_restart() -> None:
     stage.wait(0.5)
     assert stage.node(SURVIVOR).status().recovery_tokens
     with pytest.raises(ValueError, match="an earlier request may have succeeded"):
-        stage.node(SURVIVOR).groups_to_recover(tokens)
+        stage.node(SURVIVOR).forced_recovery.groups_of(tokens)
 
 
 def test_follower_read_ignores_entries_lost_in_forced_recovery() -> None:
@@ -147,7 +149,7 @@ def test_follower_read_ignores_entries_lost_in_forced_recovery() -> None:
     stage.isolate("n2")
     stage.wait(3.0)
     stage.until(lambda: not stage.node(SURVIVOR).replicas[0].raft.has_leader)
-    assert stage.node(SURVIVOR).force_recovery() == [0]
+    assert stage.node(SURVIVOR).forced_recovery.force() == [0]
     stage.until(lambda: stage.node("n1").not_ready_reason() is None, 20)
     stage.set(keys[0], b"new")
     stage.cluster.network.heal()
@@ -172,7 +174,7 @@ def test_forced_recovery_without_data_outranks_a_returning_replica() -> None:
     cluster.start(survivor)
     cluster.start(blank)
     stage.wait(2.0)
-    assert stage.node(survivor).force_recovery() == [0]
+    assert stage.node(survivor).forced_recovery.force() == [0]
     stage.until(lambda: stage.node(blank).not_ready_reason() is None, 20)
     assert stage.set(b"k", b"new", survivor).status is Status.CREATED
     cluster.crash(survivor, power=False)
@@ -189,7 +191,7 @@ def recover_alone(stage: Stage, survivor: str) -> list[str]:
     for name in excluded:
         stage.cluster.crash(name, power=False)
     stage.wait(2.0)
-    assert stage.node(survivor).force_recovery(excluded) == [0, 1]
+    assert stage.node(survivor).forced_recovery.force(excluded) == [0, 1]
     stage.until(lambda: stage.node(survivor).not_ready_reason() is None)
     stage.wait(0.1)
     return excluded
@@ -237,7 +239,7 @@ def test_forced_recovery_prevails_over_running_majority(durable: bool) -> None:
         stage.lead(group, "n2")
     stage.isolate("n1")
     stage.wait(3.0)
-    assert stage.node("n1").force_recovery(["n2", "n3"]) == [0, 1]
+    assert stage.node("n1").forced_recovery.force(["n2", "n3"]) == [0, 1]
     stage.wait(0.5)
     for key in keys:
         assert stage.set(key, b"kept").status is Status.CREATED
@@ -258,7 +260,7 @@ def test_forced_recovery_ignores_terms_of_uninformed_peers() -> None:
     raft = stage.node("n1").replicas[0].raft
     stage.isolate("n1")
     stage.wait(3.0)
-    assert stage.node("n1").force_recovery(["n2", "n3"], [0]) == [0]
+    assert stage.node("n1").forced_recovery.force(["n2", "n3"], [0]) == [0]
     stage.until(lambda: raft.leader_ready)
     stage.cluster.network.heal()
     stage.until(lambda: stage.node("n2").topology.configurations[0].epoch > 0, 10)
@@ -301,7 +303,7 @@ def test_discarded_survivor_recovers_after_restart(durable: bool, already_forced
     key = leave_only_discarded_replica(stage)
     stage.cluster.start_all()
     if already_forced:
-        assert stage.node(SURVIVOR).force_recovery() == [0]
+        assert stage.node(SURVIVOR).forced_recovery.force() == [0]
     stage.wait(3.0)
     assert ("restart this node" in str(stage.node(SURVIVOR).not_ready_reason())) is durable
     stage.cluster.crash(SURVIVOR, power=False)
@@ -318,12 +320,12 @@ def test_skip_entry_rejects_discarded_state_that_is_on_disk() -> None:
     stage = Stage(groups=1)
     key = leave_only_discarded_replica(stage)
     node = stage.node(SURVIVOR)
-    node.force_recovery(("n1", "n2"))
+    node.forced_recovery.force(("n1", "n2"))
     stage.wait(3.0)
     stop = node.hosted[0].raft.fail_stop.stop
     assert stop is not None
     with pytest.raises(ValueError, match="Restart n3"):
-        node.skip_entry(0, stop.index, keep_partial=True, force=True)
+        node.replica_manager.skip_entry(0, stop.index, keep_partial=True, force=True)
     stage.cluster.crash(SURVIVOR, power=False)
     stage.cluster.start(SURVIVOR)
     stage.wait(3.0)

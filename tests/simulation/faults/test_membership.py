@@ -113,7 +113,7 @@ class ElasticStage(Stage):
     def remove(self, *names: str, via: str, **flags: bool) -> str | None:
         """Request the removal of nodes, and return the rejection reason or None."""
         node = self.node(via)
-        reply = self.result(node.remove_nodes(RemoveRequest(names, **flags), node.now() + 3.0))
+        reply = self.result(node.removals.submit(RemoveRequest(names, **flags), node.now() + 3.0))
         assert reply is not None
         return reply.rejection
 
@@ -426,7 +426,7 @@ def test_cluster_recovers_from_permanent_majority_loss() -> None:
         "group 0 has lost its majority (unreachable: n1, n2): restart these nodes, or see"
         " raftcache force-recovery"
     )
-    assert stage.node("n3").force_recovery(["n1", "n2"]) == [0, 1, 2]
+    assert stage.node("n3").forced_recovery.force(["n1", "n2"]) == [0, 1, 2]
     stage.cluster.min_replicas = 1
     for name in ("n1", "n2"):  # the checkers would correctly flag the old disks as unsafe
         stage.cluster.wipe(name)

@@ -8,7 +8,7 @@ from typing import Any
 import msgspec
 
 from raftcache.cluster.messages import MoveStatus
-from raftcache.cluster.service import (
+from raftcache.cluster.status_schema import (
     ClusterStatus,
     GroupMemory,
     GroupStatus,

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Callable, Sequence
+from types import SimpleNamespace
 from typing import cast
 
 from raftcache.cache import Machine
@@ -28,9 +29,9 @@ from raftcache.cluster.control.decommission import check_members
 from raftcache.cluster.messages import RemoveReply, RemoveRequest
 from raftcache.cluster.routing.client_memory import ClientMemory
 from raftcache.cluster.routing.exactly_once import ExactlyOnce
-from raftcache.cluster.service import (
+from raftcache.cluster.service import Consistency
+from raftcache.cluster.status_schema import (
     ClusterStatus,
-    Consistency,
     GroupMemory,
     GroupOverview,
     GroupStatus,
@@ -74,7 +75,7 @@ class FakeService:
         self.writes: list[tuple[Write, float]] = []
         self.batches: list[tuple[list[Get | Write], bool]] = []
         self.transfers: list[tuple[int, str | None]] = []
-        self.removals: list[RemoveRequest] = []
+        self.removal_requests: list[RemoveRequest] = []
         self.recoveries: list[tuple[Sequence[str], Sequence[int]]] = []
         self._loop = asyncio.get_event_loop()
         self.tick = AsyncioRuntime().tick
@@ -82,6 +83,12 @@ class FakeService:
             AsyncioRuntime(), 600.0, lambda op, finish: self.submit((op,), self.now() + 5, finish)
         )
         self.client_memory = ClientMemory(self.now, 2**27)
+        self.balancer = self.overviews = self.replica_manager = self.reporter = self
+        self.bootstrapper = SimpleNamespace(request=self.bootstrap)
+        self.removals = SimpleNamespace(submit=self.remove_nodes)
+        self.forced_recovery = SimpleNamespace(
+            groups_of=self.groups_to_recover, force=self.force_recovery
+        )
 
     def stored(self, key: bytes) -> bytes | None:
         """Return the value of ``key``, bypassing HTTP."""
@@ -274,7 +281,7 @@ class FakeService:
     def remove_nodes(
         self, asked: RemoveRequest, deadline: float
     ) -> asyncio.Future[RemoveReply | None]:
-        self.removals.append(asked)
+        self.removal_requests.append(asked)
         reply = RemoveReply(asked.id, check_members(asked.nodes, NODES))
         future: asyncio.Future[RemoveReply | None] = self._loop.create_future()
         future.set_result(reply if self.fail_with is None else None)

@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator
 
 import pytest
 
+from raftcache.compat.redis.components import RedisComponents
 from raftcache.compat.redis.server import RespServer
 from raftcache.config import Member, Settings
 from raftcache.config.limits import Limits
@@ -28,6 +29,7 @@ class Served:
     """A running node, its RESP server, and the connections opened to it."""
 
     def __init__(self, node: Node, server: RespServer) -> None:
+        self.redis = server.backend.redis
         self.node = node
         self.server, self.port = server, server.traffic.port
         self._wires: list[Wire] = []
@@ -73,6 +75,8 @@ async def served(request: pytest.FixtureRequest) -> AsyncIterator[Served]:
     settings = Settings(node="n1", members=(member,), memory=True, **overrides)
     runtime = AsyncioRuntime()
     node = Node(settings, runtime)
+    redis = RedisComponents(node)
+    node.open()
     await node.start()
     async with asyncio.timeout(10):
         while node.not_ready_reason() is not None or not all(
@@ -80,7 +84,7 @@ async def served(request: pytest.FixtureRequest) -> AsyncIterator[Served]:
         ):
             await asyncio.sleep(0.001)
     context = ServerContext(node, SMALL, ConnectionLimiter(50))
-    server = RespServer(context)
+    server = context.servers["resp"] = RespServer(context, redis)
     await server.start("127.0.0.1", resp)
     running = Served(node, server)
     yield running

@@ -23,7 +23,7 @@ def front_end(
     asyncio._set_running_loop(node.process.loop)
     try:
         context = ServerContext(node, limits or Limits(), native=native)
-        return RespServer(context)
+        return RespServer(context, node.redis)
     finally:
         asyncio._set_running_loop(None)
 

@@ -21,6 +21,7 @@ from msgspec.msgpack import encode
 
 from raftcache.cache.ops import Idempotent, Query, Result
 from raftcache.cache.types.collection import WaitCondition
+from raftcache.cluster.dispatch import NodeEvent, handles
 from raftcache.cluster.messages import Wait, WaitUpdate, Wakeup, payload
 from raftcache.cluster.replica.replica import Replica
 from raftcache.cluster.routing.forwarder import REPLY_TIMEOUT_S
@@ -245,6 +246,7 @@ class BlockedClients:
 
     # -- messages from leaders
 
+    @handles(Wakeup)
     def on_wakeup(self, node: str, wakeup: Wakeup) -> None:
         """Wake the blocked clients listed in ``wakeup``, or register them again.
 
@@ -304,6 +306,7 @@ class BlockedClients:
 
     # -- leader side
 
+    @handles(WaitUpdate)
     def on_wait_update(self, node: str, update: WaitUpdate) -> None:
         """Apply ``node``'s report of its blocked clients to the group's wait queues.
 
@@ -335,6 +338,7 @@ class BlockedClients:
 
     # -- disconnects and timers
 
+    @handles(NodeEvent.PEER_DOWN)
     def on_down(self, node: str) -> None:
         """Remove the blocked clients of the disconnected peer ``node`` from this node's wait
         queues.
@@ -349,6 +353,7 @@ class BlockedClients:
                 state.leader = None
         self._doubt([waiter for waiter in self._waiters.values() if waiter.delegate == node])
 
+    @handles(NodeEvent.TIMER)
     def on_timer(self) -> None:
         """Drop the wait queues that are empty or whose group this node no longer leads, and retry
         registering blocked clients with their leaders.

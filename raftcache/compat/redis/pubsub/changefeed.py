@@ -24,6 +24,7 @@ from raftcache.cache.keyspace.notifications import Event, is_event_enabled, noti
 from raftcache.cache.ops import Result, Status
 from raftcache.cluster.batches import FinishCallback
 from raftcache.cluster.control.reports import Reports
+from raftcache.cluster.dispatch import NodeEvent, handles
 from raftcache.cluster.messages import Changes, FeedRequest, Interest, Publication, payload
 from raftcache.cluster.replica.manager import ReplicaOwner
 from raftcache.cluster.replica.replica import Replica
@@ -267,6 +268,7 @@ class ChangeFeeds:
                 self._waiting.remove(waiting)
                 finish([Result(Status.OK if interest in granted else Status.UNAVAILABLE)])
 
+    @handles(Changes)
     def on_remote_changes(self, node: str, changes: Changes) -> None:
         """Deliver key changes from ``node`` to local clients, unless they belong to an outdated
         subscription.
@@ -397,6 +399,7 @@ class ChangeFeeds:
         else:
             self._peers.send(node, encoded)
 
+    @handles(FeedRequest)
     def on_feed_request(self, node: str, request: FeedRequest) -> None:
         """Create or renew the subscription of ``node`` to a group's changes."""
         mark("change feed requested by a peer")
@@ -427,6 +430,7 @@ class ChangeFeeds:
 
     # -- connections and timers
 
+    @handles(NodeEvent.PEER_DOWN)
     def on_down(self, node: str) -> None:
         """Drop the subscriptions of the disconnected peer ``node``.
 
@@ -438,6 +442,7 @@ class ChangeFeeds:
             followers.pop(node, None)
         self._update()
 
+    @handles(NodeEvent.CONGESTION)
     def on_congested(self, node: str, congested: bool) -> None:
         """Record whether the connection to ``node`` is congested (its send buffer is full)."""
         if congested:
@@ -445,6 +450,7 @@ class ChangeFeeds:
         else:
             self._congested.pop(node, None)
 
+    @handles(NodeEvent.TIMER)
     def on_timer(self) -> None:
         """Renew this node's subscriptions to key changes, and drop the expired subscriptions of
         remote nodes.

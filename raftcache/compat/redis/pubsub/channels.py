@@ -27,6 +27,7 @@ from typing import Final, NamedTuple
 
 from raftcache.cache.ops import Result, Status, encode_keys
 from raftcache.cluster.batches import FinishCallback
+from raftcache.cluster.dispatch import NodeEvent, handles
 from raftcache.cluster.messages import (
     LastPublished,
     Publication,
@@ -351,6 +352,7 @@ class Channels:
             if node in self._slow_nodes:
                 self._slow_nodes[node].record_request(message.round, self._now())
 
+    @handles(SubscriptionsReply)
     def on_reply(self, node: str, reply: SubscriptionsReply) -> None:
         """Record the reply of ``node`` to a pub/sub publish or subscription query.
 
@@ -398,6 +400,7 @@ class Channels:
         elif self._peers.incarnation_of(node) == incarnation:
             self._peers.send(node, payload(reply))
 
+    @handles(PublishRequest)
     def on_publish_request(self, node: str, message: PublishRequest) -> None:
         """Deliver the messages published on ``node``, and reply with the receiver counts."""
         sender = self._record_sent(node, message.incarnation, message.number - 1)
@@ -410,6 +413,7 @@ class Channels:
             message.messages, lambda counts: respond(SubscriptionsReply(message.round, counts))
         )
 
+    @handles(SubscriptionsRequest)
     def on_query(self, node: str, request: SubscriptionsRequest) -> None:
         """Reply to a query from ``node`` about local subscriptions."""
         respond = partial(self._send_reply, node, self._peers.incarnation_of(node))
@@ -428,6 +432,7 @@ class Channels:
 
     # -- gaps
 
+    @handles(LastPublished)
     def on_last_published(self, node: str, message: LastPublished) -> None:
         """Merge the Pub/Sub sequence numbers that ``node`` gossiped, and check whether any message
         published on ``node`` was missed.
@@ -475,6 +480,7 @@ class Channels:
 
     # -- connections and timers
 
+    @handles(NodeEvent.PEER_UP)
     def on_up(self, node: str) -> None:
         """Send a newly connected peer the latest known Pub/Sub sequence number of every publishing
         node, so that the peer can detect messages that it missed.
@@ -482,6 +488,7 @@ class Channels:
         if self._senders:
             self._peers.send(node, payload(self._last_published([*self._senders])))
 
+    @handles(NodeEvent.PEER_DOWN)
     def on_down(self, node: str) -> None:
         """Discard the Pub/Sub flow control state of a disconnected peer, and stop waiting for its
         replies.
@@ -494,6 +501,7 @@ class Channels:
                 pending.awaited.remove(node)
         self.on_timer()
 
+    @handles(NodeEvent.CONGESTION)
     def on_congested(self, node: str, congested: bool) -> None:
         """Record whether the connection to ``node`` is congested (its send buffer is full)."""
         if congested:
@@ -501,6 +509,7 @@ class Channels:
         else:
             self._congested.pop(node, None)
 
+    @handles(NodeEvent.TIMER)
     def on_timer(self) -> None:
         """Gossip sequence numbers, detect missed messages, and time out requests that await
         replies.
@@ -535,6 +544,7 @@ class Channels:
         for _, node in sorted(removed)[:-MAX_REMOVED_SENDERS]:
             del self._senders[node]
 
+    @handles(NodeEvent.CLOSE)
     def close(self) -> None:
         """Fail all pending requests."""
         self._drop_publishers(lambda _: True)

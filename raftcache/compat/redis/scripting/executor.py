@@ -63,7 +63,7 @@ class ScriptExecutor:
     """A node's implementation of ``Overlay.run_script``."""
 
     def __init__(self, backend: Backend) -> None:
-        self.backend, self._store, limits = backend, backend.service.scripts, backend.limits
+        self.backend, self._store, limits = backend, backend.redis.scripts, backend.limits
         self._runner = backend.shared(LuaRunner)
         # Copies of settings, which are faster to read.
         self.max_key_bytes, self.max_value_bytes = backend.max_key_bytes, backend.max_value_bytes
@@ -322,7 +322,7 @@ class ScriptCommands:
             self._record().messages.append(plan)
             self._published += MESSAGE_BYTES + len(plan.channel) + len(plan.data)
             self._check_limits()
-            return integer(self._backend.service.channels.receivers(plan))
+            return integer(self._backend.redis.channels.receivers(plan))
         if not isinstance(plan, bytes):
             raise RedisError(_NOT_ALLOWED)
         return plan

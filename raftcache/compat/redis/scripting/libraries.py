@@ -112,7 +112,7 @@ class LibraryCache:
         if self._functions[0] != (digest := value[:DIGEST_BYTES]):
             table = {}
             for library in self.parse(value):
-                source = self._backend.service.scripts.source_of(library.source)
+                source = self._backend.redis.scripts.source_of(library.source)
                 table.update({each.name.lower(): (source, each) for each in library.functions})
             self._functions = digest, table
         return self._functions[1]

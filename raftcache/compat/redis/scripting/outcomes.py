@@ -69,7 +69,7 @@ def record_outcomes(session: Session, ops: Sequence[Any], results: Sequence[Resu
 
 
 def _record(session: Session, op: Eval, result: Result) -> None:
-    if result.number and (source := session.backend.service.scripts.available(op.sha)) is not None:
+    if result.number and (source := session.backend.redis.scripts.available(op.sha)) is not None:
         (source.crossing.discard if op.crosses_groups else source.crossing.add)(op.function)
     if not result.parts:
         return

@@ -16,6 +16,7 @@ from collections.abc import Callable
 from typing import Any, Final
 from weakref import WeakValueDictionary
 
+from raftcache.cluster.dispatch import NodeEvent, handles
 from raftcache.cluster.hint_file import HintFile
 from raftcache.cluster.messages import ScriptReply, ScriptRequest, ScriptUpdate, broadcast, payload
 from raftcache.raft.transport.peers import Peers
@@ -139,7 +140,12 @@ class ScriptStore:
         """Return a message with all scripts, for a newly connected peer."""
         return ScriptUpdate([each.code for each in self._loaded.sources.values()])
 
-    def on_update(self, message: ScriptUpdate) -> None:
+    @handles(NodeEvent.PEER_UP)
+    def on_up(self, node: str) -> None:
+        self._peers.send(node, payload(self.full_update()))
+
+    @handles(ScriptUpdate)
+    def on_update(self, node: str, message: ScriptUpdate) -> None:
         """Apply a peer's script update or flush."""
         if message.flush:
             self._loaded.clear()
@@ -179,12 +185,14 @@ class ScriptStore:
             self._peers.send(node, payload(ScriptRequest(sha)))
         self._fetches[node, sha][1].append(finish)
 
+    @handles(ScriptRequest)
     def on_request(self, node: str, request: ScriptRequest) -> None:
         """Reply to a request from ``node`` for the source code of a script."""
         source = self.available(request.sha)
         reply = ScriptReply(request.sha, None if source is None else source.code)
         self._peers.send(node, payload(reply))
 
+    @handles(ScriptReply)
     def on_reply(self, node: str, reply: ScriptReply) -> None:
         """Pass a fetched script source to the callers of ``fetch`` that are waiting for it."""
         source = None if reply.source is None else self.source_of(reply.source)

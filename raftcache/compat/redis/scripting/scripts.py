@@ -127,7 +127,7 @@ def compile_script(session: Session, script: Script) -> Waiting[bytes]:
 def _load(session: Session, code: bytes) -> Waiting[Source]:
     """Compile a script and add it to the caches of all nodes, unless it is cached already."""
     check_size(session.backend, code)
-    store = session.backend.service.scripts
+    store = session.backend.redis.scripts
     source = store.source_of(code)
     if store.find(source.sha) is None:
         yield from compile_script(session, parse_script(code, source.sha))
@@ -201,7 +201,7 @@ def plan_cached_script(session: Session, args: list[bytes]) -> OpsPlan | None:
     backend, count = session.backend, _COUNTS.get(args[2], -1) if len(args) > 2 else -1
     if not 0 <= count <= len(args) - 3 or session.cluster_aware or not session.user.unrestricted:
         return None
-    source, keys = backend.service.scripts.find(args[1]), args[3 : 3 + count]
+    source, keys = backend.redis.scripts.find(args[1]), args[3 : 3 + count]
     if source is None or source.crossing or not backend.cluster_version:
         return None
     if source.declares_keys is None:  # checking the source counts toward the iteration's budget
@@ -268,7 +268,7 @@ def _eval(by_sha: bool, read_only: bool, session: Session, args: list[bytes]) ->
     count, text = check_numkeys(integer_argument(args[2]), args), args[1]
     if not by_sha:
         check_size(session.backend, text)
-    source = session.backend.service.scripts.find(text.lower() if by_sha else sha_of(text))
+    source = session.backend.redis.scripts.find(text.lower() if by_sha else sha_of(text))
     if source is not None:
         return plan_eval(session, source, args, count, read_only)
     return PendingPlan(_eval_uncached(by_sha, read_only, session, args, count))
@@ -281,7 +281,7 @@ def _eval_uncached(
         source = yield from _load(session, args[1])
         return plan_eval(session, source, args, count, read_only)
     yield None  # the script may arrive from another node in this iteration
-    if (found := session.backend.service.scripts.find(args[1].lower())) is None:
+    if (found := session.backend.redis.scripts.find(args[1].lower())) is None:
         raise RedisError(_NO_SCRIPT)
     return plan_eval(session, found, args, count, read_only)
 
@@ -331,11 +331,11 @@ def _script_load(session: Session, code: bytes) -> Waiting[bytes]:
 
 def _script_exists(session: Session, shas: Sequence[bytes]) -> Waiting[bytes]:
     yield None  # a script may arrive from another node in this iteration
-    return array(integer(sha.lower() in session.backend.service.scripts) for sha in shas)
+    return array(integer(sha.lower() in session.backend.redis.scripts) for sha in shas)
 
 
 def _script_flush(session: Session) -> Steps:
     """Flush the script cache. Inside ``MULTI``, this runs after the commit, like any ``Steps``."""
-    session.backend.service.scripts.flush()
+    session.backend.redis.scripts.flush()
     yield None
     return OK

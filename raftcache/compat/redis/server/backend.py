@@ -11,6 +11,7 @@ from raftcache.cache.keyspace.hash_slots import slot_of
 from raftcache.cache.ops import Read, Write
 from raftcache.cluster.batches import ExtensibleDeadline, FinishCallback, key_of
 from raftcache.cluster.service import submit_to_groups
+from raftcache.compat.redis.components import RedisComponents
 from raftcache.compat.redis.server.replies import RedisError, error
 from raftcache.runtime.cluster_version import RELEASES
 from raftcache.runtime.counters import RespCounters
@@ -30,11 +31,12 @@ class Backend:
     def __init__(
         self,
         context: ServerContext,
+        redis: RedisComponents,
         counters: RespCounters,
         max_staleness_s: float,
         idle_timeout_s: float,
     ) -> None:
-        self.context, self.counters = context, counters
+        self.context, self.redis, self.counters = context, redis, counters
         service, limits = context.service, context.limits
         self.service, self.now, self.tick = service, service.now, service.tick
         self.limits = limits
@@ -53,8 +55,7 @@ class Backend:
         self.idle_timeout_s = idle_timeout_s
         """Seconds after which an idle client is disconnected, or 0 to disable the timeout."""
         self.started_at = service.now()
-        node = service.status().node
-        self.run_id = hashlib.sha1(f"{node} {self.started_at}".encode()).hexdigest()
+        self.run_id = hashlib.sha1(f"{service.name} {self.started_at}".encode()).hexdigest()
         loop = asyncio.get_running_loop()
         self.call_soon, self.call_later = loop.call_soon, loop.call_later
         self._slots = self.topology.slots
@@ -169,7 +170,7 @@ class Backend:
         leader = service.topology.leaders[group]
         if leader is None or leader == service.name:
             return
-        advertised = service.advertised_leader(group)
+        advertised = service.balancer.advertised_leader(group)
         if (
             advertised is not None
             and advertised != service.name
@@ -205,7 +206,9 @@ class Backend:
         If the node has not joined a cluster yet, append the reason to a ``CLUSTERDOWN`` error.
         """
         self.counters.record_error(reply)
-        if reply.startswith(b"-CLUSTERDOWN ") and (reason := self.service.no_cluster_reason()):
+        if reply.startswith(b"-CLUSTERDOWN ") and (
+            reason := self.service.reporter.no_cluster_reason()
+        ):
             return error(f"{reply[1:-2].decode()}: {reason}")
         return reply
 

@@ -8,7 +8,7 @@ converted to JSON. The formats follow the Upstash REST API
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Annotated, Any, Final
+from typing import Annotated, Any, Final, cast
 
 import msgspec
 from aiohttp import web
@@ -18,6 +18,7 @@ from raftcache.compat.redis.server.connection import TIMEOUT_ERRORS
 from raftcache.compat.redis.server.internal_client import InternalClient, is_supported
 from raftcache.compat.redis.server.internal_client import encode_request as as_resp
 from raftcache.compat.redis.server.replies import OUT_OF_MEMORY, exec_abort_error
+from raftcache.compat.redis.server.server import RespServer
 from raftcache.runtime.tick import Tick
 from raftcache.server.http.api.batch import TRANSACTION_PERMISSIONS, require_json
 from raftcache.server.http.api.operations import Base64
@@ -162,7 +163,9 @@ async def commands(request: web.Request, query: Query) -> web.Response:
         require(
             request, *TRANSACTION_PERMISSIONS
         )  # otherwise the commands would run non-atomically
-    client = InternalClient(server.redis, connection_of(request))
+    client = InternalClient(
+        cast(RespServer, server.context.servers["resp"]), connection_of(request)
+    )
     connection_of(request).on_disconnect = client.half_close
     replies = await client.execute(data, handler_of(request).received_at)
     connection_of(request).on_disconnect = None

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from raftcache.compat.redis.components import RedisComponents
 from raftcache.compat.redis.scripting.executor import ScriptExecutor
 from raftcache.compat.redis.server.backend import Backend
 from raftcache.compat.redis.server.commands.admin.info import Rates
@@ -25,15 +26,16 @@ class RespServer(Server[Connection]):
     def __init__(
         self,
         context: ServerContext,
+        redis: RedisComponents,
         counters: RespCounters | None = None,
         max_staleness_s: float = 1.0,
         idle_timeout_s: float = 0.0,
     ) -> None:
         self.counters = counters or RespCounters()
         super().__init__(context, self.counters)
-        self.backend = Backend(context, self.counters, max_staleness_s, idle_timeout_s)
+        self.backend = Backend(context, redis, self.counters, max_staleness_s, idle_timeout_s)
         self.backend.describe = describe
-        context.service.run_script = ScriptExecutor(self.backend).run
+        redis.run_script = ScriptExecutor(self.backend).run
         if context.native:
             self.use_fastpath(RedisFastPath(self.backend).native)
 

@@ -271,7 +271,7 @@ class Session:
             recently: Also include groups that this node led within the last few minutes.
         """
         if self.aggregates_nodes:
-            return self.backend.service.advertised_groups(recently=recently)
+            return self.backend.service.balancer.advertised_groups(recently=recently)
         return range(self.backend.groups)
 
     @property

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from raftcache.cache.ops import Status
 from raftcache.cluster.messages import RemoveRequest
-from raftcache.cluster.service import ClusterStatus, Overview
+from raftcache.cluster.status_schema import ClusterStatus, Overview
 from raftcache.server.http.api.dashboard import PAGE, POLICY
 from raftcache.server.http.endpoint import CACHE_CONTROL, Content, endpoint
 from raftcache.server.http.openapi import encode_document
@@ -181,7 +181,7 @@ async def overview(request: web.Request, query: Query) -> web.Response:
     Returns the state and traffic statistics of every node. The dashboard at `/ui` polls this
     endpoint.
     """
-    found = server_of(request).service.overview()
+    found = server_of(request).service.overviews.overview()
     return json_response(replace(found, nodes=_with_urls(request, found.nodes)))
 
 
@@ -205,7 +205,7 @@ async def bootstrap(request: web.Request, query: TimeoutQuery) -> web.Response:
     request is idempotent. However, if the initial members have lost their data and the nodes that
     joined later are unreachable, the request creates a second, empty cluster.
     """
-    result = await server_of(request).service.bootstrap(deadline_of(request, query))
+    result = await server_of(request).service.bootstrapper.request(deadline_of(request, query))
     if result.rejection is not None:
         raise ProblemError(ProblemType.CHANGE_REJECTED, result.rejection)
     if result.pending_reason is not None:
@@ -232,8 +232,8 @@ async def force_recovery(request: web.Request, query: RecoveryQuery) -> web.Resp
     """
     service = server_of(request).service
     try:
-        selected = service.groups_to_recover(_split_commas(query.tokens))
-        groups = service.force_recovery(_split_commas(query.without), selected)
+        selected = service.forced_recovery.groups_of(_split_commas(query.tokens))
+        groups = service.forced_recovery.force(_split_commas(query.without), selected)
     except ValueError as error:
         raise ProblemError(ProblemType.CHANGE_REJECTED, str(error)) from None
     if not groups:
@@ -267,7 +267,7 @@ async def remove_members(request: web.Request, query: RemoveQuery) -> web.Respon
     """
     nodes = _split_commas(unquote(request.match_info["ids"])) or ("",)
     removal = RemoveRequest(nodes, query.allow_under_replication, query.evict)
-    reply = await server_of(request).service.remove_nodes(removal, deadline_of(request, query))
+    reply = await server_of(request).service.removals.submit(removal, deadline_of(request, query))
     if reply is None:
         raise ProblemError(
             ProblemType.OUTCOME_UNKNOWN,
@@ -291,7 +291,9 @@ async def transfer(request: web.Request, query: TransferQuery) -> web.Response:
     """Transfer the leadership of a group."""
     deadline, result, group = deadline_of(request, query), None, request.match_info["group"]
     if group.isdecimal() and len(group) < 10:
-        result = await server_of(request).service.transfer(int(group), query.to or None, deadline)
+        result = await server_of(request).service.balancer.transfer(
+            int(group), query.to or None, deadline
+        )
     if result is None or result.status is Status.NOT_FOUND:
         alternative = f" or has no replica on {query.to[:80]!r}" if query.to else ""
         text = f"Group {request.match_info['group'][:10]} does not exist{alternative}."
@@ -327,7 +329,7 @@ async def skip_entry(request: web.Request, query: SkipQuery) -> web.Response:
             ProblemType.NOT_FOUND, f"Group {request.match_info['group'][:10]} does not exist."
         )
     try:
-        server_of(request).service.skip_entry(
+        server_of(request).service.replica_manager.skip_entry(
             int(group),
             query.index,
             keep_partial=query.keep_partial,
@@ -347,7 +349,7 @@ async def health(request: web.Request, query: Query) -> web.Response:
     The `Raftcache-Cluster-Digest` header is the hexadecimal SHA-256 digest of the cluster ID. With
     it, a client can recognize a member before it sends credentials.
     """
-    digest = hashlib.sha256(server_of(request).service.cluster_id().encode()).hexdigest()
+    digest = hashlib.sha256(server_of(request).service.reporter.cluster_id().encode()).hexdigest()
     return web.Response(headers=_TEXT | {"Raftcache-Cluster-Digest": digest}, body=b"ok\n")
 
 
@@ -367,7 +369,7 @@ async def ready(request: web.Request, query: ReadyQuery) -> web.Response:
     server = server_of(request)
     reason = "The node is shutting down." if server.draining else server.service.not_ready_reason()
     if reason is None and query.replicated:
-        reason = server.service.under_replication_reason()
+        reason = server.service.reporter.under_replication_reason()
     if reason is not None:
         raise ProblemError(ProblemType.NOT_READY, reason, headers={"Retry-After": "1"})
     return web.Response(headers=_TEXT, body=b"ready\n")

@@ -61,7 +61,7 @@ class HttpFastPath(FastPath):
 
     def render_reply(self, client: Any, text: bytes, results: list[Result]) -> bytes:
         problem = problem_for_result(results[0])
-        problem.explain_unavailability(self._service.no_cluster_reason)
+        problem.explain_unavailability(self._service.reporter.no_cluster_reason)
         response, name = problem.response(), _ENDPOINT_NAMES[text[: text.index(b" ")]]
         self._counters.observe(name, response.status, self.seconds)
         return encode_response(response, format_date(int(self._service.wall())))

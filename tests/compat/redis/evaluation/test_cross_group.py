@@ -50,7 +50,7 @@ def with_script(script: Any) -> Stage:
     stage.lead(0, "n1")
     stage.lead(1, "n2")
     for name in stage.cluster.names:
-        stage.node(name).run_script = script
+        stage.node(name).redis.run_script = script
     return stage
 
 

@@ -71,7 +71,7 @@ class SuspendedScript:
         self._finish: Callable[[None], None] | None = None
         self._stage, self.leader, self.key = stage, stage.leader(0), stage.key_of(0)
         for node in stage.cluster.nodes.values():
-            node.run_script = self._run
+            node.redis.run_script = self._run
 
     def _run(self, op: Eval, overlay: Overlay) -> Result:
         self.runs += 1
@@ -258,7 +258,7 @@ def test_exception_fails_only_its_command(stage: Stage) -> None:
         raise RuntimeError("a bug")
 
     key, leader = stage.key_of(0), stage.leader(0)
-    stage.node(leader).run_script = broken
+    stage.node(leader).redis.run_script = broken
     results = submit(stage, leader, Incr(key), Eval(key, b""), Incr(key))
     stage.scheduler.run(stage.scheduler.now + 0.2)
     assert [(x.status, x.number) for x in results[1:]] == [(Status.INVALID, 0), (Status.OK, 2)]
@@ -321,7 +321,7 @@ def test_timeout_is_extended_for_slow_command_after_cross_group_script(stage: St
         return overlay.evaluate(Incr(key if op.args else remote))
 
     for each in stage.cluster.nodes.values():
-        each.run_script = run_script
+        each.redis.run_script = run_script
     ops = Eval(key, b""), Eval(key, b"", args=(b"slow",))
     node.submit(ops, ExtensibleDeadline(node.now() + TIMEOUT_S), results.extend)
     stage.until(lambda: bool(results), 2 * TIMEOUT_S)

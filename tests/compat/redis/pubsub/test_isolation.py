@@ -37,7 +37,7 @@ def test_slow_node_delays_publishers_without_disconnects(
 ) -> None:
     monkeypatch.setattr(channels, "WINDOW_BYTES", 20_000)
     stage, tick = Stage(durable=False), BusyTick()
-    slow = stage.node("n3").channels.subscriptions = Subscriptions(tick)
+    slow = stage.node("n3").redis.channels.subscriptions = Subscriptions(tick)
     bystanders = [subscriber(stage, name) for name in stage.cluster.names]
     first = Client(stage, "n1")
     publishers = [first.another() for _ in range(20)]
@@ -56,7 +56,7 @@ def test_slow_node_delays_publishers_without_disconnects(
 def test_publish_on_a_congested_connection_disconnects_no_subscriber() -> None:
     stage = Stage(durable=False)
     listener_client, publisher = subscriber(stage, "n3"), Client(stage, "n1")
-    stage.node("n1").channels.on_congested("n3", True)
+    stage.node("n1").redis.channels.on_congested("n3", True)
     assert publisher.pipeline(("PUBLISH", "news", "a")) == [b":1\r\n"]
     stage.wait(1.0)
     assert not listener_client.closed
@@ -68,7 +68,7 @@ def test_query_includes_nodes_with_a_congested_connection(congested: list[str]) 
     subscriber(stage, "n3").pipeline(("PSUBSCRIBE", "news.*"))
     client = Client(stage, "n1")
     for name in congested:
-        stage.node("n1").channels.on_congested(name, True)
+        stage.node("n1").redis.channels.on_congested(name, True)
     assert client.pipeline(
         ("PUBSUB", "NUMSUB", "news"), ("PUBSUB", "CHANNELS"), ("PUBSUB", "NUMPAT")
     ) == [b"*2\r\n$4\r\nnews\r\n:1\r\n", b"*1\r\n$4\r\nnews\r\n", b":1\r\n"]
@@ -81,13 +81,13 @@ def test_query_skips_a_slow_congested_node_unless_needed_for_a_majority(
     stage = Stage(durable=False)
     client, received = Client(stage, "n1"), list[object]()
     with monkeypatch.context() as patch:
-        patch.setattr(stage.node("n3").channels, "_send_reply", lambda *_: None)
+        patch.setattr(stage.node("n3").redis.channels, "_send_reply", lambda *_: None)
         assert client.pipeline(("PUBSUB", "NUMPAT")) == [b":0\r\n"]
-    stage.node("n1").channels.on_congested("n3", True)
+    stage.node("n1").redis.channels.on_congested("n3", True)
     if needed:
         stage.cluster.crash("n2", power=False)
         stage.wait(0.1)
-    subscriptions = stage.node("n3").channels.subscriptions
+    subscriptions = stage.node("n3").redis.channels.subscriptions
     find = subscriptions.find
     monkeypatch.setattr(subscriptions, "find", lambda *args: (received.append(args), find(*args)))
     assert client.pipeline(("PUBSUB", "NUMPAT")) == [b":0\r\n"]
@@ -102,9 +102,9 @@ def test_slow_node_is_counted_again_under_continuous_traffic(
     stage, delays = Stage(durable=False), iter([0.5])
     subscriber(stage, "n3")
     node, client = stage.node("n3"), Client(stage, "n1")
-    send_reply, publishers = node.channels._send_reply, [client.another() for _ in range(10)]
+    send_reply, publishers = node.redis.channels._send_reply, [client.another() for _ in range(10)]
     monkeypatch.setattr(
-        node.channels,
+        node.redis.channels,
         "_send_reply",
         lambda *args: node.process.call_later(next(delays, delay_s), send_reply, *args),
     )
@@ -136,14 +136,14 @@ def test_publishers_skip_a_node_that_stops_responding(monkeypatch: pytest.Monkey
 def test_report_about_a_removed_sender_disconnects_no_subscriber() -> None:
     stage = Stage(durable=False)
     listener_client, node = subscriber(stage, "n1"), stage.node("n1")
-    node.channels.on_publish_request(
+    node.redis.channels.on_publish_request(
         "removed", PublishRequest(1, 7, 1, [Publication(b"news", b"a")])
     )
     stage.wait(1.0)
-    node.channels.on_last_published("n2", LastPublished([("removed", 7, 1)]))
+    node.redis.channels.on_last_published("n2", LastPublished([("removed", 7, 1)]))
     stage.wait(1.0)
     assert not listener_client.closed
-    node.channels.on_last_published("n2", LastPublished([("removed", 7, 2)]))
+    node.redis.channels.on_last_published("n2", LastPublished([("removed", 7, 2)]))
     stage.until(lambda: listener_client.closed)
 
 

@@ -106,7 +106,7 @@ def test_leader_fetches_a_missing_source_in_order(setup: tuple[Stage, Client]) -
     key = stage.key_of(1)
     client.pipeline(("SCRIPT", "LOAD", INCR))
     stage.wait(0.1)
-    stage.node(stage.leader(1)).scripts.on_update(ScriptUpdate([], flush=True))
+    stage.node(stage.leader(1)).redis.scripts.on_update("n1", ScriptUpdate([], flush=True))
     call = ("EVALSHA", sha(INCR), "1", key)
     assert client.pipeline(call, ("INCR", key), call) == numbers(1, 2, 3)
 

@@ -26,7 +26,7 @@ def test_acknowledged_script_is_applied_exactly_once(fault: str) -> None:
     stage.wait(0.02)
     if fault == "transfer":
         node = stage.node(leader)
-        stage.result(node.transfer(1, others[0], node.now() + 5.0))
+        stage.result(node.balancer.transfer(1, others[0], node.now() + 5.0))
     elif fault == "isolate":
         stage.isolate(leader)
     elif fault == "crash":

@@ -90,7 +90,7 @@ def test_transaction_with_script_runs_on_leader(runs: Counter[str]) -> None:
     client = Client(stage, next(name for name in stage.cluster.names if name != leader))
     sha = client.pipeline(("SCRIPT", "LOAD", TAKE))[0].split()[1]
     stage.wait(0.1)
-    stage.node(leader).scripts.on_update(messages.ScriptUpdate([], flush=True))
+    stage.node(leader).redis.scripts.on_update("n1", messages.ScriptUpdate([], flush=True))
     replies = client.pipeline(
         ("MULTI",),
         ("SELECT", "2"),
@@ -154,8 +154,10 @@ def test_waiting_for_a_script_source_does_not_extend_timeouts(
     stage = Stage(durable=False)
     group = stage.slots.group_of(b"k")
     leader, follower = stage.node(stage.leader(group)), stage.followers(group)[0]
-    monkeypatch.setattr(leader.scripts, "available", lambda sha: None)
-    monkeypatch.setattr(stage.node(follower).scripts, "on_request", lambda node, request: None)
+    monkeypatch.setattr(leader.redis.scripts, "available", lambda sha: None)
+    monkeypatch.setattr(
+        stage.node(follower).redis.scripts, "on_request", lambda node, request: None
+    )
     Client(stage, follower).send(("EVAL", "return redis.call('INCR', KEYS[1])", "1", "k"))
     stage.wait(2 * BUSY_S)
     assert leader.replicas[group].evaluator.suspended

@@ -205,7 +205,7 @@ async def ports(served: Served, monkeypatch: pytest.MonkeyPatch) -> AsyncIterato
     monkeypatch.setattr(asyncio.WriteTransport, "writelines", _write_views)
     node, clients, limits = served.node, ConnectionLimiter(), Limits()
     context = ServerContext(node, limits, clients)
-    resp = RespServer(context)
+    resp = context.servers["resp"] = RespServer(context, served.redis)
     memcached = MemcachedServer(context, node.metrics.front_end("memcached"))
     http = HttpServer(context, node.metrics.front_end("http"))
     client = ThreadedClient(await resp.start("127.0.0.1", 0), encoded("RESET") + encoded("QUIT"))

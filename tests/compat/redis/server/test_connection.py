@@ -231,7 +231,7 @@ async def test_client_above_max_clients_is_rejected(served: Served) -> None:
 async def test_idle_timeout_disconnects_client(served: Served) -> None:
     node = served.node
     context = ServerContext(node, SMALL)
-    server = RespServer(context, idle_timeout_s=0.1)
+    server = RespServer(context, served.redis, idle_timeout_s=0.1)
     wire = await Wire.open(await server.start("127.0.0.1", 0))
     assert await wire.call("PING") == b"+PONG\r\n"
     async with asyncio.timeout(10):

@@ -42,7 +42,7 @@ class CommandsClient:
 @pytest.fixture
 async def http(served: Served) -> AsyncIterator[CommandsClient]:
     counters = served.node.metrics.front_end("http")
-    server = HttpServer(served.server.context, counters, redis=served.server)
+    server = HttpServer(served.server.context, counters)
     port = await server.start("127.0.0.1", 0)
     async with aiohttp.ClientSession(f"http://127.0.0.1:{port}") as session:
         yield CommandsClient(session, served, server, port)

@@ -92,7 +92,7 @@ async def multi(wire: Wire, *commands: CommandArgs) -> bytes:
 async def post_atomic(served: Served, *commands: CommandArgs) -> bytes:
     """Return the body of an atomic ``POST /v1/commands``, or its problem as a RESP error."""
     counters = served.node.metrics.front_end("http")
-    server = HttpServer(served.server.context, counters, redis=served.server)
+    server = HttpServer(served.server.context, counters)
     url = f"http://127.0.0.1:{await server.start('127.0.0.1', 0)}/v1/commands"
     try:
         async with aiohttp.request(
@@ -362,7 +362,7 @@ async def test_entry_reply_limit_rejects_writes_before_they_commit(
 @pytest.mark.integration
 @pytest.mark.parametrize("served", [{"groups": 1, "max_memory": "1gb"}], indirect=True)
 async def test_transaction_returns_long_replies_within_default_limits(served: Served) -> None:
-    server = RespServer(ServerContext(served.node, Limits(), ConnectionLimiter(50)))
+    server = RespServer(ServerContext(served.node, Limits(), ConnectionLimiter(50)), served.redis)
     await server.start("127.0.0.1", port := free_port())
     wire, element = await Wire.open(port), b"e" * 100
 

@@ -11,6 +11,7 @@ from collections.abc import Iterator
 from itertools import pairwise
 from typing import Final
 
+import raftcache.compat.install  # noqa: F401  (declares /v1/commands)
 from raftcache.config.limits import Limits
 from raftcache.server.http.endpoint import ENDPOINTS, Json
 from raftcache.server.http.openapi import TAGS, build_document
@@ -47,7 +48,7 @@ _SECTIONS: Final = {
     "monitoring": "Monitoring",
 }
 _SCHEMA_MODULES: Final = (
-    "cluster.service",
+    "cluster.status_schema",
     "cluster.messages",
     "server.http.api.backups",
     "server.http.api.batch",

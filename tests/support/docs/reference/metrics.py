@@ -9,7 +9,7 @@ import msgspec
 import yaml
 from prometheus_client.core import Metric
 
-from raftcache.cluster.service import ClusterStatus, GroupStatus
+from raftcache.cluster.status_schema import ClusterStatus, GroupStatus
 from raftcache.server.metrics import Metrics
 from tests.support.docs.pages import read
 from tests.support.docs.reference.markdown import codes, join, paragraphs, prose, table

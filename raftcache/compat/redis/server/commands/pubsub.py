@@ -125,7 +125,7 @@ class Subscriber:
     def __init__(self, session: Session) -> None:
         assert session.connection is not None
         self._session, self._connection = session, session.connection
-        self._registry = session.backend.service.channels.subscriptions
+        self._registry = session.backend.redis.channels.subscriptions
         self._quotas = session.backend.shared(PatternQuotas)
         self.names: dict[Topic, dict[bytes, bytes]] = {topic: {} for topic in Topic}
         """The subscribed channels and patterns, each mapped to the name of the subscribing user."""
@@ -250,7 +250,7 @@ def _subscribe(topic: Topic, session: Session, args: list[bytes]) -> Steps:
     backend = session.backend
     names = [_checked_name(backend, topic, name) for name in args[1:]]
     if any(matches_keyspace_events(topic, name) for name in names):
-        feeds = backend.service.feeds
+        feeds = backend.redis.feeds
         with feeds.reserve(Interest.EVENTS) as until_ready:
             (result,) = yield DeferredPlan(until_ready)
         if any(notifications_enabled(feeds.flags(group)) for group in range(backend.groups)):
@@ -358,7 +358,7 @@ def publish_messages(
     session: Session, messages: Sequence[Publication]
 ) -> Generator[DeferredPlan, Sequence[Result], list[bytes]]:
     """Publish ``messages`` in order, in batches, and return the reply for each."""
-    channels, connection = session.backend.service.channels, session.connection
+    channels, connection = session.backend.redis.channels, session.connection
 
     def abandoned() -> bool:
         return connection is not None and connection.transport is None
@@ -405,7 +405,7 @@ def pubsub(session: Session, args: list[bytes]) -> Steps:
         names = [_checked_name(backend, topic, name) for name in args[2:]]
         if not names:
             return EMPTY
-        counts = yield from _query_nodes(partial(backend.service.channels.count, topic, names))
+        counts = yield from _query_nodes(partial(backend.redis.channels.count, topic, names))
         return array(
             part
             for name, each in zip(names, counts, strict=True)
@@ -421,7 +421,7 @@ def pubsub(session: Session, args: list[bytes]) -> Steps:
         )
     pattern = _checked_name(backend, Topic.PATTERN, args[2]) if len(args) == 3 else b"*"
     topic = Topic.PATTERN if subcommand == b"NUMPAT" else topic
-    (found,) = yield from _query_nodes(partial(backend.service.channels.find, topic, pattern))
+    (found,) = yield from _query_nodes(partial(backend.redis.channels.find, topic, pattern))
     names = decode_keys(found.value)
     if topic is Topic.PATTERN:
         return integer(len(names))

@@ -106,7 +106,7 @@ class TrackingTable:
     """A node's table of tracked keys and prefixes. Implements ``changefeed.KeyListener``."""
 
     def __init__(self, backend: Backend) -> None:
-        self._feeds = backend.service.feeds
+        self._feeds = backend.redis.feeds
         self.trackers: dict[int, Tracker] = {}
         """The tracking clients, by client ID."""
         self.readers: OrderedDict[bytes, dict[int, None]] = OrderedDict()
@@ -588,7 +588,7 @@ def _check_options(tracker: Tracker | None, options: set[bytes], prefixes: list[
 def _enable(
     session: Session, options: frozenset[bytes], prefixes: list[bytes], redirect: Session | None
 ) -> Steps:
-    with session.backend.service.feeds.reserve(Interest.KEYS) as until_ready:
+    with session.backend.redis.feeds.reserve(Interest.KEYS) as until_ready:
         (result,) = yield DeferredPlan(until_ready)
     checked(result, UNAVAILABLE=FEEDS_UNAVAILABLE)
     if session.connection is not None and session.connection.transport is not None:

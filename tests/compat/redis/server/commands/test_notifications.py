@@ -109,7 +109,7 @@ def test_subscribers_are_disconnected_after_gap_despite_outdated_flags() -> None
     stage = Stage(durable=False, size=4, groups=1, replication=3, notify_keyspace_events="KA")
     (node,) = (name for name in stage.cluster.names if not stage.node(name).replicas)
     client = subscribe(stage, node)
-    stage.node(node).feeds.flags = lambda group: ""  # type: ignore[method-assign]
+    stage.node(node).redis.feeds.flags = lambda group: ""  # type: ignore[method-assign]
     stage.cluster.crash(stage.leader(0), power=False)
     stage.until(lambda: client.closed)
 
@@ -122,7 +122,7 @@ def test_subscribers_are_disconnected_if_flags_are_cleared_during_gap(has_replic
     node = next(name for name in others if bool(stage.node(name).replicas) is has_replica)
     client, writer = subscribe(stage, node), Client(stage, leader)
     if not has_replica:  # as if a report with the new flags had overtaken the feed
-        stage.node(node).feeds.flags = lambda group: ""  # type: ignore[method-assign]
+        stage.node(node).redis.feeds.flags = lambda group: ""  # type: ignore[method-assign]
     stage.cluster.network.partition([[leader], [node]])
     writer.pipeline(("SET", "missed", "v"))
     writer.pipeline(("CONFIG", "SET", "notify-keyspace-events", ""))
@@ -152,7 +152,7 @@ def test_first_listener_sees_no_gap_after_early_timer(command: str) -> None:
     client.pipeline(("HELLO", "3"))
     client.send(tuple(command.split()))
     assert client.unread == b""
-    stage.node("n1").feeds.on_timer()
+    stage.node("n1").redis.feeds.on_timer()
     client.replies(1)
     stage.wait(1.0)
     assert (client.closed, client.unread) == (False, b"")

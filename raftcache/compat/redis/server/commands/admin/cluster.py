@@ -4,7 +4,7 @@ Every node serves every key, so clients do not need the topology. A client becom
 sending ``CLUSTER SLOTS``, ``CLUSTER SHARDS``, ``CLUSTER NODES``, ``READONLY`` or ``ASKING``. It
 then receives ``MOVED`` when it uses the wrong node.
 
-The leader of a slot's group is reported as the slot's primary (see ``Service.advertised_leader``),
+The leader of a slot's group is reported as the slot's primary (see ``advertised_leader``),
 and the group's other nodes are reported as its replicas.
 """
 
@@ -15,7 +15,8 @@ from collections.abc import Sequence
 from functools import partial
 from typing import Final
 
-from raftcache.cluster.service import ClusterStatus, Service
+from raftcache.cluster.service import Service
+from raftcache.cluster.status_schema import ClusterStatus
 from raftcache.compat.redis.commands.arguments import integer_argument
 from raftcache.compat.redis.commands.spec import CommandSpec
 from raftcache.compat.redis.server.backend import Backend
@@ -170,7 +171,7 @@ class ClusterLayout:
         self.fingerprint = (self._nodes, connected, self._addresses)
 
     def _advertised_leader(self, service: Service, group: int) -> str | None:
-        leader = service.advertised_leader(group)
+        leader = service.balancer.advertised_leader(group)
         hosted = {g.id for g in self._status.groups}
         if leader is None and self._status.ready and group not in hosted:
             # This node has no replica of the group and has not routed a request to it yet.

@@ -154,7 +154,7 @@ def _configuration(backend: Backend) -> dict[str, Reply]:
         "slowlog-log-slower-than": str(-1 if math.isinf(slow) else round(slow * 1e6)),
         "slowlog-max-len": str(log.entries.maxlen),
         "latency-monitor-threshold": "0",
-        "notify-keyspace-events": backend.service.feeds.flags(0),
+        "notify-keyspace-events": backend.redis.feeds.flags(0),
         "save": "",
         "appendonly": "yes" if backend.service.durable else "no",
         "appendfsync": "always" if backend.service.durable else "no",
@@ -231,7 +231,7 @@ def _apply_overrides(
     while backend.now() < deadline and not all(
         group.policy == (requested.policy or group.policy)
         and (requested.memory_limit is None or budgets.is_in_effect(requested.memory_limit))
-        and requested.events in (None, backend.service.feeds.flags(group.group))
+        and requested.events in (None, backend.redis.feeds.flags(group.group))
         for group, requested in zip(backend.service.status().placement, overrides, strict=True)
     ):
         yield POLL_INTERVAL_S

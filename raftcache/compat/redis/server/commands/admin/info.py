@@ -12,7 +12,7 @@ from typing import Final
 
 from raftcache import __version__
 from raftcache.cluster.messages import Topic
-from raftcache.cluster.service import GroupStatus, MemoryStatus
+from raftcache.cluster.status_schema import GroupStatus, MemoryStatus
 from raftcache.compat.redis.commands.spec import CONNECTION, SERVER, CommandSpec
 from raftcache.compat.redis.server.backend import Backend
 from raftcache.compat.redis.server.commands.admin.sentinel import role
@@ -168,7 +168,7 @@ def _memory(backend: Backend, groups: Sequence[GroupStatus], policy: str) -> dic
         "used_memory_dataset": used,
         "maxmemory_policy": policy,
         "mem_clients_normal": backend.context.clients.memory.used_bytes,
-        "number_of_cached_scripts": len(backend.service.scripts),
+        "number_of_cached_scripts": len(backend.redis.scripts),
     }
 
 
@@ -206,7 +206,7 @@ def _persistence(backend: Backend, groups: Sequence[GroupStatus]) -> dict[str, o
 
 def _statistics(backend: Backend, groups: Sequence[GroupStatus]) -> dict[str, object]:
     counters = backend.counters
-    topics = backend.service.channels.subscriptions.topics
+    topics = backend.redis.channels.subscriptions.topics
     commands, received, sent = backend.shared(Rates).per_second()
     return {
         "total_connections_received": counters.accepted,

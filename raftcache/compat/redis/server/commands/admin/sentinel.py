@@ -76,7 +76,7 @@ class FailoverAnnouncer:
 
     def __init__(self, backend: Backend) -> None:
         self._backend = backend
-        self._subscriptions = backend.service.channels.subscriptions
+        self._subscriptions = backend.redis.channels.subscriptions
         self._known: frozenset[str] = frozenset()
         """The nodes that are monitored for failure.
 
@@ -98,7 +98,7 @@ class FailoverAnnouncer:
         """
         service = self._backend.service
         known = {DEFAULT_NAME: None, service.status().cluster: None}
-        return [*known, *(name for name in service.names if name not in known)]
+        return [*known, *(name for name in self._backend.redis.names if name not in known)]
 
     def start(self) -> None:
         """Start checking for failed nodes. Checking stops when there are no more subscribers."""
@@ -240,7 +240,7 @@ def sentinel(session: Session, args: list[bytes]) -> Plan:
             if subcommand == b"GET-MASTER-ADDR-BY-NAME":
                 return NULL_ARRAY[session.resp3]
             raise RedisError(_NO_SUCH_MASTER)
-        backend.service.names.add(name, session.user.name, f"{backend.run_id}:{session.client_id}")
+        backend.redis.names.add(name, session.user.name, f"{backend.run_id}:{session.client_id}")
     match subcommand:
         case b"GET-MASTER-ADDR-BY-NAME":
             if found is None:

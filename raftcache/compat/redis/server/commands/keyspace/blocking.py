@@ -228,7 +228,7 @@ class BlockedCommand:
         """
         service, ops = self._backend.service, self._leader_ops()
         pop = next((op for op in ops.values() if isinstance(op, Idempotent)), None)
-        waits = service.waits
+        waits = self._backend.redis.waits
         self._waiter = waiter = waits.begin(awaited, self._condition.takes, since, ops, self._wake)
         try:
             while True:
@@ -388,7 +388,7 @@ class BlockedCommand:
     def _interrupt(self) -> None:
         """Wake the blocked command once no group leader can still pop an element on its behalf."""
         if self._waiter is not None:
-            self._backend.service.waits.interrupt(self._waiter)
+            self._backend.redis.waits.interrupt(self._waiter)
 
     def _wake(self) -> None:
         resume, self._resume = self._resume, None

@@ -73,7 +73,9 @@ def scan(session: Session, args: list[bytes]) -> Plan:
         cursor & LOCAL_GROUPS_FLAG if cursor else LOCAL_GROUPS_FLAG * session.aggregates_nodes
     )
     groups = (
-        backend.service.advertised_groups(recently=True) if local_flag else range(backend.groups)
+        backend.service.balancer.advertised_groups(recently=True)
+        if local_flag
+        else range(backend.groups)
     )
     group, position = (
         (cursor - (cursor & local_flag)) >> POSITION_BITS,

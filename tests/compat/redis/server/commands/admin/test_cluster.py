@@ -24,7 +24,9 @@ def test_cluster_aware_pipeline_is_redirected_per_key() -> None:
         assert plain == [b"+OK\r\n"] * GROUPS + [bulk(key) for key in keys]
         assert client.routed == 0
         client.pipeline(("CLUSTER", "SLOTS"))
-        advertised = [stage.node(name).advertised_leader(group) or "" for group in range(GROUPS)]
+        advertised = [
+            stage.node(name).balancer.advertised_leader(group) or "" for group in range(GROUPS)
+        ]
         moved = [
             None
             if name in (leader, advertised_leader)

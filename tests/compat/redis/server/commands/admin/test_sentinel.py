@@ -106,7 +106,7 @@ def test_service_names_of_other_clients_survive_a_flood() -> None:
         UserClient(stage, user="app").call(f"{query} other-user{number}")
     stage.wait(0.1)
     for name in stage.cluster.names:
-        assert "cache" in stage.node(name).names
+        assert "cache" in stage.node(name).redis.names
 
 
 def test_only_majority_side_announces_partition() -> None:

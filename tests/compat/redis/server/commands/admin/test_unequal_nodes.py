@@ -29,7 +29,7 @@ def cluster_with_empty_node(*, removed: bool) -> Stage:
     assert Client(stage, "n4").pipeline(*(("SET", key, key) for key in KEYS)) == [OK] * len(KEYS)
     if removed:
         node = stage.node("n4")
-        stage.result(node.remove_nodes(RemoveRequest(("n4",)), node.now() + 5))
+        stage.result(node.removals.submit(RemoveRequest(("n4",)), node.now() + 5))
         stage.until(lambda: not node.removals.is_member)
     assert not stage.node("n4").replicas
     return stage

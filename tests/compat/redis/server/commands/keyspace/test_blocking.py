@@ -416,7 +416,7 @@ def test_blocking_command_survives_replica_move() -> None:
     stage.lead(group, leaving)
     clients = [cluster.blocked_client(f"BLPOP {key} 0", node) for node in stage.cluster.names]
     node = stage.node("n3")
-    stage.result(node.remove_nodes(RemoveRequest((leaving,)), node.now() + 5))
+    stage.result(node.removals.submit(RemoveRequest((leaving,)), node.now() + 5))
     stage.until(lambda: group not in stage.node(leaving).replicas, 20.0)
     cluster.call(f"RPUSH {key} x x x x")
     assert [client.replies(1) for client in clients] == [[resp_array(key, "x")]] * 4

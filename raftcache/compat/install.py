@@ -1,0 +1,27 @@
+"""Attachment of Redis and memcached to a node."""
+
+from __future__ import annotations
+
+from raftcache.compat.memcached import MemcachedServer
+from raftcache.compat.redis.components import RedisComponents
+from raftcache.compat.redis.server import (
+    RespServer,
+    http_commands,  # noqa: F401  (declares an endpoint)
+)
+from raftcache.node import Node
+from raftcache.server.frontends import FrontEnds
+
+
+def install(node: Node, front_ends: FrontEnds) -> RedisComponents:
+    """Add the Redis components and the RESP and memcached servers. Call before ``Node.open``.
+
+    A node needs them even without such listeners, because as a leader it evaluates the commands
+    that other nodes forward.
+    """
+    context, settings, metrics = front_ends.context, node.settings, node.metrics
+    redis = RedisComponents(node)
+    context.servers["resp"] = RespServer(
+        context, redis, metrics.resp, settings.readonly_staleness, settings.resp_timeout
+    )
+    context.servers["memcached"] = MemcachedServer(context, metrics.front_end("memcached"))
+    return redis

@@ -1,0 +1,49 @@
+"""The Redis components that every node runs, even without Redis clients."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+
+from raftcache.cache.ops import Eval, Result, Status
+from raftcache.cluster.hint_file import HintFile
+from raftcache.compat.redis.blocking.blocked_clients import BlockedClients
+from raftcache.compat.redis.evaluation.cross_group import CrossGroupCommandEvaluator
+from raftcache.compat.redis.evaluation.evaluator import CommandEvaluator
+from raftcache.compat.redis.evaluation.large_replies import ReplyBuilder
+from raftcache.compat.redis.evaluation.overlay import Overlay
+from raftcache.compat.redis.pubsub.changefeed import ChangeFeeds
+from raftcache.compat.redis.pubsub.channels import Channels
+from raftcache.compat.redis.scripting.script_cache import ScriptStore
+from raftcache.compat.redis.sentinel_names import ServiceNames
+from raftcache.node import Node
+
+
+class RedisComponents:
+    """The Redis state of a node. Must be created before ``Node.open``."""
+
+    def __init__(self, node: Node) -> None:
+        runtime, peers, topology = node.runtime, node.peers, node.topology
+        file = None if node.data is None else HintFile(runtime, node.data.scripts)
+        self.scripts = ScriptStore(runtime, peers, file)
+        self.names = ServiceNames(peers)
+        self.waits = BlockedClients(runtime, peers, topology, node.replicas, node.router)
+        self.channels = Channels(runtime, peers, topology)
+        self.feeds = ChangeFeeds(node, node.reports, self.channels.subscriptions, node.settings)
+        self.wall = node.wall
+        self.run_script: Callable[[Eval, Overlay], Result] = lambda op, _: Result(Status.INVALID)
+        """Runs a Lua script. The RESP server sets this function."""
+        self.reply_builder = ReplyBuilder(runtime.tick, node.settings.max_memory_clients // 4)
+        node.replica_manager.make_evaluator = partial(CommandEvaluator, self)
+        node.sequencer.evaluator = CrossGroupCommandEvaluator(
+            node.transactions, node.replicas, self, node.holders.prefixes
+        )
+        node.dispatcher.register(self.scripts, self.names, self.waits, self.channels, self.feeds)
+        node.client_memory.sources.append(self._client_bytes)
+
+    def _client_bytes(self) -> int:
+        return (
+            self.reply_builder.held_bytes
+            + self.channels.subscriptions.queued_bytes
+            + self.waits.remote_bytes
+        )

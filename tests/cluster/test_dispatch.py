@@ -1,0 +1,37 @@
+"""Tests of the delivery of messages and events to components."""
+
+from __future__ import annotations
+
+from typing import get_args
+
+from raftcache.cluster.dispatch import Dispatcher, NodeEvent, handles
+from raftcache.cluster.messages import Message, PinLeader
+from tests.support.cluster.stage import Stage
+
+
+class Component:
+    def __init__(self, calls: list[object]) -> None:
+        self.calls = calls
+
+    @handles(NodeEvent.PEER_UP)
+    def on_up(self, node: str) -> None:
+        self.calls.append((self, node))
+
+
+def test_dispatcher_has_one_handler_for_each_message_type(stage: Stage) -> None:
+    for kind in get_args(Message):
+        ((component, name),) = stage.node().dispatcher.handlers[kind]
+        _, message, _ = getattr(type(component), name).__annotations__.values()
+        assert kind.__name__ in message.split(" | ")
+
+
+def test_dispatcher_emits_in_order_of_registration() -> None:
+    dispatcher, calls = Dispatcher(), list[object]()
+    first, second = Component(calls), Component(calls)
+    dispatcher.register(second, first)
+    dispatcher.emit(NodeEvent.PEER_UP, "n2")
+    assert calls == [(second, "n2"), (first, "n2")]
+
+
+def test_dispatcher_ignores_message_without_handler() -> None:
+    assert Dispatcher().deliver("n2", PinLeader(0)) is None
