@@ -98,7 +98,7 @@ nav:
       - Redis commands: reference/redis-commands.md
       - Redis compatibility: reference/redis-compatibility.md
       - Redis data types: reference/redis-data-types.md
-      - Lua scripts and functions: reference/redis-scripting.md
+      - Lua scripts: reference/redis-scripting.md
       - Pub/Sub and notifications: reference/redis-pubsub.md
       - memcached protocol: reference/memcached.md
       - Configuration: reference/configuration.md

@@ -88,7 +88,6 @@ from raftcache.cache.ops import (
     QueryVote,
     RaiseVersion,
     RandomKey,
-    ReadLibraries,
     Restore,
     Result,
     RevokeRefreshLeases,
@@ -97,7 +96,6 @@ from raftcache.cache.ops import (
     Stage,
     Status,
     TakeRefreshLease,
-    WriteLibraries,
     WriteUsers,
 )
 from raftcache.cache.types.collection import Collection, pack
@@ -240,7 +238,7 @@ class ReferenceModel:
     """The reference state of one group."""
 
     def __init__(self) -> None:
-        self.libraries = self.users = b""
+        self.users = b""
         self.settings = Configure(
             0, "cache-lru", idempotency_key_ttl_ms=600_000, max_idempotency_keys=100_000
         )
@@ -787,14 +785,6 @@ class ReferenceModel:
                 return Result(Status.OK)
             case RaiseVersion():
                 self.version = max(self.version, min(op.version, MAX_RAISED_VERSION))
-                return Result(Status.OK)
-            case ReadLibraries():
-                same = op.known == self.libraries[:20]
-                return Result(Status.OK, value=None if same else self.libraries)
-            case WriteLibraries():
-                if op.known != self.libraries[:20]:
-                    return Result(Status.PRECONDITION_FAILED)
-                self.libraries = op.value
                 return Result(Status.OK)
             case WriteUsers():
                 if op.known != self.users[:20]:
@@ -1586,7 +1576,7 @@ def locks_of(op: Any) -> set[bytes]:
             return {*keys_of(op), *(_SESSION_LOCK + use.session for use in op.sessions)}
         case Atomic():
             return {*keys_of(op), *(key for key, _ in op.watched)}
-        case ReadLibraries() | WriteLibraries() | WriteUsers() | RevokeRefreshLeases():
+        case WriteUsers() | RevokeRefreshLeases():
             return set()
         case Clear() | RaiseVersion() | ConfigOverride() | Configure() | Count() | RandomKey():
             return set()

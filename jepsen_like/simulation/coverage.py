@@ -73,7 +73,6 @@ COUNTERS: Final = (
     "commands on shared keys",
     "races checked",
     "transcripts replayed",
-    "function calls checked",
     "pipelined units",
     "watch events",
     "watch resyncs",

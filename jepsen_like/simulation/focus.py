@@ -28,7 +28,6 @@ from jepsen_like.simulation.workloads.queues import SimQueueWorkload
 from jepsen_like.simulation.workloads.tracking import SimTrackingWorkload
 from jepsen_like.simulation.workloads.ttl import SimTtlClient
 from jepsen_like.workloads.backups import BACKUP_TIMEOUT_S
-from jepsen_like.workloads.functions import FunctionClient
 from jepsen_like.workloads.ledgers import LedgerWorkload
 from jepsen_like.workloads.self_checking import ScanClient
 from jepsen_like.workloads.users import LEASE_S, AclWorkload
@@ -125,10 +124,7 @@ TESTERS: Final[Mapping[str, Focus]] = {
         rate=0.0,
     ),
     "ledgers": Focus(
-        clients=lambda run: [
-            LedgerWorkload(run.target),
-            *(FunctionClient(run.target, name) for name in "ab"),
-        ],
+        clients=lambda run: [LedgerWorkload(run.target)],
         code=(*_SCRIPTS, "cache.engine"),
         faults=(*_FAILOVER, "slow"),
     ),

@@ -10,7 +10,6 @@ internals of a node.
 - ``queues``: lists used as queues, with blocking consumers.
 - ``ledgers``: scripts that modify collections concurrently with other writers.
 - ``pipelines``: list-append across groups with scripts and transactions, checked for cycles.
-- ``functions``: function libraries that are replaced while clients call them.
 - ``pubsub``: Pub/Sub subscribers and client-side caching.
 - ``watch``: watch streams and blocking reads.
 - ``backups``: verifies that a backup taken under load is a point-in-time snapshot.

@@ -1,7 +1,7 @@
 """Workload that sends pipelines of scripts, transactions and plain commands to shared keys.
 
 This is the list-append workload of Elle (Kingsbury and Alvaro, VLDB 2020). Each *unit* of a
-pipeline (a command, script, function call or ``MULTI`` transaction) reads some keys and appends a
+pipeline (a command, script or ``MULTI`` transaction) reads some keys and appends a
 unique token to others. The keys are strings, lists and streams under two hash tags, so a unit may
 stay in one group or span two.
 
@@ -101,13 +101,8 @@ UNDECLARING_SCRIPT: Final = _BODY % (b"ARGV[first]", EXPIRES_MS)
 """A variant of ``DECLARING_SCRIPT`` for calls that pass only their first key in ``KEYS``, as job
 queues do.
 """
-LIBRARY: Final = (
-    b"#!lua name=pipelines\nredis.register_function('access', function(KEYS, ARGV)\n%b\nend)"
-    % DECLARING_SCRIPT
-)
-_NOT_LOADED: Final = (b"NOSCRIPT", b"ERR Function not found")
 _WATCHED_READ: Final = -1
-_SCRIPT_FORMS: Final = (b"EVAL", b"EVALSHA", b"FCALL", b"undeclared")
+_SCRIPT_FORMS: Final = (b"EVAL", b"EVALSHA", b"undeclared")
 
 Unit = tuple[list[MicroOp], bytes]
 """The reads and appends of one command, script or transaction, and the form in which it is sent
@@ -230,7 +225,6 @@ class PipelineClient(PooledClient):
     def __init__(self, number: int, workload: PipelineWorkload, host: ClientHost) -> None:
         super().__init__(f"pipelines-{number}", host, ROUND_S / 100)
         self._number, self._workload = number, workload
-        self._loads_library = True
 
     async def _run(self) -> None:
         await super()._run()
@@ -262,15 +256,12 @@ class PipelineClient(PooledClient):
             reads: list[MicroOp] = [("get", key) for key in keys.names]
             drawn.append((reads, rng.choice((b"MULTI", *_SCRIPT_FORMS))))
         units, requests = [unit for unit, _ in drawn], [_encode_unit(*each) for each in drawn]
-        setup: list[Args] = []
-        if self._loads_library and any(form == b"FCALL" for _, form in drawn):
-            setup, self._loads_library = [(b"FUNCTION", b"LOAD", b"REPLACE", LIBRARY)], False
         plain: list[Args] = []
         if rng.random() < PLAIN_PROBABILITY:
             value = b"%d" % next(self._workload.numbers)
             plain = [(b"SET", tags[0] + b"plain", value), (b"GET", tags[0] + b"string")]
-        commands = [*setup, *(args for each, _ in requests for args in each), *plain]
-        scripts = (args for args in commands if args[0].startswith((b"EVAL", b"FCALL")))
+        commands = [*(args for each, _ in requests for args in each), *plain]
+        scripts = (args for args in commands if args[0].startswith(b"EVAL"))
         self._workload.scripted.update(*scripts)
         # Record the units with unknown outcomes first, because the replies may never arrive.
         start, pipeline, first = self._host.now(), next(self._workload.numbers), len(keys.history)
@@ -281,8 +272,6 @@ class PipelineClient(PooledClient):
         await self._send(wire, b"".join(map(encode_command, commands)))
         try:
             with self._host.detect_hang(wire.node, "pipeline"):
-                for _ in setup:
-                    await wire.reply()
                 for index, (sent, sizes) in enumerate(requests, first):
                     replies = [await wire.reply(len(units)) for _ in sent]
                     keys.history[index] = self._completed(keys.history[index], sizes, replies)
@@ -384,8 +373,7 @@ class PipelineClient(PooledClient):
                 last, sizes = [before[1], *last], [0, *sizes[1:]]
         if isinstance(last, Error):
             first = next(each for each in replies if isinstance(each, Error))
-            if first.text.startswith(_NOT_LOADED):
-                self._loads_library |= first.code != b"NOSCRIPT"
+            if first.code == b"NOSCRIPT":
                 return None
             if first.code in NOT_APPLIED_CODES:
                 raise Rejected(first.text.decode())
@@ -458,7 +446,6 @@ def _script_call(accesses: Sequence[MicroOp], form: bytes) -> Args:
     script = {
         b"EVAL": DECLARING_SCRIPT,
         b"EVALSHA": hashlib.sha1(DECLARING_SCRIPT).hexdigest().encode(),
-        b"FCALL": b"access",
     }.get(form)
     if script is None:
         script, form, keys = UNDECLARING_SCRIPT, b"EVAL", keys[:1]

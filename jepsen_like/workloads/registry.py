@@ -7,7 +7,6 @@ from typing import Final, NamedTuple, Protocol
 
 from jepsen_like.clients.host import ClientHost
 from jepsen_like.workloads import backups, ledgers, pipelines, pubsub, queues, users, watch
-from jepsen_like.workloads.functions import FunctionClient
 from jepsen_like.workloads.self_checking import ScanClient, TtlClient
 
 
@@ -45,7 +44,6 @@ FEATURES: Final = {
         "script ledgers checked",
         {"max_script_steps": str(ledgers.MAX_SCRIPT_STEPS)},
     ),
-    "functions": Feature(FunctionClient, "function calls checked"),
     "pipelines": Feature(pipelines.PipelineWorkload, "pipelined units"),
     "pubsub": Feature(pubsub.PubSubWorkload, "messages received"),
     "tracking": Feature(pubsub.TrackingWorkload, "client cache entries checked"),

@@ -453,7 +453,7 @@ class Query(Call, frozen=True, tag=34):
 
 
 class Eval(msgspec.Struct, array_like=True, frozen=True, gc=False, omit_defaults=True, tag=43):
-    """An invocation of a Lua script (``EVAL``, ``EVALSHA``) or function (``FCALL``).
+    """An invocation of a Lua script (``EVAL``, ``EVALSHA``).
 
     The result's ``value`` is the encoded reply. Its ``number`` is 1 if ``crosses_groups`` did not
     predict this call correctly, and otherwise 0. Its ``parts`` hold any Pub/Sub messages and ACL
@@ -463,7 +463,7 @@ class Eval(msgspec.Struct, array_like=True, frozen=True, gc=False, omit_defaults
     key: bytes
     """The key that determines the group, with its database prefix."""
     sha: bytes
-    """The SHA-1 digest of the script or function library, in hexadecimal.
+    """The SHA-1 digest of the script, in hexadecimal.
 
     If it is empty, ``args`` is a single command, which runs as if a script had called it.
     """
@@ -480,8 +480,6 @@ class Eval(msgspec.Struct, array_like=True, frozen=True, gc=False, omit_defaults
     resp3: bool = False
     read_only: bool = False
     """Whether the script must not write, as for ``EVAL_RO``."""
-    function: bytes = b""
-    """The name of the function to call, or empty for a script."""
     user: bytes = b""
     """The encoded ACL user and its rules, or empty if the user has full permissions."""
 
@@ -945,31 +943,7 @@ class ReadUnchanged(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=
 
 
 DIGEST_BYTES: Final = 20
-"""Length in bytes of the digest that identifies the stored Lua libraries or ACL user table.
-
-``Cache.libraries`` and ``Cache.users`` each start with such a digest.
-"""
-
-
-class ReadLibraries(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=41):
-    """Read the stored Lua function libraries. Read-only.
-
-    The result's ``value`` holds the libraries, or None if their digest equals ``known``, which
-    means that the caller's copy is current.
-    """
-
-    known: bytes
-
-
-class WriteLibraries(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=42):
-    """Replace the stored Lua function libraries with ``value``, as a compare-and-set.
-
-    The result is ``PRECONDITION_FAILED`` unless the digest of the stored libraries equals
-    ``known``.
-    """
-
-    known: bytes
-    value: bytes
+"""Length of the digest at the start of ``Cache.users``, which identifies the ACL user table."""
 
 
 class WriteUsers(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=71):
@@ -984,18 +958,7 @@ class WriteUsers(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=71)
 
 TwoPhaseCommit = Prepare | QueryVote | Decide | Forget
 """The steps of a cross-group transaction. Each step is idempotent."""
-Read = (
-    Get
-    | Query
-    | Export
-    | AcquireLease
-    | ReadUnchanged
-    | Count
-    | Scan
-    | RandomKey
-    | ReadLibraries
-    | Frequency
-)
+Read = Get | Query | Export | AcquireLease | ReadUnchanged | Count | Scan | RandomKey | Frequency
 Write = (
     Simple
     | Clear
@@ -1008,7 +971,6 @@ Write = (
     | Idempotent
     | Effects
     | TwoPhaseCommit
-    | WriteLibraries
     | WriteUsers
 )
 Op = Read | Write | Configure | Stage

@@ -89,7 +89,7 @@ def backup(
 def restore(
     source: SourceArgument,
     replace: Annotated[
-        bool, typer.Option("--replace", help="Delete all existing keys and functions first.")
+        bool, typer.Option("--replace", help="Delete all existing keys first.")
     ] = False,
     merge: Annotated[
         bool,

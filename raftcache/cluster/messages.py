@@ -150,7 +150,7 @@ class ScriptUpdate(msgspec.Struct, array_like=True, gc=False, tag=4):
 
 
 class ScriptRequest(msgspec.Struct, array_like=True, gc=False, tag=41):
-    """A leader's request for the source code of a script or function library.
+    """A leader's request for the source code of a script.
 
     It is sent to the node of the calling client.
     """
@@ -909,7 +909,7 @@ class YesVote(msgspec.Struct, array_like=True, frozen=True, gc=False):
 class BackupReply(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=81):
     """The reply to the ``BackupRequest`` with the same ``id``.
 
-    The reply to ``FREEZE`` sets ``votes``, ``keys``, ``version``, ``libraries`` and ``users`` from
+    The reply to ``FREEZE`` sets ``votes``, ``keys``, ``version`` and ``users`` from
     the group's snapshot for this backup. The reply to ``PAGE`` sets ``page``, which is None after
     the last page.
     """
@@ -920,7 +920,6 @@ class BackupReply(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=81
     votes: list[YesVote] = []
     keys: int = 0
     version: int = 0
-    libraries: bytes = b""
     users: bytes = b""
 
 

@@ -21,7 +21,6 @@ from raftcache.tools.backup.progress import BackupProgress
 from tests.support.cli.runner import raftcache
 from tests.support.waiting import wait_until
 
-LIBRARY = "#!lua name=lib\nredis.register_function('answer', function() return 42 end)"
 ELEMENTS = 30_000
 """More elements than a single command may copy."""
 MAX_VALUE_BYTES = 8 * 1024 * 1024
@@ -74,7 +73,6 @@ def fill(cluster: LocalCluster) -> None:
     keys.xadd("stream", {"a": 1})
     keys.xgroup_create("stream", "workers", "0")
     keys.xreadgroup("workers", "ann", {"stream": ">"})
-    keys.function_load(LIBRARY)
     resp(cluster, 15).zadd("key-1", {"member": 0.1})
     Memcached(cluster.memcached[0]).set("flagged", b"1", flags=77, noreply=False)
 
@@ -90,7 +88,6 @@ def contents(cluster: LocalCluster) -> list[Any]:
         keys.hgetall("hash"),
         keys.hpexpiretime("hash", "stays", "goes"),
         keys.xinfo_stream("stream", full=True),
-        keys.fcall("answer", 0),
         resp(cluster, 15).zrange("key-1", 0, -1, withscores=True),
         Memcached(cluster.memcached[0]).raw_command("get flagged", "END\r\n"),
     ]
@@ -163,7 +160,7 @@ def test_backup_round_trip_survives_failure_of_contacted_node(
     resp(one).set("later", "1")
     data = (tmp_path / "second").read_bytes()
     result = raftcache("restore", "-", "--replace", "--url", one.urls[0], stdin=data)
-    assert result.stdout.startswith(b"Restored 3,007 keys and 1 function library"), result.stderr
+    assert result.stdout.startswith(b"Restored 3,007 keys from"), result.stderr
     assert contents(one) == before
 
 
@@ -183,12 +180,8 @@ def test_restore_into_nonempty_cluster_requires_replace_or_merge(
     keys.rpush("both", "new")
     restore(one, path, merge=True)
     assert (keys.keys(), keys.get("both"), resp(one, 9).get("other")) == ([b"both"], b"old", b"1")
-    keys.flushall()
-    keys.function_load(LIBRARY)
-    with pytest.raises(BackupError, match="not empty: it contains function libraries"):
-        restore(one, path)
     restore(one, path, replace=True)
-    assert (keys.keys(), keys.function_list()) == ([b"both"], [])
+    assert (keys.keys(), resp(one, 9).keys()) == ([b"both"], [])
 
 
 @pytest.mark.integration
@@ -218,22 +211,19 @@ def test_restore_deletes_nothing_if_backup_is_corrupt_or_too_large(
 
 
 @pytest.mark.integration
-@pytest.mark.parametrize("flush", ["/v1/flush", "/v1/commands"])
 @pytest.mark.parametrize("status", [None, 502, 503, 504])
 def test_restore_retries_a_flush_only_if_it_was_not_applied(
     one: LocalCluster,
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
-    flush: str,
     status: int | None,
 ) -> None:
     """A flush with an unknown outcome can take effect later and delete the restored data."""
-    resp(one).function_load(LIBRARY)
     back_up(one, tmp_path / "backup")
     send = FailoverClient._send
 
     def fail_once(client: FailoverClient, url: str, method: str, path: str, *rest: Any) -> Any:
-        if path != flush:
+        if path != "/v1/flush":
             return send(client, url, method, path, *rest)
         monkeypatch.setattr(FailoverClient, "_send", send)
         if status is None:

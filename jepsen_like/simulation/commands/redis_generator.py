@@ -21,7 +21,6 @@ from jepsen_like.simulation.commands.redis_model import (
     BY_SHA,
     COMMANDS,
     DUMPS,
-    LIBRARY,
     LOOSELY_CHECKED,
     SCRIPTS,
     sha_of,
@@ -75,9 +74,6 @@ SYNTAX: Final = {
     "config": "<GET maxmemory|RESETSTAT|SET slowlog-max-len 100|SET appendonly yes"
     "|SET maxmemory-policy <cache-lru|allkeys-lru|cache-lfu|allkeys-s3fifo|allkeys-random>>",
     "acl": "<WHOAMI|LIST|USERS|CAT|GETUSER default|LOG>",
-    "function": "<LIST|STATS|FLUSH|LOAD REPLACE library|LOAD REPLACE library>",
-    "fcall": "length_of 1 key",
-    "fcall_ro": "length_of 1 key",
     "module": "LIST",
     "pubsub": "<CHANNELS|NUMPAT|NUMSUB name>",
     "info": "<clients|persistence|keyspace|stats>",
@@ -158,7 +154,6 @@ class CommandGenerator:
         """
         choose, uniform = rng.choice, rng.uniform
         self.kinds: dict[str, Callable[[], bytes]] = {
-            "library": lambda: LIBRARY,
             "key": lambda: choose(self.keys),
             "any-key": lambda: choose((*self.keys, *self.other_slot_keys)),
             "value": self._value,

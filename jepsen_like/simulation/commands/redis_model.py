@@ -74,7 +74,7 @@ def execute(state: KeyspaceState, args: tuple[bytes, ...]) -> Any:
     if any(len(arg) > MAX_VALUE_BYTES for arg in args):
         session.dirty = session.queue is not None
         return lambda actual: isinstance(actual, Error)
-    if session.queue is not None and (name == "function" or name.endswith("subscribe")):
+    if session.queue is not None and name.endswith("subscribe"):
         session.dirty = True
         return Error(b"ERR Command not allowed inside a transaction")
     if session.queue is not None and name not in UNQUEUED_COMMANDS:
@@ -1098,24 +1098,6 @@ for _name, _read_only, _by_sha in (
     command(_name, -3)(partial(_run, _read_only, _by_sha))
 
 
-LIBRARY: Final = b"""#!lua name=simulated
-local function length(keys) return redis.call('STRLEN', keys[1]) end
-redis.register_function{function_name='length_of', callback=length, flags={'no-writes'}}"""
-
-
-@command("fcall", -3)
-@command("fcall_ro", -3)
-def fcall(state: KeyspaceState, name: bytes, count: bytes, *rest: bytes) -> Any:
-    """Model ``FCALL``. The function may be missing because other clients load and delete
-    ``LIBRARY``.
-    """
-    if (name, count) != (b"length_of", b"1") or not rest:
-        return lambda actual: isinstance(actual, Error)
-    if state.maybe():
-        raise CommandError("ERR Function not found")
-    return _dispatch(state, (b"strlen", rest[0]))
-
-
 @command("script", -2)
 def script(state: KeyspaceState, subcommand: bytes, *args: bytes) -> Any:
     match subcommand.upper():
@@ -1225,7 +1207,6 @@ LOOSELY_CHECKED: Final = {
     "config": "node settings",
     "command": "returns the command table",
     "acl": "users are shared by all clients",
-    "function": "libraries are shared by all clients",
     "module": "modules are not supported",
     "pubsub": "includes the subscribers of other clients",
     "cluster": "slot leadership can change at any time",

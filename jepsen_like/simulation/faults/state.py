@@ -43,7 +43,7 @@ def _corrupt(context: FaultContext, rng: random.Random, seconds: float) -> None:
     """Silently corrupt the state machine of one replica, so that it diverges from the other
     replicas.
 
-    The fault overwrites ``Cache.libraries`` (the Lua function libraries) in a group other than
+    The fault overwrites ``Cache.users`` (the ACL user table) in a group other than
     group 0. Those groups do not use the field, so clients never read the corrupt data.
     """
     cluster, victim = context.cluster, context.victim(rng)
@@ -54,7 +54,7 @@ def _corrupt(context: FaultContext, rng: random.Random, seconds: float) -> None:
         context.log(f"state of group {group} corrupted on {victim}")
         cluster.corrupted.add(group)
         cluster.counts["replica states corrupted"] += 1
-        node.replicas[group].machine.cache.libraries = b"corrupted"
+        node.replicas[group].machine.cache.users = b"corrupted"
 
 
 class PoisonEntry:

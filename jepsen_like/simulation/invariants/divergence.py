@@ -66,7 +66,7 @@ class DivergenceChecker:
             if replica.raft.fail_stop.stop
         ]
         for group in sorted(cluster.corrupted):
-            states = Counter(each.machine.cache.libraries for _, each in cluster.replicas(group))
+            states = Counter(each.machine.cache.users for _, each in cluster.replicas(group))
             if len(states) > 1 and max(states.values()) >= cluster.committed(group).majority:
                 problems.append(f"group {group}: a corrupted replica was not repaired")
         return problems

@@ -189,19 +189,14 @@ ALLOWED: Final[dict[str, Bound]] = {
     "Lru.queues|Lfu.queues|S3Fifo.queues|Random.queues|SoonestToExpire.queues": lambda *_: (
         eviction.LFU_MAX_COUNT + 1
     ),
-    "_SourceCache.sources|ScriptStore._referenced|Source.crossing": lambda *_: (
-        script_cache.MAX_BYTES
-    ),
+    "_SourceCache.sources|ScriptStore._referenced": lambda *_: script_cache.MAX_BYTES,
     "_SourceCache.bytes": lambda _, cache: sum(len(each.code) for each in cache.sources.values()),
     "ServiceNames._names": lambda *_: sentinel_names.MAX_NAMES,
     "NearLeases.sessions": _lease_sessions,
     "NearLeases.bytes": lambda _, leases: sum(each.bytes for each in leases.sessions.values()),
     "_LeaseSession.keys|_LeaseSession.bytes": _unbounded,
     "NearLeases.prefixes|NearCacheCounters.timeouts": lambda *_: 1,
-    # Function libraries and users are permanent.
-    "LibraryCache._value|LibraryCache._parsed|LibraryCache._parsed[]": _unbounded,
-    "LibraryCache._functions|LibraryCache._functions[]": _unbounded,
-    "Library.functions|Function.flags": _unbounded,
+    # Users are permanent.
     "Access.users|Access._defined|Access._by_certificate|Access.configured": _unbounded,
     "User.*|Selector.*": _unbounded,
     # Failed logins are remembered for a minute, by address and by user. All clients share a host.

@@ -599,7 +599,7 @@ class _GroupChecker:
         if len(model.entries) + len(model.sessions) > MAX_KEYS:
             return ""
         if self._group in self._cluster.corrupted:
-            machine.cache.libraries = model.libraries  # undo ``faults.state``
+            machine.cache.users = model.users  # undo ``faults.state``
         generator = EntryGenerator(self._rng, model)
         retries = tuple(
             Idempotent(name, last.seq, last.op)

@@ -46,7 +46,6 @@ Frame kinds and their payloads:
 9. Elements of the collections in the next frame of kind 2, 6 or 7, which holds empty strings as
    placeholders: a list of [index, ``collection.Chunk``].
 11. A run of items from the index of hashes with expiring fields (``Cache.expiring``).
-12. The Lua function libraries (``Cache.libraries``), if there are any.
 13. The ACL user table (``Cache.users``), if it is not empty.
 14. One ``ops.Stage`` of the effects that are being logged in several entries (``Cache.staged``).
 
@@ -86,7 +85,6 @@ MAGIC: Final = b"raftcache-snapshot\n"
 VERSION: Final = 1
 HEADER, ENTRIES, GHOSTS, SESSIONS, END, PINNED, TRANSACTIONS, MISSING_KEYS, ELEMENTS = range(1, 10)
 EXPIRING: Final = 11
-LIBRARIES: Final = 12
 USERS: Final = 13
 STAGED: Final = 14
 CHUNK_BYTES: Final = 256 * 1024
@@ -183,7 +181,7 @@ def write(state: MachineState) -> Iterator[bytes]:
 
     expiring = cache.expiring.items.copy()
 
-    libraries, users, staged = cache.libraries, cache.users, [*cache.staged]
+    users, staged = cache.users, [*cache.staged]
 
     def frames() -> Iterator[tuple[int, Any]]:
         yield HEADER, head
@@ -204,8 +202,6 @@ def write(state: MachineState) -> Iterator[bytes]:
             yield TRANSACTIONS, ([], [(txn, *outcome) for txn, outcome in ended])
         if any(missing_keys):
             yield MISSING_KEYS, missing_keys
-        if libraries:
-            yield LIBRARIES, libraries
         if users:
             yield USERS, users
         for stage in staged:
@@ -420,8 +416,6 @@ class SnapshotReader:
         elif kind == EXPIRING:
             items = _decode(payload, list[bytes])
             self._cache.expiring.items.extend(items, [b""] * len(items))
-        elif kind == LIBRARIES:
-            self._cache.libraries = _decode(payload, bytes)
         elif kind == USERS:
             self._cache.users = _decode(payload, bytes)
         elif kind == STAGED:

@@ -75,7 +75,6 @@ from raftcache.cache.ops import (
     QueryVote,
     RaiseVersion,
     RandomKey,
-    ReadLibraries,
     ReadUnchanged,
     Result,
     RevokeRefreshLeases,
@@ -83,7 +82,6 @@ from raftcache.cache.ops import (
     Status,
     TakeRefreshLease,
     TwoPhaseCommit,
-    WriteLibraries,
     WriteUsers,
 )
 from raftcache.cache.types.meter import UNLIMITED, Meter
@@ -629,17 +627,12 @@ class Machine:
             case RaiseVersion():
                 self.cache.raise_version(op.version)
                 return Result(Status.OK)
-            case WriteLibraries():
-                if op.known != self.cache.libraries[:DIGEST_BYTES]:
-                    return Result(Status.PRECONDITION_FAILED)
-                self.cache.libraries = op.value
-                return Result(Status.OK)
             case WriteUsers():
                 if op.known != self.cache.users[:DIGEST_BYTES]:
                     return Result(Status.PRECONDITION_FAILED)
                 self.cache.users = op.value
                 return Result(Status.OK)
-            case Count() | RandomKey() | ReadLibraries():
+            case Count() | RandomKey():
                 return self._query_other(op)
             case Configure():
                 return self._configure(merge_settings(self.settings, op))
@@ -835,9 +828,6 @@ class Machine:
         return Result(status, self.cache.table.version, parts=tuple(parts))
 
     def _query_other(self, op: Any) -> Result:
-        if type(op) is ReadLibraries:
-            value = self.cache.libraries
-            return Result(Status.OK, value=None if op.known == value[:DIGEST_BYTES] else value)
         if type(op) is Count:
             return Result(Status.OK, number=self.cache.size_of(op.database))
         return self.cache.random_key(op.draw) if type(op) is RandomKey else Result(Status.INVALID)

@@ -24,7 +24,6 @@ from raftcache.cache.ops import (
     RevokeRefreshLeases,
     Stage,
     TakeRefreshLease,
-    WriteLibraries,
     WriteUsers,
 )
 
@@ -36,7 +35,7 @@ SINGLE_KEY: Final = LIGHT | {Execute, Query}
 _CHANGE_NO_KEY: Final = frozenset(
     (
         *Read.__args__,
-        *(Configure, ConfigOverride, RaiseVersion, WriteLibraries, WriteUsers),
+        *(Configure, ConfigOverride, RaiseVersion, WriteUsers),
         *(TakeRefreshLease, RevokeRefreshLeases, Stage, QueryVote, Forget),
         Decide,  # the changes count as those of the ``Prepare``, which locks their keys
     )

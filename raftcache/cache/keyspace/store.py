@@ -129,8 +129,6 @@ class Cache:
         """The ``SCAN`` index, which exists only while a client is scanning."""
         self.refresh_leases = RefreshLeases()
         self.expiring = FieldExpiryIndex()
-        self.libraries = b""
-        """The Lua function libraries, in group 0 only. They are opaque to the state machine."""
         self.users = b""
         """The encoded ACL user table, in group 0 only.
 

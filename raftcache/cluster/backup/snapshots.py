@@ -15,7 +15,6 @@ from itertools import chain
 from typing import Final
 
 import structlog
-from msgspec.structs import replace
 
 from raftcache.cache.engine.records import StoredKey, pages
 from raftcache.cache.keyspace.table import Entry, rows_in
@@ -225,9 +224,13 @@ class FrozenGroups:
             frozen = held.frozen[request.group] = FrozenGroup(replica)
             cache = replica.machine.cache
             reply = BackupReply(
-                request.id, votes=frozen.votes, keys=len(cache), version=cache.table.version
+                request.id,
+                votes=frozen.votes,
+                keys=len(cache),
+                version=cache.table.version,
+                users=cache.users,
             )
-            respond(replace(reply, libraries=cache.libraries, users=cache.users))
+            respond(reply)
 
     def _confirm(self, held: BackupState, request: BackupRequest, respond: ReplyCallback) -> None:
         """Check that the group's backup snapshot is still current, and resume the writes that were

@@ -60,8 +60,6 @@ class BackupHeader(msgspec.Struct):
     release: str
     time_ms: int
     """The point in time that the backup represents, in Unix milliseconds on the cluster's clock."""
-    libraries: list[bytes] = []
-    """Source code of the function libraries, as accepted by ``FUNCTION LOAD``."""
     users: list[SavedUser] | None = None
     """ACL users, or None if the user who created the backup was not permitted to list them."""
     version: int = 0

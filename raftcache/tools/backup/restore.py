@@ -63,8 +63,6 @@ def _describe_contents(keys: int, header: BackupHeader, users: bool = True) -> s
         "%Y-%m-%d %H:%M:%S UTC"
     )
     parts = [pluralize(keys, "key")]
-    if count := len(header.libraries):
-        parts.append(f"{count} function {'library' if count == 1 else 'libraries'}")
     if users and header.users:
         parts.append(pluralize(len(header.users), "user"))
     return f"{format_list(parts)} from cluster {header.cluster!r} as of {timestamp}"
@@ -127,8 +125,8 @@ def _check_target(
         BackupError: The cluster's state conflicts with ``options``, or a permission is missing.
     """
     target: Mapping[str, Any] = nodes.request_ok("GET", "/v1/restore").json
-    if (target["keys"] or target["libraries"]) and not (options.replace or options.merge):
-        contents = pluralize(target["keys"], "key") if target["keys"] else "function libraries"
+    if target["keys"] and not (options.replace or options.merge):
+        contents = pluralize(target["keys"], "key")
         raise BackupError(
             f"the cluster is not empty: it contains {contents}. Use --replace to delete the"
             " existing data, or --merge to keep it"
@@ -146,8 +144,6 @@ def _check_target(
         )
     needed = {
         "flushall": options.replace,
-        "function|flush": options.replace and target["libraries"],
-        "function|load": header.libraries,
         "acl|setuser": options.users,
         "acl|deluser": options.users and options.replace,
     }
@@ -156,14 +152,6 @@ def _check_target(
             f"permission denied: the user also needs {format_list(missing)}. Nothing was written"
         )
     return target
-
-
-def _run_command(nodes: FailoverClient, *args: bytes, at_most_once: bool = False) -> None:
-    """Execute a Redis command through the HTTP API."""
-    body = msgspec.json.encode([{"$base64": arg} for arg in args])
-    check_response(
-        nodes.request("POST", "/v1/commands", body, "application/json", at_most_once=at_most_once)
-    )
 
 
 class RestoreRequirements:
@@ -180,7 +168,6 @@ class RestoreRequirements:
         """Sizes in bytes of the largest key, value and page (encoded chunk of keys) in the
         backup.
         """
-        self._max_script_bytes = max(map(len, header.libraries), default=0)
         self.expired = 0
         """Number of keys in the backup that have already expired, and therefore need no memory on
         the target.
@@ -216,7 +203,6 @@ class RestoreRequirements:
         for kind, size, limit, setting in (
             ("key", self._max_key_bytes, target["max_key_bytes"], "max_key_bytes"),
             ("value", self._max_value_bytes, target["max_value_bytes"], "max_value_bytes"),
-            ("library", self._max_script_bytes, target["max_script_bytes"], "max_script_bytes"),
             ("page", self._max_page_bytes, target["max_page_bytes"], "max_batch_bytes"),
         ):
             if size > limit:
@@ -279,10 +265,6 @@ def _write_to_cluster(
         if options.replace:
             # An abandoned attempt to flush could take effect later and delete the restored data.
             check_response(nodes.request("POST", "/v1/flush", at_most_once=True))
-            if nodes.request_ok("GET", "/v1/restore").json["libraries"]:
-                _run_command(nodes, b"FUNCTION", b"FLUSH", at_most_once=True)
-        for source in reader.header.libraries:
-            _run_command(nodes, b"FUNCTION", b"LOAD", b"REPLACE", source)
         restorer = Restorer(nodes, options.evict)
         for page, _ in reader.pages(page_limit):
             restorer.store(page)

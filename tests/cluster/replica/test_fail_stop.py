@@ -227,12 +227,12 @@ def test_skip_entry_in_memory_mode_copies_the_state_of_the_leader(size: int) -> 
     stage, index = poisoned_cluster(durable=False, size=size)
     leader = stopped_leader(stage)
     for name, node in stage.cluster.nodes.items():
-        node.replica_manager.replicas[1].machine.cache.libraries = name.encode()  # a partial effect
+        node.replica_manager.replicas[1].machine.cache.users = name.encode()  # a partial effect
     with pytest.raises(ValueError, match="--keep-partial"):
         leader.replica_manager.skip_entry(1, index, keep_partial=False, force=False)
     leader.replica_manager.skip_entry(1, index, keep_partial=True, force=False)
     assert local_values(stage) == [b"old"] * size
-    kept = {replica.machine.cache.libraries for _, replica in stage.cluster.replicas(1)}
+    kept = {replica.machine.cache.users for _, replica in stage.cluster.replicas(1)}
     assert kept == {leader.name.encode()}
 
 

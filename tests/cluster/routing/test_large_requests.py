@@ -16,7 +16,6 @@ from raftcache.cache.ops import (
     Restore,
     Set,
     Status,
-    WriteLibraries,
     WriteUsers,
 )
 from tests.support.cluster.stage import Stage
@@ -59,7 +58,6 @@ def test_oversized_operation_is_rejected_with_one_node_down(
         Idempotent(b"session", 1, Set(b"k", LARGE)),
         Restore(b"k", LARGE),
         WriteUsers(b"", LARGE),
-        WriteLibraries(b"", LARGE),
     ):
         for via in (leader, follower):
             result = stage.submit(op, 0, via)

@@ -76,7 +76,7 @@ class Pair:
     def run(self, source: bytes, *args: bytes, resp3: bool = False) -> bytes:
         """Run a script in both interpreters, and return the reply, which must be the same."""
         native, python = (
-            each.run(source, b"name", False, [], [*args], resp3, self.call)
+            each.run(source, b"name", [], [*args], resp3, self.call)
             for each in (self.native, self.python)
         )
         assert native == python, (source, args)
@@ -143,13 +143,13 @@ def test_large_command_reply_needs_a_worker(pair: Pair, prelude: bytes) -> None:
     reply = b"*9\r\n" + b"$1000000\r\n%b\r\n" % bytes(10**6) * 9
     source = prelude + b"pcall(redis.call, 'GET')"
     with pytest.raises(lua.IsolationRequiredError):
-        pair.native.run(source, b"name", False, [], [], False, lambda *_: reply)
+        pair.native.run(source, b"name", [], [], False, lambda *_: reply)
 
 
 def test_command_exception_cannot_be_caught(pair: Pair) -> None:
     source = b"pcall(redis.pcall, 'CRASH') return 1"
     with pytest.raises(KeyError, match="injected bug"):
-        pair.native.run(source, b"name", False, [], [], False, pair.call)
+        pair.native.run(source, b"name", [], [], False, pair.call)
     assert pair.run(b"return redis.call('REPLY', ':5\\r\\n')") == b":5\r\n"
 
 
@@ -181,5 +181,5 @@ def test_common_calls_do_not_use_python_conversions(monkeypatch: pytest.MonkeyPa
         monkeypatch.delattr(lua.Interpreter, name)
     source = b"return {redis.call('REPLY', ARGV[1], 5), cmsgpack.unpack(ARGV[2]).a}"
     args = [b"*1\r\n$1\r\nx\r\n", msgspec.msgpack.encode({"a": [1]})]
-    reply = interpreter.run(source, b"name", False, [], args, False, Pair.call)
+    reply = interpreter.run(source, b"name", [], args, False, Pair.call)
     assert reply == b"*2\r\n*1\r\n$1\r\nx\r\n*1\r\n:1\r\n"

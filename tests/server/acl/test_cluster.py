@@ -222,9 +222,9 @@ def test_scripts_use_caller_permissions_on_the_leader() -> None:
     stage.lead(0, "n1")
     set_user(stage, "app", "~a* +@all -del")
     admin, app = Client(stage, "n2"), Client(stage, "n2", "app")
-    library = "'#!lua_name=l\nredis['register'..'\\95function']('f',function(k,a)_return_%s_end)"
-    assert admin.call("FUNCTION LOAD " + library % "redis.call(unpack(a))") == b"$1\r\nl\r\n"
-    for call in ("EVAL return(redis.call(unpack(ARGV))) 1 a", "FCALL f 1 a"):
+    script = "return(redis.call(unpack(ARGV)))"
+    sha = admin.call(f"SCRIPT LOAD {script}").split()[1].decode()
+    for call in (f"EVAL {script} 1 a", f"EVALSHA {sha} 1 a"):
         assert app.call(f"{call} SET a 1") == OK
         assert b"No permissions to access a key" in app.call(f"{call} SET b 1")
         assert b"to run the 'del' command" in app.pipeline("MULTI", f"{call} DEL a", "EXEC")[2]

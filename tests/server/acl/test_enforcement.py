@@ -240,7 +240,7 @@ def _after(owner: object, name: str, hook: Callable[[Any], object]) -> Injector:
 BUGS: Final[dict[str, tuple[Injector, ModelPermissions, str, str]]] = {
     "only the first key is checked": (
         _alter_permissions(lambda required: required._replace(keys=required.keys[:1])),
-        *(ONLY_A, "resp", "function"),
+        *(ONLY_A, "resp", "script"),
     ),
     "SORT patterns are not checked": (
         _alter_permissions(

@@ -176,14 +176,6 @@ def test_client_connecting_during_user_change_gets_new_permissions() -> None:
     assert Client(stage).call("GET a").startswith(b"-NOAUTH")
 
 
-def test_function_runs_with_caller_permissions(stage: Stage) -> None:
-    author = user(stage, "~app:* +@all -@admin")
-    code = "redis['register'..'\\95function']('f',function()_return_redis.call('set','x',1)_end)"
-    assert author.call(f"FUNCTION LOAD REPLACE '#!lua_name=l\n{code}") == b"$1\r\nl\r\n"
-    assert b"No permissions" in author.call("FCALL f 0")
-    assert Client(stage).call("FCALL f 0") == OK
-
-
 @pytest.mark.parametrize("node", ["n1", "n2"])
 def test_script_limits_ignore_hidden_keys(node: str) -> None:
     """An error that depends on hidden keys would reveal their names, one guess at a time."""

@@ -66,7 +66,6 @@ _SHARED_ARGUMENTS: Final = {
     "subscribe ssubscribe": "<c> <c>",
     "eval eval_ro": f'"{SCRIPT}" 1 <s>',
     "evalsha evalsha_ro": f"{_SHA} 1 <s>",
-    "fcall fcall_ro": "reads 1 <s>",
     "randomkey dbsize flushall flushdb info time ping quit reset hello readonly readwrite"
     " asking multi unwatch unsubscribe punsubscribe sunsubscribe command": "",
 }
@@ -97,7 +96,7 @@ _OTHERS: Final = """
     scan 0 COUNT 100; keys *; echo v; select 1; wait 0 0; auth nobody nothing; exec; discard
     psubscribe <c*>; psubscribe *; pubsub channels; pubsub numsub a:c; cluster nodes
     cluster getkeysinslot 1 10; client getname; client tracking on bcast; acl whoami; acl cat
-    script exists 0; function list WITHCODE; memory stats; sentinel masters; zadd <z> INCR 1 m
+    script exists 0; memory stats; sentinel masters; zadd <z> INCR 1 m
     !monitor; !slowlog get; !latency reset; !config get *; !config set maxmemory 1mb; !shutdown
     !client kill TYPE pubsub; !client pause 100000; !client list; !module list
     !acl setuser user ~* +@all; !acl deluser user; !acl list; !acl getuser default; !acl log; !role

@@ -241,11 +241,6 @@ def _resp_script_in_transaction(client: Client) -> bytes:
 
 
 @register_code_path("resp")
-def _resp_function(client: Client) -> bytes:
-    return _redis(client).exchange(command("FCALL", "any", 1, "own:2", *_args(client)))
-
-
-@register_code_path("resp")
 def _resp_replica_read(client: Client) -> bytes:
     connection = _redis(client)
     connection.exchange(command("READONLY") + command("CLUSTER", "SLOTS"))

@@ -42,11 +42,6 @@ CREATE_COMMANDS: Final = {
     "none": [],
 }
 """The commands that create each key, by the suffix of its name."""
-LIBRARY: Final = (
-    "#!lua name=ways\nredis.register_function('any', function(_, a) return"
-    " redis.call(unpack(a)) end)\nredis.register_function{function_name='reads', flags="
-    "{'no-writes'}, callback=function(k) return redis.call('get', k[1]) end}"
-)
 SCRIPT: Final = "return redis.call('get', KEYS[1])"
 
 _SENTINELS: Final = {
@@ -194,8 +189,8 @@ class World:
         return replies
 
     def load_scripts(self) -> None:
-        """Load the script and the function library that the sample calls use."""
-        self.run_as_admin(["FUNCTION", "LOAD", "REPLACE", LIBRARY], ["SCRIPT", "LOAD", SCRIPT])
+        """Load the script that the sample calls use."""
+        self.run_as_admin(["SCRIPT", "LOAD", SCRIPT])
 
     def set_user(self, name: str, rules: Sequence[str]) -> None:
         """Give a user ``PASSWORD`` and ``rules``, and wait until all nodes have applied the

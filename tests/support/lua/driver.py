@@ -83,13 +83,11 @@ class Lua:
         self.host, self.fiber = Host(self._limits), Fiber(runtime.tick, list)
         """The host and the fiber of the latest script."""
 
-    def run(
-        self, source: str, *args: bytes, isolated: bool = False, function: bytes = b""
-    ) -> asyncio.Future[bytes]:
-        """Start a script, or a function of a library. A ``RedisError`` becomes an error reply."""
+    def run(self, source: str, *args: bytes, isolated: bool = False) -> asyncio.Future[bytes]:
+        """Start a script. A ``RedisError`` becomes an error reply."""
         code, result = source.encode(), self.runtime.future()
-        name = function or hashlib.sha1(code).hexdigest().encode()
-        script = Script(code, name, False, bool(function))
+        name = hashlib.sha1(code).hexdigest().encode()
+        script = Script(code, name, False)
         host = self.host = Host(self._limits)
 
         def run() -> None:

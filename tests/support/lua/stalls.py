@@ -45,7 +45,7 @@ def measure(scripts: Iterable[tuple[str, str]], steps: int, cpu_s: float) -> dic
 
     def run(source: bytes, keys: list[bytes], args: list[bytes]) -> bytes:
         host = Host(limits, time.thread_time)
-        return interpreter.run(source, b"sha", False, keys, args, False, host.call)
+        return interpreter.run(source, b"sha", keys, args, False, host.call)
 
     environment = lua.Environment(
         time.monotonic,

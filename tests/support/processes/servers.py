@@ -27,7 +27,6 @@ from tests.support.cli.runner import clean_environment
 from tests.support.programs import program
 from tests.support.waiting import WAIT_TIMEOUT_S, wait_until
 
-LIBRARY = "#!lua name={0}\nredis.register_function('{0}', function() return {1} end)"
 Execute = Callable[..., Any]
 
 
@@ -261,7 +260,7 @@ class Writer:
 
 
 def contents(*ports: int, databases: Sequence[int] = range(16)) -> dict[Any, Any]:
-    """Return the combined keys and function libraries of the servers, except keys that expire soon.
+    """Return the combined keys of the servers, except keys that expire soon.
 
     Values are read with ordinary commands, independently of the migration code.
     """
@@ -277,8 +276,6 @@ def contents(*ports: int, databases: Sequence[int] = range(16)) -> dict[Any, Any
                         value, date = _value(command, key), command("PEXPIRETIME", key)
                         if date == -1 or date > time.time() * 1000 + 60_000:
                             found[database, key] = value, date
-            for library in map(_to_dict, command("FUNCTION", "LIST", "WITHCODE")):
-                found[library["library_name"]] = library["library_code"]
     return found
 
 

@@ -27,9 +27,7 @@ from tests.support.paths import ROOT
 
 GOLDEN = ROOT / "tests/tools/backup/data/format-1.backup"
 """A backup of ``filled(3)`` written by release 0.1. This file must never change."""
-HEADER = BackupHeader(
-    "golden", "0.1.0", 1_800_000_001_000, [b"#!lua name=lib\n"], [SavedUser(b"user ann on")]
-)
+HEADER = BackupHeader("golden", "0.1.0", 1_800_000_001_000, [SavedUser(b"user ann on")])
 
 
 def encode_backup(*pages: bytes) -> list[bytes]:
@@ -101,7 +99,7 @@ def test_reader_stops_decompressing_at_the_frame_limit(
 ) -> None:
     large, parts = bytes(4_000_000), list[bytes]()
     writer = BackupWriter(
-        parts.append, BackupHeader("c", "0", 0, [large] if kind == "head" else [])
+        parts.append, BackupHeader("c", "0", 0, [SavedUser(large)] if kind == "head" else [])
     )
     writer.add(encode_page([StringRecord(b"k", 0, large)]))
     writer.end()
@@ -121,7 +119,7 @@ def test_verify_backup_needs_no_cluster() -> None:
     result = raftcache("verify-backup", str(GOLDEN))
     assert (result.returncode, result.stdout.decode()) == (
         0,
-        f"{GOLDEN} is valid: 9 keys, 1 function library and 1 user from cluster 'golden' as of"
+        f"{GOLDEN} is valid: 9 keys and 1 user from cluster 'golden' as of"
         " 2027-01-15 08:00:01 UTC.\n",
     )
     result = raftcache("verify-backup", "-", stdin=GOLDEN.read_bytes()[:-1])

@@ -93,16 +93,12 @@ its opcode and its extras.
 _SASL, _AUTH_ERROR = 0x21, 0x20
 _DENIABLE: Final = sorted(
     {each.split()[0].lower() for each in _COMMANDS}
-    | {"incrby", "eval", "fcall", "select", "blpop", "subscribe"}
+    | {"incrby", "eval", "select", "blpop", "subscribe"}
 )
 _MODES: Final = {"get": "R", "set": "W", "del": "W", "scan": ""}
 _ON_ALL_KEYS: Final = ("flushdb", "flushall", "randomkey")
 _SCRIPT: Final = (
     b"if ARGV[1] ~= '' then redis.call('SELECT', ARGV[1]) end return redis.call(unpack(ARGV, 2))"
-)
-_LIBRARY: Final = (
-    f"#!lua name=permissions\nredis.register_function('run', function(KEYS, ARGV)"
-    f" {_SCRIPT.decode()} end)"
 )
 _DENIED: Final = re.compile(rb"NOPERM|ACL failure|WRONGPASS")
 _EXECUTED: Final = re.compile(rb"WRONGTYPE|ERR no such key|ERR source and destination")
@@ -150,7 +146,6 @@ class PermissionWorkload(SelfCheckingClient):
 
     async def _administer(self) -> None:
         rng, password = self._random, "password"
-        await self._send([("FUNCTION", "LOAD", "REPLACE", _LIBRARY)])
         while not self._stopped:
             number, roll = len(self._checker.rules), rng.random()
             password = f"password{number}" if roll < 0.15 else password
@@ -245,17 +240,16 @@ class PermissionWorkload(SelfCheckingClient):
     # -- Redis
 
     def _script(self, database: int) -> _Request:
-        """Return a script or function call that runs one command, whose keys it may not declare."""
+        """Return a script call that runs one command, whose keys it may not declare."""
         rng = self._random
         selected = rng.randrange(2) if rng.random() < 0.2 else None
         inner = self._command(database if selected is None else selected)
-        name, code = rng.choice((("eval", _SCRIPT), ("eval", _SCRIPT), ("fcall", b"run")))
-        outer = self._request(rng.choice(("1 <RW>s", "0")), name, database)
-        needs = [outer.needs[0] if outer.needs[0].keys else Need(name), *inner.needs]
+        outer = self._request(rng.choice(("1 <RW>s", "0")), "eval", database)
+        needs = [outer.needs[0] if outer.needs[0].keys else Need("eval"), *inner.needs]
         needs += [] if selected is None else [Need("select", databases=[selected])]
         select = b"" if selected is None else b"%d" % selected
-        args = (name.encode(), code, *outer.args, select, *inner.args)
-        return _Request(f"{name} {outer.text} {select!r} {inner.text}", needs, args)
+        args = (b"eval", _SCRIPT, *outer.args, select, *inner.args)
+        return _Request(f"eval {outer.text} {select!r} {inner.text}", needs, args)
 
     def _check_reply(self, node: str, since: float, request: _Request, reply: Any) -> bool:
         """Check that a command was correctly permitted or denied. Return whether it succeeded."""

@@ -255,21 +255,16 @@ class Mirror:
             )
 
     async def count_target_keys(self) -> int:
-        """Return the number of keys and function libraries on the target."""
+        """Return the number of keys on the target."""
         sizes = self._filter_databases(await self.target.sizes())
         self._databases |= sizes.keys()
-        return sum(sizes.values()) + len(await self._libraries(self.target) or ())
+        return sum(sizes.values())
 
     async def preserve_target_keys(self) -> None:
-        """Protect the keys and libraries that currently exist only on the target from deletion."""
+        """Protect the keys that currently exist only on the target from deletion."""
         for database in self._filter_databases(await self.target.sizes()):
             async for names in self._scan_target_only(database):
                 self._preserved.update((database, name) for name in names)
-        source_libraries = await self._libraries(self.source) or {}
-        target_libraries = await self._libraries(self.target) or {}
-        self._preserved.update(
-            (LIBRARIES, name) for name in target_libraries.keys() - source_libraries.keys()
-        )
 
     async def copy(self, *, empty: bool) -> None:
         """Start tracking changes on the source and copy all of its keys to the target.
@@ -287,7 +282,7 @@ class Mirror:
                 " comparisons."
             )
         await self._sweep("Copying", empty=empty)
-        await self._copy_libraries()
+        await self._report_libraries()
         self.progress.changed, self.last_write = 0, time.monotonic()
         self.progress.is_copied = True
 
@@ -313,7 +308,7 @@ class Mirror:
         if polling:
             started = time.monotonic()
             await self._poll_streams()
-            await self._copy_libraries()
+            await self._report_libraries()
             ended = time.monotonic()
             self._next_poll = ended + max(POLL_INTERVAL_S, COOLDOWN_FACTOR * (ended - started))
         names = self.progress.in_flight = changes.take(exclude=self._cooldowns)
@@ -353,6 +348,7 @@ class Mirror:
         """Compare the source with the target without writing anything."""
         different = await self._find_differences("Comparing")
         keys = self.progress.done
+        await self._report_libraries()
         return ComparisonResult(keys, await self._recheck(different), self.skipped, 0, False)
 
     def lag(self) -> tuple[int, float]:
@@ -434,9 +430,7 @@ class Mirror:
         return different
 
     async def _recheck(self, keys: Iterable[Key]) -> dict[Key, str]:
-        different = {
-            (LIBRARIES, name): "differs on the target" for name in await self._different_libraries()
-        }
+        different: dict[Key, str] = {}
         for database, names in _by_database(keys).items():
             async for batch in self._read_batches(database, _in_chunks(names)):
                 different |= await self._compare_batch(batch)
@@ -627,60 +621,23 @@ class Mirror:
                 pairs = zip(names, found, strict=True)
                 self.changes.add([x for x, now in pairs if now != self._streams[database, x]])
 
-    async def _libraries(self, server: RedisServer) -> dict[bytes, bytes] | None:
-        """Return the source code of each function library, by name.
-
-        Return None if the server rejects ``FUNCTION LIST``, or if the migration is limited to one
-        database and therefore skips libraries.
-        """
-        if self._only_database is not None:
-            return None
-        reply = await server.execute(("FUNCTION", "LIST", "WITHCODE"))
+    async def _report_libraries(self) -> None:
+        """List the source's function libraries in ``skipped``."""
+        if self.source.is_raftcache or self._libraries_hidden:
+            return
+        reply = await self.source.execute(("FUNCTION", "LIST"))
         if isinstance(reply, ReplyError):
-            if (
-                error_code(reply) == "NOPERM"
-                and server is self.source
-                and not self._libraries_hidden
-            ):
+            if error_code(reply) == "NOPERM":
                 self._libraries_hidden = True
                 self._notify(
                     f"Function libraries on the source, if any, will not be copied: {reply}"
                 )
-            return None
-        libraries = (dict(zip(each[::2], each[1::2], strict=True)) for each in reply)
-        return {each[b"library_name"]: each[b"library_code"] for each in libraries}
-
-    async def _different_libraries(self) -> dict[bytes, bytes | None]:
-        """Return the source's code for each library that differs on the target.
-
-        Libraries that exist only on the target come first and map to None.
-        """
-        source_libraries = await self._libraries(self.source)
-        if source_libraries is None:
-            return {}
-        target_libraries = await self._libraries(self.target) or {}
-        names = [
-            name
-            for name in target_libraries
-            if name not in source_libraries and (LIBRARIES, name) not in self._preserved
-        ]
-        return {
-            x: source_libraries.get(x)
-            for x in (*names, *source_libraries)
-            if source_libraries.get(x) != target_libraries.get(x)
-        }
-
-    async def _copy_libraries(self) -> None:
-        different = await self._different_libraries()
-        for key in [x for x in self.skipped if x[0] == LIBRARIES and x[1] not in different]:
+            return
+        for key in [key for key in self.skipped if key[0] == LIBRARIES]:
             del self.skipped[key]
-        for name, code in different.items():
-            args: Command = ("DELETE", name) if code is None else ("LOAD", "REPLACE", code)
-            replies = await self.target.execute_on_masters(("FUNCTION", *args))
-            if errors := [reply for reply in replies if isinstance(reply, ReplyError)]:
-                self.skipped[LIBRARIES, name] = f"rejected by the target: {errors[0]}"
-            else:
-                self._record_write((LIBRARIES, name))
+        for library in reply:
+            name = library[library.index(b"library_name") + 1]
+            self.skipped[LIBRARIES, name] = "raftcache does not support Redis Functions; use EVAL"
 
 
 def format_key(key: Key) -> str:

@@ -554,10 +554,6 @@ class RedisServer:
         """Execute a keyless command on any node and return the reply."""
         return (await self._execute_on(None, [command]))[0]
 
-    async def execute_on_masters(self, command: Command) -> list[Any]:
-        """Execute a command on every master and return the replies."""
-        return [x for each in self.masters for x in await self._execute_on(None, [command], each)]
-
     async def info(self, *sections: str) -> list[dict[str, str]]:
         """Return the fields of the given ``INFO`` sections for each master."""
         commands = [("INFO", section) for section in sections]

@@ -1,9 +1,7 @@
-"""Lua scripts and functions.
+"""Lua scripts.
 
 - ``scripts``: ``EVAL`` and ``SCRIPT`` on the client's node.
-- ``functions``: ``FUNCTION`` and ``FCALL``.
 - ``declared_keys``: finds the scripts that can use only the keys that they declare.
-- ``libraries``: storage of function libraries.
 - ``executor``: runs a script on the leader, and the commands that the script calls.
 - ``keyspace``: commands such as ``KEYS`` in scripts and transactions.
 - ``outcomes``: Pub/Sub messages and ACL denials, which return to the client's node.

@@ -34,18 +34,17 @@ _OPENING: Final = (b"(", b"[", b"{")
 _CLOSING: Final = (b")", b"]", b"}")
 
 
-def uses_only_declared_keys(code: bytes, is_library: bool) -> bool:
+def uses_only_declared_keys(code: bytes) -> bool:
     """Return whether a lexical analysis proves that the Lua ``code`` uses only keys from ``KEYS``.
 
     Each command name must be a string literal. Each key must be an element of ``KEYS``, or a
-    variable to which only such elements are assigned. In a function library, the first parameter of
-    a function takes the place of ``KEYS``, unless the library also calls that function.
+    variable to which only such elements are assigned.
     """
     if len(code) > MAX_CHECKED_BYTES:
         return False
     tokens = [x[0] for x in _TOKEN.finditer(code) if not x[0].startswith((b"--", b"#!"))]
     try:
-        return len(tokens) <= MAX_CHECKED_TOKENS and _Code(tokens, is_library).passes()
+        return len(tokens) <= MAX_CHECKED_TOKENS and _Code(tokens).passes()
     except (LookupError, ValueError):  # the source is not valid Lua
         return False
 
@@ -53,7 +52,7 @@ def uses_only_declared_keys(code: bytes, is_library: bool) -> bool:
 class _Code:
     """The tokens of Lua source code. An expression is represented by a range of token indexes."""
 
-    def __init__(self, tokens: list[bytes], is_library: bool) -> None:
+    def __init__(self, tokens: list[bytes]) -> None:
         self._tokens = tokens = [b";", b";", *tokens, b";", b";", b";"]
         self._partner: dict[int, int] = {}
         """The index of the matching bracket for each bracket."""
@@ -63,8 +62,6 @@ class _Code:
         """The expressions that are assigned to each variable or its elements. A range is empty if
         the value is unknown.
         """
-        self._arrays = set[bytes]() if is_library else {b"KEYS"}
-        """The Lua variables that hold the array of declared keys, such as ``KEYS``."""
         opened = []
         for index, token in enumerate(tokens):
             if token in _OPENING:
@@ -77,22 +74,14 @@ class _Code:
         for index, token in enumerate(tokens):
             if token in (b"=", b"in"):
                 self._add_assignment(index)
-        called = {x for x, uses in self._uses.items() if any(map(self._is_call, uses))}
-        parameters: set[int] = set()
         for index in self._uses[b"function"]:
             start = tokens.index(b"(", index)
-            name = tokens[start - 1] if start > index + 1 else tokens[index - 2]
             for each in range(start + 1, self._partner[start], 2):
-                if is_library and each == start + 1 and name not in called:
-                    self._arrays.add(tokens[each])
-                    parameters.add(each)
-                else:
-                    self._values[tokens[each]].append(range(0))
-        self._arrays = {
-            name
-            for name in self._arrays - self._values.keys()
-            if all(x in parameters or self._only_reads(x) for x in self._uses[name])
-        }
+                self._values[tokens[each]].append(range(0))
+        self._intact = b"KEYS" not in self._values and all(
+            map(self._only_reads, self._uses[b"KEYS"])
+        )
+        """Whether the script neither modifies nor shadows ``KEYS``."""
         self._keys = {x for x, values in self._values.items() if all(map(self._is_element, values))}
         """The Lua variables that hold one declared key."""
 
@@ -121,7 +110,7 @@ class _Code:
         # A function call at the end of the list can supply further arguments.
         if last < 0 or len(args) <= last:
             tail = self._text(args[-1])
-            if tail.startswith(b"unpack(") and tail[7:-1] in self._arrays:
+            if self._intact and tail == b"unpack(KEYS)":
                 args = args[:-1]
             elif tail.endswith((b")", b"...")):
                 return False
@@ -169,12 +158,6 @@ class _Code:
     def _text(self, expression: range) -> bytes:
         return b"".join(self._tokens[expression.start : expression.stop])
 
-    def _is_call(self, index: int) -> bool:
-        tokens = self._tokens
-        return (
-            tokens[index + 1] in (b"(", b"{") and b"function" not in tokens[index - 1 : index + 1]
-        )
-
     def _only_reads(self, index: int) -> bool:
         """Return whether the Lua table at the token ``index`` is only indexed, measured or iterated
         over there.
@@ -192,8 +175,8 @@ class _Code:
             return False
         name, bracket, argument = self._tokens[expression.start : expression.start + 3]
         if name in (b"ipairs", b"pairs"):
-            return len(expression) == 4 and argument in self._arrays
-        return bracket == b"[" and name in self._arrays
+            return len(expression) == 4 and argument == b"KEYS" and self._intact
+        return bracket == b"[" and name == b"KEYS" and self._intact
 
 
 def _is_name(token: bytes) -> bool:

@@ -88,7 +88,7 @@ class ScriptExecutor:
             source = wait(partial(self._store.fetch, op.node, op.sha), idle=True)
             if source is None:
                 return _NO_SOURCE
-        script = script_of(source, op.function)
+        script = script_of(source)
         commands = ScriptCommands(self, op, overlay, op.read_only or script.read_only)
         try:
             reply = self._runner.run(

@@ -25,7 +25,6 @@ import io
 import math
 import os
 import platform
-import re
 import resource
 import struct
 import sys
@@ -123,7 +122,7 @@ The first three types are followed by a RESP reply or an error text.
 
 
 class ScriptCompileError(Exception):
-    """A script has a syntax error, or a library failed to load. The argument is the error text."""
+    """A script has a syntax error. The argument is the error text."""
 
 
 class ScriptLimitError(Exception):
@@ -166,14 +165,6 @@ class Environment(NamedTuple):
     """A function that converts the exception of a failed command to a RESP error, if scripts may
     catch it.
     """
-
-
-class RegisteredFunction(NamedTuple):
-    """A function registered by a library."""
-
-    name: bytes
-    description: bytes | None
-    flags: list[bytes]
 
 
 class Interpreter:
@@ -225,7 +216,7 @@ class Interpreter:
 
         It is set only in a worker process.
         """
-        self._compiled: dict[tuple[bytes, bool], Any] = {}
+        self._compiled: dict[bytes, Any] = {}
         self._cached_bytes = 0
 
         self._call_node: CallNode | None = None
@@ -255,8 +246,6 @@ class Interpreter:
         self._pushed: list[Any] = []
         self._pushed_bytes = 0
         self._random: Drand48 | None = None
-        self._registered: dict[bytes, RegisteredFunction] = {}
-        """The functions of the library that is being validated, by lowercase name."""
 
         self.null = lua.eval("newproxy()")  # a Python object would expose its metatable
         self._json = [libraries.Json(self)]
@@ -300,7 +289,6 @@ class Interpreter:
             "redis.debug": lambda *args: None,
             "math.random": lambda *args: self._generator().random(args),
             "math.randomseed": lambda *args: self._generator().reseed(args),
-            "node.register_function": self._register,
             "node.caught": self._caught,
             "node.push": self._push,
             "node.emit": self._emit,
@@ -328,20 +316,16 @@ class Interpreter:
         self,
         source: bytes,
         name: bytes,
-        library: bool,
         keys: Sequence[bytes] | None,
         args: Sequence[bytes],
         resp3: bool,
         call_node: CallNode,
     ) -> bytes:
-        """Run a script, or a function of a library, and return its RESP reply.
+        """Run a script, and return its RESP reply.
 
         Args:
-            name: The script's SHA-1, or the name of the function. A library is evaluated again
-                before every call.
-            keys: The script's ``KEYS``, or None to compile the source without calling it. The reply
-                is then ``name`` for a script, and a MessagePack list of ``RegisteredFunction`` for
-                a library.
+            name: The script's SHA-1.
+            keys: The script's ``KEYS``, or None to only compile the source and return ``name``.
 
         Raises:
             ScriptCompileError, ScriptLimitError, IsolationRequiredError: See these classes.
@@ -359,19 +343,18 @@ class Interpreter:
         self._steps, self._poll_at_steps = 0, _POLL_STEPS
         try:
             try:
-                chunk = self._compiled.get((source, library)) or self._compile(source, library)
+                chunk = self._compiled.get(source) or self._compile(source)
                 if keys is None:
-                    return self._validate(chunk) if library else _bulk(name)
-                function = name.lower() if library else None
+                    return _bulk(name)
                 if len(keys) + len(args) <= _CHUNK_VALUES:
-                    result = self._run_inline(chunk, function, len(keys), *keys, *args)
+                    result = self._run_inline(chunk, len(keys), *keys, *args)
                 else:
                     run = self._sandbox["run"]
-                    result = run(chunk, function, self.array(keys), self.array(args))
+                    result = run(chunk, self.array(keys), self.array(args))
                 if watchdog is not None and watchdog.exceeded:
                     raise MemoryError
                 if self._abort is None:
-                    return self._to_resp(result, name, library)
+                    return self._to_resp(result, name)
             except (MemoryError, lua51.LuaError, _CallbackError):
                 # The sandbox catches the script's errors, so Lua has run out of memory or stack.
                 self._abort = self._abort or self._memory_error()
@@ -392,7 +375,7 @@ class Interpreter:
         self._needs_reset = False
         self._abort = self._pending_error = self._random = None
         self._resp_version, self._retained = 2, 0
-        self._reply, self._pushed, self._registered = [], [], {}
+        self._reply, self._pushed = [], []
         self._json = [libraries.Json(self)]
         # The latest traceback refers to the caller's frames. lupa also keeps it, until the
         # sandbox's ``reset`` raises ``_FAILURE`` without any frames.
@@ -411,13 +394,11 @@ class Interpreter:
                 self._environment.checkpoint()
         self._watchdog.note_collection()
 
-    def _compile(self, source: bytes, library: bool) -> Any:
-        """Compile a script or library, and add the result to the cache."""
-        name = b"@user_function" if library else b"@user_script"
-        chunk, message = self._sandbox["compile"](source, name)
+    def _compile(self, source: bytes) -> Any:
+        """Compile a script, and add the result to the cache."""
+        chunk, message = self._sandbox["compile"](source)
         if chunk is None:
-            kind = b"function" if library else b"script (new function)"
-            raise ScriptCompileError(b"ERR Error compiling %b: %b" % (kind, message))
+            raise ScriptCompileError(b"ERR Error compiling script (new function): " + message)
         if self._watchdog is not None and b"..." in source:
             bytecode = self._sandbox["dump"](chunk)[12:]  # without the header
             if _overflows_stack(io.BytesIO(bytecode), self.spend):
@@ -425,17 +406,9 @@ class Interpreter:
         if self._cached_bytes + len(source) > COMPILED_CACHE_BYTES:
             self._compiled.clear()
             self._cached_bytes = 0
-        self._compiled[source, library] = chunk
+        self._compiled[source] = chunk
         self._cached_bytes += len(source) + 256
         return chunk
-
-    def _validate(self, chunk: Any) -> bytes:
-        """Evaluate a library, and return the encoded list of the functions that it registers."""
-        self._needs_reset = True
-        result = self._sandbox["validate"](chunk)
-        if result is not None:
-            raise ScriptCompileError(b"ERR Error registering functions: " + result[2])
-        return msgspec.msgpack.encode([*self._registered.values()])
 
     # -- limits
 
@@ -700,19 +673,6 @@ class Interpreter:
         self.spend(len(data) // 4)
         return hashlib.sha1(data).hexdigest().encode()
 
-    def _register(self, *args: Any) -> None:
-        """Implement ``redis.register_function``, which takes a name and a callback, or a table."""
-        new = _parse_named(self, args[0]) if len(args) == 1 else _parse_positional(args)
-        if not re.fullmatch(rb"\w+", new.name):
-            raise _registration_error(
-                "Library names can only contain letters, numbers, or underscores(_) and must be at"
-                " least one character long"
-            )
-        if new.name.lower() in self._registered:
-            raise _registration_error("Function already exists in the library")
-        self._retain(1024 + 2 * len(new.name) + len(new.description or b""))
-        self._registered[new.name.lower()] = new
-
     # -- other libraries
 
     def _generator(self) -> Drand48:
@@ -738,8 +698,8 @@ class Interpreter:
 
     # -- replies
 
-    def _to_resp(self, result: Any, name: bytes, library: bool) -> bytes:
-        """Convert the result of ``execute`` in ``sandbox.lua`` to a RESP reply."""
+    def _to_resp(self, result: Any, name: bytes) -> bytes:
+        """Convert the result of ``run`` in ``sandbox.lua`` to a RESP reply."""
         if type(result) is int and -(2**63) <= result < 2**63:
             return b":%d\r\n" % result
         if result is None:
@@ -750,10 +710,7 @@ class Interpreter:
             encoded: bytes = result[2]
             return encoded
         if result[1] == b"!":
-            chunk_name = b"@user_function" if library else b"@user_script"
-            return _line(
-                b"-", b"%b script: %b, on %b:%d." % (result[2], name, chunk_name, result[3])
-            )
+            return _line(b"-", b"%b script: %b, on @user_script:%d." % (result[2], name, result[3]))
         last = self._encode_tokens(result[2:])
         return b"".join([*self._reply, last]) if self._reply else last
 
@@ -874,54 +831,6 @@ def _version_constants(version: str) -> dict[bytes, object]:
     return {b"REDIS_VERSION": version.encode(), b"REDIS_VERSION_NUM": number}
 
 
-def _registration_error(reason: str) -> Exception:
-    return libraries.LuaLibraryError({b"err": b"ERR " + reason.encode()})
-
-
-def _parse_positional(args: Sequence[Any]) -> RegisteredFunction:
-    if len(args) != 2:
-        raise _registration_error("wrong number of arguments to redis.register_function")
-    if not isinstance(args[0], bytes):
-        raise _registration_error("first argument to redis.register_function must be a string")
-    if libraries.type_of(args[1]) != "function":
-        raise _registration_error("second argument to redis.register_function must be a function")
-    return RegisteredFunction(args[0], None, [])
-
-
-def _parse_named(context: libraries.Context, table: Any) -> RegisteredFunction:
-    if not libraries.is_table(table):
-        raise _registration_error(
-            "calling redis.register_function with a single argument is only applicable to Lua table"
-            " (representing named arguments)."
-        )
-    fields: dict[str, Any] = {}
-    for key, value in table.items():
-        context.spend(20)  # a name can occur in thousands of spellings, each with a long value
-        name = key.lower().decode("latin-1") if isinstance(key, bytes) else ""
-        if name not in _NAMED_ARGUMENTS:
-            raise _registration_error("unknown argument given to redis.register_function")
-        if libraries.type_of(value) != _NAMED_ARGUMENTS[name]:
-            expected = f"redis.register_function must be a {_NAMED_ARGUMENTS[name]}"
-            if name == "flags":
-                raise _registration_error(
-                    f"flags argument to {expected} representing function flags"
-                )
-            raise _registration_error(f"{name} argument given to {expected}")
-        fields[name] = value
-    flags: list[bytes] = []
-    for _, flag in fields["flags"].items() if "flags" in fields else ():
-        if not isinstance(flag, bytes) or flag.lower() not in FLAGS or len(flags) == 100:
-            raise _registration_error("unknown flag given")
-        flags.append(flag)
-    for name in ("function_name", "callback"):
-        if name not in fields:
-            raise _registration_error(
-                f"redis.register_function must get a {name.replace('_', ' ')} argument"
-            )
-    flags = [flag for flag in FLAGS if flag in map(bytes.lower, flags)]
-    return RegisteredFunction(fields["function_name"], fields.get("description"), flags)
-
-
 def _format_arguments(command: list[Any]) -> bytes:
     """Replace the numbers in ``command`` with strings. Return a RESP error for other values."""
     for index, arg in enumerate(command):
@@ -960,14 +869,6 @@ def _line(marker: bytes, text: bytes) -> bytes:
     return marker + text.replace(b"\r", b" ").replace(b"\n", b" ") + b"\r\n"
 
 
-FLAGS: Final = (b"no-writes", b"allow-oom", b"allow-stale", b"no-cluster", b"allow-cross-slot-keys")
-_NAMED_ARGUMENTS: Final = {
-    "function_name": "string",
-    "description": "string",
-    "callback": "function",
-    "flags": "table",
-}
-"""The named arguments of ``redis.register_function``, and their Lua types."""
 _FIELDS: Final = {b"+": b"ok", b"-": b"err", b",": b"double", b"(": b"big_number"}
 """RESP types that scripts see as a single-field table, and the name of that field."""
 _NO_ARGUMENTS: Final = b"-ERR Please specify at least one argument for this redis lib call\r\n"

@@ -70,7 +70,7 @@ def record_outcomes(session: Session, ops: Sequence[Any], results: Sequence[Resu
 
 def _record(session: Session, op: Eval, result: Result) -> None:
     if result.number and (source := session.backend.redis.scripts.available(op.sha)) is not None:
-        (source.crossing.discard if op.crosses_groups else source.crossing.add)(op.function)
+        source.crossing = not op.crosses_groups
     if not result.parts:
         return
     outcome = _decode(result.parts[0].value or b"")

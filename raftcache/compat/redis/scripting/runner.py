@@ -64,15 +64,13 @@ _decode_query = msgspec.msgpack.Decoder(tuple[int, _Arguments]).decode
 
 
 class Script(NamedTuple):
-    """The code and attributes of a script or function to run."""
+    """The code and attributes of a script to run."""
 
     code: bytes
     """The source without its shebang line."""
     name: bytes
-    """The script's SHA-1, or the name of the function to call. Empty when loading a library."""
+    """The script's SHA-1."""
     read_only: bool
-    library: bool = False
-    """Whether ``code`` is a Redis Function library rather than an ``EVAL`` script."""
 
 
 class ScriptHost(Protocol):
@@ -96,7 +94,7 @@ class ScriptHost(Protocol):
 
 
 class CompileError(RedisError):
-    """A script has a syntax error, or a function library failed to load."""
+    """A script has a syntax error."""
 
 
 class _NoHost:
@@ -108,7 +106,7 @@ class _NoHost:
 
     def call(self, version: int, args: list[bytes], /) -> bytes:
         if version != POLL:
-            raise RedisError("ERR commands cannot be called while a library is being loaded")
+            raise RedisError("ERR commands cannot be called while a script is being compiled")
         self._time_limit.check(self._now())
         return OK
 
@@ -155,15 +153,11 @@ class LuaRunner:
         )
 
     def compile(self, script: Script, *, isolated: bool) -> bytes:
-        """Compile a script, or load a function library, without calling it.
-
-        Returns:
-            The script's SHA-1 as a RESP bulk string. For a library, a MessagePack list with the
-            name, description and flags of each function.
+        """Compile a script without running it, and return its SHA-1 as a RESP bulk string.
 
         Raises:
             CompileError: The source is invalid.
-            LimitError: Loading exceeded a limit.
+            LimitError: Compiling exceeded a limit.
         """
         return self.run(script, None, (), False, _NoHost(self._backend), isolated=isolated)
 
@@ -177,7 +171,7 @@ class LuaRunner:
         *,
         isolated: bool,
     ) -> bytes:
-        """Run a script or function, and return its RESP reply, which may be an error reply.
+        """Run a script, and return its RESP reply, which may be an error reply.
 
         Args:
             keys: The script's ``KEYS``, or None to only compile it (see ``compile``).
@@ -187,7 +181,7 @@ class LuaRunner:
             CompileError: The script has a syntax error.
             LimitError: The script exceeded a limit. The caller must roll back its effects.
         """
-        code, name, _, library = script
+        code, name, _ = script
         if len(self._idle) < self._interpreters:
             checkpoint()  # the longest steps of several scripts must not add up to one stall
         try:
@@ -197,7 +191,7 @@ class LuaRunner:
                 interpreter = self._idle.pop() if self._idle else self._new_interpreter()
             if interpreter is not None:
                 try:
-                    reply = interpreter.run(code, name, library, keys, args, resp3, host.call)
+                    reply = interpreter.run(code, name, keys, args, resp3, host.call)
                 except lua.IsolationRequiredError:
                     self._note_isolation(name)
                 else:
@@ -208,7 +202,7 @@ class LuaRunner:
                 finally:
                     self._idle.append(interpreter)
                 host.restart()
-            request = (code, name, library, keys, args, resp3, self._environment.seed())
+            request = (code, name, keys, args, resp3, self._environment.seed())
             return self._run_in_worker(_encode(request), host)
         except lua.ScriptCompileError as failure:
             raise CompileError(failure.args[0].decode(errors="replace")) from None

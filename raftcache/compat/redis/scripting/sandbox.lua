@@ -10,7 +10,7 @@ local loadstring = guards and guards.loadstring or loadstring
 local collectgarbage, error, next, pcall, rawget, rawset, select, setmetatable =
   collectgarbage, error, next, pcall, rawget, rawset, select, setmetatable
 local tonumber, tostring, type, unpack, xpcall = tonumber, tostring, type, unpack, xpcall
-local abs, byte, format, gsub, lower = math.abs, string.byte, string.format, string.gsub, string.lower
+local abs, byte, format, gsub = math.abs, string.byte, string.format, string.gsub
 local insert, min = table.insert, math.min
 
 local HOOK_STEPS, COROUTINE_HOOK_STEPS = 10000, 100
@@ -41,7 +41,7 @@ local bridge = bridge or {}
 local encode_reply = bridge.encode_reply and bridge.encode_reply()
 for name in pairs(dispatch_by_count and functions or {}) do
   local library, key = name:match('(.*)%.(.*)')
-  local fields = libraries[library] or (key == 'call_json' or key == 'register_function') and node
+  local fields = libraries[library] or key == 'call_json' and node
   if fields then
     fields[key] = (bridge[name] or dispatch_by_count)(fields[key], function(...)
       local values, count = {...}, select('#', ...)
@@ -310,33 +310,8 @@ else
 end
 
 for name, library in pairs(libraries) do globals[name] = read_only(library) end
-local redis = globals.redis
-globals._G, globals.server = env, redis
+globals._G, globals.server = env, globals.redis
 getmetatable('').__index, getmetatable('').__metatable = libraries.string, false
-
--- function libraries
-
-local wanted, callback  -- lowercase name of the function to call, and the function
-
--- Stand in for `redis.register_function` in a library that has been validated before.
-local function select_function(name, call)
-  if type(name) == 'table' then
-    for key, value in next, name do
-      key = type(key) == 'string' and lower(key)
-      if key == 'function_name' then name = value elseif key == 'callback' then call = value end
-    end
-  end
-  if type(name) == 'string' and lower(name) == wanted then callback = call end
-end
-
-local function load_api(register)
-  local api = {register_function = register}
-  for key, value in pairs(libraries.redis) do
-    if key == 'log' or key:find('^LOG_') or key:find('^REDIS_') then api[key] = value end
-  end
-  return read_only(api)
-end
-local validating_api, selecting_api = load_api(node.register_function), load_api(select_function)
 
 -- replies
 --
@@ -406,13 +381,14 @@ end
 
 -- running
 
-local chunk_name, failed_line
+local CHUNK_NAME = '@user_script'
+local failed_line
 
 local function note_line(err)
   for level = 2, 50 do
     local info = getinfo(level, 'Sl')
     if not info then break end
-    if info.source == chunk_name and info.currentline > 0 then
+    if info.source == CHUNK_NAME and info.currentline > 0 then
       failed_line = info.currentline
       break
     end
@@ -420,12 +396,12 @@ local function note_line(err)
   return err
 end
 
--- Call `main`, and return its result as the last tokens of the reply. If it fails, return nil, '!',
+-- Run a script, and return its result as the last tokens of the reply. If it fails, return nil, '!',
 -- the error text and the line. If C has encoded the reply, return nil, '=' and the reply.
-local function execute(main, name)
-  chunk_name, failed_line = name, 0
+local function run(chunk, keys, arguments)
+  globals.KEYS, globals.ARGV, failed_line = keys, arguments, 0
   prepare()
-  local ok, value = xpcall(main, note_line)
+  local ok, value = xpcall(chunk, note_line)
   globals.KEYS, globals.ARGV = nil, nil
   if not ok then
     value = resolve_error(value)
@@ -449,52 +425,27 @@ local function execute(main, name)
   return nil, '.', unpack(result, 1, count)
 end
 
--- Run a script. If `name` is given, evaluate a library and call its function with that name.
-local function run(chunk, name, keys, arguments)
-  if not name then
-    globals.KEYS, globals.ARGV = keys, arguments
-    return execute(chunk, '@user_script')
-  end
-  wanted, callback = name, nil
-  return execute(function()
-    globals.redis, globals.server = selecting_api, selecting_api
-    chunk()
-    globals.redis, globals.server = redis, redis
-    local call = callback
-    wanted, callback = nil, nil
-    if call then return call(keys, arguments) end
-  end, '@user_function')
-end
-
 return {
-  compile = function(text, name)
-    local chunk, err = compile(text, name)
+  compile = function(text)
+    local chunk, err = compile(text, CHUNK_NAME)
     return chunk, err
   end,
   dump = string.dump,
   run = run,
   -- Like `run`, with the number of keys followed by the keys and arguments.
-  run_inline = function(chunk, name, key_count, ...)
-    if key_count == 1 then return run(chunk, name, {(...)}, {select(2, ...)}) end
-    return run(chunk, name, {unpack({...}, 1, key_count)}, {select(key_count + 1, ...)})
-  end,
-  validate = function(chunk)
-    return execute(function()
-      globals.redis, globals.server = validating_api, validating_api
-      chunk()
-      globals.redis, globals.server = redis, redis
-    end, '@user_function')
+  run_inline = function(chunk, key_count, ...)
+    if key_count == 1 then return run(chunk, {(...)}, {select(2, ...)}) end
+    return run(chunk, {unpack({...}, 1, key_count)}, {select(key_count + 1, ...)})
   end,
   -- Drop what a failed script has left behind.
   reset = function()
-    globals.KEYS, globals.ARGV, globals.redis, globals.server = nil, nil, redis, redis
-    wanted, callback, tokens = nil, nil, nil
+    globals.KEYS, globals.ARGV, tokens = nil, nil, nil
     pcall(node.fail)
   end,
   -- Return the position of the Lua code that has called the running Python function.
   where = function()
     local info = getinfo(dispatch_by_count and 4 or 3, 'Sl')
-    local known = info and info.source == chunk_name and info.currentline > 0
+    local known = info and info.source == CHUNK_NAME and info.currentline > 0
     return known and format('%s:%d: ', info.short_src, info.currentline) or ''
   end,
   append = function(list, length, ...)

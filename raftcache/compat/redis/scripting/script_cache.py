@@ -41,7 +41,7 @@ def sha_of(source: bytes) -> bytes:
 
 
 class Source:
-    """The source code of a script or function library.
+    """The source code of a script.
 
     Other nodes can fetch it for as long as this object is referenced.
     """
@@ -58,11 +58,8 @@ class Source:
         """Whether the script provably uses only its declared keys, or None if it has not been
         analyzed yet.
         """
-        self.crossing: set[bytes] = set()
-        """The names of the functions whose previous call used undeclared keys of other groups.
-
-        A plain script has the empty name. See ``Eval.crosses_groups``.
-        """
+        self.crossing = False
+        """The value of ``Eval.crosses_groups`` for the next call."""
 
 
 class _SourceCache:
@@ -165,7 +162,7 @@ class ScriptStore:
     def available(self, sha: bytes) -> Source | None:
         """Return the script with the digest ``sha`` if this node has it, even if it is not loaded.
 
-        That includes function libraries, and scripts that were flushed during a call.
+        That includes scripts that were flushed during a call.
         """
         return self._loaded.find(sha) or self._fetched.find(sha) or self._referenced.get(sha)
 

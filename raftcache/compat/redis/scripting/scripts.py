@@ -18,7 +18,6 @@ from raftcache.compat.redis.commands.arguments import check_flush, integer_argum
 from raftcache.compat.redis.commands.plans import stored_key
 from raftcache.compat.redis.commands.spec import MAX_ELEMENT_ARGS, MAX_KEYS, MAX_NAMES, CommandSpec
 from raftcache.compat.redis.scripting.declared_keys import uses_only_declared_keys
-from raftcache.compat.redis.scripting.lua import FLAGS
 from raftcache.compat.redis.scripting.runner import LuaRunner, Script
 from raftcache.compat.redis.scripting.script_cache import Source, sha_of
 from raftcache.compat.redis.server.backend import Backend
@@ -46,6 +45,7 @@ from raftcache.server.acl.rules import pack
 
 _command = partial(CommandSpec, "scripting")
 _CALL_FLAGS: Final = "noscript stale skip_monitor no_mandatory_keys movablekeys"
+_SHEBANG_FLAGS: Final = b"no-writes allow-oom allow-stale no-cluster allow-cross-slot-keys".split()
 _COUNTS: Final = {b"%d" % count: count for count in range(64)}
 """The common values of the ``numkeys`` argument, parsed in advance."""
 _NO_SCRIPT: Final = "NOSCRIPT No matching script. Please use EVAL."
@@ -69,25 +69,17 @@ def parse_script(source: bytes, sha: bytes) -> Script:
         if not option.startswith(b"flags="):
             raise RedisError(f"ERR Unknown lua shebang option: {option.decode('latin-1')}")
         flags.update(option[6:].split(b","))
-    for flag in flags - {*FLAGS, b""}:
+    for flag in flags - {*_SHEBANG_FLAGS, b""}:
         raise RedisError(f"ERR Unexpected flag in script shebang: {flag.decode('latin-1')}")
     return Script(newline + rest, sha, b"no-writes" in flags)
 
 
-def library_script(source: bytes) -> Script:
-    """Build the ``Script`` that loads a function library."""
-    return Script(source[source.index(b"\n") :], b"", False, library=True)
-
-
-def script_of(source: Source, function: bytes) -> Script:
-    """Return the ``Script`` that calls ``function`` in the library ``source``, or that runs
-    ``source`` itself if ``function`` is empty. The source must be valid.
-    """
+def script_of(source: Source) -> Script:
+    """Return the ``Script`` that runs ``source``, which must be valid."""
     script: Script | None = source.parsed
     if script is None:
-        script = library_script(source.code) if function else parse_script(source.code, source.sha)
-        source.parsed = script
-    return Script(script.code, function, False, True) if function else script
+        script = source.parsed = parse_script(source.code, source.sha)
+    return script
 
 
 def check_size(backend: Backend, source: bytes) -> None:
@@ -139,22 +131,16 @@ def _load(session: Session, code: bytes) -> Waiting[Source]:
 
 
 def plan_eval(
-    session: Session,
-    source: Source,
-    args: list[bytes],
-    count: int,
-    read_only: bool,
-    function: bytes = b"",
+    session: Session, source: Source, args: list[bytes], count: int, read_only: bool
 ) -> OpsPlan:
-    """Build the plan for a call of a script or function.
+    """Build the plan for a call of a script.
 
     Args:
         args: The client's command, such as ``EVALSHA``, with all arguments.
         count: The value of its ``numkeys`` argument.
-        function: The name of the function in the library ``source``, or empty for a script.
     """
-    if read_only and not function and source.code.startswith(b"#!"):
-        check_read_only(script_of(source, b"").read_only)
+    if read_only and source.code.startswith(b"#!") and not script_of(source).read_only:
+        raise RedisError("ERR Can not execute a script with write flag using *_ro command.")
     database, user, keys = session.database, session.user, tuple(args[3 : 3 + count])
     key = b""
     if keys:
@@ -163,30 +149,21 @@ def plan_eval(
             for each in keys:
                 stored_key(database, each)
     if source.declares_keys is None:
-        source.declares_keys = uses_only_declared_keys(source.code, bool(function))
+        source.declares_keys = uses_only_declared_keys(source.code)
     op = Eval(
         key,
         source.sha,
         session.backend.service.name,
-        function in source.crossing,
+        source.crossing,
         keys,
         tuple(args[3 + count :]),
         database,
         session.resp3,
         read_only,
-        function,
         b"" if user.unrestricted else _rules_of(user),
     )
     # The reference to ``source`` lets the leader fetch it until the call has completed.
     return OpsPlan((op,), partial(_render, source), confined=not source.declares_keys)
-
-
-def check_read_only(no_writes: bool) -> None:
-    """Raise ``RedisError`` unless the script or function has the ``no-writes`` flag, which commands
-    such as ``FCALL_RO`` require.
-    """
-    if not no_writes:
-        raise RedisError("ERR Can not execute a script with write flag using *_ro command.")
 
 
 def plan_cached_script(session: Session, args: list[bytes]) -> OpsPlan | None:
@@ -256,14 +233,6 @@ def check_numkeys(count: int, args: list[bytes]) -> int:
     return count
 
 
-def call_command(name: str, summary: str) -> CommandSpec:
-    """Return the declaration of a command that calls a script or function."""
-    flags = f"readonly {_CALL_FLAGS}" if name.endswith("_ro") else _CALL_FLAGS
-    return _command(
-        name, -3, flags, numkeys_at=2, max_args=MAX_ELEMENT_ARGS, values=1, summary=summary
-    )
-
-
 def _eval(by_sha: bool, read_only: bool, session: Session, args: list[bytes]) -> Plan:
     count, text = check_numkeys(integer_argument(args[2]), args), args[1]
     if not by_sha:
@@ -292,7 +261,11 @@ for _name, _summary in (
     ("evalsha", "Runs a cached Lua script."),
     ("evalsha_ro", "Runs a cached read-only Lua script."),
 ):
-    call_command(_name, _summary)(partial(_eval, "sha" in _name, _name.endswith("_ro")))
+    _flags = f"readonly {_CALL_FLAGS}" if _name.endswith("_ro") else _CALL_FLAGS
+    _declare = _command(
+        _name, -3, _flags, numkeys_at=2, max_args=MAX_ELEMENT_ARGS, values=1, summary=_summary
+    )
+    _declare(partial(_eval, "sha" in _name, _name.endswith("_ro")))
 
 
 # -- the script cache

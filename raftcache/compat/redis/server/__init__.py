@@ -13,7 +13,7 @@ The commands of a pipeline are submitted together, as one batch per group.
 - ``backend``: the node interface that command handlers use.
 - ``internal_client``: an in-process client for commands that arrive over HTTP.
 - ``commands``: the command handlers.
-- ``scripting``: Lua scripts and functions.
+- ``scripting``: Lua scripts.
 """
 
 from raftcache.compat.redis.server.server import RespServer

@@ -918,7 +918,7 @@ class Connection(ClientConnection):
         self._batch, self._counts, self._replies = [], {}, []
         if not self._commands:
             self.session.argv_bytes = 0
-        self.session.working_bytes, self.session.functions = 0, None
+        self.session.working_bytes = 0
         self._reply_after_outcomes(replies, send)
         if self.session.memory_bytes >= ACCOUNTING_BYTES:
             self.account_memory()

@@ -11,7 +11,7 @@ from msgspec.msgpack import encode
 
 from raftcache.cache.ops import Result, Status
 from raftcache.compat.redis.commands.spec import MAX_ATOMIC_KEYS, PAIRS, TABLE, CommandSpec
-from raftcache.compat.redis.scripting import functions, scripts
+from raftcache.compat.redis.scripting import scripts
 from raftcache.compat.redis.server import permissions
 from raftcache.compat.redis.server.commands import (
     connection,
@@ -58,7 +58,6 @@ COMMAND_MODULES: Final = (
     scan,
     transactions,
     scripts,
-    functions,
     pubsub,
     connection,
     info,

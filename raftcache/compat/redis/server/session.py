@@ -18,7 +18,6 @@ from raftcache.server.net.connection import ClientConnection
 from raftcache.server.net.limits import ACCOUNTING_BYTES
 
 if TYPE_CHECKING:
-    from raftcache.compat.redis.scripting.libraries import FunctionTable
     from raftcache.compat.redis.scripting.outcomes import Outcome
     from raftcache.compat.redis.server.commands.keyspace.blocking import BlockedCommand
     from raftcache.compat.redis.server.commands.pubsub import Subscriber
@@ -61,7 +60,6 @@ class Session:
         "database",
         "dirty",
         "effective_user",
-        "functions",
         "has_applied_script",
         "in_transaction",
         "last_command",
@@ -118,8 +116,6 @@ class Session:
         """The client's subscriptions, or None if it has none."""
         self.tracker: Tracker | None = None
         """The client's tracking state, or None if ``CLIENT TRACKING`` is off."""
-        self.functions: FunctionTable | None = None
-        """The Lua function table for the client's current batch, or None if not fetched yet."""
         self.script_outcomes: list[tuple[object, Outcome]] = []
         """The client's committed scripts whose Pub/Sub messages have yet to be published."""
         self.has_applied_script = False

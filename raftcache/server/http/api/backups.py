@@ -26,7 +26,6 @@ from raftcache.cache.ops import (
     Idempotent,
     RaiseVersion,
     Read,
-    ReadLibraries,
     Restore,
     Result,
     Status,
@@ -36,7 +35,6 @@ from raftcache.cluster.backup.coordinator import BackupRejectedError, BackupUnav
 from raftcache.cluster.control.planner import hosted
 from raftcache.cluster.messages import BackupStep
 from raftcache.cluster.metadata import users
-from raftcache.compat.redis.scripting import libraries
 from raftcache.config.limits import FRAME_OVERHEAD_BYTES, MAX_GROUPS, Limits
 from raftcache.server.acl import READ, WRITE, Access, RequiredPermissions, rules
 from raftcache.server.acl.user import DEFAULT, DEFAULT_USER
@@ -71,8 +69,6 @@ The body contains the users as base64-encoded ACL rules, so it is larger than th
 """
 _RESTORE_COMMANDS: Final = (
     "flushall",
-    "function|flush",
-    "function|load",
     "acl|setuser",
     "acl|deluser",
 )
@@ -129,9 +125,6 @@ class Backup(msgspec.Struct):
     groups: Annotated[
         list[FrozenGroup],
         Meta(description="The backup's snapshot of each Raft group, indexed by group ID."),
-    ]
-    libraries: Annotated[
-        list[bytes], Meta(description="Source code of the Redis Function libraries in the backup.")
     ]
     users: Annotated[
         list[SavedUser] | None,
@@ -191,10 +184,6 @@ class RestoreTarget(msgspec.Struct):
     keys: Annotated[
         int, Meta(description="Number of keys that the cluster currently stores, in all databases.")
     ]
-    libraries: Annotated[
-        int,
-        Meta(description="Number of Redis Function libraries that the cluster currently stores."),
-    ]
     time_ms: Annotated[
         int,
         Meta(description="Current time in Unix milliseconds, on the clock that all nodes share."),
@@ -209,8 +198,6 @@ class RestoreTarget(msgspec.Struct):
     """Maximum length of a key, in bytes."""
     max_value_bytes: int
     """Maximum size of a value, in bytes."""
-    max_script_bytes: int
-    """Maximum length of a Lua script, in bytes."""
     max_page_bytes: int
     """Maximum size of a backup page that the node accepts in one restore request, in bytes."""
     denied: Annotated[
@@ -365,10 +352,6 @@ async def begin_backup(request: web.Request, query: TimeoutQuery) -> web.Respons
         int(service.wall() * 1000),
         server_of(request).limits.backup_timeout,
         [FrozenGroup(node, group.keys) for node, group in groups],
-        [
-            each.source
-            for each in libraries.decode_libraries(snapshot.groups[libraries.GROUP].libraries)
-        ],
         saved,
         max(group.version for group in snapshot.groups),
         table.version,
@@ -472,11 +455,9 @@ async def restore_target(request: web.Request, query: TimeoutQuery) -> web.Respo
     results = await _submit_to_groups(
         request, dict.fromkeys(range(service.topology.groups), counts), deadline
     )
-    (stored,) = await _submit_to_groups(request, {libraries.GROUP: [ReadLibraries(b"")]}, deadline)
     placement = service.topology.placement
     target = RestoreTarget(
         sum(result.number for result in results),
-        len(libraries.decode_libraries(stored.value or b"")),
         int(service.wall() * 1000),
         len(placement),
         [
@@ -490,7 +471,6 @@ async def restore_target(request: web.Request, query: TimeoutQuery) -> web.Respo
         [*service.topology.colocate_prefixes],
         limits.max_key_bytes,
         limits.max_value_bytes,
-        limits.max_script_bytes,
         _max_page_bytes(limits),
         [command for command in _RESTORE_COMMANDS if not _is_allowed(request, command)],
         server_of(request).context.access.reload is not None,

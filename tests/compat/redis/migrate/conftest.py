@@ -25,7 +25,6 @@ def cluster(nodes: LocalCluster) -> LocalCluster:
             nodes.restart(index)
     nodes.wait_until_ready()
     execute(port_of(nodes), "FLUSHALL")
-    execute(port_of(nodes), "FUNCTION", "FLUSH")
     return nodes
 
 

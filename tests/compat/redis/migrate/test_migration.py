@@ -17,7 +17,6 @@ from raftcache.testing.ports import free_ports
 from raftcache.tools.ca import CaDirectory
 from tests.support import valkey
 from tests.support.processes.servers import (
-    LIBRARY,
     CliProcess,
     RedisServer,
     Writer,
@@ -33,6 +32,7 @@ from tests.support.programs import from_conda_forge
 from tests.support.waiting import WAIT_TIMEOUT_S, wait_until
 
 FOLLOWING = "Following changes"
+LIBRARY = "#!lua name={0}\nredis.register_function('{0}', function() return 1 end)"
 
 
 def until_equal(one: int, other: int) -> None:
@@ -48,7 +48,6 @@ def test_import_copies_live_redis_and_leaves_it_unchanged(
     cluster: LocalCluster, other: RedisServer
 ) -> None:
     fill(other.port, large=1500)
-    other.execute("FUNCTION", "LOAD", LIBRARY.format("first", 1))
     settings, port = other.execute("CONFIG", "GET", "*"), port_of(cluster)
     with CliProcess(cluster, "import", other.url) as command:
         with Writer.at(other.port) as writer:
@@ -58,10 +57,8 @@ def test_import_copies_live_redis_and_leaves_it_unchanged(
             other.execute("SET", "in a new database", 1, database=9)
             writer.wait_for_writes()
         until_equal(other.port, port)
-        # Redis sends no invalidation messages for these changes.
+        # Redis sends no invalidation message for this change.
         other.execute("XACK", "jobs", "workers", "2-1")
-        other.execute("FUNCTION", "DELETE", "first")
-        other.execute("FUNCTION", "LOAD", LIBRARY.format("second", 2))
         until_equal(other.port, port)
         other.execute("SWAPDB", 9, 10)
         other.execute("SET", "final write", 1)
@@ -86,7 +83,6 @@ def test_export_follows_changes_and_lists_keys_old_redis_rejects(
 ) -> None:
     port = port_of(cluster, 1)
     fill(port, large=0)
-    execute(port, "FUNCTION", "LOAD", LIBRARY.format("first", 1))
     execute(port, "HPEXPIRE", "user", 600_000, "FIELDS", 1, "name", database=7)
     with (
         running(server=valkey.server_program()) as newer,
@@ -140,10 +136,9 @@ def test_verification_reports_all_differences_without_overwriting(
         assert command.switch_over() == 1
         for text in (*damage, "'stray' in database 4 exists only on", "10 different"):
             assert text in command.output
-    execute(port, "FUNCTION", "LOAD", LIBRARY.format("stray", 1))
     damaged = contents(port)
     status, output = run(cluster, "import", other.url, "--compare")
-    assert (status, "11 different" in output, execute(port, "GET", "new")) == (1, True, b"1")
+    assert (status, "10 different" in output, execute(port, "GET", "new")) == (1, True, b"1")
     status, output = run(cluster, "import", other.url)
     assert (status, "the target is not empty" in output) == (2, True)
     assert contents(port) == damaged
@@ -228,6 +223,26 @@ def test_import_lists_skipped_keys_and_copies_the_rest(cluster: LocalCluster) ->
 
 
 @pytest.mark.integration
+def test_import_reports_function_libraries(cluster: LocalCluster, other: RedisServer) -> None:
+    other.execute("SET", "plain", 1)
+    for name in ("early", "deleted"):
+        other.execute("FUNCTION", "LOAD", LIBRARY.format(name))
+    with CliProcess(cluster, "import", other.url) as command:
+        command.until(FOLLOWING)
+        assert "does not support Redis Functions" in command.output
+        other.execute("FUNCTION", "DELETE", "deleted")
+        other.execute("FUNCTION", "LOAD", LIBRARY.format("late"))
+        results = [(command.switch_over(), command.output)]
+    other.execute("SAVE")
+    results.append(run(cluster, "import", other.folder / "dump.rdb", "--replace"))
+    results.append(run(cluster, "import", f"{other.url}/0", "--compare"))
+    for status, output in results:
+        skipped = re.findall(r"^library '(.*)' was skipped: .*Redis Functions", output, re.M)
+        assert (status, sorted(skipped)) == (1, ["early", "late"])
+    assert [*contents(port_of(cluster))] == [(0, b"plain")]
+
+
+@pytest.mark.integration
 def test_import_aborts_before_small_target_evicts(
     cluster: LocalCluster, other: RedisServer
 ) -> None:
@@ -274,7 +289,6 @@ def test_import_rdb_file_uses_compatible_server_and_keeps_file(
 ) -> None:
     with running(server=valkey.server_program()) as newer:
         fill(newer.port, large=0)
-        newer.execute("FUNCTION", "LOAD", LIBRARY.format("first", 1))
         newer.execute("SAVE")
         expected, file = contents(newer.port), tmp_path / "a copy.rdb"
         file.write_bytes(data := (newer.folder / "dump.rdb").read_bytes())
@@ -347,8 +361,6 @@ def test_import_follows_redis_cluster_during_slot_migration(cluster: LocalCluste
         )
         one.execute("MSET", "{b}early", 1, "{b}late", 1)
         two.execute("SET", "{a}", 1)
-        two.execute("FUNCTION", "LOAD", LIBRARY.format("first", 1))
-        one.execute("FUNCTION", "LOAD", LIBRARY.format("first", 1))
         port, clients = port_of(cluster), [connect(x.port) for x in masters]
         with CliProcess(cluster, "import", one.url) as command:
             with Writer(clients, ("{a}", "{c}", "{d}")) as writer:
@@ -372,7 +384,6 @@ def test_import_follows_redis_cluster_during_slot_migration(cluster: LocalCluste
         assert contents(port) == expected
         for master in masters:
             master.execute("FLUSHALL")
-            master.execute("FUNCTION", "FLUSH")
         assert run(cluster, "export", two.url, "--once")[0] == 0
         assert contents(one.port, two.port, databases=[0]) == expected
 

@@ -15,14 +15,10 @@ Command = tuple[bytes | str, ...]
 
 INCR = "return redis.call('INCR', KEYS[1])"
 INCR_UNDECLARED = "return redis.call('INCR', ARGV[1])"
-LIBRARY = """#!lua name=counters
-redis.register_function('incr', function(keys) return redis.call('INCR', keys[1]) end)"""
 UNITS: dict[str, Callable[[bytes], Sequence[Command]]] = {
     "EVAL": lambda key: [("EVAL", INCR, "1", key)],
     "EVALSHA": lambda key: [("EVALSHA", sha(INCR), "1", key)],
-    "FCALL": lambda key: [("FCALL", "incr", "1", key)],
     "MULTI": lambda key: [("MULTI",), ("EVAL", INCR, "1", key), ("GET", key), ("EXEC",)],
-    "MULTI with FCALL": lambda key: [("MULTI",), ("FCALL", "incr", "1", key), ("EXEC",)],
     "PUBLISH": lambda key: [("EVAL", "redis.call('PUBLISH', 'c', 'm') " + INCR, "1", key)],
     "mixture": lambda key: [("GET", key), ("EVAL", INCR, "1", key), ("SET", b"{%b}" % key, "v")],
 }
@@ -53,7 +49,7 @@ def setup(request: pytest.FixtureRequest) -> tuple[Stage, Client]:
 
 def test_pipelined_scripts_share_log_entries(setup: tuple[Stage, Client]) -> None:
     stage, client = setup
-    client.pipeline(("FUNCTION", "LOAD", LIBRARY), ("SCRIPT", "LOAD", INCR))
+    client.pipeline(("SCRIPT", "LOAD", INCR))
     for number, (name, unit) in enumerate(UNITS.items()):
         keys = [stage.key_of(group, number) for group in range(GROUPS)]
         before = entries(stage)
@@ -127,15 +123,6 @@ def test_messages_are_published_in_the_order_of_the_commands(setup: tuple[Stage,
     client.half_close()
     stage.wait(0.2)
     assert [*map(int, listener.unread.split()[6::7])] == [*range(15)]
-
-
-def test_pipelined_function_calls_see_the_latest_library(setup: tuple[Stage, Client]) -> None:
-    _, client = setup
-    library = "#!lua name=l\nredis.register_function('f', function() return %d end)"
-    call = ("FCALL", "f", "1", "k")
-    loads = [("FUNCTION", "LOAD", "REPLACE", library % number) for number in (1, 2)]
-    replies = client.pipeline(loads[0], call, call, loads[1], call)
-    assert [*replies[1:3], replies[4]] == numbers(1, 1, 2)
 
 
 def test_transaction_runs_thousands_of_scripts() -> None:

@@ -29,7 +29,7 @@ KEY = "local key = KEYS[1] "
     ],
 )
 def test_script_with_visibly_declared_keys_passes(source: str) -> None:
-    assert uses_only_declared_keys(source.encode(), is_library=False)
+    assert uses_only_declared_keys(source.encode())
 
 
 @pytest.mark.parametrize(
@@ -65,14 +65,4 @@ def test_script_with_visibly_declared_keys_passes(source: str) -> None:
     ids=lambda source: source[:70],
 )
 def test_script_that_may_use_undeclared_keys_fails(source: str) -> None:
-    assert not uses_only_declared_keys(source.encode(), is_library=False)
-
-
-def test_function_passes_only_with_its_own_first_parameter() -> None:
-    library = b"""#!lua name=library
-        local function get(keys, args) return redis.call('GET', %b[1]) end
-        redis.register_function('get', get)
-        redis.register_function('other', function(keys, args) return %b end)"""
-    assert uses_only_declared_keys(library % (b"keys", b"#keys"), is_library=True)
-    assert not uses_only_declared_keys(library % (b"args", b"#keys"), is_library=True)
-    assert not uses_only_declared_keys(library % (b"keys", b"get(args)"), is_library=True)
+    assert not uses_only_declared_keys(source.encode())

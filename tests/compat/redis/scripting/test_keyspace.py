@@ -83,7 +83,7 @@ def test_every_command_works_in_transaction_or_is_rejected_when_queued() -> None
                 assert reply.startswith(b"-EXECABORT"), name
                 rejected.add(spec.name)
             client.close()
-    assert {name for name in rejected if not name.endswith("subscribe")} == {"function"}
+    assert {name for name in rejected if not name.endswith("subscribe")} == set()
 
 
 def test_postponed_command_does_not_run_if_transaction_fails(client: Client) -> None:

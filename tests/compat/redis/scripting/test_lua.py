@@ -330,16 +330,3 @@ async def test_script_waits_for_cluster_version(served: Served) -> None:
         while queries < 5 and not reply.done():
             await asyncio.sleep(0.001)
     assert await reply == b":0\r\n"
-
-
-@pytest.mark.parametrize("name", ["hit", "HIT"])
-async def test_function_named_like_its_library_runs_only_when_called(
-    served: Served, name: str
-) -> None:
-    body = "function(keys) return redis.call('INCR', keys[1]) end"
-    source = f"#!lua name=hit\nredis.register_function('{name}', {body})"
-    client = await served.connect()
-    assert await client.call("FUNCTION", "LOAD", source) == b"$3\r\nhit\r\n"
-    dump = (await client.call("FUNCTION", "DUMP")).split(b"\r\n", 1)[1][:-2]
-    assert await client.call("FUNCTION", "RESTORE", dump, "FLUSH") == b"+OK\r\n"
-    assert await client.call("FCALL", "hit", 1, "k") == b":1\r\n"

@@ -7,7 +7,6 @@ from typing import Any
 
 import pytest
 
-from raftcache.cache import Machine
 from raftcache.cluster import messages
 from raftcache.cluster.replica.evaluator import BUSY_S
 from raftcache.compat.redis.scripting.executor import ScriptCommands
@@ -119,32 +118,6 @@ def test_script_publishes_once_and_only_after_commit() -> None:
         client.pipeline(("EVAL", script, "0", name, "k"))
     stage.wait(0.1)
     assert listener.unread.split()[6::7] == [b"n1", b"n2", b"n3"]
-
-
-def library(name: str, value: int) -> str:
-    return f"#!lua name={name}\nredis.register_function('{name}', function() return {value} end)"
-
-
-def test_functions_are_consistent_and_durable() -> None:
-    stage = Stage()
-    clients = [Client(stage, name) for name in stage.cluster.names]
-    for number, client in enumerate(clients):  # concurrent loads must all succeed
-        client.send(("FUNCTION", "LOAD", library(f"f{number}", number)))
-    assert [client.replies(1)[0].split()[1] for client in clients] == [b"f0", b"f1", b"f2"]
-    for value, client in enumerate(clients, 7):
-        client.pipeline(("FUNCTION", "LOAD", "REPLACE", library("f0", value)))
-        for other in clients:
-            assert other.pipeline(("FCALL", "f0", "1", "k")) == [b":%d\r\n" % value]
-    clients[0].pipeline(("FLUSHALL",))
-    machine = stage.node(stage.leader(0)).replicas[0].machine
-    restored = Machine.restore(b"".join(machine.snapshot()))
-    assert restored.cache.libraries == machine.cache.libraries != b""
-    for name in stage.cluster.names:
-        stage.cluster.crash(name, power=True)
-    stage.cluster.start_all()
-    stage.until(stage.ready)
-    calls = [("FCALL", f"f{number}", "0") for number in range(3)]
-    assert Client(stage, "n2").pipeline(*calls) == [b":9\r\n", b":1\r\n", b":2\r\n"]
 
 
 def test_waiting_for_a_script_source_does_not_extend_timeouts(

@@ -224,7 +224,7 @@ async def test_no_state_leaks_between_scripts(lua: Lua, isolated: bool) -> None:
     ):
         await lua.run(change, isolated=isolated)
         assert await lua.run(probe, isolated=isolated) == expected, change
-    assert b"failed" in await lua.run("error('failed')", function=b"f", isolated=isolated)
+    assert b"failed" in await lua.run("error('failed')", isolated=isolated)
     assert await lua.run(probe, isolated=isolated) == expected
 
 

@@ -168,7 +168,7 @@ def test_pipeline_times_out_with_its_first_command(
     assert client.pipeline(("LLEN", keys["list"])) == [b":1\r\n"]
 
 
-@pytest.mark.parametrize("command", ["PUBLISH channel message", "FUNCTION FLUSH", "ACL SETUSER u"])
+@pytest.mark.parametrize("command", ["PUBLISH channel message", "FLUSHALL", "ACL SETUSER u"])
 def test_paused_command_without_keys_is_rejected_at_its_deadline(
     stage: Stage, command: str
 ) -> None:

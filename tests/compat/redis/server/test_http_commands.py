@@ -12,6 +12,7 @@ import aiohttp
 import pytest
 
 from raftcache.cache.ops import Result, Status
+from raftcache.compat.redis.server.commands.admin.unsupported import UNSUPPORTED_REASONS
 from raftcache.compat.redis.server.http_commands import ReplyConverter
 from raftcache.server.http import HttpServer
 from raftcache.server.http.problems import http_status_of
@@ -47,6 +48,19 @@ async def http(served: Served) -> AsyncIterator[CommandsClient]:
     async with aiohttp.ClientSession(f"http://127.0.0.1:{port}") as session:
         yield CommandsClient(session, served, server, port)
     server.close()
+
+
+async def test_unsupported_commands_are_explained_on_every_path(http: CommandsClient) -> None:
+    wire = await http.node.connect()
+    for name, reason in UNSUPPORTED_REASONS.items():
+        call = name.upper(), "k"
+        script = "EVAL", "return redis.call(unpack(ARGV))", 0, *call
+        replies = await wire.pipeline(call, script, ("MULTI",), call, ("EXEC",))
+        alone, scripted, _, queued, executed = map(bytes.decode, replies)
+        assert all(each.startswith("-ERR") and reason in each for each in (alone, scripted, queued))
+        assert executed.startswith("-EXECABORT")
+        for body in (call, {"commands": [call]}, {"commands": [call], "atomic": True}):
+            assert reason in str(await http.post(body))
 
 
 async def test_commands_convert_all_reply_types_to_json(http: CommandsClient) -> None:
@@ -138,16 +152,14 @@ async def test_script_rejected_by_node_keeps_its_status(
     assert (await http.post(["EVAL", "return 1", 1, "n"]))[0] == http_status_of(status)
 
 
-async def test_function_error_across_groups_is_not_reported_as_not_applied(
+async def test_script_error_across_groups_is_not_reported_as_not_applied(
     http: CommandsClient,
 ) -> None:
-    library = """#!lua name=library
-    redis.register_function('f', function(keys)
-        for _, key in ipairs(keys) do redis.call('INCR', key) end
+    script = """
+        for _, key in ipairs(KEYS) do redis.call('INCR', key) end
         return redis.error_reply('TRYAGAIN the payment was not applied')
-    end)"""
-    await http.result("FUNCTION", "LOAD", library)
-    status, _ = await http.post(["FCALL", "f", 8, *"abcdefgh"])
+    """
+    status, _ = await http.post(["EVAL", script, 8, *"abcdefgh"])
     assert (status, await http.result("GET", "h")) == (422, "1")
 
 

@@ -69,23 +69,6 @@ async def test_string_dumps_interoperate_with_redis(served: Served, redis_port: 
     reference.close()
 
 
-async def test_function_dumps_interoperate_with_redis(served: Served, redis_port: int) -> None:
-    raftcache, reference = await connect_both(served, redis_port)
-    for number, (source, target) in enumerate(((raftcache, reference), (reference, raftcache))):
-        for name in "ab":
-            code = f"redis.register_function('{name}', function() return {number} end)"
-            await source.call(
-                "FUNCTION", "LOAD", "REPLACE", f"#!lua name={name}\n{code}" + " " * 99
-            )
-        dump = (await source.call("FUNCTION", "DUMP")).partition(b"\r\n")[2][:-2]
-        assert await target.call("FUNCTION", "RESTORE", dump, "REPLACE") == b"+OK\r\n"
-        assert await target.call("FCALL", "b", 0) == b":%d\r\n" % number
-        assert b"already exists" in await target.call("FUNCTION", "RESTORE", dump)
-        assert b"checksum" in await target.call("FUNCTION", "RESTORE", dump[1:], "FLUSH")
-    await reference.call("FUNCTION", "FLUSH")
-    reference.close()
-
-
 def random_glob(rng: random.Random) -> str:
     tokens = [
         "*",

@@ -160,7 +160,7 @@ RESP_CODES: Final = {
     "NOPROTO": "`HELLO` requested a protocol version other than 2 or 3.",
     "NOQUORUM": "`SENTINEL CKQUORUM` found that the node cannot reach a majority.",
     "NOSCRIPT": "The script is not in the cache. Send it with `EVAL` or `SCRIPT LOAD`.",
-    "NOTBUSY": "`SCRIPT KILL` or `FUNCTION KILL` found no running script.",
+    "NOTBUSY": "`SCRIPT KILL` found no running script.",
     "WRONGTYPE": "The key holds a different data type.",
     "BUSYKEY": "The target of `RESTORE` exists. Add `REPLACE` to overwrite it.",
     "BUSYGROUP": "The consumer group already exists.",

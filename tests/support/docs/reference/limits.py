@@ -94,7 +94,6 @@ _CONSTANTS: Final = {
         "compat.redis.scripting.script_cache:MAX_BYTES": (
             "Total size of cached scripts. Beyond it, the least recently used scripts are evicted."
         ),
-        "compat.redis.scripting.libraries:MAX_BYTES": "Total size of function libraries",
     },
     "memcached protocol": {
         "compat.memcached.operations:MAX_KEY_BYTES": "Length of a key",

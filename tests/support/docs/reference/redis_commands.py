@@ -29,7 +29,7 @@ _GROUPS: Final = {
     "hyperloglog": ("HyperLogLog", "redis-data-types.md#hyperloglog"),
     "generic": ("Keyspace", "redis-compatibility.md#consistency"),
     "transactions": ("Transactions", "redis-compatibility.md#transactions"),
-    "scripting": ("Scripting and functions", "redis-scripting.md"),
+    "scripting": ("Scripting", "redis-scripting.md"),
     "pubsub": ("Pub/Sub", "redis-pubsub.md"),
     "connection": ("Connection", "redis-compatibility.md#client-types"),
     "server": ("Server", "redis-compatibility.md#monitoring-commands"),

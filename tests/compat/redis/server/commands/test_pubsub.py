@@ -165,12 +165,10 @@ async def test_publish_on_reserved_channel_is_always_rejected(served: Served) ->
     listener, client = await served.connect(), await served.connect()
     await listener.call("PSUBSCRIBE", "*")
     code = "return redis.call(ARGV[1], ARGV[2], 'x')"
-    library = f"#!lua name=lib\nredis.register_function('f', function(_, ARGV) {code} end)"
-    await client.call("FUNCTION", "LOAD", library)
     for channel in ("+switch-master", "+sdown", "+sentinel", "__redis__:invalidate"):
         for verb in ("PUBLISH", "spublish"):
             publish, script = (verb, channel, "x"), ("EVAL", code, 0, verb, channel)
-            for call in (publish, script, ("FCALL", "f", 0, verb, channel)):
+            for call in (publish, script):
                 assert b"is reserved" in await client.call(*call)
                 assert b"is reserved" in (await client.pipeline(("MULTI",), call, ("EXEC",)))[-1]
     channels = ("+4930123", "+switch-master", "-news")

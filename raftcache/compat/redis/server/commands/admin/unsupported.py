@@ -22,6 +22,7 @@ UNSUPPORTED_REASONS: Final = {
         "raftcache manages persistence automatically": "save bgsave bgrewriteaof",
         "raftcache manages replication automatically": "replicaof slaveof failover"
         " psync sync replconf migrate restore-asking",
+        "raftcache does not support Redis Functions; use EVAL": "function fcall fcall_ro",
         "not supported by raftcache": "debug lolwut pfdebug pfselftest",
     }.items()
     for name in names.split()
