@@ -54,9 +54,12 @@ def add_to(app: typer.Typer, *, with_flags: bool) -> None:
     parameters = [*_command_options(), *_setting_options()] if with_flags else []
 
     def serve(
-        config: Path | None = None, until_stdin_closes: bool = False, **flags: str | bool | None
+        config: Path | None = None,
+        tuning: list[str] | None = None,
+        until_stdin_closes: bool = False,
+        **flags: str | bool | None,
     ) -> None:
-        _serve(config, until_stdin_closes, flags)
+        _serve(config, tuning or [], until_stdin_closes, flags)
 
     serve.__signature__ = inspect.Signature(parameters)  # type: ignore[attr-defined]
     serve.__annotations__ = {each.name: each.annotation for each in parameters}
@@ -70,8 +73,10 @@ def _command_options() -> Iterator[inspect.Parameter]:
         envvar="RAFTCACHE_CONFIG",
         help="Path of the TOML configuration file.",
     )
+    tuning = typer.Option("--tuning", envvar="RAFTCACHE_TUNING", hidden=True)
     until_stdin_closes = typer.Option("--until-stdin-closes", hidden=True)
     yield _parameter("config", Annotated[Path | None, config], None)
+    yield _parameter("tuning", Annotated[list[str] | None, tuning], None)
     yield _parameter("until_stdin_closes", Annotated[bool, until_stdin_closes], False)
 
 
@@ -109,7 +114,10 @@ def _parameter(name: str, annotation: Any, default: Any) -> inspect.Parameter:
 
 
 def _serve(
-    config: Path | None, until_stdin_closes: bool, flags: dict[str, str | bool | None]
+    config: Path | None,
+    tuning: list[str],
+    until_stdin_closes: bool,
+    flags: dict[str, str | bool | None],
 ) -> None:
     gc.set_threshold(*GC_THRESHOLDS)
     libc = ctypes.CDLL(None)
@@ -119,7 +127,7 @@ def _serve(
     from raftcache.config import SettingsError, load, permission_warning
 
     try:
-        settings = load(flags, config)
+        settings = load(flags, config, tuning)
     except SettingsError as error:
         for problem in error.problems:
             print(f"raftcache serve: {problem}", file=sys.stderr)

@@ -51,9 +51,7 @@ MIN_BYTES_PER_S: Final = 2_000_000
 NODE_TIMEOUT_FRACTION: Final = 0.8
 """Fraction of an attempt's timeout that is passed to the node as the ``timeout`` parameter."""
 MAX_NODE_TIMEOUT_S: Final = 60.0
-"""Maximum ``timeout`` parameter that the client sends, which is the default of the nodes'
-``max_timeout`` setting.
-"""
+"""Maximum ``timeout`` parameter that the client sends, the nodes' default ``max_timeout``."""
 MAX_RETRY_INTERVAL_S: Final = 0.2
 FIRST_CONTACT_ROUNDS: Final = 3
 """Connection attempts per URL after which a client that has never reached a node gives up.

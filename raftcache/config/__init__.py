@@ -9,6 +9,7 @@ the defaults, in order of precedence. All problems are reported in a single ``Se
 per line; nothing is silently ignored.
 
 - ``schema``: the settings. ``limits``: the settings that limit requests.
+- ``tuning``: internal parameters, which ``Settings`` inherits but users do not configure.
 - ``types``: value types and their syntax.
 - ``settings``: validation across settings, and derived values.
 - ``memory``: the division of ``max_memory``, and the bound on resident memory.

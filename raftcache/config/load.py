@@ -9,11 +9,16 @@ from pathlib import Path
 from typing import Any, Final, cast
 
 from pydantic import BaseModel, ValidationError
-from pydantic_settings import BaseSettings, PydanticBaseSettingsSource, TomlConfigSettingsSource
+from pydantic_settings import (
+    EnvSettingsSource,
+    TomlConfigSettingsSource,
+)
 
 from raftcache.config.settings import Settings
+from raftcache.config.tuning import Tuning
 from raftcache.config.types import MEMBERS, Member, ValueSyntax, choices_of, format_value, syntax_of
 
+_INTERNAL: Final = "an internal parameter, not a setting; remove it from the configuration"
 _SECRET_SETTINGS: Final[Mapping[str, str]] = {
     "secret": "a string of at least 16 characters",
     "password": "a non-empty string",
@@ -27,7 +32,7 @@ Each maps to a description of its valid values, for use in error messages.
 _REDIS_NAMES: Final[Mapping[str, str]] = {
     extra["redis"]: name
     for name, field in Settings.model_fields.items()
-    if (extra := cast(dict[str, str], field.json_schema_extra))["redis"]
+    if (extra := cast(dict[str, str], field.json_schema_extra)) and extra["redis"]
 }
 """Redis-style aliases that the TOML file accepts, mapped to setting names."""
 
@@ -60,40 +65,47 @@ class SettingsError(Exception):
         self.problems = tuple(problems)
 
 
-def load(flags: Mapping[str, Any], config: Path | None = None) -> Settings:
+def load(
+    flags: Mapping[str, Any], config: Path | None = None, tuning: Sequence[str] = ()
+) -> Settings:
     """Load the settings from flags, the environment, a TOML file and the defaults, in order of
     precedence.
 
     Args:
         flags: The value of each setting's flag, or None if the flag was not given.
         config: Path of the TOML file, if any.
+        tuning: Overrides of ``Tuning`` fields, as ``name=value``.
 
     Raises:
         SettingsError: The file cannot be read, or the settings are invalid.
     """
-
-    class LayeredSettings(Settings):
-        @classmethod
-        def settings_customise_sources(
-            cls,
-            settings_cls: type[BaseSettings],
-            init_settings: PydanticBaseSettingsSource,
-            env_settings: PydanticBaseSettingsSource,
-            dotenv_settings: PydanticBaseSettingsSource,
-            file_secret_settings: PydanticBaseSettingsSource,
-        ) -> tuple[PydanticBaseSettingsSource, ...]:
-            sources = (init_settings, env_settings)
-            if config is None:
-                return sources
-            return *sources, _TomlSource(settings_cls, toml_file=config)
-
-    values = {name: value for name, value in flags.items() if value is not None}
+    values = {} if config is None else _read_file(config)
+    values |= EnvSettingsSource(Settings)()
+    values |= {name: value for name, value in flags.items() if value is not None}
+    overrides = values.pop("tuning", {})
+    if not isinstance(overrides, dict):
+        raise SettingsError(["tuning: expected a table"])
+    for each in tuning:
+        name, _, value = each.partition("=")
+        overrides[name] = value
+    internal = Tuning.model_fields
+    problems = [f"{name}: {_INTERNAL}" for name in values if name in internal]
+    problems += (f"tuning: unknown parameter {x!r}" for x in overrides if x not in internal)
+    values = {name: value for name, value in values.items() if name not in internal}
+    values |= {name: value for name, value in overrides.items() if name in internal}
     try:
-        if config is not None:
-            config.open("rb").close()
-        return LayeredSettings(**values)
+        settings = Settings(**values)
     except ValidationError as error:
-        raise SettingsError(_problems(error)) from None
+        problems += _problems(error)
+    if problems:
+        raise SettingsError(problems)
+    return settings
+
+
+def _read_file(config: Path) -> dict[str, Any]:
+    try:
+        config.open("rb").close()
+        return _TomlSource(Settings, toml_file=config)()
     except OSError as error:
         raise SettingsError([f"config: {config}: {error.strerror}"]) from None
     except ValueError as error:
@@ -145,6 +157,8 @@ def _problem(path: tuple[int | str, ...], code: str, value: object) -> str:
     if code == "extra_forbidden" and name in _REDIS_NAMES:
         return f"{name}: alias of {_REDIS_NAMES[name]}, which is also set"
     if code == "extra_forbidden" and len(path) > 1 and path[-1] in Settings.model_fields:
+        if path[-1] in Tuning.model_fields:
+            return f"{path[-1]}: {_INTERNAL}"
         return f"{path[-1]}: not a key of a member; move it above the first [[members]] table"
     if code == "extra_forbidden":
         return f"{name}: unknown setting"

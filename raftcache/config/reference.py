@@ -9,9 +9,20 @@ from pydantic.fields import FieldInfo
 from pydantic_core import PydanticUndefined
 
 from raftcache.config.settings import ENV_PREFIX, Settings
+from raftcache.config.tuning import Tuning
 from raftcache.config.types import ValueSyntax, choices_of, format_value, syntax_of
 
-SECTIONS: Final = ("Cluster", "Storage", "Cache", "Raft", "Network", "TLS", "Limits", "Logging")
+SECTIONS: Final = (
+    "Cluster",
+    "Storage",
+    "Cache",
+    "Raft",
+    "Network",
+    "Security",
+    "TLS",
+    "Limits",
+    "Logging",
+)
 
 
 class SettingDoc(NamedTuple):
@@ -32,7 +43,9 @@ class SettingDoc(NamedTuple):
 def rows() -> Iterator[SettingDoc]:
     """Yield all settings by section, in declaration order."""
     declared: list[tuple[str, FieldInfo, Any]] = [
-        (name, field, field.json_schema_extra) for name, field in Settings.model_fields.items()
+        (name, field, field.json_schema_extra)
+        for name, field in Settings.model_fields.items()
+        if name not in Tuning.model_fields
     ]
     for name, field, extra in sorted(declared, key=lambda each: SECTIONS.index(each[2]["section"])):
         kind = syntax_of(field)

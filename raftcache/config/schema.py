@@ -64,23 +64,21 @@ class SettingsSchema(BaseSettings, Limits):
 
     node: Identifier = setting(
         "Cluster",
-        "Unique ID of this node. If the ID is not listed in the `members` setting, the node"
-        " joins the existing cluster that those members form.",
+        "Unique ID of this node. A node that is not listed in `members` joins their cluster.",
         default_factory=socket.gethostname,
         shown_default="the host name",
     )
     members: Members = setting(
         "Cluster",
-        "The initial members of the cluster. All initial members must list them in the same"
-        " order. Nodes that join later use the list to discover the cluster. In TOML, write one"
-        " `[[members]]` table per node with the keys `id`, `peer` and `http`, and optionally"
-        " `resp` and `memcached` to serve those protocols.",
+        "Initial members of the cluster, in the same order on each of them. Nodes that join later"
+        " discover the cluster through them. In TOML, write one `[[members]]` table per node with"
+        " the keys `id`, `peer` and `http`, and optionally `resp` and `memcached` to serve those"
+        " protocols.",
         min_length=1,
     )
     address: Addresses = setting(
         "Cluster",
-        "Addresses that this node advertises to other nodes and to clients, in the same format"
-        " as in the `members` setting: `peer/http/resp/memcached`.",
+        "Addresses that this node advertises to other nodes and to clients.",
         default=None,
         shown_default="this node's addresses in the `members` setting, or else the host"
         " name with ports 7000, 8000, 6379 and 11211",
@@ -98,9 +96,8 @@ class SettingsSchema(BaseSettings, Limits):
     )
     groups: Integer = setting(
         "Cluster",
-        "Number of Raft groups (shards) across which keys are partitioned. It cannot be changed"
-        " after bootstrap. Adding nodes increases the cluster's capacity only until the number"
-        " of nodes equals this value multiplied by the `replication` setting.",
+        "Number of Raft groups (shards), fixed at bootstrap. Adding nodes increases capacity only"
+        " up to `groups` times `replication` nodes.",
         default_factory=lambda fields: default_groups(len(fields.get("members", "123"))),
         shown_default="the existing cluster's value; for a new cluster, the smallest multiple of"
         " the number of members that is at least 6",
@@ -109,186 +106,106 @@ class SettingsSchema(BaseSettings, Limits):
     )
     colocate_prefixes: Patterns = setting(
         "Cluster",
-        "Patterns of key prefixes whose keys are stored in the same group, which speeds up job"
-        " queues. The patterns apply only to keys without a hash tag, and the first matching"
-        " pattern wins. `*` matches everything up to the next character of the pattern or, at"
-        " the end of a pattern, the rest of the key. The patterns are fixed at bootstrap, and"
-        " later changes to this setting are ignored.",
+        "Patterns of key prefixes whose keys share a group, which speeds up job queues. The first"
+        " match applies, unless the key has a hash tag. `*` matches up to the next character of"
+        " the pattern or, at its end, the rest of the key. Changes after bootstrap are ignored.",
         default=DEFAULT_COLOCATE_PREFIXES,
         shown_default=f"`{','.join(DEFAULT_COLOCATE_PREFIXES)}`",
     )
     replication: Integer = setting(
         "Cluster",
-        "Replication factor: the number of replicas of each group, if the cluster has enough"
-        " nodes. An odd number is recommended: 3 replicas tolerate one failed node, and 5"
-        " tolerate two. A new value takes effect once a majority of the members is configured"
-        " with it.",
+        "Number of replicas of each group, if there are enough nodes. 3 replicas tolerate one"
+        " failed node, and 5 tolerate two. A new value takes effect once a majority of the members"
+        " has it.",
         default=3,
         ge=1,
     )
     dead_node_timeout: Duration = setting(
         "Cluster",
-        "Time after which an unreachable node is considered dead. Its replicas are then rebuilt"
-        " on other nodes that have enough free memory. With a value of 0, nodes are never"
-        " considered dead.",
+        "Time after which the replicas of an unreachable node are rebuilt on other nodes with"
+        " enough free memory. 0 disables this.",
         default=600.0,
         ge=0,
     )
     leave_on_stop: Boolean = setting(
         "Cluster",
-        "Remove this node from the cluster when it shuts down, as `raftcache remove-node` does."
-        " Enable this for nodes that never return, such as containers that are scaled down.",
+        "Remove this node from the cluster at shutdown, as `raftcache remove-node` does. Use this"
+        " for nodes that never return, such as containers that are scaled down.",
         default=False,
     )
     fixed_membership: Boolean = setting(
         "Cluster",
-        "Restrict the cluster to exactly the nodes in the `members` setting, and reject joins"
-        " and removals. The cluster then bootstraps automatically whenever all members report"
-        " that they have no data, so `raftcache bootstrap` is not needed. Must be the same on"
-        " all nodes.",
+        "Restrict the cluster to `members`, and reject joins and removals. The cluster then"
+        " bootstraps automatically whenever all members report that they have no data. Must be the"
+        " same on all nodes.",
         default=False,
     )
-    secret: str | None = setting(
+    shutdown_grace: Duration = setting(
         "Cluster",
-        "Shared secret from which nodes derive the certificates for TLS between nodes. It must"
-        " be at least 16 characters long and the same on all nodes. One of `secret`,"
-        " `secret_file` and `peer_cert_file` is required, unless all peer addresses are loopback"
-        " addresses and no password is set. There is no flag for this setting, because command"
-        " lines are visible to all local users.",
-        default=None,
-        min_length=MIN_SECRET_LENGTH,
-        repr=False,
-        flag=False,
+        "Maximum time that a node spends at shutdown on transferring leadership and completing"
+        " requests in progress.",
+        default=10.0,
+        ge=0,
     )
-    secret_file: File = setting(
+    recovery_grace: Duration = setting(
         "Cluster",
-        "File that contains the shared secret, as an alternative to the `secret` setting. The"
-        " node authenticates itself with the secret on the first line, and accepts peers that"
-        " use the secret on any line. This allows the secret to be rotated without downtime.",
-        default=None,
-    )
-    peer_cert_file: File = setting(
-        "Cluster",
-        "PEM file with the certificate that this node presents to other nodes, followed by any"
-        " intermediate CA certificates. The certificate must have the node ID as its common name"
-        " or as a DNS name, and the extended key usages `serverAuth` and `clientAuth`. If"
-        " `secret` or `secret_file` is also set, the node uses this certificate with peers that"
-        " also have a certificate, and the secret with the other peers.",
-        default=None,
-    )
-    peer_key_file: File = setting(
-        "Cluster", "PEM file with the private key for `peer_cert_file`.", default=None
-    )
-    peer_ca_file: File = setting(
-        "Cluster",
-        "PEM file with the CA certificates used to verify other nodes. Anyone who obtains a node"
-        " certificate from one of these CAs can join the cluster, unless `peer_allowed_names`"
-        " excludes it. Do not use a public CA.",
-        default=None,
-    )
-    peer_allowed_names: PeerNames = setting(
-        "Cluster",
-        "IDs of the nodes that may connect to this node, in addition to those in the `members`"
-        " setting. `*` matches any characters. A node's certificate must contain its ID, so this"
-        " also restricts which certificates are accepted. Set this on all nodes if the CA is"
-        " also used for other purposes.",
-        default=("*",),
-        shown_default="`*`",
-    )
-    peer_crl_file: File = setting(
-        "Cluster",
-        "File with a certificate revocation list for each CA in `peer_ca_file`. Nodes with a"
-        " revoked certificate are rejected, and their existing connections are closed.",
-        default=None,
+        "Maximum time that a node delays its shutdown to protect data. With `memory`, it waits"
+        " until the other replicas of each group form a majority. With `leave_on_stop`, it waits"
+        " until its replicas have moved. A second signal ends the wait.",
+        default=30.0,
+        ge=0,
     )
 
     data_dir: Directory = setting(
         "Storage",
-        "Directory for the write-ahead log and snapshots. Exactly one of the settings `data_dir`"
-        " and `memory` must be set.",
+        "Directory for the write-ahead log and snapshots. Set either this or `memory`.",
         default=None,
     )
     memory: Boolean = setting(
         "Storage",
-        "Run without persistence, keeping all data in memory. If a majority of a group's replicas"
-        " crashes at the same time, the group is unavailable until a forced recovery, which can"
-        " lose acknowledged writes. If all replicas stop, the group loses its data.",
+        "Run without persistence. If a majority of a group's replicas crashes at once, the group"
+        " is unavailable until a forced recovery, which can lose acknowledged writes. If all"
+        " replicas stop, the group loses its data.",
         default=False,
-    )
-    log_retention: Size = setting(
-        "Storage",
-        "Maximum memory per node for retaining log entries that disconnected replicas still need,"
-        " shared by all groups. A replica that needs older entries receives a snapshot instead."
-        " At most 3/32 of `max_memory` or 6 MB is used for this, whichever is more.",
-        default=64 * 1024**2,
-        ge=1024**2,
-    )
-    state_check_interval: Duration = setting(
-        "Storage",
-        "Interval at which the replicas of a group compare digests of their state to detect"
-        " divergence. The value on the group's leader applies. 0 disables the check.",
-        default=300.0,
-        ge=0,
-    )
-    max_apply_attempts: Integer = setting(
-        "Storage",
-        "Maximum number of consecutive times that applying the same log entry may crash the"
-        " node. After that many crashes, the affected replica stops at that entry, so that the"
-        " rest of the node can keep running.",
-        default=2,
-        ge=1,
     )
 
     max_memory: Size = setting(
         "Cache",
-        "Maximum memory per node for cache entries (75%) and for Raft logs and snapshots (25%)."
-        " When the entries reach their limit, they are evicted according to the `policy`"
-        " setting. A lower value takes effect only once a majority of the members is configured"
-        " with it, or when it is confirmed with `confirm_max_memory`.",
+        "Maximum memory per node for cache entries (75%) and for Raft logs and snapshots (25%). At"
+        " the limit, entries are evicted according to `policy`. A lower value takes effect once a"
+        " majority of the members has it, or with `confirm_max_memory`.",
         redis="maxmemory",
         default=256 * 1024**2,
         ge=1024**2,
     )
     confirm_max_memory: Size = setting(
         "Cache",
-        "Confirmation of a reduced `max_memory` on this node. If both settings have the same"
-        " value, the lower limit takes effect without waiting for a majority of the members to"
-        " be configured with it. This can evict entries on all replicas. Any other value has no"
-        " effect.",
+        "If equal to a reduced `max_memory`, that limit takes effect without a majority of the"
+        " members. This can evict entries on all replicas.",
         default=0,
         shown_default="none",
         ge=0,
     )
-    huge_pages: Boolean = setting(
-        "Cache",
-        "Use 2 MB huge pages if the kernel supports them (Linux 6.1 or later). This speeds up"
-        " large caches.",
-        default=True,
-    )
     policy: Policy = setting(
         "Cache",
-        "Eviction policy, which selects the entries to remove when memory is full. `cache-lru`"
-        " evicts the least recently used entry, but never job queues, locks or sessions."
-        " `allkeys-lru` can evict any entry, and `volatile-lru` only entries with a TTL. In each"
-        " of these names, `lru` can be replaced by `lfu`, `s3fifo` or `random`. An algorithm"
-        " name alone is short for its `cache-` policy, so `lfu` means `cache-lfu`."
+        "Eviction policy. `cache-lru` evicts the least recently used entry, but never job queues,"
+        " locks or sessions. `allkeys-lru` can evict any entry, and `volatile-lru` only entries"
+        " with a TTL. `lfu`, `s3fifo` or `random` can replace `lru`, and `cache-` can be omitted."
         " `volatile-ttl` and `noeviction` behave as in Redis.",
         redis="maxmemory-policy",
         default="cache-lru",
     )
     no_evict_prefixes: Prefixes = setting(
         "Cache",
-        "Prefixes of keys that are never evicted under any policy, in addition to the keys that"
-        " the policy protects. If protected keys fill the memory, writes that need more memory"
-        " are rejected.",
+        "Prefixes of keys that are never evicted, in addition to those that `policy` protects. If"
+        " protected keys fill the memory, writes that need more are rejected.",
         default=(),
         shown_default="none",
     )
     near_cache_prefixes: Prefixes = setting(
         "Cache",
-        "Prefixes of the keys that clients may serve from a near cache in their own memory. A"
-        " write to such a key waits until the clients have dropped their copies. These keys are"
-        " never evicted.",
+        "Prefixes of keys that clients may keep in a near cache. A write to such a key waits until"
+        " the clients have dropped their copies. These keys are never evicted.",
         default=(),
         shown_default="none",
     )
@@ -302,23 +219,16 @@ class SettingsSchema(BaseSettings, Limits):
     )
     notify_keyspace_events: Events = setting(
         "Cache",
-        "Classes of keyspace notifications to publish, specified with the same flags as in Redis."
-        " For example, `Ex` enables expiration events, and `KEA` enables all events.",
+        "Keyspace notifications to publish, with the flags of Redis. For example, `Ex` enables"
+        " expiration events, and `KEA` all events.",
         redis="notify-keyspace-events",
         default="",
         shown_default="none",
     )
-    touch_interval: Duration = setting(
-        "Cache",
-        "Maximum delay before a node replicates which keys were read. The node collects these"
-        " keys in batches, and all replicas use them to update their eviction order.",
-        default=0.2,
-        gt=0,
-    )
     idempotency_key_ttl: Duration = setting(
         "Cache",
-        "Time for which the result of a write with an `Idempotency-Key` header is retained for"
-        " retries. Each retry with the same idempotency key restarts this period.",
+        "Time for which the result of a write with an `Idempotency-Key` header is retained. Each"
+        " retry restarts this period.",
         default=600.0,
         ge=1,
     )
@@ -333,56 +243,41 @@ class SettingsSchema(BaseSettings, Limits):
     )
 
     heartbeat_interval: Duration = setting(
-        "Raft", "Interval between a leader's heartbeats.", default=0.05, gt=0
+        "Raft",
+        "Interval between a leader's heartbeats. Must be less than a third of `election_timeout`.",
+        default=0.05,
+        gt=0,
     )
     election_timeout: Duration = setting(
         "Raft",
-        "Time that a follower waits for a heartbeat before it starts an election. Each follower"
-        " uses a random timeout between one and two times this value.",
+        "Time without a heartbeat after which a follower starts an election, randomized between"
+        " one and two times this value.",
         default=0.3,
         gt=0,
     )
     leader_placement: LeaderPlacement = setting(
         "Raft",
-        "Strategy for placing group leaders. `spread` distributes the leaders evenly across the"
-        " nodes. `follow` does the same, unless nearly all clients are connected to one node."
-        " That node then leads every group of which it has a replica, which avoids forwarding."
-        " `first` is like `follow`, except that it starts by making the first member the leader of"
-        " all its groups. `first` is fastest when all nodes share a machine, and `raftcache demo`"
-        " uses it.",
+        "Placement of group leaders. `spread` distributes them evenly. `follow` does too, but"
+        " moves them to a node that has nearly all clients, which avoids forwarding. `first` is"
+        " like `follow` but starts on the first member, which is fastest if all nodes share a"
+        " machine.",
         default="follow",
     )
     reads: ReadMode = setting(
         "Raft",
-        "Method by which a leader confirms its leadership before it serves a linearizable read."
-        " With the value `quorum`, the leader contacts a majority, once for all pending reads."
-        " With the value `lease`, it needs no round trip if a majority has responded within"
-        " `lease_duration`. This is safe only while clock drift stays within `max_clock_drift`."
-        " `lease` is faster, especially for Redis Cluster clients, but a crashed leader cannot"
-        " be replaced until its lease has expired.",
+        "How a leader confirms its leadership for linearizable reads. `quorum` contacts a"
+        " majority, once for all pending reads. `lease` skips that round trip for up to 200 ms"
+        " after a majority has responded. It is safe only within `max_clock_drift`, and a failover"
+        " waits for the lease to expire.",
         default="quorum",
-    )
-    lease_duration: Duration = setting(
-        "Raft",
-        "Duration of a leader lease. After a majority has confirmed its leadership, a leader may"
-        " serve lease reads for this long without contacting the other replicas.",
-        default=0.2,
-        gt=0,
     )
     max_clock_drift: Annotated[float, ValueSyntax("FRACTION", "a fraction such as 0.05")] = setting(
         "Raft",
-        "Maximum fraction by which one node's clock may run faster than another's. The"
-        " correctness of lease reads and key expiration depends on this bound.",
+        "Maximum fraction by which one node's clock may run faster than another's. Lease reads,"
+        " near caches and key expiration depend on this bound.",
         default=0.05,
         ge=0,
         lt=1,
-    )
-    max_in_flight: Integer = setting(
-        "Raft",
-        "Maximum number of batches that a leader replicates concurrently in one group.",
-        default=3,
-        ge=1,
-        le=1000,
     )
 
     peer_bind: OptionalAddress = setting(
@@ -393,11 +288,10 @@ class SettingsSchema(BaseSettings, Limits):
     )
     http_bind: Binds = setting(
         "Network",
-        "Comma-separated addresses on which to listen for HTTP clients. By default, the node"
-        " listens on its advertised HTTP address, from the `members` or `address` setting. An"
-        " entry of the form `HOST:PORT` replaces that listener, and uses TLS if `tls_cert_file`"
-        " is set. Entries of the form `plain://HOST:PORT`, `tls://HOST:PORT` or `unix:/PATH` add"
-        " listeners, and replace the default listener only if they use its port.",
+        "Addresses on which to listen for HTTP clients, separated by commas. `HOST:PORT` replaces"
+        " the default listener, and uses TLS if `tls_cert_file` is set. `plain://HOST:PORT`,"
+        " `tls://HOST:PORT` and `unix:/PATH` add listeners, and replace the default one only if"
+        " they use its port.",
         default=None,
         shown_default="this node's advertised HTTP address",
     )
@@ -418,56 +312,6 @@ class SettingsSchema(BaseSettings, Limits):
         "Permissions of Unix sockets, in octal as for chmod. Connecting requires write permission.",
         redis="unixsocketperm",
         default="660",
-    )
-    password: str | None = setting(
-        "Network",
-        "Password of the user named `default`. Redis clients send it with AUTH, HTTP clients"
-        " with Basic authentication, and memcached clients in their first `set` command. It"
-        " should be the same on all nodes. It is required if clients on other machines can"
-        " connect, unless `allow_unauthenticated` is set. There is no flag for this setting,"
-        " because command lines are visible to all local users.",
-        default=None,
-        min_length=1,
-        repr=False,
-        flag=False,
-    )
-    password_file: File = setting(
-        "Network",
-        "File that contains the password, as an alternative to the `password` setting. Every"
-        " line is accepted as a valid password, which allows the password to be rotated without"
-        " downtime.",
-        default=None,
-    )
-    reload_interval: Duration = setting(
-        "Network",
-        "Interval at which the certificate, password, secret and user files are checked for"
-        " changes. Changes take effect without a restart.",
-        default=10.0,
-        gt=0,
-    )
-    users_file: File = setting(
-        "Network",
-        "File that defines users and their permissions, one user per line, in the format of a"
-        " Redis ACL file. It should be the same on all nodes, and is reloaded when it changes."
-        " If this is set, ACL SETUSER is rejected and the replicated user table is ignored.",
-        redis="aclfile",
-        default=None,
-    )
-    acl_lease: Duration = setting(
-        "Network",
-        "Time for which a node trusts its copy of the ACL user table. The period restarts"
-        " whenever the leader of group 0, which stores the table, confirms that the copy is"
-        " current. If the period ends, the node rejects all requests that access keys. A revoked"
-        " permission can remain usable for this long on a partitioned node.",
-        default=5.0,
-        ge=2,
-    )
-    allow_unauthenticated: Boolean = setting(
-        "Network",
-        "Allow clients on other machines to connect without a password. Anyone who can reach the"
-        " node can then read, modify and delete all data. This has no effect if a password is"
-        " set.",
-        default=False,
     )
     allowed_hosts: HostNames = setting(
         "Network",
@@ -490,49 +334,61 @@ class SettingsSchema(BaseSettings, Limits):
         default=10_000,
         ge=1,
     )
-    login_timeout: Duration = setting(
-        "Network",
-        "Maximum time for a client to authenticate after it connects, if authentication is"
-        " required.",
-        default=10.0,
-        gt=0,
-    )
     resp_timeout: Duration = setting(
         "Network",
-        "Idle time after which a Redis client is disconnected. 0 disables the timeout. This"
-        " corresponds to the `timeout` setting of Redis.",
+        "Idle time after which a Redis client is disconnected, like `timeout` in Redis. 0 disables"
+        " this.",
         default=0.0,
         ge=0,
     )
-    tcp_keepalive: Duration = setting(
-        "Network",
-        "Idle time after which TCP keepalive probes are sent to a client. A dead connection is"
-        " closed after about twice this time. 0 disables keepalive.",
-        default=300.0,
-        ge=0,
-    )
-    readonly_staleness: Duration = setting(
-        "Network",
-        "Maximum staleness of the data that a Redis client reads after READONLY.",
-        default=1.0,
-        ge=0,
-    )
-    shutdown_grace: Duration = setting(
-        "Network",
-        "Maximum time that a node spends at shutdown on transferring leadership and completing"
-        " requests in progress.",
-        default=10.0,
-        ge=0,
-    )
 
-    recovery_grace: Duration = setting(
-        "Network",
-        "Maximum time that a node delays its shutdown to protect data. In in-memory mode (the"
-        " `memory` setting), the node waits until the other replicas of each of its groups form"
-        " a majority. If `leave_on_stop` is set, it waits until its replicas have moved to other"
-        " nodes. A second shutdown signal ends the wait.",
-        default=30.0,
-        ge=0,
+    secret: str | None = setting(
+        "Security",
+        "Shared secret from which nodes derive the certificates for TLS between them. Must be the"
+        " same on all nodes. One of `secret`, `secret_file` and `peer_cert_file` is required,"
+        " unless all peer addresses are loopback addresses and clients do not authenticate.",
+        default=None,
+        min_length=MIN_SECRET_LENGTH,
+        repr=False,
+        flag=False,
+    )
+    secret_file: File = setting(
+        "Security",
+        "File to use instead of `secret`. The node authenticates with the first line and accepts"
+        " peers that use any line, which allows rotation without downtime.",
+        default=None,
+    )
+    password: str | None = setting(
+        "Security",
+        "Password of the user `default`, which should be the same on all nodes. Redis clients send"
+        " it with AUTH, HTTP clients with Basic authentication, and memcached clients in their"
+        " first `set`. Required if other machines can connect without a client certificate, unless"
+        " `users_file` or `allow_unauthenticated` is set.",
+        default=None,
+        min_length=1,
+        repr=False,
+        flag=False,
+    )
+    password_file: File = setting(
+        "Security",
+        "File to use instead of `password`. Every line is a valid password, which allows rotation"
+        " without downtime.",
+        default=None,
+    )
+    users_file: File = setting(
+        "Security",
+        "Redis ACL file with the users and their permissions, which should be the same on all"
+        " nodes. It is reloaded when it changes. If set, ACL SETUSER is rejected and the"
+        " replicated user table is ignored.",
+        redis="aclfile",
+        default=None,
+    )
+    allow_unauthenticated: Boolean = setting(
+        "Security",
+        "Allow clients on other machines to connect without a password. Anyone who can reach the"
+        " node can then read, modify and delete all data. This has no effect if a password is"
+        " set.",
+        default=False,
     )
 
     tls_cert_file: File = setting(
@@ -564,42 +420,50 @@ class SettingsSchema(BaseSettings, Limits):
     )
     tls_auth_clients: AuthClients = setting(
         "TLS",
-        "Whether clients must present a certificate issued by a CA in `tls_ca_file`. With the"
-        " value `optional`, clients may connect without a certificate, but an invalid"
-        " certificate is rejected.",
+        "Whether clients must present a certificate issued by a CA in `tls_ca_file`. `optional`"
+        " accepts clients without a certificate, but rejects an invalid one.",
         redis="tls-auth-clients",
         default="no",
     )
     tls_only: Boolean = setting(
         "TLS",
-        "Reject plaintext connections on TLS ports. Disable this temporarily to accept both"
-        " kinds of connections while the clients of a running cluster migrate to TLS.",
+        "Reject plaintext connections on TLS ports. Disable this while the clients of a running"
+        " cluster migrate to TLS.",
         default=True,
     )
-    tls_handshake_timeout: Duration = setting(
+    peer_cert_file: File = setting(
         "TLS",
-        "Maximum time for a client to complete the TLS handshake after it connects.",
-        default=10.0,
-        gt=0,
+        "PEM file with the certificate that this node presents to other nodes, followed by any"
+        " intermediates. It needs the node ID as its common name or a DNS name, and the extended"
+        " key usages `serverAuth` and `clientAuth`. If a secret is also set, it is used with peers"
+        " that have no certificate.",
+        default=None,
     )
-    max_tls_handshakes: Integer = setting(
+    peer_key_file: File = setting(
+        "TLS", "PEM file with the private key for `peer_cert_file`.", default=None
+    )
+    peer_ca_file: File = setting(
         "TLS",
-        "Maximum number of concurrent TLS handshakes. At the limit, the node makes room for a"
-        " new handshake: it finds the client address with the most handshakes in progress, and"
-        " aborts the oldest of them.",
-        default=2000,
-        ge=1,
+        "PEM file with the CA certificates used to verify other nodes. Anyone who obtains a node"
+        " certificate from one of these CAs can join the cluster, unless `peer_allowed_names`"
+        " excludes it. Do not use a public CA.",
+        default=None,
+    )
+    peer_allowed_names: PeerNames = setting(
+        "TLS",
+        "Node IDs whose certificates are accepted, in addition to `members`. `*` matches any"
+        " characters. Set this on all nodes if the CA also serves other purposes.",
+        default=("*",),
+        shown_default="`*`",
+    )
+    peer_crl_file: File = setting(
+        "TLS",
+        "File with a certificate revocation list for each CA in `peer_ca_file`. Nodes with a"
+        " revoked certificate are rejected, and their existing connections are closed.",
+        default=None,
     )
 
     log_level: LogLevel = setting("Logging", "Minimum severity of logged messages.", default="info")
-    log_rate_limit: Integer = setting(
-        "Logging",
-        "Maximum sustained rate of each kind of log message, in messages per second. Bursts of"
-        " up to 1000 messages are allowed. The next message that is logged reports how many were"
-        " suppressed.",
-        default=1,
-        ge=1,
-    )
     log_format: LogFormat = setting(
         "Logging",
         "Format of the log on standard error. `auto` selects `console` on a terminal and `json`"
@@ -614,16 +478,8 @@ class SettingsSchema(BaseSettings, Limits):
     )
     audit_log: File = setting(
         "Logging",
-        "File for the audit log, which may be `/dev/stdout`. A JSON line is appended for each"
-        " login, failed login, denied request, and change to users or to the cluster. Changes"
-        " are always recorded. The other events are rate limited per user, according to"
-        " `log_rate_limit`.",
+        "File, or `/dev/stdout`, that receives a JSON line for each login, failed login, denied"
+        " request, and change to users or the cluster. Events other than changes are rate limited"
+        " per user. At 64 MB, the file is rotated to the suffix `.1`.",
         default=None,
-    )
-    max_audit_log: Size = setting(
-        "Logging",
-        "Size at which the `audit_log` file is rotated. The file is renamed with the suffix"
-        " `.1`, replacing the previous rotated file.",
-        default=64 * 1024**2,
-        ge=4096,
     )

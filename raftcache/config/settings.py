@@ -13,6 +13,7 @@ from pydantic_settings import BaseSettings, PydanticBaseSettingsSource, Settings
 
 from raftcache.config.limits import FRAME_OVERHEAD_BYTES
 from raftcache.config.schema import SettingsSchema
+from raftcache.config.tuning import MAX_LEASE_S
 from raftcache.config.types import (
     DURATION,
     Bind,
@@ -38,6 +39,11 @@ class Settings(SettingsSchema):
     """
 
     model_config = SettingsConfigDict(env_prefix=ENV_PREFIX, env_ignore_empty=True)
+
+    def model_post_init(self, context: object, /) -> None:
+        """Derive a lease that ends well before an election timeout, even with clock drift."""
+        super().model_post_init(context)
+        self._derive("lease_duration", min(MAX_LEASE_S, 0.75 * _lease_bound_s(self)))
 
     @model_validator(mode="after")
     def _check_consistency(self) -> Settings:
@@ -176,8 +182,7 @@ def _value_problems(s: Settings) -> Iterator[str]:
             f"heartbeat_interval: {_seconds(s.heartbeat_interval)} must be less than a third of"
             f" election_timeout ({_seconds(s.election_timeout)})"
         )
-    stretched = s.lease_duration * (1 + s.max_clock_drift) / (1 - s.max_clock_drift)
-    if not stretched < s.election_timeout:
+    if not s.lease_duration < _lease_bound_s(s):
         yield (
             f"lease_duration: {_seconds(s.lease_duration)}, extended by max_clock_drift"
             f" ({s.max_clock_drift}), must be less than election_timeout"
@@ -205,8 +210,13 @@ def _value_problems(s: Settings) -> Iterator[str]:
         yield (
             f"max_memory_clients: {format_size(s.max_memory_clients)} must be at least"
             f" {format_size(2 * s.max_payload_bytes)}, twice the largest of max_batch_bytes,"
-            " max_response_bytes and max_key_bytes + max_value_bytes"
+            f" max_response_bytes and max_value_bytes + {format_size(s.max_key_bytes)} for the key"
         )
+
+
+def _lease_bound_s(s: Settings) -> float:
+    """Return the lease that the maximum clock drift extends to an election timeout."""
+    return s.election_timeout * (1 - s.max_clock_drift) / (1 + s.max_clock_drift)
 
 
 def _installed(module: str) -> bool:

@@ -16,6 +16,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
+from raftcache.config.tuning import MAX_LEASE_S
 from raftcache.raft import messages as wire
 from raftcache.raft.progress import LIVENESS_HEARTBEATS
 from raftcache.runtime.buggify import buggify, mark
@@ -129,11 +130,11 @@ class Election:
         """Withhold votes after startup, in case the previous process granted the leader a lease.
 
         Lease grants are not persisted, so a leader may still rely on one. The lease duration
-        depends on the leader's settings and is unknown here, but every lease is shorter than an
-        election timeout.
+        depends on the leader's settings and is unknown here, but ``RaftOptions`` states its bounds.
         """
         options = self._options
-        self._promised_until = self._now() + max(options.lease_s, options.election_timeout_s)
+        longest_s = max(MAX_LEASE_S, options.lease_s, options.election_timeout_s)
+        self._promised_until = self._now() + longest_s
 
     def promise(self, duration_s: float) -> None:
         """Withhold votes for ``duration_s`` seconds, so that the leader can serve lease reads."""

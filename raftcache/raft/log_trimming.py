@@ -2,7 +2,7 @@
 
 Entries are retained for lagging followers. An entry that every replica has is no longer needed,
 because a replica that loses its data receives a snapshot. Normally only the most recent entries are
-kept. While a replica is down, the log grows up to the ``log_retention`` setting. All logs of a
+kept. While a replica is down, the log grows up to ``log_retention``. All logs of a
 node share that limit (see ``cluster.replica.reserve``).
 
 A short log is also faster, because it stays in the CPU cache. Measured with 8 groups and 2 MB of

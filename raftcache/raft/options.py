@@ -8,7 +8,8 @@ import msgspec
 class RaftOptions(msgspec.Struct, frozen=True):
     """Tuning parameters of a replica.
 
-    Replicas may use different values, but every lease must be shorter than every election timeout.
+    Replicas may use different values, but a lease above ``MAX_LEASE_S`` must be shorter than every
+    election timeout.
     """
 
     heartbeat_s: float = 0.05

@@ -16,6 +16,7 @@ releases the lease for the rest of the term.
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
@@ -261,7 +262,7 @@ class LeaderReads:
 
     def _send_check(self, node: str, round_: _Round) -> bool:
         """Send ``LeaderCheck`` to ``node``. Return False if it is not connected."""
-        lease_ms = int(self._options.lease_s * 1000) if round_.lease else 0
+        lease_ms = math.ceil(self._options.lease_s * 1000) if round_.lease else 0
         sent = self._send(
             node, wire.LeaderCheck(self._group.id, round_.term, round_.number, lease_ms)
         )

@@ -28,6 +28,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from raftcache.config.limits import default_groups
+from raftcache.config.tuning import Tuning
 from raftcache.testing.launcher import STOP_TIMEOUT_S, ServerProcess, log_tail
 from raftcache.testing.ports import HOST, free_ports
 from raftcache.tools import http_client
@@ -568,11 +569,15 @@ def settings_toml(settings: dict[str, object], members: Sequence[tuple[str, ...]
     """Format a node's settings as TOML.
 
     Args:
-        settings: Setting values by name. Values of None are omitted.
+        settings: Settings and ``Tuning`` fields by name. Values of None are omitted.
         members: One tuple per member: its ID, then its peer, HTTP, RESP and memcached addresses.
     """
+    values = {
+        f"tuning.{name}" if name in Tuning.model_fields else name: value
+        for name, value in settings.items()
+        if value is not None
+    }
     # For these simple values, JSON literals are also valid TOML.
-    values = {name: value for name, value in settings.items() if value is not None}
     lines = [f"{name} = {json.dumps(x, ensure_ascii=False)}" for name, x in values.items()]
     for name, *addresses in members:
         lines += ["", "[[members]]", f'id = "{name}"']

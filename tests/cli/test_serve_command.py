@@ -197,3 +197,14 @@ async def test_serve_fails_if_own_host_name_does_not_resolve(
     with pytest.raises(OSError, match="cannot resolve cache-0"):
         await process._wait_for_dns(settings, runtime, asyncio.Event())
     runtime.close()
+
+
+@pytest.mark.integration
+def test_serve_reads_tuning_from_flags_and_environment() -> None:
+    for result in (
+        raftcache("serve", "--tuning", "max_wait=x", "--tuning", "other=1"),
+        raftcache("serve", RAFTCACHE_TUNING="max_wait=x other=1"),
+    ):
+        assert result.returncode == 2
+        assert b"max_wait: invalid value 'x'" in result.stderr
+        assert b"tuning: unknown parameter 'other'" in result.stderr

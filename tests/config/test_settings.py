@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import socket
 import subprocess
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
@@ -19,6 +20,9 @@ from raftcache.config import (
     permission_warning,
     split_address,
 )
+from raftcache.config.reference import rows
+from raftcache.config.tuning import MAX_LEASE_S, Tuning
+from raftcache.testing.local_cluster import settings_toml
 
 PREFIXES = "at most 64 non-empty key prefixes, such as lock:,session:"
 ADDRESSES = (
@@ -35,11 +39,11 @@ def _no_settings_in_the_environment(monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.delenv(name)
 
 
-def load_settings(config: Path | None = None, **flags: Any) -> Settings:
+def load_settings(config: Path | None = None, tuning: Sequence[str] = (), **flags: Any) -> Settings:
     values: dict[str, Any] = {"node": "n1", "members": THREE}
     if "data_dir" not in flags:
         values["memory"] = True
-    return load(values | flags, config)
+    return load(values | flags, config, tuning)
 
 
 def error_text(**flags: Any) -> str:
@@ -248,6 +252,47 @@ def test_password_is_never_displayed(tmp_path: Path) -> None:
     assert "open sesame" not in shown
 
 
+def test_internal_parameter_is_not_a_setting(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    assert Tuning.model_fields.keys().isdisjoint(row.name for row in rows())
+    monkeypatch.setenv("RAFTCACHE_ACL_LEASE", "3s")
+    assert error_text(config=toml(tmp_path, 'max_frame = "1gb"')).splitlines() == [
+        f"{name}: an internal parameter, not a setting; remove it from the configuration"
+        for name in ("max_frame", "acl_lease")
+    ]
+
+
+def test_tuning_flag_overrides_tuning_in_file(tmp_path: Path) -> None:
+    config = toml(tmp_path, settings_toml({"max_wait": "1s", "max_frame": "40mb", "groups": 2}, ()))
+    settings = load_settings(config, ["max_wait=2s"])
+    assert (settings.max_wait, settings.max_frame, settings.groups) == (2, 40 * 1024**2, 2)
+
+
+def test_tuning_keeps_its_defaults_with_default_settings() -> None:
+    assert load_settings().model_dump(include={*Tuning.model_fields}) == Tuning().model_dump()
+
+
+@pytest.mark.parametrize("timeout_s", [0.004, 0.1, 0.3, 60.0])
+@pytest.mark.parametrize("drift", [0.0, 0.05, 0.5, 0.999])
+def test_lease_is_derived_from_election_timeout(timeout_s: float, drift: float) -> None:
+    settings = load_settings(
+        election_timeout=timeout_s, max_clock_drift=drift, heartbeat_interval="1ms"
+    )
+    assert 0 < settings.lease_duration <= MAX_LEASE_S
+    assert settings.lease_duration * (1 + drift) / (1 - drift) < timeout_s
+
+
+@pytest.mark.parametrize("limit", ["max_value_bytes", "max_batch_bytes", "max_response_bytes"])
+def test_max_frame_fits_largest_size_limit(limit: str) -> None:
+    flags: dict[str, Any] = {limit: "1gb", "max_memory_clients": "3gb"}
+    assert load_settings(**flags).max_frame >= 1025 * 1024**2
+
+
+def test_max_timeout_is_at_least_default_timeout() -> None:
+    assert load_settings(default_timeout="2m").max_timeout == 120
+
+
 def test_unknown_toml_key_is_rejected(tmp_path: Path) -> None:
     with pytest.raises(SettingsError, match="polcy: unknown setting"):
         load_settings(toml(tmp_path, 'polcy = "lru"'))
@@ -305,9 +350,17 @@ def test_missing_or_malformed_file_is_rejected(tmp_path: Path) -> None:
         ({"data_dir": "x", "memory": True}, "data_dir, memory: both are set"),
         ({"data_dir": "", "memory": False}, "data_dir: invalid value ''; expected a directory"),
         ({"heartbeat_interval": "100ms"}, "heartbeat_interval: 100ms must be less than a"),
-        ({"lease_duration": "300ms"}, "lease_duration: 300ms, extended by max_clock_drift"),
-        ({"default_timeout": "2m"}, "default_timeout: 2m must be at most max_timeout"),
-        ({"max_frame": "8mb"}, "max_frame: 8mb must be at least 33mb"),
+        (
+            {"tuning": ["lease_duration=300ms"]},
+            "lease_duration: 300ms, extended by max_clock_drift",
+        ),
+        (
+            {"default_timeout": "2m", "tuning": ["max_timeout=1m"]},
+            "default_timeout: 2m must be at most max_timeout",
+        ),
+        ({"tuning": ["max_memory=1gb"]}, "tuning: unknown parameter 'max_memory'"),
+        ({"tuning": ["max_wait"]}, "max_wait: invalid value ''; expected a duration"),
+        ({"tuning": ["max_frame=8mb"]}, "max_frame: 8mb must be at least 33mb"),
         ({"members": "n1=10.0.0.1:1/10.0.0.1:2"}, "secret: required because"),
         ({"members": "n1=127.0.0.1:1/*:2"}, "members.1.http: invalid value '*:2'; expected an"),
         ({"members": "n1=127.0.0.1:1/.com:2"}, "members.1.http: invalid value '.com:2'; expected"),

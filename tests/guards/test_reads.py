@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from raftcache.raft import messages as wire
 from raftcache.raft.options import RaftOptions
 from raftcache.raft.proposals import ProposalOutcome
@@ -173,26 +175,35 @@ def test_restarted_node_honors_possible_lease(guarded: bool) -> None:
     assert is_stale(c["a"].read(lease=True), b"new") is not guarded
 
 
-def test_restarted_node_honors_lease_longer_than_its_own() -> None:
+@pytest.mark.parametrize(
+    ("lease_s", "restarted"),
+    [
+        (0.35, RaftOptions(lease_s=0.05)),
+        (0.2, RaftOptions(lease_s=0.02, heartbeat_s=0.01, election_timeout_s=0.04)),
+    ],
+)
+def test_restarted_node_honors_lease_longer_than_its_own(
+    lease_s: float, restarted: RaftOptions
+) -> None:
     """Nodes b and c restart with a shorter ``lease_duration`` than a."""
-    c = cluster("abc", guarded=True, durable=True, options=RaftOptions(lease_s=0.35))
+    c = cluster("abc", guarded=True, durable=True, options=RaftOptions(lease_s=lease_s))
     c.elect("a")
     c.write("a", b"old")
     c.converge()
     read = c["a"].read(lease=True)
     c.until(lambda: read.confirmed is not None)
     c.isolate("a")
-    c.options = RaftOptions(lease_s=0.05)
+    c.options = restarted
     for name in "bc":
         c.members.pop(name).runtime.process.crash(True)
     for name in "bc":
         c.start(name, connect=False)
     c.connect("b", "c")
-    c.run_for(0.1)
+    c.run_for(0.3 * lease_s)
     c["b"].group.election.campaign()
-    c.run_for(0.1)
+    c.run_for(0.3 * lease_s)
     assert c["a"].group.reads.lease_valid()
-    assert not c["b"].is_leader
+    assert not c["b"].is_leader and not c["c"].is_leader
 
 
 @scenario("lease-transfer")

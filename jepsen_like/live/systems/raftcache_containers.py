@@ -36,6 +36,7 @@ from jepsen_like.live.systems.raftcache_processes import (
     format_address,
 )
 from raftcache.config.settings import ENV_PREFIX
+from raftcache.config.tuning import Tuning
 from raftcache.testing.launcher import STOP_TIMEOUT_S
 
 COMPOSE: Final = Path(raftcache.__file__).parents[1] / "docker" / "compose.yaml"
@@ -313,6 +314,8 @@ class DockerRaftcache(RaftcacheSystem):
             **(SMALL_MEMORY if self._small_memory else {}),
             **self._extra_settings,
         }
+        tuned = [name for name in settings if name in Tuning.model_fields]
+        settings["tuning"] = " ".join(f"{name}={settings.pop(name)}" for name in tuned)
         return {f"{ENV_PREFIX}{name.upper()}": str(value) for name, value in settings.items()}
 
     async def stop(self) -> None:

@@ -25,6 +25,7 @@ from jepsen_like.simulation.options import SETTINGS
 from raftcache.cache.ops import Result, Set, Status
 from raftcache.config import Settings
 from raftcache.config.limits import Limits
+from raftcache.config.tuning import Tuning
 from raftcache.node import Node
 from raftcache.storage.data_directory import StorageError
 
@@ -88,7 +89,26 @@ FIXED: Final[Mapping[str, Sequence[str]]] = {
     ),
     "these settings affect only the node's own clients, and simulated clients rely on their"
     " values": (
-        *(name for name in Limits.model_fields if name not in VARIED),
+        *(name for name in Limits.model_fields if name not in Tuning.model_fields),
+        "max_key_bytes",
+        "max_batch_operations",
+        "max_work_steps",
+        "max_idempotency_key_bytes",
+        "max_timeout",
+        "client_header_timeout",
+        "max_queued_operations",
+        "max_watchers",
+        "max_near_cache_holders",
+        "max_near_cache_memory",
+        "max_wait",
+        "max_watch_buffer",
+        "watch_retention",
+        "max_user_pattern_bytes",
+        "max_script_bytes",
+        "max_script_steps",
+        "max_script_keys",
+        "max_backups",
+        "backup_timeout",
         "password",
         "allow_unauthenticated",
         "allowed_hosts",

@@ -206,9 +206,10 @@ class RestoreRequirements:
             ("page", self._max_page_bytes, target["max_page_bytes"], "max_batch_bytes"),
         ):
             if size > limit:
+                remedy = f"{setting} is fixed" if kind == "key" else f"raise {setting}"
                 raise BackupError(
                     f"the backup contains a {kind} of {size:,} bytes, but the cluster's limit is"
-                    f" {limit:,}; raise {setting}. Nothing was written"
+                    f" {limit:,}; {remedy}. Nothing was written"
                 )
         for node in () if evict else target["nodes"]:
             capacity, groups = node["capacity_bytes"], node["groups"]

@@ -5,7 +5,7 @@ delivered within the time budget of each event-loop tick. The ``channels`` modul
 published messages in that queue by delaying publishers.
 
 Patterns are indexed by their literal prefix, so a message is matched only against the patterns
-whose prefix matches its channel name. The ``max_user_pattern_bytes`` setting limits the cost of
+whose prefix matches its channel name. ``max_user_pattern_bytes`` limits the cost of
 that matching (see ``pattern_cost``).
 """
 

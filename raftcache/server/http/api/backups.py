@@ -606,7 +606,7 @@ def _within_limits(records: Sequence[Record], limits: Limits, now_ms: int) -> It
             raise ProblemError(
                 kind,
                 f"The page was not restored: a {field} has {size} bytes, but max_{field}_bytes is"
-                f" {limit}. Raise the limit.",
+                f" {limit}.",
             )
 
 

@@ -201,7 +201,7 @@ class ReadQuery(TimeoutQuery, frozen=True):
         Meta(
             description="Delay the response for up to this long while the key matches"
             " `If-None-Match` or, without that header, while the key is missing. The limit is the"
-            " node's `max_wait` setting. `timeout` applies in addition. Cannot be combined with"
+            " node's `max_wait`. `timeout` applies in addition. Cannot be combined with"
             " `recache` or a weaker `consistency`.",
             examples=["30s"],
         ),

@@ -89,8 +89,7 @@ async def leases(request: web.Request, query: Query) -> web.WebSocketResponse:
     except TooManyHoldersError:
         raise ProblemError(
             ProblemType.TOO_MANY_HOLDERS,
-            "This node has reached max_near_cache_holders. Retry on another node, or raise the"
-            " limit.",
+            "This node has reached max_near_cache_holders. Retry on another node.",
             headers={"Retry-After": str(RETRY_AFTER_S)},
         ) from None
     code, reason = WSCloseCode.GOING_AWAY, "The node is shutting down."

@@ -170,7 +170,7 @@ def _read_filter(user: User) -> Callable[[bytes], bool]:
 def _too_many_watchers() -> ProblemError:
     return ProblemError(
         ProblemType.TOO_MANY_WATCHERS,
-        "This node has reached max_watchers. Retry on another node, or raise the limit.",
+        "This node has reached max_watchers. Retry on another node.",
         headers={"Retry-After": str(RETRY_AFTER_S)},
     )
 

@@ -8,7 +8,7 @@ from typing import Final
 
 from raftcache.config.load import describe_expected
 from raftcache.config.reference import SettingDoc, rows
-from tests.support.docs.reference.markdown import codes, join, prose, wrap
+from tests.support.docs.reference.markdown import codes, join, prose, table, wrap
 
 _INTRODUCTION: Final = """
 # Configuration
@@ -16,6 +16,23 @@ _INTRODUCTION: Final = """
 This page lists all settings of a node. To generate the configuration of a new cluster, use
 [`raftcache init`](cli.md#raftcache-init).
 
+## Settings for a first deployment
+
+The defaults of the other settings suit most clusters.
+"""
+_FIRST_SETTINGS: Final = {
+    "node": "A unique ID for each node",
+    "members": "The IDs and addresses of the initial nodes, usually three",
+    "data_dir": "A directory on a local disk",
+    "max_memory": "The memory for the cache on each node. See [Sizing](../operate/sizing.md).",
+    "policy": "What to evict when the memory is full",
+    "groups": "The number of shards, which cannot be changed later",
+    "secret": "A random string with which the nodes authenticate each other",
+    "password": "The password for clients",
+    "tls_cert_file": "The certificate for client connections. See [TLS](../operate/tls.md).",
+    "tls_key_file": "The private key of that certificate",
+}
+_USAGE: Final = """
 ## Sources and precedence
 
 A node takes each setting from the first of these sources that defines it:
@@ -25,6 +42,8 @@ A node takes each setting from the first of these sources that defines it:
 3. The TOML file specified by `--config FILE` or `RAFTCACHE_CONFIG`, with a key such as
    `max_memory = "1gb"`.
 4. The default value.
+
+`secret` and `password` have no flags, because command lines are visible to all local users.
 
 In the TOML file, a relative path in `data_dir`, `audit_log` or a `*_file` setting is resolved
 against the directory of that file. Any other path is resolved against the working directory.
@@ -39,7 +58,7 @@ because container platforms define such variables automatically.
 |---|---|---|
 | Duration | `200ms`, `5s`, `10m`, `1.5h`, `2d` | A number without a unit is in seconds. |
 | Size | `64kb`, `256mb`, `1gb` | `1kb` is 1,024 bytes. A number without a unit is in bytes. |
-| Boolean | `true`, `false` | The flags take no value: `--huge-pages`, `--no-huge-pages`. |
+| Boolean | `true`, `false` | The flags take no value: `--tls-only`, `--no-tls-only`. |
 
 In a flag or an environment variable, `members` is a comma-separated list of `ID=PEER/HTTP`. Append
 `/RESP` and `/MEMCACHED` addresses to enable those protocols:
@@ -87,8 +106,6 @@ therefore share one file, if `node` and `address` are passed as flags or default
 - Cluster-wide settings, such as `policy`, `no_evict_prefixes` and a lower `max_memory`, take effect
   when a majority of the members has the new value. See
   [Change settings](../operate/change-settings.md).
-- The `lease_duration` of every node, increased by `max_clock_drift`, must be shorter than the
-  `election_timeout` of every node. A node checks this only for its own values.
 
 `max_memory` and `zone` may differ between nodes.
 """
@@ -96,7 +113,8 @@ _PLAIN_TYPES: Final = {"DURATION": "a duration", "SIZE": "a size"}
 
 
 def render() -> str:
-    blocks = [_INTRODUCTION]
+    first = ((f"[`{name}`](#{name})", text) for name, text in _FIRST_SETTINGS.items())
+    blocks = [_INTRODUCTION, table(("Setting", "What to choose"), first), _USAGE]
     for section, settings in groupby(rows(), lambda row: row.section):
         blocks.append(f"## {section.removesuffix('s')} settings")
         blocks += map(_setting, settings)

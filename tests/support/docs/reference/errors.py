@@ -83,7 +83,7 @@ _PROBLEMS: Final = {
     "overflow": "The result of the increment would not fit in a signed 64-bit integer.",
     "precondition-failed": "`If-Match` or `If-None-Match` is not satisfied. If the key exists,"
     " `version` holds its current version. Read the key again before you retry.",
-    "key-too-large": "The key exceeds `max_key_bytes`. Use a shorter key or raise the limit.",
+    "key-too-large": "The key exceeds `max_key_bytes`. Use a shorter key.",
     "value-too-large": "The value exceeds `max_value_bytes`. Split it or raise the limit.",
     "batch-too-large": "The batch exceeds a [limit](limits.md) on operations, size or work. Send"
     " fewer operations at a time.",
@@ -107,9 +107,9 @@ _PROBLEMS: Final = {
     "too-many-clients": "The node has reached `max_clients`, or too many authentication attempts"
     " are pending. Retry on another node.",
     "too-many-watchers": "The node has reached `max_watchers` watch streams and blocking reads."
-    " Retry on another node, or raise the limit.",
+    " Retry on another node.",
     "too-many-holders": "The node has reached `max_near_cache_holders` clients with a near cache."
-    " Retry on another node, or raise the limit.",
+    " Retry on another node.",
     "client-memory-exceeded": "Client buffers exceed `max_memory_clients`, and this connection used"
     " the most. Send less at a time or raise the limit.",
     "unavailable": "The group has no reachable leader, or the node is overloaded. Retry after"

@@ -6,6 +6,8 @@ import pkgutil
 from typing import Final
 
 from raftcache.config.reference import rows
+from raftcache.config.tuning import Tuning
+from raftcache.config.types import format_value, syntax_of
 from tests.support.docs.reference.configuration import default_of
 from tests.support.docs.reference.markdown import join, prose, table
 
@@ -22,11 +24,56 @@ nothing. A limit never replaces the reply of a write that has been committed.
 
 Each setting links to its full description.
 """
-_OTHER_SETTINGS: Final = ("max_memory", "max_idempotency_keys", "max_clients", "max_tls_handshakes")
+_OTHER_SETTINGS: Final = ("max_memory", "max_idempotency_keys", "max_clients")
 """Limits that are declared outside the section ``Limits``."""
 _FIXED: Final = """
 ## Fixed limits
+
+### Named limits and intervals
+
+Error messages and other pages refer to these values by name. They are not settings.
 """
+_TUNING: Final = {
+    "lease_duration": "Duration of a leader lease. It is at most 75% of `election_timeout`, less"
+    " an allowance for `max_clock_drift`.",
+    "max_frame": "Encoded size of a request to one group. It grows to 1 MB more than the largest"
+    " payload that `max_value_bytes`, `max_batch_bytes` and `max_response_bytes` allow.",
+    "max_timeout": "Timeout that a request may specify. It is at least `default_timeout`.",
+    "log_retention": "Log entries per node that are kept for disconnected replicas. It is at most"
+    " 3/32 of `max_memory` or 6 MB, whichever is more.",
+    "max_in_flight": "Batches that the leader of a group replicates concurrently",
+    "max_apply_attempts": "Consecutive crashes at one log entry before the replica stops there",
+    "state_check_interval": "Interval at which replicas compare digests of their state",
+    "touch_interval": "Delay before reads affect the eviction order",
+    "readonly_staleness": "Staleness of reads after `READONLY`",
+    "acl_lease": "Time for which a node trusts its copy of the user table",
+    "max_key_bytes": "Length of a key or a Pub/Sub channel name",
+    "max_idempotency_key_bytes": "Length of an `Idempotency-Key` header value",
+    "max_batch_operations": "Operations in a batch request",
+    "max_queued_operations": "Operations in progress per node. Further requests get status 503.",
+    "max_work_steps": "Steps of a command, transaction or script, about 1 microsecond each",
+    "login_timeout": "Time for a client to authenticate",
+    "client_header_timeout": "Time for an HTTP client to send the request headers",
+    "tcp_keepalive": "Idle time before TCP keepalive probes are sent to a client",
+    "tls_handshake_timeout": "Time for a client to complete the TLS handshake",
+    "max_tls_handshakes": "Concurrent TLS handshakes per node",
+    "max_watchers": "Watch streams and blocking HTTP reads per node",
+    "max_wait": "Wait of a blocking HTTP read",
+    "max_watch_buffer": "Unsent events of a watch stream",
+    "watch_retention": "Time for which changes are recorded after a group's last watcher has left",
+    "max_near_cache_holders": "Clients with a near cache, per node and per group",
+    "max_near_cache_memory": "Memory per group for tracking the keys in near caches",
+    "max_backups": "Concurrent backups per node",
+    "backup_timeout": "Idle time after which a node abandons a backup",
+    "max_user_pattern_bytes": "Total length of one user's `PSUBSCRIBE` patterns per node",
+    "max_script_bytes": "Length of a Lua script",
+    "max_script_steps": "Lua instructions per script execution",
+    "max_script_keys": "Keys that a script accesses, including missing ones",
+    "reload_interval": "Interval at which certificate, password, secret and user files are"
+    " reloaded",
+    "log_rate_limit": "Log messages of one kind per second, after a burst of 1,000",
+    "max_audit_log": "Size at which the audit log is rotated",
+}
 _CONSTANTS: Final = {
     "Cluster and keys": {
         "config.limits:MAX_GROUPS": "Raft groups in a cluster",
@@ -123,6 +170,12 @@ def render() -> str:
         if row.section == "Limits" or row.name in _OTHER_SETTINGS
     )
     blocks = [_INTRODUCTION, table(("Setting", "Default", "Description"), settings), _FIXED]
+    named = (
+        (f"`{name}`", f"`{format_value(syntax_of(field), field.default)}`", _TUNING[name])
+        for name, field in Tuning.model_fields.items()
+        if field.annotation is not bool
+    )
+    blocks.append(table(("Name", "Value", "Description"), named))
     for section, constants in _CONSTANTS.items():
         limits = ((text, _value(name)) for name, text in constants.items())
         blocks += f"### {section}", table(("Limit", "Maximum"), limits)

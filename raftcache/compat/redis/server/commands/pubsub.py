@@ -98,7 +98,7 @@ class PatternQuotas:
         if self._used[user] + sum(map(pattern_cost, new)) > self._limit:
             raise LimitError(
                 f"ERR the user's patterns would exceed max_user_pattern_bytes ({self._limit})."
-                " Use patterns of the form prefix*, or raise the limit."
+                " Use patterns of the form prefix* instead."
             )
 
     def add(self, user: bytes, pattern: bytes) -> None:

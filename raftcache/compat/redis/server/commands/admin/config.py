@@ -45,7 +45,6 @@ STARTUP_SETTINGS: Final = {
     "port": "resp_bind",
     "proto-max-bulk-len": "max_value_bytes",
     "requirepass": "password",
-    "tcp-keepalive": "tcp_keepalive",
     "tls-auth-clients": "tls_auth_clients",
     "tls-ca-cert-file": "tls_ca_file",
     "tls-cert-file": "tls_cert_file",
@@ -252,7 +251,7 @@ def _prepare_change(backend: Backend, name: str, value: bytes) -> ConfigChange:
             f"can't be changed at runtime; set {STARTUP_SETTINGS[name]} in the raftcache"
             " configuration and restart the node"
         )
-    if name in IMMUTABLE_SETTINGS:
+    if name in IMMUTABLE_SETTINGS or name == "tcp-keepalive":
         raise ValueError("can't set immutable config")
     if name in NO_EFFECT_SETTINGS:
         return partial(backend.settings.__setitem__, name, value.decode(errors="replace"))
