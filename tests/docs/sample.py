@@ -18,6 +18,7 @@ from typing import Final
 from tests.support.paths import ROOT
 
 SOURCE_DIRECTORIES: Final = ("raftcache", "jepsen_like", "benchmarks")
+MAX_CODE_LINES: Final = 15
 MIN_MESSAGE_WORDS: Final = 3
 MIN_PARAGRAPH_WORDS: Final = 15
 
@@ -36,18 +37,18 @@ def is_docstring(node: ast.AST) -> bool:
 
 
 def docstrings(root: Path) -> Iterator[str]:
-    """Yield each docstring with its declaration, and each top-level comment of the C sources."""
+    """Yield each docstring with its code, and each top-level comment of the C sources."""
     for path in source_files(root, "*.py"):
-        for node in ast.walk(ast.parse(path.read_text())):
+        source = path.read_text()
+        lines = source.splitlines()
+        for node in ast.walk(ast.parse(source)):
             body = node.body if isinstance(getattr(node, "body", None), list) else []
             for documented, statement in zip([node, *body], body, strict=False):
                 if is_docstring(statement):
-                    code = (
-                        "module" if isinstance(documented, ast.Module) else ast.unparse(documented)
-                    )
-                    declaration = next(x for x in code.splitlines() if not x.startswith("@"))
-                    text = statement.value.value
-                    yield f"{location(root, path, statement.lineno)}\n{declaration[:200]}\n{text}"
+                    first, last = getattr(documented, "lineno", 1), statement.end_lineno
+                    if documented is node:
+                        last = min(body[-1].end_lineno, last + MAX_CODE_LINES)
+                    yield "\n".join([location(root, path, first), *lines[first - 1 : last]])
     for path in source_files(root, "*.[ch]"):
         source = path.read_text()
         for comment in re.finditer(r"^/\*.*?\*/\n[^\n]*", source, re.MULTILINE | re.DOTALL):
