@@ -83,9 +83,6 @@ SHAPES: Final[dict[str, Callable[[], Commands]]] = {
     "string, 50 KB": partial(_string, 50_000),
     "hash, 3 fields": partial(_parse, _SESSION),
     "hash, 3 fields, TTL": partial(_parse, f"{_SESSION}; EXPIRE KEY 9999"),
-    "hash, 3 fields with TTLs": partial(
-        _parse, f"{_SESSION}; HEXPIRE KEY 9999 FIELDS 3 user role seen"
-    ),
     **{f"hash, {n:,}": partial(_collection, "hash", n) for n in (10, 21, 22, 100, 1000, 50_000)},
     "hash, 100 of 300 B": partial(_collection, "hash", 100, 300),
     "hash, 10 of 5 KB": partial(_collection, "hash", 10, 5000),

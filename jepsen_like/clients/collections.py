@@ -64,18 +64,9 @@ COMMANDS: Final = {
 field, ``N`` for a number, ``E`` for a list end, ``W`` for a stream consumer and ``I`` for a stream
 entry ID.
 """
-FIELD_TTL_COMMANDS: Final = (
-    "HSET A p V q V r V",
-    "HPEXPIRE A N FIELDS 2 M M",
-    "HSETEX A PX 300 FIELDS 1 M V",
-)
-"""Command templates that set TTLs on hash fields.
-
-The collection workloads do not send these commands, because the checker's model of collections does
-not include time.
-"""
 MORE_COMMANDS: Final = {
     KeyKind.HASH: (
+        "HGETDEL A FIELDS 1 D",
         *("HMGET A M M", "HEXISTS A M", "HSTRLEN A M", "HLEN A", "HKEYS A", "HVALS A"),
         *("HINCRBY A count Z", "HSET A M V M V"),
     ),
@@ -122,16 +113,7 @@ The linearizability workloads omit them, because there are too many.
 ``L`` and ``H`` for the bounds of a range of scores. ``x|y`` is either ``x`` or ``y``.
 """
 TIMED_COMMANDS: Final = {
-    KeyKind.HASH: (
-        *("HPEXPIRE A T FIELDS 2 D D", "HPEXPIRE A T NX|XX|GT|LT FIELDS 2 D D"),
-        *(
-            "HPEXPIREAT A U NX|XX|GT|LT FIELDS 2 D count",
-            "HEXPIRE|HEXPIREAT A 0|1|2 FIELDS 2 D count",
-        ),
-        *("HPERSIST A FIELDS 2 D D", "HGETDEL A FIELDS 1 D", "HGETEX A PX T FIELDS 1 D"),
-        *("HTTL|HPTTL|HEXPIRETIME|HPEXPIRETIME A FIELDS 2 D D", "HGETEX A PERSIST FIELDS 1 D"),
-        *("HSETEX A FNX|FXX PX T FIELDS 2 D V D V", "HSETEX A KEEPTTL|FXX FIELDS 1 D V"),
-    ),
+    KeyKind.HASH: (),
     KeyKind.LIST: (
         *("BLPOP|BRPOP B A 0", "BLMOVE A B E E 0", "BRPOPLPUSH A B 0", "BLMPOP 0 2 A B E COUNT S"),
     ),
@@ -147,10 +129,10 @@ TIMED_COMMANDS: Final = {
 }
 """Command templates whose replies a client cannot predict, or that may block.
 
-``T`` stands for a number of milliseconds, and ``U`` for a Unix time close to the current time.
+``T`` stands for a number of milliseconds.
 """
 SEEDING_COMMANDS: Final = {
-    KeyKind.HASH: ("HSET A p V q V count 1", "HSETEX B PX 500 FIELDS 2 p V r V"),
+    KeyKind.HASH: ("HSET A p V q V count 1", "HSET B p V r V"),
     KeyKind.LIST: ("RPUSH A D D D D D D", "RPUSH B D V"),
     KeyKind.SET: ("SADD A D D M M N", "SADD B D N N"),
     KeyKind.SORTED_SET: ("ZADD A S p S q Z r S M Z M", "ZADD B S D S D S M", "ZADD C 0 p 0 q 0 r"),
@@ -233,21 +215,16 @@ class CommandGenerator:
         pattern = rng.choice(KEY_COMMANDS if is_key_command else COMMANDS[kind] + FULL_READS[kind])
         return self.expand(pattern, keys)
 
-    def expand(
-        self, pattern: str, keys: Sequence[str], unix_ms: int = 0, *, shuffle: bool = True
-    ) -> Command:
+    def expand(self, pattern: str, keys: Sequence[str], *, shuffle: bool = True) -> Command:
         """Return a command with the placeholders of ``pattern`` replaced by random values.
 
         Args:
-            unix_ms: The current Unix time, for the placeholder ``U``.
             shuffle: Whether to choose the keys at random, instead of in the order of ``keys``.
         """
         rng = self._rng
         names = dict(zip("ABC", rng.sample(keys, 3) if shuffle else keys, strict=True))
 
         def replace(token: str) -> str:
-            if token == "U":
-                return str(unix_ms + rng.choice((0, 1, 50, 500)))
             if token in self._placeholders:
                 return self._placeholders[token]()
             chosen = rng.choice(token.split("|")) if "|" in token else token

@@ -19,7 +19,6 @@ from msgspec.structs import replace
 
 from jepsen_like.clients.collections import (
     COMMANDS,
-    FIELD_TTL_COMMANDS,
     MORE_COMMANDS,
     SEEDING_COMMANDS,
     TIMED_COMMANDS,
@@ -171,7 +170,7 @@ class EntryGenerator:
         ops: list[Op] = []
         for pattern in patterns:
             ordered = keys if rng.random() < 0.7 else rng.sample(keys, len(keys))
-            name, *args = self._collections.expand(pattern, ordered, unix_ms, shuffle=False)
+            name, *args = self._collections.expand(pattern, ordered, shuffle=False)
             spec = COMMANDS_BY_NAME[name.lower()]
             ops.append(operation_for(spec, [arg.encode() for arg in args], resp3=False))
         entry = self._model.entries.get(rng.choice(keys).encode())
@@ -358,8 +357,6 @@ class EntryGenerator:
         rng = self._rng
         if rng.random() < 0.7:
             argv = self._collections.command(rng.choice(COLLECTIONS), KEYS)
-            if rng.random() < 0.2:
-                argv = self._collections.expand(rng.choice(FIELD_TTL_COMMANDS), KEYS)
             # ``RENAME`` and similar commands have dedicated operations
             if getattr(COMMANDS_BY_NAME.get(argv[0].lower()), "kind", None) is not None:
                 return operation_for(

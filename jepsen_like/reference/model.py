@@ -35,7 +35,7 @@ from jepsen_like.reference.calls import (
     keys_of_call,
 )
 from jepsen_like.reference.effects import joined, new_value
-from jepsen_like.reference.semantics import Event, check_call, check_expiration
+from jepsen_like.reference.semantics import Event, check_call
 from jepsen_like.reference.sizes import (
     entry_bytes,
     max_ahead_ms,
@@ -172,7 +172,6 @@ class Cause(enum.Enum):
     """The second phase of a cross-group transaction."""
     FLUSH = enum.auto()
     EXPIRATION = enum.auto()
-    """The expiration of a key or of hash fields."""
     EVICTION = enum.auto()
 
 
@@ -284,11 +283,6 @@ class ReferenceModel:
         self.refresh_leases: dict[bytes, RefreshLease] = {}
         self.stored: list[tuple[bytes, ReferenceEntry]] = []
         """Cache entries stored by the last log entry."""
-        self.shrunk: list[tuple[bytes, ReferenceEntry]] = []
-        """Collections in which some members expired while the last log entry was applied.
-
-        Each item is the key and its new entry. Collections that became empty are not listed.
-        """
         self.grown: list[int] = []
         """Size changes of the strings that the last log entry edited, in bytes.
 
@@ -329,11 +323,6 @@ class ReferenceModel:
         """Keys whose value the current operation has modified or deleted, or tried to delete."""
         self._next_deadline = 0
         """Lower bound on the next expiration time, or 0 if no entry expires."""
-        self._expiring: dict[bytes, int] = {}
-        """Collections that have members with a TTL.
-
-        Each key maps to the earliest expiration time among its members, in Unix milliseconds.
-        """
         self._victims: Iterator[bytes] = iter(())
         self._entries_before: int | None = None
         """The number of keys before the current log entry removed the expired ones.
@@ -365,7 +354,7 @@ class ReferenceModel:
             SemanticsError: The server's code for collections contradicts the independent model.
         """
         self.stored, self.grown, self.changed, self.changes = [], [], {}, []
-        self.late_retries, self.shrunk, self.steps = [], [], []
+        self.late_retries, self.steps = [], []
         self._victims = iter(victims)
         if command.ops and type(stage := command.ops[0]) is Stage:
             return [self._stage(stage)]
@@ -383,7 +372,7 @@ class ReferenceModel:
             self.changes.append(self._change(op, version))
             self._evict()
 
-        # Leading effects are installed at the time of their evaluation, before members expire.
+        # Leading effects are installed at the time of their evaluation.
         if ops and (effects := effects_in(ops[0][0])) is not None:
             then_ms = now_ms if effects.time_ms is None else min(now_ms, effects.time_ms)
             self.time_ms = max(self.time_ms, then_ms)
@@ -394,7 +383,6 @@ class ReferenceModel:
         self._entries_before = None
         self.time_ms = max(self.time_ms, now_ms)
         self._expire()
-        self._expire_members()
         self._drop_sessions()
         self._drop_outcomes()
         self._evict()
@@ -489,7 +477,6 @@ class ReferenceModel:
         """
         times = [entry.deadline for entry in self.entries.values() if entry.deadline]
         times += [x.used_ms + self.settings.idempotency_key_ttl_ms for x in self.sessions.values()]
-        times += [at_ms - self.epoch_ms for at_ms in self._expiring.values()]
         return self.time_ms if self.staged else min(times, default=None)
 
     # -- expiration and eviction
@@ -506,27 +493,6 @@ class ReferenceModel:
                 self._step(Cause.EXPIRATION, [key], [("expired", key)])
         future_deadlines = [x.deadline for x in volatile.values() if x.deadline > self.time_ms]
         self._next_deadline = min(future_deadlines, default=0)
-
-    def _expire_members(self) -> None:
-        """Remove expired collection members. Each affected key gets a new version."""
-        now_ms = self.time_ms + self.epoch_ms
-        for _, key in sorted(
-            (expires_ms, key) for key, expires_ms in self._expiring.items() if expires_ms <= now_ms
-        ):
-            old = self.entries.pop(key)
-            rest = deep_copy(old.value)
-            rest.expire(rest.expired(now_ms))
-            check_expiration(old.value, rest, now_ms)
-            self.version += 1
-            if rest.exists:
-                size = entry_bytes(key, rest)
-                self.entries[key] = old._replace(
-                    value=rest, version=self.version, size=size, token=0
-                )
-                self.shrunk.append((key, self.entries[key]))
-            self._account(key, old)
-            events = ("hexpired",) if rest.exists else ("hexpired", "del")
-            self._step(Cause.EXPIRATION, [key], [(event, key) for event in events])
 
     def _evict(self) -> None:
         """Evict the keys that the real state machine evicted, until usage fits the memory budget or
@@ -631,10 +597,7 @@ class ReferenceModel:
         """
         self.changed[key] = None
         self._order.pop(key, None)
-        self._expiring.pop(key, None)
         new = self.entries.get(key)
-        if new and isinstance(new.value, Collection) and (at_ms := new.value.next_expiry_ms()):
-            self._expiring[key] = at_ms
         if old is None and new is None:
             self._record_removal(key, self.version)  # created and removed by the same operation
         elif old is not None and (
@@ -776,7 +739,7 @@ class ReferenceModel:
                 if op.database >= 0 and {*map(database_of, self.entries)} - {op.database}:
                     return Result(Status.PRECONDITION_FAILED)
                 self.changed.update(flushed := dict.fromkeys(self.entries))
-                self.entries, self._order, self._protected, self._expiring = {}, {}, {}, {}
+                self.entries, self._order, self._protected = {}, {}, {}
                 self._step(Cause.FLUSH, flushed, ())
                 self.used = self.protected_bytes = self._next_deadline = 0
                 self.version += 1
@@ -889,16 +852,10 @@ class ReferenceModel:
         ):
             return False
         used = [*((change.key, change.before) for change in op.changes), *op.reads]
-        values = [self._value(key) for key, _ in used]
         sessions = [(use, self._session(use.session)) for use in op.sessions if use.result]
         return (
             (op.time_ms is None or op.time_ms <= self.time_ms)
             and all(self._is_unchanged(*each) for each in used)
-            and not any(
-                value.expired(unix_ms) > value.expired(op.unix_ms)
-                for value in values
-                if isinstance(value, Collection)
-            )
             and all((self._lease_token(key) or 0) == token for key, token in op.leases)
             and all(last is None or last.seq < use.seq for use, last in sessions)
         )
@@ -1097,7 +1054,6 @@ class ReferenceModel:
             self.used = self.protected_bytes = 0
             for key in keys:
                 self._account(key, None)
-        self._expire_members()
         self._drop_sessions()
         self._drop_outcomes()
         return Result(Status.OK)
@@ -1400,7 +1356,7 @@ class ReferenceModel:
                 if record.before and not (same_type and record.continues(value)):
                     skipped += 1
                     continue
-                record.add_to(value, now_ms)
+                record.add_to(value)
                 if value.exists or old is not None:
                     restored[key] = value if value.exists else None, record
         except ValueError:

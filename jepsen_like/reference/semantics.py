@@ -2,8 +2,8 @@
 
 The reference model runs the server's own handlers, so that it can predict memory usage and
 encodings. This module converts their inputs and outputs to the plain values of the independent
-model, and compares replies, new values and keyspace notifications. It does the same for the
-expiration of hash fields and for backup records.
+model, and compares replies, new values and keyspace notifications. It does the same for backup
+records.
 """
 
 from __future__ import annotations
@@ -13,7 +13,6 @@ from copy import deepcopy
 from typing import Any, Final
 
 from jepsen_like.checkers import collections
-from jepsen_like.checkers.collections.keyspace import without_expired
 from jepsen_like.clients.collections import plain_reply
 from jepsen_like.clients.resp import RespReader
 from jepsen_like.reference.calls import CallResult, keys_of_call
@@ -52,7 +51,7 @@ def plain(value: Any) -> Plain:
         case "string":
             data = text(value)
         case "hash":
-            data = {text(name): [text(x), value.deadline(name)] for name, x in value.items()}
+            data = {text(name): text(x) for name, x in value.items()}
         case "list":
             data = [*map(text, value.items.keys())]
         case "set":
@@ -85,13 +84,11 @@ def _plain_stream(stream: Any) -> dict[str, Any]:
     return {**header, "entries": entries, "groups": groups}
 
 
-def _modeled(value: Plain | None, now_ms: int) -> Plain | None:
-    """Return ``value`` without expired hash fields and ``entries-read`` counters, which the
-    independent model does not predict.
-    """
+def _modeled(value: Plain | None) -> Plain | None:
+    """Return ``value`` without ``entries-read`` counters, which the model does not predict."""
     if value is None:
         return None
-    kind, data = without_expired(value, now_ms)
+    kind, data = value
     if kind == "stream":
         data = {**data, "groups": {x: {**y, "read": None} for x, y in data["groups"].items()}}
     return [kind, data] if data or kind == "string" else None
@@ -145,23 +142,14 @@ def check_call(
         value = before.get(text(each))
         if key in changes:
             value = None if changes[key] is None else plain(changes[key])
-        if key in changes and value is not None and value[0] == "hash":
-            first_ms = min((at_ms for _, at_ms in value[1].values() if at_ms), default=0)
-            compare("the next expiration", changes[key].next_expiry_ms(), first_ms)
         if key in changes and value is not None and value[0] == "stream":
             # ``plain`` omits the rows of deleted groups, and the index of the pending entries.
             for part, rows in _STREAM_PARTS.items():
                 count = sum(len(group[rows]) for group in value[1]["groups"].values())
                 compare(f"the size of {part!r}", len(getattr(changes[key], part)), count)
-        compare(repr(each), _modeled(value, unix_ms), _modeled(after.get(text(each)), unix_ms))
+        compare(repr(each), _modeled(value), _modeled(after.get(text(each))))
     notified = [(event, text(name_of(key))) for event, key in result.events if event != "del"]
     compare("the list of notifications", notified, events)
-
-
-def check_expiration(old: Any, new: Any, unix_ms: int) -> None:
-    """Raise ``SemanticsError`` unless ``new`` is the hash ``old`` without its expired fields."""
-    if plain(new) != without_expired(plain(old), unix_ms):
-        raise SemanticsError(f"{plain(old)} became {plain(new)} at Unix time {unix_ms}")
 
 
 def events_by_key(events: Iterable[Event]) -> dict[bytes, list[str]]:
@@ -191,7 +179,7 @@ def with_record(value: Plain | None, record: records.Record) -> Plain:
             case "zset":
                 data[text(row[0])] = row[1]
             case "hash":
-                data[text(row[0])] = [text(row[1]), row[2]]
+                data[text(row[0])] = text(row[1])
             case _:
                 _add_stream_row(data, row)
     return [kind, data]
@@ -213,21 +201,14 @@ def _add_stream_row(stream: dict[str, Any], row: records.StreamRow) -> None:
             stream["groups"][text(name)]["pending"][_id(entry_id)] = pending
 
 
-def check_backup(value: Any, unix_ms: int) -> None:
-    """Raise ``SemanticsError`` unless a collection is unchanged by a backup and a restore.
-
-    Args:
-        unix_ms: The time of the restore, which omits the hash fields that have expired.
-    """
+def check_backup(value: Any) -> None:
+    """Raise ``SemanticsError`` unless a collection is unchanged by a backup and a restore."""
     saved, restored, expected = None, type(value)(), plain(value)
     for page in records.pages([(b"key", value, 0, 0)]):
         for record in records.decode_page(page):
             assert not isinstance(record, records.StringRecord)
             saved = with_record(saved, record)
             if not record.before or record.continues(restored):
-                record.add_to(restored, unix_ms)
-    if saved != expected or plain(restored) != without_expired(expected, unix_ms):
-        raise SemanticsError(
-            f"{expected} is saved as {saved}, and restored as {plain(restored)} at Unix time"
-            f" {unix_ms}"
-        )
+                record.add_to(restored)
+    if saved != expected or plain(restored) != expected:
+        raise SemanticsError(f"{expected} is saved as {saved}, and restored as {plain(restored)}")

@@ -26,7 +26,7 @@ def value_bytes(value: bytes | Collection) -> int:
     """Return the number of bytes that a value counts toward the memory budget."""
     if isinstance(value, bytes):
         return len(value)
-    size = collection.EXPIRY_INDEX_BYTES if value.has_member_ttls else 0
+    size = 0
     for elements in filter(None, [part.items() for part in value.parts]):
         stored = sum([collection.ELEMENT_BYTES + len(key) + len(data) for key, data in elements])
         size += collection.PART_BYTES + stored

@@ -55,7 +55,6 @@ KNOBS: Final[dict[str, dict[str, float]]] = {
         "FRAME_ENTRIES": 10,
         "CHUNK_BYTES": 4_000,
         "_FRAME_BYTES": 200,
-        "_FRAME_KEYS": 1,
         "_FRAME_OUTCOMES": 2,
         "_FRAME_SESSIONS": 2,
     },

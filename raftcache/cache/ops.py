@@ -785,9 +785,7 @@ class Effects(msgspec.Struct, array_like=True, frozen=True, gc=False, omit_defau
     It is None for an evaluation over several groups. TTLs then count from the installation.
     """
     unix_ms: int
-    """The Unix time of the evaluation in milliseconds. It determines which hash fields have
-    expired.
-    """
+    """The Unix time of the evaluation."""
     changes: tuple[Change, ...] = ()
     reads: tuple[tuple[bytes, int], ...] = ()
     """The other keys that the operations used, in the format of ``Atomic.watched``. Each counts as

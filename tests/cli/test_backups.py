@@ -68,8 +68,7 @@ def fill(cluster: LocalCluster) -> None:
     keys.set("dated", "1", ex=1000)
     for start in range(0, ELEMENTS, 10_000):
         keys.rpush("list", *range(start, start + 10_000))
-    keys.hset("hash", mapping={"stays": 1, "goes": 2})
-    keys.hexpire("hash", 1000, "goes")
+    keys.hset("hash", mapping={"a": 1, "b": 2})
     keys.xadd("stream", {"a": 1})
     keys.xgroup_create("stream", "workers", "0")
     keys.xreadgroup("workers", "ann", {"stream": ">"})
@@ -86,7 +85,6 @@ def contents(cluster: LocalCluster) -> list[Any]:
         keys.pexpiretime("dated"),
         keys.lrange("list", 0, -1),
         keys.hgetall("hash"),
-        keys.hpexpiretime("hash", "stays", "goes"),
         keys.xinfo_stream("stream", full=True),
         resp(cluster, 15).zrange("key-1", 0, -1, withscores=True),
         Memcached(cluster.memcached[0]).raw_command("get flagged", "END\r\n"),

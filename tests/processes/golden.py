@@ -188,7 +188,6 @@ def count_once(node: NodeProcess, name: str) -> int:
 
 _COLLECTION_COMMANDS = (
     "HSET {0}:hash a 1 b 2",
-    "HEXPIREAT {0}:hash 9999999999 FIELDS 1 a",
     "RPUSH {0}:list a b c",
     "LMOVE {0}:list {0}:taken LEFT RIGHT",
     "BLPOP {0}:list 1",

@@ -5,8 +5,7 @@ checker uses it through ``run``, where all keys form one object and an operation
 ``MULTI`` block. The simulator compares every executed command with ``execute``.
 
 - ``keyspace``: the representation of values, argument parsing, and commands on any type.
-- ``hashes``: hash commands, including field expiration.
-- ``lists``, ``sets``, ``sorted_sets``: the commands of these types.
+- ``hashes``, ``lists``, ``sets``, ``sorted_sets``: the commands of these types.
 - ``streams``: stream commands and consumer groups.
 """
 

@@ -54,7 +54,7 @@ class Keyspace:
         if found != kind:
             raise ErrorReplyError("WRONGTYPE")
         if key not in self._copied:
-            self.put(key, *without_expired([kind, _copy(data)], self.now_ms))
+            self.put(key, kind, _copy(data))
         return self.values[key][1]
 
     def put(self, key: str, kind: str, data: Any) -> None:
@@ -70,13 +70,6 @@ class Keyspace:
     def result(self) -> Values:
         """Return the values after the command."""
         return {key: x for key, x in self.values.items() if x[1] or key not in self._copied}
-
-
-def without_expired(value: list[Any], now_ms: int) -> list[Any]:
-    """Return ``value`` without the hash fields that have expired by the Unix time ``now_ms``."""
-    if value[0] != "hash":
-        return value
-    return ["hash", {name: x for name, x in value[1].items() if not 0 < x[1] <= now_ms}]
 
 
 def _copy(data: Any) -> Any:

@@ -13,8 +13,8 @@ import random
 from collections.abc import Iterator, Sequence
 from typing import Final
 
-from jepsen_like.clients.collections import FIELD_TTL_COMMANDS, CommandGenerator
-from jepsen_like.clients.keys import COLLECTIONS, KeyKind
+from jepsen_like.clients.collections import CommandGenerator
+from jepsen_like.clients.keys import COLLECTIONS
 from jepsen_like.simulation.commands.redis_model import COMMANDS
 from raftcache.cache.errors import RedisError
 from raftcache.compat.redis.commands import COMMANDS_BY_NAME, Args
@@ -73,11 +73,6 @@ class CollectionGenerator:
         rng, commands = self._rng, next(self._batches)
         kind = rng.choice(COLLECTIONS)
         setup = [self._base_generator.command(kind, keys) for _ in range(3)]
-        setup += [
-            self._base_generator.expand(each, keys)
-            for each in FIELD_TTL_COMMANDS
-            if kind is KeyKind.HASH
-        ]
         calls = [*setup, *(self._generate_call(each, keys) for each in commands)]
         if rng.random() < 0.3:
             calls.insert(0, ("DEL", *keys))

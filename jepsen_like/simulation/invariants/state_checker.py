@@ -638,7 +638,7 @@ class _GroupChecker:
         model.on_valid_effects = None  # a reference cycle
         for key in generator.series_keys:
             if (entry := model.entries.get(key.encode())) is not None:
-                check_backup(entry.value, model.time_ms + model.epoch_ms + self._rng.randrange(100))
+                check_backup(entry.value)
         return eviction_difference(machine)
 
     # -- client replies
@@ -687,7 +687,7 @@ class _GroupChecker:
                 self._values[key] = entry.value if type(entry.value) is bytes else COLLECTION
             if self._values.get(key) != old:
                 self._superseded_at[key, old] = self.index
-        for key, entry in self._model.shrunk + self._model.stored:
+        for key, entry in self._model.stored:
             self._stored[entry.version, key] = entry
         changes = self._model.changes
         for op, result, change in zip(command.ops, results, changes, strict=True):
@@ -1026,19 +1026,6 @@ def effects_difference(found: EntryEffects, expected: EntryEffects) -> str:
     return f"effects are {found[1:]}, expected {expected[1:]}"
 
 
-def has_valid_deadline(machine: Machine, expected_ms: int | None) -> bool:
-    """Return whether ``machine`` has scheduled its next expiration at the expected time,
-    ``expected_ms``.
-
-    An earlier time is also valid if any collection has members with a TTL, because removing such a
-    member does not reschedule the expiration.
-    """
-    actual_ms = machine.next_deadline_ms()
-    if actual_ms is None or not machine.cache.expiring.items:
-        return actual_ms == expected_ms
-    return expected_ms is None or actual_ms <= expected_ms
-
-
 def state_difference(machine: Machine, state: GroupState) -> str:
     """Describe how the state machine's visible state differs from ``state``. Return an empty string
     if they match.
@@ -1050,8 +1037,7 @@ def state_difference(machine: Machine, state: GroupState) -> str:
         if found != expected:
             return f"{key!r} is {found}, expected {expected}"
     table.hits, table.misses = hits, misses
-    if not has_valid_deadline(machine, state.next_deadline_ms):
-        deadline = machine.next_deadline_ms()
+    if (deadline := machine.next_deadline_ms()) != state.next_deadline_ms:
         return f"the next expiration is scheduled at {deadline}, expected {state.next_deadline_ms}"
     if machine.settings != state.settings:
         return f"settings are {machine.settings}, expected {state.settings}"

@@ -43,7 +43,7 @@ class KeyState:
     applied the write.
     """
     lapsed: bool = False
-    """Whether this state's log entry expired, evicted or flushed the key or some of its fields."""
+    """Whether this state's log entry expired, evicted or flushed the key."""
 
 
 @dataclass(frozen=True, slots=True)

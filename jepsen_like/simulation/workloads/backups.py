@@ -16,7 +16,6 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from jepsen_like.checkers.collections.keyspace import without_expired
 from jepsen_like.reference import ReferenceEntry
 from jepsen_like.reference.semantics import Plain, plain, with_record
 from jepsen_like.simulation.cluster import Cluster
@@ -42,16 +41,13 @@ def _value(records: list[Record]) -> Plain:
     return reduce(with_record, records[1:], with_record(None, records[0]))
 
 
-def _is_equal(entry: ReferenceEntry, records: list[Record], unix_ms: int = 0) -> bool:
-    """Return whether ``entry`` has the value and flags in ``records``, apart from the hash fields
-    that expire by ``unix_ms``.
-    """
+def _is_equal(entry: ReferenceEntry, records: list[Record]) -> bool:
+    """Return whether ``entry`` has the value and flags in ``records``."""
     first = records[0]
     if isinstance(first, StringRecord):
         same = type(entry.value) is bytes and entry.value == first.value
         return same and entry.flags == first.flags and len(records) == 1
-    values = plain(entry.value), _value(records)
-    return without_expired(values[0], unix_ms) == without_expired(values[1], unix_ms)
+    return plain(entry.value) == _value(records)
 
 
 class SimBackupWorkload(BackupWorkload):
@@ -163,11 +159,12 @@ class SimBackupWorkload(BackupWorkload):
         if 0 < expires_ms <= unix_ms:
             return
         self._host.counts["restored keys checked"] += 1
-        if entry is None:
-            same = without_expired(_value(records), unix_ms) == ["hash", {}]
-        else:
-            same_expiry = entry.unix_ms == expires_ms and bool(entry.deadline) == bool(expires_ms)
-            same = same_expiry and _is_equal(entry, records, unix_ms)
+        same = (
+            entry is not None
+            and entry.unix_ms == expires_ms
+            and bool(entry.deadline) == bool(expires_ms)
+            and _is_equal(entry, records)
+        )
         if not same:
             details = f"{records!r:.300} was restored as {entry!r:.300}"
             self._host.violation("restored key differs from backup", details)

@@ -15,7 +15,7 @@ _BY_TYPE: Final = (
     ("RPUSH {a} {n} x", "RPUSH {a} {n}", "LPOP {a}", "LMOVE {a} {b} LEFT RIGHT"),
     ("SADD {a} {n} x", "SADD {a} {n}", "SREM {a} x", "SUNIONSTORE {b} {a}"),
     ("ZADD {a} {n} m{n}", "ZINCRBY {a} 0.5 x", "ZPOPMIN {a}"),
-    ("HSET {a} x {n} f{n} y", "HSET {a} x {n}; HPEXPIRE {a} {ttl} FIELDS 1 x", "HDEL {a} x"),
+    ("HSET {a} x {n} f{n} y", "HSET {a} x {n}; PEXPIRE {a} {ttl}", "HDEL {a} x"),
     (
         "XADD {a} * f {n}; XADD {a} * f x",
         "XTRIM {a} MAXLEN 1",

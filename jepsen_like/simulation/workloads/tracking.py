@@ -85,7 +85,7 @@ def _matches(copy: _Copy, entry: ReferenceEntry | None) -> bool:
     if kind == "stream":
         data, reply = data["entries"], [entry_id for entry_id, _ in reply]
     elif kind == "hash":
-        data = [value for value, _ in data.values()]
+        data = data.values()
     return sorted(data) == sorted(map(text, reply))
 
 

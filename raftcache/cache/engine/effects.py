@@ -132,16 +132,14 @@ def is_current(cache: Cache, sessions: Sessions, op: Effects) -> bool:
     group = table.version, table.time_ms, len(table)
     if op.entries >= 0 and group != (op.version, op.time_ms, op.entries):
         return False
-    unix_ms = table.time_ms + cache.epoch_ms
-    later = unix_ms > op.unix_ms
-    if later and op.entries >= 0:
+    if op.entries >= 0 and table.time_ms + cache.epoch_ms > op.unix_ms:
         return False
     for key, token in paced([(each.key, each.before) for each in paced(op.changes)] + [*op.reads]):
         entry = get(key)
         if entry is None:
             if token and not unchanged(token, 0, table.missing_since(key)):
                 return False
-        elif entry.version != token or (later and _lost_members(entry.value, op.unix_ms, unix_ms)):
+        elif entry.version != token:
             return False
     for key, token in op.leases:
         if (cache.refresh_leases.token(key, table.time_ms) or 0) != token:
@@ -150,15 +148,6 @@ def is_current(cache: Cache, sessions: Sessions, op: Effects) -> bool:
         if use.result is not None and sessions.peek(table.time_ms, use) is not None:
             return False
     return True
-
-
-def _lost_members(value: Any, since_ms: int, now_ms: int) -> bool:
-    """Return whether an element of the collection ``value``, such as a hash field, expired between
-    two Unix times.
-    """
-    if type(value) is bytes or not 0 < value.next_expiry_ms() <= now_ms:
-        return False
-    return bool(value.expired(now_ms) > value.expired(max(since_ms, 0)))
 
 
 def build_changes(cache: Cache, op: Effects) -> Changes | None:
@@ -214,7 +203,7 @@ def _build(cache: Cache, op: Effects, change: Change) -> Entry | Edit:
     if change.kind:
         value = kind() if old is None else old.value.copy()
         value.patch(change.splices)
-        if not value.exists or not 0 <= value.next_expiry_ms() <= INT64_MAX:
+        if not value.exists:
             raise ValueError(key)
         return Entry(value, version, deadline, change.flags, date, token)
     value = change.value if old is None else old.value

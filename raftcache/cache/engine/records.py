@@ -107,7 +107,7 @@ class CollectionRecord(_Array):
         """
         return bool(value.exists)
 
-    def add_to(self, value: Any, now_ms: int) -> None:
+    def add_to(self, value: Any) -> None:
         """Add this backup record's rows (items) to the collection ``value``, unless they are
         already present.
 
@@ -130,7 +130,7 @@ class ListRecord(CollectionRecord, tag="list"):
     def continues(self, value: lists.List) -> bool:
         return len(value) in (self.before, self.before + len(self.rows))
 
-    def add_to(self, value: lists.List, now_ms: int) -> None:
+    def add_to(self, value: lists.List) -> None:
         if len(value) == self.before:
             value.items.extend(self.rows, [b""] * len(self.rows))
 
@@ -145,38 +145,24 @@ class SetRecord(CollectionRecord, tag="set"):
     def rows_of(value: sets.Set) -> Iterator[tuple[Any, int]]:
         return ((member, len(member)) for member in value)
 
-    def add_to(self, value: sets.Set, now_ms: int) -> None:
+    def add_to(self, value: sets.Set) -> None:
         for member in self.rows:
             value.put(member)
 
 
 class HashRecord(CollectionRecord, tag="hash"):
-    """Fields of a hash, each with its value and its expiration as a Unix time (0 for none)."""
+    """Fields of a hash, each with its value."""
 
-    rows: Annotated[list[tuple[bytes, bytes, _Count]], _ROWS]
-    volatile: bool = False
-    """Whether every field in the preceding records of this hash has a TTL.
-
-    Those fields may all have expired during the restore. In that case, the key is legitimately
-    missing when this record is restored.
-    """
+    rows: Annotated[list[tuple[bytes, bytes]], _ROWS]
     kind = hashes.Hash
 
     @staticmethod
     def rows_of(value: hashes.Hash) -> Iterator[tuple[Any, int]]:
-        expiring = len(value.deadlines) > 0
-        for field, text in value.items():
-            yield (field, text, value.deadline(field) if expiring else 0), len(field) + len(text)
+        return (((field, text), len(field) + len(text)) for field, text in value.items())
 
-    def continues(self, value: hashes.Hash) -> bool:
-        return self.volatile or value.exists
-
-    def add_to(self, value: hashes.Hash, now_ms: int) -> None:
-        for field, text, expires_ms in self.rows:
-            if not 0 < expires_ms <= now_ms:
-                value.set(field, text, now_ms)
-                if expires_ms:
-                    value.set_deadline(field, expires_ms)
+    def add_to(self, value: hashes.Hash) -> None:
+        for field, text in self.rows:
+            value.put(field, text)
 
 
 class SortedSetRecord(CollectionRecord, tag="zset"):
@@ -189,7 +175,7 @@ class SortedSetRecord(CollectionRecord, tag="zset"):
     def rows_of(value: SortedSet) -> Iterator[tuple[Any, int]]:
         return (((key[SCORE_BYTES:], unpack_score(key)), len(key)) for key, _ in walk(value.order))
 
-    def add_to(self, value: SortedSet, now_ms: int) -> None:
+    def add_to(self, value: SortedSet) -> None:
         for member, score in self.rows:
             _require(not math.isnan(score))
             value.put(member, score)
@@ -272,7 +258,7 @@ class StreamRecord(CollectionRecord, tag="stream"):
                 row = StreamPendingRow(name, owner, pack_id(entry_id), delivered_ms, deliveries)
                 yield row, len(name) + len(owner)
 
-    def add_to(self, value: streams.Stream, now_ms: int) -> None:
+    def add_to(self, value: streams.Stream) -> None:
         for row in self.rows:
             _require(value.exists != isinstance(row, StreamHeaderRow))
             if isinstance(row, StreamHeaderRow):
@@ -351,7 +337,7 @@ def longest_value(record: Record) -> int:
     if isinstance(record, StringRecord):
         return len(record.value)
     if isinstance(record, HashRecord):
-        values = (part for field, value, _ in record.rows for part in (field, value))
+        values = (part for row in record.rows for part in row)
     elif isinstance(record, SortedSetRecord):
         values = (member for member, _ in record.rows)
     elif isinstance(record, StreamRecord):
@@ -405,8 +391,6 @@ def _collection_records(
             yield record, len(record.rows), len(key) + size
             last, size = record, 0
             record = kind(key, expires_ms, total_size, last.before + len(last.rows), [])
-            if kind is HashRecord and (last.volatile or not last.before):
-                record.volatile = all(at_ms for _, _, at_ms in last.rows)
         record.rows.append(row)
         size += row_bytes
     yield record, len(record.rows), len(key) + size
@@ -472,7 +456,7 @@ def _entries(
             skipped += 1
             continue
         value = value.copy()
-        record.add_to(value, now_ms)
+        record.add_to(value)
         if value.exists:
             entries[key] = Entry(value, version, deadline, 0, date)
         elif old is not None:

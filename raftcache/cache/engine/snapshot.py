@@ -45,9 +45,8 @@ Frame kinds and their payloads:
    list of [key hash, ``RefreshLease``]].
 9. Elements of the collections in the next frame of kind 2, 6 or 7, which holds empty strings as
    placeholders: a list of [index, ``collection.Chunk``].
-11. A run of items from the index of hashes with expiring fields (``Cache.expiring``).
-13. The ACL user table (``Cache.users``), if it is not empty.
-14. One ``ops.Stage`` of the effects that are being logged in several entries (``Cache.staged``).
+10. The ACL user table (``Cache.users``), if it is not empty.
+11. One ``ops.Stage`` of the effects that are being logged in several entries (``Cache.staged``).
 
 Later releases must be able to read this version, and any format change requires a new version
 number. Entries are stored as columns so that the per-entry work happens in MessagePack's C code.
@@ -84,12 +83,10 @@ from raftcache.runtime.checksums import crc32
 MAGIC: Final = b"raftcache-snapshot\n"
 VERSION: Final = 1
 HEADER, ENTRIES, GHOSTS, SESSIONS, END, PINNED, TRANSACTIONS, MISSING_KEYS, ELEMENTS = range(1, 10)
-EXPIRING: Final = 11
-USERS: Final = 13
-STAGED: Final = 14
+USERS: Final = 10
+STAGED: Final = 11
 CHUNK_BYTES: Final = 256 * 1024
 
-_FRAME_KEYS: Final = 256
 _FRAME_BYTES: Final = 128 * 1024
 FRAME_ENTRIES: Final = 1024
 _FRAME_SESSIONS: Final = 256
@@ -179,8 +176,6 @@ def write(state: MachineState) -> Iterator[bytes]:
         list(cache.refresh_leases.table.items()),
     )
 
-    expiring = cache.expiring.items.copy()
-
     users, staged = cache.users, [*cache.staged]
 
     def frames() -> Iterator[tuple[int, Any]]:
@@ -188,8 +183,6 @@ def write(state: MachineState) -> Iterator[bytes]:
         for kind in (ENTRIES, PINNED):
             while (columns := frozen.read(kind == PINNED, FRAME_ENTRIES, _FRAME_BYTES))[0]:
                 yield kind, (columns[0], (yield from _elements(columns[1])), *columns[2:])
-        for start in range(0, len(expiring), _FRAME_KEYS):
-            yield EXPIRING, expiring.keys(start, start + _FRAME_KEYS)
         for start in range(0, len(ghosts), FRAME_ENTRIES):
             yield GHOSTS, ghosts[start : start + FRAME_ENTRIES]
         while (columns := sessions.read(False, _FRAME_SESSIONS, _FRAME_BYTES))[0]:
@@ -413,9 +406,6 @@ class SnapshotReader:
         elif kind == ELEMENTS:
             for index, chunk in _decode(payload, list[tuple[int, Chunk]]):
                 self._collections[index] = append_chunk(self._collections.get(index), chunk)
-        elif kind == EXPIRING:
-            items = _decode(payload, list[bytes])
-            self._cache.expiring.items.extend(items, [b""] * len(items))
         elif kind == USERS:
             self._cache.users = _decode(payload, bytes)
         elif kind == STAGED:

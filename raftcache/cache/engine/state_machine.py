@@ -419,8 +419,7 @@ class Machine:
         ``touched``.
 
         If ``first``, the entry's first operation, contains effects, apply it before the cleanup and
-        return its result in a list. The cleanup changes the version of a hash whose fields have
-        expired, so effects on such a hash might otherwise never pass validation.
+        return its result in a list. The cleanup could otherwise invalidate the effects.
         """
         cache = self.cache
         cache.meter, self.postponed = Meter(), 0
@@ -696,22 +695,8 @@ class Machine:
         result = read_entry(cache, entry, max(now_ms, cache.time_ms))
         if result.number and result.ttl_ms <= 0:
             return EXPIRY_PENDING
-        value, unix_ms = entry.value, now_ms + cache.epoch_ms
-        if self._has_pending_member_expiry(entry, now_ms) and value.expired(unix_ms) == len(value):
-            return EXPIRY_PENDING
         cache.table.hits += 1
         return result
-
-    def _has_pending_member_expiry(self, entry: Entry, now_ms: int) -> bool:
-        """Return whether ``entry`` has a hash field whose expiration has not been committed yet.
-
-        Such a field has expired by the current time ``now_ms``, but no applied log entry has a
-        timestamp that late.
-        """
-        value, epoch_ms = entry.value, self.cache.epoch_ms
-        if type(value) is bytes or not 0 < value.next_expiry_ms() <= now_ms + epoch_ms:
-            return False
-        return bool(value.expired(now_ms + epoch_ms) > value.expired(self.time_ms + epoch_ms))
 
     def query(
         self, ops: CommandBatch, now_ms: int, accesses: AccessRecorder | None = None
@@ -813,7 +798,6 @@ class Machine:
                 expiry_pending = True
                 continue
             live[key] = entry
-            expiry_pending = expiry_pending or self._has_pending_member_expiry(entry, now_ms)
             if accesses is not None:
                 accesses.record(table, key)
         result = execute.serve_query(

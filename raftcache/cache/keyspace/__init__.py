@@ -4,7 +4,6 @@
 - ``table``: the entries, indexed by key, by expiration time and by eviction order.
 - ``eviction``: the eviction policies.
 - ``protection``: the key names that are protected from eviction.
-- ``field_expiry``: the index of hashes that have expiring fields.
 - ``refresh_leases``: leases that let one client recompute a value.
 - ``notifications``: keyspace notifications.
 - ``scan``: iteration over all keys.

@@ -21,7 +21,6 @@ from typing import Final, Protocol, cast
 
 from raftcache.cache.command_batch import CommandBatch, Results
 from raftcache.cache.keyspace.eviction import DEFAULT_POLICY, ORDERS, RULES, EvictionScope, Ghosts
-from raftcache.cache.keyspace.field_expiry import FieldExpiryIndex
 from raftcache.cache.keyspace.notifications import Event, notifications_enabled
 from raftcache.cache.keyspace.protection import ProtectedKeys, protected_keys
 from raftcache.cache.keyspace.refresh_leases import RefreshLeases
@@ -51,18 +50,6 @@ PURGES_PER_BATCH: Final = 1024
 
 Cleanup runs before the log entry is applied. Its steps include removing expired entries, and
 evicting entries after the memory budget was reduced.
-"""
-PURGED_MEMBERS: Final = 1024
-"""Maximum number of expired collection members that one log entry removes."""
-_MEMBERS_PER_KEY: Final = 8
-"""Fixed cost of checking one key for expired collection members, measured in members.
-
-It counts toward ``PURGED_MEMBERS``, the limit on members removed per log entry.
-"""
-_BYTES_PER_MEMBER: Final = 16 * 1024
-"""Number of removed bytes that cost as much as removing one expired collection member.
-
-Large members therefore count as several members toward the ``PURGED_MEMBERS`` limit.
 """
 ENTRY_BYTES: Final = 88
 """Memory overhead of an entry beyond its key and value, in bytes.
@@ -128,7 +115,6 @@ class Cache:
         self.index: KeyIndex | None = None
         """The ``SCAN`` index, which exists only while a client is scanning."""
         self.refresh_leases = RefreshLeases()
-        self.expiring = FieldExpiryIndex()
         self.users = b""
         """The encoded ACL user table, in group 0 only.
 
@@ -291,8 +277,6 @@ class Cache:
             self.table.edit(key, new, pinned, space_reserved)
         else:
             self.table.store(key, new, self.is_pinned(key, new), space_reserved)
-            if type(new.value) is not bytes and (at_ms := new.value.next_expiry_ms()):
-                self.expiring.add(self.table, key, at_ms)
 
     def store_all(self, written: dict[bytes, Entry | Edit]) -> None:
         """Store several entries that together fit in the memory budget.
@@ -426,7 +410,6 @@ class Cache:
         self.table.version += 1
         self.table.cleared = self.changes_known_from = self.table.version
         self.table.removals = {}
-        self.expiring = FieldExpiryIndex()
         self.refresh_leases = RefreshLeases()
 
     def _new_table(self, policy: str) -> AnyTable:
@@ -492,38 +475,12 @@ class Cache:
         """
         self.reclaim(PURGES_PER_BATCH)
         self.table.expire(PURGES_PER_BATCH)
-        if self.expiring.items:
-            self._expire_members()
         if self.refresh_leases.table:
             self.refresh_leases.expire(self.time_ms, PURGES_PER_BATCH)
         self.classify(PURGES_PER_BATCH)
         if self.index is not None and self.index.is_stale:
             self.drop_index()
         self.table.evict(PURGES_PER_BATCH)
-
-    def _expire_members(self) -> None:
-        """Remove up to ``PURGED_MEMBERS`` expired members.
-
-        Each affected key gets a new version, and is deleted if it has no members left.
-        """
-        table, remaining, now_ms = self.table, PURGED_MEMBERS, self.time_ms + self.epoch_ms
-        for key, entry in self.expiring.pop_expired(table, now_ms):
-            if entry is not None:
-                rest, count = entry.value.copy(), min(remaining, entry.value.expired(now_ms))
-                rest.expire(count)
-                remaining -= count + (entry.value.size - rest.size) // _BYTES_PER_MEMBER
-                table.version += 1
-                self.emit_events([("hexpired", key)])
-                if rest.exists:
-                    new = Entry(rest, table.version, entry.deadline, entry.flags, entry.date)
-                    self.store(key, new, space_reserved=True)
-                else:
-                    table.remove(key)
-                    self.record_change(key)
-                    self.emit_events([("del", key)])
-            remaining -= _MEMBERS_PER_KEY
-            if remaining <= 0:
-                break
 
     def over_budget(self) -> bool:
         """Return whether memory usage exceeds the budget and an entry can be evicted."""
@@ -550,10 +507,7 @@ class Cache:
         """
         if self.table.unclassified or self.staged or self.over_budget():
             return self.time_ms
-        key_ms, member_ms = self.table.next_deadline(), self.expiring.next_ms()
-        if member_ms is None:
-            return key_ms or None
-        return min(key_ms or member_ms, member_ms - self.epoch_ms)
+        return self.table.next_deadline() or None
 
     def configure(self, settings: Configure) -> None:
         """Apply the memory budget, eviction policy and related limits from ``settings``.

@@ -34,8 +34,6 @@ LEAF_BYTES: Final = 64
 Leaves are exactly sized, and hold 256 to 1,024 bytes or one larger element. A tree is charged one
 leaf per ``LEAF_PART_BYTES``, but at most one per element.
 """
-EXPIRY_INDEX_BYTES: Final = 48
-"""Memory overhead of the expiration index item for a collection with member TTLs."""
 _PATCHED_SPLICES: Final = 1024
 """Number of logged changes that ``Collection.patch`` applies before it lets the event loop run."""
 
@@ -104,22 +102,6 @@ class Collection:
         raise NotImplementedError
 
     @property
-    def has_member_ttls(self) -> bool:
-        """Whether any member has a TTL."""
-        return False
-
-    def next_expiry_ms(self) -> int:
-        """Return the earliest Unix time at which a member expires, or 0 if none does."""
-        return 0
-
-    def expired(self, now_ms: int) -> int:
-        """Return the number of stored members that have expired by the Unix time ``now_ms``."""
-        return 0
-
-    def expire(self, count: int) -> None:
-        """Remove the ``count`` members that expire first."""
-
-    @property
     def parts(self) -> list[Elements]:
         """The ``Elements`` containers that together hold all of the collection's data."""
         return [getattr(self, slot) for slot in self.__slots__]
@@ -131,7 +113,7 @@ class Collection:
         It approximates the memory that the C table allocates, but depends only on the elements of
         the parts. All replicas must compute the same size, or they would evict different entries.
         """
-        size = EXPIRY_INDEX_BYTES if self.has_member_ttls else 0
+        size = 0
         for slot in self.__slots__:
             part = getattr(self, slot)
             if count := len(part):

@@ -173,7 +173,7 @@ static int reply_sum(Call *call, size_t step, int (*each)(Call *, const Span *))
 
 /* -- hashes and sets (``members.MemberMap``) */
 
-enum { SMALL_PART, LARGE_PART, DEADLINES_PART, NUMBERS_PART = DEADLINES_PART };
+enum { SMALL_PART, LARGE_PART, NUMBERS_PART };
 #define SMALL_BYTES knobs.small_bytes
 #define MAX_SMALL_FIELDS knobs.max_small_fields
 #define MAX_SMALL_MEMBERS knobs.max_small_members
@@ -1017,12 +1017,10 @@ static int has_stream_entry(const Call *call)
     return option_count > 0 && call->count > option_count && (call->count - option_count) % 2 == 0;
 }
 
-/* Return whether C can operate on the command's collection. C does not support a hash with field
- * TTLs or a stream whose counters are about to overflow. */
+/* Return whether C can operate on the command's collection. C does not support a stream
+ * whose counters are about to overflow. */
 static int is_supported_value(const Call *call, int type)
 {
-    if (type == HASH_TYPE)
-        return call->parts[DEADLINES_PART]->count == 0;
     if (type != STREAM_TYPE || call->parts[HEADER_PART]->count == 0)
         return 1;
     Span header = element_at(call->parts[HEADER_PART], 0).value;

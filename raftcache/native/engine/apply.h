@@ -293,8 +293,7 @@ static int end_call(Call *call, int ok, Results *results, uint64_t version)
 /* Return whether a string command must fall back to Python because its key holds a collection.
  *
  * C can overwrite or delete a collection. C can also set a collection's TTL, provided that the
- * command is outside a transaction (``standalone``) and no member has its own TTL (see
- * ``Cache.expiring``). */
+ * command is outside a transaction (``standalone``). */
 static int needs_collection_value(Table *table, const CommandBatch *batch, const Record *record, int standalone)
 {
     if (record->code > EXPIRE) {
@@ -307,8 +306,7 @@ static int needs_collection_value(Table *table, const CommandBatch *batch, const
         return 0;
     Entry *entry = find_live(table, span_in(batch, record->key_offset, record->key_bytes));
     return entry != NULL && entry->is_collection
-        && !(standalone && record->code == EXPIRE && record->number && is_packed(entry)
-             && !has_member_ttls(value_storage(entry)));
+        && !(standalone && record->code == EXPIRE && record->number && is_packed(entry));
 }
 
 /* Return whether ``key`` has a refresh lease in ``leases`` (``RefreshLeases.table``). Also returns true on an error. */

@@ -21,7 +21,6 @@ static CollectionType collection_types[TYPE_COUNT];
 #define PART_BYTES 4
 #define LEAF_PART_BYTES 512
 #define LEAF_BYTES 64
-#define EXPIRY_INDEX_BYTES 48
 
 static inline PyObject **slot_in(PyObject *collection, const CollectionType *kind, size_t index)
 {
@@ -120,8 +119,7 @@ static PyObject *collection_splices(PyObject *self, PyObject *origin)
 
 static size_t size_of_collection(PyObject *collection, const CollectionType *kind)
 {
-    int expiring = kind == &collection_types[HASH_TYPE] && part_of(collection, kind, DEADLINES_PART)->tree.count > 0;
-    size_t size = expiring ? EXPIRY_INDEX_BYTES : 0;
+    size_t size = 0;
     for (size_t i = 0; i < kind->slots; i++) {
         const Tree *tree = &part_of(collection, kind, i)->tree;
         size_t stored = tree->bytes + ELEMENT_BYTES * tree->count;
@@ -227,15 +225,6 @@ static int bind_parts(Call *call, const CollectionType *kind, PyObject *collecti
         call->parts[i] = &((Elements *)part)->tree;
     }
     return 1;
-}
-
-/* Return true if it is certain that no member of the collection has a TTL. */
-static int has_no_member_ttls(PyObject *collection)
-{
-    const CollectionType *hash = &collection_types[HASH_TYPE];
-    Call call;
-    return Py_TYPE(collection) != hash->type
-        || (bind_parts(&call, hash, collection) && is_supported_value(&call, HASH_TYPE));
 }
 
 /* Return the specification of the collection command with the lowercase ``name``, or NULL if C does not implement

@@ -78,7 +78,7 @@ static PyObject *patch_collection(const CollectionType *kind, Entry *old, PyObje
             Py_CLEAR(value);
         Py_XDECREF(result);
     }
-    if (value != NULL && !(has_members(value, kind) && has_no_member_ttls(value)))
+    if (value != NULL && !has_members(value, kind))
         Py_CLEAR(value);
     if (value == NULL && PyErr_Occurred() && PyErr_ExceptionMatches(PyExc_ValueError))
         PyErr_Clear();

@@ -156,13 +156,6 @@ static inline int has_packed(Entry *entry, const CollectionType *kind)
     return is_packed(entry) && value_storage(entry)[PACKED_TYPE] == kind - collection_types;
 }
 
-/* Return whether a packed collection has a member with a TTL. */
-static inline int has_member_ttls(const uint8_t *packed)
-{
-    return packed[PACKED_TYPE] == HASH_TYPE
-        && (packed[PACKED_INLINE_PARTS] | packed[PACKED_TREE_PARTS]) >> DEADLINES_PART & 1;
-}
-
 /* Point ``call->parts`` at the trees of the collection in ``entry``, or at empty trees if ``entry`` is NULL. The
  * pointers are valid as long as both ``entry`` and ``view`` are. */
 static void view_parts(Call *call, const CollectionType *kind, Entry *entry, PartsView *view)

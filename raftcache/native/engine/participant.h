@@ -139,8 +139,7 @@ static int stage_prepared(Transaction *transaction, PyObject *pair)
             return 0;
         PyObject *value = PyTuple_GET_ITEM(entry, 0);
         const CollectionType *kind = PyBytes_Check(value) ? NULL : kind_of(value);
-        if ((!PyBytes_Check(value) && (kind == NULL || !has_no_member_ttls(value)))
-            || !as_content(entry, &change->content))
+        if ((!PyBytes_Check(value) && kind == NULL) || !as_content(entry, &change->content))
             return 0;
         change->queue = kind != NULL && kind->queue;
     }

@@ -62,28 +62,15 @@ def test_pages_respect_limits_unless_they_have_one_row() -> None:
     assert [*pages([None] * 3000)] == [encode_page([])] * 2
 
 
-def test_restore_skips_expired_keys_and_fields() -> None:
+def test_restore_skips_expired_keys() -> None:
     source, target = filled(3), Server()
     target.time_ms = 10_000
     store(target, pages_of(source))
-    assert target.call("HKEYS", "hash") == b"*1\r\n$2\r\nf2\r\n"
     assert target.apply(Get(b"string")).ttl_ms == 40_000
     late = Server()
     late.time_ms = 50_000
     store(late, pages_of(source))
     assert b"string" not in contents(late)
-
-
-def test_restored_hash_survives_expiry_of_its_first_fields(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr(records, "PAGE_ROWS", 1)
-    source, target = Server(), Server()
-    source.call("HSET", "hash", "a", 1, "b", 2, "c", 3, "d", 4)
-    source.call("HPEXPIRE", "hash", 10, "FIELDS", 2, "a", "b")
-    target.time_ms += 10
-    assert {*store(target, pages_of(source))} == {(Status.OK, 0)}
-    assert target.call("HKEYS", "hash") == b"*2\r\n$1\r\nc\r\n$1\r\nd\r\n"
 
 
 @pytest.mark.parametrize("key", [b"list", b"set", b"hash", b"zset", b"stream"])

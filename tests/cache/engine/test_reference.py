@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from jepsen_like.reference import ReferenceModel
 from jepsen_like.reference.generator import EntryGenerator
 from jepsen_like.simulation.invariants.evaluations import Evaluations, as_logged
-from jepsen_like.simulation.invariants.state_checker import apply_entry, has_valid_deadline
+from jepsen_like.simulation.invariants.state_checker import apply_entry
 from raftcache.cache import Machine
 from raftcache.cache.ops import (
     Atomic,
@@ -60,7 +60,7 @@ def apply_and_compare(model: ReferenceModel, machine: Machine, command: LogComma
     assert not any(differences), differences
     assert {key: model.read(key) for key in model.entries} == visible(machine)
     assert (model.used, model.version) == (machine.stats.bytes, machine.cache.table.version)
-    assert has_valid_deadline(machine, model.next_deadline_ms())
+    assert machine.next_deadline_ms() == model.next_deadline_ms()
     return results
 
 

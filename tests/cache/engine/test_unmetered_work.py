@@ -1,4 +1,4 @@
-"""Tests of work outside a command's meter: lazy replies, field expiration and string edits."""
+"""Tests of work outside a command's meter: lazy replies and string edits."""
 
 from __future__ import annotations
 
@@ -10,7 +10,6 @@ from raftcache.cache import Machine
 from raftcache.cache.command_batch import CommandBatch, encode_entry
 from raftcache.cache.engine import state_machine
 from raftcache.cache.errors import LimitError
-from raftcache.cache.keyspace import store
 from raftcache.cache.keyspace.table import DEFAULT_TABLE, AnyTable, Table
 from raftcache.cache.ops import (
     POSTPONED,
@@ -41,30 +40,9 @@ def test_lazy_reply_copies_only_what_it_returns(
     name: str, field: bytes, value: bytes, parsed: Any
 ) -> None:
     fields, meter = Hash(), Meter()
-    fields.set(field, value, 0)
+    fields.put(field, value)
     meter.run(encode_reply, COMMANDS_BY_NAME[name].handler(fields, Args(), *parsed))
     assert meter.bytes < 1000
-
-
-@pytest.mark.parametrize("at_ms", [1, 2**40 + 1, 2**48 - 1])
-def test_next_expiration_time_does_not_copy_the_field(at_ms: int) -> None:
-    fields, meter = Hash(), Meter()
-    for field, deadline in ((LONG, at_ms), (b"f", at_ms + 1)):
-        fields.set(field, b"v", 0)
-        fields.set_deadline(field, deadline)
-    assert meter.run(fields.next_expiry_ms) == at_ms
-    assert meter.bytes < 1000
-
-
-def test_log_entry_expires_a_bounded_size_of_fields(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(store, "_BYTES_PER_MEMBER", len(LONG) // store.PURGED_MEMBERS)
-    machine, expire = Machine(), (b"PX", b"1", b"FIELDS", b"1", LONG, b"v")
-    ops = tuple(
-        operation_for(COMMANDS_BY_NAME["hsetex"], (key, *expire)) for key in (b"a", b"b", b"c")
-    )
-    overlay.apply(machine, LogCommand(1, (), ops))
-    machine.apply(LogCommand(9, (), ()))
-    assert len(machine.cache) == 2
 
 
 @pytest.mark.parametrize("table_type", [Table, DEFAULT_TABLE])

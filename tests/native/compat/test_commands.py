@@ -144,9 +144,8 @@ class OperationGenerator:
         random = self.random
         if random.random() < 0.04:
             key, ttl_ms = self.key(random.choice("hlszx")), random.choice((0, 3, 50, 100_000))
-            expiry = call("hpexpire", key, b"%d" % ttl_ms, b"FIELDS", b"1", self.member())
             others = Delete(key), Set(key, b"v", 5), Set(b"%d" % random.randrange(50), bytes(200))
-            return random.choice((Expire(key, ttl_ms), Expire(key, ttl_ms), expiry, *others))
+            return random.choice((Expire(key, ttl_ms), Expire(key, ttl_ms), *others))
         name = random.choice(
             [*NATIVE_COMMANDS, *["hset", "sadd", "rpush", "zadd", "zadd", "xadd"] * 2]
         )

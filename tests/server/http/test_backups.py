@@ -53,8 +53,8 @@ STREAM_HEADER = records.StreamHeaderRow(ID, bytes(16), 1)
         (StringRecord(b"k", 0, VALUE), "value-too-large"),
         (records.ListRecord(b"k", 0, 0, 0, [b"", VALUE]), "value-too-large"),
         (records.SetRecord(b"k", 0, 0, 0, [VALUE]), "value-too-large"),
-        (records.HashRecord(b"k", 0, 0, 0, [(b"f", VALUE, 0)]), "value-too-large"),
-        (records.HashRecord(b"k", 0, 0, 0, [(VALUE, b"", 0)]), "value-too-large"),
+        (records.HashRecord(b"k", 0, 0, 0, [(b"f", VALUE)]), "value-too-large"),
+        (records.HashRecord(b"k", 0, 0, 0, [(VALUE, b"")]), "value-too-large"),
         (records.SortedSetRecord(b"k", 0, 0, 0, [(VALUE, 1.0)]), "value-too-large"),
         (
             records.StreamRecord(

@@ -55,8 +55,7 @@ _SHARED_ARGUMENTS: Final = {
     "hdel hget hmget hexists hstrlen": "<h> f",
     "hincrby hincrbyfloat": "<h> n 1",
     "hlen hgetall hkeys hvals": "<h>",
-    "hexpire hpexpire hexpireat hpexpireat": "<h> 100000 FIELDS 1 f",
-    "hpersist httl hpttl hexpiretime hpexpiretime hgetdel": "<h> FIELDS 1 f",
+    "hgetdel": "<h> FIELDS 1 f",
     "geopos geohash": "<g> m",
     "georadius georadius_ro": "<g> 1 1 100 km",
     "georadiusbymember georadiusbymember_ro": "<g> m 100 km",
@@ -81,7 +80,7 @@ _OTHERS: Final = """
     lset <l> 0 v; linsert <l> BEFORE s v; lrem <l> 0 s; sscan <t> 0; smove <t> <none> m
     zmpop 2 <none> <z> MIN; bzmpop 0.01 2 <none> <z> MIN; zscan <z> 0; zrevrangebylex <z> + -
     zrevrangebyscore <z> 9 0; zrangestore <none> <z> 0 -1; hscan <h> 0; hrandfield <h> 2 WITHVALUES
-    hgetex <h> EX 100 FIELDS 1 f; hsetex <h> EX 100 FIELDS 1 f v; xadd <x> * f v; xlen <x>
+    xadd <x> * f v; xlen <x>
     xtrim <x> MAXLEN 0; xdel <x> 1-1; xsetid <x> 9-9; xrange <x> - +; xrevrange <x> + -
     xread STREAMS <x> <x> 0 0; xread BLOCK 10 STREAMS <x> 0; xreadgroup GROUP g c STREAMS <x> >
     xreadgroup GROUP streams c STREAMS <x> >; xgroup create <x> new 0; xgroup destroy <x> g

@@ -30,7 +30,7 @@ CREATE_COMMANDS: Final = {
     "s": ["SET KEY vSECRET"],
     "n": ["SET KEY SECRET500"],
     "l": ["RPUSH KEY vSECRET s vSECRET"],
-    "h": ["HSET KEY f vSECRET n 1", "HEXPIRE KEY 9000000 FIELDS 1 f"],
+    "h": ["HSET KEY f vSECRET n 1"],
     "t": ["SADD KEY m vSECRET"],
     "z": ["ZADD KEY 1 vSECRET 2 m"],
     "g": ["GEOADD KEY 1 1 m 1.01 1.01 vSECRET"],

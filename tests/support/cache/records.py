@@ -26,7 +26,6 @@ def filled(count: int) -> Server:
     server.call("SADD", "numbers", *numbers)
     server.call("SADD", "set", *(f"m{n}" for n in numbers))
     server.call("HSET", "hash", *(arg for n in numbers for arg in (f"f{n}", n)))
-    server.call("HPEXPIREAT", "hash", EPOCH_MS + 9000, "FIELDS", 2, "f1", "f3")
     server.call("ZADD", "zset", "inf", "top", *(arg for n in numbers for arg in (n / 7, f"z{n}")))
     for number in numbers:
         server.call("XADD", "stream", f"{2**64 - 1}-{number}", "n", number, "n", "")

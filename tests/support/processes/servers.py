@@ -202,7 +202,6 @@ def random_command(rng: random.Random, tag: str) -> Sequence[Any]:
             ("LPOP", key),
             ("HSET", key, n, n),
             ("HDEL", key, n),
-            ("HPEXPIRE", key, 3_600_000, "FIELDS", 1, n),
             ("SADD", key, n),
             ("ZINCRBY", key, 0.1, n),
             ("EXPIRE", key, 3600),
@@ -296,10 +295,7 @@ def _value(command: Execute, key: bytes) -> Any:
             return reply[::2], [*map(float, reply[1::2])]
         case b"hash":
             reply = command("HGETALL", key)
-            names, dates = reply[::2], [-1] * (len(reply) // 2)
-            with contextlib.suppress(redis.ResponseError):
-                dates = command("HPEXPIRETIME", key, "FIELDS", len(names), *names)
-            return dict(zip(names, zip(reply[1::2], dates, strict=True), strict=True))
+            return dict(zip(reply[::2], reply[1::2], strict=True))
         case b"stream":
             stream = _to_dict(command("XINFO", "STREAM", key, "FULL", "COUNT", 0))
             fields = "entries", "last-generated-id", "max-deleted-entry-id", "entries-added"

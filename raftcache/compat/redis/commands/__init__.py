@@ -28,7 +28,7 @@ added to the keys, and returns a plan. Commands such as ``SET`` use this to subm
 that they share with the HTTP and memcached APIs. The commands in ``compat.redis.server`` use it to
 access the connection or the node.
 
-Command families: ``keys``, ``strings``, ``lcs``, ``bitmaps``, ``hashes`` with ``field_expiry``,
+Command families: ``keys``, ``strings``, ``lcs``, ``bitmaps``, ``hashes``,
 ``sets``, ``lists``, ``sorted_sets``, ``streams``, ``geo``, ``hyperloglogs``, ``sort``, ``dump``
 with ``rdb`` (its format), and ``blocking`` (one attempt of each blocking command).
 

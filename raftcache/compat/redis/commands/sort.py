@@ -179,10 +179,10 @@ def _has_patterns(may_store: bool, argv: Sequence[bytes]) -> bool:
     return SortOptions.parse(argv[1:], may_store).has_patterns
 
 
-def _lookup(keys: Keys, now_ms: int, name: bytes, hash_field: bytes) -> bytes | None:
+def _lookup(keys: Keys, name: bytes, hash_field: bytes) -> bytes | None:
     value = keys.lookup(name)
     if hash_field:
-        return value.value(hash_field, now_ms) if type(value) is Hash else None
+        return value.get(hash_field) if type(value) is Hash else None
     if type(value) is not bytes:
         return None
     charge(0, len(value))
@@ -216,7 +216,7 @@ def _lookup(keys: Keys, now_ms: int, name: bytes, hash_field: bytes) -> bytes | 
 )
 def sort(keys: Keys, args: Args) -> Reply:
     options = SortOptions.parse(args[1:], may_store=args.name == "sort")
-    items = options.apply(keys.get(args[0]), args, partial(_lookup, keys, args.now_ms))
+    items = options.apply(keys.get(args[0]), args, partial(_lookup, keys))
     if options.destination is None:
         return items
     keys.store(options.destination, as_list(items))

@@ -25,7 +25,6 @@ from raftcache.compat.redis.migrate.servers import (
     MigrationError,
     RedisServer,
     error_code,
-    is_unknown_command,
 )
 from raftcache.compat.redis.migrate.values import (
     MISSING,
@@ -53,7 +52,6 @@ ELEMENT_COSTS: Final[dict[object, tuple[float, int]]] = {
     "ZADD": (2.25, 16),
     "XADD": (1.125, 8),
     "XCLAIM": (2.25, 8),
-    "HPEXPIREAT": (2.25, 27),
 }
 """Estimated memory of the elements that a command adds to a large collection, including indexes.
 
@@ -232,8 +230,8 @@ class Mirror:
             )
         if self.source.product.startswith("Dragonfly") and not self.source.supports_field_ttls:
             self._notify(
-                "This Dragonfly version does not support HPEXPIRETIME. Hash field TTLs are not"
-                " copied."
+                "This Dragonfly version does not support HPEXPIRETIME. Hash field TTLs cannot be"
+                " detected, so such fields are copied without their TTLs."
             )
 
     async def warn_if_target_too_small(self) -> None:
@@ -509,12 +507,19 @@ class Mirror:
                     self.skipped.pop(key, None)
             new_keys = [x for x in writes if different is None or different[database, x] == MISSING]
             await self._write(database, writes, new_keys)
+            await self._delete_hashes_with_field_ttls(batch)
             self.progress.done += len(batch.names)
             elapsed_s = batch.read_s + time.monotonic() - started
             if not empty and elapsed_s > POLL_INTERVAL_S:
                 cooldown_end = time.monotonic() + COOLDOWN_FACTOR * elapsed_s
                 large = (x for x, found in writes.items() if values.is_large(found))
                 self._cooldowns.update(dict.fromkeys(large, cooldown_end))
+
+    async def _delete_hashes_with_field_ttls(self, batch: KeyBatch) -> None:
+        """Delete earlier copies of these hashes from the target, where no field would expire."""
+        pairs = zip(batch.names, batch.found, strict=True)
+        jobs = [(name, [("UNLINK", name)]) for name, found in pairs if found is values.FIELD_TTLS]
+        await self.target.run(batch.database, jobs)
 
     def _record_source_value(self, key: Key, found: ReadResult) -> None:
         if isinstance(found, RedisValue) and isinstance(found.data, Stream):
@@ -558,9 +563,7 @@ class Mirror:
                 )
             if error_code(error) == "NOPERM" and "command" in str(error):
                 raise MigrationError(f"{self.target.name}: {error}")
-            no_field_ttls = is_unknown_command(error) and "hpexpireat" in str(error).lower()
-            reason = "hash field TTLs are not supported" if no_field_ttls else error
-            self.skipped[database, name] = f"rejected by the target: {reason}"
+            self.skipped[database, name] = f"rejected by the target: {error}"
 
     def _record_write(self, key: Key) -> None:
         """Record that ``key`` was written to the target, and update the progress counters."""

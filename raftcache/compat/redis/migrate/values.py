@@ -42,7 +42,6 @@ class RedisValue(NamedTuple):
     data: Any
     """``bytes``, a ``list``, a ``dict`` keyed by member or field, or a ``Stream``."""
     expires: int | None = None
-    field_expiries: dict[bytes, int] | None = None
 
 
 class Unreadable(NamedTuple):
@@ -52,6 +51,9 @@ class Unreadable(NamedTuple):
 
 
 ReadResult = RedisValue | Unreadable | None
+FIELD_TTLS: Final = Unreadable(
+    "raftcache does not support hash field TTLs; remove them with HPERSIST"
+)
 
 
 @dataclass(slots=True)
@@ -164,7 +166,6 @@ def _read_value(server: RedisServer, key: bytes, kind: Any) -> ValueReader[ReadR
         try:
             if kind is None:
                 (kind,) = yield [("TYPE", key)]
-            field_expiries = None
             if kind == b"string":
                 data, expiry = yield [("GET", key), expiry_command]
                 if _check_reply(data) is None:
@@ -175,15 +176,15 @@ def _read_value(server: RedisServer, key: bytes, kind: Any) -> ValueReader[ReadR
                 data = yield from _COLLECTIONS[kind](server, key)
                 if not data:
                     return None
-                if kind == b"hash" and server.supports_field_ttls:
-                    field_expiries = yield from _read_field_expiries(key, data)
+                if kind == b"hash" and (yield from _has_field_ttls(server, key, data)):
+                    return FIELD_TTLS
                 (expiry,) = yield [expiry_command]
             else:
                 return Unreadable(f"unsupported module type {kind.decode(errors='replace')}")
             if _check_reply(expiry) == -2 or not (data or kind == b"string"):
                 return None
             base_ms = 0 if server.supports_expiretime else server.now_ms()
-            return RedisValue(kind, data, None if expiry < 0 else base_ms + expiry, field_expiries)
+            return RedisValue(kind, data, None if expiry < 0 else base_ms + expiry)
         except ReplyError as error:
             kind, reason = None, str(error)
             if not any(x in reason for x in ("WRONGTYPE", "NOGROUP", "no such key")):
@@ -254,14 +255,12 @@ def _read_sorted_set(server: RedisServer, key: bytes) -> ValueReader[dict[bytes,
             return scores
 
 
-def _read_field_expiries(
-    key: bytes, fields: dict[bytes, bytes]
-) -> ValueReader[dict[bytes, int] | None]:
-    """Return the expiration time of each hash field that has one, or None if none does.
-
-    Fields that have expired in the meantime are removed from ``fields``.
-    """
-    expiries = {}
+def _has_field_ttls(
+    server: RedisServer, key: bytes, fields: dict[bytes, bytes]
+) -> ValueReader[bool]:
+    """Return whether a field has a TTL. Remove the fields that no longer exist from ``fields``."""
+    if not server.supports_field_ttls:
+        return False
     all_names = [*fields]
     for start in range(0, len(all_names), CHUNK_ELEMENTS):
         names = all_names[start : start + CHUNK_ELEMENTS]
@@ -270,8 +269,8 @@ def _read_field_expiries(
             if expiry == -2:
                 del fields[name]
             elif expiry >= 0:
-                expiries[name] = expiry
-    return expiries or None
+                return True
+    return False
 
 
 def _parse_id(text: bytes) -> EntryId:
@@ -357,7 +356,7 @@ def write_commands(key: bytes, value: RedisValue | None, target: RedisServer) ->
     """Return the commands that replace ``key`` with ``value``, or delete it if that is None."""
     if value is None:
         return [("UNLINK", key)]
-    kind, data, expires, field_expiries = value
+    kind, data, expires = value
     if kind == b"string":
         return [("SET", key, data) if expires is None else ("SET", key, data, "PXAT", expires)]
     result: list[Command] = [("UNLINK", key)]
@@ -371,13 +370,6 @@ def write_commands(key: bytes, value: RedisValue | None, target: RedisServer) ->
     else:
         name = "RPUSH" if kind == b"list" else "SADD"
         result += [(name, key, *items) for items in _chunk_args(zip(data))]
-    by_expiry: dict[int, list[bytes]] = {}
-    for field_name, expiry in (field_expiries or {}).items():
-        by_expiry.setdefault(expiry, []).append(field_name)
-    for expiry, names in by_expiry.items():
-        result += [
-            ("HPEXPIREAT", key, expiry, "FIELDS", len(x), *x) for x in _chunk_args(zip(names))
-        ]
     return result if expires is None else [*result, ("PEXPIREAT", key, expires)]
 
 
@@ -448,11 +440,13 @@ def difference(
 ) -> str | None:
     """Describe how the target value differs from the source value, or return None if they match.
 
-    Keys and fields that expire by ``now_ms`` are treated as deleted. Expiration times may differ by
+    Keys that expire by ``now_ms`` are treated as deleted. Expiration times may differ by
     up to ``slack_ms``.
     """
     if source == target:
         return None
+    if target is FIELD_TTLS:
+        return "has field TTLs on the target"
     if isinstance(target, Unreadable):
         return source and f"cannot be read on the target: {target.reason}"
     source, target = _without_expired(source, now_ms), _without_expired(target, now_ms)
@@ -466,8 +460,6 @@ def difference(
         )
     if source.data != target.data:
         return "has a different value on the target"
-    if source.field_expiries != target.field_expiries:
-        return "has different field expiration times on the target"
     if source.expires is None or target.expires is None:
         same_expiry = source.expires == target.expires
     else:
@@ -478,9 +470,4 @@ def difference(
 def _without_expired(value: RedisValue | None, now_ms: int) -> RedisValue | None:
     if value is None or (value.expires is not None and value.expires <= now_ms):
         return None
-    if not value.field_expiries:
-        return value
-    expiries = {name: expiry for name, expiry in value.field_expiries.items() if expiry > now_ms}
-    expired = value.field_expiries.keys() - expiries.keys()
-    fields = {name: text for name, text in value.data.items() if name not in expired}
-    return RedisValue(value.kind, fields, value.expires, expiries or None) if fields else None
+    return value

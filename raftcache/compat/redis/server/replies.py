@@ -36,8 +36,7 @@ from raftcache.compat.redis.commands.rendering import value_or_null as value_or_
 REDIS_VERSION: Final = "7.4.0"
 """The Redis version reported to clients, which use it for feature detection.
 
-For example, redis-py enables client-side caching only from 7.4, the version that also added hash
-field expiration.
+For example, redis-py enables client-side caching only from 7.4.
 """
 
 INTERNAL_ERROR: Final = b"-ERR internal error; see the server log for details\r\n"

@@ -183,7 +183,6 @@ def test_suspended_evaluation_retains_no_timed_out_prepare(stage: Stage) -> None
 def test_log_entry_has_the_unix_time_of_its_evaluation(
     stage: Stage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Otherwise, a hash field that a script found expired could be read again afterward."""
     script = SuspendedScript(stage)
     results, cache = script.start(), leader_of(stage).machine.cache
     epoch_ms = cache.epoch_ms

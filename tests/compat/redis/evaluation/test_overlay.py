@@ -124,10 +124,10 @@ def test_large_read_set_requires_an_unchanged_group(
     assert status_of(machine, entry) is (Status.PRECONDITION_FAILED if change else Status.OK)
 
 
-def test_effects_are_installed_before_fields_expire() -> None:
+def test_effects_are_installed_before_keys_expire() -> None:
     machine = Machine()
-    apply_ops(machine, command("hsetex h PX 5 FIELDS 1 f v"), command("hset h other v"))
-    entry = entry_for(machine, command("hincrby h n 1"), now_ms=1)
+    apply_ops(machine, Set(b"short", b"v", 5), command("hset h other v"))
+    entry = entry_for(machine, Get(b"short"), command("hincrby h n 1"), now_ms=1)
     assert status_of(machine, replace(entry, now_ms=9)) is Status.OK
     assert apply_ops(machine, command("hlen h"), now_ms=9)[0].value == b":2\r\n"
 

@@ -78,12 +78,9 @@ def test_import_copies_live_redis_and_leaves_it_unchanged(
 
 
 @pytest.mark.integration
-def test_export_follows_changes_and_lists_keys_old_redis_rejects(
-    cluster: LocalCluster, other: RedisServer
-) -> None:
+def test_export_follows_changes(cluster: LocalCluster, other: RedisServer) -> None:
     port = port_of(cluster, 1)
     fill(port, large=0)
-    execute(port, "HPEXPIRE", "user", 600_000, "FIELDS", 1, "name", database=7)
     with (
         running(server=valkey.server_program()) as newer,
         CliProcess(cluster, "export", newer.url) as command,
@@ -95,13 +92,8 @@ def test_export_follows_changes_and_lists_keys_old_redis_rejects(
             writer.wait_for_writes()
         assert command.switch_over() == 0
         assert contents(newer.port) == (expected := contents(port))
-    status, output = run(cluster, "export", other.url, "--once")
-    skipped = re.findall(
-        r"^'(.*)'(?: in database (\d+))? was skipped: .*field TTLs are not supported", output, re.M
-    )
-    keys = {(int(database or 0), name.encode()) for name, database in skipped}
-    assert (status, (7, b"user") in keys) == (1, True)
-    assert contents(other.port) == {key: expected[key] for key in expected.keys() - keys}
+    assert run(cluster, "export", other.url, "--once")[0] == 0
+    assert contents(other.port) == expected
 
 
 @pytest.mark.integration
@@ -117,14 +109,7 @@ def test_verification_reports_all_differences_without_overwriting(
         "'numbers' is a set on the source but a string": ("SET", "numbers", 1),
         "'long list' has a different value": ("LSET", "long list", 1234, "x"),
         "'long set' has a different value": ("SREM", "long set", "m1234"),
-        "'long hash' has different field expiration times": (
-            "HEXPIRE",
-            "long hash",
-            999,
-            "FIELDS",
-            1,
-            "f7",
-        ),
+        "'long hash' has a different value": ("HSET", "long hash", "f7", "x"),
         "'scores' has a different value": ("ZADD", "scores", 0.1 + 2e-17, "c"),
         "'jobs' has a different value": ("XACK", "jobs", "workers", "2-1"),
     }
@@ -240,6 +225,30 @@ def test_import_reports_function_libraries(cluster: LocalCluster, other: RedisSe
         skipped = re.findall(r"^library '(.*)' was skipped: .*Redis Functions", output, re.M)
         assert (status, sorted(skipped)) == (1, ["early", "late"])
     assert [*contents(port_of(cluster))] == [(0, b"plain")]
+
+
+@pytest.mark.integration
+def test_import_reports_hashes_with_field_ttls(cluster: LocalCluster) -> None:
+    def check(status: int, output: str) -> None:
+        skipped = re.findall(r"^'(.*)' was skipped: .*hash field TTLs", output, re.M)
+        assert (status, sorted(skipped)) == (1, ["early", "late"])
+        assert [*contents(port_of(cluster))] == [(0, b"persisted")]
+
+    server = valkey.server_program()
+    with running(server=server) as other:
+        for key in ("early", "late", "persisted"):
+            other.execute("HSET", key, *range(3000))
+        for key in ("early", "persisted"):
+            other.execute("HEXPIRE", key, 3600, "FIELDS", 1, 0)
+        with CliProcess(cluster, "import", other.url) as command:
+            command.until(FOLLOWING)
+            assert execute(port_of(cluster), "KEYS", "*") == [b"late"]
+            other.execute("HEXPIRE", "late", 3600, "FIELDS", 1, 0)
+            other.execute("HPERSIST", "persisted", "FIELDS", 1, 0)
+            check(command.switch_over(), command.output)
+        check(*run(cluster, "import", other.url, "--compare"))
+        other.execute("SAVE")
+        check(*run(cluster, "import", other.folder / "dump.rdb", "--replace", "--server", server))
 
 
 @pytest.mark.integration
@@ -392,7 +401,6 @@ def test_import_follows_redis_cluster_during_slot_migration(cluster: LocalCluste
 def test_import_from_valkey_survives_disconnects_and_failover(cluster: LocalCluster) -> None:
     with running(server=valkey.server_program()) as other:
         fill(other.port, large=0)
-        other.execute("HPEXPIRE", "user", 600_000, "FIELDS", 1, "name")
         with CliProcess(cluster, "import", other.url) as command:
             with Writer.at(other.port) as writer:
                 command.until(FOLLOWING)
@@ -419,13 +427,10 @@ def test_import_reports_lag_when_source_hangs(cluster: LocalCluster, other: Redi
 
 
 @pytest.mark.integration
-def test_difference_ignores_expired_keys_and_fields() -> None:
-    string, fields = RedisValue(b"string", b"1", 100), {b"a": b"1", b"b": b"2"}
+def test_difference_ignores_expired_keys() -> None:
+    string = RedisValue(b"string", b"1", 100)
     assert difference(string, None, 100, 0) is difference(None, string, 100, 0) is None
     assert difference(string, None, 99, 0) == "is missing on the target"
-    both, one = RedisValue(b"hash", fields, None, {b"b": 100}), RedisValue(b"hash", {b"a": b"1"})
-    assert difference(both, one, 100, 0) is None
-    assert difference(both, one, 99, 0) == "has a different value on the target"
 
 
 @pytest.mark.integration

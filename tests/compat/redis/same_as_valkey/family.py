@@ -118,26 +118,6 @@ def same_shape(exchange: Exchange) -> bool:
     return shape(exchange.ours) == shape(exchange.theirs)
 
 
-def within(slack: float) -> Comparator:
-    """Return a comparator that lets non-negative numbers differ by ``slack``.
-
-    This is for times, since the servers are queried one after the other.
-    """
-
-    def close(ours: bytes, theirs: bytes) -> bool:
-        try:
-            numbers = float(ours), float(theirs)
-        except ValueError:
-            return False
-        return min(numbers) >= 0 and abs(numbers[0] - numbers[1]) <= slack
-
-    def same(exchange: Exchange) -> bool:
-        pairs = zip(exchange.ours.texts, exchange.theirs.texts, strict=True)
-        return same_shape(exchange) and all(a == b or close(a, b) for a, b in pairs)
-
-    return same
-
-
 class CommandGenerator(NamedTuple):
     """The generator for one command."""
 

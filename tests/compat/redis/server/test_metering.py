@@ -52,7 +52,7 @@ SHORT: Final = range(1, 41)
 FILL: Final[dict[str, list[CommandArgs]]] = {
     "V": [("SET", LONG)],
     "P": [("PFADD", *SHORT)],
-    "H": [("HSET", "f", LONG, *SHORT), ("HEXPIRE", 9999, "FIELDS", 1, 1)],
+    "H": [("HSET", "f", LONG, *SHORT)],
     "L": [("RPUSH", LONG, *SHORT)],
     "S": [("SADD", LONG, *SHORT)],
     "Z": [("ZADD", 0, LONG, *(n for n in SHORT for _ in "sm"))],
@@ -75,11 +75,7 @@ CALLS: Final = """
     SORT L BY *->f LIMIT 40 1 [GET #] STORE D,
     HSET H [f 1], HMSET H [f 1], HSETNX H f 1, HDEL H [f], HINCRBY H f 1, HINCRBYFLOAT H f 1,
     HGET H f, HMGET H [f], HEXISTS H f, HSTRLEN H f, HLEN H, HGETALL H, HKEYS H, HVALS H,
-    HSCAN H 0 COUNT 99, HRANDFIELD H -N WITHVALUES, HEXPIRE H 999 FIELDS N [f],
-    HPEXPIRE H 99999 FIELDS N [f], HEXPIREAT H 9999999999 FIELDS N [f],
-    HPEXPIREAT H 9999999999999 FIELDS N [f], HPERSIST H FIELDS N [f], HTTL H FIELDS N [f],
-    HPTTL H FIELDS N [f], HEXPIRETIME H FIELDS N [f], HPEXPIRETIME H FIELDS N [f],
-    HGETDEL H FIELDS N [f], HGETEX H FIELDS N [f], HSETEX H FXX FIELDS N [f 1],
+    HSCAN H 0 COUNT 99, HRANDFIELD H -N WITHVALUES, HGETDEL H FIELDS N [f],
     LPUSH L [1], RPUSH L [1], LPUSHX L [1], RPUSHX L [1], LPOP L, RPOP L N, LMPOP N [L] LEFT,
     LMOVE L L LEFT LEFT, RPOPLPUSH L D, LLEN L, LINDEX L 0, LSET L 0 1, LRANGE L 0 -1, LTRIM L 0 9,
     LINSERT L AFTER 9 1, LREM L 0 1, LPOS L 9 [COUNT 0], BLPOP [L] 0.01, BRPOP [L] 0.01,
@@ -276,7 +272,7 @@ async def test_pipeline_with_large_replies_completes_in_order(
     monkeypatch.setattr(Router, "_note_progress", record_progress)
     await probe.wire.pipeline(("HSET", "{b}H", "f", LONG), ("RPUSH", "{a}l", LONG))
     round_ = [
-        *(ROTATE, ("HGETEX", "{a}fullH", "FIELDS", 1, "f"), ("HGET", "{b}H", "f")),
+        *(ROTATE, ("HMGET", "{a}fullH", "f"), ("HGET", "{b}H", "f")),
         *(("INCR", "{a}n"), ("RPUSH", "{a}k", 1), ("INCR", "{c}n"), ("GET", "{a}n")),
         *(("MULTI",), ("INCR", "{a}m"), ("EXEC",)),
     ]

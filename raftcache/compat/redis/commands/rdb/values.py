@@ -13,7 +13,6 @@ from math import isnan
 from typing import Final
 
 from raftcache.cache.errors import RedisError
-from raftcache.cache.ops import INT64_MAX
 from raftcache.cache.types.btree import walk_keys
 from raftcache.cache.types.collection import Collection
 from raftcache.cache.types.runs import append_in_runs, paced, runs
@@ -33,14 +32,15 @@ from raftcache.compat.redis.commands.sets import Set
 from raftcache.compat.redis.commands.sorted_sets import SortedSet
 from raftcache.compat.redis.commands.streams.stream import Stream
 
-LIST, SET, HASH, SORTED_SET, EXPIRING_HASH = 1, 2, 4, 5, 22
+LIST, SET, HASH, SORTED_SET = 1, 2, 4, 5
 """The RDB types that raftcache writes."""
 VALKEY_VERSION: Final = 80
 """The RDB version of Valkey 9. Valkey and Redis assign different meanings to type numbers from 22
-(``EXPIRING_HASH``) up.
+up.
 """
+_VALKEY_FIELD_TTL_TYPES: Final = (22,)
+_REDIS_FIELD_TTL_TYPES: Final = (22, 23, 24, 25)
 _DOUBLE: Final = struct.Struct("<d")
-_TIME: Final = struct.Struct("<q")
 _PLAIN_NODE: Final = 1
 """Type of a quicklist node that holds a single large element."""
 
@@ -66,14 +66,8 @@ def _encode(value: Collection) -> tuple[int, int, bytes]:
         case SortedSet():
             scored = value.scored(reverse=True)  # the order that Redis loads fastest
             return SORTED_SET, 8, with_count(string(m) + _DOUBLE.pack(score) for m, score in scored)
-        case Hash() if not value.deadlines:
-            return HASH, 6, with_count(map(string, chain.from_iterable(value.items())))
         case Hash():
-            fields = (
-                string(field) + string(text) + _TIME.pack(value.deadline(field) or -1)
-                for field, text in value.items()
-            )
-            return EXPIRING_HASH, VALKEY_VERSION, with_count(fields)
+            return HASH, 6, with_count(map(string, chain.from_iterable(value.items())))
     assert isinstance(value, Stream)
     return streams.WITH_COUNTS, streams.VERSION, streams.encode_stream(value)
 
@@ -84,8 +78,13 @@ def read_collection(reader: PayloadReader) -> Collection:
     Raises:
         RedisError: The payload is corrupt or too large, or its type is not supported.
     """
-    vendor_readers = _VALKEY_READERS if reader.version >= VALKEY_VERSION else _REDIS_READERS
-    read = _READERS.get(reader.format) or vendor_readers.get(reader.format)
+    valkey = reader.version >= VALKEY_VERSION
+    if reader.format in (_VALKEY_FIELD_TTL_TYPES if valkey else _REDIS_FIELD_TTL_TYPES):
+        raise RedisError(
+            "ERR cannot restore the hash: raftcache does not support hash field TTLs; copy its"
+            " fields with HGETALL and HSET"
+        )
+    read = (_READERS if valkey else _REDIS_READERS).get(reader.format)
     if read is None:
         raise RedisError(f"{BAD_FORMAT}: RDB type {reader.format} is not supported")
     try:
@@ -151,37 +150,6 @@ def _make_hash(strings: Sequence[bytes]) -> Hash:
     return collection
 
 
-def _make_expiring_hash(fields: Sequence[tuple[bytes, bytes, int]]) -> Hash:
-    """Build a hash from tuples of field, value and expiration time, which is 0 without a TTL."""
-    collection = _make_hash([text for field in paced(fields) for text in field[:2]])
-    for field, _, deadline in fields:
-        require(0 <= deadline <= INT64_MAX)
-        collection.set_deadline(field, deadline)
-    return collection
-
-
-def _read_valkey_hash(reader: PayloadReader) -> Hash:
-    fields = [(reader.string(), reader.string(), reader.time()) for _ in _read_count(reader, 3)]
-    return _make_expiring_hash(
-        [(name, text, 0 if at_ms == -1 else at_ms or 1) for name, text, at_ms in paced(fields)]
-    )
-
-
-def _read_redis_hash(reader: PayloadReader) -> Hash:
-    base_ms = reader.time() - 1
-    fields = [(reader.length(), reader.string(), reader.string()) for _ in _read_count(reader, 3)]
-    return _make_expiring_hash(
-        [(name, text, delta and base_ms + delta) for delta, name, text in paced(fields)]
-    )
-
-
-def _read_redis_listpack_hash(reader: PayloadReader) -> Hash:
-    reader.time()  # skip the earliest expiration time
-    strings = read_listpack(reader)
-    deadlines = (int(text[:32]) for text in strings[2::3])
-    return _make_expiring_hash(list(zip(strings[::3], strings[1::3], deadlines, strict=True)))
-
-
 _READERS: Final[dict[int, Callable[[PayloadReader], Collection]]] = {
     LIST: lambda reader: _make_list(_read_strings(reader)),
     SET: lambda reader: _make_set(_read_strings(reader)),
@@ -202,9 +170,6 @@ _READERS: Final[dict[int, Callable[[PayloadReader], Collection]]] = {
     **dict.fromkeys((streams.OLDEST, streams.WITH_COUNTS, streams.WITH_ACTIVITY), streams.read),
 }
 """The reader for each of Redis's ``RDB_TYPE_*`` constants."""
-_VALKEY_READERS: Final = {EXPIRING_HASH: _read_valkey_hash}
-_REDIS_READERS: Final[dict[int, Callable[[PayloadReader], Collection]]] = {
-    24: _read_redis_hash,
-    25: _read_redis_listpack_hash,
-    **dict.fromkeys((streams.WITH_PRODUCERS, streams.WITH_RELEASED), streams.read),
-}
+_REDIS_READERS: Final = _READERS | dict.fromkeys(
+    (streams.WITH_PRODUCERS, streams.WITH_RELEASED), streams.read
+)

@@ -92,3 +92,9 @@ family.generates("hscan", same=same_iteration(2))(scan)
 @family.generates("hrandfield", same=equivalent_sample("HGETALL"))
 def hrandfield(draw: Draw) -> Arguments:
     return [*random_count(draw), *draw.maybe("WITHVALUES")]
+
+
+@family.generates("hgetdel")
+def hgetdel(draw: Draw) -> Arguments:
+    names = draw.some(draw.member)
+    return [draw.key(), "FIELDS", len(names), *names]

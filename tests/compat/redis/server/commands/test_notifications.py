@@ -74,15 +74,6 @@ def test_eviction_sends_notification(native: bool) -> None:
     assert events(stage, client) == [b"k0 evicted", b"k1 evicted", b"k2 evicted"]
 
 
-def test_field_expiration_sends_hexpired_and_del() -> None:
-    stage = Stage(durable=False, size=1, notify_keyspace_events="KA")
-    client = subscribe(stage, "n1")
-    Client(stage, "n1").pipeline(
-        ("HSET", "h", "a", "1"), ("HPEXPIRE", "h", "50", "FIELDS", "1", "a")
-    )
-    assert events(stage, client) == [b"h hset", b"h hexpire", b"h hexpired", b"h del"]
-
-
 def test_notifications_arrive_once_across_failover() -> None:
     stage = Stage(durable=False, groups=1, notify_keyspace_events="KA")
     leader, node = stage.leader(0), stage.followers(0)[0]

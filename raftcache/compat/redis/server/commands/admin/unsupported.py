@@ -23,6 +23,8 @@ UNSUPPORTED_REASONS: Final = {
         "raftcache manages replication automatically": "replicaof slaveof failover"
         " psync sync replconf migrate restore-asking",
         "raftcache does not support Redis Functions; use EVAL": "function fcall fcall_ro",
+        "raftcache does not support hash field TTLs; use separate keys with TTLs": "hexpire"
+        " hpexpire hexpireat hpexpireat httl hpttl hexpiretime hpexpiretime hpersist hgetex hsetex",
         "not supported by raftcache": "debug lolwut pfdebug pfselftest",
     }.items()
     for name in names.split()

@@ -121,14 +121,8 @@ def contents(call: CommandRunner) -> object:
             args = call("ZRANGE", "k", 0, -1, "WITHSCORES").texts
             return args[::2], [*map(float, args[1::2])]
         case b"hash":
-            args, times = (
-                call("HGETALL", "k").texts,
-                call("HPEXPIRETIME", "k", "FIELDS", 2, "a", "b"),
-            )
-            deadlines = (
-                [] if times.is_error else [int(at_ms) for at_ms in times.texts if int(at_ms) > 0]
-            )
-            return dict(zip(args[::2], args[1::2], strict=True)), deadlines
+            args = call("HGETALL", "k").texts
+            return dict(zip(args[::2], args[1::2], strict=True))
     groups = [group.texts[:8] for group in call("XINFO", "GROUPS", "k").items]
     pending = [each.texts for each in call("XPENDING", "k", "g", "-", "+", 100).items]
     info = call("XINFO", "STREAM", "k").texts
@@ -152,13 +146,11 @@ def reference(request: pytest.FixtureRequest) -> Iterator[Valkey]:
         yield server
 
 
-@pytest.mark.parametrize("name", VALUES)
+@pytest.mark.parametrize("name", [name for name in VALUES if not name.startswith("expiring")])
 def test_dump_round_trips_with_real_server(
     name: str, reference: Valkey, node: CommandRunner
 ) -> None:
-    if not store_value(reference.send, name):
-        assert name.startswith("expiring"), "only field TTLs may be unsupported (before Redis 7.4)"
-        return
+    assert store_value(reference.send, name)
     before, info = contents(reference.send), reference.send("XINFO", "GROUPS", "k")
     for source, target in ((reference.send, node), (node, reference.send)):
         assert target("RESTORE", "k", 0, source("DUMP", "k").text, "REPLACE").text == b"OK"
@@ -190,8 +182,23 @@ def recorded() -> list[tuple[str, str, bytes]]:
     return [(v, name, bytes.fromhex(dump)) for v in servers for name, dump in servers[v].items()]
 
 
+def test_restore_rejects_hashes_with_field_ttls(node: CommandRunner) -> None:
+    dumps = [dump for _, name, dump in recorded() if name.startswith("expiring")]
+    with run_server() as valkey:
+        assert store_value(valkey.send, "expiring hash")
+        dumps.append(valkey.send("DUMP", "k").texts[0])
+    assert {dump[0] for dump in dumps} == {22, 24, 25}
+    dumps += with_footer(bytes([22]), 12), with_footer(bytes([23]), 12)  # Redis 7.4 RC
+    node("SET", "k", "old")
+    for dump in dumps:
+        assert b"not support hash field TTLs" in node("RESTORE", "k", 0, dump, "REPLACE").texts[0]
+    assert node("GET", "k").text == b"old"
+
+
 def test_restore_accepts_dumps_of_other_versions(node: CommandRunner) -> None:
     for version, name, dump in recorded():
+        if name.startswith("expiring"):
+            continue
         assert store_value(node, name)
         expected = contents(node)
         assert node("RESTORE", "k", 0, dump, "REPLACE").text == b"OK", (version, name)
