@@ -50,9 +50,10 @@ from raftcache.cluster.messages import (
 from raftcache.cluster.metadata.clock import ClusterClock
 from raftcache.cluster.metadata.users import UserStore, UserStoreDependencies
 from raftcache.cluster.overview import OverviewCollector
+from raftcache.cluster.replica.interfaces import ReplicaOptions
 from raftcache.cluster.replica.manager import ReplicaManager
 from raftcache.cluster.replica.near_holders import NearHolders
-from raftcache.cluster.replica.replica import Replica, ReplicaOptions
+from raftcache.cluster.replica.replica import Replica
 from raftcache.cluster.replica.reserve import MemoryReserve
 from raftcache.cluster.replica.touches import TokenBucket
 from raftcache.cluster.routing.exactly_once import ExactlyOnce
@@ -555,7 +556,7 @@ class Node:
         self.dispatcher.emit(NodeEvent.PEER_UP, node)
         for replica in self.replica_manager.replicas.values():
             replica.raft.on_up(node)
-            replica.on_peer_connected()
+            replica.proposer.on_peer_connected()
 
     def on_down(self, node: str) -> None:
         """Notify all components that ``node`` has disconnected."""

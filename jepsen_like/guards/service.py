@@ -17,7 +17,7 @@ from raftcache.cache.keyspace.store import Cache
 from raftcache.cache.keyspace.table import Entry
 from raftcache.cluster.batches import Batch
 from raftcache.cluster.metadata.clock import ClusterClock
-from raftcache.cluster.replica.replica import Replica
+from raftcache.cluster.replica.proposer import Proposer
 from raftcache.compat.redis.server.connection import Connection
 from raftcache.raft import messages as wire
 from raftcache.raft.clock import GroupClock
@@ -79,7 +79,7 @@ def _always_evictable(self: Cache, key: bytes, entry: Entry) -> bool:
     return False
 
 
-def _keep_expired_batches(self: Replica, batches: list[Batch]) -> list[Batch]:
+def _keep_expired_batches(self: Proposer, batches: list[Batch]) -> list[Batch]:
     return batches
 
 
@@ -214,7 +214,7 @@ GUARDS: Final = (
         (),
         (10,),
         "a write blocked on a locked key is applied after it was reported as not applied",
-        ((Replica, "_drop_abandoned", _keep_expired_batches),),
+        ((Proposer, "_drop_abandoned", _keep_expired_batches),),
     ),
     Guard(
         "pause-disconnect",

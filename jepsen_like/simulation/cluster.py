@@ -35,7 +35,9 @@ from raftcache.cache.ops import Decide, QueryVote, Result, Status
 from raftcache.cluster.batches import Batch
 from raftcache.cluster.messages import BatchKind, Demand, Forward, ForwardReply
 from raftcache.cluster.placement import place_groups
-from raftcache.cluster.replica.replica import Replica, ReplicaOptions
+from raftcache.cluster.replica.interfaces import ReplicaHost, ReplicaOptions
+from raftcache.cluster.replica.reader import Reader
+from raftcache.cluster.replica.replica import Replica
 from raftcache.compat.install import install
 from raftcache.config import Member, Settings
 from raftcache.node import Node
@@ -250,6 +252,10 @@ class SimReplica(Replica):
     node: SimNode
     observer: Observer
 
+    def __init__(self, group: int, host: ReplicaHost, log: Log, options: ReplicaOptions) -> None:
+        super().__init__(group, host, log, options)
+        self.reader.serve = self._serve_read  # type: ignore[method-assign]
+
     def claim_memory(self, size: int) -> None:
         """Make the group report at least ``size`` bytes of non-evictable data to the controller.
 
@@ -274,11 +280,11 @@ class SimReplica(Replica):
         if self.raft.fail_stop.stop or self.applying:
             error = AssertionError("a stopped replica or a partly applied entry served a read")
             with patch.object(self.machine, "query", side_effect=error):
-                super()._serve_read(batch, now_ms)
+                Reader.serve(self.reader, batch, now_ms)
             return
         if not self.raft.closed:
             self.observer.on_serve_read(self.node, self.id, batch)
-        super()._serve_read(batch, now_ms)
+        Reader.serve(self.reader, batch, now_ms)
 
     def advance(self, data: bytes | memoryview, decoded: list[CommandBatch] | None) -> bool:
         if self.applying:

@@ -23,7 +23,7 @@ from typing import Final
 
 from jepsen_like.simulation.marks import is_within
 from raftcache.cache.engine import staging
-from raftcache.cluster.replica import replica
+from raftcache.cluster.replica import proposer
 from raftcache.compat.redis.evaluation import evaluator as evaluation
 from raftcache.native import core
 
@@ -85,13 +85,9 @@ KNOBS: Final[dict[str, dict[str, float]]] = {
         "MAX_HELD_BYTES": 10,
         "MAX_HOLD_S": 0.005,
     },
-    "cluster.replica.replica": {
-        "APPLY_STEP_S": 0,
-        "MAX_ENTRY_BYTES": 200,
-        "FREED_PER_TIMER": 64,
-        "MAX_ENTRY_WORK": 8_192,
-        "MAX_TICK_READ_WORK": 1,
-    },
+    "cluster.replica.replica": {"APPLY_STEP_S": 0, "FREED_PER_TIMER": 64},
+    "cluster.replica.proposer": {"MAX_ENTRY_BYTES": 200, "MAX_ENTRY_WORK": 8_192},
+    "cluster.replica.reader": {"MAX_TICK_READ_WORK": 1},
     "cluster.overview": {"STEP_S": 0.5},
     "cluster.replica.lock_table": {"LARGE_BATCH_OPERATIONS": 2},
     "cluster.replica.near_leases": {"IDLE_LEASES": 2, "MAX_REVOKED_BYTES": 150, "MAX_WAIT_S": 0.02},
@@ -246,8 +242,8 @@ up to about 16 elements.
 THROUGHPUT_KNOBS: Final = {
     (module, limit): getattr(module, limit)
     for module, limit in (
-        (replica, "MAX_ENTRY_WORK"),
-        (replica, "MAX_ENTRY_BYTES"),
+        (proposer, "MAX_ENTRY_WORK"),
+        (proposer, "MAX_ENTRY_BYTES"),
         (evaluation, "MAX_EVALUATION_OPERATIONS"),
         (staging, "STAGE_BYTES"),
         (staging, "STAGE_ITEMS"),

@@ -30,7 +30,7 @@ GATHER, DISPATCH, PROPOSE, SEND, WRITE, APPLY = range(6)
 
 - ``GATHER``: ``server.net.fastpath`` collects a listener's commands into batches.
 - ``DISPATCH``: ``cluster.routing.router`` routes batches to replicas and other nodes.
-- ``PROPOSE``: ``cluster.replica.replica`` turns write batches into a log entry.
+- ``PROPOSE``: ``cluster.replica.proposer`` turns write batches into a log entry.
 - ``SEND``: ``raft.transport.peers`` sends messages to other nodes.
 - ``WRITE``: ``storage.wal`` writes the WAL to disk. This follows ``SEND``, because replication
   takes longer than the local write and should start first.

@@ -17,7 +17,7 @@ from raftcache.cluster.batches import (
     ClientRequest,
 )
 from raftcache.cluster.messages import BatchKind
-from raftcache.cluster.replica.replica import MAX_ENTRY_BYTES, MIXED_ENTRY_FACTOR
+from raftcache.cluster.replica.proposer import MAX_ENTRY_BYTES, MIXED_ENTRY_FACTOR
 from tests.support.cluster.stage import Stage
 from tests.support.cluster.writes import entries, fill
 

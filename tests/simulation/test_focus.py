@@ -12,7 +12,7 @@ from jepsen_like.simulation import command, knobs
 from jepsen_like.simulation.focus import CYCLE, FOCUSES, TESTERS, TOPICS
 from jepsen_like.simulation.options import DISASTERS, options_for_seed
 from jepsen_like.simulation.run import generate_faults
-from raftcache.cluster.replica import replica
+from raftcache.cluster.replica import proposer
 from tests.support.jepsen.simulator import parse_options
 
 
@@ -57,8 +57,8 @@ def test_focus_flag_selects_testers_and_cluster() -> None:
 
 
 def test_throughput_limits_can_be_restored_during_a_run() -> None:
-    production = replica.MAX_ENTRY_WORK
+    production = proposer.MAX_ENTRY_WORK
     with knobs.randomized_knobs(1, 1.0):
-        assert production > replica.MAX_ENTRY_WORK
+        assert production > proposer.MAX_ENTRY_WORK
         knobs.restore_throughput()
-        assert production == replica.MAX_ENTRY_WORK
+        assert production == proposer.MAX_ENTRY_WORK

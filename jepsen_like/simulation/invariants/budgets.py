@@ -21,7 +21,7 @@ from raftcache.cache.engine import snapshot
 from raftcache.cache.engine.cost import ENTRY_WORK
 from raftcache.cache.keyspace import scan
 from raftcache.cache.ops import LogCommand
-from raftcache.cluster.replica import replica, scans
+from raftcache.cluster.replica import proposer, replica, scans
 from raftcache.compat.redis.server import connection
 from raftcache.raft import group as raft_group
 from raftcache.server.net import output_buffer
@@ -113,7 +113,7 @@ class BudgetChecker:
         it cannot be split.
         """
         copied = sum(size for size in model.grown if size > NUMBER_BYTES)
-        work, limit = ENTRY_WORK * len(model.stored) + copied, replica.MAX_ENTRY_WORK
+        work, limit = ENTRY_WORK * len(model.stored) + copied, proposer.MAX_ENTRY_WORK
         if work > limit and (count := len(command.ops)) > 1:
             self._report(
                 "work",

@@ -73,7 +73,7 @@ class SimBackupWorkload(BackupWorkload):
         for group, epochs in enumerate(self._epochs if name == "group paused for backup" else ()):
             for node, replica in self._cluster.replicas(group):
                 if node.process is self._cluster.scheduler.current:
-                    epochs.add(replica.epoch_ms)
+                    epochs.add(replica.proposer.epoch_ms)
 
     def _extra_writes(self, rng: random.Random, account: str) -> list[dict[str, object]]:
         # Transfers are often prepared during a backup, so they also create and delete keys.

@@ -45,7 +45,7 @@ class FrozenGroup:
         machine, log = replica.machine, replica.raft.log
         self.position = log.term, log.last_index
         self._rows = rows_in(machine.cache.table.freeze())
-        self._time_ms, self._epoch_ms = machine.time_ms, replica.epoch_ms
+        self._time_ms, self._epoch_ms = machine.time_ms, replica.proposer.epoch_ms
         self._prepared = dict(machine.participant.prepared)
         self._pages: Iterator[bytes] = iter(())
         self._number = -1
@@ -118,7 +118,7 @@ class BackupState:
     def resume(self, group: int) -> None:
         """Resume writes to ``group`` if this backup still pauses them."""
         if (replica := self.paused.pop(group, None)) is not None:
-            replica.resume()
+            replica.proposer.resume()
 
 
 class FrozenGroups:
@@ -195,7 +195,7 @@ class FrozenGroups:
             held = self.held.setdefault(request.backup, BackupState())
             held.expires_at = self._runtime.now() + self._limits.backup_timeout
             if request.group not in held.paused:
-                replica.pause()
+                replica.proposer.pause()
                 held.paused[request.group] = replica
             self._runtime.call_later(request.pause_ms / 1000, held.resume, request.group)
             self._freeze(held, request, respond)

@@ -1,7 +1,9 @@
 """The replicas on this node.
 
 - ``manager``: creates and deletes replicas.
-- ``replica``: proposes batches as log entries, applies them, and serves reads.
+- ``replica``: dispatches batches and applies log entries. ``proposer``: turns writes into log
+  entries. ``reader``: serves reads. ``settings_writer``: updates the replicated settings.
+  ``interfaces``: what these components share.
 - ``reserve``: limits the memory of the logs and of the values that snapshots retain.
 - ``evaluator``: the interface for Redis commands and scripts, whose effects the leader logs.
 - ``lock_table``: requests that wait for keys locked by a cross-group transaction.

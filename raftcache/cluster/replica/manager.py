@@ -23,7 +23,8 @@ from raftcache.cache.types.btree import free_dropped
 from raftcache.cluster.dispatch import NodeEvent, handles
 from raftcache.cluster.messages import GroupReport, Touches
 from raftcache.cluster.replica.evaluator import Evaluator
-from raftcache.cluster.replica.replica import FREED_PER_TIMER, Replica, ReplicaHost
+from raftcache.cluster.replica.interfaces import ReplicaHost
+from raftcache.cluster.replica.replica import FREED_PER_TIMER, Replica
 from raftcache.raft import messages as wire
 from raftcache.raft.recovery import reply_without_replica
 from raftcache.runtime.buggify import mark
@@ -152,7 +153,7 @@ class ReplicaManager:
     @handles(Touches)
     def on_touches(self, node: str, message: Touches) -> None:
         if message.group in self._owner.replicas:
-            self.replicas[message.group].touch(message.keys)
+            self.replicas[message.group].reader.touch(message.keys)
 
     def skip_entry(self, group: int, index: int, *, keep_partial: bool, force: bool) -> None:
         """Call ``FailStop.propose_skip`` on the replica of ``group``, or raise ``ValueError``."""

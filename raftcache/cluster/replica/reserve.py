@@ -210,7 +210,7 @@ class MemoryReserve:
                 throttled = delay and behind and raft.log.memory > large
             if throttled:
                 mark("writes throttled to limit log and snapshot memory")
-            replica.throttle(throttled)
+            replica.proposer.throttle(throttled)
 
     def _warn_slow_snapshot(self, group: int, now: float) -> None:
         # A leadership transfer does not help. If another replica is throttled too, the new leader

@@ -167,7 +167,7 @@ def test_idle_cluster_logs_nothing() -> None:
 
 def test_writes_wait_only_once_for_an_unreachable_controller() -> None:
     stage = start(groups=2)
-    stage.node(stage.leader(0)).replicas[0].pause()
+    stage.node(stage.leader(0)).replicas[0].proposer.pause()
     key, value = stage.key_of(1), bytes(CAPACITY // 2 - 1000)
     stage.set(stage.key_of(1, 1), bytes(2000))
     waits = []

@@ -102,7 +102,7 @@ def test_scan_misses_no_key_during_policy_change(
     batch = Batch(GROUP, BatchKind.SCAN, lambda batch, outcome, results: replies.extend(results))
     batch.ops.extend([Scan(0, 100)])
     other = replace(replica.machine.settings, policy="cache-lfu")
-    node.process.call_soon(replica._scans.serve, batch)
+    node.process.call_soon(replica.reader.scans.serve, batch)
     node.process.call_soon(replica.machine.cache.configure, other)
     node.process.call_soon(replica.machine.cache.expire_some)  # as before the next log entry
     stage.until(lambda: bool(replies))
@@ -122,7 +122,7 @@ def test_scan_misses_no_key_when_index_is_dropped(
     batch.ops.extend([Scan(0, 100)])
     with monkeypatch.context() as busy:
         busy.setattr(node.runtime.tick, "defer", lambda work, **_: waiting.append(work))
-        node.process.call_soon(replica._scans.serve, batch)
+        node.process.call_soon(replica.reader.scans.serve, batch)
         stage.until(lambda: bool(waiting))
     replica.machine.cache.drop_index()
     replica.machine.cache.expire_some()
@@ -150,6 +150,6 @@ def test_closed_replica_cancels_index_timer(stage: Stage, monkeypatch: pytest.Mo
     monkeypatch.setattr(Scans, "_expire_index", lambda self: expired.append(self))
     stage.scan(GROUP)
     stage.scan(GROUP + 1)
-    stage.node(stage.leader(GROUP)).replicas[GROUP]._scans.close()
+    stage.node(stage.leader(GROUP)).replicas[GROUP].reader.scans.close()
     stage.wait(2.0)
     assert [each.closed for each in expired] == [False]

@@ -12,7 +12,7 @@ from raftcache.cache.engine.fiber import wait
 from raftcache.cache.ops import Atomic, Eval, Get, Prepare, Result, Set, Status
 from raftcache.cache.types import runs
 from raftcache.cluster.batches import ExtensibleDeadline
-from raftcache.cluster.replica import replica
+from raftcache.cluster.replica import proposer, replica
 from raftcache.compat.redis.evaluation.overlay import Overlay
 from tests.support.cache.overlay import call
 from tests.support.cluster.stage import Stage
@@ -122,17 +122,17 @@ def test_staging_extends_timeouts_only_while_stages_are_stored(
     stage: Stage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     key, leader = stage.key_of(0), stage.leader(0)
-    node, propose = stage.node(leader), replica.Replica.propose_stage
+    node, propose = stage.node(leader), proposer.Proposer.propose_stage
 
-    def propose_slowly(self: replica.Replica, *args: Any) -> None:
+    def propose_slowly(self: proposer.Proposer, *args: Any) -> None:
         node.runtime.call_later(0.15, propose, self, *args)
 
-    monkeypatch.setattr(replica.Replica, "propose_stage", propose_slowly)
+    monkeypatch.setattr(proposer.Proposer, "propose_stage", propose_slowly)
     results = submit(stage, leader, call("sadd", key, *MEMBERS), ExtensibleDeadline)
     assert stage.until(lambda: bool(results), 60) > 2
     assert results[0].value == b":100\r\n"
 
-    monkeypatch.setattr(replica.Replica, "propose_stage", lambda *_: None)
+    monkeypatch.setattr(proposer.Proposer, "propose_stage", lambda *_: None)
     results = submit(stage, leader, call("sadd", stage.key_of(0, 1), *MEMBERS), ExtensibleDeadline)
     stage.until(lambda: bool(results), 2.2)
     assert results[0].status in (Status.UNAVAILABLE, Status.UNKNOWN)

@@ -10,7 +10,7 @@ import pytest
 from raftcache.cache.engine import state_machine
 from raftcache.cache.ops import PIPELINE_FULL, Get, Incr, Result, Status
 from raftcache.cluster.batches import final_deadline
-from raftcache.cluster.replica import replica
+from raftcache.cluster.replica import proposer
 from raftcache.compat.redis.evaluation import evaluator as evaluation
 from raftcache.compat.redis.evaluation import large_replies
 from tests.support.cache.overlay import call
@@ -103,6 +103,6 @@ def test_long_reads_between_writes_are_spread_over_log_entries(
     run(stage, leader, [call("hset", key, b"f", value)])
     monkeypatch.setattr(state_machine, "MAX_APPLIED_WORK", 2**30)
     monkeypatch.setattr(large_replies, "MAX_BATCH_REPLY_FACTOR", 2**21 / limit)
-    monkeypatch.setattr(replica, "MAX_ENTRY_WORK", 2**19)
+    monkeypatch.setattr(proposer, "MAX_ENTRY_WORK", 2**19)
     results = run(stage, leader, [Incr(stage.key_of(0, 1)), *[call("hget", key, b"f")] * 50])
     assert {result.status for result in results[1:]} == {Status.OK}

@@ -6,7 +6,7 @@ import pytest
 
 from raftcache.cache.keyspace.table import rows
 from raftcache.cache.ops import Condition, Delete, Get, Idempotent, Incr, Match, Set, Status
-from raftcache.cluster.replica import replica
+from raftcache.cluster.replica import proposer
 from raftcache.config.limits import Limits
 from tests.support.cluster.stage import Stage
 
@@ -97,7 +97,7 @@ def test_write_on_isolated_leader_is_unknown(stage: Stage) -> None:
 
 
 def test_partially_proposed_batch_is_unknown(stage: Stage, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(replica, "MAX_ENTRY_WORK", 1)
+    monkeypatch.setattr(proposer, "MAX_ENTRY_WORK", 1)
     key, node = stage.key_of(0), stage.node(stage.leader(0))
     stage.isolate(node.name)
     future = node.batch([Set(key, b"1"), Set(key, b"2")], node.now() + 0.3)

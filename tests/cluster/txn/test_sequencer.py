@@ -136,13 +136,13 @@ def test_expired_transaction_does_not_fail_its_epoch(stage: Stage) -> None:
 def test_epoch_does_not_apply_transaction_long_after_its_timeout(stage: Stage) -> None:
     node, replica = stage.node(stage.leader(0)), stage.node(stage.leader(1)).replicas[1]
     keys, hurried = (stage.key_of(0, 1), stage.key_of(1, 1)), list[Result]()
-    replica.pause()
+    replica.proposer.pause()
     node.atomically(increments(*keys), node.now() + 0.1, hurried.extend)
     patient = start_transaction(
         stage, increments(stage.key_of(0), stage.key_of(1)), stage.leader(0)
     )
     stage.wait(0.7)
-    replica.resume()
+    replica.proposer.resume()
     stage.until(lambda: bool(patient))
     assert patient[0].status is Status.OK and hurried[0].status is not Status.OK
     assert [stage.read(key).value for key in keys] == [None, None]
@@ -191,13 +191,13 @@ def test_unacknowledged_decision_delays_only_transactions_on_its_group() -> None
     one, two, delayed = (stage.key_of(group) for group in range(3))
     replica = stage.node(stage.leader(2)).replicas[2]
     node = stage.node("n1")
-    node.atomically(increments(one, delayed), node.now() + 5.0, lambda _: replica.pause())
+    node.atomically(increments(one, delayed), node.now() + 5.0, lambda _: replica.proposer.pause())
     stage.until(lambda: bool(replica.machine.participant.locks))
     stage.wait(0.3)
     first = start_transaction(stage, increments(one, stage.key_of(2, 1)))
     assert run_transaction(stage, increments(one, two)).status is Status.OK
     assert not first and counters(stage).unmerged == 0
-    replica.resume()
+    replica.proposer.resume()
     stage.until(lambda: bool(first))
     assert first[0].parts[0].number == 3
 

@@ -14,8 +14,8 @@ from hypothesis import strategies as st
 
 from raftcache.cluster import batches
 from raftcache.cluster.batches import Batch
-from raftcache.cluster.replica import replica
-from raftcache.cluster.replica.replica import MAX_ENTRY_BYTES
+from raftcache.cluster.replica import proposer
+from raftcache.cluster.replica.proposer import MAX_ENTRY_BYTES
 from raftcache.compat.redis.commands.spec import TABLE
 from raftcache.compat.redis.server.commands.admin.slowlog import SlowLog
 from raftcache.compat.redis.server.parser import Parser
@@ -338,7 +338,7 @@ def test_large_transactions_do_not_split_batches(
         splits.append(indexes)
         return batches.sub_batch(batch, indexes)
 
-    monkeypatch.setattr(replica, "sub_batch", part_of)
+    monkeypatch.setattr(proposer, "sub_batch", part_of)
     stage, server = shared_server(True, 1)
     clients = [Transport() for _ in range(12)]
     sent = command("MULTI") + command("INCR", "n") * 1000 + command("EXEC")

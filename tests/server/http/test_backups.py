@@ -117,7 +117,7 @@ async def test_user_restore_keeps_selector_patterns_that_end_with_a_parenthesis(
 
 async def test_restore_of_partly_stored_page_has_unknown_outcome(served: Served) -> None:
     service: Any = served.node
-    service.replicas[0].pause()
+    service.replicas[0].proposer.pause()
     page = encode_page([StringRecord(b"%d" % number, 0, b"") for number in range(50)])
     async with listening(http_server(service, Limits())) as port:
         http = RunningServer(service, port)

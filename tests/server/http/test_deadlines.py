@@ -39,10 +39,10 @@ def run(lines: list[str], stall_s: float = 4 * REQUEST_TIMEOUT_S) -> tuple[list[
     client, text = PortClient(stage, HTTP_PORT), "\n".join(lines)
     for group, name in enumerate(("LAST", "OTHER", "STALLED")):
         text = text.replace(name, stage.key_of(group).decode())
-    stage.node().replicas[2].pause()
+    stage.node().replicas[2].proposer.pause()
     client.run_in_node(client.connection.data_received, b"".join(map(encode, text.split("\n"))))
     stage.wait(stall_s)
-    stage.node().replicas[2].resume()
+    stage.node().replicas[2].proposer.resume()
     stage.wait(REQUEST_TIMEOUT_S)
     statuses = re.findall(rb"HTTP/1.1 (\d+)", client.received_commands())
     assert len(statuses) == len(lines)

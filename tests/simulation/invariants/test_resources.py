@@ -28,7 +28,7 @@ from raftcache.cache.command_batch import CommandBatch
 from raftcache.cache.engine.cost import ENTRY_WORK, WorkEstimator
 from raftcache.cache.keyspace import scan
 from raftcache.cache.ops import Atomic, Clear, Get, LogCommand, Result, Set, Status
-from raftcache.cluster.replica import replica
+from raftcache.cluster.replica import proposer, replica
 from raftcache.cluster.routing.router import Router
 from raftcache.compat.redis.evaluation import cross_group as evaluation
 from raftcache.native import ENABLED, core
@@ -119,8 +119,8 @@ def test_leak_check_reports_native_memory(monkeypatch: pytest.MonkeyPatch) -> No
 
 @pytest.mark.integration
 def test_budget_check_detects_underestimated_entry(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(replica, "MAX_ENTRY_WORK", ENTRY_WORK)
-    monkeypatch.delitem(THROUGHPUT_KNOBS, (replica, "MAX_ENTRY_WORK"))  # keeps the low limit
+    monkeypatch.setattr(proposer, "MAX_ENTRY_WORK", ENTRY_WORK)
+    monkeypatch.delitem(THROUGHPUT_KNOBS, (proposer, "MAX_ENTRY_WORK"))  # keeps the low limit
     assert violation_details("too much work in one event-loop iteration") == ""
     monkeypatch.setattr(WorkEstimator, "estimate", lambda work, op: 0)
     assert "a log entry with" in violation_details("too much work in one event-loop iteration")

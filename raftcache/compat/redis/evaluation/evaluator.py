@@ -259,7 +259,7 @@ class CommandEvaluator(Evaluator):
     def __init__(self, host: EvaluatorHost, leader: Replica) -> None:
         super().__init__()
         self._host, self._leader = host, leader
-        self._runtime, self._schedule = leader.runtime, leader.schedule
+        self._runtime, self._schedule = leader.runtime, leader.proposer.schedule
         self._epoch_ms = 0
         self._submissions: dict[_Submission, None] = {}
         self._runnable: deque[_Pipeline] = deque()
@@ -466,7 +466,7 @@ class CommandEvaluator(Evaluator):
             evaluation.stage_proposed = self._runtime.now()
             if evaluation.stage_proposed - evaluation.started > BUSY_S:
                 mark("long-running command proposes a chunk of its effects")
-            stored = wait(partial(self._leader.propose_stage, stage))
+            stored = wait(partial(self._leader.proposer.propose_stage, stage))
             evaluation.stage_proposed = None
             if not stored:
                 return staging.remainder(effects, replace(stage, index=-1))

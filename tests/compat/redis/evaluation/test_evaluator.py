@@ -25,7 +25,7 @@ from raftcache.cache.ops import (
     Status,
 )
 from raftcache.cluster.batches import ExtensibleDeadline
-from raftcache.cluster.replica import replica
+from raftcache.cluster.replica import proposer
 from raftcache.cluster.replica.replica import Replica
 from raftcache.compat.redis.evaluation import evaluator as evaluation
 from raftcache.compat.redis.evaluation.overlay import Overlay
@@ -230,11 +230,11 @@ def test_evaluation_is_repeated_by_the_next_leader(stage: Stage) -> None:
 def test_evaluation_is_not_proposed_during_a_backup_pause(stage: Stage) -> None:
     script, leader = SuspendedScript(stage), leader_of(stage)
     results, index = script.start(), leader.raft.log.last_index
-    leader.pause()
+    leader.proposer.pause()
     script.resume()
     stage.wait(0.3)
     assert not results and leader.raft.log.last_index == index
-    stage.node(script.leader).runtime.call_soon(leader.resume)
+    stage.node(script.leader).runtime.call_soon(leader.proposer.resume)
     stage.until(lambda: bool(results))
     assert script.runs == 1
 
@@ -243,7 +243,7 @@ def test_outdated_effects_are_evaluated_again(
     stage: Stage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     key, leader = stage.key_of(0), stage.leader(0)
-    monkeypatch.setattr(replica, "buggify", lambda name: name.startswith("leader runs commands"))
+    monkeypatch.setattr(proposer, "buggify", lambda name: name.startswith("leader runs commands"))
     first = submit(stage, leader, call("rpush", key, b"a"))
     stage.until(lambda: leader_of(stage).metrics.evaluated > 0)
     second = run(stage, leader, call("rpush", key, b"b"))
@@ -269,7 +269,7 @@ def test_effects_that_are_too_large_fail_only_their_command(
     stage: Stage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     key, leader = stage.key_of(0), leader_of(stage)
-    monkeypatch.setattr(leader, "options", leader.options._replace(max_frame=1000))
+    monkeypatch.setattr(leader.proposer, "_options", leader.options._replace(max_frame=1000))
     ops = [call("rpush", key, value) for value in (b"a", bytes(2000), b"c")]
     small, large, last = run(stage, stage.leader(0), *ops)
     assert (small.value, large.status, last.value) == (b":1\r\n", Status.LIMIT_EXCEEDED, b":2\r\n")

@@ -157,7 +157,7 @@ def test_pipeline_times_out_with_its_first_command(
     keys = {name: stage.key_of(group) for group, name in enumerate(("list", "other", "stalled"))}
     keys["set"], client = stage.key_of(0, 1), Client(stage, "n1", front_end(stage, "n1", native))
     client.pipeline(("RPUSH", keys["list"], "a"), ("SADD", keys["set"], "a"))
-    stage.node().replicas[2].pause()
+    stage.node().replicas[2].proposer.pause()
     pipeline = [tuple(keys.get(x, x) for x in each.split()) for each in commands.split(";")]
     if pause_ms:
         client.pipeline(("CLIENT", "PAUSE", str(pause_ms)))
@@ -183,11 +183,11 @@ def test_paused_command_without_keys_is_rejected_at_its_deadline(
 def test_success_just_before_the_deadline_restarts_the_timeout(native: bool) -> None:
     stage = Stage(size=1, groups=2, durable=False, native=native)
     client, replicas = Client(stage, "n1", front_end(stage, "n1", native)), stage.node().replicas
-    replicas[0].pause()
-    replicas[1].pause()
+    replicas[0].proposer.pause()
+    replicas[1].proposer.pause()
     client.send(("SET", stage.key_of(0), "1"), ("FLUSHALL",))
     stage.wait(TIMEOUT_S - 0.05)
-    replicas[0].resume()
+    replicas[0].proposer.resume()
     stage.wait(1.0)
-    replicas[1].resume()
+    replicas[1].proposer.resume()
     assert client.replies(2) == [b"+OK\r\n"] * 2

@@ -1,0 +1,641 @@
+"""The write path of a replica, from a batch to a log entry and back to its results.
+
+1. ``submit`` queues the batch. All writes queued by the end of an event-loop iteration become one
+   log entry, whichever node they came from.
+2. ``_admit_next`` dequeues the batches that fit, and holds back those that must wait for memory,
+   near cache leases or locks.
+3. ``_propose`` stamps the entry with the group clock and passes it to Raft.
+4. ``_entry_ended`` delivers the results after ``Replica.apply``, or reports the failure.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Final
+
+from raftcache.cache.command_batch import CommandBatch, Results, encode_entry
+from raftcache.cache.engine.cost import ENTRY_WORK, WorkEstimator
+from raftcache.cache.engine.state_machine import EPOCH_SLACK_MS
+from raftcache.cache.keyspace.store import ENTRY_BYTES
+from raftcache.cache.ops import (
+    POSTPONED,
+    Effects,
+    Idempotent,
+    Op,
+    Prepare,
+    Restore,
+    Result,
+    Stage,
+    Status,
+)
+from raftcache.cluster.batches import (
+    Batch,
+    can_be_declined,
+    sub_batch,
+)
+from raftcache.cluster.replica.demand import entry_overhead
+from raftcache.cluster.replica.interfaces import ReplicaHost, ReplicaState
+from raftcache.cluster.replica.settings_writer import SettingsWriter
+from raftcache.cluster.replica.touches import Recency
+from raftcache.raft.batching import LARGE_OPERATIONS, BatchLimits, InFlight
+from raftcache.raft.proposals import ProposalOutcome
+from raftcache.runtime.buggify import buggify, mark
+from raftcache.runtime.callbacks import for_each
+from raftcache.runtime.tick import PROPOSE
+
+MAX_ENTRY_WORK: Final = 16 * 1024 * 1024
+"""Maximum estimated cost of applying one log entry; about 20 ms.
+
+The unit is the cost of copying one byte (see ``cache.engine.cost``). A single operation may exceed
+the limit. If the estimate is too low, the state machine postpones the remaining operations of the
+entry (see ``MAX_APPLIED_WORK``).
+"""
+MAX_ENTRY_BYTES: Final = 4 * 1024 * 1024
+"""Maximum bytes of keys and values in one log entry. A single larger batch is not split."""
+MIXED_ENTRY_FACTOR: Final = 16
+"""Size limit for a log entry while small writes are waiting, as a multiple of
+``ReplicaOptions.large_bytes``.
+
+It bounds the time for which large writes delay small ones. The default of 1 MB takes a few
+milliseconds to replicate.
+"""
+CLUSTER_TIME_TIMEOUT_S: Final = 1.0
+"""Maximum time that a new leader waits for its node to synchronize with the cluster-wide Unix time.
+
+The leader needs that time to compute expiration times. After the timeout, it uses the clock offset
+in the log (``Cache.epoch_ms``) instead.
+"""
+PAUSE_POLL_S: Final = 0.01
+"""Interval at which the leader retries logging a chunk of a large command's effects (``Stage``)
+while a backup has paused proposals.
+"""
+
+_OK: Final = Result(Status.OK)
+
+
+class Proposer:
+    """The write path of one replica. On a follower, it rejects every batch."""
+
+    def __init__(
+        self,
+        replica: ReplicaState,
+        host: ReplicaHost,
+        recency: Recency,
+        settings_writer: SettingsWriter,
+    ) -> None:
+        self._replica, self._host, self._runtime = replica, host, host.runtime
+        self._options = options = replica.options
+        self._recency, self._settings_writer = recency, settings_writer
+        self._small: list[Batch] = []
+        self._large: list[Batch] = []
+        """Large write batches waiting for a log entry. Small batches wait in ``_small``."""
+        self._large_next = False
+        """Whether the next log entry is filled from the queue of large batches. Entries of small
+        and large batches alternate.
+        """
+        self._plain_next = False
+        """Whether the next log entry is reserved for writes that the leader need not evaluate."""
+        limits = BatchLimits(options.max_in_flight, small_in_flight=1)
+        self._in_flight = InFlight(host.peers.batching.writes, self.schedule, limits)
+        """Flow control that decides when the next log entry may be proposed."""
+        self.pauses = 0
+        """Number of backups that have paused this replica's proposals and not yet resumed them."""
+        self._epoch_ms = 0
+        """Unix time in milliseconds at which the group clock read 0, or 0 if unknown.
+
+        The group clock is the replicated monotonic clock by which the group's keys expire. Log
+        entries carry this offset so that replicas can convert expiration times to and from Unix
+        time.
+        """
+        self._evaluation_epoch_ms = 0
+        """The offset between the group clock and Unix time (``_epoch_ms``) when the latest
+        evaluation started.
+
+        The evaluation's log entry carries this offset, so that the state machine's Unix time is
+        never earlier than the time that the commands saw.
+        """
+        self._raised_term = -1
+        """The last term in which this leader raised the group's key version counter.
+
+        Once per term, the leader raises the counter to at least the cluster time (the Unix time
+        that all nodes share) in microseconds. This prevents the reuse of versions from log entries
+        that the group has lost.
+        """
+        self._leader_since = 0.0
+        """Monotonic time at which this node last became the leader."""
+
+    # -- the path of a write
+
+    def submit(self, batch: Batch) -> None:
+        """Queue a write batch to be proposed at the end of the current event-loop iteration."""
+        (self._small if batch.size <= self._options.large_bytes else self._large).append(batch)
+        self.schedule()
+
+    def schedule(self) -> None:
+        """Propose whatever is waiting at the end of this event-loop iteration."""
+        evaluator = self._replica.evaluator
+        if self._small or self._large or evaluator.active or self._settings_writer.due:
+            self._runtime.tick.schedule(PROPOSE, self._propose_waiting)
+
+    def _propose_waiting(self) -> None:
+        replica = self._replica
+        evaluator = replica.evaluator
+        while self._small or self._large or evaluator.active or self._settings_writer.due:
+            if not replica.raft.accepts_proposals:
+                self.reject_waiting(replica.raft.rejection_outcome())
+                return
+            if not replica.raft.leader_ready:
+                return  # entries of earlier terms may lock keys; ``Replica`` resumes
+            if not self._epoch_ms and not self._must_use_logged_epoch:
+                return  # expiration times need the epoch; ``update_epoch`` resumes
+            if self.pauses or replica.raft.throttled:
+                return
+            if self._settings_writer.due and not evaluator.started:
+                # The budget can be checked against the memory usage only if nothing is in flight.
+                if not self._may_propose(LARGE_OPERATIONS, alone=True):
+                    return
+                if batches := self._admit([self._settings_writer.take()]):
+                    self._propose(batches)
+                continue
+            if replica.demand.holding and not evaluator.started:
+                return  # ``DemandTracker`` resumes
+            plain_first = (
+                self._plain_next and not evaluator.started and (self._small or self._large)
+            )
+            if evaluator.active and not plain_first:
+                self._evaluate()
+                return
+            if not self._may_propose():
+                return
+            if batches := self._admit_next():
+                self._propose(batches)
+
+    def _may_propose(self, evaluated: int = 0, alone: bool = False) -> bool:
+        """Return whether a log entry may be proposed now. If not, ``schedule`` is called later.
+
+        Args:
+            evaluated: Number of operations that are waiting for evaluation.
+            alone: Whether the entry must wait until no other entry is in flight.
+        """
+        operations = sum(len(batch.ops) for batch in (*self._small, *self._large))
+        return self._in_flight.may_dispatch(operations + evaluated, alone=alone)
+
+    def _admit_next(self, evaluated: int = 0) -> list[Batch]:
+        """Dequeue and return the batches for the next log entry.
+
+        Batches that need a larger memory budget and operations on locked keys are left to wait.
+
+        Args:
+            evaluated: Number of leading batches whose memory an evaluation has already checked.
+        """
+        self._plain_next = False
+        batches, growth = self._next_entry()
+        if len(batches) > evaluated and not self._has_memory(batches, growth):
+            self._requeue(batches[evaluated:])
+            batches = batches[:evaluated]
+        return self._admit(batches)
+
+    def _propose(self, batches: Sequence[Batch], extra: int = 0, epoch_ms: int = 0) -> None:
+        """Propose one log entry that contains ``batches``, a timestamp for key expiration, and the
+        recently read keys for LRU/LFU eviction.
+
+        Args:
+            extra: Number of client operations that the entry stands for in addition to its own
+                operations. One ``Effects`` can replace many operations.
+            epoch_ms: The entry's ``LogCommand.epoch_ms``, or 0 for the current value.
+        """
+        replica = self._replica
+        now = self._runtime.now()
+        now_ms = replica.clock.at_ms(now)
+        epoch_ms = epoch_ms or self._epoch_ms or self.update_epoch()
+        touched = self._recency.take() if self._recency.waiting else ()
+        ops = [batch.ops for batch in batches]
+        term = replica.raft.log.term
+        # A leader cannot know which versions were issued by log entries that the group has lost.
+        # They are below the cluster time in microseconds, unless the group made over 1,000,000
+        # changes per second. Until the cluster time is known, only writes use the wall clock, which
+        # may be wrong.
+        raise_version = term != self._raised_term and (epoch_ms or batches)
+        min_version = self._host.clock.now_us() if raise_version else 0
+        entry = encode_entry(now_ms, touched, ops, epoch_ms, min_version)
+        if len(entry) > self._options.max_frame and self._reject_oversized(batches):
+            return
+        for batch in batches:
+            batch.in_flight_write = True
+        count, raised_term = sum(map(len, ops)) + extra, term if epoch_ms else self._raised_term
+        applied = partial(replica.isolated, self._entry_ended, batches, count, now, raised_term)
+        if replica.machine.settings.near_cache_prefixes:
+            replica.leases.on_propose(ops)
+        self._in_flight.dispatch()
+        replica.demand.on_propose(touched)
+        replica.raft.propose(entry, ops, applied)
+
+    def _entry_ended(
+        self,
+        batches: Sequence[Batch],
+        operations: int,
+        started: float,
+        raised_term: int,
+        outcome: ProposalOutcome,
+        results: list[Results] | None,
+    ) -> None:
+        """Complete ``batches`` when the proposal of their log entry ends: applied, not applied, or
+        with an unknown outcome.
+        """
+        replica = self._replica
+        metrics = replica.metrics
+        if results is not None:
+            self._raised_term = raised_term
+            metrics.applied += operations - replica.machine.postponed
+            metrics.batch_operations.observe(operations)
+            metrics.commit_seconds.observe(self._runtime.now() - started)
+        elif outcome is ProposalOutcome.UNKNOWN:
+            metrics.unknown += operations
+        else:
+            metrics.not_applied += operations
+        self._in_flight.end(single=operations == 1)
+        replica.demand.on_entry_ended()
+        table = replica.machine.cache.table
+        if table.used < replica.demand.report_below:
+            self._host.budgets.report_soon()  # other groups may need the memory at once
+        if table.used > table.budget:
+            self._runtime.call_soon(self._continue_eviction)
+        if replica.locks.proposed:
+            replica.locks.entry_ended(op for batch in batches for op in batch.ops)
+        if results is None:
+            for_each(batches, lambda batch: batch.end_attempt(outcome))
+            return
+        completed = [*zip(batches, results, strict=True)]
+        if replica.machine.postponed:
+            mark("log entry hit work limit, operations postponed")
+            self._requeue_postponed(completed)
+        for_each(completed, lambda pair: pair[0].end_attempt(ProposalOutcome.APPLIED, pair[1]))
+
+    # -- queues
+
+    def _next_entry(self) -> tuple[list[Batch], int]:
+        """Dequeue the batches for the next log entry, and estimate the memory that they need.
+
+        An entry with large values is slow to replicate and delays all later writes. Small and large
+        batches therefore share an entry only up to ``MIXED_ENTRY_FACTOR``. Beyond that, entries of
+        small and large batches alternate, and the same limit applies to the large ones.
+        """
+        small, large = self._small, self._large
+        if large:
+            max_bytes = MIXED_ENTRY_FACTOR * self._options.large_bytes if small else MAX_ENTRY_BYTES
+            if small and sum(batch.size for batch in (*small, *large)) <= max_bytes:
+                small[:] = large + small if self._large_next else small + large
+                large.clear()
+            elif self._large_next or not small:
+                self._large_next = False
+                return self._dequeue(large, max_bytes)
+        self._large_next = True
+        return self._dequeue(small, 0 if buggify("entry of one batch") else MAX_ENTRY_BYTES)
+
+    def _dequeue(self, waiting: list[Batch], max_bytes: int) -> tuple[list[Batch], int]:
+        """Dequeue the first batch from ``waiting`` and as many more as fit into the same log entry.
+
+        If the estimated cost of the first batch alone exceeds ``MAX_ENTRY_WORK``, only its leading
+        operations are taken.
+
+        Returns:
+            The batches, and an estimate of the bytes by which they increase memory usage.
+        """
+        first = waiting[0].ops
+        if len(waiting) == 1 and not first.heavy and ENTRY_WORK * first.changes <= MAX_ENTRY_WORK:
+            batch = waiting.pop()
+            return [batch], batch.size + ENTRY_BYTES * len(first)
+        machine = self._replica.machine
+        work = WorkEstimator(machine.cache.size, machine.participant.count_changes)
+        remaining_work, size, count = MAX_ENTRY_WORK, 0, 0
+        for batch in waiting:
+            size += batch.size
+            if count and (size > max_bytes or remaining_work <= 0):
+                break
+            remaining_work, fitting = _count_fitting(batch.ops, work, remaining_work)
+            if fitting < len(batch.ops):
+                if not count:
+                    del waiting[0]
+                    part = sub_batch(batch, range(fitting), POSTPONED)
+                    return [part], part.size + work.copied + entry_overhead(MAX_ENTRY_WORK)
+                break
+            count += 1
+        taken = waiting[:count]
+        del waiting[:count]
+        overhead = work.copied + entry_overhead(MAX_ENTRY_WORK - remaining_work)
+        return taken, sum(batch.size for batch in taken) + overhead
+
+    def prefer(self, batch: Batch) -> None:
+        """Fill the next log entry from the queue to which ``batch`` belongs."""
+        self._large_next = batch.size > self._options.large_bytes
+
+    def _requeue(self, batches: Sequence[Batch]) -> None:
+        """Return ``batches`` to the front of their queues."""
+        for batch in reversed(batches):
+            queue = self._small if batch.size <= self._options.large_bytes else self._large
+            queue.insert(0, batch)
+
+    def _requeue_postponed(self, completed: list[tuple[Batch, Results]]) -> None:
+        """Requeue the batches of a log entry that the state machine did not start to execute.
+
+        The state machine skips the rest of an entry once the entry has exceeded its cost limit. The
+        skipped batches move from ``completed`` to the front of the queue, so that they do not wait
+        behind the expensive batch again.
+        """
+        first = completed[0][0].ops
+        self._plain_next |= bool(first) and _is_evaluated(first[0])
+        while completed and completed[-1][1] and completed[-1][1][0] == POSTPONED:
+            batch, _ = completed.pop()
+            batch.in_flight_write = False
+            self._requeue([batch])
+        self.schedule()
+
+    def reject_waiting(self, outcome: ProposalOutcome = ProposalOutcome.NOT_APPLIED) -> None:
+        """End all batches that have not been proposed."""
+        waiting = self._small + self._large
+        self._small, self._large, self._settings_writer.due = [], [], False
+        self._replica.isolated(self._replica.evaluator.reject, outcome)
+        for_each(waiting, lambda batch: batch.end_attempt(outcome))
+
+    def expire_queued(self) -> None:
+        """Drop the write batches that have timed out while they waited for a large command.
+
+        They no longer count toward the router's queue limits, so they would accumulate.
+        """
+        now = self._runtime.now()
+        for queue in (self._small, self._large, self._replica.evaluator.prepares):
+            if abandoned := [batch for batch in queue if batch.is_abandoned(now)]:
+                waiting = [batch for batch in queue if not batch.is_abandoned(now)]
+                queue.clear()
+                queue.extend(waiting)
+                for_each(abandoned, lambda batch: batch.end_attempt(ProposalOutcome.NOT_APPLIED))
+
+    def decline_votes(self) -> None:
+        """Reject the queued two-phase commit ``Prepare`` batches as ``BUSY``, so that their
+        transactions do not wait for a large command.
+        """
+        for queue in (self._small, self._large, self._replica.evaluator.prepares):
+            for batch in [x for x in queue if x.ops and all(map(can_be_declined, x.ops))]:
+                mark("busy leader declines to vote on a transaction")
+                queue.remove(batch)
+                batch.end_attempt(ProposalOutcome.BUSY)
+
+    # -- admission
+
+    def _has_memory(self, batches: Sequence[Batch], growth: int) -> bool:
+        """Return whether ``batches``, which add ``growth`` bytes, can be proposed without waiting
+        for a larger memory budget.
+        """
+        demand = self._replica.demand
+        if growth <= demand.credit:
+            return not demand.holding and demand.admit(growth)
+        largest = max(batch.size // max(1, len(batch.ops)) for batch in batches)
+        exact = any(x.ops.heavy and _must_not_evict(x.ops[0]) for x in batches)
+        return not demand.holding and demand.admit(growth, largest, exact=exact)
+
+    def _admit(self, batches: list[Batch]) -> list[Batch]:
+        replica = self._replica
+        batches = self._drop_abandoned(batches)
+        if replica.machine.settings.near_cache_prefixes:
+            batches = replica.leases.admit(batches)
+        # ``admit`` must see every two-phase commit ``Prepare`` to record the keys that it will
+        # lock. Such batches are always ``heavy``.
+        if replica.locked or any(batch.ops.heavy for batch in batches):
+            return replica.locks.admit(batches)
+        return batches
+
+    def _drop_abandoned(self, batches: list[Batch]) -> list[Batch]:
+        """Drop the batches that have already been answered or have timed out, and return the rest.
+
+        Each dropped batch gets the outcome ``NOT_APPLIED``. A write must not take effect after its
+        client has given up or has been informed that the write was not applied.
+        """
+        now = self._runtime.now()
+        abandoned = [batch for batch in batches if batch.is_abandoned(now)]
+        if not abandoned:
+            return batches
+        for_each(abandoned, lambda batch: batch.end_attempt(ProposalOutcome.NOT_APPLIED))
+        return [batch for batch in batches if batch not in abandoned]
+
+    def _reject_oversized(self, batches: Sequence[Batch]) -> bool:
+        """If any batch exceeds ``max_frame`` when encoded, reject the oversized batches and propose
+        the rest.
+
+        Returns:
+            Whether any batch was rejected. If False, nothing was proposed either.
+        """
+        oversized = [x for x in batches if len(x.ops.encode()) > self._options.max_frame]
+        if not oversized:
+            return False
+        if others := [batch for batch in batches if batch not in oversized]:
+            self._propose(others)
+        self._replica.locks.entry_ended(op for batch in oversized for op in batch.ops)
+        for_each(oversized, lambda batch: batch.end_attempt(ProposalOutcome.TOO_LARGE))
+        return True
+
+    def pause(self) -> None:
+        """Pause proposals for a backup, until ``resume`` is called."""
+        self.pauses += 1
+
+    def resume(self) -> None:
+        """End a ``pause``."""
+        self.pauses -= 1
+        self.schedule()
+
+    def throttle(self, throttled: bool) -> None:
+        """Set whether writes are delayed because the node is low on memory (see ``reserve``)."""
+        self._replica.raft.throttled, resumed = (
+            throttled,
+            self._replica.raft.throttled and not throttled,
+        )
+        if resumed:
+            self.schedule()
+
+    @property
+    def may_lead(self) -> bool:
+        """Whether this replica is a leader that can currently propose log entries."""
+        raft = self._replica.raft
+        return not raft.closed and raft.leader_ready and raft.accepts_proposals and not self.pauses
+
+    # -- evaluated commands
+
+    def _evaluate(self) -> None:
+        """Evaluate the queued commands once no log entry is in flight, and then propose their
+        effects.
+
+        Other write batches do not overtake an evaluation. They share its log entry, and those that
+        do not fit get the next one, so neither kind of batch can starve the other. ``schedule`` is
+        called when there is more to do.
+        """
+        evaluator = self._replica.evaluator
+        if not evaluator.started:
+            in_flight = self._in_flight.in_flight
+            alone = not (in_flight and buggify("leader runs commands with log entries in flight"))
+            # A small batch would wait for the entries in flight in any case.
+            operations = evaluator.operations if alone else LARGE_OPERATIONS
+            if not self._may_propose(operations, alone):
+                return
+            self._evaluation_epoch_ms = self._epoch_ms
+            evaluator.start(self._epoch_ms)
+        if evaluator.suspended:
+            return
+        batches, evaluated = evaluator.finish()
+        extra = evaluated - sum(len(batch.ops) for batch in batches)
+        if batches:
+            self._small[:0], self._large_next = batches, False
+        if (self._small or self._large) and (batches := self._admit_next(len(batches))):
+            self._propose(batches, extra, self._evaluation_epoch_ms)
+        self._plain_next = bool(self._small or self._large)
+        self.schedule()
+
+    def propose_stage(self, stage: Stage, finish: Callable[[bool], None]) -> None:
+        """Propose a log entry that holds one chunk of a large command's effects.
+
+        ``finish`` is called with whether the group has stored the chunk.
+        """
+        replica = self._replica
+        if self.pauses or replica.raft.throttled:
+            self._runtime.call_later(
+                PAUSE_POLL_S, self._retry_stage, replica.raft.log.term, stage, finish
+            )
+            return
+
+        def ended(_outcome: ProposalOutcome, results: list[Results] | None) -> None:
+            stored = results is not None and [*map(list, results)] == [[_OK]]
+            self._runtime.call_soon(finish, stored)
+
+        ops = [CommandBatch([stage])]
+        replica.raft.propose(encode_entry(replica.clock.now_ms(), (), ops, 0, 0), ops, ended)
+
+    def _retry_stage(self, term: int, stage: Stage, finish: Callable[[bool], None]) -> None:
+        if term == self._replica.raft.log.term:
+            self.propose_stage(stage, finish)
+        else:
+            finish(False)
+
+    # -- entries without operations
+
+    def propose_maintenance(self) -> None:
+        """Propose an empty entry if one is needed to log reads, expire keys or trim the log."""
+        replica = self._replica
+        if not replica.raft.accepts_proposals:
+            return  # a leadership transfer is in progress
+        if replica.evaluator.started:
+            return  # any log entry could invalidate the evaluation
+        if self._recency.due or buggify("entry without operations"):
+            self._propose(())
+        elif self._is_idle:
+            deadline = replica.machine.next_deadline_ms()
+            tail_bytes = sum([len(entry[0]) for entry in replica.raft.log.entries[-2:]])
+            expired = deadline is not None and deadline <= replica.clock.now_ms()
+            if expired or (tail_bytes > self._options.max_idle_log_bytes and not replica.raft.lag):
+                self._propose(())
+
+    def _continue_eviction(self) -> None:
+        """Propose an empty log entry, which evicts more keys, if the group exceeds its memory
+        budget.
+
+        Each entry evicts a bounded number of keys, and another group may be waiting for the memory.
+        """
+        idle = self._is_idle and not self._replica.evaluator.started
+        if idle and self.may_lead and self._replica.machine.cache.over_budget():
+            self._propose(())
+
+    @property
+    def _is_idle(self) -> bool:
+        """Whether no log entry is in flight or about to be proposed."""
+        queued = (self._small or self._large) and not self._replica.demand.holding
+        return not (queued or self._in_flight.in_flight or self._settings_writer.due)
+
+    # -- time and key versions
+
+    def on_elected(self) -> None:
+        """Start the wait for the cluster time (see ``CLUSTER_TIME_TIMEOUT_S``)."""
+        self._leader_since = self._runtime.now()
+
+    def update_epoch(self) -> int:
+        """Recompute and return the Unix time in milliseconds at which the group clock read 0, or 0
+        if it is not yet known.
+
+        This offset converts the group clock (the group's replicated monotonic clock, by which keys
+        expire) to the Unix time that all nodes share. It is cached in ``_epoch_ms``, because
+        computing it for every log entry would be too slow. Once it is known, proposals that were
+        waiting for it resume.
+        """
+        known = self._epoch_ms > 0
+        logged_ms = self._replica.machine.cache.epoch_ms
+        self._epoch_ms = self._host.clock.epoch_ms(self._replica.clock.now_ms(), logged_ms)
+        if not known and self._epoch_ms:
+            self.schedule()
+        return self._epoch_ms
+
+    @property
+    def epoch_ms(self) -> int:
+        """The cluster time (the Unix time that all nodes share) at which the group clock read 0, in
+        milliseconds.
+
+        The group clock is the replicated monotonic clock by which keys expire. Adding this offset
+        converts its readings to Unix time. ``Cache.epoch_ms`` will have this value after this
+        leader's next log entry.
+        """
+        logged_ms, known_ms = self._replica.machine.cache.epoch_ms, self._epoch_ms
+        return known_ms if known_ms and abs(known_ms - logged_ms) > EPOCH_SLACK_MS else logged_ms
+
+    @property
+    def _must_use_logged_epoch(self) -> bool:
+        """Whether a new leader has waited too long for the cluster time (the Unix time that all
+        nodes share) and must proceed without it.
+
+        Keys expire by the group clock, a replicated monotonic clock that counts from the group's
+        creation, so the leader needs that clock's offset from Unix time. After
+        ``CLUSTER_TIME_TIMEOUT_S``, the leader falls back to the offset in the log
+        (``Cache.epoch_ms``), which omits any time for which the whole cluster was down.
+        """
+        waited_s = self._runtime.now() - self._leader_since
+        return self._replica.machine.cache.epoch_ms > 0 and waited_s > CLUSTER_TIME_TIMEOUT_S
+
+    def on_peer_connected(self) -> None:
+        """Guard against the reuse of key versions after a peer connects.
+
+        If the group has had a forced recovery, the peer may have been excluded from it, and may
+        have assigned higher key versions under a separate leader. To skip past those versions, the
+        next write raises the key version counter to at least the current Unix time in microseconds.
+        Normally, a leader does this only once per term.
+        """
+        if self._replica.raft.log.configurations.latest.epoch:
+            self._raised_term = -1
+
+
+def _is_evaluated(op: object) -> bool:
+    """Return whether ``op`` is an ``Effects`` operation, or a ``Prepare`` that contains one."""
+    return type(op.part if type(op) is Prepare else op) is Effects
+
+
+def _must_not_evict(op: Op) -> bool:
+    """Return whether ``op`` fails if memory is full, instead of evicting keys."""
+    inner = op.op if type(op) is Idempotent else op
+    return type(inner) is Restore and not inner.evict
+
+
+def _count_fitting(ops: CommandBatch, work: WorkEstimator, remaining_work: int) -> tuple[int, int]:
+    """Determine how many of ``ops`` fit into a log entry without exceeding ``MAX_ENTRY_WORK``.
+
+    The first operation of a log entry always fits.
+
+    Args:
+        remaining_work: The estimated cost that may still be added to the entry.
+
+    Returns:
+        The new ``remaining_work``, and the number of leading operations that fit.
+    """
+    if not ops.heavy and ENTRY_WORK * ops.changes <= remaining_work:
+        return remaining_work - ENTRY_WORK * ops.changes, len(ops)
+    if not ops.heavy and remaining_work < MAX_ENTRY_WORK:
+        return remaining_work, 0  # it will fit into the next entry
+    for index, op in enumerate(ops):
+        is_first = remaining_work == MAX_ENTRY_WORK
+        remaining_work -= work.estimate(op)
+        if remaining_work < 0 and not is_first:
+            return remaining_work, index
+    return remaining_work, len(ops)

@@ -1,0 +1,214 @@
+"""The read path of a replica.
+
+``submit`` has the Raft group confirm that the local state is fresh enough, and ``serve`` then
+queries the state machine. Reads are not logged, but their keys are added to a later log entry so
+that all replicas share one eviction order.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Final
+
+from raftcache.cache.command_batch import CommandBatch, Results
+from raftcache.cache.ops import (
+    Result,
+    Status,
+)
+from raftcache.cluster.batches import (
+    Batch,
+)
+from raftcache.cluster.messages import BatchKind, Touches, payload
+from raftcache.cluster.replica.interfaces import ReplicaHost, ReplicaState
+from raftcache.cluster.replica.proposer import Proposer
+from raftcache.cluster.replica.scans import Scans
+from raftcache.cluster.replica.touches import Recency
+from raftcache.raft.proposals import ProposalOutcome
+from raftcache.runtime.buggify import buggify, mark
+
+MAX_TICK_READ_WORK: Final = 4 * 1024 * 1024
+"""Maximum CPU cost of the reads that a replica serves in one event-loop iteration.
+
+The unit is the cost of copying one byte. Beyond this limit, expensive read batches wait for a later
+iteration.
+"""
+
+_STORAGE_FULL: Final = Result(Status.STORAGE_FULL)
+
+
+class Reader:
+    """The read path of one replica."""
+
+    def __init__(
+        self, replica: ReplicaState, host: ReplicaHost, recency: Recency, proposer: Proposer
+    ) -> None:
+        self._replica, self._recency, self._proposer = replica, recency, proposer
+        self._runtime, self._topology, self._peers = host.runtime, host.topology, host.peers
+        self.scans = Scans(host.runtime, lambda: replica.machine, host.topology.slots)
+        self._read_work = 0
+        """CPU cost of the read batches served so far in this event-loop iteration. The unit is the
+        cost of copying one byte.
+        """
+        self._held_reads: list[Callable[[], None]] = []
+
+    def submit(self, batch: Batch) -> None:
+        """Serve a read batch as soon as this replica's state is confirmed to be fresh enough."""
+        replica = self._replica
+        confirmed = partial(replica.isolated, self._on_read_confirmed, batch, self._runtime.now())
+        if batch.kind is BatchKind.STALE_READ:
+            if batch.max_staleness_s is not None:
+                replica.raft.confirm_bounded_read(batch.max_staleness_s, confirmed)
+            else:
+                confirmed(replica.raft.network.id_stored)
+        elif batch.needs_leader:
+            replica.raft.confirm_read(confirmed, lease=batch.kind is BatchKind.LEASE_READ)
+        elif not replica.raft.is_leader and buggify("read forwarded to leader"):
+            batch.end_attempt(ProposalOutcome.AT_LEADER)
+        else:
+            replica.raft.confirm_local_read(confirmed)
+
+    def _on_read_confirmed(self, batch: Batch, started: float, fresh: bool) -> None:
+        replica = self._replica
+        if not fresh:
+            batch.end_attempt(ProposalOutcome.NOT_APPLIED)
+            return
+        if batch.kind is not BatchKind.STALE_READ:
+            count = len(batch.ops)
+            replica.metrics.read_seconds.observe(self._runtime.now() - started, count)
+            if not replica.raft.is_leader:
+                replica.metrics.follower_reads += count
+        self.serve(batch, replica.clock.now_ms())
+
+    def serve(self, batch: Batch, now_ms: int) -> None:
+        """Serve a read batch from the current state."""
+        replica = self._replica
+        if replica.raft.closed or replica.raft.fail_stop.stop is not None:
+            batch.end_attempt(ProposalOutcome.NOT_APPLIED)
+            return
+        if replica.applying:
+            mark("read waits until a large log entry is fully applied")
+            self._held_reads.append(partial(self._resume_reads, batch, now_ms))
+            return
+        if self._read_work >= MAX_TICK_READ_WORK and batch.ops.heavy:
+            mark("reads wait for the next event-loop iteration")
+            self._runtime.tick.defer(partial(self._resume_reads, batch, now_ms), long=True)
+            return
+        if batch.max_staleness_s is None and batch.kind is BatchKind.STALE_READ:
+            pass  # an unbounded stale read may return a value that a transaction is replacing
+        elif replica.locked:
+            unlocked = replica.locks.without_locked(batch)
+            if unlocked is None:
+                return
+            batch = unlocked
+        if batch.kind is BatchKind.SCAN:
+            self.scans.serve(batch)
+            return
+        results, needs_expiry = replica.machine.query(batch.ops, now_ms, self._recency_tracker())
+        self._count_read_work()
+        deferred = replica.machine.long_replies
+        long_replies = deferred.take() if deferred.elements else ()
+        if needs_expiry and batch.kind is not BatchKind.STALE_READ:
+            # A key has expired by the group clock, but no log entry has that time yet. One must
+            # be committed before a client sees the key as missing, or another replica could still
+            # return it.
+            if replica.raft.is_leader:
+                expired = partial(self._on_time_committed, batch, now_ms)
+                self._proposer.submit(Batch(replica.id, BatchKind.WRITE, expired))
+            else:
+                batch.end_attempt(ProposalOutcome.AT_LEADER)
+        elif long_replies:
+            replica.evaluator.complete_read(batch, results, long_replies)
+        elif batch.kind is BatchKind.ACQUIRE:
+            granted = replica.leases.grant(batch.ops, results, now_ms)
+            batch.end_attempt(ProposalOutcome.APPLIED, granted)
+        else:
+            batch.end_attempt(ProposalOutcome.APPLIED, results)
+
+    def _on_time_committed(
+        self, batch: Batch, now_ms: int, _tick: Batch, outcome: ProposalOutcome, _results: Results
+    ) -> None:
+        """Serve reads that were waiting for a log entry with the timestamp ``now_ms`` to be
+        applied.
+
+        A read may report a key as expired only after the log has committed a timestamp at or past
+        the key's expiration time. If the entry was rejected because the disks are full, reads of
+        expired keys fail with ``STORAGE_FULL``.
+        """
+        replica = self._replica
+        if outcome is ProposalOutcome.APPLIED:
+            self.serve(batch, now_ms)
+        elif outcome is ProposalOutcome.FULL and not replica.applying:
+            results = []
+            for op in batch.ops:
+                (result,), needs_expiry = replica.machine.query(CommandBatch([op]), now_ms)
+                results.append(
+                    _STORAGE_FULL if replica.machine.long_replies.take() or needs_expiry else result
+                )
+            batch.end_attempt(ProposalOutcome.APPLIED, Results(results))
+        else:
+            batch.end_attempt(outcome)
+
+    # -- delayed reads
+
+    def release(self) -> None:
+        """Resume the reads that have waited for a large log entry to be applied."""
+        reads, self._held_reads = self._held_reads, []
+        for read in reads:
+            self._runtime.tick.defer(read)
+
+    def _resume_reads(self, batch: Batch, now_ms: int) -> None:
+        if batch.is_abandoned(self._runtime.now()):
+            batch.end_attempt(ProposalOutcome.NOT_APPLIED)
+        else:
+            self._read_work = 0
+            self.serve(batch, now_ms)
+
+    def _count_read_work(self) -> None:
+        """Add the CPU cost of the last read batch to the total for this event-loop iteration.
+
+        Once the total reaches ``MAX_TICK_READ_WORK``, expensive reads wait for a later iteration so
+        that they do not block the event loop.
+        """
+        if work := self._replica.machine.read_meter.work:
+            if not self._read_work:
+                self._runtime.call_soon(self._reset_read_work)
+            self._read_work += work
+
+    def _reset_read_work(self) -> None:
+        self._read_work = 0
+
+    # -- eviction order
+
+    def _recency_tracker(self) -> Recency | None:
+        """Return the tracker that records key reads for the eviction order, or None if reads do not
+        affect that order.
+        """
+        if not self._replica.machine.uses_recency:
+            return None
+        self._recency.age(self._replica.machine.cache.table)
+        return self._recency
+
+    def touch(self, keys: Sequence[bytes]) -> None:
+        """Record that ``keys`` were read on another replica, for LRU/LFU eviction."""
+        replica = self._replica
+        if replica.machine.uses_recency and replica.raft.is_leader:
+            table = replica.machine.cache.table
+            self._recency.age(table)
+            for key in keys:
+                self._recency.record(table, key)
+
+    def send_touches(self) -> None:
+        """Send the keys that were read on this follower to the leader, as LRU/LFU access updates.
+
+        The updates only improve eviction, so they are dropped if there is no leader.
+        """
+        leader = self._topology.leaders[self._replica.id]
+        for keys in self._recency.messages():
+            connected = leader is not None and self._peers.connected(leader)
+            if (
+                leader is not None
+                and connected
+                and not buggify("key access reports to leader dropped")
+            ):
+                self._peers.send(leader, payload(Touches(self._replica.id, keys)))

@@ -1,0 +1,85 @@
+"""Updates of a group's replicated settings, including its memory budget."""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from raftcache.cache.command_batch import CommandBatch, Results
+from raftcache.cache.engine.state_machine import merge_settings
+from raftcache.cache.ops import (
+    Configure,
+)
+from raftcache.cluster.batches import (
+    Batch,
+)
+from raftcache.cluster.messages import BatchKind
+from raftcache.cluster.replica.demand import usage
+from raftcache.cluster.replica.interfaces import ReplicaHost, ReplicaState
+from raftcache.raft.proposals import ProposalOutcome
+from raftcache.runtime.buggify import buggify
+
+
+class SettingsWriter:
+    """The source of a leader's ``Configure`` entries. At most one is in progress."""
+
+    def __init__(self, replica: ReplicaState, host: ReplicaHost) -> None:
+        self._replica, self._host, self._topology = replica, host, host.topology
+        self.pending: Batch | None = None
+        """The batch with the settings change (``Configure``) that is in progress, if any."""
+        self.due = False
+        """Whether the next log entry is reserved for a settings change (``Configure``)."""
+
+    def check(self) -> bool:
+        """Return whether the settings are outdated, and set ``due`` unless a change is pending."""
+        settings = self._replica.machine.settings
+        outdated = settings != merge_settings(settings, self._desired_settings())
+        if not (outdated or buggify("unchanged settings rewritten")):
+            return False
+        if self.pending is None:
+            self.due = True
+        return True
+
+    def take(self) -> Batch:
+        """Return the batch with the change that is ``due``."""
+        self.due = False
+        batch = self.pending = Batch(self._replica.id, BatchKind.WRITE, self._on_configured)
+        batch.ops = CommandBatch([self._desired_settings()])
+        return batch
+
+    def _on_configured(self, _batch: Batch, _outcome: ProposalOutcome, _results: Results) -> None:
+        self.pending = None
+
+    def _desired_settings(self) -> Configure:
+        replica = self._replica
+        settings, members = replica.machine.settings, self._topology.member_list
+        # Keep the share if an earlier leader had a newer list, or if there is no list yet.
+        share_bytes = settings.share_bytes
+        if not share_bytes or members.revision >= max(1, settings.revision):
+            share_bytes = self._topology.share_bytes(
+                (*replica.raft.voters, *(replica.target_voters or ()))
+            )
+        budgets = self._host.budgets
+        budget_bytes, budget_revision = settings.budget_bytes, settings.budget_revision
+        grant = budgets.grant(replica.id)
+        if grant is not None and grant.revision > budget_revision:
+            budget_bytes = budgets.granted_budget(grant, budget_bytes, *usage(replica.machine))
+            budget_revision = grant.revision
+        desired = replace(
+            self._host.agreed_settings(settings),
+            budget_bytes=budget_bytes or share_bytes,
+            budget_revision=budget_revision,
+            share_bytes=share_bytes,
+            cluster_version=max(settings.cluster_version, members.cluster_version),
+            revision=max(settings.revision, members.revision),
+        )
+        if replica.id != 0:
+            return desired
+        cluster_id, listed = self._host.cluster_metadata(settings)
+        current = members.revision >= settings.revision
+        return replace(
+            desired,
+            cluster_id=cluster_id,
+            members=listed,
+            allocation=budgets.log_allocation(settings),
+            configured_memory=(current and members.majority_memory()) or settings.configured_memory,
+        )
