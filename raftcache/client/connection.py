@@ -30,6 +30,19 @@ _RECEIVE_BYTES: Final = 65_536
 _PROBLEM_PREFIX: Final = "urn:raftcache:problem:"
 
 
+class AttemptError(Exception):
+    """An attempt has failed, and another node may succeed.
+
+    Args:
+        was_sent: Whether the node may have received the request.
+        is_tls_failure: Whether the node is reachable, but the TLS handshake failed.
+    """
+
+    def __init__(self, reason: str, *, was_sent: bool = True, is_tls_failure: bool = False) -> None:
+        super().__init__(reason)
+        self.was_sent, self.is_tls_failure = was_sent, is_tls_failure
+
+
 class Node:
     """The address of a node or a load balancer.
 

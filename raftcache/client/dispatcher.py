@@ -18,7 +18,7 @@ from collections.abc import Hashable, Iterable
 from time import monotonic
 from typing import TYPE_CHECKING, Any, Final
 
-from raftcache.client.connection import Connection, Node, Response
+from raftcache.client.connection import AttemptError, Connection, Node, Response
 from raftcache.client.drivers import Driver, back_off
 from raftcache.client.errors import (
     Error,
@@ -171,19 +171,6 @@ class ProcessState:
         """The ``get_or_compute`` calls in progress. Other callers for the same key wait for
         them.
         """
-
-
-class AttemptError(Exception):
-    """An attempt has failed, and another node may succeed.
-
-    Args:
-        was_sent: Whether the node may have received the request.
-        is_tls_failure: Whether the node is reachable, but the TLS handshake failed.
-    """
-
-    def __init__(self, reason: str, *, was_sent: bool = True, is_tls_failure: bool = False) -> None:
-        super().__init__(reason)
-        self.was_sent, self.is_tls_failure = was_sent, is_tls_failure
 
 
 class Dispatcher:

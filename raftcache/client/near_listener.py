@@ -15,14 +15,13 @@ import threading
 import weakref
 from collections.abc import Iterator
 from time import monotonic
-from typing import Any, Final
+from typing import Any, Final, Protocol
 
 from cachetools import Cache
 from wsproto import ConnectionType, WSConnection, events
 from wsproto.utilities import ProtocolError
 
-from raftcache.client.connection import Connection, Node
-from raftcache.client.dispatcher import AttemptError, Dispatcher
+from raftcache.client.connection import AttemptError, Connection, Node
 from raftcache.client.drivers import BLOCKING, Driver, run
 from raftcache.client.near import NearCache
 
@@ -50,6 +49,14 @@ class _RejectedError(Exception):
     """A node or a proxy has rejected the WebSocket handshake with a client error."""
 
 
+class _Connector(Protocol):
+    """The part of ``Dispatcher`` that the listener uses."""
+
+    nodes: tuple[Node, ...]
+
+    async def connect(self, driver: Driver, node: Node, deadline: float) -> Connection: ...
+
+
 class NearListener:
     """A near cache and its listener thread, which starts at the first read in each process.
 
@@ -57,7 +64,7 @@ class NearListener:
         ValueError: Another client is using ``copies``.
     """
 
-    def __init__(self, dispatcher: Dispatcher, copies: Cache[Any, Any]) -> None:
+    def __init__(self, dispatcher: _Connector, copies: Cache[Any, Any]) -> None:
         if any(each.cache.copies is copies for each in list(_listeners) if not each._stopped):
             raise ValueError("The near cache is in use by another client. Create one per client.")
         self.cache: NearCache = NearCache(copies)

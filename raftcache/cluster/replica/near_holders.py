@@ -9,8 +9,8 @@ copies.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping
-from typing import TYPE_CHECKING, Final
+from collections.abc import Mapping, Sized
+from typing import Final, Protocol
 
 from raftcache.cluster.dispatch import handles
 from raftcache.cluster.messages import (
@@ -24,9 +24,6 @@ from raftcache.config.limits import Limits
 from raftcache.raft.transport.peers import Peers
 from raftcache.runtime.counters import NearCacheCounters
 
-if TYPE_CHECKING:
-    from raftcache.cluster.replica.replica import Replica
-
 MAX_UNACKNOWLEDGED_BYTES: Final = 4 * 1024 * 1024
 """Size of a near cache client's unacknowledged revocations above which it is disconnected."""
 REVOCATION_BYTES: Final = 200
@@ -36,6 +33,22 @@ Revocation = tuple[int, list[bytes] | None]
 """A request to a near cache client to drop keys: the number with which the client acknowledges it,
 and the keys (None for all keys).
 """
+
+
+class _Leases(Protocol):
+    """The part of ``NearLeases`` that the relay uses."""
+
+    bytes: int
+
+    @property
+    def sessions(self) -> Sized: ...
+    def on_ack(self, ack: RevocationAck) -> None: ...
+    def on_release(self, holder: str) -> None: ...
+
+
+class _Replica(Protocol):
+    @property
+    def leases(self) -> _Leases: ...
 
 
 class TooManyHoldersError(Exception):
@@ -122,7 +135,7 @@ class NearHolders:
         self,
         peers: Peers,
         node: str,
-        replicas: Mapping[int, Replica],
+        replicas: Mapping[int, _Replica],
         limits: Limits,
         prefixes: tuple[bytes, ...],
     ) -> None:

@@ -20,24 +20,24 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from itertools import accumulate, chain, pairwise
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final, Protocol
 
 from msgspec.structs import replace
 
+from raftcache.cache import Machine
 from raftcache.cache.command_batch import CommandBatch, Results, find_prefixed_writes
 from raftcache.cache.engine.written_keys import ALL_KEYS, written_keys
 from raftcache.cache.errors import KeyLockedError
 from raftcache.cache.ops import AcquireLease, Configure, Effects, Result, Status
 from raftcache.cluster.batches import Batch, sub_batch
 from raftcache.cluster.messages import RevocationAck, RevokeCopies
+from raftcache.cluster.replica.evaluator import Evaluator
+from raftcache.cluster.replica.near_holders import NearHolders
+from raftcache.raft.group import RaftGroup
 from raftcache.raft.proposals import ProposalOutcome
 from raftcache.runtime.buggify import buggify, mark
 from raftcache.runtime.callbacks import for_each
 from raftcache.runtime.tick import DISPATCH
-
-if TYPE_CHECKING:
-    from raftcache.cluster.replica.near_holders import NearHolders
-    from raftcache.cluster.replica.replica import Replica
 
 IDLE_LEASES: Final = 120
 """Time for which the leader keeps its record of a near cache client after the client's lease has
@@ -81,6 +81,20 @@ _LOCKED: Final = Result(Status.LOCKED)
 
 Keys = frozenset[bytes | None]
 """A set of keys, in which ``ALL_KEYS`` represents every key of the group."""
+
+
+class Grantor(Protocol):
+    """The replica interface that ``NearLeases`` requires."""
+
+    id: int
+    machine: Machine
+    raft: RaftGroup
+    evaluator: Evaluator
+
+    @property
+    def busy(self) -> bool:
+        """Whether a large command is delaying writes."""
+        ...
 
 
 class _LeaseSession:
@@ -160,7 +174,7 @@ class NearLeases:
 
     def __init__(
         self,
-        replica: Replica,
+        replica: Grantor,
         holders: NearHolders,
         resubmit: Callable[[Batch], None],
         max_drift: float,
