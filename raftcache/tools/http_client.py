@@ -422,7 +422,7 @@ def request_node(
             if (reason := certificate_rejection_reason(error)) is not None:
                 raise TlsHandshakeError(f"{url}: {reason}") from None
             raise OutcomeUnknownError(
-                f"{url}: no response: {error or type(error).__name__}"
+                f"{url}: no response: {str(error) or type(error).__name__}"
             ) from None
         return HttpResponse(url, response.status, dict(response.headers.items()), content)
     finally:

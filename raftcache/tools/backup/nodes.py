@@ -87,7 +87,7 @@ class FailoverClient:
                     raise BackupError(f"{url}: {rejection}") from None
                 self._reached, failures[url] = (
                     True,
-                    f"{url}: no response: {error or type(error).__name__}",
+                    f"{url}: no response: {str(error) or type(error).__name__}",
                 )
             else:
                 self._reached = True
