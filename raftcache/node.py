@@ -116,7 +116,7 @@ class Node:
 
     Raises:
         StorageError: The data directory cannot be used.
-        CorruptJournalError: The stored data is damaged.
+        CorruptDataError: The stored data is damaged.
         ReleaseError: The data requires a different release.
         UnusableFileError: A credentials file cannot be used.
     """
@@ -136,10 +136,10 @@ class Node:
         self._credentials = NodeCredentials(runtime, settings, self._on_credentials)
         self.data = self._open_data()
         self.bootstrap_config = (
-            self.identity.layout if self.data is None else self.data.bootstrap_config
+            _identity(settings).layout if self.data is None else self.data.bootstrap_config
         )
         self.topology = topology = Topology(
-            self._profile(), settings.members, self.bootstrap_config
+            _profile(settings), settings.members, self.bootstrap_config
         )
         self._ports = ClientAddresses(settings.advertised("plain"), settings.advertised("tls"))
         topology.set_ports(self.name, self._ports)
@@ -154,9 +154,18 @@ class Node:
         self.wall = self.clock.now
         self.touches = TokenBucket(settings.touch_interval)
         self.group_metrics = {group: GroupMetrics() for group in range(topology.groups)}
-        near_prefixes = tuple(sorted(each.encode() for each in settings.near_cache_prefixes))
+        near_prefixes = _prefixes(settings.near_cache_prefixes)
         self.holders = NearHolders(peers, self.name, self.replicas, settings, near_prefixes)
         self.replica_manager = ReplicaManager(self)
+        self._timer: Cancellable | None = None
+        self.dispatcher = Dispatcher()
+        self._create_control_plane()
+        self._create_data_plane()
+        self._create_administration()
+        self._register_handlers()
+
+    def _create_control_plane(self) -> None:
+        runtime, peers, topology, settings = self.runtime, self.peers, self.topology, self.settings
         self.reports = Reports(
             runtime,
             peers,
@@ -175,20 +184,20 @@ class Node:
         )
         self.budgets = self.controller.budgets
         self.removals = RemovalClient(runtime, peers, topology, self.controller.on_remove)
+
+    def _create_data_plane(self) -> None:
+        runtime, peers, topology, settings = self.runtime, self.peers, self.topology, self.settings
         self.router = Router(runtime, peers, topology, self.replicas, self.group_metrics, settings)
         self.client_memory = self.router.memory
         self.router.rejections.would_fit = self.budgets.would_fit
         self.transactions = Transactions(runtime, topology.slots, self.replicas, self.router)
-        self.sequencer = Sequencer(self.transactions, near_prefixes)
+        self.sequencer = Sequencer(self.transactions, self.holders.prefixes)
         self.router.forwarder.to_sequencer = self.sequencer.submit
         self.backups = BackupCoordinator(runtime, peers, topology, self.replicas, settings)
         manager = self.replica_manager
         self.reserve = MemoryReserve(runtime, settings, manager.replicas, manager.deleted)
         self.reserve.abort_backups = self.backups.frozen.abort_all
         self.exactly_once = ExactlyOnce(runtime, settings.idempotency_key_ttl, self._attempt_once)
-        self.balancer = LeaderBalancer(
-            runtime, peers, topology, self.replicas, settings.leader_placement, self.router.transfer
-        )
         file = None if self.data is None else HintFile(runtime, self.data.users)
         dependencies = UserStoreDependencies(
             runtime, peers, self.router, self.replicas, topology, self.clock
@@ -197,8 +206,14 @@ class Node:
         self.controller.awaited_members = self.users.awaited_members
         self.watches = Watches(self, settings)
         self.client_memory.sources.append(self._shared_client_bytes)
+
+    def _create_administration(self) -> None:
+        runtime, peers, topology, settings = self.runtime, self.peers, self.topology, self.settings
+        self.balancer = LeaderBalancer(
+            runtime, peers, topology, self.replicas, settings.leader_placement, self.router.transfer
+        )
         self.forced_recovery = ForcedRecovery(
-            peers, topology, manager, self.reports, self.bootstrapper
+            peers, topology, self.replica_manager, self.reports, self.bootstrapper
         )
         self.reporter = StatusReporter(self)
         self.metrics = Metrics(self.status, self.group_metrics)
@@ -223,8 +238,8 @@ class Node:
         self.graceful_stop.has_transactions = lambda: (
             self.sequencer.busy and self.router.leaders.select_sequencer() is not None
         )
-        self._timer: Cancellable | None = None
-        self.dispatcher = Dispatcher()
+
+    def _register_handlers(self) -> None:
         self.dispatcher.register(
             self,
             self.graceful_stop,
@@ -275,50 +290,11 @@ class Node:
             return None
         path = str(settings.data_dir.absolute())
         return DataDirectory(
-            self.runtime, path, self.identity, any_groups=not settings.groups_given
-        )
-
-    @property
-    def identity(self) -> DirectoryIdentity:
-        """The identity that the data directory must match: cluster name, node ID and bootstrap
-        parameters.
-        """
-        settings = self.settings
-        replication = min(settings.replication, len(settings.members))
-        config = BootstrapConfig(
-            settings.member_ids, settings.groups, replication, settings.colocate_prefixes
-        )
-        return DirectoryIdentity(settings.cluster, self.name, config)
-
-    def _profile(self) -> NodeProfile:
-        settings = self.settings
-        return NodeProfile(
-            **settings.me.model_dump(),
-            explicit_address=settings.own_address,
-            zone=settings.zone or "",
-            memory_bytes=capacity_bytes(settings.max_memory),
-            memory_confirmed=settings.confirm_max_memory == settings.max_memory,
-            replication=settings.replication,
-            release=__version__,
-            cluster_version=cluster_version.CLUSTER_VERSION,
+            self.runtime, path, _identity(settings), any_groups=not settings.groups_given
         )
 
     def _make_peers(self) -> Peers:
-        settings = self.settings
-        options = PeerOptions(
-            self.name,
-            settings.cluster,
-            self.bootstrap_config.digest,
-            {x.id: split_address(x.peer) for x in settings.members if x.id != self.name},
-            self._credentials.tls,
-            MAX_FRAME_BYTES,
-            self.bootstrap_config.groups,
-            split_address(settings.me.peer),
-            settings.own_address,
-            settings.member_ids if settings.fixed_membership else (),
-            self.bootstrap_config.colocate_prefixes,
-            settings.peer_allowed_names,
-        )
+        options = _peer_options(self.settings, self.bootstrap_config, self._credentials.tls)
         if self.data is None:
             return Peers(self.runtime, options, self)
         file = self.data.members
@@ -379,43 +355,7 @@ class Node:
         return Log() if self.data is None else self.data.group_log(group)
 
     def _replica_options(self) -> ReplicaOptions:
-        settings = self.settings
-        hosted = self.topology.max_hosted
-        configure = Configure(
-            budget_bytes=0,
-            policy=settings.policy,
-            idempotency_key_ttl_ms=int(settings.idempotency_key_ttl * 1000),
-            max_idempotency_keys=settings.max_idempotency_keys,
-            no_evict_prefixes=tuple(
-                sorted(prefix.encode() for prefix in settings.no_evict_prefixes)
-            ),
-            events=settings.notify_keyspace_events,
-            near_cache_prefixes=self.holders.prefixes,
-            near_cache_lease_ms=round(settings.near_cache_lease * 1000),
-        )
-        raft = RaftOptions(
-            heartbeat_s=settings.heartbeat_interval,
-            election_timeout_s=settings.election_timeout,
-            lease_s=settings.lease_duration,
-            lease_reads=settings.reads == "lease",
-            max_clock_drift=settings.max_clock_drift,
-            log_retention_bytes=settings.log_retention,
-            log_lag_bytes=reserve_bytes(settings.max_memory),
-            log_recent_bytes=max(64 * 1024, RECENT_LOG_BYTES // hosted),
-            state_check_interval_s=settings.state_check_interval,
-            max_apply_attempts=settings.max_apply_attempts,
-        )
-        return ReplicaOptions(
-            configure,
-            raft,
-            settings.touch_interval,
-            settings.max_in_flight,
-            table_type=DEFAULT_TABLE if self.native else Table,
-            max_response_bytes=settings.max_response_bytes,
-            max_frame=settings.max_frame,
-            work=settings.work,
-            max_idle_log_bytes=reserve_bytes(settings.max_memory) // (4 * hosted),
-        )
+        return _replica_options(self.settings, self.topology.max_hosted, native=self.native)
 
     def _disk_writable(self) -> bool:
         return self.data is None or self.data.wal.disk_writable
@@ -718,3 +658,82 @@ class Node:
 
     def not_ready_reason(self) -> str | None:
         return self.reporter.not_ready_reason()
+
+
+def _identity(settings: Settings) -> DirectoryIdentity:
+    replication = min(settings.replication, len(settings.members))
+    config = BootstrapConfig(
+        settings.member_ids, settings.groups, replication, settings.colocate_prefixes
+    )
+    return DirectoryIdentity(settings.cluster, settings.node, config)
+
+
+def _profile(settings: Settings) -> NodeProfile:
+    return NodeProfile(
+        **settings.me.model_dump(),
+        explicit_address=settings.own_address,
+        zone=settings.zone or "",
+        memory_bytes=capacity_bytes(settings.max_memory),
+        memory_confirmed=settings.confirm_max_memory == settings.max_memory,
+        replication=settings.replication,
+        release=__version__,
+        cluster_version=cluster_version.CLUSTER_VERSION,
+    )
+
+
+def _peer_options(settings: Settings, config: BootstrapConfig, tls: Tls | None) -> PeerOptions:
+    return PeerOptions(
+        settings.node,
+        settings.cluster,
+        config.digest,
+        {x.id: split_address(x.peer) for x in settings.members if x.id != settings.node},
+        tls,
+        MAX_FRAME_BYTES,
+        config.groups,
+        split_address(settings.me.peer),
+        settings.own_address,
+        settings.member_ids if settings.fixed_membership else (),
+        config.colocate_prefixes,
+        settings.peer_allowed_names,
+    )
+
+
+def _replica_options(settings: Settings, hosted: int, *, native: bool) -> ReplicaOptions:
+    """Return the options of a replica on a node with up to ``hosted`` replicas."""
+    configure = Configure(
+        budget_bytes=0,
+        policy=settings.policy,
+        idempotency_key_ttl_ms=int(settings.idempotency_key_ttl * 1000),
+        max_idempotency_keys=settings.max_idempotency_keys,
+        no_evict_prefixes=_prefixes(settings.no_evict_prefixes),
+        events=settings.notify_keyspace_events,
+        near_cache_prefixes=_prefixes(settings.near_cache_prefixes),
+        near_cache_lease_ms=round(settings.near_cache_lease * 1000),
+    )
+    raft = RaftOptions(
+        heartbeat_s=settings.heartbeat_interval,
+        election_timeout_s=settings.election_timeout,
+        lease_s=settings.lease_duration,
+        lease_reads=settings.reads == "lease",
+        max_clock_drift=settings.max_clock_drift,
+        log_retention_bytes=settings.log_retention,
+        log_lag_bytes=reserve_bytes(settings.max_memory),
+        log_recent_bytes=max(64 * 1024, RECENT_LOG_BYTES // hosted),
+        state_check_interval_s=settings.state_check_interval,
+        max_apply_attempts=settings.max_apply_attempts,
+    )
+    return ReplicaOptions(
+        configure,
+        raft,
+        settings.touch_interval,
+        settings.max_in_flight,
+        table_type=DEFAULT_TABLE if native else Table,
+        max_response_bytes=settings.max_response_bytes,
+        max_frame=settings.max_frame,
+        work=settings.work,
+        max_idle_log_bytes=reserve_bytes(settings.max_memory) // (4 * hosted),
+    )
+
+
+def _prefixes(setting: Sequence[str]) -> tuple[bytes, ...]:
+    return tuple(sorted(prefix.encode() for prefix in setting))
