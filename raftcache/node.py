@@ -136,7 +136,7 @@ class Node:
         self._credentials = NodeCredentials(runtime, settings, self._on_credentials)
         self.data = self._open_data()
         self.bootstrap_config = (
-            _identity(settings).layout if self.data is None else self.data.bootstrap_config
+            directory_identity(settings).layout if self.data is None else self.data.bootstrap_config
         )
         self.topology = topology = Topology(
             _profile(settings), settings.members, self.bootstrap_config
@@ -290,7 +290,7 @@ class Node:
             return None
         path = str(settings.data_dir.absolute())
         return DataDirectory(
-            self.runtime, path, _identity(settings), any_groups=not settings.groups_given
+            self.runtime, path, directory_identity(settings), any_groups=not settings.groups_given
         )
 
     def _make_peers(self) -> Peers:
@@ -660,7 +660,7 @@ class Node:
         return self.reporter.not_ready_reason()
 
 
-def _identity(settings: Settings) -> DirectoryIdentity:
+def directory_identity(settings: Settings) -> DirectoryIdentity:
     replication = min(settings.replication, len(settings.members))
     config = BootstrapConfig(
         settings.member_ids, settings.groups, replication, settings.colocate_prefixes
@@ -681,7 +681,7 @@ def _profile(settings: Settings) -> NodeProfile:
     )
 
 
-def _peer_options(settings: Settings, config: BootstrapConfig, tls: Tls | None) -> PeerOptions:
+def _peer_options(settings: Settings, config: BootstrapConfig, tls: Tls) -> PeerOptions:
     return PeerOptions(
         settings.node,
         settings.cluster,

@@ -20,6 +20,7 @@ from jepsen_like.simulation.env.network import Network
 from jepsen_like.simulation.env.runtime import SimRuntime
 from jepsen_like.simulation.env.scheduler import Scheduler
 from jepsen_like.simulation.marks import Marks
+from raftcache.node import directory_identity
 from raftcache.raft.log import Log
 from raftcache.raft.log_entries import CorruptDataError
 from raftcache.raft.transport.identity import MembershipState
@@ -110,7 +111,9 @@ def _find_lost_state(node: SimNode, disk: SimDisk) -> str:
     scratch_scheduler = Scheduler("rehearsal")
     runtime = SimRuntime(scratch_scheduler, Network(scratch_scheduler), disk, node.name)
     try:
-        data = DataDirectory(runtime, str(node.settings.data_dir), node.identity)
+        data = DataDirectory(
+            runtime, str(node.settings.data_dir), directory_identity(node.settings)
+        )
         logs = {group: data.group_log(group) for group in data.groups}
     except (StorageError, CorruptDataError) as error:
         return f"startup would fail: {error}"
