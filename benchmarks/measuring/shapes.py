@@ -11,6 +11,7 @@ from typing import Final
 from raftcache.cache import Machine
 from raftcache.cache.ops import Expire, LogCommand, Op, Set, Status, encode_command
 from raftcache.compat.redis.commands import COMMANDS_BY_NAME, operation_for
+from raftcache.compat.redis.evaluation.overlay import overlay_on
 
 Commands = list[list[bytes]]
 """Redis commands, in which ``KEY`` stands for the name of the key."""
@@ -134,7 +135,7 @@ def fill(machine: Machine, commands: Commands, keys: int) -> None:
     """Create ``keys`` keys with ``commands``, in the way that a leader does."""
     operations = map(_operation, commands_for_keys(commands, keys))
     while batch := [*islice(operations, 16)]:
-        overlay = machine.overlay(1000, EPOCH_MS, 0)
+        overlay = overlay_on(machine, 1000, EPOCH_MS, 0)
         for op in batch:
             result = overlay.evaluate(op)
             assert result.status in (Status.OK, Status.CREATED), (op, result)

@@ -216,18 +216,18 @@ NATIVE_KNOBS: Final[dict[str, tuple[int, ...]]] = {
     "max_called_keys": (1,),
 }
 """Reduced values for the limits of the C extension (``native/base/tunables.h``)."""
-_SORTED_SET: Final = "compat.redis.commands.sorted_sets.sorted_set"
+_SORTED_SET: Final = "cache.types.sorted_sets"
 SHARED_KNOBS: Final[tuple[tuple[str, str, str, tuple[int, ...]], ...]] = (
     ("cache.keyspace.table", "REMOVAL_BUCKETS", "removal_cells", (64, 4096, 4096, 4096)),
     (f"cache.types.member_map {_SORTED_SET}", "SMALL_BYTES", "small_bytes", (4,)),
     ("cache.types.member_map", "PAGE_MEMBERS", "", (1, 3)),
-    ("compat.redis.commands.hashes", "Hash.max_small_members", "max_small_fields", (1, 3)),
-    ("compat.redis.commands.sets", "Set.max_small_members", "max_small_members", (1, 3)),
-    ("compat.redis.commands.sets", "MAX_INTSET_ENTRIES", "max_intset_members", (1, 3)),
+    ("cache.types.hashes", "Hash.max_small_members", "max_small_fields", (1, 3)),
+    ("cache.types.sets", "Set.max_small_members", "max_small_members", (1, 3)),
+    ("cache.types.sets", "MAX_INTSET_ENTRIES", "max_intset_members", (1, 3)),
     (_SORTED_SET, "SMALL_MEMBERS MAX_UNINDEXED_MEMBERS", "max_unindexed_members", (2,)),
     ("compat.redis.commands.lists", "SEARCH_CHUNK", "", (2,)),
-    ("compat.redis.commands.streams.stream", "NODE_ENTRIES", "node_entries", (2,)),
-    ("compat.redis.commands.streams.stream", "NODE_BYTES", "node_bytes", (100,)),
+    ("cache.types.streams", "NODE_ENTRIES", "node_entries", (2,)),
+    ("cache.types.streams", "NODE_BYTES", "node_bytes", (100,)),
     ("compat.redis.commands.rdb.streams", "NODE_ENTRIES", "", (2,)),
     ("compat.redis.commands.encodings.hyperloglog", "MAX_SPARSE_BYTES", "", (24,)),
     ("compat.redis.evaluation.overlay", "MIN_SHARED_BYTES", "min_shared_bytes", (3,)),

@@ -7,7 +7,6 @@ set, and performs no I/O. An operation never raises an exception; it returns an 
 Subpackages (each may import only the subpackages listed below it):
 
 - ``engine``: applies log entries, serves reads, and encodes snapshots.
-- ``commands``: the Redis commands that run inside the state machine.
 - ``keyspace``: stored entries, eviction, expiration and iteration.
 - ``types``: value types and their containers.
 

@@ -18,6 +18,7 @@ from msgspec.structs import astuple, replace
 from raftcache.cache.command_batch import total_value_bytes
 from raftcache.cache.engine import staging
 from raftcache.cache.engine.fiber import checkpoint
+from raftcache.cache.engine.long_replies import PLACEHOLDER
 from raftcache.cache.ops import (
     Atomic,
     Call,
@@ -33,7 +34,6 @@ from raftcache.cache.ops import (
 )
 from raftcache.cache.types.collection import array_header
 from raftcache.cluster.batches import size_of
-from raftcache.compat.redis.commands.replies import PLACEHOLDER
 
 CHUNK_ITEMS: Final = 2048
 CHUNK_BYTES: Final = 1024 * 1024

@@ -1,3 +1,1 @@
 """Redis and memcached compatibility. The core never imports this package."""
-
-import raftcache.cache  # noqa: F401

@@ -11,31 +11,27 @@ its public name once, at import time, according to ``ENABLED``.
 
 The extension is one translation unit: ``module.c`` defines the module and includes these headers.
 
-- ``protocol/``: the fast path. ``resp.h``, ``memcached.h`` and ``http.h`` parse common requests;
-  ``dispatch.h`` turns them into batches and results into replies; ``client.h`` is one connection
-  and ``fastpath.h`` the batches of one listener; ``fallback.h`` interleaves commands that Python
-  translates into operations; ``snapshot_read.h`` reads keys of several groups atomically;
-  ``script_calls.h`` parses the commands that scripts call.
+- ``protocol/``: the fast path. ``http.h`` parses common requests; ``dispatch.h`` turns them into
+  batches and results into replies; ``client.h`` is one connection and ``fastpath.h`` the batches of
+  one listener; ``snapshot_read.h`` reads keys of several groups atomically.
 - ``engine/``: ``command_batch.h`` and ``results.h`` encode operations and results; ``apply.h``,
-  ``commands.h``, ``collections.h``, ``transaction.h`` and ``sessions.h`` apply them; ``overlay.h``
-  evaluates them at the leader; ``effects.h`` installs the outcome; ``packed.h`` stores collections
-  in entries; ``participant.h`` and ``locks.h`` serve two-phase commit; ``prefixes.h`` finds writes
-  to near cache keys; ``defragment.h`` moves entries out of sparse slabs; ``table_type.h`` exposes
-  the table to Python. See ``cache.engine``.
+  ``collections.h``, ``transaction.h`` and ``sessions.h`` apply them; ``effects.h`` installs
+  effects; ``packed.h`` stores collections in entries; ``participant.h`` and ``locks.h`` serve
+  two-phase commit; ``prefixes.h`` finds writes to near cache keys; ``defragment.h`` moves entries
+  out of sparse slabs; ``table_type.h`` exposes the table to Python. See ``cache.engine``.
 - ``keyspace/``: ``table.h``, built from ``entry.h``, ``hashtable.h``, ``eviction.h``, ``expiry.h``
   and ``snapshots.h``; ``edit.h`` changes a value in place; ``objects.h`` converts entries to Python
   objects; ``slots.h`` and ``databases.h`` locate a key; ``glob.h`` matches patterns. See
   ``cache.keyspace``.
 - ``types/``: ``elements.h`` and ``btree.h`` store collections (see ``cache.types.btree``);
-  ``journal.h`` records their changes for replication;
-  ``meter.h`` measures the CPU cost of operations on them; ``bitops.h`` implements ``BITOP``,
-  ``BITCOUNT`` and parts of the ``DUMP`` format; ``replies.h`` encodes command replies.
+  ``journal.h`` records their changes for replication; ``meter.h`` measures their CPU cost.
 - ``base/``: memory allocation, hash functions, MessagePack, and limits that the simulator tunes.
 - ``wal_writer.h``: the thread that writes the WAL (``runtime.threads``).
-- ``compat/lua_watchdog.h``: limits for Lua scripts in the node's process
-  (``compat.redis.scripting``).
-- ``compat/lua_bridge.h``: ``redis.call``, ``cmsgpack.unpack`` and the reply encoding for those
-  scripts.
+- ``compat/``: the counterparts of ``raftcache.compat``, which the extension never imports.
+  ``resp.h``, ``memcached.h`` and ``script_calls.h`` parse commands; ``fallback.h`` interleaves
+  those that Python translates; ``commands.h``, ``bitops.h`` and ``overlay.h`` evaluate them;
+  ``replies.h`` encodes replies; ``lua_watchdog.h`` limits scripts in the node's process, and
+  ``lua_bridge.h`` implements their most common calls.
 """
 
 from __future__ import annotations

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
+from raftcache.cache.engine.long_replies import PLACEHOLDER, resolve_placeholders
 from raftcache.cache.ops import Result, Status
 from raftcache.cache.result_size import trim_results
-from raftcache.compat.redis.commands.replies import PLACEHOLDER, resolve_placeholders
 
 OUTER = Result(Status.OK, 7, ttl_ms=100, flags=2, number=3, token=5)
 VALUE = Result(Status.OK, value=b"value")

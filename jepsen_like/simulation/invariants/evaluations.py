@@ -33,6 +33,7 @@ from jepsen_like.reference.model import (
 )
 from jepsen_like.reference.semantics import Event, events_by_key
 from raftcache.cache.engine import state_machine
+from raftcache.cache.engine.long_replies import PLACEHOLDER
 from raftcache.cache.engine.registry import needs_evaluation
 from raftcache.cache.errors import KeyLockedError
 from raftcache.cache.ops import (
@@ -45,10 +46,14 @@ from raftcache.cache.ops import (
     Result,
     Status,
 )
-from raftcache.compat.redis.commands.replies import PLACEHOLDER
 from raftcache.compat.redis.evaluation import cross_group
 from raftcache.compat.redis.evaluation.cross_group_overlay import UNCOMMITTED, ClusterOverlay
-from raftcache.compat.redis.evaluation.overlay import Overlay, Savepoint, evaluate_prepare
+from raftcache.compat.redis.evaluation.overlay import (
+    Overlay,
+    Savepoint,
+    evaluate_prepare,
+    overlay_on,
+)
 
 
 class Evaluation(list[tuple[Any, Result]]):
@@ -230,7 +235,7 @@ class Evaluations:
                 return parts
 
         with (
-            patch.object(state_machine, "Overlay", RecordingOverlay),
+            patch(f"{Overlay.__module__}.Overlay", RecordingOverlay),
             patch.object(cross_group, "ClusterOverlay", RecordingClusterOverlay),
         ):
             yield
@@ -287,7 +292,9 @@ def as_logged(
         late: Whether the effects become the last operation instead, so that the other operations
             can invalidate them.
     """
-    new_overlay = partial(machine.overlay, command.now_ms, command.epoch_ms, command.min_version)
+    new_overlay = partial(
+        overlay_on, machine, command.now_ms, command.epoch_ms, command.min_version
+    )
     overlay, ops, evaluated = new_overlay(), list[Any](), False
     overlay.deferred = None
     for op in command.ops:

@@ -27,16 +27,11 @@ from raftcache.cache.keyspace.notifications import with_implicit_events
 from raftcache.cache.keyspace.store import Cache
 from raftcache.cache.keyspace.table import Entry
 from raftcache.cache.ops import INT64_MAX, INT64_MIN, MAX_TTL_MS, Restore, Result, Status
+from raftcache.cache.types import hashes, lists, sets, streams
 from raftcache.cache.types.btree import walk
 from raftcache.cache.types.collection import Collection, Value, length_of
-from raftcache.compat.redis.commands import hashes, lists, sets
-from raftcache.compat.redis.commands.sorted_sets.sorted_set import (
-    SCORE_BYTES,
-    SortedSet,
-    unpack_score,
-)
-from raftcache.compat.redis.commands.streams import stream as streams
-from raftcache.compat.redis.commands.streams.ids import ID_BYTES, pack_id, unpack_id
+from raftcache.cache.types.sorted_sets import SCORE_BYTES, SortedSet, unpack_score
+from raftcache.cache.types.streams import ID_BYTES, pack_id, unpack_id
 
 MAX_ROWS: Final = 1024
 """Maximum number of rows in a page (a batch of backup records), fixed by the backup format.

@@ -2,6 +2,9 @@
 
 The ``operation`` decorator declares an operation's properties next to its handler. The other
 modules of this package look them up in ``OPERATIONS``. Transactions consist of these operations.
+
+Higher layers register the handlers of Redis commands and scripts. An operation without a handler
+gets the result ``INVALID``.
 """
 
 from __future__ import annotations
@@ -74,6 +77,14 @@ class OperationSpec(NamedTuple):
     Its arguments are the operation and a function that returns the length of a key's value. The
     estimate excludes the cost of partially overwriting a string, which ``cost.WorkEstimator`` adds.
     None means that the operation costs as much as changing one short value.
+    """
+    repeats: Callable[[Any], int | None] = lambda op: None
+    """Returns how often the reply can contain each stored element, or None if there is no bound."""
+    serve: Callable[..., Result] = lambda *args: Result(Status.INVALID)
+    """Evaluates a ``Query`` outside a transaction.
+
+    It takes the cache, the operation, a lookup of live entries, the time, the ``LongReplies`` and
+    the ``Meter`` of the read batch.
     """
 
 

@@ -6,22 +6,19 @@ write whose reply is too large must therefore fail before it commits, identicall
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Callable, Sequence
 from typing import Any, Final
 
+from raftcache.cache.engine.long_replies import (
+    CHUNK_ELEMENTS,
+    EncodedReply,
+    LongReplies,
+    ReservedReply,
+)
 from raftcache.cache.engine.registry import keys_used, spec_of
 from raftcache.cache.keyspace.store import Cache
-from raftcache.cache.ops import LIMITS, Query, Result, Status
+from raftcache.cache.ops import LIMITS, Result, Status
 from raftcache.cache.types.meter import charge
-from raftcache.compat.redis.commands import COMMANDS_BY_NAME
-from raftcache.compat.redis.commands.replies import (
-    CHUNK_ELEMENTS,
-    LongReplies,
-    Reply,
-    ReservedReply,
-    encode_chunks,
-)
 
 MAX_ENTRY_REPLY_BYTES: Final = 128 * 1024 * 1024
 """Limit on the total size of large replies to the writes in one log entry.
@@ -136,13 +133,7 @@ class ReplyLimit:
             length: Returns the size of a key's value in bytes.
         """
         self._longest = None
-        # A random sample may repeat an element any number of times.
-        if (
-            type(op) is Query
-            and op.name in COMMANDS_BY_NAME
-            and not COMMANDS_BY_NAME[op.name].random
-        ):
-            repeats = max(Counter(op.args).values(), default=1)  # as in HMGET key field field
+        if (repeats := spec_of(op).repeats(op)) is not None:
             self._longest = repeats * sum(map(length, keys_used(op)))
             if repeats == 1:  # any collection can be read as a whole, as outside a transaction
                 self._longest = min(self._longest, RESERVE_FACTOR * self._limit)
@@ -162,13 +153,14 @@ class ReplyLimit:
                 return REPLY_TOO_LARGE
         return result if entry_has_capacity(self._cache, self.size) else ENTRY_REPLIES_TOO_LARGE
 
-    def result(self, reply: Reply, resp3: bool, version: int) -> Result:
+    def result(self, reply: EncodedReply, version: int) -> Result:
         """Encode the reply of a read command in a write transaction, and return it as a result.
 
         A reply with many elements may instead be encoded after the commit, in which case the result
         is a placeholder. If the reply is too large, the result is an error.
         """
-        rest, chunks, size = encode_chunks(reply, resp3), list[bytes](), 0
+        rest = iter((reply,)) if isinstance(reply, bytes) else reply
+        chunks, size = list[bytes](), 0
         sink, longest = self._long_replies, self._longest
         if longest is None or self._reserved + longest > RESERVE_FACTOR * self._limit:
             sink, longest = None, 0

@@ -16,7 +16,7 @@ resubmits them.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from typing import Any, Final, NamedTuple, Protocol
 
 from msgspec.structs import replace
@@ -29,6 +29,8 @@ from raftcache.cache.engine import (
 )
 from raftcache.cache.engine.apply import MAX_FLAGS, Effect, Evaluated, events_of, read_entry
 from raftcache.cache.engine.effects import install
+from raftcache.cache.engine.export import to_export_result
+from raftcache.cache.engine.long_replies import LongReplies
 from raftcache.cache.engine.participant import Participant
 from raftcache.cache.engine.registry import (
     OPERATIONS,
@@ -85,9 +87,6 @@ from raftcache.cache.ops import (
     WriteUsers,
 )
 from raftcache.cache.types.meter import UNLIMITED, Meter
-from raftcache.compat.redis.commands.replies import LongReplies
-from raftcache.compat.redis.evaluation import execute
-from raftcache.compat.redis.evaluation.overlay import Overlay
 
 MAX_TIME_MS: Final = 2**62
 """Upper bound of the state machine time (the timestamp of the last applied log entry), so that
@@ -358,27 +357,14 @@ class Machine:
         )
         return early + [self._execute_or_postpone(op, needed=True) for op in ops[len(early) :]]
 
-    def overlay(
-        self,
-        now_ms: int,
-        epoch_ms: int = 0,
-        min_version: int = 0,
-        owns: Callable[[bytes], bool] = lambda key: True,
-    ) -> Overlay:
-        """Return an overlay on which to evaluate operations for the next log entry.
-
-        ``now_ms``, ``epoch_ms`` and ``min_version`` are the fields of that entry (``LogCommand``).
-        ``owns`` returns whether a key belongs to this group.
+    def entry_start(self, now_ms: int, epoch_ms: int, min_version: int) -> tuple[int, int, int]:
+        """Return the time, ``Cache.epoch_ms`` and version counter with which the next log entry
+        starts, if it has these ``LogCommand`` fields.
         """
-        cache = self.cache
-        return Overlay(
-            cache,
-            self.sessions,
-            self.participant.locks,
-            max(cache.time_ms, min(now_ms, MAX_TIME_MS)),
+        return (
+            max(self.cache.time_ms, min(now_ms, MAX_TIME_MS)),
             self._next_epoch(epoch_ms),
-            max(cache.table.version, min(min_version, MAX_RAISED_VERSION)),
-            owns,
+            max(self.cache.table.version, min(min_version, MAX_RAISED_VERSION)),
         )
 
     def _apply_range(
@@ -769,7 +755,7 @@ class Machine:
             result, expiry_pending = self._query_one(Get(op.key), now_ms, accesses)
             self.read_meter.allow(UNLIMITED, UNLIMITED)  # ``to_export_result`` has its own limits
             return self.read_meter.run(
-                execute.to_export_result, result, self.cache.table.get(op.key), self.long_replies
+                to_export_result, result, self.cache.table.get(op.key), self.long_replies
             ), expiry_pending
         if type(op) is Frequency:
             result, expiry_pending = self._query_one(Get(op.key), now_ms, None)
@@ -800,7 +786,7 @@ class Machine:
             live[key] = entry
             if accesses is not None:
                 accesses.record(table, key)
-        result = execute.serve_query(
+        result = spec_of(op).serve(
             self.cache, op, live.get, now_ms, self.long_replies, self.read_meter
         )
         self._count_read(result)

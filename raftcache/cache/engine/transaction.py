@@ -15,6 +15,7 @@ from typing import Any, Final
 from raftcache.cache.engine.apply import Effect, Evaluated, events_of
 from raftcache.cache.engine.cost import ENTRY_WORK, WorkEstimator
 from raftcache.cache.engine.fiber import checkpoint
+from raftcache.cache.engine.long_replies import LongReplies, ReplySink
 from raftcache.cache.engine.registry import copies, needs_memory, operation, spec_of
 from raftcache.cache.engine.reply_limit import ReplyLimit, charge_entry
 from raftcache.cache.errors import LimitError, TooLargeError
@@ -34,7 +35,6 @@ from raftcache.cache.ops import (
 )
 from raftcache.cache.types.meter import Meter
 from raftcache.cache.types.runs import paced
-from raftcache.compat.redis.commands.replies import LongReplies, ReplySink
 
 MAX_EDITED_BYTES: Final = 64 * 1024 * 1024
 """Maximum number of bytes that one transaction may copy in order to edit strings.

@@ -23,6 +23,7 @@ from raftcache.cache.ops import (
     Status,
     encode_command,
 )
+from raftcache.compat.redis.evaluation.overlay import overlay_on
 from tests.support.cache.long_values import MAX_BYTES, SIZE, apply_ops, bit, set_range
 from tests.support.cache.strategies import snapshot_of
 
@@ -102,7 +103,7 @@ def test_edit_does_not_affect_earlier_reads(table_type: type[Table]) -> None:
 def test_effects_contain_only_the_edited_ranges() -> None:
     machine = Machine()
     apply_ops(machine, Set(b"long", bytes(SIZE), 50, 3))
-    overlay = machine.overlay(0, 0, 0, lambda key: True)
+    overlay = overlay_on(machine, 0, 0, 0, lambda key: True)
     for op in (bit(b"long", 9), Get(b"long"), Append(b"long", b"end", MAX_BYTES)):
         overlay.evaluate(op)
     overlay.evaluate(set_range(b"long", SIZE + 5, b"x"))

@@ -9,6 +9,7 @@ import pytest
 from raftcache.cache import Machine, SnapshotRestorer
 from raftcache.cache.keyspace.table import DEFAULT_TABLE
 from raftcache.cache.ops import Atomic, Configure, Decide, Incr, LogCommand, Prepare, Set
+from raftcache.compat.redis.evaluation.overlay import overlay_on
 from tests.support.cache.overlay import apply, call
 
 
@@ -36,7 +37,7 @@ def test_notifications_of_transaction_survive_snapshot_between_phases() -> None:
 def test_notifications_of_effects_precede_eviction_of_their_key() -> None:
     machine = Machine()
     events_of(machine, configure(2**20))
-    overlay = machine.overlay(1, 0, 0)
+    overlay = overlay_on(machine, 1, 0, 0)
     overlay.evaluate(Set(b"k", bytes(1000)))
     effects = overlay.effects()
     assert events_of(machine, configure(500), effects) == ["new", "set", "evicted"]

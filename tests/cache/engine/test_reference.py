@@ -28,7 +28,7 @@ from raftcache.cache.ops import (
     Simple,
     Status,
 )
-from raftcache.compat.redis.evaluation.overlay import evaluate_prepare
+from raftcache.compat.redis.evaluation.overlay import evaluate_prepare, overlay_on
 from tests.support.cache.overlay import evaluate
 from tests.support.cache.strategies import (
     contents,
@@ -95,7 +95,7 @@ def test_invalid_operations_are_rejected_as_in_the_model(log: list[LogCommand]) 
     "op", [Execute("hget", b"k", (b"f",)), Query("hset", b"k", (b"f", b"v"))], ids=["read", "write"]
 )
 def test_command_in_wrong_operation_type_is_invalid(op: Execute | Query) -> None:
-    assert Machine().overlay(0).evaluate(op) == Result(Status.INVALID)
+    assert overlay_on(Machine(), 0).evaluate(op) == Result(Status.INVALID)
 
 
 def test_every_operation_type_matches_the_model() -> None:
@@ -132,7 +132,7 @@ def test_retry_is_applied_again_once_if_its_stored_result_was_evicted_earlier() 
     for op in (settings, push, Idempotent(b"second", 1, Execute("lpop", b"missing", ()))):
         apply_and_compare(model, machine, LogCommand(0, (), (op,)))
     apply_and_compare(model, machine, LogCommand(0, (), (push, push)))
-    assert machine.overlay(0).evaluate(Query("llen", b"k", ())).value == b":2\r\n"
+    assert overlay_on(machine, 0).evaluate(Query("llen", b"k", ())).value == b":2\r\n"
 
 
 @pytest.mark.parametrize("delay", [0, 1])
@@ -146,7 +146,7 @@ def test_effects_are_validated_and_installed_as_in_the_model(delay: int) -> None
         ops = [op for op in command.ops if isinstance(op, Simple | Atomic | Idempotent)]
         entry, _ = evaluate(machine, replace(command, ops=tuple(ops)))
         if prepare is not None and not machine.participant.locks:
-            overlay = machine.overlay(command.now_ms, command.epoch_ms, command.min_version)
+            overlay = overlay_on(machine, command.now_ms, command.epoch_ms, command.min_version)
             entry = replace(entry, ops=(evaluate_prepare(overlay, prepare),))
         if delay:
             apply_and_compare(model, machine, drawing.command())

@@ -20,10 +20,11 @@ from raftcache.cache.ops import (
     Set,
     Status,
 )
+from raftcache.cache.types.hashes import Hash
 from raftcache.cache.types.meter import Meter, charge
 from raftcache.compat.redis.commands import COMMANDS_BY_NAME, Args, operation_for
-from raftcache.compat.redis.commands.hashes import Hash
 from raftcache.compat.redis.commands.replies import encode_reply
+from raftcache.compat.redis.evaluation.overlay import overlay_on
 from raftcache.config.limits import Limits
 from tests.support.cache import overlay
 
@@ -93,6 +94,6 @@ def test_geo_command_is_charged_for_its_arithmetic(line: str, steps: int) -> Non
     members = [arg for number in range(100) for arg in (b"1", b"1", b"%d" % number)]
     add = operation_for(COMMANDS_BY_NAME["geoadd"], (b"k", *members))
     overlay.apply(machine, LogCommand(1, (), (add,)))
-    view, call = machine.overlay(1), operation_for(COMMANDS_BY_NAME[name.decode()], args)
+    view, call = overlay_on(machine, 1), operation_for(COMMANDS_BY_NAME[name.decode()], args)
     assert view.evaluate(Atomic((call,))).status is Status.OK
     assert view.cache.meter.steps >= steps

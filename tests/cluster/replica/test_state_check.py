@@ -10,7 +10,7 @@ from raftcache.cache import Machine
 from raftcache.cache.engine.participant import PreparedTransaction
 from raftcache.cache.keyspace.table import rows
 from raftcache.cache.ops import Result, Status
-from raftcache.compat.redis.commands.lists import List
+from raftcache.cache.types.lists import List
 from raftcache.raft.messages import StopCause
 from tests.support.cluster.stage import Stage
 

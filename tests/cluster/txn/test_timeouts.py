@@ -6,10 +6,10 @@ from typing import Any
 
 import pytest
 
+from raftcache.cache.engine import export
 from raftcache.cache.ops import Atomic, Get, Result, Set, Status
 from raftcache.cluster.batches import ExtensibleDeadline
 from raftcache.cluster.txn import coordinator
-from raftcache.compat.redis.evaluation import execute
 from raftcache.compat.redis.evaluation.cross_group_overlay import KeyReader
 from raftcache.compat.redis.evaluation.large_replies import ReplyBuilder
 from raftcache.compat.redis.server.plans import CHUNK_KEYS
@@ -31,7 +31,7 @@ def copy_slowly(
     stage.lead(1, "n2")
     stage.write(call("sadd", stage.key_of(1), b"a", b"b"))
     build, node, results = ReplyBuilder.write, stage.node("n3"), list[Result]()
-    monkeypatch.setattr(execute, "_IMMEDIATE_EXPORT_BYTES", 0)
+    monkeypatch.setattr(export, "_IMMEDIATE_EXPORT_BYTES", 0)
     monkeypatch.setattr(KeyReader, "has_replica", lambda reader, key: False)
     monkeypatch.setattr(stage.node("n1").router, "_replicas", {0: stage.node("n1").replicas[0]})
     monkeypatch.setattr(

@@ -9,9 +9,9 @@ import re
 from functools import cache
 from typing import Any, cast
 
-from raftcache.compat.redis.server import RespServer
 from raftcache.compat.redis.server.parser import split_inline
 from raftcache.compat.redis.server.replies import ProtocolError
+from raftcache.compat.redis.server.server import RespServer
 from tests.support.cluster.stage import Stage
 from tests.support.resp.simulated_client import front_end
 from tests.support.resp.wire import command, end_of_reply

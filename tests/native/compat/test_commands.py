@@ -12,6 +12,7 @@ import pytest
 
 from raftcache.cache import Machine, SnapshotRestorer
 from raftcache.cache.command_batch import CommandBatch, decode_commands
+from raftcache.cache.engine.long_replies import resolve_placeholders
 from raftcache.cache.keyspace.eviction import RULES
 from raftcache.cache.keyspace.table import Table
 from raftcache.cache.ops import (
@@ -29,7 +30,6 @@ from raftcache.cache.ops import (
 from raftcache.cache.types.btree import PythonElements
 from raftcache.cache.types.collection import pack
 from raftcache.compat.redis.commands import COMMANDS_BY_NAME, operation_for
-from raftcache.compat.redis.commands.replies import resolve_placeholders
 from raftcache.config.limits import WorkLimits
 from tests.support.cache import overlay
 from tests.support.native.memory import live_blocks

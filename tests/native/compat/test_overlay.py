@@ -38,7 +38,7 @@ from raftcache.cache.ops import (
     TakeRefreshLease,
 )
 from raftcache.cache.types.collection import pack
-from raftcache.compat.redis.evaluation.overlay import Overlay
+from raftcache.compat.redis.evaluation.overlay import Overlay, overlay_on
 from raftcache.native import core
 from tests.support.repetitions import seeds
 
@@ -134,7 +134,7 @@ def test_overlay_results_and_effects_match_python(seed: int) -> None:
             entry = machine.cache.table.get(key := random.choice(KEYS))
             first.append(TakeRefreshLease(key, 0 if entry is None else entry.version, 20))
         machine.apply(LogCommand(now_ms, (), tuple(first), EPOCH_MS))
-        native, python = (machine.overlay(now_ms + 2, owns=b"foreign".__ne__) for _ in range(2))
+        native, python = (overlay_on(machine, now_ms + 2, owns=b"foreign".__ne__) for _ in range(2))
         assert native._native
         python._native = None
         native.run_script = python.run_script = run_script
@@ -154,7 +154,7 @@ def test_overlay_evaluates_common_operations_in_c() -> None:
         *(Execute("rpush", b"l", (b"x",)), ExecuteMany("rpoplpush", b"l", (b"l", b"m"))),
         *(Inspect(b"s"), Delete(b"s"), Delete(b"s")),
     )
-    overlay = Machine().overlay(1)
+    overlay = overlay_on(Machine(), 1)
     assert all(core.evaluate(overlay, op) for op in (*ops, Atomic(ops)))
 
 
@@ -163,7 +163,7 @@ def test_overlay_leaks_no_references() -> None:
     ops = [operation(random) for _ in range(500)]
 
     def blocks_after_evaluation() -> int:
-        overlay = machine.overlay(1)
+        overlay = overlay_on(machine, 1)
         overlay.run_script = run_script
         for op in ops:
             outcome(overlay, op)

@@ -13,6 +13,7 @@ import pytest
 from raftcache.cache import Machine
 from raftcache.cache.ops import Eval
 from raftcache.compat.redis.commands.spec import CommandSpec
+from raftcache.compat.redis.evaluation.overlay import overlay_on
 from raftcache.compat.redis.scripting import executor
 from raftcache.compat.redis.server import connection
 from raftcache.config.limits import Limits
@@ -75,7 +76,7 @@ def test_script_commands_leak_no_references() -> None:
     ops = [Eval(b"", sha, args=tuple(map(str.encode, ("2", *each[4:])))) for each in calls]
 
     def blocks_after_scripts() -> int:
-        overlay = Machine().overlay(1)
+        overlay = overlay_on(Machine(), 1)
         overlay.run_script = node.redis.run_script
         assert all((overlay.evaluate(op).value or b"").startswith(b"*32") for op in ops)
         del overlay

@@ -13,8 +13,8 @@ from raftcache.cache.keyspace.table import Entry, Table, rows_in
 from raftcache.cache.ops import Expire, Get, LogCommand, Set
 from raftcache.cache.types import packed
 from raftcache.cache.types.collection import TYPES, Collection
+from raftcache.cache.types.hashes import Hash
 from raftcache.cache.types.packed import Packed
-from raftcache.compat.redis.commands.hashes import Hash
 from raftcache.native import core
 from tests.support.cache import overlay
 from tests.support.cache.commands import Server

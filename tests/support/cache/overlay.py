@@ -9,13 +9,13 @@ from typing import Any
 from msgspec.structs import replace
 
 from raftcache.cache.command_batch import CommandBatch
+from raftcache.cache.engine.long_replies import resolve_placeholders
 from raftcache.cache.engine.registry import needs_evaluation
 from raftcache.cache.engine.state_machine import Machine
 from raftcache.cache.errors import KeyLockedError
 from raftcache.cache.ops import LogCommand, Op, Prepare, Result, Status, encode_command
-from raftcache.compat.redis.commands.replies import resolve_placeholders
 from raftcache.compat.redis.commands.spec import COMMANDS_BY_NAME, operation_for
-from raftcache.compat.redis.evaluation.overlay import evaluate_prepare
+from raftcache.compat.redis.evaluation.overlay import evaluate_prepare, overlay_on
 
 
 def call(name: str, *args: bytes) -> Any:
@@ -29,7 +29,7 @@ def evaluate(machine: Machine, command: LogCommand) -> tuple[LogCommand, list[Re
     Returns:
         The log entry with their effects, and their results.
     """
-    overlay = machine.overlay(command.now_ms, command.epoch_ms, command.min_version)
+    overlay = overlay_on(machine, command.now_ms, command.epoch_ms, command.min_version)
     results = []
     for op in command.ops:
         try:
@@ -76,7 +76,7 @@ def apply(
         if not evaluated:
             results += log(entry)
         elif isinstance(first, Prepare):
-            overlay = machine.overlay(entry.now_ms, entry.epoch_ms, entry.min_version)
+            overlay = overlay_on(machine, entry.now_ms, entry.epoch_ms, entry.min_version)
             try:
                 results += log(replace(entry, ops=(evaluate_prepare(overlay, first),)))
             except KeyLockedError:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import cache
 from typing import Any, cast
 
-from raftcache.compat.redis.server import RespServer
+from raftcache.compat.redis.server.server import RespServer
 from tests.support.cluster.stage import Stage
 from tests.support.resp.simulated_client import front_end
 from tests.support.resp.wire import command

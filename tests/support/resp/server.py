@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator
 import pytest
 
 from raftcache.compat.redis.components import RedisComponents
-from raftcache.compat.redis.server import RespServer
+from raftcache.compat.redis.server.server import RespServer
 from raftcache.config import Member, Settings
 from raftcache.config.limits import Limits
 from raftcache.node import Node

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from typing import Any, cast
 
-from raftcache.compat.redis.server import RespServer
+from raftcache.compat.redis.server.server import RespServer
 from raftcache.config.limits import Limits
 from raftcache.server.net.context import ServerContext
 from tests.support.cluster.stage import Stage

@@ -15,16 +15,15 @@ from typing import Final
 from raftcache.cache.errors import RedisError
 from raftcache.cache.ops import INT64_MAX
 from raftcache.cache.types.collection import Collection, WaitCondition
+from raftcache.cache.types.lists import List
+from raftcache.cache.types.sets import Set
+from raftcache.cache.types.sorted_sets import SortedSet
+from raftcache.cache.types.streams import Stream, unpack_id
 from raftcache.compat.redis.commands import Args, Keys, lists
 from raftcache.compat.redis.commands.encodings.floats import parse_double
-from raftcache.compat.redis.commands.lists import List
 from raftcache.compat.redis.commands.replies import NULL_ARRAY, Reply
-from raftcache.compat.redis.commands.sets import Set
 from raftcache.compat.redis.commands.sorted_sets import members
-from raftcache.compat.redis.commands.sorted_sets.sorted_set import SortedSet
 from raftcache.compat.redis.commands.spec import CommandSpec
-from raftcache.compat.redis.commands.streams.ids import unpack_id
-from raftcache.compat.redis.commands.streams.stream import Stream
 
 MAX_TIMEOUT_MS: Final = INT64_MAX - 2**41
 """Maximum timeout. Redis rejects a timeout whose deadline overflows a 64-bit Unix time."""

@@ -16,6 +16,7 @@ from typing import Final, NamedTuple
 from raftcache.cache.errors import RedisError
 from raftcache.cache.types.meter import charge
 from raftcache.cache.types.runs import paced, sort_in_runs
+from raftcache.cache.types.sorted_sets import SortedSet
 from raftcache.compat.redis.commands import Args, Keys
 from raftcache.compat.redis.commands.arguments import SYNTAX, double_argument, integer_argument
 from raftcache.compat.redis.commands.encodings import geohash
@@ -26,8 +27,8 @@ from raftcache.compat.redis.commands.encodings.geohash import (
     Position,
 )
 from raftcache.compat.redis.commands.replies import NULL_ARRAY, Array, Double, Reply
+from raftcache.compat.redis.commands.sorted_sets.common import store
 from raftcache.compat.redis.commands.sorted_sets.members import ZaddArgs, zadd
-from raftcache.compat.redis.commands.sorted_sets.sorted_set import SortedSet, store
 from raftcache.compat.redis.commands.spec import CommandSpec
 
 command = partial(CommandSpec, "geo")

@@ -8,9 +8,8 @@ from itertools import chain
 
 from raftcache.cache.errors import RedisError
 from raftcache.cache.ops import INT64_MAX, INT64_MIN
-from raftcache.cache.types.btree import Element, walk_keys, walk_values
-from raftcache.cache.types.collection import Collection
-from raftcache.cache.types.member_map import HASH_BYTES, MemberMap
+from raftcache.cache.types.btree import Element
+from raftcache.cache.types.hashes import Hash
 from raftcache.compat.redis.commands import Args
 from raftcache.compat.redis.commands.arguments import NOT_FLOAT, SYNTAX, integer_argument
 from raftcache.compat.redis.commands.encodings.floats import FloatError, add_floats, is_float
@@ -25,31 +24,6 @@ from raftcache.compat.redis.commands.sampling import (
 from raftcache.compat.redis.commands.spec import CommandSpec
 
 command = partial(CommandSpec, "hash")
-
-
-class Hash(MemberMap, Collection, name="hash", number=1):
-    """A hash."""
-
-    __slots__ = ("small", "large")  # noqa: RUF023, the order in snapshots
-    max_small_members = 512
-
-    def field_at(self, rank: int) -> bytes:
-        """Return the field at the 0-based position ``rank`` in the order of ``items``, without
-        copying its value.
-        """
-        if self.large:
-            return self.large.keys(rank, rank + 1)[0][HASH_BYTES:]
-        return self.small.keys(rank, rank + 1)[0]
-
-    def fields(self) -> Iterator[bytes]:
-        """Yield the fields in the order of ``items``, without copying their values."""
-        if self.large:
-            return (key[HASH_BYTES:] for key in walk_keys(self.large))
-        return walk_keys(self.small)
-
-    def values(self) -> Iterator[bytes]:
-        """Yield the values in the order of ``items``, without copying their fields."""
-        return walk_values(self.large or self.small)
 
 
 _write_command = partial(command, flags="write denyoom fast", kind=Hash)

@@ -9,8 +9,8 @@ from typing import Final, NamedTuple
 
 from raftcache.cache.errors import RedisError
 from raftcache.cache.ops import INT64_MAX, INT64_MIN
-from raftcache.cache.types.btree import Elements, keys_between, walk
-from raftcache.cache.types.collection import Collection
+from raftcache.cache.types.btree import walk
+from raftcache.cache.types.lists import List
 from raftcache.cache.types.meter import charge
 from raftcache.cache.types.runs import paced
 from raftcache.compat.redis.commands import Args, Keys
@@ -20,70 +20,27 @@ from raftcache.compat.redis.commands.spec import CommandSpec
 
 command = partial(CommandSpec, "list")
 
-LISTPACK_BYTES: Final = 8192
-"""Size up to which Redis stores a list as a single listpack."""
 SEARCH_CHUNK: Final = 4096
 """Number of list elements that a search compares before it lets the event loop run."""
 
 
-class List(Collection, name="list", number=2, queue=True):
-    """A Redis list.
-
-    The elements are stored from left to right as the keys of ``items``. The values in ``items`` are
-    empty.
+def _search(
+    elements: List, element: bytes, args: Args, reverse: bool, limit: int = 0
+) -> Iterator[int]:
+    """Yield the 0-based positions at which ``element`` occurs, comparing at most ``limit``
+    elements (0 for all).
     """
-
-    __slots__ = ("items",)
-    items: Elements
-
-    def __len__(self) -> int:
-        return len(self.items)
-
-    def encoding(self) -> str:
-        return "listpack" if self.items.size + 2 * len(self) <= LISTPACK_BYTES else "quicklist"
-
-    def push(self, element: bytes, left: bool) -> None:
-        """Add an element at the left or right end."""
-        self.items.insert(0 if left else len(self.items), element)
-
-    def pop(self, count: int, left: bool) -> list[bytes]:
-        """Remove and return up to ``count`` elements from one end, outermost first."""
-        length = len(self.items)
-        start, stop = (0, min(count, length)) if left else (max(0, length - count), length)
-        popped = keys_between(self.items, start, stop)
-        self.items.delete(start, stop)
-        return popped if left else popped[::-1]
-
-    def rank(self, index: int) -> int | None:
-        """Convert a Redis list index to a 0-based position from the left, or return None if it is
-        out of range.
-
-        A negative index counts from the right.
-        """
-        return index % len(self) if -len(self) <= index < len(self) else None
-
-    def span(self, first: int, last: int) -> range:
-        """Return the 0-based positions from Redis list index ``first`` to index ``last``,
-        inclusive.
-        """
-        first, last = (index + len(self) if index < 0 else index for index in (first, last))
-        return range(max(first, 0), min(last + 1, len(self)))
-
-    def search(self, element: bytes, args: Args, reverse: bool, limit: int = 0) -> Iterator[int]:
-        """Yield the 0-based positions at which ``element`` occurs, comparing at most ``limit``
-        elements (0 for all).
-        """
-        length = len(self)
-        searched = min(limit or length, length)
-        for offset in range(0, searched, SEARCH_CHUNK):
-            chunk = min(SEARCH_CHUNK, searched - offset)
-            charge(chunk // 32, 0)
-            start = length - offset - chunk if reverse else offset
-            stop = start + chunk
-            while (rank := self.items.find(element, start, stop, reverse)) >= 0:
-                args.spend(1)
-                yield rank
-                start, stop = (start, rank) if reverse else (rank + 1, stop)
+    length = len(elements)
+    searched = min(limit or length, length)
+    for offset in range(0, searched, SEARCH_CHUNK):
+        chunk = min(SEARCH_CHUNK, searched - offset)
+        charge(chunk // 32, 0)
+        start = length - offset - chunk if reverse else offset
+        stop = start + chunk
+        while (rank := elements.items.find(element, start, stop, reverse)) >= 0:
+            args.spend(1)
+            yield rank
+            start, stop = (start, rank) if reverse else (rank + 1, stop)
 
 
 def _parse_at_least(minimum: int, text: bytes, message: str) -> int:
@@ -336,7 +293,7 @@ def linsert(elements: List, args: Args, after: bool) -> int:
     if not args.found:
         return 0
     _, pivot, element = args
-    rank = next(elements.search(pivot, args, reverse=False), None)
+    rank = next(_search(elements, pivot, args, reverse=False), None)
     if rank is None:
         return -1
     elements.items.insert(rank + after, element)
@@ -355,7 +312,7 @@ def linsert(elements: List, args: Args, after: bool) -> int:
 )
 def lrem(elements: List, args: Args, count: int) -> int:
     """Remove ``count`` occurrences of an element: from the right if negative, or all if 0."""
-    ranks = [*islice(elements.search(args[1], args, reverse=count < 0), abs(count) or None)]
+    ranks = [*islice(_search(elements, args[1], args, reverse=count < 0), abs(count) or None)]
     for rank in paced(ranks if count < 0 else ranks[::-1]):
         elements.items.delete(rank, rank + 1)
     if ranks:
@@ -404,7 +361,7 @@ def _parse_search(args: Args) -> _LposOptions:
     summary="Returns the indexes of matching list elements.",
 )
 def lpos(elements: List, args: Args, search: _LposOptions) -> Reply:
-    found = elements.search(args[0], args, search.rank < 0, search.maxlen)
+    found = _search(elements, args[0], args, search.rank < 0, search.maxlen)
     ranks = islice(found, abs(search.rank) - 1, None)
     if search.matches is None:
         return next(ranks, None)

@@ -15,25 +15,15 @@ from decimal import Decimal
 from io import BytesIO
 from itertools import chain
 from math import copysign, isinf
-from typing import Any, Final, NamedTuple, Protocol, Self
+from typing import Any, Final, NamedTuple
 
-from msgspec.structs import replace
-
-from raftcache.cache.ops import Result, Status
-from raftcache.cache.types.meter import Meter, charge
+from raftcache.cache.engine.long_replies import (
+    CHUNK_BYTES,
+    CHUNK_ELEMENTS,
+    EncodedReply,
+)
+from raftcache.cache.types.meter import charge
 from raftcache.native import ENABLED, core
-
-CHUNK_ELEMENTS: Final = 1024
-CHUNK_BYTES: Final = 128 * 1024
-"""Number of elements (``CHUNK_ELEMENTS``) or bytes (``CHUNK_BYTES``) at which ``encode_chunks``
-ends a chunk.
-
-Long replies are encoded in chunks so that the work can be spread over several event-loop
-iterations. A chunk takes about 0.3 ms to encode.
-"""
-_OK: Final = Status.OK  # enum member lookup is about 10 times slower
-_UNMETERED: Final = Meter()
-"""A CPU cost counter without limits, for work that must not count toward any command."""
 
 
 class Array(NamedTuple):
@@ -190,124 +180,7 @@ def encode_reply(reply: Reply, resp3: bool = True) -> bytes:
     return output.getvalue()
 
 
-class ReplySink(Protocol):
-    """An encoder for the replies of read commands, which may defer the encoding of a long reply."""
-
-    def result(self, reply: Reply, resp3: bool, version: int) -> Result:
-        """Convert the reply of a read command to a ``Result``.
-
-        The result holds either the encoded reply or an error. For a long reply, it may instead be a
-        placeholder, and the reply is encoded later.
-        """
-        ...
-
-
-class ReservedReply(chain[bytes]):
-    """An iterator over the bytes of a transaction's reply, which is encoded only after the commit.
-
-    The reply already counted toward the transaction's reply size limit before the commit. A
-    committed transaction's reply must be delivered, so later size checks do not apply to it.
-    """
-
-
-class CollectionReply(chain[bytes]):
-    """An iterator over the encoded reply of a command that reads collections.
-
-    The reply may exceed ``max_response_bytes``, up to a multiple of the collections' total size
-    (``stored_bytes``), so that any collection can be read as a whole. An empty chunk means that the
-    command has done some work, but has no output yet.
-    """
-
-    stored_bytes: int
-
-    def __new__(cls, chunks: Iterator[bytes], stored_bytes: int) -> Self:
-        """Create a reply that yields ``chunks``."""
-        reply = super().__new__(cls, chunks)
-        reply.stored_bytes = stored_bytes
-        return reply
-
-    def __init__(self, chunks: Iterator[bytes], stored_bytes: int) -> None:
-        pass
-
-
-class LongReplies:
-    """Large replies to read commands, whose encoding is deferred until the current log entry or
-    batch of reads has been executed.
-
-    Such a command returns a placeholder ``Result`` without a value, whose ``number`` is the reply's
-    1-based index in ``deferred``. These replies do not affect replicated state, and followers never
-    encode them.
-    """
-
-    def __init__(self) -> None:
-        self.deferred: list[Iterator[bytes]] = []
-        """Lazy encoders for the pending long replies. Each yields one reply in chunks."""
-        self.elements = 0
-        """Approximate number of reply elements encoded, or queued for later encoding, since the
-        last ``take``.
-        """
-
-    def take(self) -> list[Iterator[bytes]]:
-        """Remove and return the long replies that have yet to be encoded. The caller must finish
-        encoding them.
-
-        Call this after each log entry or read batch. If ``self.elements`` is 0, there are no such
-        replies and the call can be skipped.
-        """
-        deferred, self.deferred, self.elements = self.deferred, [], 0
-        return deferred
-
-    def result(self, reply: Reply, resp3: bool, version: int) -> Result:
-        """Return a result that holds the encoded reply, or a placeholder if the reply is long and
-        will be encoded later.
-        """
-        text = None if type(reply) in _LAZY else _encode_scalar(reply, resp3)
-        if text is not None:
-            charge(0, len(text))
-            return Result(_OK, version, text)
-        rest = encode_chunks(reply, resp3)
-        if self.elements < 8 * CHUNK_ELEMENTS:
-            # This work does not count toward the command's limit, because ``elements`` differs
-            # between replicas.
-            first, second = _UNMETERED.run(next, rest), _UNMETERED.run(next, rest, None)
-            self.elements += 1 + len(first) // 16
-            if second is None:
-                return Result(_OK, version, first)
-            self.elements += len(second) // 16
-            rest = chain((first, second), rest)
-        return self.defer(rest, version)
-
-    def defer(self, reply: Iterator[bytes], version: int) -> Result:
-        """Queue ``reply``, an iterator that encodes a reply incrementally, to be consumed later.
-
-        Return a placeholder result, which ``resolve_placeholders`` replaces with the encoded reply.
-        """
-        self.elements += 1
-        self.deferred.append(reply)
-        return Result(Status.OK, version, number=len(self.deferred), flags=PLACEHOLDER)
-
-
-PLACEHOLDER: Final = 2**31
-"""Value of ``Result.flags`` that marks a placeholder for a reply whose encoding is deferred.
-
-A placeholder has the status ``OK`` and no value, like the result of an ``Inspect``. That result
-stores the length of a string in ``flags``, so this value is larger than any string.
-"""
-
-
-def resolve_placeholders(result: Result, replies: Sequence[Result]) -> Result:
-    """Fill in the replies in ``result`` whose encoding was deferred, and return the new result.
-
-    Each such reply is marked by a ``PLACEHOLDER``, whose ``number`` is a 1-based index into
-    ``replies``.
-    """
-    if result.parts and result.status is Status.WRONG_TYPE and not result.value and result.flags:
-        packed = replies[result.parts[0].number - 1]  # an ``Export`` of a large collection
-        return packed if packed.status else replace(result, value=packed.value, parts=())
-    if result.parts:
-        parts = tuple(resolve_placeholders(part, replies) for part in result.parts)
-        return replace(result, parts=parts)
-    if result.status is Status.OK and result.value is None and result.flags == PLACEHOLDER:
-        reply = replies[result.number - 1]
-        return Result(reply.status, result.version if reply.status is Status.OK else 0, reply.value)
-    return result
+def encode_lazily(reply: Reply, resp3: bool) -> EncodedReply:
+    """Encode a scalar now, or return the encoder of an aggregate."""
+    text = None if type(reply) in _LAZY else _encode_scalar(reply, resp3)
+    return encode_chunks(reply, resp3) if text is None else text

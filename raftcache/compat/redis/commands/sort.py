@@ -15,17 +15,17 @@ from typing import Final
 from raftcache.cache.errors import RedisError
 from raftcache.cache.types.btree import keys_between
 from raftcache.cache.types.collection import Value
+from raftcache.cache.types.hashes import Hash
+from raftcache.cache.types.lists import List
 from raftcache.cache.types.meter import charge
 from raftcache.cache.types.runs import append_in_runs, paced, release, sort_in_runs
+from raftcache.cache.types.sets import Set
+from raftcache.cache.types.sorted_sets import SortedSet
 from raftcache.compat.redis.commands import Args, Keys
 from raftcache.compat.redis.commands.arguments import SYNTAX, integer_argument
 from raftcache.compat.redis.commands.context import require_type
 from raftcache.compat.redis.commands.encodings.floats import parse_double
-from raftcache.compat.redis.commands.hashes import Hash
-from raftcache.compat.redis.commands.lists import List
 from raftcache.compat.redis.commands.replies import Reply
-from raftcache.compat.redis.commands.sets import Set
-from raftcache.compat.redis.commands.sorted_sets.sorted_set import SortedSet
 from raftcache.compat.redis.commands.spec import CommandSpec
 
 command = partial(CommandSpec, "generic")

@@ -30,6 +30,7 @@ from raftcache.cache.engine import staging
 from raftcache.cache.engine.cost import WorkEstimator
 from raftcache.cache.engine.effects import rebase
 from raftcache.cache.engine.fiber import Fiber, checkpoint, wait
+from raftcache.cache.engine.long_replies import resolve_placeholders
 from raftcache.cache.engine.participant import Lockable
 from raftcache.cache.engine.sessions import fingerprint
 from raftcache.cache.engine.written_keys import SINGLE_KEY
@@ -59,9 +60,13 @@ from raftcache.cluster.replica import lock_table
 from raftcache.cluster.replica.demand import entry_overhead
 from raftcache.cluster.replica.evaluator import BUSY_S, Evaluator
 from raftcache.cluster.replica.replica import Replica
-from raftcache.compat.redis.commands.replies import resolve_placeholders
 from raftcache.compat.redis.evaluation.large_replies import ReplyBuilder
-from raftcache.compat.redis.evaluation.overlay import Overlay, Savepoint, evaluate_prepare
+from raftcache.compat.redis.evaluation.overlay import (
+    Overlay,
+    Savepoint,
+    evaluate_prepare,
+    overlay_on,
+)
 from raftcache.raft.proposals import ProposalOutcome
 from raftcache.runtime.buggify import buggify, mark
 from raftcache.runtime.callbacks import for_each, reraise
@@ -364,7 +369,7 @@ class CommandEvaluator(Evaluator):
     def _overlay(self) -> Overlay:
         """Return a new overlay of the applied state, at the current time."""
         now_ms, epoch_ms = self._leader.clock.now_ms(), self._epoch_ms
-        overlay = self._leader.machine.overlay(now_ms, epoch_ms, owns=self._owns)
+        overlay = overlay_on(self._leader.machine, now_ms, epoch_ms, owns=self._owns)
         overlay.run_script = self._host.run_script
         return overlay
 

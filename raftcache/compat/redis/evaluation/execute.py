@@ -1,4 +1,4 @@
-"""Handlers for the operations that invoke Redis commands, and for ``Export``.
+"""Handlers for the operations that invoke Redis commands.
 
 ``Execute``, ``ExecuteMany`` and ``Query`` each call the command's handler in
 ``compat.redis.commands`` and convert its outcome to a result and new cache entries.
@@ -7,6 +7,7 @@
 from __future__ import annotations
 
 import struct
+from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Final
 
@@ -19,10 +20,9 @@ from raftcache.cache.engine.apply import (
     deadline_of,
     failed,
     overwrite_value,
-    read_entry,
 )
-from raftcache.cache.engine.cost import ENTRY_WORK
 from raftcache.cache.engine.fiber import in_steps
+from raftcache.cache.engine.long_replies import CollectionReply, LongReplies, ReplySink
 from raftcache.cache.engine.registry import operation, spec_of
 from raftcache.cache.engine.transaction import Transaction
 from raftcache.cache.errors import LimitError, RedisError
@@ -34,13 +34,12 @@ from raftcache.cache.ops import (
     Delete,
     Execute,
     ExecuteMany,
-    Export,
     Query,
     Result,
     Set,
     Status,
 )
-from raftcache.cache.types.collection import Value, length_of, pack
+from raftcache.cache.types.collection import Value, length_of
 from raftcache.cache.types.meter import Meter, charge
 from raftcache.compat.redis.commands import COMMANDS_BY_NAME, CommandSpec, StringUpdate
 from raftcache.compat.redis.commands.context import (
@@ -50,11 +49,9 @@ from raftcache.compat.redis.commands.context import (
     require_type,
 )
 from raftcache.compat.redis.commands.replies import (
-    CollectionReply,
-    LongReplies,
     Reply,
-    ReplySink,
     encode_chunks,
+    encode_lazily,
     encode_reply,
 )
 
@@ -66,8 +63,6 @@ This is the highest value that the ``max_value_bytes`` setting accepts.
 IMMEDIATE_STEPS = 16 * 1024
 IMMEDIATE_BYTES: Final = 16 * 1024 * 1024
 """CPU cost up to which a read is evaluated without yielding to the event loop, about 10 ms."""
-_IMMEDIATE_EXPORT_BYTES: Final = 256 * 1024
-"""Size up to which ``Export`` serializes a collection without yielding to the event loop."""
 HANDLER_BUGS: Final = (
     *(ArithmeticError, AssertionError, AttributeError, LookupError, TypeError, ValueError),
     struct.error,
@@ -126,6 +121,13 @@ def _needs_memory(op: Call) -> bool:
 def _copies(op: Call) -> bool:
     declaration = COMMANDS_BY_NAME.get(op.name)
     return declaration is None or (declaration.kind is bytes and not declaration.edits)
+
+
+def _repeats(op: Query) -> int | None:
+    declaration = COMMANDS_BY_NAME.get(op.name)
+    if declaration is None or declaration.random:  # a sample may repeat an element without limit
+        return None
+    return max(Counter(op.args).values(), default=1)  # as in HMGET key field field
 
 
 # -- invocation
@@ -319,12 +321,6 @@ def _execute_many(transaction: Transaction, op: ExecuteMany) -> Result:
     return Result(Status.OK, transaction.version(op.key), text)
 
 
-@operation(Query, multi_key=True, reads=True, keys=_keys, reads_other_keys=_reads_other_keys)
-def _query_in_transaction(transaction: Transaction, op: Query) -> Result:
-    cache = transaction.cache
-    return query(cache, op, transaction.live, cache.time_ms, transaction.long_replies)
-
-
 def query(
     cache: Cache, op: Query, live: EntryLookup, time_ms: int, sink: ReplySink | None
 ) -> Result:
@@ -340,7 +336,7 @@ def query(
     try:
         reply, args, version = _read(op, live, time_ms + cache.epoch_ms)
         if sink is not None:
-            return sink.result(reply, args.resp3, version)
+            return sink.result(encode_lazily(reply, args.resp3), version)
         return Result(Status.OK, version, _encode_now(reply, args))
     except (RedisError, *HANDLER_BUGS) as error:
         return result_of_error(error)
@@ -371,7 +367,7 @@ def serve_query(
     meter.allow(min(IMMEDIATE_STEPS, limits.steps), min(IMMEDIATE_BYTES, limits.size))
     try:
         reply, args, version = meter.run(_read, op, live, time_ms + cache.epoch_ms)
-        result = meter.run(sink.result, reply, args.resp3, version)
+        result = meter.run(sink.result, encode_lazily(reply, args.resp3), version)
     except LimitError:
         return deferred_query(cache, op, live, time_ms, sink)
     except (RedisError, *HANDLER_BUGS) as error:
@@ -409,38 +405,15 @@ def _stored_bytes(op: Query, live: EntryLookup) -> int:
     return sum(length_of(entry.value) for entry in map(live, _keys(op)) if entry is not None)
 
 
-# -- export and import
-
-
-def _export_work(op: Export, length: Callable[[bytes], int]) -> int:
-    return ENTRY_WORK + 8 * min(length(op.key), _IMMEDIATE_EXPORT_BYTES)
-
-
-@operation(Export, reads=True, may_miss=True, work=_export_work)
-def _export(cache: Cache, op: Export, entry: Entry | None, version: int) -> Evaluated:
-    if entry is None:
-        return Result(Status.NOT_FOUND), Effect.NONE
-    return to_export_result(read_entry(cache, entry, cache.time_ms), entry), Effect.READ
-
-
-def to_export_result(
-    result: Result, entry: Entry | None, sink: LongReplies | None = None
-) -> Result:
-    """Convert the result of a ``Get`` to that of an ``Export``, which also returns collections,
-    serialized.
-
-    Args:
-        sink: Receives a large collection, to be serialized in steps. If it is None, the result for
-            such a collection has no value.
-    """
-    if result.status is not Status.WRONG_TYPE or entry is None:
-        return result
-    value = entry.value
-    if value.size <= _IMMEDIATE_EXPORT_BYTES:
-        return replace(result, value=pack(value))
-
-    def chunks() -> Iterator[bytes]:
-        yield (yield from in_steps(lambda _: pack(value), b""))
-
-    parts = () if sink is None else (sink.defer(CollectionReply(chunks(), value.size), 0),)
-    return replace(result, value=None, parts=parts)
+@operation(
+    Query,
+    multi_key=True,
+    reads=True,
+    keys=_keys,
+    reads_other_keys=_reads_other_keys,
+    repeats=_repeats,
+    serve=serve_query,
+)
+def _query_in_transaction(transaction: Transaction, op: Query) -> Result:
+    cache = transaction.cache
+    return query(cache, op, transaction.live, cache.time_ms, transaction.long_replies)

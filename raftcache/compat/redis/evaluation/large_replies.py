@@ -1,4 +1,4 @@
-"""Incremental encoding of long replies (see ``compat.redis.commands.replies.LongReplies``).
+"""Incremental encoding of long replies (see ``cache.engine.long_replies``).
 
 The work is spread over many event-loop ticks so that other clients are served in between.
 """
@@ -11,10 +11,10 @@ from io import BytesIO
 from itertools import chain
 from typing import Final
 
+from raftcache.cache.engine.long_replies import CollectionReply, ReservedReply
 from raftcache.cache.errors import RedisError
 from raftcache.cache.ops import Result, Status
 from raftcache.cluster.batches import MAX_BATCH_REPLY_FACTOR
-from raftcache.compat.redis.commands.replies import CollectionReply, ReservedReply
 from raftcache.compat.redis.evaluation.execute import HANDLER_BUGS, result_of_error
 from raftcache.runtime.tick import Tick
 

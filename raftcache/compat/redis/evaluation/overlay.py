@@ -22,6 +22,7 @@ from raftcache.cache.command_batch import LIGHT
 from raftcache.cache.databases import PREFIXES
 from raftcache.cache.engine.apply import Effect, Evaluated, events_of
 from raftcache.cache.engine.fiber import checkpoint, checkpointed
+from raftcache.cache.engine.long_replies import LongReplies
 from raftcache.cache.engine.participant import Lockable, session_lock
 from raftcache.cache.engine.registry import OPERATIONS, OperationSpec, needs_memory, operation
 from raftcache.cache.engine.reply_limit import (
@@ -30,6 +31,7 @@ from raftcache.cache.engine.reply_limit import (
     entry_has_capacity,
 )
 from raftcache.cache.engine.sessions import Sessions, fingerprint, is_repeatable
+from raftcache.cache.engine.state_machine import Machine
 from raftcache.cache.engine.transaction import Transaction, evaluate, limit_result
 from raftcache.cache.errors import CrossGroupError, KeyLockedError, LimitError
 from raftcache.cache.keyspace.store import RENAME_SLACK_DIVISOR, Cache
@@ -68,7 +70,6 @@ from raftcache.cache.types.collection import Collection
 from raftcache.cache.types.meter import STEP_WORK, Meter, charge
 from raftcache.cache.types.runs import paced
 from raftcache.compat.redis.commands import COMMANDS_BY_NAME
-from raftcache.compat.redis.commands.replies import LongReplies
 from raftcache.native import core
 
 MAX_LISTED_READS: Final = 4096
@@ -955,9 +956,25 @@ def evaluate_prepare(overlay: Overlay, op: Prepare) -> Prepare:
     return replace(op, part=overlay.effects(list_reads=True), evaluated=(result, digest))
 
 
+def overlay_on(
+    machine: Machine,
+    now_ms: int,
+    epoch_ms: int = 0,
+    min_version: int = 0,
+    owns: Callable[[bytes], bool] = lambda key: True,
+) -> Overlay:
+    """Return an overlay on which to evaluate operations for the next log entry.
+
+    ``now_ms``, ``epoch_ms`` and ``min_version`` are the fields of that entry (``LogCommand``).
+    ``owns`` returns whether a key belongs to this group.
+    """
+    start = machine.entry_start(now_ms, epoch_ms, min_version)
+    return Overlay(machine.cache, machine.sessions, machine.participant.locks, *start, owns)
+
+
 @operation(Eval, multi_key=True, keys=lambda op: [PREFIXES[op.database] + key for key in op.keys])
-def _eval(transaction: Transaction, op: Eval) -> Result:
-    if not isinstance(transaction, Overlay):
+def _eval(transaction: Overlay, op: Eval) -> Result:
+    if type(transaction) is Transaction:  # only an overlay can run scripts
         return Result(Status.INVALID)
     savepoint, sink = transaction.savepoint(), transaction.long_replies
     transaction.long_replies = None  # the script needs the replies to its commands immediately

@@ -15,7 +15,3 @@ The commands of a pipeline are submitted together, as one batch per group.
 - ``commands``: the command handlers.
 - ``scripting``: Lua scripts.
 """
-
-from raftcache.compat.redis.server.server import RespServer
-
-__all__ = ["RespServer"]

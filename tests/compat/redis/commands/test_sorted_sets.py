@@ -9,9 +9,8 @@ import pytest
 
 from raftcache.cache.keyspace.table import Entry
 from raftcache.cache.ops import Set
+from raftcache.cache.types.sorted_sets import SortedSet, pack_score, unpack_score
 from raftcache.compat.redis.commands.encodings import geohash
-from raftcache.compat.redis.commands.sorted_sets import SortedSet
-from raftcache.compat.redis.commands.sorted_sets.sorted_set import pack_score, unpack_score
 from raftcache.config.limits import WorkLimits
 from tests.support.cache.commands import Server
 from tests.support.valkey import Reply

@@ -9,12 +9,12 @@ import re
 
 import pytest
 
+from raftcache.cache.types.streams import MAX_NAME_BYTES, NODE_BYTES
 from raftcache.compat.redis.commands.streams.reading import (
     MAX_DELIVERED,
     MAX_DELIVERED_BYTES,
     MAX_DELIVERED_FIELDS,
 )
-from raftcache.compat.redis.commands.streams.stream import MAX_NAME_BYTES, NODE_BYTES
 from tests.support.cache.commands import EPOCH_MS, Server
 
 

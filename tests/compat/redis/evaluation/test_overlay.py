@@ -35,6 +35,7 @@ from raftcache.cache.ops import (
 )
 from raftcache.compat.redis.commands import COMMANDS_BY_NAME, operation_for
 from raftcache.compat.redis.evaluation import overlay as overlay_module
+from raftcache.compat.redis.evaluation.overlay import overlay_on
 from tests.support.cache.operations import apply_ops
 from tests.support.cache.overlay import evaluate
 from tests.support.cache.strategies import snapshot_of
@@ -163,7 +164,7 @@ def test_memory_is_refused_per_command() -> None:
 def test_script_is_rolled_back_if_a_key_is_unavailable(error: type[Exception]) -> None:
     machine = Machine()
     apply_ops(machine, Prepare(b"txn", ((0, 9),), 9, Atomic((Get(b"locked"),))))
-    overlay = machine.overlay(0, owns=lambda key: key != b"foreign")
+    overlay = overlay_on(machine, 0, owns=lambda key: key != b"foreign")
     unavailable = Get(b"locked" if error is KeyLockedError else b"foreign")
     commands = Delete(b"x"), Incr(b"k"), unavailable
     overlay.run_script = lambda *_: Result(Status.OK, parts=tuple(map(overlay.evaluate, commands)))

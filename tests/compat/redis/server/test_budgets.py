@@ -23,7 +23,7 @@ from raftcache.compat.memcached import MemcachedServer
 from raftcache.compat.memcached.connection import COMMANDS
 from raftcache.compat.memcached.parser import length_of_value
 from raftcache.compat.redis.commands.spec import MAX_OPTION_BYTES, TABLE, CommandSpec
-from raftcache.compat.redis.server import RespServer
+from raftcache.compat.redis.server.server import RespServer
 from raftcache.config.limits import Limits
 from raftcache.server.http import HttpServer
 from raftcache.server.http.endpoint import ENDPOINTS

@@ -7,9 +7,9 @@ import asyncio
 import pytest
 import redis
 
-from raftcache.compat.redis.server import RespServer
 from raftcache.compat.redis.server.parser import MAX_BATCH_COMMANDS, split_inline
 from raftcache.compat.redis.server.replies import RedisError
+from raftcache.compat.redis.server.server import RespServer
 from raftcache.server.net.context import ServerContext
 from tests.support.resp.server import SMALL, Served
 from tests.support.resp.wire import Wire, command

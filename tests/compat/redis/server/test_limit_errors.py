@@ -15,8 +15,8 @@ from raftcache.cache.types.meter import UNLIMITED
 from raftcache.cluster.txn import slices
 from raftcache.compat.redis.commands import lcs, replies
 from raftcache.compat.redis.commands.spec import TABLE
-from raftcache.compat.redis.server import RespServer
 from raftcache.compat.redis.server.commands import transactions
+from raftcache.compat.redis.server.server import RespServer
 from raftcache.config.limits import Limits
 from raftcache.server.http import HttpServer
 from raftcache.server.net.context import ServerContext

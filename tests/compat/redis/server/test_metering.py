@@ -23,8 +23,8 @@ from raftcache.cache.types.meter import STEP_WORK
 from raftcache.cluster.routing.router import Router
 from raftcache.compat.redis.commands.spec import TABLE
 from raftcache.compat.redis.evaluation import execute
-from raftcache.compat.redis.server import RespServer
 from raftcache.compat.redis.server.connection import Connection
+from raftcache.compat.redis.server.server import RespServer
 from raftcache.config.limits import Limits
 from raftcache.server.acl import User
 from raftcache.server.net.context import ServerContext

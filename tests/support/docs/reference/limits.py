@@ -128,8 +128,7 @@ _CONSTANTS: Final = {
         "compat.redis.commands.lcs:MAX_BYTES": "Length of a string in `LCS`",
         "compat.redis.commands.streams.reading:MAX_DELIVERED": "New entries that one `XREADGROUP`"
         " delivers",
-        "compat.redis.commands.streams.stream:MAX_NAME_BYTES": "Length of the name of a consumer or"
-        " consumer group",
+        "cache.types.streams:MAX_NAME_BYTES": "Length of the name of a consumer or consumer group",
         "compat.redis.server.commands.pubsub:MAX_SUBSCRIPTIONS": "Channels and patterns per client",
         "compat.redis.server.commands.pubsub:MAX_PATTERNS_PER_COMMAND": (
             "Patterns in one `PSUBSCRIBE`"

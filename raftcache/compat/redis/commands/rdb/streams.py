@@ -21,10 +21,8 @@ from typing import Final
 from raftcache.cache.ops import INT64_MAX
 from raftcache.cache.types.meter import charge
 from raftcache.cache.types.runs import paced, runs
-from raftcache.compat.redis.commands.rdb.packed import listpack, read_listpack
-from raftcache.compat.redis.commands.rdb.payload import PayloadReader, length, require, string
-from raftcache.compat.redis.commands.streams.ids import ID_BYTES, MAX_PART, pack_id, unpack_id
-from raftcache.compat.redis.commands.streams.stream import (
+from raftcache.cache.types.streams import (
+    ID_BYTES,
     NODE_BYTES,
     NODE_ENTRIES,
     UNKNOWN,
@@ -33,8 +31,13 @@ from raftcache.compat.redis.commands.streams.stream import (
     PendingEntry,
     Stream,
     StreamHeader,
-    check_name,
+    pack_id,
+    unpack_id,
 )
+from raftcache.compat.redis.commands.rdb.packed import listpack, read_listpack
+from raftcache.compat.redis.commands.rdb.payload import PayloadReader, length, require, string
+from raftcache.compat.redis.commands.streams.common import check_name
+from raftcache.compat.redis.commands.streams.ids import MAX_PART
 
 OLDEST, WITH_COUNTS, WITH_ACTIVITY, WITH_PRODUCERS, WITH_RELEASED = 15, 19, 21, 26, 27
 """The RDB type numbers of the stream encodings of Redis 5, 7.0, 7.2, 8.6 and 8.8.

@@ -15,9 +15,12 @@ from typing import Final
 from raftcache.cache.errors import RedisError
 from raftcache.cache.types.btree import walk_keys
 from raftcache.cache.types.collection import Collection
+from raftcache.cache.types.hashes import Hash
+from raftcache.cache.types.lists import List
 from raftcache.cache.types.runs import append_in_runs, paced, runs
-from raftcache.compat.redis.commands.hashes import Hash
-from raftcache.compat.redis.commands.lists import List
+from raftcache.cache.types.sets import Set
+from raftcache.cache.types.sorted_sets import SortedSet
+from raftcache.cache.types.streams import Stream
 from raftcache.compat.redis.commands.rdb import streams
 from raftcache.compat.redis.commands.rdb.packed import read_intset, read_listpack, read_ziplist
 from raftcache.compat.redis.commands.rdb.payload import (
@@ -28,9 +31,6 @@ from raftcache.compat.redis.commands.rdb.payload import (
     require,
     string,
 )
-from raftcache.compat.redis.commands.sets import Set
-from raftcache.compat.redis.commands.sorted_sets import SortedSet
-from raftcache.compat.redis.commands.streams.stream import Stream
 
 LIST, SET, HASH, SORTED_SET = 1, 2, 4, 5
 """The RDB types that raftcache writes."""

@@ -15,17 +15,12 @@ from typing import Final, NamedTuple
 
 from raftcache.cache.errors import RedisError
 from raftcache.cache.types.runs import paced, sort_in_runs
+from raftcache.cache.types.sets import Set
+from raftcache.cache.types.sorted_sets import Scored, SortedSet
 from raftcache.compat.redis.commands import COMMANDS_BY_NAME, Args, Keys
 from raftcache.compat.redis.commands.arguments import SYNTAX, double_argument, integer_argument
 from raftcache.compat.redis.commands.replies import Reply
-from raftcache.compat.redis.commands.sets import Set
-from raftcache.compat.redis.commands.sorted_sets.sorted_set import (
-    Scored,
-    SortedSet,
-    command,
-    members_reply,
-    store,
-)
+from raftcache.compat.redis.commands.sorted_sets.common import command, members_reply, store
 from raftcache.compat.redis.commands.spec import CommandSpec
 
 Aggregate = Callable[[float, float], float]

@@ -8,15 +8,12 @@ from functools import partial
 from typing import Final, NamedTuple
 
 from raftcache.cache.errors import RedisError
+from raftcache.cache.types.sorted_sets import SortedSet
 from raftcache.compat.redis.commands import Args, Keys
 from raftcache.compat.redis.commands.arguments import SYNTAX, integer_argument
 from raftcache.compat.redis.commands.encodings.floats import parse_bound
 from raftcache.compat.redis.commands.replies import Array, Pairs, Reply
-from raftcache.compat.redis.commands.sorted_sets.sorted_set import (
-    SortedSet,
-    command,
-    store,
-)
+from raftcache.compat.redis.commands.sorted_sets.common import command, store
 from raftcache.compat.redis.commands.spec import CommandSpec
 
 Range = Callable[[SortedSet], range]

@@ -1,7 +1,7 @@
 """Stream commands (https://redis.io/docs/latest/commands/?group=stream).
 
-- ``ids``: parsing, formatting and packing of entry IDs.
-- ``stream``: the storage layout of entries, consumers and pending entries.
+- ``ids``: parsing and formatting of entry IDs.
+- ``common``: code that the other modules share.
 - ``entries``: commands that add, delete and trim entries, and range queries.
 - ``reading``: ``XREAD`` and ``XREADGROUP``.
 - ``groups``: consumer group management, acknowledgment and claiming.
@@ -9,6 +9,5 @@
 """
 
 from raftcache.compat.redis.commands.streams import entries, groups, info, reading
-from raftcache.compat.redis.commands.streams.stream import Stream
 
-__all__ = ["Stream", "entries", "groups", "info", "reading"]
+__all__ = ["entries", "groups", "info", "reading"]

@@ -9,20 +9,19 @@ from typing import Final
 
 from raftcache.cache.errors import RedisError
 from raftcache.cache.types.runs import paced
+from raftcache.cache.types.streams import MAX_ID, NODE_ENTRIES, Stream, StreamHeader, pack_id
 from raftcache.compat.redis.commands import Args
 from raftcache.compat.redis.commands.arguments import SYNTAX, integer_argument, options
 from raftcache.compat.redis.commands.replies import NULL_ARRAY, Reply
 from raftcache.compat.redis.commands.spec import CommandSpec
+from raftcache.compat.redis.commands.streams.common import range_reply
 from raftcache.compat.redis.commands.streams.ids import (
     INVALID,
-    MAX_ID,
     format_id,
-    pack_id,
     parse_end,
     parse_id,
     parse_start,
 )
-from raftcache.compat.redis.commands.streams.stream import NODE_ENTRIES, Stream, StreamHeader
 
 command = partial(CommandSpec, "stream")
 
@@ -297,5 +296,5 @@ def xrange(stream: Stream, args: Args, parsed: tuple[int, int, int | None]) -> R
         return NULL_ARRAY if args.found else []
     span = stream.span(start, end)
     if args.name == "xrange":
-        return stream.range_reply(span[:count])
-    return stream.range_reply(span[-count:] if count else span, reverse=True)
+        return range_reply(stream, span[:count])
+    return range_reply(stream, span[-count:] if count else span, reverse=True)

@@ -10,10 +10,18 @@ from typing import Final
 from raftcache.cache.errors import RedisError
 from raftcache.cache.ops import INT64_MAX
 from raftcache.cache.types.runs import paced
+from raftcache.cache.types.streams import UNKNOWN, ConsumerGroup, PendingEntry, Stream
 from raftcache.compat.redis.commands import Args, Keys
 from raftcache.compat.redis.commands.arguments import SYNTAX, integer_argument
 from raftcache.compat.redis.commands.replies import Reply
 from raftcache.compat.redis.commands.spec import CommandSpec
+from raftcache.compat.redis.commands.streams.common import (
+    check_name,
+    existing_group,
+    quoted,
+    reply_for_id,
+    touch_consumer,
+)
 from raftcache.compat.redis.commands.streams.ids import (
     format_id,
     id_or_none,
@@ -22,15 +30,6 @@ from raftcache.compat.redis.commands.streams.ids import (
     parse_start,
 )
 from raftcache.compat.redis.commands.streams.reading import MAX_DELIVERED
-from raftcache.compat.redis.commands.streams.stream import (
-    UNKNOWN,
-    ConsumerGroup,
-    PendingEntry,
-    Stream,
-    check_name,
-    existing_group,
-    quoted,
-)
 
 command = partial(CommandSpec, "stream")
 
@@ -141,7 +140,7 @@ def _destroy(group: ConsumerGroup | None, args: Args) -> int:
 def _create_consumer(group: ConsumerGroup, args: Args) -> int:
     if group.consumer(args[3]) is not None:
         return 0
-    group.touch_consumer(args[3], args, args[1])
+    touch_consumer(group, args[3], args, args[1])
     return 1
 
 
@@ -188,7 +187,7 @@ class _Claim:
         counted = pending.deliveries + (not self.just_id)
         deliveries = counted if self.deliveries < 0 else self.deliveries
         group.put_pending(PendingEntry(pending.id, self.consumer, self.delivered_ms, deliveries))
-        return format_id(pending.id) if self.just_id else group.stream.entry(pending.id)
+        return format_id(pending.id) if self.just_id else reply_for_id(group.stream, pending.id)
 
 
 def _parse_claim(args: Args) -> _Claim:
@@ -256,7 +255,7 @@ def xclaim(stream: Stream, args: Args) -> Reply:
             claimed.append(claim.assign(group, PendingEntry(entry_id, b"", 0, 1)))
         elif pending is not None and claim.can_claim(pending, args.now_ms):
             claimed.append(claim.assign(group, pending))
-    group.touch_consumer(claim.consumer, args, active=bool(claimed))
+    touch_consumer(group, claim.consumer, args, active=bool(claimed))
     return claimed
 
 
@@ -305,5 +304,5 @@ def xautoclaim(stream: Stream, args: Args, parsed: tuple[_Claim, int, int]) -> R
             deleted.append(format_id(pending.id))
         elif claim.can_claim(pending, args.now_ms):
             claimed.append(claim.assign(group, pending))
-    group.touch_consumer(claim.consumer, args, active=bool(claimed))
+    touch_consumer(group, claim.consumer, args, active=bool(claimed))
     return [format_id(cursor), claimed, deleted]

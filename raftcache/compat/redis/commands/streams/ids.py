@@ -1,8 +1,4 @@
-"""Stream entry IDs.
-
-An ID is a 128-bit integer, with the milliseconds in the high half and the sequence number in the
-low half. It is stored big-endian, so byte order matches ID order.
-"""
+"""Parsing and formatting of stream entry IDs."""
 
 from __future__ import annotations
 
@@ -10,10 +6,9 @@ import re
 from typing import Final
 
 from raftcache.cache.errors import RedisError
+from raftcache.cache.types.streams import MAX_ID
 
-ID_BYTES: Final = 16
 MAX_PART: Final = 2**64 - 1
-MAX_ID: Final = 2**128 - 1
 INVALID: Final = "ERR Invalid stream ID specified as stream command argument"
 
 _ID: Final = re.compile(rb"\s*\+?(\d+)(?:-\s*\+?(\d+))?")
@@ -67,13 +62,3 @@ def parse_end(text: bytes) -> int:
 def format_id(entry_id: int) -> bytes:
     """Format an ID as ``ms-sequence``."""
     return b"%d-%d" % (entry_id >> 64, entry_id & MAX_PART)
-
-
-def pack_id(entry_id: int) -> bytes:
-    """Encode an ID for storage."""
-    return entry_id.to_bytes(ID_BYTES, "big")
-
-
-def unpack_id(key: bytes) -> int:
-    """Decode the ID at the end of a stored key."""
-    return int.from_bytes(key[-ID_BYTES:], "big")

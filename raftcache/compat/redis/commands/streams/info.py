@@ -6,20 +6,18 @@ from functools import partial
 from typing import Final, NamedTuple
 
 from raftcache.cache.errors import RedisError
+from raftcache.cache.types.streams import UNKNOWN, Consumer, ConsumerGroup, PendingEntry, Stream
 from raftcache.compat.redis.commands import Args, Keys
 from raftcache.compat.redis.commands.arguments import SYNTAX, integer_argument
 from raftcache.compat.redis.commands.replies import NULL_ARRAY, Array, Reply
 from raftcache.compat.redis.commands.spec import CommandSpec
+from raftcache.compat.redis.commands.streams.common import (
+    existing_group,
+    range_reply,
+    reply_for_id,
+)
 from raftcache.compat.redis.commands.streams.groups import named_group, subcommand_error
 from raftcache.compat.redis.commands.streams.ids import format_id, parse_end, parse_start
-from raftcache.compat.redis.commands.streams.stream import (
-    UNKNOWN,
-    Consumer,
-    ConsumerGroup,
-    PendingEntry,
-    Stream,
-    existing_group,
-)
 
 command = partial(CommandSpec, "stream")
 
@@ -181,15 +179,15 @@ def _stream_info(stream: Stream) -> Reply:
     return {
         **_counters(stream),
         b"groups": len(stream.groups),
-        b"first-entry": stream.entry(stream.first_id) if length else None,
-        b"last-entry": stream.entry(stream.id_at(length - 1)) if length else None,
+        b"first-entry": reply_for_id(stream, stream.first_id) if length else None,
+        b"last-entry": reply_for_id(stream, stream.id_at(length - 1)) if length else None,
     }
 
 
 def _full_stream(stream: Stream, limit: int | None) -> Reply:
     return {
         **_counters(stream),
-        b"entries": stream.range_reply(stream.span()[:limit]),
+        b"entries": range_reply(stream, stream.span()[:limit]),
         b"groups": Array(len(stream.groups), (_full_group(x, limit) for x in stream.all_groups())),
     }
 

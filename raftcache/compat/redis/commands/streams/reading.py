@@ -10,18 +10,19 @@ from typing import Final, NamedTuple
 
 from raftcache.cache.errors import RedisError
 from raftcache.cache.types.btree import walk
+from raftcache.cache.types.streams import MAX_ID, ConsumerGroup, PendingEntry, Stream, unpack_id
 from raftcache.compat.redis.commands import Args, Keys
 from raftcache.compat.redis.commands.arguments import SYNTAX, integer_argument
 from raftcache.compat.redis.commands.replies import NULL_ARRAY, Map, Reply
 from raftcache.compat.redis.commands.spec import CommandSpec
-from raftcache.compat.redis.commands.streams.ids import MAX_ID, parse_id, unpack_id
-from raftcache.compat.redis.commands.streams.stream import (
-    ConsumerGroup,
-    PendingEntry,
-    Stream,
+from raftcache.compat.redis.commands.streams.common import (
     entry_reply,
     existing_group,
+    range_reply,
+    reply_for_id,
+    touch_consumer,
 )
+from raftcache.compat.redis.commands.streams.ids import parse_id
 
 command = partial(CommandSpec, "stream")
 
@@ -128,7 +129,7 @@ def xread(keys: Keys, args: Args) -> Reply:
     for key, text in zip(read.keys, read.ids, strict=True):
         stream = keys.read(key, Stream)
         if span := stream.span(_start_id(stream, text)):
-            found.append((key, stream.range_reply(span[: read.limit])))
+            found.append((key, range_reply(stream, span[: read.limit])))
     return _by_stream(found, args)
 
 
@@ -167,8 +168,8 @@ def xreadgroup(keys: Keys, args: Args) -> Reply:
         after = _history_start(text)
         new = after == MAX_ID
         entries = _deliver(group, read, args) if new else _redeliver(group, after, read, args)
-        group.touch_consumer(
-            read.consumer, args, key, active=new and bool(entries) and not read.noack
+        touch_consumer(
+            group, read.consumer, args, key, active=new and bool(entries) and not read.noack
         )
         if entries or not new:
             found.append((key, entries))
@@ -202,5 +203,5 @@ def _redeliver(group: ConsumerGroup, after: int, read: StreamReadArgs, args: Arg
     for entry_id, consumer, _, deliveries in [*group.pending_in(span, read.consumer)]:
         if group.stream.has(entry_id):
             group.put_pending(PendingEntry(entry_id, consumer, args.now_ms, deliveries + 1))
-        entries.append(group.stream.entry(entry_id))
+        entries.append(reply_for_id(group.stream, entry_id))
     return entries

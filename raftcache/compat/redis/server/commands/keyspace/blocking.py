@@ -23,19 +23,20 @@ from typing import Final, NamedTuple
 
 from raftcache.cache.ops import Atomic, Idempotent, Query, Result, Simple, Status
 from raftcache.cache.types.collection import WaitCondition
+from raftcache.cache.types.lists import List
+from raftcache.cache.types.sorted_sets import SortedSet
+from raftcache.cache.types.streams import Stream, pack_id
 from raftcache.cluster.batches import FinishCallback
 from raftcache.compat.redis.blocking.blocked_clients import Waiter
 from raftcache.compat.redis.blocking.wait_queues import memory_of
 from raftcache.compat.redis.commands import COMMANDS_BY_NAME, CommandSpec
 from raftcache.compat.redis.commands.blocking import timeout_ms
-from raftcache.compat.redis.commands.lists import List, is_left, parse_mpop
+from raftcache.compat.redis.commands.lists import is_left, parse_mpop
 from raftcache.compat.redis.commands.plans import render_call
 from raftcache.compat.redis.commands.sorted_sets.members import SortedSetPopArgs
-from raftcache.compat.redis.commands.sorted_sets.sorted_set import SortedSet
 from raftcache.compat.redis.commands.spec import TABLE
-from raftcache.compat.redis.commands.streams.ids import pack_id, parse_id
+from raftcache.compat.redis.commands.streams.ids import parse_id
 from raftcache.compat.redis.commands.streams.reading import MAX_DELIVERED, parse_read
-from raftcache.compat.redis.commands.streams.stream import Stream
 from raftcache.compat.redis.server import permissions
 from raftcache.compat.redis.server.commands.keyspace.cross_group import (
     NULL_REPLIES,

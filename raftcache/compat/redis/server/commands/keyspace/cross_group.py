@@ -14,6 +14,7 @@ from functools import partial
 from typing import Final, TypeVar
 
 from raftcache.cache.ops import Atomic, Get, Query, Result, Simple, Status
+from raftcache.cache.types.sets import Set
 from raftcache.cluster.batches import FinishCallback, extended, final_deadline
 from raftcache.cluster.txn.coordinator import cause_of, split_result
 from raftcache.compat.redis.commands import COMMANDS_BY_NAME, CommandSpec, operation_for
@@ -21,7 +22,6 @@ from raftcache.compat.redis.commands.blocking import MOVE_CONFLICT
 from raftcache.compat.redis.commands.context import WRONG_TYPE
 from raftcache.compat.redis.commands.lists import is_left
 from raftcache.compat.redis.commands.plans import render_call, stored_key
-from raftcache.compat.redis.commands.sets import Set
 from raftcache.compat.redis.commands.streams.reading import parse_read
 from raftcache.compat.redis.server.backend import Backend
 from raftcache.compat.redis.server.plans import DeferredPlan, Steps

@@ -9,8 +9,8 @@ import pytest
 from raftcache.cluster.messages import RemoveRequest, Wakeup
 from raftcache.compat.redis.blocking.blocked_clients import BlockedClients
 from raftcache.compat.redis.blocking.wait_queues import GRACE_S, MAX_SILENCE_S
-from raftcache.compat.redis.server import RespServer
 from raftcache.compat.redis.server.replies import array, bulk, integer
+from raftcache.compat.redis.server.server import RespServer
 from tests.support.cluster.stage import Stage
 from tests.support.resp.simulated_client import Client, front_end
 

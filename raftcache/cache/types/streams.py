@@ -14,6 +14,9 @@ part          key                          value
 ``pending``   [group] ID                   delivery time, delivery count, consumer
 ``owned``     [group] [consumer] ID        empty (a per-consumer index of ``pending``)
 ============= ============================ ========================================================
+
+An ID is a 128-bit integer, with the milliseconds in the high half and the sequence number in the
+low half. It is stored big-endian, so byte order matches ID order.
 """
 
 from __future__ import annotations
@@ -24,16 +27,14 @@ from typing import Final, NamedTuple
 
 from msgspec import msgpack
 
-from raftcache.cache.errors import LimitError, RedisError
 from raftcache.cache.ops import INT64_MAX
 from raftcache.cache.types.btree import Elements, walk, walk_keys
 from raftcache.cache.types.collection import Collection
 from raftcache.cache.types.meter import charge
 from raftcache.cache.types.runs import paced
-from raftcache.compat.redis.commands import Args
-from raftcache.compat.redis.commands.replies import NULL_ARRAY, Array, Reply
-from raftcache.compat.redis.commands.streams.ids import MAX_ID, format_id, pack_id, unpack_id
 
+ID_BYTES: Final = 16
+MAX_ID: Final = 2**128 - 1
 MAX_NAME_BYTES: Final = 1024
 """Maximum length in bytes of the name of a consumer group or consumer.
 
@@ -58,7 +59,17 @@ the active time of a consumer that has never received an entry.
 _HEADER: Final = Struct(">16s16sQ")
 _GROUP: Final = Struct(">16sq")
 _TWO_NUMBERS: Final = Struct(">qq")
-_FIELDS: Final = msgpack.Decoder(list[bytes])
+decode_fields: Final = msgpack.Decoder(list[bytes]).decode
+
+
+def pack_id(entry_id: int) -> bytes:
+    """Encode an ID for storage."""
+    return entry_id.to_bytes(ID_BYTES, "big")
+
+
+def unpack_id(key: bytes) -> int:
+    """Decode the ID at the end of a stored key."""
+    return int.from_bytes(key[-ID_BYTES:], "big")
 
 
 class StreamHeader(NamedTuple):
@@ -160,30 +171,17 @@ class Stream(Collection, name="stream", number=5, queue=True):
 
     def all_entries(self) -> Iterator[tuple[int, list[bytes]]]:
         """Iterate over the entries, each as an ID and a list of alternating fields and values."""
-        return ((unpack_id(key), _FIELDS.decode(stored)) for key, stored in walk(self.entries))
+        return ((unpack_id(key), decode_fields(stored)) for key, stored in walk(self.entries))
 
     def has(self, entry_id: int) -> bool:
         """Return whether an entry with this ID exists."""
         return self.entries.has(pack_id(entry_id))
-
-    def entry(self, entry_id: int) -> Reply:
-        """Return the reply for an entry. A deleted entry has a null array instead of fields."""
-        key = pack_id(entry_id)
-        stored = self.entries.get(key)
-        return [format_id(entry_id), NULL_ARRAY] if stored is None else entry_reply(key, stored)
 
     def span(self, start: int = 0, end: int = MAX_ID) -> range:
         """Return the 0-based positions of the entries with IDs from ``start`` to ``end``,
         inclusive.
         """
         return _span(self.entries, b"", start, end)
-
-    def range_reply(self, span: range, reverse: bool = False) -> Reply:
-        """Return the reply for the entries at the 0-based positions in ``span``."""
-        if not span:
-            return []
-        entries = walk(self.entries, span.start, span.stop, reverse)
-        return Array(len(span), (entry_reply(*entry) for entry in entries))
 
     def group(self, name: bytes) -> ConsumerGroup | None:
         """Return the consumer group called ``name``, or None if it does not exist."""
@@ -299,22 +297,6 @@ class ConsumerGroup:
         """Add or replace a consumer."""
         self.stream.consumers.put(self._prefix + consumer.name, _TWO_NUMBERS.pack(*consumer[1:]))
 
-    def touch_consumer(
-        self, name: bytes, args: Args, key: bytes | None = None, active: bool = False
-    ) -> None:
-        """Record a consumer's attempt to read or claim entries, creating the consumer if needed.
-
-        Args:
-            key: The key for the keyspace notification. Defaults to the command's first key.
-            active: Whether the consumer received any entries.
-        """
-        consumer = self.consumer(name)
-        if consumer is None:
-            check_name(name, "consumer")
-            args.notify("xgroup-createconsumer", key)
-        before = UNKNOWN if consumer is None else consumer.active_ms
-        self.put_consumer(Consumer(name, args.now_ms, args.now_ms if active else before))
-
     def remove_consumer(self, name: bytes) -> None:
         """Delete a consumer and its pending entries."""
         stream, span = self.stream, self.span(name)
@@ -374,38 +356,6 @@ class ConsumerGroup:
 
     def _owned_key(self, entry_id: int, consumer: bytes) -> bytes:
         return self._prefix + _with_length(consumer) + pack_id(entry_id)
-
-
-def entry_reply(key: bytes, stored: bytes) -> tuple[bytes, list[bytes]]:
-    """Decode an item of ``Stream.entries`` into its reply: the entry ID, and the list of fields and
-    values.
-    """
-    fields = _FIELDS.decode(stored)
-    charge(len(fields), 0)
-    return format_id(unpack_id(key)), fields
-
-
-def check_name(name: bytes, kind: str) -> None:
-    """Raise ``LimitError`` if the name of a new group or consumer is too long."""
-    if len(name) > MAX_NAME_BYTES:
-        raise LimitError(
-            f"ERR {kind} name is too long: {len(name)} bytes, the limit is {MAX_NAME_BYTES}"
-        )
-
-
-def quoted(name: bytes) -> str:
-    """Quote a name for use in an error message."""
-    return f"'{name[:MAX_NAME_BYTES].decode(errors='replace')}'"
-
-
-def existing_group(stream: Stream, key: bytes, name: bytes, suffix: str = "") -> ConsumerGroup:
-    """Return the group called ``name``, or raise a ``NOGROUP`` error that ends with ``suffix``."""
-    group = stream.group(name)
-    if group is None:
-        raise RedisError(
-            f"NOGROUP No such key {quoted(key)} or consumer group {quoted(name)}{suffix}"
-        )
-    return group
 
 
 def _pending(entry_id: int, stored: bytes) -> PendingEntry:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
-from functools import partial
 from itertools import chain, repeat
 from math import copysign
 from struct import Struct
@@ -14,11 +13,6 @@ from raftcache.cache.types.collection import Collection
 from raftcache.cache.types.member_map import SMALL_BYTES, scan_key
 from raftcache.cache.types.meter import charge
 from raftcache.cache.types.runs import append_in_runs, paced, release, runs, sort_in_runs
-from raftcache.compat.redis.commands import Args, Keys
-from raftcache.compat.redis.commands.replies import Array, Pairs, Reply
-from raftcache.compat.redis.commands.spec import CommandSpec
-
-command = partial(CommandSpec, "sorted-set")
 
 Scored = tuple[bytes, float]
 """A member and its score."""
@@ -196,20 +190,3 @@ class SortedSet(Collection, name="zset", number=4, queue=True):
     def _walk(self, ranks: range | None, reverse: bool) -> Iterator[tuple[bytes, bytes]]:
         start, stop = (0, len(self)) if ranks is None else (ranks.start, ranks.stop)
         return walk(self.order, start, stop, reverse)
-
-
-def members_reply(count: int, scored: Iterable[Scored], with_scores: bool) -> Reply:
-    """Build the reply for ``count`` members, with or without their scores."""
-    return Pairs(count, scored) if with_scores else Array(count, (member for member, _ in scored))
-
-
-def store(keys: Keys, args: Args, name: bytes, scored: Iterable[Scored], event: str) -> int:
-    """Store ``scored`` as a sorted set under the key ``name``, and return the number of members.
-
-    If there are no members, the key is deleted.
-    """
-    zset = SortedSet.of(scored)
-    keys.store(name, zset or None)
-    if zset:
-        args.notify(event, name)
-    return len(zset)

@@ -1,0 +1,94 @@
+"""The set type."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from itertools import islice
+from typing import Final
+
+from raftcache.cache.types.btree import Element, Elements, walk
+from raftcache.cache.types.collection import Collection
+from raftcache.cache.types.integers import parse_integer
+from raftcache.cache.types.member_map import MemberMap
+from raftcache.cache.types.meter import charge
+
+MAX_INTSET_ENTRIES: Final = 512
+"""Maximum size of an integer set that is stored in ascending order (Redis's
+``set-max-intset-entries``).
+"""
+
+
+def _number_key(member: bytes) -> bytes | None:
+    """Encode an integer member as a sortable key for ``Set.numbers``.
+
+    Return None if the member is not an integer.
+    """
+    number = parse_integer(member)
+    return None if number is None else (number + 2**63).to_bytes(8)
+
+
+def _decode_number(element: Element) -> Element:
+    return b"%d" % (int.from_bytes(element[0]) - 2**63), b""
+
+
+class Set(MemberMap, Collection, name="set", number=3):
+    """A set. A small set of only integers is stored in ``numbers``, like an intset in Redis."""
+
+    __slots__ = ("small", "large", "numbers")  # noqa: RUF023, their order is in snapshots
+    numbers: Elements
+    max_small_members = 128
+
+    @classmethod
+    def of(cls, members: Iterable[bytes]) -> Set:
+        """Create a set from ``members``."""
+        new, unique = cls(), dict.fromkeys(members, b"")
+        keys = sorted(filter(None, map(_number_key, islice(unique, MAX_INTSET_ENTRIES))))
+        if len(keys) == len(unique):
+            new.numbers.extend(keys, [b""] * len(keys))
+        else:
+            charge(0, sum(map(len, unique)))  # for the temporary keys
+            new.fill(unique)
+        return new
+
+    def __len__(self) -> int:
+        return len(self.small) + len(self.large) + len(self.numbers)
+
+    def __contains__(self, member: bytes) -> bool:
+        return self.has(member)
+
+    def __iter__(self) -> Iterator[bytes]:
+        return (member for member, _ in self.items())
+
+    def encoding(self) -> str:
+        return "intset" if self.numbers else super().encoding()
+
+    def get(self, member: bytes) -> bytes | None:
+        return b"" if self.has(member) else None
+
+    def has(self, member: bytes) -> bool:
+        if not self.numbers:
+            return super().has(member)
+        key = _number_key(member)
+        return key is not None and self.numbers.has(key)
+
+    def put(self, member: bytes, value: bytes = b"") -> bool:
+        numbers = self.numbers
+        if not (self.small or self.large):
+            key = _number_key(member)
+            if key is not None and (len(numbers) < MAX_INTSET_ENTRIES or member in self):
+                return numbers.assign(key)
+            self.fill(dict(self.items()))
+            numbers.delete(0, len(numbers))
+        return super().put(member)
+
+    def discard(self, member: bytes) -> bool:
+        if not self.numbers:
+            return super().discard(member)
+        key = _number_key(member)
+        return key is not None and self.numbers.discard(key)
+
+    def at(self, rank: int) -> Element:
+        return _decode_number(self.numbers.at(rank)) if self.numbers else super().at(rank)
+
+    def items(self) -> Iterator[Element]:
+        return map(_decode_number, walk(self.numbers)) if self.numbers else super().items()

@@ -1,0 +1,33 @@
+"""Code that the sorted set commands share."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from functools import partial
+
+from raftcache.cache.types.sorted_sets import (
+    Scored,
+    SortedSet,
+)
+from raftcache.compat.redis.commands import Args, Keys
+from raftcache.compat.redis.commands.replies import Array, Pairs, Reply
+from raftcache.compat.redis.commands.spec import CommandSpec
+
+command = partial(CommandSpec, "sorted-set")
+
+
+def members_reply(count: int, scored: Iterable[Scored], with_scores: bool) -> Reply:
+    """Build the reply for ``count`` members, with or without their scores."""
+    return Pairs(count, scored) if with_scores else Array(count, (member for member, _ in scored))
+
+
+def store(keys: Keys, args: Args, name: bytes, scored: Iterable[Scored], event: str) -> int:
+    """Store ``scored`` as a sorted set under the key ``name``, and return the number of members.
+
+    If there are no members, the key is deleted.
+    """
+    zset = SortedSet.of(scored)
+    keys.store(name, zset or None)
+    if zset:
+        args.notify(event, name)
+    return len(zset)
