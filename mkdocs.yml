@@ -115,6 +115,7 @@ nav:
       - Contributing: development/contributing.md
       - Code layout: development/code-layout.md
       - Write and read paths: development/request-paths.md
+      - Redis command paths: development/redis-paths.md
       - PySyncObj integration: development/pysyncobj.md
       - Style guide: development/style.md
       - Lua in the node's process: development/lua.md
