@@ -1261,6 +1261,15 @@ class Cluster:
             node.runtime.spawn(request(node, rng.choice((0.03, 0.3))), "bootstrap")
         self.scheduler.call_later(BOOTSTRAP_RETRY_S, self._request_bootstrap)
 
+    def all_ready(self) -> bool:
+        """Return whether all nodes are running and ready."""
+        nodes = self.nodes.values()
+        # This runs after every callback during startup, so test the last step of startup first.
+        for node in nodes:
+            if not node.users.current and node.settings.users_file is None:
+                return False
+        return len(nodes) == len(self.names) and all(x.not_ready_reason() is None for x in nodes)
+
     def leader(self, group: int) -> str | None:
         """Return the node that claims leadership of ``group`` in the highest term, if any."""
         best: tuple[int, str] | None = None

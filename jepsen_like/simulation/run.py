@@ -466,11 +466,7 @@ class SimRun:
         self.scheduler.call_later(CHECK_INTERVAL_S, self._check)
 
     def _all_ready(self) -> bool:
-        cluster, nodes = self.cluster, self.cluster.nodes
-        up = len(nodes) == len(cluster.names)
-        return cluster.membership_changed or (
-            up and all(node.not_ready_reason() is None for node in nodes.values())
-        )
+        return self.cluster.membership_changed or self.cluster.all_ready()
 
     def _report_not_ready(self, kind: str) -> None:
         for name in self.cluster.names:

@@ -14,7 +14,7 @@ import sys
 import types
 from array import array
 from collections import deque
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from functools import cache, partial
 from typing import Any, Final, NamedTuple
 
@@ -102,8 +102,10 @@ def census(roots: Mapping[str, object], bounded_keys: Collection[object]) -> Ite
         seen[id(obj)] = obj
         if amount := _amount(obj, keys):
             yield Holding(location, path, amount, owner)
-        if parts := [part for part in _children(obj) if type(part) not in _SCALAR_TYPES]:
-            queue += [(f"{location}[]", f"{path}[]", owner, part) for part in parts]
+        children = _children(obj)
+        if children and not _SCALAR_TYPES.issuperset(map(type, children)):
+            item = f"{location}[]", f"{path}[]", owner
+            queue += [(*item, child) for child in children if type(child) not in _SCALAR_TYPES]
         kind: type = type(obj)
         if (layout := _layout(kind)) is None:
             continue
@@ -151,6 +153,7 @@ class _Layout:
 
     def __init__(self, kind: type, project_bases: list[type]) -> None:
         self.name = project_bases[0].__name__
+        self._last_names: list[str] = []
         declared = [
             n
             for base in project_bases
@@ -175,12 +178,25 @@ class _Layout:
     def attributes(self, obj: object) -> list[tuple[str, Any]]:
         """Return the (name, value) pairs of the attributes of ``obj``."""
         found = [(name, getattr(obj, name, None)) for name in self._fields]
-        found += getattr(obj, "__dict__", {}).items()
+        found += self._dict_items(obj)
         return (
             found
             if self._included is None
             else [pair for pair in found if pair[0] in self._included]
         )
+
+    def _dict_items(self, obj: object) -> Iterable[tuple[str, Any]]:
+        """Return the items of ``obj.__dict__``.
+
+        In CPython 3.11, reading ``__dict__`` slows down every later use of the object. The names of
+        the last instance are therefore reused if they account for all references of ``obj``.
+        """
+        values = [getattr(obj, name, None) for name in self._last_names]
+        if [*map(id, values), id(type(obj))] == [*map(id, gc.get_referents(obj))]:
+            return zip(self._last_names, values, strict=True)
+        attributes: dict[str, Any] = getattr(obj, "__dict__", {})
+        self._last_names = [*attributes]
+        return attributes.items()
 
     def is_gauge(self, name: str) -> bool:
         """Return whether the integer attribute ``name`` measures current resource usage, as opposed

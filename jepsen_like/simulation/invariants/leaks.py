@@ -451,7 +451,9 @@ class LeakChecker:
 def _bound(location: str) -> Bound:
     for locations, bound in ALLOWED.items():
         for pattern in locations.split("|"):
-            if re.fullmatch(re.escape(pattern).replace(r"\*", ".*"), location):
+            if pattern == location or (
+                "*" in pattern and re.fullmatch(re.escape(pattern).replace(r"\*", ".*"), location)
+            ):
                 return bound
     return lambda *_: 0
 

@@ -97,9 +97,8 @@ class Stage:
     def ready(self) -> bool:
         """Return whether all nodes are ready and no group is changing its leader."""
         nodes = self.cluster.nodes.values()
-        return len(nodes) == len(self.cluster.names) and all(
-            n.not_ready_reason() is None and all(x.raft.caught_up for x in n.replicas.values())
-            for n in nodes
+        return self.cluster.all_ready() and all(
+            replica.raft.caught_up for node in nodes for replica in node.replicas.values()
         )
 
     def _bootstrapped(self) -> bool:
