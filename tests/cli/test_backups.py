@@ -42,7 +42,6 @@ def reset_cluster(cluster: LocalCluster) -> LocalCluster:
             cluster.restart(index)
     cluster.wait_until_ready()
     resp(cluster).flushall()
-    resp(cluster).function_flush()
     return cluster
 
 
