@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from raftcache.compat.memcached import MemcachedServer
 from raftcache.compat.redis.components import RedisComponents
+from raftcache.compat.redis.server import http_commands  # noqa: F401  (declares /v1/commands)
 from raftcache.compat.redis.server.server import RespServer
 from raftcache.node import Node
 from raftcache.server.frontends import FrontEnds
