@@ -3,9 +3,8 @@
 Layers, each of which may import only those listed after it:
 
 - ``frontends``: starts and stops all listeners of a node.
-- ``http``: the HTTP API and the dashboard. ``memcached``: the memcached protocols.
+- ``http``: the HTTP API and the dashboard.
 - ``permissions``: the permissions that HTTP and memcached requests require.
-- ``resp``: the Redis protocol.
 - ``net``: connection handling that all protocols share.
 - ``acl``: users, authentication and the audit log.
 - ``metrics``: Prometheus metrics. ``traces``: OpenTelemetry spans. ``recaching``: early

@@ -5,6 +5,5 @@
 - ``formatting``: formats counts, lists and rebalancing progress.
 - ``errors``: ``UsageError``.
 - ``backup``: creates, verifies and restores backups.
-- ``migrate``: copies data between Redis-compatible servers.
 - ``loadgen``: the load generator.
 """

@@ -20,6 +20,7 @@ from tests.support.waiting import wait_until
 pytestmark = pytest.mark.integration
 
 DEDICATED_TESTS = {
+    "docs/development/code-layout.md": "tests/docs/test_code_layout.py",
     "docs/development/fault-injection.md": "tests/docs/test_harness_pages.py",
     "docs/development/simulator.md": "tests/docs/test_harness_pages.py",
     "docs/development/test-results.md": "tests/docs/test_harness_pages.py",

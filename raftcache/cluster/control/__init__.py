@@ -9,6 +9,7 @@
 - ``budgets``: redistributes each node's memory among its groups. ``budget_planner``: computes the
   budgets.
 - ``decommission``: removes nodes, or rejects an unsafe removal.
+- ``forced_recovery``: restarts groups that have lost their quorum.
 - ``leader_balancer``: transfers leadership to the preferred node.
 - ``shutdown``: stops a node without interrupting clients.
 """

@@ -6,15 +6,12 @@ write. Any input gets a documented response, never a 500.
 
 Modules, in the order of the request path:
 
-- ``fastpath``: ``GET`` and ``PUT`` of a single key, handled by the C extension.
-- ``server``: the listener. ``connection``: one client connection.
-- ``protocol``: passes one request at a time to aiohttp. ``framing``: rejects ambiguous requests.
+- ``server``: the listener. ``transport``: connections and the fast path.
 - ``application``: the ``aiohttp.web`` application. ``middlewares``: metrics, errors, access control
   and auditing. ``login``: authentication.
 - ``endpoint``: endpoint declarations, which define routes, permissions, query parameters, metric
   labels and the document in ``openapi``.
-- ``keys``, ``batch`` with ``operations``, ``commands``, ``keyspace``, ``watch``, ``leases``,
-  ``backups``, ``discovery``, and ``admin`` with ``dashboard``: the endpoints.
+- ``api``: the endpoints.
 - ``request``, ``query``, ``conditions``: access to the parts of a request.
 - ``responses``: response helpers. ``problems``: errors as problem documents.
 - ``validation``: error messages for invalid parameters and JSON bodies.

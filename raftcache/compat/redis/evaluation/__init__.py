@@ -1,4 +1,10 @@
-"""Evaluation of commands and scripts at the leader, which logs their effects."""
+"""Evaluation of commands and scripts at the leader, which logs their effects.
+
+- ``evaluator``: schedules the commands of one group. ``overlay``: their uncommitted changes.
+- ``cross_group``, ``cross_group_overlay``: the same for commands whose keys span groups.
+- ``execute``: runs the handlers of ``commands``.
+- ``large_replies``: encodes large replies over several ticks.
+"""
 
 # These modules register the handlers of the Redis operations.
 from raftcache.compat.redis.evaluation import execute, overlay  # noqa: F401

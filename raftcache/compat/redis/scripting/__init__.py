@@ -1,6 +1,7 @@
 """Lua scripts.
 
 - ``scripts``: ``EVAL`` and ``SCRIPT`` on the client's node.
+- ``script_cache``: the scripts that every node keeps a copy of.
 - ``declared_keys``: finds the scripts that can use only the keys that they declare.
 - ``executor``: runs a script on the leader, and the commands that the script calls.
 - ``keyspace``: commands such as ``KEYS`` in scripts and transactions.

@@ -11,7 +11,6 @@ The commands of a pipeline are submitted together, as one batch per group.
 - ``session``: per-client state.
 - ``permissions``: the permissions that each command requires.
 - ``backend``: the node interface that command handlers use.
-- ``internal_client``: an in-process client for commands that arrive over HTTP.
+- ``http_commands``: ``POST /v1/commands``, which runs them through ``internal_client``.
 - ``commands``: the command handlers.
-- ``scripting``: Lua scripts.
 """

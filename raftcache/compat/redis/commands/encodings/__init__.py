@@ -1,1 +1,1 @@
-"""Redis's encodings of bit fields, floats, coordinates and HyperLogLogs."""
+"""Redis's value encodings: ``bitfield``, ``floats``, ``geohash`` and ``hyperloglog``."""
