@@ -141,7 +141,7 @@ TESTERS: Final[Mapping[str, Focus]] = {
             NotificationWorkload(run.cluster, run.target, run.invariants.state_checker, run.marks),
             ChangeWorkload(run.target, "notified"),
         ],
-        code=("compat.redis.pubsub",),
+        code=("compat.redis.pubsub", "cluster.watch.recorder"),
         faults=(*_LINKS, "pause", "snapshot", "leave", "crash-kill", "crash-loop"),
     ),
     "tracking": Focus(
@@ -149,7 +149,11 @@ TESTERS: Final[Mapping[str, Focus]] = {
             SimTrackingWorkload(run.target, run.invariants.state_checker.timeline),
             ChangeWorkload(run.target, "tracked"),
         ],
-        code=("compat.redis.pubsub.changefeed", "compat.redis.server.commands.tracking"),
+        code=(
+            "cluster.watch.recorder",
+            "compat.redis.pubsub.changefeed",
+            "compat.redis.server.commands.tracking",
+        ),
         faults=(*_LINKS, "partition-leader", "snapshot", "replace"),
     ),
     "backups": Focus(

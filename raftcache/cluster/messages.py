@@ -613,65 +613,15 @@ class LastPublished(msgspec.Struct, array_like=True, gc=False, tag=23):
 
 
 class Interest(enum.IntFlag):
-    """The kinds of changes that a node can subscribe to in a group's change feed.
+    """What a node's clients need from a group's changes (see ``watch.recorder``)."""
 
-    ``KEYS`` selects key invalidations for client-side caching, and ``EVENTS`` selects keyspace
-    notifications. See ``pubsub.changefeed``.
-    """
-
+    NONE = 0
     KEYS = 1
+    """The keys that change from now on."""
     EVENTS = 2
-
-
-class FeedRequest(msgspec.Struct, array_like=True, gc=False, tag=24):
-    """A request to start or renew a subscription to a group's key changes.
-
-    The receiver's replica sends the changes as ``Changes`` messages. The sender repeats this
-    request periodically.
-
-    Attributes:
-        feed: Random ID of the subscription.
-        interest: The kinds of changes to send. Empty if the sender has its own replica and only
-            needs the leader to send it each new commit index immediately.
-        sent: Send time on the sender's monotonic clock.
-    """
-
-    group: int
-    feed: int
-    interest: Interest
-    sent: float
-
-
-class Changes(msgspec.Struct, array_like=True, gc=False, tag=25):
-    """The key changes of one log entry, sent to a node that subscribes to a group's change feed.
-
-    Attributes:
-        interest: The kinds of changes that the subscription includes.
-        keys: The modified keys.
-        versions: The new version of each modified key (see ``changefeed.KeyListener``).
-        events: The keyspace notifications that ``flags`` enables.
-        flags: The group's ``notify_keyspace_events`` setting.
-        cleared: Whether all keys were removed.
-    """
-
-    group: int
-    feed: int
-    interest: Interest
-    keys: list[bytes] = []
-    versions: list[int] = []
-    events: list[tuple[str, bytes]] = []
-    flags: str = ""
-    cleared: bool = False
-    gap: bool = False
-    """Whether the subscribing node may have missed changes that precede this message.
-
-    It is set in the first reply to a new subscription.
-    """
-    fresh_at: float = 0.0
-    """If nonzero, a time such that all changes committed before it have been sent.
-
-    The value echoes ``FeedRequest.sent``, so it refers to the subscribing node's monotonic clock.
-    """
+    """The keyspace notifications from now on."""
+    HISTORY = 4
+    """The past changes from which watchers resume."""
 
 
 class LogPosition(msgspec.Struct, array_like=True, frozen=True, gc=False):
@@ -692,6 +642,10 @@ class ChangeRecord(msgspec.Struct, array_like=True, frozen=True, gc=False):
     Attributes:
         versions: The encoded ``watch.history.Versions``, or empty if no key changed.
         cleared: Whether the entry removed all other keys.
+        repeated: Encoded ``Versions`` that map each key that changed more than once to
+            ``MULTIPLE_VERSIONS``, or empty.
+        events: The encoded ``watch.history.Events``. Empty if there were none, and None if
+            notifications were enabled but not collected.
     """
 
     index: int
@@ -699,6 +653,13 @@ class ChangeRecord(msgspec.Struct, array_like=True, frozen=True, gc=False):
     last_version: int
     versions: bytes = b""
     cleared: bool = False
+    repeated: bytes = b""
+    events: bytes | None = b""
+
+    @property
+    def has_changes(self) -> bool:
+        """Whether the entry has anything to report to clients."""
+        return bool(self.versions) or self.cleared or self.events != b""
 
     @property
     def position(self) -> LogPosition:
@@ -707,12 +668,13 @@ class ChangeRecord(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class WatchedGroups(msgspec.Struct, array_like=True, gc=False, tag=26):
-    """Periodic notice that clients of the sender watch keys of ``groups``.
+    """Periodic notice of what the receiver's replicas must record for the sender's clients.
 
-    The receiver records the changes of its replicas of these groups (see ``watch.recorder``).
+    The leader of each listed group also sends new commit indexes to the sender immediately, even if
+    the interest is ``NONE``.
     """
 
-    groups: list[int]
+    groups: dict[int, Interest]
 
 
 class HistoryRequest(msgspec.Struct, array_like=True, gc=False, tag=27):
@@ -737,6 +699,7 @@ class HistoryPage(msgspec.Struct, array_like=True, gc=False, tag=28):
             history does not contain ``after``.
         fresh_at: The time as of which the history is complete with this page, on the receiver's
             clock (a ``HistoryRequest.sent``), or negative infinity if that is unknown.
+        notifies: Whether keyspace notifications have been enabled while the sender was recording.
     """
 
     group: int
@@ -744,6 +707,7 @@ class HistoryPage(msgspec.Struct, array_like=True, gc=False, tag=28):
     start: LogPosition
     records: list[ChangeRecord]
     fresh_at: float
+    notifies: bool
 
 
 class Wait(msgspec.Struct, array_like=True, frozen=True, gc=False):
@@ -1037,8 +1001,6 @@ Message = (
     | SubscriptionsRequest
     | SubscriptionsReply
     | LastPublished
-    | FeedRequest
-    | Changes
     | WatchedGroups
     | HistoryRequest
     | HistoryPage

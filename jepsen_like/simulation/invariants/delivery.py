@@ -12,12 +12,11 @@ from typing import Any
 from unittest.mock import patch
 
 from jepsen_like.simulation.cluster import SimNode
-from raftcache.cache.keyspace.notifications import is_event_enabled
 from raftcache.cache.ops import Idempotent
 from raftcache.cluster.batches import FinishCallback
-from raftcache.cluster.messages import Interest
-from raftcache.cluster.replica.replica import Replica
+from raftcache.cluster.messages import HistoryPage, decode_payload
 from raftcache.compat.redis.commands.blocking import available
+from raftcache.raft.messages import Payload
 
 
 class DeliveryChecker:
@@ -32,7 +31,7 @@ class DeliveryChecker:
             (node.redis.waits, "on_timer", self._check_wait_queues),
             (node.exactly_once, "_attempt", self._check_session),
             (node.redis.channels, "on_timer", self._check_subscribers),
-            (node.redis.feeds, "on_changes", self._check_forwarding),
+            (node.watches.recorder, "_send_page", self._check_forwarding),
         )
         for owner, method, check in hooks:
             setattr(owner, method, partial(check, node, getattr(owner, method)))
@@ -73,33 +72,25 @@ class DeliveryChecker:
     def _check_forwarding(
         self,
         node: SimNode,
-        on_changes: Callable[..., None],
-        replica: Replica,
-        index: int,
-        keys: list[bytes],
-        cleared: bool,
+        send_page: Callable[..., None],
+        recording: Any,
+        reader: str,
+        **options: Any,
     ) -> None:
-        """Check that a remote change feed either receives the changes of a log entry, or ends."""
-        machine, followers = replica.machine, node.redis.feeds._followers
-        events, flags = machine.cache.table.events or (), machine.settings.events
-        kinds = Interest.KEYS if keys or cleared else Interest(0)
-        if any(is_event_enabled(event, flags) for event, _ in events):
-            kinds |= Interest.EVENTS
-        due = {x for x, each in followers.get(replica, {}).items() if each.request.interest & kinds}
-        if not due:
-            on_changes(replica, index, keys, cleared)
-            return
-        send = node.peers.send
+        """Check that a page for another node omits no change after the start that it reports."""
+        send, history = node.peers.send, recording.history
 
-        def record(receiver: str, *args: Any, **options: Any) -> bool:
-            due.discard(receiver)
-            return send(receiver, *args, **options)
+        def check(receiver: str, message: Payload) -> bool:
+            page = decode_payload(message.data)
+            assert isinstance(page, HistoryPage)
+            expected = history.page(page.start.index, history.bytes + 1)[: len(page.records)]
+            if page.start not in history or page.records != expected:
+                details = f"{node.name} sent {page} to {receiver}"
+                self._violation("change feed has an unreported gap", details)
+            return send(receiver, message)
 
-        with patch.object(node.peers, "send", record):
-            on_changes(replica, index, keys, cleared)
-        if skipped := sorted(due.intersection(followers.get(replica, ()))):
-            details = f"{node.name} did not send entry {index} of group {replica.id} to {skipped}"
-            self._violation("change feed has an unreported gap", details)
+        with patch.object(node.peers, "send", check):
+            send_page(recording, reader, **options)
 
 
 def _subscribers(node: SimNode) -> set[object]:

@@ -148,8 +148,8 @@ class NotificationWorkload(PushClient):
         for group, reference in enumerate(self._checker.groups):
             known = (replica.raft.commit_index for _, replica in self._cluster.replicas(group))
             subscription.committed.append(max((reference.index, *known)))
-        feeds = subscription.server.redis.feeds._feeds
-        local = [feed for feed in feeds.values() if not isinstance(feed.source, str)]
+        recordings = subscription.server.watches.recorder._recordings
+        local = [each for each in recordings.values() if each.replica is not None]
         subscription.forwarded = len(local) < self._cluster.groups
 
     # -- events

@@ -157,10 +157,6 @@ class Forwarder:
         """Nodes to which the next chunk of a large reply will be sent in the next event-loop
         iteration.
         """
-        self._congested: set[str] = set()
-        """Nodes whose connection has a full send buffer. Sending the chunks of large replies to
-        these nodes is paused.
-        """
 
     # -- sending to the leader
 
@@ -374,7 +370,6 @@ class Forwarder:
         """
         self._queued_chunks.pop(node, None)
         self._fragments.pop(node, None)
-        self._congested.discard(node)
         for message_id, batch in list(self._sent.items()):
             if batch.sent_to == node:
                 self._remove_pending(message_id)
@@ -515,7 +510,7 @@ class Forwarder:
         buffer is full.
         """
         chunks = self._queued_chunks.get(node)
-        if not chunks or node in self._congested:
+        if not chunks or self._peers.congested(node):
             self._sending.discard(node)
             return
         message = next(chunks[0], None)
@@ -527,13 +522,8 @@ class Forwarder:
 
     @handles(NodeEvent.CONGESTION)
     def on_congested(self, node: str, congested: bool) -> None:
-        """Record whether the connection to ``node`` is congested (its send buffer is full), and
-        resume sending if it is not.
-        """
-        if congested:
-            self._congested.add(node)
-        else:
-            self._congested.discard(node)
+        """Resume sending to ``node`` once its send buffer has drained."""
+        if not congested:
             self._start_sending(node)
 
 

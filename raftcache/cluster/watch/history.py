@@ -16,19 +16,29 @@ from typing import Final
 
 import msgspec
 
+from raftcache.cache.keyspace.notifications import Event
 from raftcache.cluster.messages import ChangeRecord, LogPosition
 
-RECORD_BYTES: Final = 184
+RECORD_BYTES: Final = 200
 """Memory overhead of one log entry's record in the change history, in addition to its encoded keys
 and versions.
 """
 
 Versions = dict[bytes, int]
 """The keys that one log entry changed, each with its new version, or 0 if it was removed."""
+MULTIPLE_VERSIONS: Final = -1
+"""Special version value for a key that one log entry changed more than once."""
+Events = tuple[str, list[Event]]
+"""The group's ``notify_keyspace_events`` flags, and the events of one entry that they enable."""
 
-encode_versions: Final = msgspec.msgpack.Encoder().encode
+encode: Final = msgspec.msgpack.Encoder().encode
 decode_versions: Final = msgspec.msgpack.Decoder(Versions).decode
+decode_events: Final = msgspec.msgpack.Decoder(Events).decode
 _INDEX: Final = attrgetter("index")
+
+
+def _size_of(record: ChangeRecord) -> int:
+    return RECORD_BYTES + len(record.versions) + len(record.repeated) + len(record.events or b"")
 
 
 class ChangeHistory:
@@ -64,9 +74,9 @@ class ChangeHistory:
         changed any key or the version counter.
         """
         is_new = record.term != self.end.term or record.last_version != self.end.last_version
-        if record.versions or record.cleared or is_new:
+        if record.has_changes or is_new:
             self._records.append(record)
-            self.bytes += RECORD_BYTES + len(record.versions)
+            self.bytes += _size_of(record)
         self.end = record.position
 
     def page(self, after: int, max_bytes: int) -> list[ChangeRecord]:
@@ -78,7 +88,7 @@ class ChangeHistory:
         records, end = self._records, self.end
         first = stop = bisect_right(records, after, key=_INDEX)
         while stop < len(records) and max_bytes > 0:
-            max_bytes -= RECORD_BYTES + len(records[stop].versions)
+            max_bytes -= _size_of(records[stop])
             stop += 1
         page = records[first:stop]
         if stop == len(records) and (page[-1].index if page else after) < end.index:
@@ -92,7 +102,7 @@ class ChangeHistory:
         count = 0
         # Deleting from the front of a list moves all other items, so delete many at a time.
         while self.bytes > max_bytes - max_bytes // 64:
-            self.bytes -= RECORD_BYTES + len(self._records[count].versions)
+            self.bytes -= _size_of(self._records[count])
             count += 1
         self.start = self._records[count - 1].position
         del self._records[:count]

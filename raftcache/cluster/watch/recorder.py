@@ -1,8 +1,8 @@
-"""Recording of the change histories that a node's watchers need.
+"""Recording of the key changes that a node's watchers and its feed need.
 
 While any node has watchers of a group, and for ``watch_retention`` afterward, every replica of the
 group records a history as it applies the log. A watcher whose node fails can therefore resume on
-another node. At other times nothing is collected or sent.
+another node.
 
 A node that has watchers but no replica copies the history of another node, one page per request.
 It does the same to bridge entries that its own replica has not applied one by one, for example
@@ -13,22 +13,28 @@ position, the history is *restarted*, and its watchers must resynchronize.
 A history is also restarted at a forced recovery and at the bootstrap of a group, even if it ends
 before the entries that the group has lost. Its watchers may have read the values of those entries.
 
-The feeds in ``pubsub.changefeed`` differ in that they keep no history and always cover all groups.
+A *feed* receives the changes of all groups as they are recorded, and never resumes. It therefore
+needs a history only for groups without a local replica. Keyspace notifications are collected only
+while a feed needs them, because they disable the C apply path. Without watchers or feeds, nothing
+is collected or sent.
 """
 
 from __future__ import annotations
 
 import math
+from collections import Counter
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Final, Protocol
 
+from raftcache.cache.keyspace.notifications import is_event_enabled, notifications_enabled
 from raftcache.cluster.dispatch import NodeEvent, handles
 from raftcache.cluster.messages import (
     ChangeRecord,
     HistoryPage,
     HistoryRequest,
+    Interest,
     LogPosition,
     WatchedGroups,
     broadcast,
@@ -37,10 +43,11 @@ from raftcache.cluster.messages import (
 from raftcache.cluster.replica.manager import ReplicaOwner
 from raftcache.cluster.replica.replica import Replica
 from raftcache.cluster.watch.history import (
+    MULTIPLE_VERSIONS,
     ChangeHistory,
     Versions,
     decode_versions,
-    encode_versions,
+    encode,
 )
 from raftcache.config import Settings
 from raftcache.raft.log_entries import CONFIGURATION, NO_OP
@@ -58,11 +65,13 @@ SOURCE_TIMEOUT_S: Final = 1.0
 """Time after which a node switches to another source for a change history, if its copy is still out
 of date.
 """
-PAGE_BYTES: Final = 64 * 1024
+PAGE_BYTES: Final = 256 * 1024
 """Approximate size of the changes in one reply to another node.
 
 A reply has at least one record, however large.
 """
+BACKLOG_BYTES: Final = 16 * 1024 * 1024
+"""Memory for the changes that other nodes' feeds copy, divided equally among all groups."""
 
 
 class HistoryListener(Protocol):
@@ -78,6 +87,20 @@ class HistoryListener(Protocol):
 
     def on_fresh(self, group: int) -> None:
         """Handle a new confirmation that a group's change history is up to date."""
+        ...
+
+
+class Feed(Protocol):
+    """Receives each change of every group once and in order, except at a reported gap."""
+
+    def on_record(self, group: int, record: ChangeRecord) -> None: ...
+
+    def on_missed(self, group: int, missed: Interest) -> None:
+        """Handle a gap in the group's ``KEYS``, ``EVENTS`` or both."""
+        ...
+
+    def on_progress(self) -> None:
+        """Handle a possible change of ``Recorder.delivers``."""
         ...
 
 
@@ -112,6 +135,12 @@ class _Recording:
     """The local replica from which changes are recorded, or None while they are copied from another
     node.
     """
+    in_step: bool = False
+    """Whether ``replica`` has reached the end of the history, so that it reports all changes."""
+    collects_events: bool = False
+    """Whether ``replica`` reports all enabled keyspace notifications of its next entry."""
+    notifies: bool = False
+    """Whether keyspace notifications have been enabled at any time during the recording."""
     source: str = ""
     source_deadline: float = math.inf
     attempts: int = 0
@@ -125,8 +154,10 @@ class _Recording:
     """
     confirmed_at: float = -math.inf
     """Time of the last check that the change history is up to date."""
-    watching_nodes: dict[str, float] = field(default_factory=dict)
-    """The other nodes that have watchers, each with the time of its last report."""
+    watching_nodes: dict[str, tuple[float, Interest]] = field(default_factory=dict)
+    """The time and content of each other node's last ``WatchedGroups`` report."""
+    remote_feeds: Interest = Interest.NONE
+    """What the feeds of ``watching_nodes`` need."""
     readers: dict[str, _Reader] = field(default_factory=dict)
 
 
@@ -139,8 +170,49 @@ class Recorder:
         self._max_bytes, self._retention_s = settings.max_watch_history, settings.watch_retention
         self._listener = listener
         self._recordings: dict[int, _Recording] = {}
-        self._congested: dict[str, None] = {}
+        self._share_bytes = self._max_bytes
+        self._feed: Feed | None = None
+        self._interest = Interest.NONE
+        self._confirm_interval_s = CONFIRM_INTERVAL_S
+        self._announced: dict[int, Interest] = {}
         self._announced_at = -math.inf
+
+    # -- the local feed
+
+    def set_feed(self, feed: Feed, interest: Interest, confirm_interval_s: float) -> None:
+        """Deliver the changes of all groups to ``feed``, or stop if ``interest`` is ``NONE``.
+
+        Args:
+            confirm_interval_s: Maximum interval at which ``fresh_at`` is renewed for ``KEYS``.
+        """
+        self._feed, self._interest = feed if interest else None, interest
+        self._confirm_interval_s = CONFIRM_INTERVAL_S
+        if Interest.KEYS in interest:
+            self._confirm_interval_s = min(CONFIRM_INTERVAL_S, confirm_interval_s)
+        for group in range(self._topology.groups):
+            if (recording := self._recording(group)).replica is None:
+                recording.confirmed_at = -math.inf
+        self._tick.schedule(DISPATCH, self.on_timer)
+
+    def delivers(self, interest: Interest, since: float) -> bool:
+        """Return whether all groups deliver ``interest``, which ``set_feed`` received at ``since``.
+
+        A copied history must have caught up, so that old changes are not replayed to a new client.
+        """
+        return all(
+            each.fresh_at >= since
+            if each.replica is None
+            else each.collects_events or Interest.EVENTS not in interest
+            for each in self._recordings.values()
+        )
+
+    def notifies(self, group: int) -> bool:
+        """Return whether the feed's source for ``group`` has had keyspace notifications enabled."""
+        return self._recordings[group].notifies
+
+    def _report_missed(self, recording: _Recording, missed: Interest) -> None:
+        if self._feed is not None:
+            self._feed.on_missed(recording.group, missed)
 
     # -- local watchers
 
@@ -167,7 +239,7 @@ class Recorder:
         """Return the time as of which the group's change history is known to be complete.
 
         Every log entry that was committed before that time is in the history. The caller must have
-        registered a watcher of the group with ``acquire``.
+        registered a feed or a watcher of the group.
         """
         return self._recordings[group].fresh_at
 
@@ -197,36 +269,65 @@ class Recorder:
             return
         now = self._now()
         # The report goes first, so that other replicas record from the first cursor onward.
-        if now - self._announced_at >= ANNOUNCE_INTERVAL_S and (groups := self._watched_groups()):
+        groups = self._watched_groups()
+        due = now - self._announced_at >= ANNOUNCE_INTERVAL_S
+        if groups and (due or groups != self._announced):
             self._announced_at = now
             broadcast(self._peers, WatchedGroups(groups))
+        self._announced = groups
+        sharing = sum(map(self._keeps_history, self._recordings.values()))
+        self._share_bytes = self._max_bytes // max(1, sharing)
         for recording in [*self._recordings.values()]:
-            remote = now < recording.remote_until and recording.group in self._replicas
-            if recording.watchers or remote or now < recording.local_until:
+            remote = recording.watching_nodes and recording.group in self._replicas
+            if self._interest or remote or self._is_watched(recording):
                 self._maintain(recording, now)
             else:
                 self._detach(recording)
                 del self._recordings[recording.group]
+        if self._feed is not None:
+            self._feed.on_progress()
 
-    def _watched_groups(self) -> list[int]:
-        return [group for group, recording in self._recordings.items() if recording.watchers]
+    def _is_watched(self, recording: _Recording) -> bool:
+        """Return whether a watcher on any node needs the history, or may resume from it."""
+        now = self._now()
+        remote = now < recording.remote_until and recording.group in self._replicas
+        return bool(recording.watchers) or remote or now < recording.local_until
+
+    def _keeps_history(self, recording: _Recording) -> bool:
+        # A copy cannot be extended backward when a watcher resumes here.
+        return recording.replica is None or self._is_watched(recording)
+
+    def _watched_groups(self) -> dict[int, Interest]:
+        groups = {}
+        for group, recording in self._recordings.items():
+            interest = Interest.HISTORY if recording.watchers else Interest.NONE
+            if (replica := self._replicas.get(group)) is None:
+                interest |= self._interest
+            forwards = replica and recording.readers and not replica.raft.is_leader
+            feeds = Interest.KEYS in self._interest or (self._interest and recording.notifies)
+            if interest or forwards or feeds:
+                groups[group] = interest
+        return groups
 
     def _maintain(self, recording: _Recording, now: float) -> None:
-        self._choose_source(recording)
-        self._trim(recording)
-        for node, reported_at in [*recording.watching_nodes.items()]:
+        recording.remote_feeds = Interest.NONE
+        for node, (reported_at, interest) in [*recording.watching_nodes.items()]:
             if now - reported_at > PEER_TIMEOUT_S:
                 del recording.watching_nodes[node]
+            else:
+                recording.remote_feeds |= interest & ~Interest.HISTORY
+        self._choose_source(recording)
+        self._trim(recording)
         for node, reader in [*recording.readers.items()]:
             if now - reader.requested_at > PEER_TIMEOUT_S:
                 del recording.readers[node]
-        if now - recording.confirmed_at < CONFIRM_INTERVAL_S:
+        if now - recording.confirmed_at < self._confirm_interval_s:
             return
         recording.confirmed_at = now
         if (replica := recording.replica) is None:
             self._select_peer(recording)
             self._request_page(recording)
-        elif recording.watchers:
+        elif recording.watchers or Interest.KEYS in self._interest:
             replica.raft.confirm_local_read(partial(self._on_confirmed, recording, replica, now))
 
     def _append(
@@ -241,22 +342,34 @@ class Recorder:
         if recording.watchers and (record.versions or record.cleared):
             versions = versions or (decode_versions(record.versions) if record.versions else {})
             self._listener.on_record(recording.group, versions, record.cleared)
+        if self._feed is not None and record.has_changes:
+            self._feed.on_record(recording.group, record)
 
     def _trim(self, recording: _Recording) -> None:
         if recording.history is not None:
-            recording.history.trim(self._max_bytes // len(self._recordings))
+            share = self._share_bytes if self._keeps_history(recording) else 0
+            backlog = BACKLOG_BYTES // self._topology.groups if recording.remote_feeds else 0
+            recording.history.trim(max(share, backlog))
 
-    def _restart(self, recording: _Recording, start: LogPosition) -> None:
+    def _restart(
+        self,
+        recording: _Recording,
+        start: LogPosition,
+        missed: Interest = Interest.KEYS | Interest.EVENTS,
+    ) -> None:
         """Replace a change history with an empty one, so that its watchers resynchronize."""
         before, recording.history = recording.history, ChangeHistory(start)
         if before is not None:
             mark("change history restarted")
             self._listener.on_restart(recording.group)
+            self._report_missed(recording, missed)
 
     def _set_fresh(self, recording: _Recording, fresh_at: float) -> None:
         if fresh_at >= recording.fresh_at:
             recording.fresh_at = fresh_at
             self._listener.on_fresh(recording.group)
+            if self._feed is not None:
+                self._feed.on_progress()
 
     # -- recording from a local replica (``replica.ChangeListener``)
 
@@ -270,22 +383,48 @@ class Recorder:
         if recording.replica is not replica:
             self._detach(recording)
         applied = replica.raft.applied_index
-        if not self._advance(recording, replica, applied):
+        if not self._follow(recording, replica, applied):
             self._detach(recording)
             recording.behind_since = min(recording.behind_since, now)
             may_bridge = recording.history is not None and self._connected_replicas(recording.group)
-            if may_bridge and now - recording.behind_since < SOURCE_TIMEOUT_S:
+            in_time = now - recording.behind_since < SOURCE_TIMEOUT_S
+            if may_bridge and in_time and self._is_watched(recording):
                 return
             self._restart(recording, _position(replica, applied))
         if recording.replica is None:
             recording.replica, recording.source, recording.behind_since = replica, "", math.inf
             replica.listen(self)
+        recording.in_step = self.history(replica.id).end.index == applied
+        self._collect_events(recording)
+
+    def _collect_events(self, recording: _Recording) -> None:
+        """Start or stop collecting keyspace notifications, but never in the middle of an entry."""
+        if (replica := recording.replica) is None or replica.applying:
+            return
+        enabled = notifications_enabled(replica.machine.settings.events)
+        recording.notifies |= enabled
+        recording.collects_events = Interest.EVENTS in self._interest | recording.remote_feeds
+        replica.machine.cache.table.events = [] if enabled and recording.collects_events else None
 
     def _detach(self, recording: _Recording) -> None:
         if recording.replica is not None:
             recording.replica.unlisten(self)
+            recording.replica.machine.cache.table.events = None
             recording.replica, recording.confirmed_at = None, -math.inf
+            recording.in_step = recording.collects_events = False
             recording.readers.clear()
+            self._report_missed(recording, Interest.KEYS | Interest.EVENTS)
+
+    def _follow(self, recording: _Recording, replica: Replica, index: int) -> bool:
+        """Like ``_advance``, but restart the history if detaching would lose the feed's events."""
+        if self._advance(recording, replica, index):
+            return True
+        if not (recording.in_step and Interest.EVENTS in self._interest):
+            return False
+        last_version = self.history(replica.id).end.last_version
+        start = LogPosition(index, _position(replica, index).term, last_version)
+        self._restart(recording, start, missed=Interest.KEYS)
+        return True
 
     def _advance(self, recording: _Recording, replica: Replica, index: int) -> bool:
         """Extend a change history up to ``index`` over no-op and configuration entries.
@@ -313,18 +452,24 @@ class Recorder:
     def on_changes(self, replica: Replica, index: int, keys: list[bytes], cleared: bool) -> None:
         """Record the changes of a log entry, and pass them on to watchers and other nodes."""
         recording = self._recordings[replica.id]
-        if not self._advance(recording, replica, index - 1) or buggify("change not recorded"):
+        dropped = not recording.collects_events and buggify("change not recorded")
+        if dropped or not self._follow(recording, replica, index - 1):
             self._detach(recording)
             return
+        events = _encode_events(replica, recording.collects_events)
+        self._collect_events(recording)
         if index <= self.history(replica.id).end.index:
             return
         find = replica.machine.cache.table.find
         versions = {key: 0 if (entry := find(key)) is None else entry.version for key in keys}
-        encoded = encode_versions(versions) if versions else b""
+        encoded = encode(versions) if versions else b""
+        repeated = _encode_repeated(keys) if len(versions) < len(keys) else b""
         position = _position(replica, index)
-        record = ChangeRecord(index, position.term, position.last_version, encoded, cleared)
+        record = ChangeRecord(
+            index, position.term, position.last_version, encoded, cleared, repeated, events
+        )
         self._append(recording, record, versions)
-        if versions or cleared:
+        if record.has_changes:
             for node in recording.readers:
                 self._send_page(recording, node)
             if replica.raft.is_leader:
@@ -375,6 +520,8 @@ class Recorder:
         nodes, now = self._connected_replicas(recording.group), self._now()
         if recording.source in nodes and now > recording.source_deadline:
             recording.attempts += 1
+        if not nodes:
+            self._report_missed(recording, Interest.EVENTS)
         source = nodes[recording.attempts % len(nodes)] if nodes else ""
         if source != recording.source or now > recording.source_deadline:
             recording.source, recording.source_deadline = source, now + SOURCE_TIMEOUT_S
@@ -393,6 +540,7 @@ class Recorder:
             return
         if page.after != (None if recording.history is None else recording.history.end):
             return  # a second reply to a repeated request
+        recording.notifies |= page.notifies
         if page.start != page.after:
             self._restart(recording, page.start)
         for record in page.records:
@@ -409,10 +557,15 @@ class Recorder:
     @handles(WatchedGroups)
     def on_watched_groups(self, node: str, report: WatchedGroups) -> None:
         """Start recording key changes in the local replicas of the groups that ``node`` watches."""
-        now = self._now()
-        for group in filter(self._replicas.__contains__, report.groups):
-            recording = self._record_for_peer(group, self._retention_s + PEER_TIMEOUT_S)
-            recording.watching_nodes[node] = now
+        for group, interest in report.groups.items():
+            replica = self._replicas.get(group)
+            if replica is not None and (interest or replica.raft.is_leader):
+                watched = Interest.HISTORY in interest
+                duration_s = self._retention_s + PEER_TIMEOUT_S if watched else 0.0
+                recording = self._record_for_peer(group, duration_s)
+                recording.watching_nodes[node] = self._now(), interest
+                recording.remote_feeds |= interest & ~Interest.HISTORY
+                self._collect_events(recording)
 
     def _record_for_peer(self, group: int, duration_s: float) -> _Recording:
         recording = self._recording(group)
@@ -429,7 +582,8 @@ class Recorder:
         """
         if request.group not in self._replicas:
             return
-        recording = self._record_for_peer(request.group, PEER_TIMEOUT_S)
+        reported = node in self._recording(request.group).watching_nodes
+        recording = self._record_for_peer(request.group, 0.0 if reported else PEER_TIMEOUT_S)
         if (replica := recording.replica) is None:
             return
         before = recording.readers.get(node)
@@ -469,7 +623,7 @@ class Recorder:
         """
         reader, history = recording.readers[node], self.history(recording.group)
         after = start = reader.request.after
-        if reader.answered or node in self._congested:
+        if reader.answered or self._peers.congested(node):
             return
         if start is None or start not in history:
             if confirmed is None or confirmed.after != after:
@@ -480,7 +634,7 @@ class Recorder:
             complete = not records or records[-1].index == history.end.index
             fresh_at = reader.fresh_at if complete else -math.inf
             reader.answered = True
-            page = HistoryPage(recording.group, after, start, records, fresh_at)
+            page = HistoryPage(recording.group, after, start, records, fresh_at, recording.notifies)
             self._peers.send(node, payload(page))
             if buggify("history request answered twice"):  # as when it was renewed meanwhile
                 self._peers.send(node, payload(page))
@@ -496,19 +650,23 @@ class Recorder:
     @handles(NodeEvent.PEER_DOWN)
     def on_down(self, node: str) -> None:
         """Drop the requests of a disconnected node, and stop copying change histories from it."""
-        self._congested.pop(node, None)
         for recording in self._recordings.values():
             recording.readers.pop(node, None)
             if recording.source == node:
                 recording.source, recording.confirmed_at = "", -math.inf
 
-    @handles(NodeEvent.CONGESTION)
-    def on_congested(self, node: str, congested: bool) -> None:
-        """Record whether the send buffer of the connection to ``node`` is full."""
-        if congested:
-            self._congested[node] = None
-        else:
-            self._congested.pop(node, None)
+
+def _encode_repeated(keys: list[bytes]) -> bytes:
+    return encode({key: MULTIPLE_VERSIONS for key, count in Counter(keys).items() if count > 1})
+
+
+def _encode_events(replica: Replica, collected: bool) -> bytes | None:
+    """Return ``ChangeRecord.events`` for the entry that ``replica`` has just applied."""
+    table, flags = replica.machine.cache.table, replica.machine.settings.events
+    if not collected and notifications_enabled(flags):
+        return None
+    events = [each for each in table.events or () if is_event_enabled(each[0], flags)]
+    return encode((flags, events)) if events else b""
 
 
 def _position(replica: Replica, index: int) -> LogPosition:

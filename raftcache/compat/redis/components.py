@@ -29,7 +29,9 @@ class RedisComponents:
         self.names = ServiceNames(peers)
         self.waits = BlockedClients(runtime, peers, topology, node.replicas, node.router)
         self.channels = Channels(runtime, peers, topology)
-        self.feeds = ChangeFeeds(node, node.reports, self.channels.subscriptions, node.settings)
+        self.feeds = ChangeFeeds(
+            node, node.watches.recorder, node.reports, self.channels.subscriptions, node.settings
+        )
         self.wall = node.wall
         self.run_script: Callable[[Eval, Overlay], Result] = lambda op, _: Result(Status.INVALID)
         """Runs a Lua script. The RESP server sets this function."""

@@ -78,6 +78,7 @@ class PeerLink(asyncio.Protocol):
         self._attachments: list[tuple[int, int, int]] = []
         """The items of ``Attachments`` that have yet to arrive, in reverse order."""
         self.incarnation = 0
+        self.congested = False
         self.reason = "peer closed the connection during the handshake; see its log"
         """Reason why the connection closed before the handshake completed."""
         self._ack_sent = self._ack_received = False
@@ -117,12 +118,15 @@ class PeerLink(asyncio.Protocol):
         self.stream.detach()
 
     def pause_writing(self) -> None:
-        if self._state is _LinkState.LIVE and self.node is not None:
-            self._peers.events.on_congested(self.node, True)
+        self._set_congested(True)
 
     def resume_writing(self) -> None:
+        self._set_congested(False)
+
+    def _set_congested(self, congested: bool) -> None:
         if self._state is _LinkState.LIVE and self.node is not None:
-            self._peers.events.on_congested(self.node, False)
+            self.congested = congested
+            self._peers.events.on_congested(self.node, congested)
 
     # -- frames
 

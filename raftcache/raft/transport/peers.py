@@ -313,6 +313,11 @@ class Peers:
         """Return whether there is a live, authenticated connection to ``node``."""
         return node in self._links
 
+    def congested(self, node: str) -> bool:
+        """Return whether ``node`` is connected and the connection's send buffer is full."""
+        link = self._links.get(node)
+        return link is not None and link.congested
+
     def disconnect_reason(self, node: str) -> str | None:
         """Return the reason why ``node`` is not connected, or None if it is."""
         if node in self._links:

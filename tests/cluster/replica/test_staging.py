@@ -151,6 +151,7 @@ def test_notifications_survive_a_timer_while_an_entry_is_applied(
         complete = advance(*args)
         interrupted.extend(local.machine.cache.table.events or ())
         node.redis.feeds.on_timer()
+        node.watches.on_timer()
         return complete
 
     monkeypatch.setattr(local, "advance", advance_then_run_timer)

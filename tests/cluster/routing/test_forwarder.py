@@ -35,6 +35,9 @@ class StubPeers:
     def incarnation_of(self, node: str) -> int:
         return self.incarnations.get(node, 0)
 
+    def congested(self, node: str) -> bool:
+        return False
+
     def connected(self, node: str) -> bool:
         return node in self.incarnations
 

@@ -40,8 +40,8 @@ def violations(kind: type[PushClient], counter: str, end_s: float = 5.0) -> set[
 
 def test_pubsub_workload_detects_duplicate_notifications(monkeypatch: pytest.MonkeyPatch) -> None:
     assert violations(PubSubWorkload, "messages received") == set()
-    original = ChangeFeeds._deliver
-    monkeypatch.setattr(ChangeFeeds, "_deliver", lambda *args: (original(*args), original(*args)))
+    original = ChangeFeeds.on_record
+    monkeypatch.setattr(ChangeFeeds, "on_record", lambda *args: (original(*args), original(*args)))
     assert violations(PubSubWorkload, "messages received") == {"duplicate keyspace notification"}
 
 

@@ -2,6 +2,5 @@
 
 - ``channels``: delivers published messages to all nodes.
 - ``subscriptions``: the subscribers on this node.
-- ``prefixes``: the index of patterns and of tracked key prefixes.
 - ``changefeed``: the changes of all groups, for client-side caching and keyspace notifications.
 """

@@ -191,7 +191,6 @@ class Channels:
         self._round = 0
         self._rounds: dict[int, _Round] = {}
         self._slow_nodes: dict[str, _SlowNode] = {}
-        self._congested: dict[str, None] = {}
         self._windows: dict[str, _Window] = {}
         self._publishers: list[_Publisher] = []
         """Heap of the Pub/Sub message batches that flow control has delayed.
@@ -327,7 +326,7 @@ class Channels:
         not wait for its replies. Such a node is skipped unless a majority requires it.
         """
         connected = [*self._peers.connected_nodes]
-        nodes = [x for x in connected if not (x in self._slow_nodes and x in self._congested)]
+        nodes = [x for x in connected if not (x in self._slow_nodes and self._peers.congested(x))]
         if not self._is_majority([self._node, *nodes]):
             nodes = connected
         self._start_round(request, nodes, deadline, finish)
@@ -495,19 +494,10 @@ class Channels:
         """
         self._slow_nodes.pop(node, None)
         self._windows.pop(node, None)
-        self._congested.pop(node, None)
         for pending in self._rounds.values():
             if node in pending.awaited:
                 pending.awaited.remove(node)
         self.on_timer()
-
-    @handles(NodeEvent.CONGESTION)
-    def on_congested(self, node: str, congested: bool) -> None:
-        """Record whether the connection to ``node`` is congested (its send buffer is full)."""
-        if congested:
-            self._congested[node] = None
-        else:
-            self._congested.pop(node, None)
 
     @handles(NodeEvent.TIMER)
     def on_timer(self) -> None:

@@ -32,6 +32,10 @@ def subscriber(stage: Stage, node: str) -> Client:
     return client
 
 
+def congest(stage: Stage, node: str, peer: str) -> None:
+    stage.node(node).peers._links[peer].congested = True
+
+
 def test_slow_node_delays_publishers_without_disconnects(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -56,7 +60,7 @@ def test_slow_node_delays_publishers_without_disconnects(
 def test_publish_on_a_congested_connection_disconnects_no_subscriber() -> None:
     stage = Stage(durable=False)
     listener_client, publisher = subscriber(stage, "n3"), Client(stage, "n1")
-    stage.node("n1").redis.channels.on_congested("n3", True)
+    congest(stage, "n1", "n3")
     assert publisher.pipeline(("PUBLISH", "news", "a")) == [b":1\r\n"]
     stage.wait(1.0)
     assert not listener_client.closed
@@ -68,7 +72,7 @@ def test_query_includes_nodes_with_a_congested_connection(congested: list[str]) 
     subscriber(stage, "n3").pipeline(("PSUBSCRIBE", "news.*"))
     client = Client(stage, "n1")
     for name in congested:
-        stage.node("n1").redis.channels.on_congested(name, True)
+        congest(stage, "n1", name)
     assert client.pipeline(
         ("PUBSUB", "NUMSUB", "news"), ("PUBSUB", "CHANNELS"), ("PUBSUB", "NUMPAT")
     ) == [b"*2\r\n$4\r\nnews\r\n:1\r\n", b"*1\r\n$4\r\nnews\r\n", b":1\r\n"]
@@ -83,7 +87,7 @@ def test_query_skips_a_slow_congested_node_unless_needed_for_a_majority(
     with monkeypatch.context() as patch:
         patch.setattr(stage.node("n3").redis.channels, "_send_reply", lambda *_: None)
         assert client.pipeline(("PUBSUB", "NUMPAT")) == [b":0\r\n"]
-    stage.node("n1").redis.channels.on_congested("n3", True)
+    congest(stage, "n1", "n3")
     if needed:
         stage.cluster.crash("n2", power=False)
         stage.wait(0.1)

@@ -23,7 +23,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import OrderedDict
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from itertools import chain
 from typing import Any, Final
@@ -42,6 +42,7 @@ from raftcache.cache.ops import (
     Status,
 )
 from raftcache.cluster.messages import Interest
+from raftcache.cluster.watch.history import Versions
 from raftcache.cluster.watch.prefixes import PrefixIndex
 from raftcache.compat.redis.commands import COMMANDS_BY_NAME
 from raftcache.compat.redis.commands.arguments import SYNTAX, integer_argument
@@ -166,22 +167,20 @@ class TrackingTable:
         self._bytes -= KEY_BYTES + len(name) + READER_BYTES * len(readers)
         return [self.trackers[client_id] for client_id in readers if client_id in self.trackers]
 
-    def on_keys(self, keys: Sequence[bytes], version_of: Callable[[bytes], int]) -> None:
+    def on_keys(self, versions: Versions) -> None:
         matched: dict[bytes, list[bytes]] = {}
-        for key in dict.fromkeys(keys):
+        for key in versions:
             name = name_of(key)
             for tracker in self._take_readers(name) if name in self.readers else ():
-                if tracker.no_loop and tracker.is_own_write(key, version_of(key)):
+                if tracker.no_loop and tracker.is_own_write(key, versions[key]):
                     self.track(name, tracker.session.client_id)
                 else:
                     tracker.invalidate([name])
             for prefix in self.prefixes.prefixes_of(name):
                 matched.setdefault(prefix, []).append(key)
-        self._broadcast(matched, version_of)
+        self._broadcast(matched, versions)
 
-    def _broadcast(
-        self, matched: dict[bytes, list[bytes]], version_of: Callable[[bytes], int]
-    ) -> None:
+    def _broadcast(self, matched: dict[bytes, list[bytes]], versions: Versions) -> None:
         """Send invalidations to the ``BCAST`` clients whose prefixes match changed keys.
 
         Permissions are checked once per user, so additional connections add no work for keys that
@@ -200,7 +199,7 @@ class TrackingTable:
                         x for x in keys if user.can_see(name_of(x), database_of(x))
                     ]
                 for key in visible[id(user)]:
-                    if not (tracker.no_loop and tracker.is_own_write(key, version_of(key))):
+                    if not (tracker.no_loop and tracker.is_own_write(key, versions[key])):
                         broadcast.setdefault(tracker, []).append(name_of(key))
         for tracker, names in broadcast.items():
             tracker.invalidate(names)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from raftcache.cluster.watch import recorder
 from raftcache.raft.log_trimming import abandon_followers
 from tests.support.cluster.stage import Stage
 from tests.support.resp.comparison import transcript
@@ -84,6 +85,77 @@ def test_notifications_arrive_once_across_failover() -> None:
     assert events(stage, client) == [b"k set", b"k expire", b"k expired"]
 
 
+def test_notifications_continue_from_another_source() -> None:
+    stage = Stage(
+        durable=False,
+        size=4,
+        groups=1,
+        notify_keyspace_events="KA",
+        max_watch_history=0,
+        replication=3,
+    )
+    (node,) = (name for name in stage.cluster.names if not stage.node(name).replicas)
+    client = subscribe(stage, node)
+    Client(stage, node).pipeline(("SET", "k", "v", "PX", "200"))
+    stage.cluster.crash(stage.leader(0), power=False)
+    stage.wait(1.5)
+    assert (events(stage, client), client.closed) == ([b"k set", b"k expire", b"k expired"], False)
+
+
+def test_notifications_continue_across_forced_recovery() -> None:
+    stage = Stage(durable=False, size=5, groups=1, replication=3, notify_keyspace_events="KA")
+    survivor, *lost = (name for name in stage.cluster.names if stage.node(name).replicas)
+    client = subscribe(stage, survivor)
+    for name in lost:
+        stage.cluster.lose_permanently(name, power=True)
+    stage.wait(5.0)
+    assert stage.node(survivor).forced_recovery.force(lost) == [0]
+    stage.wait(1.0)
+    assert Client(stage, survivor).pipeline(("SET", "k", "v")) == [b"+OK\r\n"]
+    assert (events(stage, client), client.closed) == ([b"k set"], False)
+
+
+def test_notifications_are_not_replayed_to_a_new_subscriber(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(recorder, "PAGE_BYTES", 1)
+    stage = Stage(durable=False, groups=1, replication=1, notify_keyspace_events="KA")
+    first, second = (name for name in stage.cluster.names if not stage.node(name).replicas)
+    early, writer = subscribe(stage, first), Client(stage, first)
+    for _ in range(5):
+        writer.pipeline(("SET", "old", "v"))
+    late = subscribe(stage, second)
+    writer.pipeline(("SET", "new", "v"))
+    assert events(stage, early) == [b"old set"] * 5 + [b"new set"]
+    assert events(stage, late) == [b"new set"]
+
+
+def test_subscribers_are_disconnected_if_no_replica_is_reachable() -> None:
+    stage = Stage(durable=False, groups=1, replication=1, notify_keyspace_events="KA")
+    client = subscribe(stage, next(x for x in stage.cluster.names if x != stage.leader(0)))
+    stage.cluster.crash(stage.leader(0), power=False)
+    stage.until(lambda: client.closed)
+
+
+def test_subscribers_are_disconnected_if_source_did_not_collect_events(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(recorder, "ANNOUNCE_INTERVAL_S", 60.0)
+    stage = Stage(durable=False, groups=1, replication=1, notify_keyspace_events="KA")
+    client = subscribe(stage, next(x for x in stage.cluster.names if x != stage.leader(0)))
+    stage.wait(recorder.PEER_TIMEOUT_S + 1)
+    assert not client.closed
+    Client(stage, stage.leader(0)).pipeline(("SET", "k", "v"))
+    stage.until(lambda: client.closed)
+
+
+@pytest.fixture
+def no_backlog(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Prevent a node without a replica from continuing with another source."""
+    monkeypatch.setattr(recorder, "BACKLOG_BYTES", 0)
+
+
+@pytest.mark.usefixtures("no_backlog")
 def test_subscribers_are_disconnected_when_feed_source_dies() -> None:
     stage = Stage(durable=False, size=4, groups=1, replication=3, notify_keyspace_events="KA")
     (node,) = (name for name in stage.cluster.names if not stage.node(name).replicas)
@@ -96,6 +168,7 @@ def test_subscribers_are_disconnected_when_feed_source_dies() -> None:
     assert (events(stage, client), other.closed) == ([b"k set"], False)
 
 
+@pytest.mark.usefixtures("no_backlog")
 def test_subscribers_are_disconnected_after_gap_despite_outdated_flags() -> None:
     stage = Stage(durable=False, size=4, groups=1, replication=3, notify_keyspace_events="KA")
     (node,) = (name for name in stage.cluster.names if not stage.node(name).replicas)
@@ -106,6 +179,7 @@ def test_subscribers_are_disconnected_after_gap_despite_outdated_flags() -> None
 
 
 @pytest.mark.parametrize("has_replica", [True, False])
+@pytest.mark.usefixtures("no_backlog")
 def test_subscribers_are_disconnected_if_flags_are_cleared_during_gap(has_replica: bool) -> None:
     stage = Stage(durable=False, size=4, groups=1, replication=3, notify_keyspace_events="KA")
     leader = stage.leader(0)

@@ -111,6 +111,14 @@ def test_invalidation_never_precedes_reply_to_own_write(options: tuple[str, ...]
         client.data = b""
 
 
+def test_noloop_invalidates_key_that_one_entry_changes_twice(stage: Stage) -> None:
+    for name in stage.cluster.names:
+        client = tracker(stage, name, "BCAST", "NOLOOP")
+        client.pipeline(("SET", "k", "1"), ("SET", "k", "2"))
+        stage.wait(0.2)
+        assert client.unread == invalidation(b"k")
+
+
 def test_invalidation_during_read_follows_reply() -> None:
     stage = Stage(durable=False, groups=1)
     client = tracker(stage, stage.leader(0))
