@@ -195,7 +195,8 @@ class _Layout:
         if [*map(id, values), id(type(obj))] == [*map(id, gc.get_referents(obj))]:
             return zip(self._last_names, values, strict=True)
         attributes: dict[str, Any] = getattr(obj, "__dict__", {})
-        self._last_names = [*attributes]
+        # Reading a cached property of the next instance would compute it.
+        self._last_names = [name for name in attributes if not hasattr(type(obj), name)]
         return attributes.items()
 
     def is_gauge(self, name: str) -> bool:
