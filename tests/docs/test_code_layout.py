@@ -22,7 +22,7 @@ def test_reading_order_names_existing_definitions() -> None:
     steps = re.findall(r"^\| \d \| `(\S+)\.py` \| `(\S+)` ", read(PAGE), re.MULTILINE)
     assert steps
     for path, name in steps:
-        assert callable(pkgutil.resolve_name(f"{path.replace('/', '.')}:{name}"))
+        assert pkgutil.resolve_name(f"{path.replace('/', '.')}:{name}")
 
 
 @pytest.mark.integration

@@ -20,7 +20,7 @@ def test_generated_page_is_up_to_date(page: str) -> None:
 def test_error_reference_lists_every_resp_code() -> None:
     """RESP errors have no common declaration, so search the source for their texts."""
     paths = (
-        *ROOT.glob("raftcache/compat/redis/server/**/*.py"),
+        *ROOT.glob("raftcache/compat/redis/[bceps]*/**/*.py"),
         *ROOT.glob("raftcache/cache/**/*.py"),
     )
     source = "".join(path.read_text() for path in paths)

@@ -148,7 +148,7 @@ async def test_script_error_after_write_is_not_reported_as_not_applied(
 async def test_script_rejected_by_node_keeps_its_status(
     http: CommandsClient, monkeypatch: pytest.MonkeyPatch, status: Status
 ) -> None:
-    monkeypatch.setattr(http.node.node, "run_script", lambda op, overlay: Result(status))
+    monkeypatch.setattr(http.node.redis, "run_script", lambda op, overlay: Result(status))
     assert (await http.post(["EVAL", "return 1", 1, "n"]))[0] == http_status_of(status)
 
 
