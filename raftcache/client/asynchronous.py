@@ -41,7 +41,11 @@ class AsyncNamespace(Operations[V]):
         Args:
             prefix: Added to every key, after the prefix of this namespace.
             codec: Encodes and decodes the values. Defaults to the codec of this namespace.
-            ttl: Default time to live of the values. Defaults to that of this namespace.
+            ttl: Default TTL of the values, in seconds or as a `timedelta`. Defaults to that of this
+                namespace. `math.inf` means no expiration.
+
+        Raises:
+            TypeError: The codec lacks `dumps` or `loads`.
         """
         child = AsyncNamespace[Any](self._dispatcher, self._driver)
         return child._narrow(self, prefix, codec, ttl)
@@ -49,8 +53,12 @@ class AsyncNamespace(Operations[V]):
     async def keys(self, prefix: Key = "") -> AsyncIterator[str]:
         """Iterate over the keys with a prefix, in no particular order.
 
-        A key that exists throughout is returned. Bytes that are not valid UTF-8 become surrogates,
-        which all methods accept.
+        Fetches pages of up to 1,000 keys from `GET /v1/keys`. The listing is not a snapshot, but it
+        includes every key that exists throughout.
+
+        Returns:
+            The keys, without the namespace's prefix. Bytes that are not valid UTF-8 become
+            surrogates, which all methods accept.
         """
         cursor: str | None = ""
         while cursor is not None:
@@ -70,17 +78,25 @@ class AsyncNamespace(Operations[V]):
     ) -> Any:
         """Return the value of a key, or compute it with `function()` and store it.
 
-        Among all clients, one computes the value. The others return the old value, or wait if
-        there is none. If the cluster is unavailable or full, the value is computed and not stored.
-        The result always passes through the codec, so it has the same type on a hit and a miss.
-        An exception is not cached.
+        Among all clients, the one that obtains the refresh lease (`GET /v1/keys/{key}?recache=`)
+        computes the value. The others return the old value, or wait if there is none. If the
+        cluster is unavailable or full, the value is computed and not stored. An exception is not
+        cached. Durations are seconds or a `timedelta`.
 
         Args:
+            function: Takes no arguments. With `AsyncClient`, it may be a coroutine function.
             ttl: Time to live. Defaults to that of the namespace.
             refresh: Recompute the value when it expires within this time.
             lease: Maximum time for the computation. After that, another client takes over, and the
                 result is not stored. Defaults to `refresh`, or else to 30 seconds.
             codec: Defaults to the codec of the namespace.
+
+        Returns:
+            The value. It always passes through the codec, so a hit and a miss have the same type.
+
+        Raises:
+            InvalidRequest: `refresh` is not shorter than the TTL.
+            WrongType: The key holds a collection.
         """
         keys = Operations[Any](self._dispatcher, self._driver)._narrow(self, "", codec, ttl)
         return await caching.Recaching(keys, refresh, lease).get(key, function)
@@ -94,26 +110,33 @@ class AsyncNamespace(Operations[V]):
         lease: Duration | None = None,
         codec: Codec[Any] | None = None,
     ) -> Callable[[Callable[P, R]], CachedFunction[P, R]]:
-        """Return a decorator that caches the results of a function with `get_or_compute`.
+        """Return a decorator that turns a function into a `CachedFunction`.
 
-        Both clients can decorate `def` and `async def` functions, and methods.
+        Both clients can decorate `def` and `async def` functions, and methods. Each call uses
+        `get_or_compute`, which describes `ttl`, `refresh`, `lease` and `codec`.
 
         Args:
             key: A format string with the function's parameters, such as `"user:{self.id}:{year}"`,
                 or a function that takes the same arguments and returns the key.
+
+        Raises:
+            TypeError: A field of `key` is not a parameter of the decorated function.
         """
         keys = Operations[Any](self._dispatcher, self._driver)._narrow(self, "", codec, ttl)
         return caching.decorator(keys, key, refresh, lease)
 
     def lock(self, key: Key, *, ttl: Duration = 30, timeout: Duration | None = None) -> AsyncLock:
-        """Return a lock, which is not acquired yet.
+        """Return a lock, which is not acquired yet. Durations are seconds or a `timedelta`.
 
         Args:
             key: The lock's key. Including the namespace, it should start with `lock:`, so that the
                 default eviction policy never evicts it.
             ttl: Time after which the lock expires if this process stops renewing it.
-            timeout: Maximum time to acquire the lock. A request may exceed it by up to 1 second.
-                0 tries once, within the client's timeout. None has no limit.
+            timeout: Maximum time to acquire the lock. A request may exceed it by up to 1 second. 0
+                tries once, within the client's timeout. None has no limit.
+
+        Raises:
+            InvalidRequest: `ttl` is not positive and finite, or `timeout` is negative.
         """
         return AsyncLock(self, key, ttl, timeout)
 
@@ -128,10 +151,22 @@ class AsyncNamespace(Operations[V]):
     def transaction(self, function: Callable[..., Any]) -> Callable[..., Any]:
         """Decorate a function so that its reads and writes form one serializable transaction.
 
-        The function receives a transaction as its first argument, or after a first parameter named
-        `self` or `cls`. It is called again whenever another client has changed a key that it read,
-        so it must not have other side effects. A call that is repeated may have read inconsistent
-        values. If the function raises an exception, nothing is written.
+        The writes are buffered, and committed in an atomic `POST /v1/batch`. The function is called
+        again whenever another client has changed a key that it read, so it must not have other side
+        effects. A call that is repeated may have read inconsistent values. If the function raises
+        an exception, nothing is written.
+
+        Args:
+            function: Receives a `Transaction` as its first argument, or after a first parameter
+                named `self` or `cls`.
+
+        Returns:
+            A function that takes the other arguments and returns the result of the call that
+            committed. It raises `LockLost` or `NotApplied` if nothing was written, and
+            `OutcomeUnknown` if the writes may have been applied as a whole.
+
+        Raises:
+            TypeError: A blocking client was given a coroutine function.
         """
         at = position_of_transaction(function)
 
@@ -148,9 +183,13 @@ class AsyncNamespace(Operations[V]):
     def watch(self, key: Key | None = None, *, prefix: Key | None = None) -> AsyncWatch:
         """Return an iterator of the changes to a key, to a prefix, or to the whole namespace.
 
-        The stream starts when the first event is requested, and that event is `Resync`. After a
-        node failure, the stream resumes on another node without a gap, or else with `Resync`.
-        Once it has started, it waits for an unavailable cluster indefinitely.
+        The stream (`GET /v1/watch`) starts when the first event is requested, and that event is
+        `Resync`. After a node failure, the stream resumes on another node without a gap, or else
+        with `Resync`. Once it has started, it waits for an unavailable cluster indefinitely. Until
+        then, the iterator can raise `Unavailable`.
+
+        Raises:
+            InvalidRequest: Both `key` and `prefix` are specified.
         """
         return AsyncWatch(self, key, prefix)
 
@@ -175,18 +214,22 @@ class AsyncClient(AsyncNamespace[bytes]):
         timeout: Duration | None = None,
         idempotent: bool = False,
     ) -> Any:
-        """Execute a Redis command, and return its RESP3 reply with all strings as bytes.
-
-        An infinite score is returned as `b"inf"` or `b"-inf"`, because the HTTP API encodes it as
-        a string. `float` converts both finite and infinite scores.
+        """Execute a Redis command with `POST /v1/commands`.
 
         Args:
-            timeout: Replaces the client's timeout, for example for a blocking command.
+            arguments: The command's name and arguments, such as `"HGET", "user:1", "name"`.
+            timeout: Seconds or a `timedelta`. Replaces the client's timeout, for example for a
+                blocking command.
             idempotent: Whether the command is harmless to repeat, as a read is. Otherwise, it is
                 not retried after an attempt whose outcome is unknown.
 
+        Returns:
+            The RESP3 reply, with strings as `bytes`, arrays as lists and maps as dicts. An infinite
+            score is `b"inf"` or `b"-inf"`. `float` converts both finite and infinite scores.
+
         Raises:
             CommandFailed: The command returned an error.
+            OutcomeUnknown: The command may have been executed. The error is not `retryable`.
         """
         if not arguments:
             raise InvalidRequest("A command name is required.")
@@ -200,6 +243,8 @@ class AsyncClient(AsyncNamespace[bytes]):
     async def flush(self) -> None:
         """Delete all keys of the cluster, including locks, sessions and queues.
 
+        Sends `POST /v1/flush`.
+
         Raises:
             OutcomeUnknown: Keys may remain. Call the method again to delete them.
         """
@@ -210,6 +255,10 @@ class AsyncClient(AsyncNamespace[bytes]):
 
         Args:
             target: The path and the query, percent-encoded, such as `/v1/cluster`.
+
+        Raises:
+            InvalidRequest: The target is malformed, or the endpoint does not exist.
+            Error: The response is not JSON.
         """
         if (
             not (target.startswith("/") and target.isascii() and target.isprintable())
@@ -224,7 +273,8 @@ class AsyncClient(AsyncNamespace[bytes]):
         """Close the connections, end the watches, and stop renewing locks.
 
         A lock is not released, because its holder may still be running. Its `held` becomes false,
-        and it expires after its TTL unless `release` is called.
+        and it expires after its TTL unless `release` is called. Any other request raises
+        `RuntimeError` afterward.
         """
         self._dispatcher.close()
 

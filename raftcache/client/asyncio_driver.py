@@ -16,13 +16,10 @@ T = TypeVar("T")
 
 
 class AsyncioDriver:
-    """A ``Driver`` that uses whichever event loop is running.
+    """A ``Driver`` that uses whichever event loop is running, with ``max_requests`` per loop.
 
     Sockets are registered with the loop only during a wait. One client therefore works in several
     loops, and a forked child can close inherited sockets without disturbing its parent's loop.
-
-    Args:
-        max_requests: Maximum number of requests in flight per event loop.
     """
 
     def __init__(self, max_requests: int) -> None:

@@ -220,7 +220,8 @@ class Client(Namespace[bytes]):
         urls: Base URLs of nodes or load balancers, as a list or separated by commas. The schemes
             are `http`, `https` and `unix`. Defaults to `RAFTCACHE_URLS`, then to
             `http://127.0.0.1:8001`.
-        timeout: Time for a request, including its retries on other nodes. Defaults to 5 seconds.
+        timeout: Time for a request, including its retries on other nodes, in seconds or as a
+            `timedelta`. Defaults to 5 seconds.
         discover: Whether to fail over to members that are not in `urls`. Defaults to true. It
             requires the ACL rule `+cluster|nodes`.
         user: Defaults to the user in a URL, then to `RAFTCACHE_USER`, then to `default`.
@@ -236,6 +237,11 @@ class Client(Namespace[bytes]):
             event loop. Defaults to 64.
         near: A `cachetools` cache, such as `LRUCache(10_000)`, in which to keep copies of the keys
             in the cluster's `near_cache_prefixes`. Reads of these copies are linearizable.
+
+    Raises:
+        ValueError: A URL is invalid, `token` is combined with `user` or `password`, or another
+            client uses the `near` cache.
+        OSError: The password file or a TLS file cannot be loaded.
     """
 
     _keys: AsyncClient

@@ -43,10 +43,7 @@ class _Computation:
     def __init__(self, done: Event) -> None:
         self.done = done
         self.unstored: bytes | None = None
-        """The computed value if the cluster could not store it, for the waiting callers.
-
-        If it is None, they read the key again.
-        """
+        """The value if the cluster could not store it. Otherwise, waiters read the key again."""
 
 
 class Recaching:
@@ -137,10 +134,7 @@ class Recaching:
     async def _compute(
         self, computation: _Computation, name: bytes, function: Callable[[], Any], token: int
     ) -> bytes:
-        """Call ``function`` and return its encoded result.
-
-        The result is stored under the refresh lease ``token``, unless that is 0.
-        """
+        """Return the encoded result of ``function``, and store it unless ``token`` is 0."""
         keys = self.keys
         data = keys._encode(await keys._driver.call(function))
         try:
@@ -178,9 +172,7 @@ class Recaching:
                 await self._store(name, entry.value, ttl_ms, token)
 
     async def _end_lease_of_missing(self, name: bytes) -> None:
-        """End the refresh lease on a missing key by deleting the key, unless it has been created
-        since.
-        """
+        """End the refresh lease on a key by deleting the key, if it is still missing."""
         with contextlib.suppress(Conflict):
             await self.keys._send(Request(Retry.WITH_KEY, b"DELETE", key_target(name), IF_ABSENT))
 
@@ -217,14 +209,16 @@ class CachedFunction(Generic[P, R]):
         return recaching.keys._driver.expose(recaching.get(self.key(*args, **kwargs), call))  # type: ignore[no-any-return]
 
     def key(self, *args: P.args, **kwargs: P.kwargs) -> Key:
-        """Return the key of the result for the given arguments."""
+        """Return the key of the result for these arguments, without the namespace's prefix."""
         return self._key_of(*self._bound, *args, **kwargs)
 
     def invalidate(self, *args: P.args, **kwargs: P.kwargs) -> Any:
-        """Delete the cached result for the given arguments, and prevent a call in progress from
-        storing its result.
+        """Delete the cached result for these arguments.
 
-        For an `async def` function, await the result.
+        A call in progress does not store its result. The errors are those of `Namespace.delete`.
+
+        Returns:
+            Whether a result was cached. For an `async def` function, await it.
         """
         keys = self._recaching.keys
         return keys._driver.expose(keys.delete(self.key(*args, **kwargs)))
@@ -256,12 +250,7 @@ def decorator(
     refresh: Duration | None,
     lease: Duration | None,
 ) -> Callable[[Callable[P, R]], CachedFunction[P, R]]:
-    """Return a decorator that caches the results of a ``def`` or ``async def`` function in the
-    namespace ``keys``.
-
-    Raises:
-        TypeError: The template ``key`` has a field that is not a parameter of the function.
-    """
+    """Return the decorator for ``AsyncNamespace.cached``."""
     import inspect
     import string
 

@@ -31,12 +31,7 @@ _PROBLEM_PREFIX: Final = "urn:raftcache:problem:"
 
 
 class AttemptError(Exception):
-    """An attempt has failed, and another node may succeed.
-
-    Args:
-        was_sent: Whether the node may have received the request.
-        is_tls_failure: Whether the node is reachable, but the TLS handshake failed.
-    """
+    """A failed attempt. ``was_sent`` means that the node may have received the request."""
 
     def __init__(self, reason: str, *, was_sent: bool = True, is_tls_failure: bool = False) -> None:
         super().__init__(reason)
@@ -44,15 +39,7 @@ class AttemptError(Exception):
 
 
 class Node:
-    """The address of a node or a load balancer.
-
-    Args:
-        url: ``http://HOST:PORT``, ``https://HOST:PORT`` or ``unix:PATH``.
-        authorization: Value of the ``Authorization`` header, or empty to omit it.
-        tls: Context for an ``https`` URL.
-        cluster_id: For a discovered member, the cluster to which it must belong. Empty for a URL
-            that the application has specified.
-    """
+    """A node or a load balancer. ``cluster_id`` is set only for a discovered member."""
 
     def __init__(
         self, url: str, authorization: bytes, tls: ssl.SSLContext | None, cluster_id: str = ""
@@ -84,11 +71,7 @@ class Response:
         """The connection on which the body follows, if the response is streamed."""
 
     def json(self) -> Any:
-        """Return the decoded body.
-
-        Raises:
-            Error: The body is not JSON.
-        """
+        """Return the decoded body. Raise ``Error`` if it is not JSON."""
         if self._json is None:
             import json
 
@@ -144,9 +127,7 @@ class Connection:
         self._headers: dict[bytes, bytes] = {}
         self._chunks: list[bytes] = []
         self._events: list[bool] = []
-        """The parser's pending events: False marks the end of the headers, and True the end of the
-        response.
-        """
+        """Pending parser events: False ends the headers, and True ends the response."""
         # The callbacks are built-in methods. The parser would swallow a KeyboardInterrupt that is
         # raised in a Python function.
         callbacks: Any = SimpleNamespace(
@@ -237,12 +218,7 @@ class Connection:
             await self._wait(driver, True, deadline)
 
     async def receive(self, driver: Driver, deadline: float, *, stream: bool = False) -> Response:
-        """Receive a response.
-
-        Args:
-            stream: Return a response with status 200 as soon as its headers have arrived, without
-                a body. ``receive_chunk`` then returns the body.
-        """
+        """Receive a response. With ``stream``, leave the body of a 200 to ``receive_chunk``."""
         events, parser = self._events, self._parser
         if not self.unread and (remaining := deadline - monotonic()) > 0:
             # Waiting first saves a read that would block.

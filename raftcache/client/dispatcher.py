@@ -43,9 +43,7 @@ if TYPE_CHECKING:
 ATTEMPT_TIMEOUT_S: Final = 1.0
 """Timeout of the first attempt of a request, capped at 25% of the client's timeout."""
 ATTEMPT_GROWTH: Final = 1.5
-"""Factor by which the attempt timeout grows after each slow attempt, so that a slow request
-completes.
-"""
+"""Factor by which the timeout grows after each slow attempt, so that a slow request completes."""
 MIN_BYTES_PER_S: Final = 2_000_000
 """Assumed minimum transfer rate, used to extend the timeout of requests with a large body."""
 NODE_TIMEOUT_FRACTION: Final = 0.8
@@ -66,11 +64,7 @@ DISCOVERY_INTERVAL_S: Final = 60.0
 MIN_DISCOVERY_INTERVAL_S: Final = 1.0
 _RETRY_STATUSES: Final = (408, 429, 500, 502, 503, 504)
 _STATUSES_OF_ANY_ATTEMPT: Final = (404, 409, 412)
-"""HTTP error statuses that are final even after an attempt with an unknown outcome.
-
-Every attempt of the request would receive the same error, or it is the result stored under the
-idempotency key.
-"""
+"""Final even after an attempt in doubt: every attempt receives them, or they are stored results."""
 _STATUSES_OF_ONE_ATTEMPT: Final = (400, 413, 507)
 """Statuses of a batch operation that do not show whether an earlier attempt was applied.
 
@@ -91,13 +85,7 @@ class Retry(enum.Enum):
 
 
 class Request:
-    """An HTTP request, and the state that its attempts share.
-
-    Args:
-        method: The request method.
-        target: The path and the query.
-        headers: Header lines, each ending with CRLF.
-    """
+    """An HTTP request, and the state that its attempts share. Header lines end with CRLF."""
 
     timeout: float | None = None
     """Timeout in seconds for all attempts together, if it differs from the client's timeout."""
@@ -106,9 +94,7 @@ class Request:
     accepts_timeout = True
     """Whether the request may include the ``timeout`` parameter."""
     is_slow = False
-    """Whether the node may use its whole timeout for the request, so that every attempt must pass
-    the ``timeout`` parameter.
-    """
+    """Whether the node may use its whole timeout, so that every attempt must pass one."""
     is_stream = False
     """Whether the caller reads the body from ``Response.stream``."""
     is_batch = False
@@ -119,17 +105,11 @@ class Request:
     is_repeated = False
     """Whether the last attempt followed an attempt whose outcome is unknown."""
     sent_on: Connection | None = None
-    """The connection on which the fast path has sent the first attempt.
-
-    Its ``used_at`` is the time of sending.
-    """
+    """The connection on which the fast path sent the first attempt, at its ``used_at``."""
     session: tuple[bytes, int] | None = None
     """The idempotency key and the sequence number."""
     response: Response | None = None
-    """The final response to a write.
-
-    ``Dispatcher.send`` returns it if it is called again with this request.
-    """
+    """The final response to a write, which a repeated ``Dispatcher.send`` returns."""
 
     def __init__(
         self,
@@ -143,9 +123,7 @@ class Request:
         self.headers, self.body = headers, body
 
     def encode(self, node: Node, node_timeout: float = 0.0) -> bytes:
-        """Encode the HTTP request, with ``node_timeout`` as its ``timeout`` parameter unless it is
-        0.
-        """
+        """Encode the request, with a nonzero ``node_timeout`` as its ``timeout`` parameter."""
         target, headers, body = self.target, self.headers, self.body
         if node_timeout and self.accepts_timeout:
             timeout_ms = max(1, int(min(node_timeout, MAX_NODE_TIMEOUT_S) * 1000))
@@ -168,9 +146,7 @@ class ProcessState:
         self.sessions: list[tuple[bytes, int]] = []
         """Idempotency keys that no write is using, each with its next sequence number."""
         self.computations: dict[Hashable, Any] = {}
-        """The ``get_or_compute`` calls in progress. Other callers for the same key wait for
-        them.
-        """
+        """The ``get_or_compute`` calls in progress, by scope and key."""
 
 
 class Dispatcher:
@@ -212,7 +188,6 @@ class Dispatcher:
 
     @property
     def asyncio(self) -> Driver:
-        """The driver for asyncio tasks."""
         if self._asyncio is None:
             from raftcache.client.asyncio_driver import AsyncioDriver
 
@@ -252,11 +227,7 @@ class Dispatcher:
         self.nodes = (*nodes, node) if len(nodes) < len(self.nodes) else tuple(nodes)
 
     async def send(self, driver: Driver, request: Request) -> Response:
-        """Return the response to ``request``, which has a status below 300, or 304, or is a miss.
-
-        Raises:
-            Error: The request failed.
-        """
+        """Return a response that is a success, a 304 or a miss. Otherwise, raise ``Error``."""
         if (response := request.response) is None:
             process, timeout = self.process(), request.timeout or self.timeout
             started = monotonic() if request.sent_on is None else request.sent_on.used_at
@@ -404,11 +375,9 @@ class Dispatcher:
         return response
 
     async def connect(self, driver: Driver, node: Node, deadline: float) -> Connection:
-        """Open a connection to ``node``.
+        """Connect to ``node``, or raise ``AttemptError``.
 
-        Raises:
-            AttemptError: The node is unreachable, or a discovered address belongs to another
-                cluster. That is possible if the client is in a different network than the nodes.
+        A discovered address is verified: in the client's network, it may lead to another cluster.
         """
         try:
             connection = await Connection.open(driver, node, deadline)
@@ -468,10 +437,7 @@ class Dispatcher:
 
 
 def _min_attempt_s(timeout: float) -> float:
-    """Return how much of a request's ``timeout`` must remain for an attempt to start.
-
-    An attempt without enough time for a response would only leave the request in doubt.
-    """
+    """Return the time that an attempt needs. With less, it would leave the request in doubt."""
     return min(ATTEMPT_TIMEOUT_S / 4, timeout / 10)
 
 
@@ -507,15 +473,10 @@ async def _cluster_status(
 
 
 def _check_final(request: Request, response: Response, doubted: bool) -> None:
-    """Check that a response is final, and record in ``request.in_doubt`` whether the outcome is
-    unknown.
+    """Update ``request.in_doubt``, and raise ``AttemptError`` if the response is not final.
 
-    Args:
-        doubted: Whether the outcome of an earlier attempt is unknown.
-
-    Raises:
-        AttemptError: The request should be sent again.
-        OutcomeUnknown: The response does not show whether an earlier attempt was applied.
+    If an earlier attempt is in doubt (``doubted``) and a rejection does not show whether it was
+    applied, raise ``OutcomeUnknown``.
     """
     status = response.status
     if status == 200:
@@ -541,7 +502,6 @@ def _check_final(request: Request, response: Response, doubted: bool) -> None:
 
 
 def _describe(error: OSError, node: Node, *, connected: bool) -> AttemptError:
-    """Convert a socket error to an ``AttemptError``."""
     from raftcache.runtime.addresses import describe_address_error
 
     if node.tls is not None:

@@ -43,24 +43,17 @@ class Driver(Protocol):
     async def wait_for_socket(self, descriptor: int, write: bool, timeout: float) -> None:
         """Wait until a socket is readable (or writable, if ``write`` is set), or time out."""
 
-    async def sleep(self, seconds: float) -> None:
-        """Wait for the given time."""
+    async def sleep(self, seconds: float) -> None: ...
 
     async def resolve(self, host: str, port: int, timeout: float) -> list[Any]:
         """Return the TCP addresses of a host, in the format of ``socket.getaddrinfo``."""
 
     async def admit(self, timeout: float) -> Callable[[], None] | None:
-        """Wait until the number of requests in flight is below the limit.
+        """Wait for a request slot. Return the function that frees it, or None on timeout."""
 
-        Returns:
-            The function to call when the request has ended, or None after the timeout.
-        """
+    def event(self) -> Event: ...
 
-    def event(self) -> Event:
-        """Return a new event for ``wait_for_event``."""
-
-    async def wait_for_event(self, event: Any, timeout: float) -> None:
-        """Wait until ``event`` is set, or time out."""
+    async def wait_for_event(self, event: Any, timeout: float) -> None: ...
 
     async def call(self, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         """Call a function of the application. Under asyncio, it may be a coroutine function."""
@@ -68,26 +61,19 @@ class Driver(Protocol):
     async def shield(
         self, coroutine: Coroutine[Any, Any, T], undo: Callable[[T], Coroutine[Any, Any, None]]
     ) -> T:
-        """Return the result of ``coroutine``.
-
-        If the calling task is canceled, the coroutine continues, and ``undo`` receives its result.
-        """
+        """Await ``coroutine``. On cancellation, it continues, and ``undo`` receives its result."""
 
     def spawn(self, coroutine: Coroutine[Any, Any, None]) -> None:
         """Execute ``coroutine`` in the background."""
 
     def expose(self, coroutine: Coroutine[Any, Any, Any]) -> Any:
-        """Convert an operation's coroutine to what the public API returns: its result when
-        blocking, or an awaitable under asyncio.
-        """
+        """Return the coroutine's result when blocking, or an awaitable under asyncio."""
 
     def caller(self) -> Hashable:
         """Return the identity of the current thread or task."""
 
     def scope(self) -> Hashable:
-        """Return an identifier of the callers that can wait on the same event, such as the tasks of
-        one event loop.
-        """
+        """Identify the callers that can wait on the same event, such as the tasks of one loop."""
 
 
 class BlockingDriver:

@@ -30,7 +30,7 @@ class Unreachable(Unavailable):
 
 
 class Conflict(NotApplied):
-    """The key did not satisfy the condition of a write.
+    """The key did not satisfy the condition of a write (HTTP 412).
 
     Attributes:
         version: The key's current version, or 0 if the key does not exist.
@@ -40,11 +40,11 @@ class Conflict(NotApplied):
 
 
 class Forbidden(NotApplied):
-    """Authentication failed, or the user lacks a permission."""
+    """Authentication failed (HTTP 401), or the user lacks a permission (HTTP 403)."""
 
 
 class OutOfMemory(NotApplied):
-    """The key's group is full, and none of its keys can be evicted."""
+    """The key's group is full, and none of its keys can be evicted (HTTP 507)."""
 
 
 class WrongType(NotApplied):
@@ -52,7 +52,7 @@ class WrongType(NotApplied):
 
 
 class TooLarge(NotApplied):
-    """A key, a value or a transaction exceeds a limit of the cluster."""
+    """A key, a value or a transaction exceeds a limit of the cluster (HTTP 413, 414 or 431)."""
 
 
 class InvalidRequest(NotApplied, ValueError):

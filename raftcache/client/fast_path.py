@@ -18,10 +18,7 @@ from raftcache.client.dispatcher import MAX_IDLE_S, Dispatcher, Request
 from raftcache.client.drivers import Driver
 
 Result: TypeAlias = tuple[bytes | None, bytes] | None
-"""The result of a fast-path request: the version as decimal text (None for a miss) and the body.
-
-None means that the caller must pass the request to ``Dispatcher.send``.
-"""
+"""The decimal version (None for a miss) and the body, or None to defer to ``Dispatcher.send``."""
 MAX_REQUEST_BYTES: Final = 8192
 """Maximum size of a value on the fast path. An idle socket accepts such a request without blocking.
 """
@@ -45,9 +42,7 @@ def attempt(dispatcher: Dispatcher, request: Request) -> Result:
 
 
 async def attempt_with(driver: Driver, dispatcher: Dispatcher, request: Request) -> Result:
-    """Send a ``GET``, or a ``PUT`` with an idempotency key, and await the response using
-    ``driver``.
-    """
+    """Like ``attempt``, but await the response using ``driver``."""
     if (release := await driver.admit(0)) is None:
         return None
     try:

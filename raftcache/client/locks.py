@@ -30,15 +30,9 @@ from raftcache.client.options import Duration, milliseconds, seconds
 
 RENEWALS_PER_TTL: Final = 3
 VALID_FRACTION: Final = 0.95
-"""Fraction of a lock's TTL during which the client considers it held.
-
-The rest allows for clock drift.
-"""
+"""Fraction of its TTL during which a lock counts as held. The rest allows for clock drift."""
 WAIT_INTERVAL_S: Final = 1.0
-"""Timeout of each blocking read while waiting for a lock.
-
-It bounds the delay if the node fails meanwhile.
-"""
+"""Timeout of each blocking read on a lock, which bounds the delay if the node fails."""
 MIN_REQUEST_TIMEOUT_S: Final = 1.0
 """Minimum timeout of each request to acquire a lock, even if less of the lock's timeout remains."""
 _CLOCK: Final[int] = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
@@ -78,15 +72,17 @@ class _LockBase:
         """The acquisitions of the lock, by thread or task. At most one of them is still valid."""
 
     def _owner(self) -> Hashable:
-        """Return the thread or task that holds the lock: the caller if it does, otherwise the only
-        holder, if any.
-        """
+        """Return the only thread or task that has acquired the lock, or else the caller."""
         owners = list(self._holds)
         return owners[0] if len(owners) == 1 else self._keys._driver.caller()
 
     @property
     def token(self) -> int:
-        """The fencing token, which is greater than that of every earlier holder of the lock."""
+        """The fencing token, which is greater than that of every earlier holder of the lock.
+
+        Raises:
+            RuntimeError: The lock has not been acquired.
+        """
         if (hold := self._holds.get(self._owner())) is None:
             raise RuntimeError("The lock has not been acquired.")
         return hold.token
@@ -103,9 +99,7 @@ class _LockBase:
         return not hold.lost and _now() < hold.renewed_at + self._ttl * VALID_FRACTION
 
     def _request_timeout(self, deadline: float) -> float | None:
-        """Return the timeout in seconds for one request to acquire the lock, or None for the
-        default.
-        """
+        """Return the timeout of one request to acquire the lock, or None for the default."""
         if not self._timeout:
             return None
         return min(self._keys._dispatcher.timeout, max(deadline - _now(), MIN_REQUEST_TIMEOUT_S))
@@ -218,19 +212,25 @@ class Lock(_LockBase):
     def acquire(self) -> None:
         """Wait for the lock and acquire it.
 
+        Creates the key with `If-None-Match: *`, and then renews it 3 times per TTL.
+
         Raises:
             LockTimeout: Another client held the lock until the timeout.
             Unavailable: The cluster did not respond in time. The lock was not acquired.
             OutcomeUnknown: The caller does not hold the lock, but its key may have been created.
                 The client removes the key in the background, or else it expires.
+            RuntimeError: The caller has already acquired the lock.
         """
         run(self._acquire())
 
     def release(self) -> None:
         """Release the lock. If the cluster is unavailable, the lock expires instead.
 
+        The key is deleted only if it still has this holder's fencing token.
+
         Raises:
             LockLost: The lock may not have been held for the whole time since `acquire`.
+            RuntimeError: The lock has not been acquired.
         """
         run(self._release())
 
@@ -250,7 +250,7 @@ class AsyncLock(_LockBase):
         await self._acquire()
 
     async def release(self) -> None:
-        """Release the lock, and raise `LockLost` if it may not have been held throughout."""
+        """Release the lock. The errors are those of `Lock.release`."""
         await self._release()
 
     async def __aenter__(self) -> Self:

@@ -25,18 +25,13 @@ from cachetools import Cache
 CLOCK: Final[int | None] = getattr(
     time, "CLOCK_MONOTONIC" if sys.platform == "darwin" else "CLOCK_BOOTTIME", None
 )
-"""The ID of a monotonic clock that keeps running while the machine is suspended, if there is one.
-
-``time.monotonic`` stops during a suspend, after which an expired lease would seem valid.
-"""
+"""Unlike ``time.monotonic``, this clock runs during a suspend, so leases still expire."""
 FORGET_AFTER_S: Final = 600.0
 """Time for which the client keeps its record of an expired near cache lease."""
 
 
 class _Lease:
-    """A near cache lease from one group's leader. It covers all keys that were cached under its
-    session ID.
-    """
+    """A lease from one group's leader, which covers all keys cached under its session ID."""
 
     __slots__ = ("until",)
 
@@ -65,10 +60,7 @@ class Copy:
         self.expires_at = math.inf
         """The earliest time at which the key's TTL may end."""
         self.until = -math.inf
-        """The time until which the copy is known to be valid: the earlier of its TTL and its lease.
-
-        A later renewal of the lease is not reflected until the next check.
-        """
+        """The end of the TTL or of the lease, whichever is earlier, as of the last check."""
 
     def __len__(self) -> int:
         return len(self.key) + len(self.value or b"")
@@ -81,13 +73,7 @@ class Copy:
 class NearCache:
     """The cached keys of one process, and their leases. All methods are thread-safe.
 
-    Args:
-        copies: The store for the copies, which determines their eviction. It is emptied.
-        clock_gettime: Returns the time of a clock in seconds, like the function in ``time``.
-
-    Raises:
-        TypeError: ``copies`` is not a ``cachetools`` cache.
-        NotImplementedError: The platform has no suitable clock.
+    ``copies`` stores the copies and determines their eviction. The constructor empties it.
     """
 
     def __init__(
@@ -105,9 +91,7 @@ class NearCache:
         self._peek: Callable[[bytes], Copy] = MethodType(Cache.__getitem__, copies)
         self.lock = threading.Lock()
         self.holder: str | None = None
-        """The client ID with which reads request a near cache lease, or None while the WebSocket to
-        ``/v1/leases`` is disconnected.
-        """
+        """The client ID for requesting leases, or None while ``/v1/leases`` is disconnected."""
         self.prefixes: tuple[bytes, ...] = ()
         """Prefixes of the keys that the cluster allows to be cached."""
         self._leases: dict[int, _Lease] = {}
@@ -145,21 +129,14 @@ class NearCache:
             return copy if self.now() < copy.until else None
 
     def begin_read(self, key: bytes) -> Copy:
-        """Register a read that requests a near cache lease. Call this before the request is sent,
-        and call ``end_read`` in any case.
-        """
+        """Register a read before it is sent. ``end_read`` must follow, even if the read fails."""
         copy = Copy(key, self.now())
         with self.lock:
             self._reads.setdefault(key, []).append(copy)
         return copy
 
     def end_read(self, copy: Copy, grant: bytes | None) -> None:
-        """Cache the result of a read if that is allowed.
-
-        Args:
-            copy: The object from ``begin_read``, with its value, version and TTL filled in.
-            grant: The ``Raftcache-Lease`` header of the response, if there is one.
-        """
+        """Cache the completed ``copy`` if ``grant``, the ``Raftcache-Lease`` header, allows it."""
         with self.lock:
             reads = self._reads.get(copy.key, [])
             if copy not in reads:
@@ -187,11 +164,7 @@ class NearCache:
     # -- messages
 
     def receive(self, text: str) -> str | None:
-        """Handle a message from ``/v1/leases``, and return the reply to send, if any.
-
-        Raises:
-            ValueError: The message is malformed.
-        """
+        """Handle a message and return its reply, if any. A malformed one raises ``ValueError``."""
         try:
             message = json.loads(text)
             if "holder" in message:
@@ -220,9 +193,7 @@ class NearCache:
             self.copies.pop(key, None)
 
     def release(self) -> str:
-        """Stop using the cached copies permanently, and return the message that releases their
-        leases.
-        """
+        """Stop caching permanently, and return the message that releases the leases."""
         self._released, self.holder = True, None
         self._revoke(None)
         return json.dumps({"release": True})

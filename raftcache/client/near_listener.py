@@ -32,13 +32,9 @@ CONNECT_TIMEOUT_S: Final = 1.0
 RETRY_INTERVAL_S: Final = 0.2
 """Pause before reconnecting after the connection to every node has failed."""
 REJECTED_INTERVAL_S: Final = 10.0
-"""Pause after a node has rejected the connection for a permanent reason, such as a missing
-permission.
-"""
+"""Pause after a permanent rejection, such as for a missing permission."""
 STARTUP_WAIT_S: Final = 0.25
-"""Maximum time that initial reads wait for the near cache listener to connect, so that their
-results can be cached.
-"""
+"""Maximum time that the first reads wait for the connection, so that they can be cached."""
 STOP_WAIT_S: Final = 0.5
 """Maximum time that ``close`` waits for the listener thread to release the near cache leases."""
 
@@ -58,11 +54,7 @@ class _Connector(Protocol):
 
 
 class NearListener:
-    """A near cache and its listener thread, which starts at the first read in each process.
-
-    Raises:
-        ValueError: Another client is using ``copies``.
-    """
+    """A near cache and its listener thread, which starts at the first read in each process."""
 
     def __init__(self, dispatcher: _Connector, copies: Cache[Any, Any]) -> None:
         if any(each.cache.copies is copies for each in list(_listeners) if not each._stopped):
@@ -92,9 +84,7 @@ class NearListener:
         self._reset()
 
     async def holder_for(self, driver: Driver, key: bytes) -> str | None:
-        """Return the client ID for requesting a near cache lease on ``key``, or None for an
-        uncached read.
-        """
+        """Return the client ID for requesting a lease on ``key``, or None for an uncached read."""
         if self._thread is None:
             self._start()
         while self._starting_until and monotonic() < self._starting_until:

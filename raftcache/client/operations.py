@@ -53,9 +53,7 @@ BATCH_OPERATIONS: Final = 1000
 BATCH_BYTES: Final = 2 * 1024 * 1024
 """Number of operations, and size of their values, at which a batch is split."""
 MAX_LEASE_READS: Final = 8
-"""Maximum number of keys that ``get_many`` reads individually to fill the near cache. Results of
-batch reads cannot be cached.
-"""
+"""Maximum number of keys that ``get_many`` reads individually, since batches cannot be cached."""
 MAX_CONFLICT_INTERVAL_S: Final = 0.05
 """Maximum delay before an update or a transaction is retried after a conflict."""
 DELETION_TIMEOUT_S: Final = 3600.0
@@ -100,7 +98,6 @@ def to_bytes(data: object, name: str) -> bytes:
 
 
 def to_base64(data: bytes) -> str:
-    """Encode ``data`` for a JSON request."""
     return binascii.b2a_base64(data, newline=False).decode()
 
 
@@ -149,14 +146,12 @@ def _exists(response: Response, if_version: int | None) -> bool:
 
 
 def json_request(retry: Retry, target: bytes, document: object) -> Request:
-    """Return a ``POST`` request with a JSON body."""
     import json
 
     return Request(retry, b"POST", target, _JSON, json.dumps(document).encode())
 
 
 def batch_request(retry: Retry, operations: Sequence[Json], *, atomic: bool = False) -> Request:
-    """Return a request for ``POST /v1/batch``."""
     document = {"operations": operations, "atomic": atomic}
     request = json_request(retry, b"/v1/batch?encoding=base64", document)
     request.is_batch = True
@@ -229,9 +224,7 @@ class Operations(Generic[V]):
         return other
 
     def _name(self, key: Key) -> bytes:
-        """Return the full name under which the cluster stores ``key``, including the namespace's
-        prefix.
-        """
+        """Return the full name of ``key``, including the namespace's prefix."""
         if type(key) is str and key.isascii() and key:
             return self._prefix + key.encode()
         if not (name := self._prefix + to_bytes(key, "key")):
@@ -350,7 +343,9 @@ class Operations(Generic[V]):
     @overload
     async def get(self, key: Key, default: T) -> V | T: ...
     async def get(self, key: Key, default: Any = None) -> Any:
-        """Return the value of a key, or `default` if the key does not exist.
+        """Return the decoded value of a key, or `default` if the key does not exist.
+
+        The read is linearizable. It sends `GET /v1/keys/{key}` unless the near cache has a copy.
 
         Raises:
             WrongType: The key holds a collection.
@@ -372,9 +367,14 @@ class Operations(Generic[V]):
     ) -> Entry[V] | None:
         """Return the value of a key with its version and TTL, or None if the key does not exist.
 
+        Sends `GET /v1/keys/{key}`. Only a linearizable read uses the near cache.
+
         Args:
-            consistency: `lease` relies on bounded clock drift between the nodes. `stale` may
-                return an outdated entry.
+            consistency: `linearizable` reflects every acknowledged write. `lease` relies on bounded
+                clock drift between the nodes. `stale` may return an outdated entry.
+
+        Raises:
+            WrongType: The key holds a collection.
         """
         if consistency == "linearizable":
             entry = await self._read(self._name(key))
@@ -387,7 +387,10 @@ class Operations(Generic[V]):
         return entry and Entry(self._decode(entry.value), entry.version, entry.ttl)
 
     async def exists(self, key: Key) -> bool:
-        """Return whether a key exists, without transferring its value."""
+        """Return whether a key of any type exists, without transferring its value.
+
+        Sends a linearizable `GET /v1/keys/{key}` with `If-None-Match: *`.
+        """
         request = Request(Retry.READ, b"GET", key_target(self._name(key)), IF_ABSENT)
         try:
             return (await self._send(request)).status != 404
@@ -395,10 +398,16 @@ class Operations(Generic[V]):
             return True
 
     async def get_many(self, keys: Iterable[K]) -> dict[K, V]:
-        """Return the values of those `keys` that exist.
+        """Read several keys with `POST /v1/batch`, or from the near cache.
 
         Each key is read linearizably, but the result is not a snapshot. For that, use a
         transaction.
+
+        Returns:
+            The decoded value of each key that exists, under the key as it was passed.
+
+        Raises:
+            WrongType: A key holds a collection.
         """
         wanted, found = _key_list(keys), dict[K, V]()
         if (listener := self._dispatcher.near) is not None:
@@ -440,14 +449,19 @@ class Operations(Generic[V]):
         ttl: Duration | None = None,
         if_version: int | None = None,
     ) -> int:
-        """Store a value, and return its version.
+        """Store a value with `PUT /v1/keys/{key}`, and return its version.
 
         Args:
-            ttl: Time to live. Defaults to that of the namespace. `math.inf` means no expiration.
-            if_version: Store the value only if the key has this version. 0 requires a missing key.
+            value: An object that the codec encodes. Without a codec, `bytes` or `str`.
+            ttl: Seconds or a `timedelta`. Defaults to the namespace's TTL. `math.inf` means no
+                expiration.
+            if_version: Store the value only if the key has this version (`If-Match`, RFC 9110,
+                section 13.1.1). 0 requires a missing key.
 
         Raises:
             Conflict: The key does not have the version `if_version`.
+            NotApplied: Nothing was stored.
+            OutcomeUnknown: The value may have been stored.
         """
         request = self._set_request(key, value, ttl, if_version)
         if stored := await attempt_with(self._driver, self._dispatcher, request):
@@ -455,7 +469,18 @@ class Operations(Generic[V]):
         return await self._write(request, version_of)
 
     async def add(self, key: Key, value: V | str, *, ttl: Duration | None = None) -> bool:
-        """Store a value only if the key does not exist, and return whether it was stored."""
+        """Store a value only if the key does not exist, and return whether it was stored.
+
+        Sends `If-None-Match: *` (RFC 9110, section 13.1.2).
+
+        Args:
+            ttl: Seconds or a `timedelta`. Defaults to the namespace's TTL. `math.inf` means no
+                expiration.
+
+        Raises:
+            NotApplied: Nothing was stored.
+            OutcomeUnknown: The value may have been stored.
+        """
         name, data = self._name(key), self._encode(value)
         request = self._put_request(name, data, self._milliseconds(ttl), IF_ABSENT)
 
@@ -469,10 +494,14 @@ class Operations(Generic[V]):
         return await self._resumable(steps)
 
     async def delete(self, key: Key, *, if_version: int | None = None) -> bool:
-        """Delete a key, and return whether it existed.
+        """Delete a key with `DELETE /v1/keys/{key}`, and return whether it existed.
+
+        Args:
+            if_version: Delete the key only if it has this version.
 
         Raises:
             Conflict: The key does not have the version `if_version`.
+            OutcomeUnknown: The key may have been deleted.
         """
         target = key_target(self._name(key))
         request = Request(Retry.WITH_KEY, b"DELETE", target, _if_match(if_version))
@@ -481,13 +510,18 @@ class Operations(Generic[V]):
     async def expire(
         self, key: Key, ttl: Duration | None, *, if_version: int | None = None
     ) -> int | None:
-        """Set the time to live of a key, or remove it if `ttl` is None.
+        """Set or remove the TTL of a key with `POST /v1/keys/{key}/expire`.
+
+        Args:
+            ttl: Seconds or a `timedelta`. None and `math.inf` remove the TTL.
+            if_version: Change the TTL only if the key has this version.
 
         Returns:
             The key's new version, or None if the key does not exist.
 
         Raises:
             Conflict: The key does not have the version `if_version`.
+            OutcomeUnknown: The TTL may have been changed.
         """
         ttl_ms = 0 if ttl is None else milliseconds(ttl)
         target = key_target(self._name(key), b"/expire?ttl=%dms" % ttl_ms)
@@ -501,16 +535,20 @@ class Operations(Generic[V]):
     ) -> int:
         """Add `by` to a counter exactly once, and return the new value.
 
-        A counter is stored as decimal text, regardless of the codec.
+        Sends `POST /v1/keys/{key}/incr`. A counter is decimal text, regardless of the codec.
 
         Args:
-            ttl: Time to live if the increment creates the key. Defaults to that of the namespace.
+            by: A signed 64-bit integer.
+            ttl: Seconds or a `timedelta`, used only if the increment creates the key. Defaults to
+                the namespace's TTL.
             create: Whether a missing key counts as 0.
 
         Raises:
             WrongType: The value is not a signed 64-bit integer.
             InvalidRequest: The result would overflow.
             Conflict: The key does not exist, and `create` is false.
+            OutcomeUnknown: The increment may have been applied. Call the error's `retry`, because
+                another `incr` could count twice.
         """
         suffix = b"/incr?by=%d" % integer(by, "by")
         if ttl_ms := self._milliseconds(ttl):
@@ -530,13 +568,20 @@ class Operations(Generic[V]):
     ) -> V:
         """Atomically replace a value with `function(value)`, and return the new value.
 
-        The function is called again whenever another client has changed the key in the meantime,
-        so it must not have side effects.
+        This is a compare-and-set loop. The function is called again whenever another client has
+        changed the key in the meantime, so it must not have side effects.
 
         Args:
+            function: Receives the decoded value. With `AsyncClient`, it may be a coroutine
+                function.
             default: The value for a missing key. The function receives a copy.
-            ttl: Time to live. Defaults to that of the namespace or, if the namespace has none, to
+            ttl: Seconds or a `timedelta`. Defaults to the namespace's TTL or, if it has none, to
                 the key's current TTL.
+
+        Raises:
+            WrongType: The key holds a collection.
+            OutcomeUnknown: The new value may have been stored. Call the error's `retry`, because
+                another `update` could apply the function twice.
         """
         name, ttl_ms = self._name(key), self._milliseconds(ttl)
         request: Request | None = None
@@ -565,8 +610,16 @@ class Operations(Generic[V]):
     async def set_many(self, values: Mapping[K, V | str], *, ttl: Duration | None = None) -> None:
         """Store several values. Each write is applied at most once, but the call is not atomic.
 
+        Sends `POST /v1/batch` for every 1,000 keys or about 2 MB.
+
+        Args:
+            ttl: Seconds or a `timedelta`. Defaults to the namespace's TTL. `math.inf` means no
+                expiration.
+
         Raises:
+            NotApplied: Nothing was stored.
             PartiallyApplied: Only some of the values were stored.
+            OutcomeUnknown: Any of the values may have been stored. `retry` continues the call.
         """
         ttl_ms = self._milliseconds(ttl)
         common = {"op": "set", "ttl_ms": ttl_ms} if ttl_ms else {"op": "set"}
@@ -580,8 +633,12 @@ class Operations(Generic[V]):
     async def delete_many(self, keys: Iterable[Key]) -> int:
         """Delete several keys, and return how many of them existed. The deletion is not atomic.
 
+        Sends `POST /v1/batch` for every 1,000 keys.
+
         Raises:
+            NotApplied: Nothing was deleted.
             PartiallyApplied: Only some of the keys were deleted.
+            OutcomeUnknown: Any of the keys may have been deleted. `retry` continues the call.
         """
         return await self._write_many({key: {"op": "delete"} for key in _key_list(keys)})
 
@@ -624,12 +681,14 @@ class Operations(Generic[V]):
     async def delete_prefix(self, prefix: Key = "", *, timeout: Duration | None = None) -> int:
         """Delete all keys with a prefix, and return their number. The deletion is not atomic.
 
-        In a namespace, the empty prefix deletes all keys of the namespace.
+        Sends `DELETE /v1/keys?prefix=`.
 
         Args:
-            timeout: Time for the whole deletion. By default, it continues for up to an hour.
+            prefix: In a namespace, the empty prefix deletes all keys of the namespace.
+            timeout: Seconds or a `timedelta` for the whole deletion. Defaults to about an hour.
 
         Raises:
+            InvalidRequest: Both `prefix` and the namespace's prefix are empty. Use `flush`.
             OutcomeUnknown: The deletion may be incomplete. Call the method again to complete it.
         """
         if not (names := self._prefix + to_bytes(prefix, "prefix")):

@@ -42,12 +42,7 @@ class Options(TypedDict, total=False):
 
 
 def seconds(duration: Duration, name: str, *, allow_zero: bool = False) -> float:
-    """Return ``duration`` in seconds.
-
-    Raises:
-        TypeError: The duration is neither a number nor a ``timedelta``.
-        InvalidRequest: The duration is not positive. The message includes ``name``.
-    """
+    """Validate the argument ``name``, and return it in seconds."""
     value = duration.total_seconds() if isinstance(duration, timedelta) else duration
     try:
         valid = value > 0 or (allow_zero and value == 0)
@@ -66,12 +61,7 @@ def milliseconds(duration: Duration, name: str = "ttl") -> int:
 
 
 def integer(value: int, name: str, minimum: int = -(2**63)) -> int:
-    """Return ``value`` as a signed 64-bit integer. Error messages include ``name``.
-
-    Raises:
-        TypeError: The value is not an integer.
-        InvalidRequest: The value is less than ``minimum``, or too large.
-    """
+    """Validate the argument ``name`` as a signed 64-bit integer, and return it."""
     try:
         value = operator.index(value)
     except TypeError:
@@ -86,11 +76,7 @@ def _getenv(name: str) -> str | None:
 
 
 def parse_urls(urls: str | Iterable[str] | None, options: Options) -> tuple[list[str], bytes]:
-    """Return the base URLs of the initial nodes, and the value of the ``Authorization`` header.
-
-    Raises:
-        ValueError: A URL is invalid, or the credentials contradict each other.
-    """
+    """Return the base URLs of the initial nodes, and the value of the ``Authorization`` header."""
     if urls is None:
         urls = _getenv("URLS") or DEFAULT_URL
     texts = [text.strip() for text in (urls.split(",") if isinstance(urls, str) else urls)]
@@ -141,11 +127,6 @@ def _authorization(user: str | None, password: str | None, token: str | None) ->
 
 
 def tls_context(options: Options) -> ssl.SSLContext:
-    """Return the context for ``https`` URLs.
-
-    Raises:
-        OSError: A file cannot be read or is invalid.
-    """
     import ssl
 
     if (context := options.get("tls")) is not None:

@@ -38,9 +38,7 @@ class _TransactionBase(Generic[V]):
         self._locks: list[Json] = []
         self._writes: list[Json] = []
         self._changes: dict[bytes, list[bytes | int | None]] = {}
-        """The buffered writes of each key: the values (None for a deletion), followed by
-        increments.
-        """
+        """For each key, the last buffered value if any (None for a deletion), then increments."""
         self._ended = False
 
     async def _get(self, key: Key, default: Any) -> Any:
@@ -66,37 +64,49 @@ class _TransactionBase(Generic[V]):
         self._writes.append({"op": op, "key_base64": to_base64(name), **fields})
 
     def set(self, key: Key, value: V | str, *, ttl: Duration | None = None) -> None:
-        """Store a value when the transaction commits."""
+        """Store a value when the transaction commits.
+
+        Args:
+            ttl: Seconds or a `timedelta`. Defaults to the namespace's TTL. `math.inf` means no
+                expiration.
+        """
         name, data = self._keys._name(key), self._keys._encode(value)
         self._buffer("set", name, self._keys._milliseconds(ttl), value_base64=to_base64(data))
         self._changes[name] = [data]
 
     def delete(self, key: Key) -> None:
-        """Delete a key when the transaction commits."""
+        """Delete a key when the transaction commits. A missing key is not an error."""
         self._buffer("delete", name := self._keys._name(key))
         self._changes[name] = [None]
 
     def incr(self, key: Key, by: int = 1, *, ttl: Duration | None = None) -> None:
-        """Add to a counter when the transaction commits. This alone never causes a conflict."""
+        """Add to a counter when the transaction commits. This alone never causes a conflict.
+
+        A missing key counts as 0. The arguments are those of `Namespace.incr`.
+        """
         name, by = self._keys._name(key), integer(by, "by")
         self._buffer("incr", name, self._keys._milliseconds(ttl), by=by)
         self._changes.setdefault(name, []).append(by)
 
     def expire(self, key: Key, ttl: Duration | None) -> None:
-        """Set the time to live of a key, or remove it, when the transaction commits."""
+        """Set or remove the TTL of a key when the transaction commits.
+
+        Args:
+            ttl: Seconds or a `timedelta`. None and `math.inf` remove the TTL.
+        """
         self._buffer("expire", self._keys._name(key), 0 if ttl is None else milliseconds(ttl))
 
     def require(self, lock: Lock | AsyncLock) -> None:
-        """Commit only if `lock` is still held. Otherwise, the transaction raises `LockLost`."""
+        """Commit only if `lock` is still held. Otherwise, the transaction raises `LockLost`.
+
+        Raises:
+            RuntimeError: The lock has not been acquired.
+        """
         check = {"op": "check", "key_base64": to_base64(lock._name), "if_fencing_token": lock.token}
         self._locks.append(check)
 
     def _commit_request(self, *, write: bool) -> Request | None:
-        """End the transaction, and return its batch, or None if it needs none.
-
-        Args:
-            write: Whether to apply the writes. Otherwise, the batch only validates the reads.
-        """
+        """End the transaction and return its batch, if any. Without ``write``, it only checks."""
         self._ended = True
         writes = self._writes if write else []
         if not writes and not self._locks and len(self._reads) < 2:
@@ -131,7 +141,13 @@ class Transaction(_TransactionBase[V]):
     @overload
     def get(self, key: Key, default: T) -> V | T: ...
     def get(self, key: Key, default: Any = None) -> Any:
-        """Return the value of a key, including the transaction's own writes, or `default`."""
+        """Return the value of a key, including the transaction's own writes, or `default`.
+
+        A key is fetched at most once, and its version is checked at the commit.
+
+        Raises:
+            WrongType: The key holds a collection, or was incremented and is not an integer.
+        """
         return run(self._get(key, default))
 
 
@@ -143,7 +159,7 @@ class AsyncTransaction(_TransactionBase[V]):
     @overload
     async def get(self, key: Key, default: T) -> V | T: ...
     async def get(self, key: Key, default: Any = None) -> Any:
-        """Return the value of a key, including the transaction's own writes, or `default`."""
+        """Return the value of a key, or `default`. See `Transaction.get`."""
         return await self._get(key, default)
 
 

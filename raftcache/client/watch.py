@@ -23,14 +23,23 @@ RECONNECT_INTERVAL_S: Final = 0.05
 
 
 class Changed(NamedTuple):
-    """A key was written. Its value is not included, and may already be newer than `version`."""
+    """A key was written. Its value is not included, and may already be newer.
+
+    Attributes:
+        key: The key, without the namespace's prefix.
+        version: The version that the write produced.
+    """
 
     key: str
     version: int
 
 
 class Removed(NamedTuple):
-    """A key was deleted, was evicted or has expired."""
+    """A key was deleted, was evicted or has expired.
+
+    Attributes:
+        key: The key, without the namespace's prefix.
+    """
 
     key: str
 
