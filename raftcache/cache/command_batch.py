@@ -1,9 +1,7 @@
 """Batches of operations for one group, and their results.
 
-A ``CommandBatch`` carries operations from the node that received them to the state machine of every
-replica. ``Results`` holds one ``Result`` per operation. Both are sequences. If the C extension is
-enabled, its drop-in replacements are used: they store encoded bytes and create Python objects only
-on access.
+The drop-in replacements in the C extension store encoded bytes, and create Python objects only on
+access.
 """
 
 from __future__ import annotations
@@ -37,10 +35,7 @@ from raftcache.cache.ops import (
 from raftcache.native import ENABLED, core
 
 LIGHT: Final = frozenset((Get, Set, Delete, Incr, Expire))
-"""Cheap operation types, which read or change at most one short value.
-
-All other types can be more expensive (see ``cache.engine.cost``).
-"""
+"""Cheap operation types, which read or change at most one short value."""
 
 _encode: Final = msgspec.msgpack.Encoder().encode
 _decode_requests: Final = msgspec.msgpack.Decoder(list[Read | Write]).decode
@@ -65,42 +60,30 @@ class PythonCommandBatch(list[Op]):
 
     @property
     def size(self) -> int:
-        """Encoded size of the operations in bytes.
-
-        The C implementation does not count operations that were added from Python.
-        """
+        """Encoded size in bytes. The C implementation omits operations added from Python."""
         return len(self.encode())
 
     @property
     def heavy(self) -> int:
-        """Number of potentially expensive operations: those whose type is not in ``LIGHT``."""
+        """Number of operations whose type is not in ``LIGHT``."""
         return sum(type(op) not in LIGHT for op in self)
 
     @property
     def changes(self) -> int:
-        """Number of cheap operations (see ``LIGHT``), which read or change at most one short
-        value.
-        """
+        """Number of ``LIGHT`` operations."""
         return len(self) - self.heavy
 
     @property
     def writes(self) -> int:
-        """Number of operations other than ``Get``, ``ReadUnchanged`` and ``Query``."""
         return sum(type(op) not in (Get, ReadUnchanged, Query) for op in self)
 
     @property
     def idempotent(self) -> int:
-        """Number of operations with an idempotency key (``Idempotent``).
-
-        The C implementation counts only those that the fast path has added.
-        """
+        """Number of ``Idempotent`` operations. In C, only those from the fast path count."""
         return sum(type(op) is Idempotent for op in self)
 
     def encode(self) -> bytes:
-        """Encode the operations as MessagePack for ``decode_commands``.
-
-        The encoding is an array of records, each with the operation's tag, key and arguments.
-        """
+        """Encode the operations as MessagePack for ``decode_commands``."""
         return _encode(self)
 
 
@@ -109,9 +92,7 @@ class PythonResults(list[Result]):
 
     @property
     def locked(self) -> int:
-        """Number of operations that the router must resubmit because their status is ``LOCKED`` or
-        ``CROSS_GROUP``.
-        """
+        """Number of operations that the router must resubmit."""
         return sum(result.status in (Status.LOCKED, Status.CROSS_GROUP) for result in self)
 
     @property
@@ -148,19 +129,12 @@ def _size_of(results: Iterable[Result]) -> int:
 
 
 def total_value_bytes(results: Iterable[Result]) -> int:
-    """Return the total size in bytes of the values in ``results``.
-
-    The values dominate the size of results, both in memory and on the wire.
-    """
+    """Return the size of the values, which dominate the size of results."""
     return results.size if isinstance(results, Results) else _size_of(results)
 
 
 def decode_commands(data: bytes, /) -> CommandBatch:
-    """Decode the output of ``CommandBatch.encode``.
-
-    Raises:
-        ValueError: ``data`` is not a valid batch.
-    """
+    """Decode the output of ``CommandBatch.encode``, or raise ``ValueError``."""
     try:
         return CommandBatch(_decode_requests(data))
     except (msgspec.MsgspecError, RecursionError) as error:
@@ -168,11 +142,7 @@ def decode_commands(data: bytes, /) -> CommandBatch:
 
 
 def decode_results(data: bytes, /) -> Results:
-    """Decode the output of ``Results.encode``.
-
-    Raises:
-        ValueError: ``data`` is not a valid list of results.
-    """
+    """Decode the output of ``Results.encode``, or raise ``ValueError``."""
     try:
         return Results(_decode_results(data))
     except (msgspec.MsgspecError, RecursionError) as error:
@@ -180,20 +150,13 @@ def decode_results(data: bytes, /) -> Results:
 
 
 def find_locked(commands: CommandBatch, locks: Mapping[bytes | str, bytes], /) -> Sequence[int]:
-    """Return the indexes of the operations that may use a locked key or idempotency session.
-
-    The test is conservative: the result can include operations that need none of ``locks``.
-    """
+    """Return the indexes of a superset of the operations that need one of ``locks``."""
     ops: Iterable[Any] = commands
     return [index for index, op in enumerate(ops) if type(op) not in LIGHT or op.key in locks]
 
 
 def find_prefixed_writes(commands: CommandBatch, prefixes: tuple[bytes, ...], /) -> Sequence[int]:
-    """Return the indexes of the operations that may write a key that starts with one of
-    ``prefixes``.
-
-    The test is conservative: the result can include operations that write no such key.
-    """
+    """Return the indexes of a superset of the operations that write a key with such a prefix."""
     ops: Iterable[Any] = commands
     return [
         index
@@ -203,11 +166,7 @@ def find_prefixed_writes(commands: CommandBatch, prefixes: tuple[bytes, ...], /)
 
 
 EntryFields = tuple[int, tuple[bytes, ...], CommandBatch, int, int]
-"""A decoded log entry as a tuple.
-
-Its items are the ``LogCommand`` fields ``now_ms``, ``touched``, ``ops``, ``epoch_ms`` and
-``min_version``.
-"""
+"""The fields of a ``LogCommand``, in order."""
 
 
 def encode_entry(
@@ -226,11 +185,7 @@ def encode_entry(
 def decode_entry(
     payload: bytes | memoryview, batches: list[CommandBatch] | None = None
 ) -> EntryFields | None:
-    """Decode a log entry into its fields, or return None if ``payload`` is malformed.
-
-    Args:
-        batches: The batches from which the entry was encoded, if they are available.
-    """
+    """Decode a log entry, or return None if it is malformed. ``batches`` are its source."""
     entry = core.decode_entry(payload, batches)
     if entry is not None:
         return entry

@@ -14,13 +14,11 @@ from typing import Final
 
 DATABASES: Final = 16
 PREFIXES: Final = (b"", *(b"\0db%x:" % number for number in range(1, DATABASES)))
-"""Key prefix of each database, indexed by database number."""
 _PREFIX_BYTES: Final = len(PREFIXES[1])
 _NUMBERS: Final = {prefix: number for number, prefix in enumerate(PREFIXES)}
 
 
 def database_of(key: bytes) -> int:
-    """Return the number of the database that a stored key belongs to."""
     return _NUMBERS.get(key[:_PREFIX_BYTES], 0) if key[:1] == b"\0" else 0
 
 

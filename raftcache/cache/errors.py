@@ -2,10 +2,7 @@
 
 
 class RedisError(Exception):
-    """An error that ends a command with an error reply.
-
-    The message starts with the error code, such as ``ERR``.
-    """
+    """An error reply to a command. The message starts with a code, such as ``ERR``."""
 
 
 class LimitError(RedisError):
@@ -21,9 +18,7 @@ class TooLargeError(LimitError):
 
 
 class KeyLockedError(Exception):
-    """A command or script accessed a key that is not available yet, usually because a cross-group
-    transaction has locked it. The operation must be evaluated again later.
-    """
+    """A key is locked or not yet available, so the operation must be evaluated again later."""
 
     def __init__(self, key: bytes | str) -> None:
         super().__init__(key)

@@ -12,23 +12,17 @@ from msgspec.structs import replace
 from raftcache.cache.ops import Result, Status
 
 MEMORY_ERRORS: Final = frozenset((Status.OUT_OF_MEMORY, Status.TOO_LARGE))
-"""Statuses of writes that were rejected for lack of memory."""
 
 
 def with_group(result: Result, group: int) -> Result:
-    """Return the out-of-memory ``result`` with the ID of the ``group`` that rejected the write.
-
-    In a transaction, the results of the operations that caused the failure get the ID too.
-    """
+    """Record the rejecting ``group`` in a memory error and in the parts that caused it."""
     label = group + 1
     parts = (replace(x, flags=label) if x.status is result.status else x for x in result.parts)
     return replace(result, flags=label, parts=tuple(parts))
 
 
 def as_out_of_memory(result: Result) -> Result:
-    """Return ``result`` with its memory error changed to ``OUT_OF_MEMORY``. The nested results that
-    caused the error are changed too.
-    """
+    """Change a memory error, and the parts that caused it, to ``OUT_OF_MEMORY``."""
     status = Status.OUT_OF_MEMORY
     parts = (replace(x, status=status) if x.status is result.status else x for x in result.parts)
     return replace(result, status=status, parts=tuple(parts))

@@ -1,17 +1,13 @@
 """The operations of the state machine and their results.
 
-Operations are plain data. A protocol server builds them, the router forwards them, the leader
-appends them to the log as MessagePack (see ``encode_command``), and every replica applies them.
-They are untrusted input: the state machine returns an error status for an invalid operation and
-never raises.
-
-Keys and values are bytes, and durations are integer milliseconds.
+Operations are plain data. A front end builds them, the router forwards them, the leader logs them
+as MessagePack, and every replica applies them. They are untrusted input: the state machine returns
+an error status for an invalid operation and never raises. Durations are integer milliseconds.
 
 Each group has a *version counter*, which increases with every change in the group. An entry's
-``version`` is the value of that counter when the entry last changed. Versions are never reused, so
-they serve as ETags and CAS tokens without the ABA problem. Each new leader first raises the counter
-to the cluster time (the Unix time that all nodes share, see ``LogCommand.min_version``), so
-versions keep increasing even if the group loses its log.
+``version`` is the value of that counter when the entry last changed. Versions are never reused,
+even if the group loses its log (see ``LogCommand.min_version``), so they serve as ETags and CAS
+tokens without the ABA problem.
 
 An entry's *fencing token* identifies the holder of a lock. It equals the version, except that an
 ``Expire`` and a write that is conditional on the token (``Match.FENCING_TOKEN``) preserve it. Every
@@ -30,11 +26,9 @@ MAX_TTL_MS: Final = 2**53
 """Maximum TTL, about 285,000 years. The protocol servers reject larger values."""
 
 MAX_RAISED_VERSION: Final = 2**53 - 2**49
-"""Upper limit for explicitly raising the counter from which a group assigns key versions.
+"""Leaves 2**49 writes before 2**53, above which JSON and Lua numbers are inexact.
 
-This leaves room for 2**49 more writes before versions reach 2**53, above which JSON and Lua numbers
-are inexact. Each new leader raises the counter to the Unix time in microseconds, which reaches this
-limit in the year 2237.
+The Unix time in microseconds reaches this limit in the year 2237.
 """
 
 INT64_MIN: Final = -(2**63)
@@ -55,9 +49,7 @@ class Status(enum.IntEnum):
     NOT_FOUND = 2
     """The key does not exist; nothing changed."""
     PRECONDITION_FAILED = 3
-    """The operation's condition is false; nothing changed. The result's ``version`` is the entry's
-    version, or 0 if the key does not exist.
-    """
+    """The condition is false; nothing changed. ``version`` is the entry's, or 0 if missing."""
     NOT_AN_INTEGER = 4
     """The value is not a decimal 64-bit integer; nothing changed."""
     OVERFLOW = 5
@@ -67,34 +59,25 @@ class Status(enum.IntEnum):
     SESSION_MISMATCH = 7
     """The idempotency key was already used for a different operation; nothing changed."""
     STALE_SEQUENCE = 8
-    """The write is outdated: its idempotency session has already used a higher sequence number.
-    This attempt changed nothing, but an earlier attempt may have been applied.
-    """
+    """The session has used a higher sequence number. An earlier attempt may have been applied."""
     INVALID = 9
     """The operation is malformed, which indicates a bug in the caller; nothing changed."""
     ABORTED = 10
     """Another operation in the same atomic batch failed; nothing changed."""
     UNAVAILABLE = 11
-    """Set by the router: no leader accepted the operation. It was not applied and is safe to
-    retry.
-    """
+    """Set by the router: no leader accepted the operation, so it was not applied."""
     UNKNOWN = 12
-    """Set by the router: the outcome is unknown. The operation may have been applied, or may be
-    applied later.
-    """
+    """Set by the router: the operation may have been applied, or may be applied later."""
     STORAGE_FULL = 13
     """Set by the router: disks are full or failing. The operation was not applied."""
     RESPONSE_TOO_LARGE = 14
-    """Set by the router: the value was omitted because the response would be too large. Only
-    operations that changed nothing get this status.
-    """
+    """Set by the router: the value was omitted. The operation changed nothing."""
     OUT_OF_MEMORY = 15
     """Memory is full and no entry is evictable; nothing changed."""
     LOCKED = 16
-    """The operation was not applied and must be retried. There are three causes: a cross-group
-    transaction holds a lock on the key, earlier operations used up the CPU budget of the log
-    entry, or no leader has committed a ``Configure`` yet. The router retries the operation, so
-    clients never see this status.
+    """Not applied. The router retries the operation, so clients never see this status.
+
+    A key is locked, the operation was ``POSTPONED``, or no ``Configure`` has committed yet.
     """
     WRONG_TYPE = 17
     """A string operation found a ``Collection``; nothing changed.
@@ -104,9 +87,7 @@ class Status(enum.IntEnum):
     and size, for example ``listpack 230``.
     """
     LIMIT_EXCEEDED = 18
-    """The operation exceeds a limit on CPU cost, request size or reply size; nothing changed. The
-    result's ``value`` is the error message.
-    """
+    """A limit on work or size was exceeded; nothing changed. ``value`` is the error message."""
     CROSS_GROUP = 19
     """The operation was not applied, because it or an earlier operation of its pipeline used a key
     of another group. The router resubmits it for evaluation over several groups. A client sees this
@@ -117,19 +98,14 @@ class Status(enum.IntEnum):
 CLIENT_STATUSES: Final[Sequence[Status]] = tuple(
     status for status in Status if status not in (Status.LOCKED, Status.CROSS_GROUP)
 )
-"""Statuses that can be returned to clients."""
 NOT_APPLIED: Final = frozenset((Status.UNAVAILABLE, Status.STORAGE_FULL))
 """Statuses with which the router reports that an operation was not applied and is safe to retry."""
 LIMITS: Final = frozenset((Status.TOO_LARGE, Status.LIMIT_EXCEEDED))
-"""Statuses that report an exceeded limit. They abort a whole transaction, even one that continues
-after other failures (``Atomic.independent``).
-"""
+"""Statuses that abort a whole transaction, even with ``Atomic.independent``."""
 
 
 class Match(enum.IntEnum):
-    """Preconditions of HTTP (RFC 9110, section 13.1), of the Redis commands ``SET`` and ``EXPIRE``,
-    and of locks and refresh leases.
-    """
+    """Preconditions of HTTP (RFC 9110, section 13.1), Redis commands, locks and refresh leases."""
 
     EXISTS = 0
     """``If-Match: *``: the key exists."""
@@ -152,20 +128,13 @@ class Match(enum.IntEnum):
     VOLATILE_SOONER = 9
     """``EXPIRE ... XX LT``: the key has an expiration time, and the new one is earlier."""
     FENCING_TOKEN = 10
-    """The key exists and its fencing token is listed in ``versions``. The write preserves the
-    token.
-    """
+    """The key's fencing token is in ``versions``. The write preserves the token."""
     REFRESH_LEASE = 11
-    """The key has a refresh lease whose token is listed in ``versions`` (see
-    ``TakeRefreshLease``).
-    """
+    """The key has a refresh lease whose token is in ``versions``."""
 
 
 class Condition(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """A precondition that the key's entry must satisfy for a write to be applied.
-
-    ``match`` selects the test. Some tests compare the entry with ``versions`` or ``value``.
-    """
+    """A precondition of a write. Some values of ``match`` use ``versions`` or ``value``."""
 
     match: Match
     versions: tuple[int, ...] = ()
@@ -209,9 +178,7 @@ class Delete(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=2):
 
 
 class Incr(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=3):
-    """Add ``by`` to a decimal signed 64-bit integer, preserving the TTL. A missing key counts as
-    0.
-    """
+    """Add to a decimal signed 64-bit integer, preserving the TTL. A missing key counts as 0."""
 
     key: bytes
     by: int = 1
@@ -235,12 +202,9 @@ class Expire(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=4):
 
 
 class Configure(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=5):
-    """Set the replicated settings of the state machine, such as its memory budget and eviction
-    policy.
+    """Set the replicated settings. A leader proposes this when the cluster's settings differ.
 
-    A leader proposes this operation when the cluster's settings differ from those that the state
-    machine uses. Because settings change only through the log, replicas stay identical regardless
-    of their local configuration.
+    Settings change only through the log, so local configuration cannot make replicas diverge.
     """
 
     budget_bytes: int
@@ -254,83 +218,45 @@ class Configure(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=5):
     no_evict_prefixes: tuple[bytes, ...] = ()
     """Prefixes of keys that are never evicted, regardless of the policy."""
     share_bytes: int = 0
-    """The memory budget that the group would have if each node divided its capacity equally, or 0.
+    """The group's budget if each node divided its capacity equally, or 0.
 
-    Limits that must be independent of other groups' memory use are derived from this value.
+    Limits that must not depend on other groups' memory use are derived from it.
     """
     configured_policy: str = ""
-    """The configured eviction policy, saved here while a run-time ``ConfigOverride`` replaces
-    ``policy``.
-
-    Without an override, the field is empty.
-    """
+    """The configured policy while a ``ConfigOverride`` replaces it, and otherwise empty."""
     cluster_version: int = 0
-    """The cluster version that governs the subsequent log entries.
-
-    If a release changes the effect of an operation, the new code checks this field, so that all
-    replicas switch to the new behavior at the same log entry. See ``runtime.cluster_version``.
-    """
+    """The cluster version, by which all replicas switch behavior at the same log entry."""
     revision: int = 0
     """The revision of the cluster's membership list that was used to compute ``share_bytes``."""
     members: bytes = b""
-    """The cluster's encoded membership list, in group 0 only.
-
-    It is opaque to the state machine (see ``raft.member_list``).
-    """
+    """The encoded membership list (``raft.member_list``), in group 0 only."""
     events: str = ""
     """The ``notify_keyspace_events`` setting."""
     configured_events: str | None = None
-    """The ``notify_keyspace_events`` flags from the cluster's configuration.
-
-    They are saved here while a run-time ``ConfigOverride`` replaces ``events``. Without an
-    override, this is None.
-    """
+    """The configured ``events`` while a ``ConfigOverride`` replaces them, and otherwise None."""
     near_cache_prefixes: tuple[bytes, ...] = ()
     """Prefixes of the keys that clients may cache under a lease (see ``AcquireLease``)."""
     near_cache_lease_ms: int = 0
     budget_revision: int = 0
-    """The revision of the ``Grant`` (the controller's memory assignment) that set ``budget_bytes``,
-    or 0.
-    """
+    """The revision of the ``Grant`` that set ``budget_bytes``, or 0."""
     allocation: bytes = b""
-    """The encoded division of the nodes' memory among the groups, in group 0 only.
-
-    It is opaque to the state machine (see ``cluster.control.budgets``).
-    """
+    """The encoded division of memory (``cluster.control.budgets``), in group 0 only."""
     memory_limit: int = 0
-    """The memory capacity of every node as set by ``CONFIG SET maxmemory``, or 0.
-
-    It is set only in group 0.
-    """
+    """The capacity of every node as set by ``CONFIG SET maxmemory``, or 0. In group 0 only."""
     configured_memory: int = 0
-    """The memory capacity per node that was last configured on a majority of the members, or 0. It
-    is set only in group 0.
-
-    A change of this value cancels the ``memory_limit`` override.
-    """
+    """In group 0, the capacity configured on a majority, or 0. A change resets ``memory_limit``."""
 
     @property
     def protected_prefixes(self) -> tuple[bytes, ...]:
-        """Prefixes of all keys that the settings protect from eviction.
-
-        These include ``near_cache_prefixes``, because a key is evicted while a log entry is
-        applied, which is too late to revoke the copies in clients' near caches.
-        """
+        """Includes near cache keys, because an eviction is too late to revoke their copies."""
         return self.no_evict_prefixes + self.near_cache_prefixes
 
 
 class ConfigOverride(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=30):
-    """Override the nodes' memory capacity, eviction policy or keyspace notification flags at run
-    time.
-
-    An empty policy leaves that setting unchanged. An override lasts until the setting changes in
-    the node configuration and a ``Configure`` operation replicates the new value.
-    """
+    """Override settings until their configured values change. An empty policy changes nothing."""
 
     memory_limit: int | None = None
-    """New memory capacity of every node in bytes, 0 for the configured one, or None for no
-    change.
-    """
+    """New capacity of every node in bytes, 0 for the configured one, or None for no change."""
     policy: str = ""
     events: str | None = None
     """New ``notify_keyspace_events`` flags, or None to leave the current flags unchanged."""
@@ -347,17 +273,11 @@ class TakeRefreshLease(msgspec.Struct, array_like=True, frozen=True, gc=False, t
     key: bytes
     version: int
     ttl_ms: int
-    """Duration of the lease, which limits how long other clients wait for the lease holder to store
-    a new value.
-    """
+    """Duration of the lease."""
 
 
 class RevokeRefreshLeases(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=38):
-    """Revoke the group's refresh leases on all keys of database 0 that start with ``prefix``.
-
-    ``prefix`` must have at most ``glob.MAX_PREFIX_BYTES`` bytes. See
-    ``cache.keyspace.refresh_leases``.
-    """
+    """Revoke the refresh leases in database 0 under a prefix of up to ``MAX_PREFIX_BYTES``."""
 
     prefix: bytes
 
@@ -470,9 +390,7 @@ class Eval(msgspec.Struct, array_like=True, frozen=True, gc=False, omit_defaults
     node: str = ""
     """The node that the client is connected to. The script's source can be fetched from it."""
     crosses_groups: bool = False
-    """Whether the previous call of this script used undeclared keys of other groups, or a command
-    on the whole keyspace such as ``KEYS``.
-    """
+    """Whether the script's previous call used undeclared keys of other groups, or all keys."""
     keys: tuple[bytes, ...] = ()
     """The declared keys (``KEYS``), without a database prefix."""
     args: tuple[bytes, ...] = ()
@@ -522,10 +440,7 @@ class Inspect(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=37):
 
 
 class Frequency(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=90):
-    """Read a key's access count under the LFU policy, without counting as an access.
-
-    The result's ``number`` is the count (see ``Table.frequency``).
-    """
+    """Return ``Table.frequency`` as the result's ``number``, without counting as an access."""
 
     key: bytes
 
@@ -541,13 +456,10 @@ class Check(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=39):
 
 
 class Restore(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=80):
-    """Atomically store a page (batch) of backup records in the group that owns ``key``.
+    """Atomically store a page of ``cache.engine.records`` in the group that owns ``key``.
 
     The result is ``OUT_OF_MEMORY`` if the page fits only after evictions and ``evict`` is False.
-
-    A large collection spans several records (see ``cache.engine.records``). If a client modifies
-    the collection while it is partly restored, its later records are skipped. The result's
-    ``number`` counts the skipped records.
+    Its ``number`` counts the records skipped because a client changed a partly restored key.
     """
 
     key: bytes
@@ -556,11 +468,7 @@ class Restore(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=80):
 
 
 class RaiseVersion(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=81):
-    """Raise the group's key version counter to at least ``version``, so that versions from a
-    restored backup are not reused.
-
-    The counter is never raised above ``MAX_RAISED_VERSION``. Existing entries keep their versions.
-    """
+    """Raise the version counter, so that the versions in a restored backup are not reused."""
 
     version: int
 
@@ -576,10 +484,7 @@ class Clear(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=12):
 
 
 class Count(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=13):
-    """Count the group's entries in one Redis database. Read-only.
-
-    The result's ``number`` is the count.
-    """
+    """Return the number of entries in one Redis database as the result's ``number``."""
 
     database: int = 0
 
@@ -605,10 +510,7 @@ class Scan(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=15):
 
 
 class RandomKey(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=16):
-    """Return a random key as the result's ``value``. Read-only.
-
-    ``draw`` is the random number that selects the key.
-    """
+    """Return the key that the random number ``draw`` selects as the result's ``value``."""
 
     draw: int
 
@@ -633,9 +535,7 @@ Simple = (
     | Check
     | Restore
 )
-"""The operations on keys, from which transactions are composed. ``engine.registry`` records the
-handler and properties of each.
-"""
+"""The operations on keys, from which transactions are composed."""
 
 
 class Atomic(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=6):
@@ -647,10 +547,7 @@ class Atomic(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=6):
 
     ops: tuple[Simple, ...]
     independent: bool = False
-    """Whether to apply the remaining operations when one fails, like ``EXEC`` in Redis.
-
-    An operation that exceeds a limit still aborts the whole transaction (see ``LIMITS``).
-    """
+    """Whether to continue after a failure other than ``LIMITS``, like ``EXEC`` in Redis."""
     watched: tuple[tuple[bytes, int], ...] = ()
     """Pairs of a watched key and its expected state.
 
@@ -723,20 +620,13 @@ class Change(msgspec.Struct, array_like=True, frozen=True, gc=False, omit_defaul
     value: bytes = b""
     """The new string value, if it is not derived from a stored value (``source`` is None)."""
     ttl_ms: int = 0
-    """The TTL, counted from ``Effects.time_ms``, or ``KEEP_TTL``. If it is 0, ``at_ms`` determines
-    the expiration, as for a ``Set``.
-    """
+    """The TTL from ``Effects.time_ms``, ``KEEP_TTL``, or 0 to use ``at_ms``."""
     source: bytes | None = None
-    """The key whose stored value the changes apply to, or None.
-
-    The same ``Effects`` must validate that key's version.
-    """
+    """The key whose stored value is changed. The same ``Effects`` must validate its version."""
     kind: int = 0
     """The type of the value: ``Collection.number``, or 0 for a string."""
     splices: tuple[bytes, ...] = ()
-    """For a collection, the encoded insertions and deletions in each of its containers (see
-    ``Elements.splices``).
-    """
+    """For a collection, the splices of each part."""
     at_ms: int = 0
     flags: int = 0
     token: int = 0
@@ -755,9 +645,7 @@ class SessionUse(msgspec.Struct, array_like=True, frozen=True, gc=False):
     digest: bytes
     """The hash of the operation, from ``sessions.fingerprint``."""
     result: Result | None
-    """The result to store for retries, or None if this is a retry, which only extends the session's
-    lifetime.
-    """
+    """The result to store, or None for a retry, which only extends the session's lifetime."""
 
 
 class Effects(msgspec.Struct, array_like=True, frozen=True, gc=False, omit_defaults=True, tag=44):
@@ -776,33 +664,23 @@ class Effects(msgspec.Struct, array_like=True, frozen=True, gc=False, omit_defau
     version: int
     """The group's version counter at the start of the evaluation."""
     steps: int
-    """Number of key versions that the operations have assigned. The group's version counter
-    advances by this amount.
-    """
+    """Number of versions assigned, by which the version counter advances."""
     time_ms: int | None
-    """The time of the evaluation on the group's replicated monotonic clock.
-
-    It is None for an evaluation over several groups. TTLs then count from the installation.
-    """
+    """Group clock time of the evaluation. If None (several groups), TTLs start at installation."""
     unix_ms: int
     """The Unix time of the evaluation."""
     changes: tuple[Change, ...] = ()
     reads: tuple[tuple[bytes, int], ...] = ()
-    """The other keys that the operations used, in the format of ``Atomic.watched``. Each counts as
-    an access for eviction.
-    """
+    """The other keys that were used, in the format of ``Atomic.watched``. Each is touched."""
     hits: int = 0
     misses: int = 0
-    """Numbers of reads that found (``hits``) and did not find (``misses``) their key."""
     missed: tuple[bytes, ...] = ()
     """Missing keys that the operations tried to delete. Their refresh leases are revoked."""
     events: tuple[tuple[str, bytes], ...] = ()
     """The keyspace notifications, as (event, key) pairs."""
     sessions: tuple[SessionUse, ...] = ()
     leases: tuple[tuple[bytes, int], ...] = ()
-    """The refresh leases to validate, as (key, expected token) pairs. The token 0 means no
-    lease.
-    """
+    """The refresh leases to validate, as (key, token). The token 0 means no lease."""
     entries: int = -1
     """The number of entries that the group must still store, or -1 if only ``reads`` is validated.
 
@@ -810,15 +688,9 @@ class Effects(msgspec.Struct, array_like=True, frozen=True, gc=False, omit_defau
     its version counter must also still equal ``version``.
     """
     needs_memory: bool = False
-    """Whether a cross-group transaction with these effects is rejected when memory is full (see
-    ``OperationSpec.needs_memory``).
-    """
+    """``OperationSpec.needs_memory``, for a cross-group transaction."""
     staged: tuple[int, int] | None = None
-    """The transfer ID and the count of the ``Stage`` log entries that precede these effects, or
-    None.
-
-    Those entries then hold ``changes``, ``reads``, ``missed`` and ``events``.
-    """
+    """The transfer ID and number of the preceding stages, which hold the fields of ``Stage``."""
 
 
 class Stage(msgspec.Struct, array_like=True, frozen=True, gc=False, omit_defaults=True, tag=45):
@@ -832,67 +704,36 @@ class Stage(msgspec.Struct, array_like=True, frozen=True, gc=False, omit_default
     """A random ID that all chunks of the same large ``Effects`` share."""
     index: int
     changes: tuple[Change, ...] = ()
-    """The key changes in this stage.
-
-    A large change to a collection is split into consecutive changes of the same key, whose
-    ``splices`` are concatenated on reassembly.
-    """
+    """Consecutive changes of one key are reassembled by concatenating their ``splices``."""
     reads: tuple[tuple[bytes, int], ...] = ()
     missed: tuple[bytes, ...] = ()
     events: tuple[tuple[str, bytes], ...] = ()
 
 
 class Prepare(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=17):
-    """Request this group's vote on a cross-group transaction (phase 1 of two-phase commit).
-
-    ``part`` holds the operations that this group executes. See ``cache.engine.participant``.
-    """
+    """Request a vote on the slice ``part`` in two-phase commit (``cache.engine.participant``)."""
 
     txn: bytes
-    """Random ID of the transaction.
-
-    In a large transaction, one group's operations may be split into several parts, each with its
-    own vote. Each part after the first has a sequence number appended to the ID.
-    """
+    """Random ID of the transaction. A group's further slices append a sequence number."""
     groups: tuple[tuple[int, int], ...]
-    """The two-phase commit votes that the transaction needs, as (group number, voting deadline)
-    pairs.
-
-    A group votes no if it applies its ``Prepare`` after the deadline.
-    """
+    """The votes that the transaction needs, each as (group, voting deadline)."""
     until_ms: int
-    """The voting deadline, in milliseconds on the receiving group's replicated monotonic clock.
-
-    The group votes no if it applies this operation after the deadline.
-    """
+    """The voting deadline on the group clock, after which the group votes no."""
     part: Atomic | Effects
     waits: bool = False
-    """Whether the leader delays this operation until other transactions release their locks on its
-    keys. If False, a lock conflict results in a no vote.
-    """
+    """Whether the leader waits for conflicting locks. Otherwise, a conflict is a no vote."""
     session: tuple[bytes, int] | None = None
-    """Idempotency session name and sequence number, used to detect a retried transaction.
+    """The session name and sequence number.
 
-    If an earlier attempt with the same name and number has already applied ``part``, the group
-    votes no and returns the original results. The status is then ``CREATED`` instead of ``OK``, to
-    distinguish the result from a yes vote.
+    If an earlier attempt has applied ``part``, the group votes no and returns the original results,
+    with the status ``CREATED`` to distinguish them from a yes vote.
     """
     reply_bytes: int = 0
-    """Portion of the transaction's reply size limit (``part.max_reply_bytes``) that is reserved for
-    its other ``Prepare`` operations, in bytes.
-
-    The replies to ``part`` must fit in the remainder.
-    """
+    """Portion of ``part.max_reply_bytes`` that is reserved for the other slices."""
     evaluated: tuple[Result, bytes] | None = None
-    """The result and the hash (``sessions.fingerprint``) of the original commands, if the group's
-    leader has evaluated them and replaced ``part`` with their effects.
-    """
+    """The result and ``fingerprint`` of the commands, if ``part`` holds their effects."""
     hold_ms: int = 0
-    """Time in milliseconds for which the coordinator intends to delay its commit decision, to keep
-    the keys locked.
-
-    The group's leader waits this much longer before it recovers the transaction.
-    """
+    """Time for which the coordinator intends to hold the locks. Recovery waits this much longer."""
     unlocks: tuple[bytes, ...] = ()
     """IDs of this group's votes on a preceding read-only transaction, which locked the keys in
     advance.
@@ -1008,12 +849,7 @@ class Result(msgspec.Struct, array_like=True, gc=False):
 
 
 POSTPONED: Final = Result(Status.LOCKED, number=1)
-"""Result of an operation that was not applied because its log entry or read batch ran out of CPU
-budget.
-
-Earlier operations used up the budget. All later operations in the batch get this result too, and
-the router resubmits them.
-"""
+"""Result of all operations beyond the work budget of their batch. The router resubmits them."""
 VALUE_TOO_LONG: Final = Result(
     Status.LIMIT_EXCEEDED, value=b"ERR string exceeds maximum allowed size (proto-max-bulk-len)"
 )
@@ -1023,26 +859,19 @@ PIPELINE_FULL: Final = Result(
     value=b"ERR the earlier replies to the pipeline are too large (max_response_bytes); this"
     b" command was not applied. Send fewer commands at a time",
 )
-"""Result of a pipelined operation that was not applied because of a memory limit.
+"""Replaces ``POSTPONED`` if the earlier replies of the pipeline use too much memory.
 
-The replies to the earlier operations in the pipeline already use too much memory. In that case, the
-router returns this result instead of resubmitting a ``POSTPONED`` operation. The caller may
-resubmit the operation after it has sent those replies.
+The caller may resubmit the operation after it has sent those replies.
 """
 
 
 def mark_indeterminate(
     results: Sequence[Result], partially_applied: bool = False
 ) -> Sequence[Result]:
-    """Replace "not applied" statuses with ``UNKNOWN`` if a command was only partially applied.
+    """Replace rejections with ``UNKNOWN`` if other operations of the command were applied.
 
-    A command can consist of several operations. A rejection such as ``UNAVAILABLE`` or
-    ``LIMIT_EXCEEDED`` would imply that the whole command had no effect, which is false once any of
-    its operations has been applied.
-
-    Args:
-        results: The results of the operations of one command.
-        partially_applied: Whether earlier operations of the command have been applied.
+    A rejection would imply that the whole command had no effect. ``partially_applied`` means that
+    operations before those in ``results`` were applied.
     """
     rejected = [
         each.status in NOT_APPLIED or each.status is Status.LIMIT_EXCEEDED for each in results
@@ -1064,59 +893,34 @@ def to_inspect_result(read: Result) -> Result:
 
 
 def watch_token(read: Result) -> int:
-    """Return a token with which ``unchanged`` can later detect a modification of a key.
+    """Return a token for ``unchanged``, from the result of a ``ReadUnchanged`` of one key.
 
-    The token of an existing key is its version. A missing key has no version, yet it could be
-    created and deleted again before the check. Its token is therefore the bitwise complement of the
-    group's version counter, which records when the key was read.
-
-    Args:
-        read: The result of a ``ReadUnchanged`` of only this key.
+    The token is the key's version. A missing key could be created and deleted again before the
+    check, so its token is the bitwise complement of the version counter.
     """
     return read.parts[0].version or ~read.version
 
 
 def unchanged(token: int, version: int, removed: int) -> bool:
-    """Return whether a watched key is unmodified since ``watch_token`` returned ``token`` for it.
-
-    Args:
-        version: The current version of the key's entry, or 0 if the key is missing.
-        removed: For a missing key, an upper bound on the group's version counter at the time of the
-            key's last removal. It reveals a key that was created and removed again after the
-            ``WATCH``.
-    """
+    """Check a ``watch_token`` against the key's version (0 if missing) and ``missing_since``."""
     return version == token if token >= 0 else not version and removed <= ~token
 
 
 class LogCommand(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """The payload of a Raft log entry: the operations that the leader collected in one event-loop
-    iteration, in order.
-    """
+    """The payload of a log entry: the operations that the leader collected in one tick."""
 
     now_ms: int
-    """The time at which the leader created this log entry, in milliseconds on the group's
-    replicated monotonic clock. Keys expire by this clock.
-    """
+    """The group clock time at which the leader created the entry."""
     touched: tuple[bytes, ...]
-    """Keys that clients have read since the previous log entry.
-
-    Every replica records an access to these keys in its eviction order.
-    """
+    """Keys that clients have read since the previous log entry."""
     ops: tuple[Op, ...]
     epoch_ms: int = 0
-    """The Unix time in milliseconds at which the group's replicated clock for key expiration read
-    0.
-
-    This field is 0 if the leader does not know the cluster time (the Unix time that all nodes
-    share).
-    """
+    """The Unix time at which the group clock was 0, or 0 if the cluster time is unknown."""
     min_version: int = 0
-    """Lower bound for the group's key version counter, which is raised to this value before the log
-    entry is applied.
+    """A value to which the version counter is first raised, or 0.
 
-    The first entries of each term carry the cluster time (the Unix time that all nodes share) in
-    microseconds; later ones carry 0. This prevents the reuse of versions from log entries that the
-    group has lost.
+    The first entries of each term carry the cluster time in microseconds, which prevents the reuse
+    of versions from lost log entries.
     """
 
 
@@ -1125,9 +929,7 @@ _decoder: Final = msgspec.msgpack.Decoder(LogCommand)
 _keys_decoder: Final = msgspec.msgpack.Decoder(list[bytes])
 
 encode_command: Final[Callable[[LogCommand], bytes]] = _encoder.encode
-"""Encode a ``LogCommand`` as a MessagePack array of its fields. Each operation is an array that
-starts with its tag.
-"""
+"""Encode a MessagePack array of the fields. Each operation is an array with its tag first."""
 decode_command: Final[Callable[[bytes | memoryview], LogCommand]] = _decoder.decode
 """Decode the output of ``encode_command``. Raises ``msgspec.MsgspecError`` on malformed input."""
 

@@ -11,11 +11,7 @@ from raftcache.cache.ops import Result, Status
 
 
 def trim_results(results: Sequence[Result], limit: int) -> Sequence[Result]:
-    """Limit the values in ``results`` to ``limit`` bytes in total.
-
-    Results that do not fit are replaced with ``RESPONSE_TOO_LARGE``. The first value is always
-    kept.
-    """
+    """Replace values beyond ``limit`` bytes, except the first, with ``RESPONSE_TOO_LARGE``."""
     if total_value_bytes(results) <= limit:
         return results
     remaining = limit

@@ -1,8 +1,7 @@
 """Handlers for single-key operations.
 
-A handler computes the operation's result and effect but does not modify the cache. The state
-machine applies the effect immediately. A transaction collects the effects and applies all or none
-of them (see the ``transaction`` module).
+A handler computes the result and the effect but does not modify the cache, so that a transaction
+can apply all of its effects or none.
 """
 
 from __future__ import annotations
@@ -41,33 +40,25 @@ MAX_FLAGS: Final = 2**32 - 1
 
 
 class Effect(enum.Enum):
-    """The effect of an operation on its key when the operation neither replaces nor edits the key's
-    cache entry.
-    """
+    """The effect of an operation that neither replaces nor edits its key's entry."""
 
     NONE = enum.auto()
     READ = enum.auto()
     """The entry was accessed, which updates the eviction order."""
     REMOVE = enum.auto()
     MISS = enum.auto()
-    """A deletion found the key already missing.
+    """A deletion found the key missing.
 
-    The deletion still revokes any refresh lease on the key, because the value that the lease holder
-    is computing is now outdated (see ``refresh_leases``).
+    It still revokes the key's refresh lease, because the value being computed is now outdated.
     """
 
 
 _OK: Final = Status.OK  # enum member lookup is about 10 times slower
 Evaluated = tuple[Result, Entry | Edit | Effect]
-"""An operation's result, and its effect: a new entry, an edit of the existing one, or an
-``Effect``.
-"""
 Evaluate = Callable[[Cache, Any, Entry | None, int], Evaluated]
-"""The signature of a handler for a single-key operation.
+"""A handler, which takes the cache, the operation, the unexpired entry and the next version.
 
-The arguments are the cache, the operation, the key's unexpired entry or None, and the version to
-assign to a new entry. A handler reads only the current time, the memory budget and the refresh
-leases from the cache.
+It reads only the time, the memory budget and the refresh leases from the cache.
 """
 
 
@@ -102,12 +93,7 @@ def _check(cache: Cache, op: Check, entry: Entry | None, version: int) -> Evalua
 
 
 def read_entry(cache: Cache, entry: Entry, now_ms: int) -> Result:
-    """Return the result of a ``Get`` that finds the unexpired ``entry``.
-
-    Args:
-        now_ms: Current time on the group's replicated monotonic clock, by which keys expire. It is
-            used to compute the remaining TTL.
-    """
+    """Return the result of a ``Get`` that finds ``entry`` at ``now_ms`` on the group clock."""
     value, version, deadline, flags, date, token = entry
     status = _OK
     if type(value) is not bytes:
@@ -227,12 +213,10 @@ def events_of(cache: Cache, op: Any, existed: bool, evaluated: Evaluated) -> lis
 
 
 def failed(status: Status) -> Evaluated:
-    """Return an error result with no effect."""
     return Result(status), Effect.NONE
 
 
 def _precondition_failed(entry: Entry | None, get: bool = False) -> Evaluated:
-    """Return the result for a failed precondition."""
     if entry is None:
         return failed(Status.PRECONDITION_FAILED)
     value = entry.value if get else None
@@ -252,10 +236,7 @@ def _store_entry(
     number: int = 0,
     value: bytes | None = None,
 ) -> Evaluated:
-    """Replace ``old`` with ``entry`` if the new entry fits in the memory budget.
-
-    ``number`` and ``value`` are passed through to the operation's ``Result``.
-    """
+    """Replace ``old`` with ``entry`` if it fits. ``number`` and ``value`` go into the result."""
     if not cache.fits(key, cache.cost(key, length_of(entry.value))):
         return failed(Status.TOO_LARGE)
     deadline = entry.deadline
@@ -265,21 +246,14 @@ def _store_entry(
 
 
 def _retained_token(op: Set | Incr, old: Entry | None) -> int:
-    """Return ``Entry.token`` for the new entry when ``op`` overwrites ``old``.
-
-    A write that is conditional on the fencing token comes from the lock's holder, and preserves the
-    token. Any other write assigns a new token.
-    """
+    """Return the new ``Entry.token``. Only a write that is conditional on the token keeps it."""
     if old is None or op.condition is None or op.condition.match is not Match.FENCING_TOKEN:
         return 0
     return old.token or old.version
 
 
 def overwrite_value(cache: Cache, key: bytes, old: Entry | None, edit: Edit) -> Evaluated:
-    """Overwrite parts of a string, if the edited string fits in the memory budget.
-
-    A missing key counts as an empty string.
-    """
+    """Overwrite parts of a string if the result fits. A missing key counts as an empty string."""
     if not cache.fits(key, cache.cost(key, edit.size)):
         return failed(Status.TOO_LARGE)
     if old is None:
@@ -291,12 +265,7 @@ def overwrite_value(cache: Cache, key: bytes, old: Entry | None, edit: Edit) -> 
 
 
 def deadline_of(cache: Cache, ttl_ms: int, at_ms: int) -> int | None:
-    """Convert a TTL or a Unix expiration time to a deadline on the group's replicated monotonic
-    clock.
-
-    A TTL counts from the timestamp of the last applied log entry. Return 0 if neither argument is
-    set, or None if one is out of range.
-    """
+    """Convert a TTL or a Unix time to the group clock: 0 for neither, or None if out of range."""
     if not 0 <= ttl_ms <= MAX_TTL_MS or not 0 <= at_ms <= INT64_MAX:
         return None
     if at_ms and not ttl_ms:
@@ -311,12 +280,9 @@ def condition_holds(
     deadline: int = 0,
     date: int = 0,
 ) -> bool:
-    """Return whether the key's ``entry`` satisfies the condition of ``op``, if it has one.
+    """Return whether ``entry`` satisfies the condition of ``op``.
 
-    Args:
-        deadline: The expiration time that the operation would set, in milliseconds on the group's
-            replicated monotonic clock.
-        date: The same expiration as a Unix time, or 0 if the client did not specify a Unix time.
+    ``deadline`` and ``date`` are the expiration that the operation would set (see ``Entry``).
     """
     condition = op.condition
     if condition is None:
@@ -350,11 +316,9 @@ def condition_holds(
 
 
 def _expiry_delta(entry: Entry | None, deadline: int, date: int) -> int:
-    """Return the new expiration time minus the entry's current expiration time, in milliseconds.
+    """Return the new expiration time minus the current one, or -1 if the entry does not expire.
 
-    The result is negative if the entry does not expire, and 0 if there is no entry. If both
-    expirations were set as Unix times, those are compared directly, so that clock adjustments do
-    not affect the result.
+    Two Unix times are compared directly, so that clock adjustments do not affect the result.
     """
     if entry is None:
         return 0

@@ -1,8 +1,6 @@
-"""Estimates of the time needed to apply operations.
+"""Estimates of the *work* of operations: their CPU time, as the bytes copied in that time.
 
-Work is measured in bytes copied. Looking up and changing an entry takes as long as copying
-``ENTRY_WORK`` bytes. The size of the operation itself is not included, because it has separate
-limits.
+The size of the operation itself is not included, because it has separate limits.
 """
 
 from __future__ import annotations
@@ -16,20 +14,14 @@ from raftcache.cache.engine.registry import OPERATIONS, copies
 from raftcache.cache.ops import Atomic, Decide, Effects, Idempotent, Move, Prepare
 
 ENTRY_WORK: Final = 4096
-"""Estimated cost of changing one cache entry.
-
-Costs are expressed as the number of bytes that can be copied in the same time. A change was
-measured at 4 to 7 us, which is the time to copy 2 to 16 KiB, depending on the length of the copied
-value.
-"""
+"""Work to change one entry, measured at 4 to 7 us, which is the time to copy 2 to 16 KiB."""
 
 
 class WorkEstimator:
-    """An estimator of the time needed to apply a sequence of operations, expressed in bytes copied.
+    """An estimator of the work of a sequence of operations.
 
-    Args:
-        size: Returns the length of a key's value before the first operation.
-        entries: Returns the number of entries that a prepared cross-group transaction will change.
+    ``size`` returns the initial length of a key's value, and ``entries`` the number of entries that
+    a prepared transaction will change.
     """
 
     def __init__(
@@ -40,26 +32,17 @@ class WorkEstimator:
         self._size = size
         self._entries = entries
         self.copied = 0
-        """Total bytes written to edit or copy values, summed over all operations passed to
-        ``estimate``.
-        """
+        """Total bytes written so far to edit or copy values."""
         self._edited: dict[bytes, int] = {}
-        """Projected value lengths, by key, after the operations already passed to ``estimate``.
-
-        Only edited keys and ``Move`` destinations are included.
-        """
+        """Projected value lengths of the edited keys and of the ``Move`` destinations."""
         self._unshared: set[bytes] = set()
-        """Keys whose values can be edited in place, without a copy.
+        """Keys not read since their last edit, whose values can be edited without a copy.
 
-        These values were partially overwritten and have not been read since. In contrast, the first
-        edit of a value may have to copy it, because a reader or snapshot may still reference it.
+        Any other value may still be referenced by a reader or a snapshot.
         """
 
     def estimate(self, op: Any) -> int:
-        """Estimate the time to apply ``op`` after the operations that were estimated before it.
-
-        The time is expressed as the number of bytes that could be copied in that time.
-        """
+        """Return the work of ``op``, applied after the operations that were estimated so far."""
         spec = OPERATIONS.get(type(op))
         if spec is None:
             return self._estimate_compound(op)
@@ -79,10 +62,7 @@ class WorkEstimator:
         return work + (ENTRY_WORK if spec.work is None else spec.work(op, self._length))
 
     def _estimate_compound(self, op: Any) -> int:
-        """Estimate the CPU cost of applying an operation that wraps other operations or has no key.
-
-        The cost is expressed as the number of bytes that could be copied in the same time.
-        """
+        """Return the work of an operation that wraps other operations or has no key."""
         match op:
             case Atomic():
                 self._unshared.clear()  # a transaction may fail, so it works on copies

@@ -38,13 +38,9 @@ MAX_STEPS: Final = 2**32
 MAX_EDIT_OFFSET: Final = 2**30
 """Maximum offset of a partial string overwrite, which is the maximum length of a string."""
 READ_WORK: Final = ENTRY_WORK // 8
-"""Estimated CPU cost of validating the version of one key that was read, expressed in bytes copied
-(see ``engine.cost``).
-"""
+"""Work to validate the version of one key that was read."""
 SPLICE_WORK: Final = 8
-"""Estimated CPU cost of applying one byte of logged changes to a collection, expressed in bytes
-copied.
-"""
+"""Work to apply one byte of logged changes to a collection."""
 
 Changes = dict[bytes, Entry | Edit | None]
 """New entries by key, with an ``Edit`` for a partial overwrite and None for a deletion."""
@@ -56,11 +52,9 @@ core.set_change_type(Change)
 
 
 def install(cache: Cache, sessions: Sessions, op: Effects, *, large: bool = False) -> Result:
-    """Validate ``op`` and apply it to the group's cache. The caller must have checked the locks.
+    """Validate ``op`` and apply it. The caller must have checked the locks.
 
-    Args:
-        large: Whether to use the Python implementation, which can be suspended, instead of the C
-            extension.
+    ``large`` selects the Python implementation, which can be suspended.
     """
     table = cache.table
     shift, emitted = table.version - op.version, len(table.events or ())
@@ -91,11 +85,7 @@ def install(cache: Cache, sessions: Sessions, op: Effects, *, large: bool = Fals
 
 
 def _install_in_c(cache: Cache, sessions: Sessions, op: Effects) -> bool:
-    """Validate the effects ``op`` and store their changes, using the C extension.
-
-    Returns:
-        False if ``op`` is outdated or not supported. Nothing has then changed.
-    """
+    """Install ``op``, or change nothing and return False if it is outdated or unsupported."""
     table = cache.table
     if (
         (op.time_ms, op.unix_ms) != (table.time_ms, table.time_ms + cache.epoch_ms)
@@ -122,9 +112,7 @@ def _key_work(op: Effects) -> int:
 
 
 def is_current(cache: Cache, sessions: Sessions, op: Effects) -> bool:
-    """Return whether the effects ``op`` are still valid: the keys and other state that they depend
-    on are unchanged.
-    """
+    """Return whether the state that the effects depend on is unchanged."""
     table, get = cache.table, cache.table.get
     if op.staged is not None or (op.time_ms is not None and op.time_ms > table.time_ms):
         return False
@@ -151,11 +139,7 @@ def is_current(cache: Cache, sessions: Sessions, op: Effects) -> bool:
 
 
 def build_changes(cache: Cache, op: Effects) -> Changes | None:
-    """Return the new cache entries that the effects ``op`` describe, or None if ``op`` is
-    malformed.
-
-    The cost counts toward the CPU budget of the log entry. The cache is not modified.
-    """
+    """Return the entries that ``op`` describes without storing them, or None if it is malformed."""
     if not _has_valid_counters(op):
         return None
     if not 0 <= op.version <= INT64_MAX or (op.time_ms or 0) < 0:
@@ -179,11 +163,7 @@ def build_changes(cache: Cache, op: Effects) -> Changes | None:
 
 
 def _build(cache: Cache, op: Effects, change: Change) -> Entry | Edit:
-    """Return the new entry for a ``change`` that is not a deletion.
-
-    Raises:
-        LookupError, ValueError, struct.error: ``change`` is malformed.
-    """
+    """Return the new entry for a change other than a deletion. Raise if it is malformed."""
     table, key, source, token = cache.table, change.key, change.source, change.token
     if token > op.version:
         token += table.version - op.version
@@ -224,9 +204,7 @@ def _build(cache: Cache, op: Effects, change: Change) -> Entry | Edit:
 
 
 def _expiration(cache: Cache, op: Effects, change: Change) -> tuple[int, int]:
-    """Return the expiration time that ``change`` sets, on the group clock and as a Unix time (0 if
-    relative).
-    """
+    """Return the ``Entry.deadline`` and ``Entry.date`` that ``change`` sets."""
     ttl_ms, at_ms, now_ms = change.ttl_ms, change.at_ms, cache.time_ms
     old = cache.table.get(change.key) if ttl_ms == KEEP_TTL else None
     if old is not None:
@@ -239,11 +217,7 @@ def _expiration(cache: Cache, op: Effects, change: Change) -> tuple[int, int]:
 
 
 def reserve(cache: Cache, op: Effects) -> None:
-    """Apply the effects ``op``, except for their key changes.
-
-    Advance the version counter, end the refresh leases of the written keys, and record the reads in
-    the statistics and the eviction order.
-    """
+    """Apply everything except the key changes: versions, refresh leases and reads."""
     table, leases = cache.table, cache.refresh_leases
     table.version += op.steps
     table.hits += op.hits
@@ -261,12 +235,10 @@ def keys_of(op: Effects) -> Sequence[bytes]:
 
 
 def rebase(result: Result, version: int, shift: int) -> Result:
-    """Replace the provisional key versions in the result of an evaluation with the installed ones.
+    """Replace the provisional versions in the result of an evaluation with the installed ones.
 
-    Args:
-        version: The group's version counter when the evaluation began (``Effects.version``).
-        shift: The amount by which other writes advanced that counter between the evaluation and the
-            installation. It is the ``number`` in the result of the ``Effects``.
+    ``version`` is ``Effects.version``. ``shift``, the ``number`` in the result of the ``Effects``,
+    is the amount by which other writes advanced the version counter in between.
     """
     if not shift:
         return result

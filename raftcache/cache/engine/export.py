@@ -43,13 +43,7 @@ def _export(cache: Cache, op: Export, entry: Entry | None, version: int) -> Eval
 def to_export_result(
     result: Result, entry: Entry | None, sink: LongReplies | None = None
 ) -> Result:
-    """Convert the result of a ``Get`` to that of an ``Export``, which also returns collections,
-    serialized.
-
-    Args:
-        sink: Receives a large collection, to be serialized in steps. If it is None, the result for
-            such a collection has no value.
-    """
+    """Add a serialized collection to the result of a ``Get``. A large one requires ``sink``."""
     if result.status is not Status.WRONG_TYPE or entry is None:
         return result
     value = entry.value

@@ -27,10 +27,7 @@ _Mark = TypeVar("_Mark")
 _CHECKPOINT_ITEMS: Final = 1024
 
 _keep_meter: Final = Meter().run
-"""A function that calls its argument and then restores the active CPU cost counter (``Meter``).
-
-It wraps every stack switch, because each fiber has its own counter.
-"""
+"""Restores the active ``Meter`` after a stack switch, because each fiber has its own."""
 
 
 class FiberCanceledError(BaseException):
@@ -86,15 +83,9 @@ class Fiber(greenlet):  # type: ignore[misc]  # greenlet has no type information
 
 
 def wait(begin: Callable[[Callable[[_T], None]], object], *, idle: bool = False) -> _T:
-    """Start asynchronous work, and suspend the current fiber until the work has a result.
+    """Call ``begin`` with a callback, and suspend the fiber until the callback has a result.
 
-    Args:
-        begin: Starts the work. It receives a callback, which it must call with the result, either
-            immediately or later.
-        idle: Whether the work depends on another node, and so may never make progress.
-
-    Raises:
-        FiberCanceledError: The fiber was canceled.
+    The callback may be called immediately. ``idle`` sets ``Fiber.idle``.
     """
     fiber: Any = getcurrent()
     assert isinstance(fiber, Fiber), "only a fiber can wait"
@@ -116,14 +107,10 @@ def wait(begin: Callable[[Callable[[_T], None]], object], *, idle: bool = False)
 
 
 def in_steps(function: Callable[[Meter], _T], mark: _Mark) -> Generator[_Mark, Any, _T]:
-    """Call ``function`` with a new, active meter, and yield ``mark`` after about every 1 ms of its
-    work.
+    """Return the result of ``function`` under a new meter, yielding ``mark`` about every 1 ms.
 
     Unlike a ``Fiber``, the function continues only when the caller advances the generator. It must
     not call ``wait``. Closing the generator raises ``GreenletExit`` in the function.
-
-    Returns:
-        The result of ``function``.
     """
     meter = Meter(_switch_to_parent)
     stack = greenlet(partial(meter.run, function, meter))
@@ -147,11 +134,7 @@ def _switch_to_parent() -> None:
 
 
 def checkpointed(items: Collection[_T]) -> Iterable[_T]:
-    """Return an iterable over ``items`` that periodically lets the event loop run, if there are
-    many.
-
-    Unlike ``checkpoint``, it does not raise in a canceled fiber, so cleanup code can use it.
-    """
+    """Iterate with checkpoints that ignore cancellation, so that cleanup code can use them."""
     return items if len(items) <= _CHECKPOINT_ITEMS else chain.from_iterable(_runs(iter(items)))
 
 
@@ -163,12 +146,7 @@ def _runs(items: Iterator[_T]) -> Iterator[list[_T]]:
 
 
 def checkpoint() -> None:
-    """Suspend the current fiber until a later event-loop iteration, if this iteration has used up
-    its time budget. Outside a fiber, do nothing.
-
-    Raises:
-        FiberCanceledError: The fiber was canceled.
-    """
+    """Suspend the current fiber, if any, when the tick has used up its time budget."""
     fiber = getcurrent()
     if isinstance(fiber, Fiber) and (fiber.canceled or fiber.tick.exhausted):
         wait(partial(_defer, fiber.tick))

@@ -34,19 +34,14 @@ class ReplySink(Protocol):
     """An encoder for the replies of read commands, which may defer the encoding of a long reply."""
 
     def result(self, reply: EncodedReply, version: int) -> Result:
-        """Convert the reply of a read command to a ``Result``.
-
-        The result holds either the encoded reply or an error. For a long reply, it may instead be a
-        placeholder, and the reply is encoded later.
-        """
+        """Return a result with the encoded reply, an error or a placeholder."""
         ...
 
 
 class ReservedReply(chain[bytes]):
-    """An iterator over the bytes of a transaction's reply, which is encoded only after the commit.
+    """A transaction's reply, which is encoded after the commit.
 
-    The reply already counted toward the transaction's reply size limit before the commit. A
-    committed transaction's reply must be delivered, so later size checks do not apply to it.
+    Its size was checked before the commit and it must be delivered, so later checks do not apply.
     """
 
 
@@ -61,7 +56,6 @@ class CollectionReply(chain[bytes]):
     stored_bytes: int
 
     def __new__(cls, chunks: Iterator[bytes], stored_bytes: int) -> Self:
-        """Create a reply that yields ``chunks``."""
         reply = super().__new__(cls, chunks)
         reply.stored_bytes = stored_bytes
         return reply
@@ -71,42 +65,33 @@ class CollectionReply(chain[bytes]):
 
 
 class LongReplies:
-    """Large replies to read commands, whose encoding is deferred until the current log entry or
-    batch of reads has been executed.
+    """Long read replies, which are encoded after the current log entry or read batch.
 
-    Such a command returns a placeholder ``Result`` without a value, whose ``number`` is the reply's
-    1-based index in ``deferred``. These replies do not affect replicated state, and followers never
-    encode them.
+    The command returns a placeholder whose ``number`` is a 1-based index into ``deferred``. These
+    replies do not affect replicated state, and followers never encode them.
     """
 
     def __init__(self) -> None:
         self.deferred: list[Iterator[bytes]] = []
         """Lazy encoders for the pending long replies. Each yields one reply in chunks."""
         self.elements = 0
-        """Approximate number of reply elements encoded, or queued for later encoding, since the
-        last ``take``.
-        """
+        """Approximate number of elements encoded or deferred since the last ``take``."""
 
     def take(self) -> list[Iterator[bytes]]:
-        """Remove and return the long replies that have yet to be encoded. The caller must finish
-        encoding them.
+        """Remove and return the deferred replies, which the caller must finish encoding.
 
-        Call this after each log entry or read batch. If ``self.elements`` is 0, there are no such
-        replies and the call can be skipped.
+        Call this after each log entry or read batch, unless ``elements`` is 0.
         """
         deferred, self.deferred, self.elements = self.deferred, [], 0
         return deferred
 
     def result(self, reply: EncodedReply, version: int) -> Result:
-        """Return a result that holds the encoded reply, or a placeholder if the reply is long and
-        will be encoded later.
-        """
+        """Return a result with the encoded reply, or a placeholder if it is long."""
         if isinstance(reply, bytes):
             charge(0, len(reply))
             return Result(_OK, version, reply)
         if self.elements < 8 * CHUNK_ELEMENTS:
-            # This work does not count toward the command's limit, because ``elements`` differs
-            # between replicas.
+            # This work is not metered, because ``elements`` differs between replicas.
             first, second = _UNMETERED.run(next, reply), _UNMETERED.run(next, reply, None)
             self.elements += 1 + len(first) // 16
             if second is None:
@@ -116,29 +101,18 @@ class LongReplies:
         return self.defer(reply, version)
 
     def defer(self, reply: Iterator[bytes], version: int) -> Result:
-        """Queue ``reply``, an iterator that encodes a reply incrementally, to be consumed later.
-
-        Return a placeholder result, which ``resolve_placeholders`` replaces with the encoded reply.
-        """
+        """Queue an incremental encoder and return its placeholder."""
         self.elements += 1
         self.deferred.append(reply)
         return Result(Status.OK, version, number=len(self.deferred), flags=PLACEHOLDER)
 
 
 PLACEHOLDER: Final = 2**31
-"""Value of ``Result.flags`` that marks a placeholder for a reply whose encoding is deferred.
-
-A placeholder has the status ``OK`` and no value, like the result of an ``Inspect``. That result
-stores the length of a string in ``flags``, so this value is larger than any string.
-"""
+"""A placeholder's ``Result.flags``. It exceeds any length that ``Inspect`` reports there."""
 
 
 def resolve_placeholders(result: Result, replies: Sequence[Result]) -> Result:
-    """Fill in the replies in ``result`` whose encoding was deferred, and return the new result.
-
-    Each such reply is marked by a ``PLACEHOLDER``, whose ``number`` is a 1-based index into
-    ``replies``.
-    """
+    """Return ``result`` with each placeholder replaced by its element of ``replies``."""
     if result.parts and result.status is Status.WRONG_TYPE and not result.value and result.flags:
         packed = replies[result.parts[0].number - 1]  # an ``Export`` of a large collection
         return packed if packed.status else replace(result, value=packed.value, parts=())

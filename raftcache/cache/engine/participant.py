@@ -43,69 +43,38 @@ from raftcache.cache.ops import (
 MAX_PREPARED: Final = 4096
 """Maximum number of prepared transactions in a group."""
 MAX_PREPARED_BYTES: Final = 64 * 1024 * 1024
-"""Maximum memory for the pending writes of all prepared transactions, unless the group's memory
-budget is larger.
-"""
+"""Memory for the writes of all prepared transactions, unless the memory budget is larger."""
 MAX_AHEAD_MS: Final = 120_000
-"""Maximum time in milliseconds that a transaction's voting deadline may lie in the future.
-
-The time is measured from the state machine time (the timestamp of the last applied log entry). The
-group votes no on a transaction with a later deadline.
-"""
+"""The group votes no on a transaction whose voting deadline is further in the future."""
 _UNRECORDED: Final = (Status.INVALID, Status.OUT_OF_MEMORY, Status.LIMIT_EXCEEDED)
-"""Reasons for a no vote that are not stored in the transaction's idempotency session.
-
-A retry may succeed, for example with a larger share of the reply size limit.
-"""
+"""Reasons for a no vote that are not stored in the session, because a retry may succeed."""
 
 Lockable = bytes | str
-"""The name of a lock: either a key, or the name that ``session_lock`` returns for an idempotency
-session (the stored result of a retryable write).
-"""
+"""A key, or a name from ``session_lock``."""
 
 
 _Reservation = tuple[Result, tuple[tuple[bytes, Entry | None], ...], int, tuple[Event, ...]]
-"""The outcome of one group's part of a transaction: its result, its changes, their memory cost in
-bytes, and its keyspace notifications.
-"""
+"""A slice's result, its changes, their cost in bytes, and its keyspace notifications."""
 
 
 class PreparedTransaction(msgspec.Struct, array_like=True, frozen=True):
-    """A cross-group transaction for which this group voted yes.
-
-    The record is retained until the transaction aborts or all groups have committed it.
-    """
+    """A transaction for which this group voted yes, kept until it aborts or all groups commit."""
 
     groups: tuple[tuple[int, int], ...]
-    """The two-phase commit votes that the transaction needs, each as a (group number, voting
-    deadline) pair.
-
-    A group votes no if it applies the prepare request after its deadline.
-    """
+    """The votes that the transaction needs, each as (group, voting deadline)."""
     until_ms: int
     since_ms: int
-    """Time of this group's vote, in milliseconds on the group clock (the replicated monotonic clock
-    by which keys expire).
-
-    ``Prepare.hold_ms`` is added to it. The timeout for recovering an abandoned transaction is
-    measured from this time.
-    """
+    """Group clock time of the vote plus ``Prepare.hold_ms``, which starts the recovery timeout."""
     locked: tuple[bytes, ...]
     result: Result
     changes: tuple[tuple[bytes, Entry | None], ...]
     """The entries to write, with None for a key to delete."""
     session: tuple[bytes, int, bytes] | None = None
-    """The transaction's idempotency session as (name, sequence number, operation hash), or None if
-    it has none.
-
-    At commit, the result is cached under these values so that a retry is not applied again.
-    """
+    """The (name, sequence number, operation hash) under which the commit stores the result."""
     committed: bool = False
     """Whether this group has committed the transaction.
 
-    The record is retained after the commit, until a ``Forget`` operation arrives. Another group may
-    not know the outcome yet, and recovery determines the outcome by querying all votes, so this
-    group must still be able to report that it voted yes.
+    The record is kept until a ``Forget``, because recovery may still query this group's vote.
     """
     cost: int = 0
     """Memory used by ``changes``, in bytes."""
@@ -114,9 +83,7 @@ class PreparedTransaction(msgspec.Struct, array_like=True, frozen=True):
 
     @property
     def locks(self) -> Sequence[Lockable]:
-        """The keys and the idempotency session that stay locked until the transaction commits or
-        aborts.
-        """
+        """The keys and the session that stay locked until the commit or abort."""
         if self.session is None or self.committed:
             return self.locked
         return [*self.locked, session_lock(self.session[0])]
@@ -129,9 +96,8 @@ class Participant:
         self.prepared: dict[bytes, PreparedTransaction] = {}
         """Transactions for which the group voted yes, by transaction ID."""
         self.outcomes: dict[bytes, tuple[int, bool]] = {}
-        """Maps the ID of each finished transaction to its voting deadline and whether it committed.
+        """The voting deadline of each finished transaction, and whether it committed.
 
-        A transaction is finished once this group has aborted it or all groups have committed it.
         The record is kept until the deadline, so that a delayed ``Prepare`` is recognized.
         """
         self.bytes = 0
@@ -140,16 +106,11 @@ class Participant:
         """Maps each locked key or idempotency session to the transaction that holds the lock."""
 
     def blocks(self, op: Any) -> bool:
-        """Return whether a transaction holds a lock on any key of ``op`` or on its idempotency
-        session.
-        """
+        """Return whether a key or the session of ``op`` is locked."""
         return bool(self.locks) and not self.locks.keys().isdisjoint(locks_of(op))
 
     def count_changes(self, txn: bytes) -> int:
-        """Return the number of cache entries that the prepared transaction ``txn`` will change.
-
-        Return 0 if the transaction is unknown or already committed.
-        """
+        """Return the number of entries that the prepared transaction ``txn`` has yet to change."""
         transaction = self.prepared.get(txn)
         return 0 if transaction is None else len(transaction.changes)
 
@@ -205,10 +166,7 @@ class Participant:
         return result
 
     def _reserve(self, cache: Cache, sessions: Sessions, op: Prepare) -> _Reservation:
-        """Evaluate this group's part of a transaction.
-
-        If it succeeds, reserve key versions for its writes.
-        """
+        """Evaluate a slice and, if it succeeds, reserve versions for its writes."""
         writes = Transaction(cache)
         if isinstance(op.part, Effects):
             result = _prepare_effects(writes, sessions, op.part, op.evaluated)
@@ -241,9 +199,7 @@ class Participant:
         return Result(Status.OK if yes else Status.ABORTED)
 
     def _abort_unprepared(self, cache: Cache, op: QueryVote | Decide) -> None:
-        """Record a no vote for a transaction whose ``Prepare`` has not arrived, in case it arrives
-        late.
-        """
+        """Record a no vote, in case the ``Prepare`` arrives late."""
         self.outcomes[op.txn] = min(op.until_ms, cache.time_ms + MAX_AHEAD_MS), False
 
     def decide(self, cache: Cache, sessions: Sessions, op: Decide) -> Result:
@@ -285,9 +241,7 @@ class Participant:
         self.prepared[txn] = replace(transaction, locked=(), changes=(), committed=True, events=())
 
     def forget(self, op: Forget) -> Result:
-        """Drop the ``PreparedTransaction`` records of transactions that all groups have
-        committed.
-        """
+        """Drop the records of transactions that all groups have committed."""
         for txn in op.txns:
             transaction = self.prepared.get(txn)
             if transaction is not None and transaction.committed:
@@ -296,20 +250,12 @@ class Participant:
         return Result(Status.OK)
 
     def clear(self) -> None:
-        """Discard the pending writes of all prepared transactions when a ``Clear`` is applied.
-
-        A transaction that is already prepared is serialized before the ``Clear``, so its writes
-        must not appear when it later commits.
-        """
+        """Discard pending writes, since prepared transactions are serialized before a ``Clear``."""
         for txn, transaction in self.prepared.items():
             self.prepared[txn] = replace(transaction, changes=())
 
     def expire(self, now_ms: int) -> None:
-        """Drop the outcomes of finished transactions whose voting deadline has passed.
-
-        They are no longer needed, because a ``Prepare`` that arrives after its deadline gets a no
-        vote.
-        """
+        """Drop the outcomes past their voting deadline, after which a ``Prepare`` fails anyway."""
         while self.outcomes:
             txn = next(iter(self.outcomes))
             if self.outcomes[txn][0] >= now_ms:
@@ -346,10 +292,7 @@ def _prepare_effects(
 
 
 def _reserve_in_table(cache: Cache, op: Prepare) -> _Reservation | None:
-    """Evaluate this group's part of a transaction in C, and reserve key versions for its writes.
-
-    If the C extension does not support the operations or they fail, change nothing and return None.
-    """
+    """Do ``_reserve`` in C. If that is unsupported or fails, change nothing and return None."""
     part = op.part
     if type(part) is not Atomic or part.watched or cache.notifies or cache.changing_policy:
         return None
@@ -379,9 +322,7 @@ def all_keys(op: Any) -> Sequence[bytes]:
 
 
 def locks_of(op: Any) -> Sequence[Lockable]:
-    """Return the locks that ``op`` needs: one per key, and one for its idempotency session (which
-    deduplicates retries) if it has one.
-    """
+    """Return the locks that ``op`` needs, for its keys and sessions."""
     session = op.session if type(op) is Idempotent else None
     if type(op) is Prepare and op.session is not None:
         session = op.session[0]
@@ -392,8 +333,5 @@ def locks_of(op: Any) -> Sequence[Lockable]:
 
 
 def session_lock(session: bytes) -> str:
-    """Return the name under which an idempotency session is locked.
-
-    The name is a ``str`` and keys are ``bytes``, so it cannot collide with the lock on a key.
-    """
+    """Return the name of a session's lock: a ``str``, which cannot collide with a key."""
     return session.decode("latin-1")

@@ -34,17 +34,10 @@ from raftcache.cache.types.sorted_sets import SCORE_BYTES, SortedSet, unpack_sco
 from raftcache.cache.types.streams import ID_BYTES, pack_id, unpack_id
 
 MAX_ROWS: Final = 1024
-"""Maximum number of rows in a page (a batch of backup records), fixed by the backup format.
-
-A row is one item of a collection, such as a hash field, or one whole string.
-"""
+"""Maximum number of rows in a page, fixed by the backup format. A string counts as one row."""
 PAGE_ROWS: Final = MAX_ROWS
 PAGE_BYTES: Final = 512 * 1024
-"""Maximum size of a page (a batch of backup records) when writing a backup.
-
-``PAGE_ROWS`` limits the number of rows (collection items or whole strings), and ``PAGE_BYTES``
-their total size. A page with a single row may exceed the byte limit.
-"""
+"""Limits on a page that is written. A page with a single row may exceed the byte limit."""
 
 _Count = Annotated[int, Meta(ge=0, le=INT64_MAX)]
 _Signed = Annotated[int, Meta(ge=INT64_MIN, le=INT64_MAX)]
@@ -58,10 +51,7 @@ class _Array(msgspec.Struct, array_like=True, gc=False, forbid_unknown_fields=Tr
 
 
 class StringRecord(_Array, tag="string"):
-    """A string key.
-
-    ``key`` includes the database prefix. ``expires_ms`` is a Unix time, or 0 for no expiration.
-    """
+    """A string. ``key`` has its database prefix. ``expires_ms`` is a Unix time, or 0 for none."""
 
     key: Annotated[bytes, Meta(max_length=65_535)]
     expires_ms: _Count
@@ -70,21 +60,14 @@ class StringRecord(_Array, tag="string"):
 
 
 class CollectionRecord(_Array):
-    """A backup record with consecutive rows (items, such as hash fields) of one collection.
-
-    Each subclass adds a ``rows`` field in the format of its type.
-    """
+    """Consecutive rows of one collection. Each subclass adds a ``rows`` field."""
 
     key: Annotated[bytes, Meta(max_length=65_535)]
     expires_ms: _Count
     size: _Count
     """Size of the complete value in bytes, as counted toward the memory budget."""
     before: _Count
-    """Number of the collection's items that are in earlier backup records, or 0 in the first
-    record.
-
-    A large collection is split across several records.
-    """
+    """Number of the collection's rows in earlier records."""
 
     kind: ClassVar[type[Collection]]
 
@@ -94,21 +77,14 @@ class CollectionRecord(_Array):
         raise NotImplementedError
 
     def continues(self, value: Any) -> bool:
-        """Return whether this record can be added to ``value``, the key's partly restored
-        collection.
+        """Return whether ``value`` can be the result of restoring the preceding records.
 
-        Return False if ``value`` cannot be the result of restoring the preceding records, for
-        example because a client has deleted the key in the meantime.
+        A client may have changed or deleted the key in the meantime.
         """
         return bool(value.exists)
 
     def add_to(self, value: Any) -> None:
-        """Add this backup record's rows (items) to the collection ``value``, unless they are
-        already present.
-
-        Raises:
-            ValueError: The rows are invalid for this type.
-        """
+        """Add the rows that ``value`` lacks. Raise ``ValueError`` if they are invalid."""
         raise NotImplementedError
 
 
@@ -131,8 +107,6 @@ class ListRecord(CollectionRecord, tag="list"):
 
 
 class SetRecord(CollectionRecord, tag="set"):
-    """Members of a set."""
-
     rows: Annotated[list[bytes], _ROWS]
     kind = sets.Set
 
@@ -177,10 +151,7 @@ class SortedSetRecord(CollectionRecord, tag="zset"):
 
 
 class StreamHeaderRow(_Array, tag="header"):
-    """A stream's metadata, stored as the first row of its backup.
-
-    Each stream ID is encoded as two 8-byte big-endian integers.
-    """
+    """The first row of a stream. Each ID is two 8-byte big-endian integers."""
 
     last_id: _Id
     max_deleted_id: _Id
@@ -195,10 +166,7 @@ class StreamEntryRow(_Array, tag="entry"):
 
 
 class StreamGroupRow(_Array, tag="group"):
-    """A stream's consumer group, as stored in a backup.
-
-    ``read`` is Redis's ``entries-read`` counter, or -1 if it is unknown.
-    """
+    """A consumer group. ``read`` is Redis's ``entries-read``, or -1 if it is unknown."""
 
     name: _Name
     last_id: _Id
@@ -206,9 +174,9 @@ class StreamGroupRow(_Array, tag="group"):
 
 
 class StreamConsumerRow(_Array, tag="consumer"):
-    """The backup row of a stream consumer. It comes after the row of its consumer group.
+    """A consumer, whose row follows that of its consumer group.
 
-    ``active_ms`` is -1 if the consumer has never received an entry.
+    ``active_ms`` is -1 if it has never received an entry.
     """
 
     group: _Name
@@ -231,9 +199,7 @@ StreamRow = StreamHeaderRow | StreamEntryRow | StreamGroupRow | StreamConsumerRo
 
 
 class StreamRecord(CollectionRecord, tag="stream"):
-    """A backup record with items of a stream, in this order: the header, the entries, then each
-    group with its consumers and pending entries.
-    """
+    """Rows in order: the header, the entries, then each group, its consumers and pending rows."""
 
     rows: Annotated[list[StreamRow], _ROWS]
     kind = streams.Stream
@@ -305,12 +271,7 @@ _decode_page: Final = msgspec.msgpack.Decoder(Annotated[list[Record], _ROWS]).de
 
 
 def decode_page(page: bytes) -> list[Record]:
-    """Decode a page, which is a MessagePack array of backup records.
-
-    Raises:
-        ValueError: The page is malformed or has more than ``MAX_ROWS`` rows. Each string value and
-            each item of a collection counts as one row.
-    """
+    """Decode a page. Raise ``ValueError`` if it is malformed or exceeds ``MAX_ROWS``."""
     try:
         records: list[Record] = _decode_page(page)
     except (msgspec.MsgspecError, RecursionError) as error:
@@ -343,10 +304,9 @@ def longest_value(record: Record) -> int:
 
 
 def pages(keys: Iterable[StoredKey | None]) -> Iterator[bytes]:
-    """Encode ``keys`` lazily as pages (size-limited batches) of backup records.
+    """Encode ``keys`` lazily as pages.
 
-    An item of None stands for a key that the backup skips. It still counts toward the page's item
-    limit, so that producing one page takes bounded time even if many keys are skipped.
+    None stands for a skipped key. It counts as a row, so that each page takes bounded time.
     """
     page: list[Record] = []
     page_rows = page_bytes = 0
@@ -363,11 +323,7 @@ def pages(keys: Iterable[StoredKey | None]) -> Iterator[bytes]:
 
 
 def _records(stored: StoredKey | None) -> Iterable[tuple[Record | None, int, int]]:
-    """Return a key's backup records as tuples of (record, number of items, size in bytes).
-
-    If ``stored`` is None, the backup skips the key. The record is then None, but counts as one
-    item.
-    """
+    """Return a key's records, each with its number of rows and its size in bytes."""
     if stored is None:
         return ((None, 1, 0),)
     key, value, expires_ms, flags = stored
@@ -427,10 +383,9 @@ def _restore(transaction: Transaction, op: Restore) -> Result:
 def _entries(
     transaction: Transaction, records: Iterable[Record]
 ) -> tuple[dict[bytes, Entry | None], int]:
-    """Build the cache entries for backup ``records``.
+    """Return the entries for ``records``, and the number of records that were skipped.
 
-    Return the entries by key, and the number of skipped records. A record is skipped if it
-    continues a collection that a client has modified since the preceding record was restored.
+    A record is skipped if a client has changed its collection since the preceding record.
     """
     cache, version = transaction.cache, transaction.next_version
     time_ms, now_ms = cache.time_ms, cache.time_ms + cache.epoch_ms
@@ -460,7 +415,6 @@ def _entries(
 
 
 def _fits_without_eviction(cache: Cache, entries: dict[bytes, Entry | None]) -> bool:
-    """Return whether the entries fit in the group's memory budget without eviction."""
     table, needed = cache.table, 0
     for key, new in entries.items():
         if new is not None:

@@ -42,27 +42,18 @@ class OperationSpec(NamedTuple):
     """The handler and properties of an operation type."""
 
     function: Callable[..., Any]
-    """The function that executes the operation.
-
-    For a single-key operation, its signature is ``apply.Evaluate``. For a multi-key operation, it
-    takes a ``Transaction`` and the operation.
-    """
+    """An ``apply.Evaluate`` or, if ``multi_key`` is set, a function of (transaction, operation)."""
     reads: bool = False
     """Whether the operation is read-only. Only writes can be wrapped in ``Idempotent``."""
     may_miss: bool = False
     """Whether a transaction treats the result ``NOT_FOUND`` as success instead of aborting."""
     needs_memory: bool | Callable[[Any], bool] = False
-    """Whether the operation is rejected when memory is full of non-evictable entries.
+    """Whether the operation is rejected when memory is full of pinned entries (``denyoom``).
 
-    This corresponds to the ``denyoom`` flag in Redis. It is False for setting a TTL and for
-    renaming. A rename is still rejected if the new key name is longer and would take memory usage
-    far above the budget.
+    A rename lacks the flag, but is rejected if a longer name would far exceed the budget.
     """
     edits: bool = False
-    """Whether the operation overwrites parts of a string, as ``Append`` does.
-
-    Such an operation must have a ``size_after`` method and a ``max_bytes`` field.
-    """
+    """Whether it overwrites parts of a string. It then needs ``size_after`` and ``max_bytes``."""
     copies: bool | Callable[[Any], bool] = False
     """Whether the operation may copy the whole value."""
     keys: Callable[[Any], Sequence[bytes]] = _key
@@ -70,13 +61,10 @@ class OperationSpec(NamedTuple):
     reads_other_keys: Callable[[Any], bool] = lambda op: False
     """Returns whether the operation may also read keys that are only known at run time."""
     multi_key: bool = False
-    """Whether the operation can have multiple keys."""
     work: Callable[[Any, Callable[[bytes], int]], int] | None = None
-    """A function that estimates the time to apply the operation, expressed in bytes copied.
+    """Estimates the operation's work, given a function that returns the length of a value.
 
-    Its arguments are the operation and a function that returns the length of a key's value. The
-    estimate excludes the cost of partially overwriting a string, which ``cost.WorkEstimator`` adds.
-    None means that the operation costs as much as changing one short value.
+    ``WorkEstimator`` adds the cost of edits. None means the cost of changing one short value.
     """
     repeats: Callable[[Any], int | None] = lambda op: None
     """Returns how often the reply can contain each stored element, or None if there is no bound."""
@@ -89,16 +77,10 @@ class OperationSpec(NamedTuple):
 
 
 OPERATIONS: Final[dict[type, OperationSpec]] = {}
-"""Registry that maps each type of key operation, such as ``Get`` or ``Set``, to its handler and
-properties.
-"""
 
 
 def operation(kind: type, **properties: Any) -> Callable[[_Function], _Function]:
-    """Return a decorator that registers a function as the handler for operations of type ``kind``.
-
-    ``properties`` are the remaining fields of ``OperationSpec``.
-    """
+    """Register the handler for ``kind``, with the remaining fields of ``OperationSpec``."""
 
     def register(function: _Function) -> _Function:
         OPERATIONS[kind] = OperationSpec(function, **properties)
@@ -115,21 +97,16 @@ _UNREGISTERED: Final = OperationSpec(
 
 
 def spec_of(op: Any) -> OperationSpec:
-    """Return the handler and properties for the type of ``op``.
-
-    If the type is not in ``OPERATIONS``, return a default whose handler returns ``INVALID``.
-    """
+    """Return the spec of ``op``. The handler of an unregistered type returns ``INVALID``."""
     return OPERATIONS.get(type(op), _UNREGISTERED)
 
 
 def needs_memory(op: Any) -> bool:
-    """Return whether ``op`` is rejected when memory is full of non-evictable entries."""
     needs = spec_of(op).needs_memory
     return needs if isinstance(needs, bool) else needs(op)
 
 
 def copies(op: Any) -> bool:
-    """Return whether ``op`` may copy a whole value."""
     flag = spec_of(op).copies
     return flag if isinstance(flag, bool) else flag(op)
 
@@ -140,10 +117,7 @@ def keys_used(op: Any) -> Sequence[bytes]:
 
 
 def needs_evaluation(op: Any) -> bool:
-    """Return whether ``op`` is or contains a Redis command, a script or a very long transaction.
-
-    The leader must evaluate such an operation on an ``Overlay`` and log its effects instead.
-    """
+    """Return whether the leader must evaluate ``op`` on an ``Overlay`` and log its effects."""
     kind = type(op)
     if kind not in _WRAPPERS:
         return kind in EVALUATED

@@ -21,28 +21,15 @@ from raftcache.cache.ops import LIMITS, Result, Status
 from raftcache.cache.types.meter import charge
 
 MAX_ENTRY_REPLY_BYTES: Final = 128 * 1024 * 1024
-"""Limit on the total size of large replies to the writes in one log entry.
-
-A reply is large if it exceeds ``SMALL_REPLY_BYTES``. Once the limit is reached, later writes in the
-same log entry fail if their replies are large.
-"""
+"""Total size of large replies in one log entry, after which writes with such replies fail."""
 SMALL_REPLY_BYTES: Final = 64 * 1024
-"""Replies up to this size do not count toward ``MAX_ENTRY_REPLY_BYTES``. The C extension defines
-the same constant, and leaves transactions with larger replies to the Python implementation.
-"""
+"""Replies up to this size are not large. The C extension defines the same constant."""
 EAGER_ELEMENTS: Final = 40_000
-"""Number of reply elements that a transaction encodes immediately. Further elements are encoded
-later if possible.
-
-Deferred encoding happens after the transaction commits, and only on the leader.
-"""
+"""Number of reply elements after which a transaction defers their encoding, if possible."""
 RESERVE_FACTOR: Final = 2
-"""Limit on the estimated size of a transaction's deferred replies, as a multiple of its reply size
-limit.
+"""Limit on the estimated size of deferred replies, as a multiple of the reply limit.
 
-A deferred reply is encoded after the commit, so its size is estimated from the size of the
-collection that it reads. That estimate includes memory overhead, which a factor greater than 1
-compensates for. Replies beyond this limit are encoded before the commit.
+It exceeds 1 because the estimates include the memory overhead of the collections.
 """
 
 REPLY_TOO_LARGE: Final = Result(
@@ -57,30 +44,20 @@ ENTRY_REPLIES_TOO_LARGE: Final = Result(
 
 
 def reply_limit_for(ops: Sequence[Any], max_response_bytes: int) -> int:
-    """Return the reply size limit (``Atomic.max_reply_bytes``) for a transaction of ``ops``.
+    """Return ``Atomic.max_reply_bytes`` for ``ops``, which is 0 (no limit) if they only read.
 
-    A transaction that writes must fail before it commits if its reply is too large, so its limit is
-    ``max_response_bytes``. For a read-only transaction, the result is 0 (no limit).
+    A transaction that writes must fail before it commits if its reply is too large.
     """
     return 0 if all(spec_of(op).reads for op in ops) else max_response_bytes
 
 
 def entry_has_capacity(cache: Cache, size: int) -> bool:
-    """Return whether a reply of ``size`` bytes to a write is within the reply limit of the log
-    entry being applied.
-
-    Replies of up to ``SMALL_REPLY_BYTES`` are always allowed. Larger ones are allowed until their
-    total for the entry reaches ``MAX_ENTRY_REPLY_BYTES``.
-    """
+    """Return whether the log entry being applied allows a reply of ``size`` bytes."""
     return size <= SMALL_REPLY_BYTES or cache.reply_bytes < MAX_ENTRY_REPLY_BYTES
 
 
 def charge_entry(cache: Cache, size: int) -> None:
-    """Count a write's reply of ``size`` bytes toward the reply limit of the log entry being applied
-    (``MAX_ENTRY_REPLY_BYTES``).
-
-    Replies of up to ``SMALL_REPLY_BYTES`` are not counted.
-    """
+    """Count a write's reply toward ``MAX_ENTRY_REPLY_BYTES``."""
     if size > SMALL_REPLY_BYTES:
         cache.reply_bytes += size
 
@@ -88,18 +65,13 @@ def charge_entry(cache: Cache, size: int) -> None:
 class ReplyLimit:
     """A reply encoder that enforces the limit on the total reply size of one transaction.
 
-    Replies are normally encoded before the commit, so their sizes are exact. However, encoding a
-    very long reply would stall every replica. If the size of the collection being read shows that
-    the reply will fit within the limit, encoding is deferred: space is reserved for the reply, and
+    Replies are normally encoded before the commit, so their sizes are exact. If a reply is very
+    long and the size of its collection shows that it fits, space is reserved for it instead, and
     only the leader finishes encoding it, after the commit.
 
     Args:
-        cache: The group's cache.
-        limit: The limit in bytes, from ``Atomic.max_reply_bytes``.
-        used: Bytes of the limit that are reserved for the replies to the rest of a cross-group
-            transaction.
-        long_replies: Receives the replies whose encoding is deferred. None if the results are
-            stored in the replicated state, which rules out deferral.
+        used: Bytes of ``limit`` that are reserved for the rest of a cross-group transaction.
+        long_replies: Receives the deferred replies. None if the results become replicated state.
     """
 
     def __init__(
@@ -113,25 +85,14 @@ class ReplyLimit:
         self._limit, self._used = limit, used
         self._encoded = self._reserved = self._elements = 0
         self._longest: int | None = None
-        """Estimated maximum size in bytes of the reply to the current operation.
-
-        This is None if no bound is known, as for ``SRANDMEMBER`` with a negative count, which can
-        repeat elements.
-        """
+        """Estimated maximum size of the current reply, or None if no bound is known."""
 
     @property
     def size(self) -> int:
-        """Total size of the transaction's replies so far, including the bytes reserved for replies
-        that are encoded after the commit.
-        """
         return self._encoded + self._reserved
 
     def begin(self, op: Any, length: Callable[[bytes], int]) -> None:
-        """Estimate the maximum reply size of ``op``, the next operation of the transaction.
-
-        Args:
-            length: Returns the size of a key's value in bytes.
-        """
+        """Estimate the maximum reply size of the next operation, from the lengths of its values."""
         self._longest = None
         if (repeats := spec_of(op).repeats(op)) is not None:
             self._longest = repeats * sum(map(length, keys_used(op)))
@@ -139,11 +100,7 @@ class ReplyLimit:
                 self._longest = min(self._longest, RESERVE_FACTOR * self._limit)
 
     def count(self, result: Result) -> Result:
-        """Add the size of an operation's ``result`` to the transaction's total.
-
-        Return ``result``, or a ``LIMIT_EXCEEDED`` result if the total now exceeds a reply size
-        limit.
-        """
+        """Count ``result`` and return it, or ``LIMIT_EXCEEDED`` if the total is too large."""
         if result.status in LIMITS:
             return result
         before = self._used + self._encoded
@@ -154,11 +111,7 @@ class ReplyLimit:
         return result if entry_has_capacity(self._cache, self.size) else ENTRY_REPLIES_TOO_LARGE
 
     def result(self, reply: EncodedReply, version: int) -> Result:
-        """Encode the reply of a read command in a write transaction, and return it as a result.
-
-        A reply with many elements may instead be encoded after the commit, in which case the result
-        is a placeholder. If the reply is too large, the result is an error.
-        """
+        """Return a read's encoded reply, a placeholder if deferred, or an error if too large."""
         rest = iter((reply,)) if isinstance(reply, bytes) else reply
         chunks, size = list[bytes](), 0
         sink, longest = self._long_replies, self._longest

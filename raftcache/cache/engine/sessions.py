@@ -33,30 +33,21 @@ SESSION_ENTRY_BYTES: Final = ENTRY_BYTES + 24
 """Memory overhead of a stored session. It exceeds that of a key, because sessions have TTLs."""
 BYTES_PER_SESSION: Final = 1024
 BUDGET_DIVISOR: Final = 8
-"""Idempotency sessions (stored results of retryable writes) may use at most ``1 / BUDGET_DIVISOR``
-of the group's equal share of memory (``Configure.share_bytes``), in addition to the cache entries.
-"""
+"""Sessions may use ``Configure.share_bytes / BUDGET_DIVISOR``, in addition to the entries."""
 SMALL_RECORD_BYTES: Final = 256
-"""Size in bytes above which encoding or decoding the stored result of an idempotent write counts
-toward the CPU budget of the log entry.
-"""
+"""Size above which storing a record counts as work."""
 _MAX_DROPS: Final = 1024
 """Maximum number of idempotency sessions that one call of ``remember`` or ``expire_some`` drops."""
 
 _REJECTIONS: Final = (Status.INVALID, Status.STALE_SEQUENCE, Status.SESSION_MISMATCH)
 _RECORD_HEAD: Final = struct.Struct("<q16s")
-"""The sequence number and the operation's hash, which precede the result in an idempotency
-session's record.
-"""
+"""The sequence number and the operation's hash."""
 _encode: Final = msgspec.msgpack.Encoder().encode
 _decode_result: Final = msgspec.msgpack.Decoder(Result).decode
 
 
 def _significant_fields(value: msgspec.Struct, min_count: int = 0) -> tuple[Any, ...]:
-    """Return the fields of ``value`` without the trailing ones that have their default values.
-
-    The C extension encodes operations and results in this form.
-    """
+    """Return the fields without trailing defaults, as the C extension encodes them."""
     fields, defaults = msgspec.structs.astuple(value), value.__struct_defaults__
     count = len(fields)
     for default in reversed(defaults):
@@ -80,9 +71,7 @@ def fingerprint(op: msgspec.Struct) -> bytes:
 
 
 def is_repeatable(op: Any) -> bool:
-    """Return whether ``op`` supports an idempotency key, that is, whether an ``Idempotent`` may
-    wrap it.
-    """
+    """Return whether an ``Idempotent`` may wrap ``op``."""
     spec = OPERATIONS.get(type(op))
     return type(op) is Atomic if spec is None else not spec.reads
 
@@ -97,12 +86,7 @@ def record_cost(session: bytes, result: Result) -> int:
 
 
 class Sessions:
-    """A group's idempotency sessions, which store write results so that a retry is not applied
-    twice.
-
-    Sessions are kept in LRU order, which is also their expiration order. All times are in state
-    machine time (the timestamp of the last applied log entry).
-    """
+    """A group's sessions in LRU order, which is also their expiration order."""
 
     def __init__(self, table_type: type[AnyTable]) -> None:
         """Create an empty table of sessions. Call ``configure`` before using any other method."""
@@ -110,11 +94,7 @@ class Sessions:
         self.table.entry_bytes = SESSION_ENTRY_BYTES
 
     def configure(self, settings: Configure) -> None:
-        """Take the limits on the number, size and lifetime of idempotency sessions from
-        ``settings``.
-
-        Sessions that exceed the new limits are dropped as subsequent log entries are applied.
-        """
+        """Adopt new limits. Later log entries drop the sessions that exceed them."""
         self.ttl_ms = settings.idempotency_key_ttl_ms
         self.max_idempotency_keys = settings.max_idempotency_keys
         self.max_bytes = settings.max_idempotency_keys * BYTES_PER_SESSION
@@ -124,15 +104,10 @@ class Sessions:
         """The session table and its limits, as a tuple for the C extension (``Table.run``)."""
 
     def check_retry(self, cache: Cache, session: bytes, seq: int, digest: bytes) -> Result | None:
-        """Check an operation against its idempotency session, and return None if the operation is
-        new.
+        """Return None if the operation is new. ``digest`` is its ``fingerprint``.
 
-        Otherwise, the operation must not be applied. A retry gets the original result and extends
-        the session's lifetime. An outdated sequence number, or the current one with a different
-        operation, gets an error result. So does a name or number that cannot be stored.
-
-        Args:
-            digest: The hash of the operation, from ``fingerprint``.
+        Otherwise, it must not be applied. A retry gets the original result and extends the
+        session's lifetime. Any other use gets an error result.
         """
         result = self.peek(cache.time_ms, SessionUse(session, seq, digest, None))
         if result is not None and result.status not in _REJECTIONS:
@@ -144,13 +119,7 @@ class Sessions:
     def peek(
         self, now_ms: int, use: SessionUse, earlier: SessionUse | None = None
     ) -> Result | None:
-        """Return the result for a retry at ``now_ms``, or None if the operation is new.
-
-        This is ``check_retry`` without any change to the idempotency session.
-
-        Args:
-            earlier: A use of the same session whose result has not been stored yet.
-        """
+        """Like ``check_retry``, but change nothing. ``earlier`` is a use that is not stored yet."""
         if not 0 <= use.seq <= INT64_MAX or len(use.session) > MAX_KEY_BYTES:
             return Result(Status.INVALID)
         if earlier is not None and earlier.result is not None and self.ttl_ms:
@@ -173,12 +142,7 @@ class Sessions:
     def remember(
         self, cache: Cache, session: bytes, seq: int, digest: bytes, result: Result
     ) -> None:
-        """Cache the result of an operation in its idempotency session, so that a retry gets the
-        same result.
-
-        Args:
-            digest: The hash of the operation, from ``fingerprint``.
-        """
+        """Store the result of an operation for its retries."""
         if not self.ttl_ms:
             self.table.remove(session)
             return
@@ -203,15 +167,11 @@ class Sessions:
             self._drop_oldest()
 
     def next_expiry_ms(self) -> int | None:
-        """Return when the next idempotency session expires, or None if there are no sessions."""
         oldest = self.table.oldest()
         return None if oldest is None else oldest[1] + self.ttl_ms
 
     def is_over_limit(self) -> bool:
-        """Return whether the idempotency sessions exceed the limit on their number or total size.
-
-        The size limit does not apply if there is only one session.
-        """
+        """Return whether the sessions exceed a limit. A single session may have any size."""
         count = len(self.table)
         return count > self.max_idempotency_keys or (count > 1 and self.table.used > self.max_bytes)
 

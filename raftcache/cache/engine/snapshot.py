@@ -110,9 +110,7 @@ class SnapshotError(ValueError):
 
 
 class MachineState(NamedTuple):
-    """All replicated state of a group. ``cache`` also holds the version counter and the timestamp
-    of the last applied log entry.
-    """
+    """All replicated state of a group."""
 
     settings: Configure
     cache: Cache
@@ -134,8 +132,6 @@ class _Columns(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fiel
 
 
 class _Header(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
-    """The payload of the header frame."""
-
     settings: Configure
     time_ms: int
     version: int
@@ -204,10 +200,7 @@ def write(state: MachineState) -> Iterator[bytes]:
 
 
 def _elements(values: list[Value]) -> Generator[tuple[int, Any], None, list[bytes]]:
-    """Yield the ``ELEMENTS`` frames that hold the contents of the collections in ``values``.
-
-    Return ``values`` with each collection replaced by an empty string as a placeholder.
-    """
+    """Yield ``ELEMENTS`` frames, and return ``values`` with placeholders for the collections."""
     if {*map(type, values)} <= {bytes}:
         return values
     rows: list[tuple[int, Chunk]] = []
@@ -238,11 +231,7 @@ def _with_values(transaction: PreparedTransaction, values: list[Value]) -> Prepa
 
 
 class DictCopy(Generic[Row]):
-    """A point-in-time copy of a dict's items.
-
-    Copying keys and values into two lists is fast. Allocating a tuple per item would also trigger
-    the garbage collector.
-    """
+    """A copy of a dict in two lists. A tuple per item would trigger the garbage collector."""
 
     def __init__(self, table: dict[bytes, Row]) -> None:
         self.keys, self.rows = [*table], [*table.values()]
@@ -269,13 +258,7 @@ def _encode_frames(frames: Iterator[tuple[int, Any]]) -> Iterator[bytes]:
 
 
 class SnapshotReader:
-    """An incremental snapshot decoder that accepts arbitrary chunk boundaries.
-
-    Its methods raise ``SnapshotError`` if the data is corrupt or not a snapshot.
-
-    Args:
-        valid_settings: Returns whether the state machine accepts the given settings.
-    """
+    """An incremental decoder for chunks of any size. Its methods raise ``SnapshotError``."""
 
     def __init__(
         self,
@@ -294,9 +277,7 @@ class SnapshotReader:
         self._added = [0, 0]
         """Numbers of evictable and non-evictable entries added so far."""
         self._collections: dict[int, Collection] = {}
-        """Collections decoded from ``ELEMENTS`` frames, keyed by the index of their placeholder in
-        the next frame of entries or transactions.
-        """
+        """Collections from ``ELEMENTS`` frames, by their placeholder's index in the next frame."""
         self._ghosts: list[int] = []
         self._sessions = Sessions(table_type)
         self._participant = Participant()
@@ -346,10 +327,7 @@ class SnapshotReader:
         return data[offset:]
 
     def _length(self, data: memoryview) -> int:
-        """Return the length of the frame or preamble at the start of ``data``.
-
-        If the frame's header is incomplete, return the header's size instead.
-        """
+        """Return the length of the next frame or preamble, or of an incomplete frame header."""
         if not self._preamble_read:
             if bytes(data[: len(MAGIC)]) != MAGIC[: len(data)]:
                 raise SnapshotError("not a raftcache snapshot")
@@ -431,24 +409,14 @@ class SnapshotReader:
             raise SnapshotError(f"snapshot has an unexpected frame of kind {kind}")
 
     def _insert_collections(self, values: list[Value]) -> list[Value]:
-        """Insert the collections decoded from the preceding ``ELEMENTS`` frames into ``values``.
-
-        A snapshot stores the elements of collections separately, and ``values`` has a placeholder
-        for each collection. The list is modified in place and returned.
-        """
+        """Replace the placeholders in ``values`` with the decoded collections, in place."""
         for index, collection in self._collections.items():
             values[index] = collection
         self._collections = {}
         return values
 
     def _begin(self, head: _Header, effective: Configure) -> None:
-        """Initialize the cache's settings, time and version counter from the snapshot header.
-
-        Args:
-            effective: The settings that were in effect when the snapshot was taken. They equal
-                ``head.settings``, unless a change of the eviction policy or protected prefixes was
-                still waiting for an earlier change to finish.
-        """
+        """Apply the header. ``effective`` omits a policy change that was still waiting."""
         cache = self._cache
         cache.configure(effective)
         if effective != head.settings:
@@ -460,19 +428,12 @@ class SnapshotReader:
             table.age = head.split
 
     def _add(self, columns: _Columns, pinned: bool) -> None:
-        """Add the cache entries from one frame of the snapshot to the table, and restore each to
-        its eviction queue.
-
-        Args:
-            pinned: Whether the frame holds non-evictable entries.
-        """
+        """Add the entries of one frame to the table and to their eviction queues."""
         head, table = self._head, self._cache.table
         assert head is not None
         unclassified, older = head.before[pinned], 0 if pinned else head.before[2]
         first = unclassified + older + (head.split if table.policy == "s3fifo" else head.entries)
-        """Index of the first evictable entry in the snapshot that belongs to S3-FIFO's main
-        queue.
-        """
+        """Index of the first entry in S3-FIFO's main queue."""
         for key, entry, mark in entries_in(astuple(columns)):
             index = self._added[pinned]
             queue = (

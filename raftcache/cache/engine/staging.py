@@ -23,23 +23,13 @@ from raftcache.cache.types.meter import PAUSE_WORK, charge, join_in_steps
 
 STAGE_BYTES = 1024 * 1024
 STAGE_ITEMS = 8192
-"""Limits on one ``Stage`` log entry (a chunk of large effects): its size in bytes, and its number
-of keys or events.
-"""
+"""Limits on the size of one ``Stage``, and on its number of keys and events."""
 _VALUE_STAGES: Final = 16
-"""Total size of string values above which effects are logged in stages, as a multiple of
-``STAGE_BYTES``.
-
-The threshold is higher than for collections.
-
-Strings are cheap to install.
-"""
+"""Strings are cheap to install, so they are staged only above this many ``STAGE_BYTES``."""
 
 
 def is_large(op: Effects) -> bool:
-    """Return whether the effects ``op`` are too large for one log entry, and must be logged in
-    stages.
-    """
+    """Return whether ``op`` must be logged in stages."""
     if len(op.changes) + len(op.reads) + len(op.missed) + len(op.events) > STAGE_ITEMS:
         return True
     spliced = written = 0
@@ -67,10 +57,7 @@ def _string_bytes(change: Change) -> int:
 
 
 def split(op: Effects, transfer: int) -> Iterator[Stage]:
-    """Split large effects into ``Stage`` operations, one per log entry.
-
-    ``transfer`` is a random ID that they share.
-    """
+    """Split ``op`` into stages that share the random ID ``transfer``."""
     lists: tuple[list[Any], ...] = ([], [], [], [])
     index = count = size = 0
     for field, item, item_bytes in _items(op):
@@ -83,11 +70,7 @@ def split(op: Effects, transfer: int) -> Iterator[Stage]:
 
 
 def _items(op: Effects) -> Iterator[tuple[int, Any, int]]:
-    """Yield the contents of large effects as (kind, item, size in bytes).
-
-    The kinds are 0 for a change, 1 for a read, 2 for a missed key and 3 for a keyspace
-    notification.
-    """
+    """Yield (index of the list in ``Stage``, item, size in bytes) for each item of ``op``."""
     limit = STAGE_BYTES  # the simulator can change the constant while this generator is suspended
     for change in op.changes:
         size = change_bytes(change)
@@ -110,17 +93,13 @@ def _items(op: Effects) -> Iterator[tuple[int, Any, int]]:
 
 
 def remainder(op: Effects, last: Stage) -> Effects:
-    """Return the operation that completes the staged effects ``op``. ``last`` is their final
-    ``Stage``.
-    """
+    """Return the operation that follows the stage ``last`` and completes ``op``."""
     staged = last.transfer, last.index + 1
     return replace(op, changes=(), reads=(), missed=(), events=(), staged=staged)
 
 
 def store(staged: list[Stage], op: Stage) -> bool:
-    """Append ``op``, a chunk of large effects, to the chunks in ``staged``, and return whether it
-    is the next in sequence.
-    """
+    """Append ``op`` if it is the next in sequence, and return whether it was."""
     if not op.index:
         staged.clear()
     elif op.index != len(staged) or op.transfer != staged[0].transfer:
@@ -130,21 +109,14 @@ def store(staged: list[Stage], op: Stage) -> bool:
 
 
 def discard(staged: list[Stage]) -> None:
-    """Discard the stored chunks of large effects one at a time, so that the event loop can run in
-    between.
-
-    Freeing a million changes at once takes 200 ms.
-    """
+    """Discard stages one at a time, because freeing a million changes at once takes 200 ms."""
     while staged:
         staged.pop()
         charge(0, PAUSE_WORK)
 
 
 def assemble(op: Any, staged: Sequence[Stage]) -> Effects | Prepare | None:
-    """Reassemble large effects from their final operation ``op`` and the stored stages.
-
-    Return None if ``op`` does not refer to exactly these stages.
-    """
+    """Reassemble the effects in ``op``, or return None unless it refers to exactly these stages."""
     effects = op.part if type(op) is Prepare else op
     if type(effects) is not Effects or effects.staged != (staged[0].transfer, len(staged)):
         return None

@@ -1,17 +1,12 @@
 """The replicated state machine, which applies log entries and serves reads.
 
 Each log entry is an ``ops.LogCommand``. Replicas that apply the same log have byte-identical state
-and results. An invalid operation gets an error result. Any exception from ``apply``, such as
-``MemoryError``, may leave the state partly modified, and stops the replica (see
-``raft.fail_stop``).
+and results. An invalid operation gets an error result. Any exception may leave the state partly
+modified, and stops the replica (see ``raft.fail_stop``). Redis commands and scripts are never
+logged, only their ``Effects``.
 
-Redis commands and scripts are never logged. The leader evaluates them on an ``Overlay``, and the
-log contains their ``Effects``.
-
-The ``cache.types.meter`` module counts the work (CPU cost) of operations, so that no log entry or
-read batch blocks the event loop for long. Once a log entry or read batch has used up its work
-budget, its remaining operations are not applied. They get the result ``POSTPONED``, and the router
-resubmits them.
+So that the event loop is never blocked for long, each log entry and read batch has a budget of
+work. The operations beyond it get the result ``POSTPONED``, and the router resubmits them.
 """
 
 from __future__ import annotations
@@ -89,97 +84,50 @@ from raftcache.cache.ops import (
 from raftcache.cache.types.meter import UNLIMITED, Meter
 
 MAX_TIME_MS: Final = 2**62
-"""Upper bound of the state machine time (the timestamp of the last applied log entry), so that
-every expiration time fits in 64 bits.
-"""
+"""Bounds the state machine time, so that every expiration time fits in 64 bits."""
 EPOCH_SLACK_MS: Final = 10
-"""Tolerance for changes in the offset between cluster time (the Unix time that all nodes share) and
-the group clock (the replicated monotonic clock by which a group's keys expire).
-
-Log entries carry this offset, and ``Cache.epoch_ms`` stores it. Changes within the tolerance come
-from rounding and leader changes, and are ignored so that the reported expiration times do not
-jitter.
-"""
+"""Smaller changes of ``Cache.epoch_ms`` are ignored, so that expiration times do not jitter."""
 EXPIRY_PENDING: Final = Result(Status.UNAVAILABLE)
 """Result of a read that finds a key whose expiration has not been committed yet.
 
-Keys expire by the group clock, the Raft group's replicated monotonic clock. That clock has passed
-the key's expiration time, but no applied log entry has a timestamp that late. A log entry with the
-current time must commit before the key is reported as missing. Otherwise, another replica could
-still return the key.
+A log entry with the current time must commit before the key is reported as missing. Otherwise,
+another replica could still return the key.
 """
 EVICTIONS_PER_OPERATION: Final = 16
-"""Maximum number of cache entries evicted after each operation while memory usage exceeds the
-group's memory budget. Without this limit, a log entry with thousands of operations could evict
-millions of cache entries after a large budget reduction.
-"""
+"""Keeps one log entry from evicting millions of entries after a large budget reduction."""
 RECLASSIFIED_PER_OPERATION: Final = 4
-"""Maximum number of cache entries to reclassify as evictable or protected after each operation,
-following a change of the eviction policy.
-
-This applies only if the new policy protects some keys. An entry then cannot be evicted until it has
-been reclassified, so writes depend on this work to free memory.
-"""
+"""After a policy change, writes must reclassify entries before they can evict them."""
 MAX_APPLIED_WORK: Final = 16 * 1024 * 1024
-"""Budget for the CPU cost of applying one log entry, expressed in bytes copied (``Meter.work``). It
-corresponds to 20 to 60 ms.
+"""The work budget of one log entry, 20 to 60 ms. The operation that exceeds it still completes.
 
-The operation that exceeds the budget still completes, and the remaining operations get the result
-``POSTPONED``. The entry is never cut off just before a cheap single-key operation (see ``LIGHT``),
-because that could split a command that consists of several such operations.
+The entry is never cut off before a ``LIGHT`` operation, which may be part of a larger command.
 """
 MAX_READ_WORK: Final = 4 * 1024 * 1024
-"""Budget for the CPU cost of one read batch, expressed in bytes copied (``Meter.work``).
-
-Once the budget is used up, further reads get the result ``POSTPONED`` and must be resubmitted.
-"""
+"""The work budget of one read batch."""
 MIN_EDIT_BYTES: Final = 16 * 1024
-"""Minimum string length at which a partial write, such as ``APPEND``, is charged for copying the
-whole string.
-
-The cost counts toward the log entry's CPU budget, ``MAX_APPLIED_WORK``. The cost of copying shorter
-strings is ignored.
-"""
+"""Minimum string length at which an edit is charged for copying the whole string."""
 MAX_NO_EVICT_PREFIXES: Final = 64
-"""Maximum number of ``no_evict_prefixes``. Every written key is compared with the prefixes that
-share its first byte.
-"""
+"""Bounded because every written key is compared with the prefixes that share its first byte."""
 _OK: Final = Status.OK  # enum member lookup is about 10 times slower
 
 
 class AccessRecorder(Protocol):
-    """A collector of recently read keys.
-
-    The keys are later replicated, so that all replicas update their eviction order (see
-    ``cluster.replica.touches``).
-    """
+    """A collector of touches, implemented by ``cluster.replica.touches``."""
 
     generation: int
-    """Sequence number of the current interval (1 s by default) for deduplicating reads.
-
-    Reads are replicated so that all replicas update their eviction order. To limit that traffic,
-    the cache table stores the interval in which it last recorded a read of each key, and ignores
-    further reads of the key in that interval and the next.
-    """
+    """The current interval. After a touch, a key's reads are ignored in it and in the next one."""
 
     @property
     def capacity(self) -> int:
-        """Number of additional key reads that can currently be queued for replication.
-
-        Reads are replicated through the log so that they update the eviction order on all replicas.
-        """
+        """Number of additional touches that can be queued."""
         ...
 
     def record(self, table: AnyTable, key: bytes) -> None:
-        """Record a read of ``key``, so that it can update the eviction order on all replicas."""
+        """Queue a touch of ``key``, unless it has been touched recently."""
         ...
 
     def add(self, keys: Sequence[bytes]) -> None:
-        """Queue reads of ``keys``, so that they can update the eviction order on all replicas.
-
-        Unlike ``record``, this does not filter out repeated reads, because the cache table has
-        already done so.
-        """
+        """Queue touches that the table has already deduplicated."""
         ...
 
 
@@ -220,33 +168,19 @@ class Machine:
         self.sessions.configure(self.settings)
         self.cache.changes_known_from = self.cache.table.version
         self.long_replies = LongReplies()
-        """Large read replies that the last read batch left unencoded.
-
-        The caller must collect them with ``LongReplies.take`` and encode them.
-        """
+        """Unencoded replies of the last read batch, which the caller must ``take`` and encode."""
         self.postponed = 0
-        """Number of operations in the last log entry that got the result ``POSTPONED``.
-
-        They were not applied, because earlier operations had used up the log entry's CPU budget.
-        """
+        """Number of ``POSTPONED`` operations in the last log entry."""
         self.read_meter = Meter()
         """Counter of the CPU cost of the last read batch."""
         self._staged: list[Stage] = []
-        """The chunks of large effects from earlier log entries. They are kept until the final
-        operation is applied.
-        """
+        """The stages that the current log entry may complete."""
         self._after_stages = False
         self._edited: set[bytes] = set()
-        """Keys of long strings that the current log entry has partially overwritten (as ``APPEND``
-        does) and has not read since.
-
-        Another overwrite of such a string is assumed to happen in place, so no copy is counted
-        toward the entry's CPU budget (see ``_charge_edit``).
-        """
+        """Long strings that this log entry has edited and not read since (see ``_charge_edit``)."""
 
     @property
     def stats(self) -> MachineStats:
-        """The current statistics."""
         table, sessions = self.cache.table, self.sessions
         return MachineStats(
             table.hits,
@@ -261,11 +195,7 @@ class Machine:
         )
 
     def replace(self, previous: Machine) -> None:
-        """Take over from ``previous``, the state machine that this one replaces after a snapshot is
-        installed.
-
-        The statistics carry over, and the memory of ``previous`` is freed incrementally.
-        """
+        """Take over the statistics of ``previous``, and free its memory incrementally."""
         old = previous.cache
         for name in COUNTERS:
             total = getattr(self.cache.table, name) + getattr(old.table, name)
@@ -276,10 +206,7 @@ class Machine:
         self.cache.discarded += *old.discarded, old.table, old.table.ghosts, previous.sessions.table
 
     def reclaim(self, limit: int) -> None:
-        """Free the memory of about ``limit`` discarded entries, and as many idempotency sessions.
-
-        This does not affect replicated state, so replicas may call it at different times.
-        """
+        """Free about ``limit`` discarded entries and sessions. Replicated state is unaffected."""
         self.cache.reclaim(limit)
         self.sessions.table.reclaim(limit)
 
@@ -290,9 +217,7 @@ class Machine:
 
     @property
     def time_ms(self) -> int:
-        """The state machine time: the highest timestamp of any log entry applied so far, in
-        milliseconds.
-        """
+        """The *state machine time*: the highest group clock time of any applied log entry."""
         return self.cache.time_ms
 
     @property
@@ -346,11 +271,7 @@ class Machine:
         return bool(self.cache.staged) or len(self.participant.locks) > staging.STAGE_ITEMS
 
     def apply(self, command: LogCommand) -> list[Result]:
-        """Apply a decoded log entry and return one result per operation.
-
-        An entry without operations only advances the time. This method is for tests; nodes use
-        ``apply_payload``.
-        """
+        """Apply a decoded log entry in a test, and return one result per operation."""
         ops, first = command.ops, command.ops[0] if command.ops else None
         early = self._begin(
             command.now_ms, command.epoch_ms, command.touched, command.min_version, first
@@ -370,11 +291,7 @@ class Machine:
     def _apply_range(
         self, commands: CommandBatch, index: int, stop: int, results: Results | None
     ) -> None:
-        """Apply ``commands[index:stop]`` and append their results to ``results``, unless it is
-        None.
-
-        The C table applies the operations that it supports, and Python applies the rest.
-        """
+        """Apply ``commands[index:stop]``, in C where possible, and append to ``results``."""
         cache = self.cache
         while index < stop:
             if self.postponed:
@@ -439,11 +356,7 @@ class Machine:
             table.time_ms = min(now_ms, MAX_TIME_MS)
 
     def _next_epoch(self, epoch_ms: int) -> int:
-        """Return the offset from the group clock to Unix time after a log entry with ``epoch_ms``.
-
-        The offset stays the same if the entry's value is invalid or within ``EPOCH_SLACK_MS`` of
-        it.
-        """
+        """Return ``Cache.epoch_ms`` after a log entry with ``epoch_ms``."""
         current = self.cache.epoch_ms
         changed = abs(epoch_ms - current) > EPOCH_SLACK_MS and 0 < epoch_ms <= MAX_TTL_MS
         return epoch_ms if changed else current
@@ -457,12 +370,7 @@ class Machine:
             self.participant.expire(self.cache.time_ms)
 
     def _execute_or_postpone(self, op: Any, needed: bool) -> Result:
-        """Apply one operation, unless the log entry has used up its CPU budget.
-
-        In that case, return ``POSTPONED``, so that the operation is resubmitted.
-
-        ``needed`` is False if the caller ignores the result.
-        """
+        """Apply ``op`` if the work budget allows. ``needed`` is False if the result is ignored."""
         cache = self.cache
         if self.postponed or (type(op) not in LIGHT and cache.meter.work >= MAX_APPLIED_WORK):
             self.postponed += 1
@@ -474,12 +382,10 @@ class Machine:
         return self._execute_and_evict(op, needed)
 
     def _charge_edit(self, op: Any) -> None:
-        """If ``op`` may have to copy a string to edit it, count the copy toward the log entry's CPU
-        budget.
+        """Charge the work of a copy that ``op`` may need to edit a string.
 
-        A partial overwrite, such as ``APPEND``, copies the string only if something else references
-        it, which differs between replicas. To stay deterministic, assume a copy for a key's first
-        overwrite in a log entry and for each overwrite that follows a read.
+        Whether a string is copied depends on its references, which differ between replicas. To stay
+        deterministic, assume a copy for a key's first edit in a log entry and after each read.
         """
         if type(op) is Idempotent:
             op = op.op
@@ -492,11 +398,7 @@ class Machine:
             self.cache.add_work(size)
 
     def _execute_and_evict(self, op: Any, needed: bool = True) -> Result:
-        """Apply one operation of a log entry, then evict keys if memory usage exceeds the budget.
-
-        Eviction may have become possible because the operation made a non-evictable entry
-        evictable. ``needed`` is False if the caller ignores the result.
-        """
+        """Apply ``op``, and then evict, because it may have made a pinned entry evictable."""
         if type(op) not in LIGHT and needs_evaluation(op):
             return Result(Status.INVALID)
         if not isinstance(op, TwoPhaseCommit) and self.participant.blocks(op):
@@ -511,11 +413,7 @@ class Machine:
         return result
 
     def _export(self, op: Export, needed: bool) -> Result:
-        """Apply an ``Export`` that is part of a log entry.
-
-        Every replica updates the eviction order for its key. The value is serialized only if
-        ``needed``, that is, if this node must return the result.
-        """
+        """Touch the key on every replica, but serialize the value only if ``needed``."""
         cache, table = self.cache, self.cache.table
         entry = table.get(op.key)
         cache.touch((op.key,))
@@ -525,7 +423,6 @@ class Machine:
         return result
 
     def _execute(self, op: Any) -> Result:
-        """Apply one operation."""
         spec = OPERATIONS.get(type(op))
         if spec is None:
             return self._execute_other(op)
@@ -579,9 +476,7 @@ class Machine:
         return result
 
     def _execute_other(self, op: Any) -> Result:
-        """Apply an operation that wraps other operations, such as ``Atomic``, or that does not act
-        on a single cache entry, such as ``Clear``.
-        """
+        """Apply an operation that is not in ``OPERATIONS``."""
         match op:
             case Effects():
                 return install(self.cache, self.sessions, op, large=self._after_stages)
@@ -664,15 +559,7 @@ class Machine:
         return Result(Status.OK)
 
     def read(self, key: bytes, now_ms: int = 0) -> Result:
-        """Serve a ``Get`` without a log entry.
-
-        Return ``EXPIRY_PENDING`` if the key's TTL has ended by ``now_ms``, but no applied log entry
-        has a timestamp that late, so the expiration is not committed yet.
-
-        Args:
-            now_ms: The current time on the clock by which the group's keys expire. The timestamp of
-                the last applied log entry is used if it is later.
-        """
+        """Serve a ``Get`` at ``now_ms`` on the group clock, or return ``EXPIRY_PENDING``."""
         cache = self.cache
         entry = cache.table.get(key)
         if entry is None:
@@ -687,21 +574,14 @@ class Machine:
     def query(
         self, ops: CommandBatch, now_ms: int, accesses: AccessRecorder | None = None
     ) -> tuple[Results, bool]:
-        """Serve a batch of reads without a log entry.
+        """Serve a batch of reads without a log entry, at ``now_ms`` on the group clock.
 
-        Once the batch has used up its CPU budget, ``MAX_READ_WORK``, the next ``Query`` or
-        ``Export`` and all later reads get the result ``POSTPONED``. The caller must resubmit them.
-        The reads of one command are never split.
-
-        Args:
-            now_ms: The current time on the clock by which the group's keys expire.
-            accesses: Records the keys that were found, for the eviction order.
+        Beyond ``MAX_READ_WORK``, the next ``Query`` or ``Export`` and all later reads are
+        ``POSTPONED``. The reads of one command are never split.
 
         Returns:
-            The results, and whether any key that was read expired between the timestamp of the last
-            applied log entry and ``now_ms``. Such a key is reported as ``NOT_FOUND``, but its
-            expiration is not yet replicated, so a log entry with the current time must commit
-            before the results are sent.
+            The results, and whether a key is reported as missing whose expiration is not committed.
+            If so, a log entry with the current time must commit before the results are sent.
         """
         self.read_meter = Meter()
         if self.long_replies.elements:
@@ -803,12 +683,9 @@ class Machine:
         return self.cache.random_key(op.draw) if type(op) is RandomKey else Result(Status.INVALID)
 
     def next_deadline_ms(self) -> int | None:
-        """Return the log entry timestamp at which the next cleanup is due, or None if there is
-        none.
+        """Return the group clock time, possibly past, at which the next cleanup is due, or None.
 
-        Cleanup runs only when a log entry is applied, so one must be appended at that time. It is
-        due when a key or idempotency session expires, or when a memory or session limit is
-        exceeded. The returned time may be in the past.
+        Cleanup runs only when a log entry is applied, so one must be appended at that time.
         """
         if self.sessions.is_over_limit():
             return self.time_ms
@@ -828,11 +705,7 @@ class Machine:
 
     @classmethod
     def restore(cls, data: bytes) -> Machine:
-        """Create a state machine from a complete snapshot.
-
-        Raises:
-            SnapshotError: ``data`` is not a valid snapshot.
-        """
+        """Create a state machine from a complete snapshot, or raise ``SnapshotError``."""
         restorer = SnapshotRestorer()
         restorer.add(data)
         return restorer.finish()
@@ -854,9 +727,7 @@ class SnapshotRestorer:
         self._reader = snapshot.SnapshotReader(valid_settings, table_type)
 
     def add(self, data: bytes) -> None:
-        """Decode the next chunk of the snapshot. The snapshot may be split into chunks at any
-        byte.
-        """
+        """Decode the next chunk, which may end at any byte."""
         self._reader.add(data)
 
     def finish(self) -> Machine:
@@ -865,11 +736,7 @@ class SnapshotRestorer:
 
 
 def merge_settings(old: Configure, new: Configure) -> Configure:
-    """Return the settings that result from applying the ``Configure`` operation ``new`` to ``old``.
-
-    A run-time override (``ConfigOverride``) of a setting stays in effect unless ``new`` changes the
-    configured value of that setting. The cluster ID is preserved.
-    """
+    """Apply ``new`` to ``old``. An override ends when its setting's configured value changes."""
     same_memory = old.configured_memory in (0, new.configured_memory)
     policy = old.configured_policy != "" and old.configured_policy == new.policy
     events = old.configured_events == new.events
@@ -885,11 +752,7 @@ def merge_settings(old: Configure, new: Configure) -> Configure:
 
 
 def apply_override(old: Configure, op: ConfigOverride) -> Configure:
-    """Return the settings that result from applying the run-time override ``op`` to ``old``.
-
-    If ``op`` restores a setting to its value in the cluster's configuration, the setting no longer
-    counts as overridden.
-    """
+    """Apply ``op`` to ``old``. Restoring a setting's configured value ends its override."""
     policy = op.policy or old.policy
     configured_policy = old.configured_policy or old.policy
     events = old.events if op.events is None else op.events

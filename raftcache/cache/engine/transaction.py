@@ -37,12 +37,7 @@ from raftcache.cache.types.meter import Meter
 from raftcache.cache.types.runs import paced
 
 MAX_EDITED_BYTES: Final = 64 * 1024 * 1024
-"""Maximum number of bytes that one transaction may copy in order to edit strings.
-
-The first partial overwrite of a string, such as ``APPEND``, counts as a copy of the whole string.
-So does each overwrite that follows a read. Once the limit is exceeded, the next overwrite aborts
-the transaction.
-"""
+"""Bytes that a transaction may copy to edit strings (``WorkEstimator.copied``)."""
 _PARTS_PER_CHECKPOINT: Final = 64
 _COPY_LIMIT_EXCEEDED: Final = Result(
     Status.LIMIT_EXCEEDED,
@@ -61,36 +56,21 @@ class Transaction:
         self.cache = cache
         self._version = cache.table.version
         self._changed: dict[bytes, Entry | Edit | None] = {}
-        """Pending changes in order of last modification: a new entry, an edit, or None for a
-        deletion.
-        """
+        """Pending changes in order of last modification. None is a deletion."""
         self._edited: dict[bytes, Entry] = {}
         """Entries with their pending ``Edit`` applied, materialized on demand."""
         self._read: dict[bytes, None] = {}
         self._missed: dict[bytes, None] = {}
-        """Missing keys that the transaction tried to delete.
-
-        On commit, their refresh leases (a client's right to recompute the value) are revoked.
-        """
+        """Missing keys that the transaction tried to delete."""
         self._ttl_changes: dict[bytes, int] = {}
-        """The resulting version of each key, if the transaction has changed only its expiration
-        time.
-
-        A key that still has this version on commit keeps its refresh lease.
-        """
+        """Versions from changes of only the TTL. A key committed at one keeps its refresh lease."""
         self._needs_memory = False
         self.events: list[Event] = []
         """Keyspace notifications for the changes, if the cache has notifications enabled."""
         self.cost = 0
-        """Total size in bytes of the entries that the transaction writes, which must fit in the
-        group's memory budget.
-        """
+        """Total bytes of the written entries, which must fit in the memory budget."""
         self.long_replies: ReplySink | None = None
-        """The encoder for the replies of read commands, which may postpone encoding a long reply.
-
-        This is None if the results are stored in the replicated state, because the replies must
-        then be encoded immediately.
-        """
+        """May defer the encoding of long replies. None if the results become replicated state."""
 
     def live(self, key: bytes) -> Entry | None:
         """Return the entry of ``key`` as the transaction sees it, or None if the key is missing."""
@@ -105,9 +85,7 @@ class Transaction:
         return self._edited[key]
 
     def length(self, key: bytes) -> int:
-        """Return the length of the key's value, including this transaction's changes, or 0 if the
-        key is missing.
-        """
+        """Return the length of the key's value as the transaction sees it, or 0 if missing."""
         if key not in self._changed:
             return self.cache.size(key)
         changed = self._changed[key]
@@ -124,9 +102,7 @@ class Transaction:
         return self._version + 1
 
     def record_miss(self, key: bytes) -> None:
-        """Record an attempt to delete a missing key, so that the commit ends the key's refresh
-        lease.
-        """
+        """Record the deletion of a missing key, so that the commit ends its refresh lease."""
         self._missed[key] = None
 
     def validate(self, watched: Sequence[tuple[bytes, int]]) -> bool:
@@ -139,21 +115,13 @@ class Transaction:
         return True
 
     def _missing_since(self, key: bytes) -> int:
-        """Return a version since which the missing ``key`` is known not to have existed.
-
-        The result is a value of the group's version counter. Comparing it with a watch token shows
-        whether the key may have been created and removed again while it was watched.
-        """
+        """Return a version since which the missing ``key`` is known not to have existed."""
         return self._version if key in self._changed else self.cache.table.missing_since(key)
 
     # -- evaluation
 
     def evaluate(self, op: Any) -> Result:
-        """Evaluate ``op`` as the next operation of the transaction and return its result.
-
-        All operations of the transaction count toward one limit on CPU cost, which the caller has
-        set on ``Cache.meter``.
-        """
+        """Evaluate the next operation, within the limits that the caller set on ``Cache.meter``."""
         try:
             return self.cache.meter.run(self._evaluate, op)
         except LimitError as error:
@@ -258,11 +226,7 @@ class Transaction:
         return Result(Status.OK, number=len(removed))
 
     def change(self, entries: dict[bytes, Entry | None]) -> bool:
-        """Buffer the changes of one operation under a new version.
-
-        ``entries`` maps each key to its new entry, or to None for a deletion. Return False, and
-        buffer nothing, if the transaction's new entries would exceed the memory budget.
-        """
+        """Buffer one operation's changes under a new version, or return False if too large."""
         if not self._account(sizes_of(entries)):
             return False
         for key, entry in entries.items():
@@ -272,22 +236,16 @@ class Transaction:
         return True
 
     def adopt(self, changed: dict[bytes, Entry | Edit | None], events: Sequence[Event]) -> bool:
-        """Use changes that the leader has already evaluated as the writes of this empty
-        transaction.
-
-        Return False, and buffer nothing, if the new entries would exceed the memory budget.
-        """
+        """Fill this empty transaction with evaluated changes, or return False if too large."""
         if not self._account(sizes_of(changed)):
             return False
         self._changed, self.events = changed, [*events]
         return True
 
     def _edit(self, key: bytes, edit: Edit) -> bool:
-        """Buffer a partial overwrite of a string. Return False if it would exceed the memory
-        budget.
+        """Buffer an edit, or return False if it exceeds the memory budget.
 
-        The string is copied only when a later operation needs the edited value, or when copying is
-        cheaper than tracking the accumulated edits.
+        The string is copied only when it is read, or when that is cheaper than tracking the edits.
         """
         if not self._account({key: edit.size}):
             return False
@@ -308,11 +266,7 @@ class Transaction:
         return True
 
     def _account(self, sizes: Mapping[bytes, int | None]) -> bool:
-        """Add the memory cost of one change to the transaction's total.
-
-        ``sizes`` maps each key to the size of its new value, or to None for a deletion. Return
-        False, and change nothing, if the transaction's new entries would exceed the memory budget.
-        """
+        """Add the cost of a change and advance the version, or return False if it does not fit."""
         cost, cache = self.cost, self.cache
         for key, size in sizes.items():
             before = self._changed.get(key)
@@ -326,10 +280,7 @@ class Transaction:
     # -- commit to the group's cache
 
     def commit(self) -> bool:
-        """Apply the buffered changes to the cache.
-
-        Return False, and apply nothing, if memory is full of non-evictable entries.
-        """
+        """Apply the changes, or return False if memory is full of pinned entries."""
         if not self.reserve():
             return False
         apply_changes(self.cache, self._changed)
@@ -337,12 +288,7 @@ class Transaction:
         return True
 
     def reserve(self) -> bool:
-        """Check that the buffered changes fit in memory, and reserve their key versions.
-
-        The versions are reserved by advancing the group's version counter. The changes can then be
-        applied immediately or, in two-phase commit, later. Return False if memory is full of
-        non-evictable entries.
-        """
+        """Reserve versions for the changes, or return False if memory is full of pinned entries."""
         cache = self.cache
         if cache.has_pinned and not cache.has_capacity(
             sizes_of(self._changed), renames=not self._needs_memory
@@ -358,14 +304,11 @@ class Transaction:
         return True
 
     def new_entries(self) -> Sequence[tuple[bytes, Entry | None]]:
-        """Return a (key, new entry) pair for each changed key. The entry is None for a deleted
-        key.
-        """
+        """Return each changed key with its new entry, or with None if it was deleted."""
         return [(key, self.live(key)) for key in self._changed]
 
 
 def limit_result(error: LimitError) -> Result:
-    """Convert ``error`` to a ``Result`` with the status ``LIMIT_EXCEEDED`` or ``TOO_LARGE``."""
     if isinstance(error, TooLargeError):
         return Result(Status.TOO_LARGE)
     return Result(Status.LIMIT_EXCEEDED, value=str(error).encode())
@@ -403,15 +346,9 @@ def evaluate(
     long_replies: LongReplies | None = None,
     reply_bytes: int = 0,
 ) -> Result:
-    """Evaluate an ``Atomic`` and return its result, without committing its changes.
+    """Evaluate an ``Atomic`` in a new ``transaction`` without committing it.
 
-    Args:
-        transaction: A new transaction, which receives the changes.
-        op: The operations.
-        long_replies: Collects large read replies, to be encoded later. None if the results are
-            stored in the replicated state and must therefore be encoded now.
-        reply_bytes: The part of ``op.max_reply_bytes`` that is reserved for the other replies of a
-            cross-group transaction.
+    ``long_replies`` and ``reply_bytes`` are passed to ``ReplyLimit``.
     """
     if not transaction.validate(op.watched):
         return Result(Status.PRECONDITION_FAILED)

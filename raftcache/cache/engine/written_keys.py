@@ -45,13 +45,10 @@ _CHANGE_NO_KEY: Final = frozenset(
 def written_keys(
     op: Any, prefixes: tuple[bytes, ...], staged: Sequence[Stage] = ()
 ) -> list[bytes | None]:
-    """Return the keys that ``op`` may change, limited to those that start with one of ``prefixes``.
+    """Return the keys with one of ``prefixes`` that ``op`` may change, given ``Cache.staged``.
 
     The result is ``[ALL_KEYS]`` for a ``Clear``, and for any unrecognized operation type. For a
     script, it has only the declared keys. Expiration and eviction are ignored.
-
-    Args:
-        staged: The stages that the group has stored (``Cache.staged``).
     """
     kind = type(op)
     if (spec := OPERATIONS.get(kind)) is not None:

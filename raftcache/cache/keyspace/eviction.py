@@ -21,33 +21,21 @@ from typing import Final, Protocol
 from raftcache.cache.types.hashing import hash_of
 
 LFU_MAX_COUNT: Final = 16
-"""Maximum amount by which a key's access count under ``lfu`` may exceed that of the last evicted
-key.
-
-The cap ensures that a formerly popular key is eventually evicted.
-"""
+"""Cap on an access count above the last evicted one, so that once-popular keys are evicted."""
 S3_MAX_COUNT: Final = 3
 """Maximum access count under ``s3fifo``."""
 _SLACK: Final = 256
-"""Extra room for outdated items in the expiration heap of the ``volatile-ttl`` policy.
-
-The heap is rebuilt when its size exceeds twice the number of tracked keys plus this number.
-"""
+"""The ``volatile-ttl`` heap is rebuilt above twice the number of keys plus this number."""
 
 Queue = OrderedDict[bytes, int]
-"""An eviction queue, which holds keys from oldest to newest.
-
-Each key maps to its access count under S3-FIFO, and to 0 under other policies.
-"""
+"""Keys from oldest to newest, each with its access count under S3-FIFO, or else 0."""
 
 
 class PolicyTable(Protocol):
     """The interface through which an eviction policy accesses the key table."""
 
     age: int
-    """The aging offset of the LFU policy: the lowest access count at the time of the last
-    eviction.
-    """
+    """LFU's aging offset: the lowest access count at the last eviction."""
     ghosts: Ghosts
     budget: int
 
@@ -61,17 +49,12 @@ class PolicyTable(Protocol):
         ...
 
     def deadline(self, key: bytes) -> int:
-        """Return the expiration time of ``key`` in milliseconds on the group's replicated monotonic
-        clock, or 0 if the key never expires.
-        """
+        """Return the expiration time in group clock milliseconds, or 0 for none."""
         ...
 
 
 BUDGET_PER_GHOST: Final = 1536
-"""Bytes of a group's memory budget per key hash allowed in the S3-FIFO ghost queue.
-
-A hash uses about 10% of this size, and does not count toward the budget.
-"""
+"""Bytes of the memory budget per ghost, which uses about 10% of this, outside the budget."""
 MIN_GHOSTS: Final = 1024
 
 
@@ -82,11 +65,7 @@ class Ghosts:
         self.hashes = OrderedDict[int, None].fromkeys(hashes)
 
     def add(self, key_hash: int, entries: int, budget: int) -> None:
-        """Add a key hash, and drop the oldest ones so that at most ``entries`` remain.
-
-        Beyond ``MIN_GHOSTS`` hashes, the queue is also limited to one hash per ``BUDGET_PER_GHOST``
-        bytes of the group's memory ``budget``.
-        """
+        """Add a hash, and drop the oldest beyond the limits that ``entries`` and ``budget`` set."""
         limit = min(entries, max(MIN_GHOSTS, budget // BUDGET_PER_GHOST))
         while len(self.hashes) >= limit:
             self.hashes.popitem(last=False)
@@ -97,11 +76,7 @@ class Ghosts:
         return self.hashes.pop(key_hash, self) is None
 
     def drop(self, limit: int) -> bool:
-        """Free some of the stored key hashes, and return whether any remain.
-
-        This frees a discarded queue incrementally. One call takes about as long as freeing
-        ``limit`` cache entries.
-        """
+        """Free hashes for as long as ``limit`` entries would take. Return whether any remain."""
         for _ in range(min(limit // 8 + 1, len(self.hashes))):
             self.hashes.popitem()
         return len(self.hashes) > 0
@@ -111,9 +86,7 @@ class Lru:
     """The least recently used policy, and the base class of the other policies."""
 
     uses_recency = True
-    """Whether reads affect the eviction order. If so, they must be recorded in the Raft log so that
-    all replicas evict the same keys.
-    """
+    """Whether reads affect the eviction order, so that touches must be logged."""
     marked = False
     """Whether the policy keeps an access count per key, which snapshots must then include."""
 
@@ -138,53 +111,32 @@ class Lru:
         """Record that the entry of ``key`` grew by ``delta`` bytes."""
 
     def victim(self, spared: Collection[bytes]) -> bytes:
-        """Return the next key to evict.
-
-        Args:
-            spared: Keys that are being written and must not be chosen. At least one other key must
-                exist.
-        """
+        """Return the next key to evict that is not in ``spared``. One must exist."""
         queue = self.queues[0]
         while (key := next(iter(queue))) in spared:
             queue.move_to_end(key)
         return key
 
     def split(self) -> int:
-        """Return the policy's extra state for a snapshot, which is a single number.
-
-        For ``s3fifo``, it is the length of the small queue. For ``lfu``, it is the lowest access
-        count at the time of the last eviction. Other policies need only the key order and return 0.
-        """
+        """Return a snapshot's extra state: S3-FIFO's small queue length, or LFU's aging offset."""
         return 0
 
     def order(self) -> list[tuple[bytes, int]]:
-        """Return the keys in eviction order, each with its access count (0 if the policy has
-        none).
-        """
+        """Return the keys in eviction order, each with its mark."""
         return [item for queue in self.queues for item in queue.items()]
 
     def restore(self, key: bytes, queue: int, mark: int) -> None:
-        """Append a key from a snapshot to the eviction order.
-
-        Args:
-            queue: 1 for the main queue of S3-FIFO, otherwise 0.
-            mark: The key's access count, or 0 if the policy has none.
-
-        Raises:
-            ValueError: ``queue`` or ``mark`` is invalid for this policy.
-        """
+        """Append a key from a snapshot, as ``Table.add`` describes."""
         if queue or mark:
             raise ValueError("snapshot has a queue or access count that the policy does not use")
         self.add(key)
 
 
 class Lfu(Lru):
-    """The least frequently used policy with aging. Ties are broken by least recent use.
+    """The least frequently used policy, with one LRU queue per access count.
 
-    There is one queue per access count. A new key starts with the count of the last evicted key
-    plus 1, as in LFU with dynamic aging (Arlitt et al., "Evaluating content management techniques
-    for web proxy caches", 1999). No count exceeds that of the last evicted key by more than
-    ``LFU_MAX_COUNT``, so a formerly popular key is eventually evicted.
+    A new key starts with the count of the last evicted key plus 1, as in LFU with dynamic aging
+    (Arlitt et al., "Evaluating content management techniques for web proxy caches", 1999).
     """
 
     marked = True
@@ -260,7 +212,6 @@ class S3Fifo(Lru):
         self.queues = [Queue(), Queue()]
 
     def queue_of(self, key: bytes) -> Queue:
-        """Return the queue that contains ``key``."""
         return self.queues[key not in self.queues[0]]
 
     def add(self, key: bytes) -> None:
@@ -324,11 +275,7 @@ class S3Fifo(Lru):
 
 
 class Random(Lru):
-    """The random eviction policy.
-
-    All replicas must evict the same key, so the choice is deterministic: the hash of the last key
-    in ``keys`` is used as a random index into ``keys``.
-    """
+    """Random eviction. So that all replicas agree, the last key's hash is the random number."""
 
     uses_recency = False
 
@@ -369,10 +316,7 @@ class SoonestToExpire(Lru):
         super().__init__(table)
         self.table = table
         self._deadlines: list[tuple[int, bytes]] = []
-        """A min-heap of (expiration time, key) pairs for all tracked keys.
-
-        It also holds outdated pairs for keys that were removed or got a new expiration time.
-        """
+        """A min-heap of (expiration time, key), including outdated pairs."""
 
     def add(self, key: bytes) -> None:
         super().add(key)
@@ -407,10 +351,7 @@ class EvictionScope(enum.Enum):
     """Entries with a TTL."""
     NOTHING = enum.auto()
     CACHE = enum.auto()
-    """All entries except those that belong to job queues, locks and user sessions.
-
-    These are recognized by key name or type (see the ``protection`` module).
-    """
+    """All entries except those of job queues, locks and user sessions (see ``protection``)."""
 
 
 POLICIES: Final[dict[str, type[Lru]]] = {
@@ -428,7 +369,5 @@ RULES: Final[dict[str, tuple[str, EvictionScope]]] = {
     "volatile-ttl": ("ttl", EvictionScope.VOLATILE),
     "noeviction": ("random", EvictionScope.NOTHING),
 }
-"""The valid values of the ``policy`` setting, each with its eviction algorithm and the kinds of
-entries that it may evict.
-"""
+"""The algorithm and the scope for each value of the ``policy`` setting."""
 DEFAULT_POLICY: Final = "cache-lru"

@@ -24,10 +24,7 @@ MAX_PATTERN_BYTES: Final = 512
 MAX_PREFIX_BYTES: Final = (MAX_PATTERN_BYTES - 1) // 2
 """Maximum length of a prefix for ``prefix_pattern``, which may escape every byte and adds ``*``."""
 MAX_PATTERNS: Final = 64
-"""Number of compiled patterns to cache.
-
-The cache helps because a client sends the same pattern with every ``SCAN`` call of an iteration.
-"""
+"""Number of compiled patterns to cache, because every call of a ``SCAN`` repeats its pattern."""
 
 _ALL: Final = frozenset(range(256))
 _SPECIAL: Final = re.compile(rb"[*?[\\]")
@@ -49,10 +46,7 @@ def prefix_pattern(prefix: bytes) -> bytes:
 
 
 def ends_with_star(pattern: bytes) -> bool:
-    """Return whether ``pattern`` ends with a wildcard ``*``, as opposed to a literal one.
-
-    If such a pattern matches a string, it also matches every extension of that string.
-    """
+    """Return whether ``pattern`` ends with a wildcard ``*``, as opposed to a literal one."""
     segments = _segments(pattern)
     return len(segments) > 1 and not segments[-1]
 
@@ -120,15 +114,9 @@ class _Wildcard:
                 byte_masks[byte] |= bits
         classes = {mask: index for index, mask in enumerate(dict.fromkeys(byte_masks))}
         self._classes = bytes(map(classes.__getitem__, byte_masks))
-        """Lookup table from a byte value to the index of its bit mask in ``_masks``. Byte values
-        with identical masks share an index.
-        """
+        """The index in ``_masks`` for each byte value."""
         self._masks = tuple(classes)
-        """Bit masks for the shift-and search. Bit n of a byte's mask is set if the byte matches
-        position n of this pattern segment.
-
-        ``_classes`` gives the index of the mask for each byte value.
-        """
+        """Bit n of a byte's mask is set if the byte matches position n of the segment."""
         self.size = sum(map(getsizeof, (self, self._classes, self._masks, *self._masks)))
 
     def find(self, text: bytes, start: int, end: int) -> int:
@@ -193,10 +181,7 @@ glob: Final = cached(LRUCache[bytes, Glob](MAX_PATTERNS))(Glob)
 
 
 def _segments(pattern: bytes) -> list[list[frozenset[int]]]:
-    """Split a pattern at its stars into segments.
-
-    Each segment is a list that holds, for each position, the set of bytes that match there.
-    """
+    """Split a pattern at its stars into lists of the bytes that match at each position."""
     parts: list[list[frozenset[int]]] = [[]]
     offset = 0
     while offset < len(pattern):

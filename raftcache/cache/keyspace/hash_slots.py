@@ -18,11 +18,7 @@ _BRACE: Final = ord("{")  # searching for an int is 5 times faster than for byte
 
 
 def hash_tag(key: bytes) -> bytes:
-    """Return the part of ``key`` that is hashed.
-
-    This is the text between the first ``{`` and the next ``}``, or the whole key if that text is
-    missing or empty.
-    """
+    """Return the text between the first ``{`` and the next ``}``, or ``key`` if there is none."""
     start = key.find(b"{")
     if start < 0:
         return key
@@ -31,10 +27,7 @@ def hash_tag(key: bytes) -> bytes:
 
 
 def slot_of(key: bytes) -> int:
-    """Return the slot of ``key`` (0 to 16383): the CRC16 (XMODEM) of its hash tag.
-
-    The database prefix is ignored.
-    """
+    """Return the CRC16 (XMODEM) of the hash tag modulo 16384, ignoring the database prefix."""
     if key[:1] == b"\0":
         key = name_of(key)
     return crc_hqx(hash_tag(key) if _BRACE in key else key, 0) & _SLOT_MASK
@@ -54,11 +47,7 @@ class ColocationRules:
         self._match = re.compile(any_of, re.DOTALL).match
 
     def slot_of(self, key: bytes) -> int:
-        """Return the hash slot of ``key``, taking ``colocate_prefixes`` into account.
-
-        If the key matches a pattern and has no hash tag, only the matching prefix is hashed. Redis
-        Cluster clients do not apply these patterns and compute the standard slot instead.
-        """
+        """Return the slot of ``key``, which may differ from that of a Redis Cluster client."""
         name = name_of(key)
         found = self._match(name)
         if found is None or len(hash_tag(name)) < len(name):

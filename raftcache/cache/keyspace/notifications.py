@@ -39,11 +39,7 @@ _CLASSES: Final = {
     for name in names.split()
 }
 _BY_INITIAL: Final = {"l": "l", "r": "l", "s": "s", "h": "h", "z": "z", "g": "z", "x": "t"}
-"""Maps the first letter of an event name to the flag of its notification class.
-
-This applies to events that are not in ``_CLASSES``. For example, ``rpush`` is a list event (``l``),
-and ``geosearchstore`` is a sorted set event (``z``).
-"""
+"""The class flag of each event outside ``_CLASSES``, by the first letter of its name."""
 
 
 def is_event_enabled(event: str, flags: str) -> bool:
@@ -53,23 +49,14 @@ def is_event_enabled(event: str, flags: str) -> bool:
 
 
 def notifications_enabled(flags: str) -> bool:
-    """Return whether ``flags`` contains ``K`` or ``E``, without which no keyspace notifications are
-    published.
-    """
+    """Return whether ``flags`` selects a channel, without which nothing is published."""
     return "K" in flags or "E" in flags
 
 
 def operation_events(
     op: Any, command_events: Sequence[Event], existed: bool, removed: bool, written: bool
 ) -> list[Event]:
-    """Return the keyspace notifications for a single-key operation.
-
-    Args:
-        command_events: The notifications that the Redis command's handler recorded, if any.
-        existed: Whether the key existed before the operation.
-        removed: Whether the operation deleted the key.
-        written: Whether the operation stored or edited the key's entry.
-    """
+    """Return the events of a single-key operation, including those that its handler recorded."""
     names = []
     if written and type(op) in _OF_OPERATION:
         names.append(_OF_OPERATION[type(op)])
@@ -84,12 +71,7 @@ def operation_events(
 def with_implicit_events(
     events: list[Event], new: Sequence[bytes], removed: Sequence[bytes]
 ) -> list[Event]:
-    """Return a command's ``events`` with the implicit ``new`` and ``del`` events inserted.
-
-    Args:
-        new: The keys that the command created. Each gets a ``new`` event before its first event.
-        removed: The keys that the command deleted. Each gets a ``del`` event after its last event.
-    """
+    """Insert ``new`` before a created key's events, and ``del`` after a removed key's events."""
     last = {key: index for index, (_, key) in enumerate(events)}
     pending_new, deleted = dict.fromkeys(new), dict.fromkeys(removed)
     result: list[Event] = []

@@ -62,25 +62,14 @@ BUILT_IN_NAMES: Final = (
     *(b"stat:failed", b"stat:processed"),
     *(b"lock", b"session"),
 )
-"""Names of keys that the ``cache-*`` policies protect from eviction.
-
-These must match the whole key name, because as prefixes they would also match unrelated keys.
-"""
+"""Whole key names, which as prefixes would also match unrelated keys."""
 
 ByFirstByte = tuple[tuple[bytes, ...], ...]
-"""A table of prefixes or key names, grouped by their first byte.
-
-Item n holds the strings that can match a key name whose first byte is n. An empty key name is
-looked up at index 0.
-"""
+"""Item n holds the strings that can match a name whose first byte is n (0 for an empty name)."""
 
 
 class ProtectedKeys:
-    """The key prefixes and complete key names that are protected from eviction, in every database.
-
-    Every write must check its key against them, so both lists are indexed by first byte.
-    ``native/engine/apply.h`` reads the same indexes.
-    """
+    """Protected prefixes and names in every database. ``native/engine/apply.h`` reads them too."""
 
     def __init__(self, prefixes: Sequence[bytes], names: Sequence[bytes]) -> None:
         self.prefixes = _by_first_byte(prefixes)
@@ -98,12 +87,6 @@ def _by_first_byte(strings: Sequence[bytes]) -> ByFirstByte:
 
 @lru_cache(maxsize=16)
 def protected_keys(prefixes: tuple[bytes, ...], *, built_in: bool) -> ProtectedKeys:
-    """Return the set of keys that are protected from eviction.
-
-    Args:
-        prefixes: The configured prefixes of protected keys.
-        built_in: Whether to include ``BUILT_IN_PREFIXES`` and ``BUILT_IN_NAMES``.
-    """
     if built_in:
         return ProtectedKeys((*prefixes, *BUILT_IN_PREFIXES), BUILT_IN_NAMES)
     return ProtectedKeys(prefixes, ())

@@ -25,21 +25,16 @@ from raftcache.cache.ops import MAX_TTL_MS, Result, Status, TakeRefreshLease
 from raftcache.cache.types.hashing import hash_of
 
 MAX_LEASES: Final = 16_384
-"""Maximum number of refresh leases per group, at 350 to 600 bytes each.
-
-The oldest is dropped first.
-"""
+"""Limit per group, at 350 to 600 bytes each. The oldest lease is dropped first."""
 LEASE_WORK: Final = 64
-"""Cost of comparing one lease with a prefix, expressed in bytes copied (``Meter.work``)."""
+"""Work to compare one lease with a prefix."""
 
 
 class RefreshLease(NamedTuple):
     """One client's exclusive claim to recompute a value."""
 
     until_ms: int
-    """Time at which the lease expires, in state machine time (the timestamp of the last applied log
-    entry).
-    """
+    """Expiration time on the group clock."""
     token: int
     """The lease's unique token, taken from the group's version counter."""
     key_prefix: bytes
@@ -47,22 +42,16 @@ class RefreshLease(NamedTuple):
 
 
 class RefreshLeases:
-    """The refresh leases of a group, each of which lets one client recompute a key's value.
+    """The refresh leases of a group by key hash, oldest first.
 
-    They are indexed by key hash, oldest first. Keys with the same hash share a lease, which can
-    delay a recomputation but never lets a lease outlive an invalidation.
+    A collision can delay a recomputation, but never lets a lease outlive an invalidation.
     """
 
     def __init__(self) -> None:
         self.table: dict[int, RefreshLease] = {}
 
     def acquire(self, table: AnyTable, op: TakeRefreshLease) -> Result:
-        """Try to grant a client the exclusive lease to recompute a key's value.
-
-        Return ``CREATED`` on success, with the lease's token as ``number``. Return
-        ``PRECONDITION_FAILED`` if another client holds the lease or the key has changed since the
-        client read it.
-        """
+        """Grant a lease, unless another client holds it or the key has changed since the read."""
         if not 0 < op.ttl_ms <= MAX_TTL_MS:
             return Result(Status.INVALID)
         entry = table.get(op.key)
@@ -81,9 +70,7 @@ class RefreshLeases:
         return Result(Status.CREATED, number=table.version)
 
     def token(self, key: bytes, now_ms: int) -> int | None:
-        """Return the token of the lease on ``key``, or None if no lease is in force at
-        ``now_ms``.
-        """
+        """Return the token of the unexpired lease on ``key``, if any."""
         lease = self.table.get(hash_of(key))
         return lease.token if lease is not None and now_ms < lease.until_ms else None
 
@@ -99,9 +86,7 @@ class RefreshLeases:
                 del self.table[key_hash]
 
     def expire(self, now_ms: int, limit: int) -> None:
-        """Drop up to ``limit`` expired leases, oldest first, stopping at the first that is still
-        valid.
-        """
+        """Drop up to ``limit`` expired leases, oldest first, stopping at a valid one."""
         table = self.table
         expired = takewhile(lambda key_hash: table[key_hash].until_ms <= now_ms, table)
         for key_hash in [*islice(expired, limit)]:

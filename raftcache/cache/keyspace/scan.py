@@ -34,10 +34,7 @@ _POSITION_BYTES: Final = 7
 _ENTRY_BYTES: Final = 56
 """Memory overhead per key in the ``SCAN`` index, in bytes, excluding the key itself."""
 _SLACK: Final = 1024
-"""Extra room for deleted keys in the ``SCAN`` index.
-
-The index is rebuilt when its size exceeds twice the number of existing keys plus this number.
-"""
+"""The index is rebuilt above twice the number of existing keys plus this number."""
 
 
 def scan_position(key: bytes) -> int:
@@ -64,33 +61,21 @@ class KeyIndex:
     def __init__(self, table: AnyTable) -> None:
         self._table = table
         self._buckets: list[list[bytes]] = [[] for _ in range(1 << _BUCKET_BITS)]
-        """The indexed keys, each prefixed with its hash (``scan_position``) in ``_POSITION_BYTES``
-        bytes.
-
-        (Hash, key) tuples would use 3 times the memory and be traversed by the garbage collector.
-        """
+        """Keys prefixed with their ``scan_position``. Tuples would use 3 times the memory."""
         self._sorted = [False] * len(self._buckets)
         self._old = table.freeze()
-        """The keys that existed when the index was created and have not been indexed yet.
-
-        Keys that are created later wait in ``_new``.
-        """
+        """The unindexed keys that predate the index. Later keys wait in ``_new``."""
         self._new = table.created = []
         self._size = len(table)
         self.memory = 0
         """Approximate memory used by the indexed keys, in bytes."""
 
     def close(self) -> None:
-        """Detach the index from the table, which stops recording newly created keys for it. The
-        index must not be used afterward.
-        """
+        """Stop the table from recording new keys. The index must not be used afterward."""
         self._table.created = None
 
     def drop(self, limit: int) -> bool:
-        """Remove about ``limit`` keys from the closed index, and return whether any remain.
-
-        This lets the caller free a large index incrementally.
-        """
+        """Free about ``limit`` keys of the closed index, and return whether any remain."""
         del self._new[-limit:]
         while self._buckets and limit > 0:
             limit -= len(self._buckets.pop()) + 1
@@ -100,15 +85,12 @@ class KeyIndex:
     def is_stale(self) -> bool:
         """Whether the index holds so many deleted keys that it should be rebuilt.
 
-        Newly created keys that still wait to be indexed count toward its size. Otherwise, they
-        would accumulate without limit if the client abandons the scan.
+        Unindexed keys count toward its size, because they accumulate if a scan is abandoned.
         """
         return self._size + len(self._new) > 2 * len(self._table) + _SLACK
 
     def steps(self) -> Iterator[None]:
-        """Add all keys that are not indexed yet, yielding after at most ``SLICE_KEYS`` keys so that
-        the event loop can run.
-        """
+        """Index the remaining keys, yielding after at most ``SLICE_KEYS``."""
         average_bytes = 1 + self._table.used // max(1, len(self._table))
         step = min(SLICE_KEYS, 1 + SLICE_BYTES // average_bytes)
         while keys := self._old.keys(step):
@@ -131,14 +113,7 @@ class KeyIndex:
             self._sorted[number] = False
 
     def page(self, start: int, count: int) -> tuple[list[bytes], int]:
-        """Scan about ``count`` indexed keys, beginning at the cursor ``start``.
-
-        The page ends early if its keys reach ``SLICE_BYTES``.
-
-        Returns:
-            The scanned keys that still exist, and the next cursor. The cursor is 0 if the scan is
-            complete.
-        """
+        """Return about ``count`` keys from the cursor ``start``, and the next cursor or 0."""
         found, size = list[bytes](), 0
         examined, last, first = 0, b"", max(0, start).to_bytes(_POSITION_BYTES, "big")
         for number in range(max(0, start - 1) >> _SHIFT, len(self._buckets)):
@@ -164,12 +139,7 @@ def matcher(
     database: int = 0,
     slot_of: Callable[[bytes], int] = hash_slots.slot_of,
 ) -> Callable[[bytes], bool]:
-    """Return a predicate that tests a stored key against ``database``, ``slot`` and the glob
-    ``pattern``.
-
-    The pattern is matched against the name without the database prefix. A pattern of None and a
-    negative slot match every key.
-    """
+    """Return a filter for stored keys. A pattern of None and a negative slot match every key."""
 
     def in_scope(key: bytes) -> bool:
         return database_of(key) == database and (slot < 0 or slot_of(key) == slot)

@@ -24,30 +24,17 @@ from raftcache.native import ENABLED, core
 
 MAX_KEY_BYTES: Final = 65_535
 REMOVAL_BUCKETS: Final = 4096
-"""Number of hash buckets in ``Table.removals``.
-
-Each bucket records the highest version of any removed key that hashes to it, which bounds how
-recently a missing key can have existed.
-"""
 _SLACK: Final = 256
-"""Extra room for outdated items in the heap of expiration times.
-
-The heap is rebuilt when its size exceeds twice the number of entries with a TTL plus this number.
-"""
+"""The expiration heap is rebuilt above twice the number of entries with a TTL plus this number."""
 
 RANDOM_PROBES: Final = 4096
-"""Maximum number of entries that ``random_key`` examines in search of an unexpired key.
-
-The search is bounded because millions of expired entries may still be in memory.
-"""
+"""Bounds ``random_key``, because millions of expired entries may still be in memory."""
 OLDER: Final = 2
 UNCLASSIFIED: Final = 3
-"""Values of the ``queue`` argument of ``Table.add`` for entries that predate a change of the
-eviction policy.
+"""Values of ``queue`` in ``Table.add`` for entries that predate a policy change.
 
-For ``UNCLASSIFIED`` entries, it has not been determined yet whether the new policy may evict them.
-``OLDER`` entries are evictable and have not been accessed since the change, so they are evicted
-first. The policy's own queues are 0 and 1.
+*Unclassified* entries have not been checked against the new policy. *Older* entries are evictable
+and have not been accessed since the change, so they are evicted first.
 """
 
 Columns = tuple[
@@ -60,11 +47,7 @@ Columns = tuple[
     list[tuple[int, int]],
     list[tuple[int, int]],
 ]
-"""Entries in snapshot layout, as parallel lists: keys, values, versions, expiration times
-(``Entry.deadline``), access counts, flags, Unix expiration times and fencing tokens. The access
-counts are empty if the eviction policy has none. The last three columns are sparse lists of (index,
-nonzero value) pairs.
-"""
+"""Entries as parallel lists, in the layout that ``engine.snapshot`` describes."""
 
 
 class Entry(NamedTuple):
@@ -73,31 +56,20 @@ class Entry(NamedTuple):
     value: Value
     version: int
     deadline: int = 0
-    """Time in milliseconds at which the entry expires, or 0 for never.
-
-    It is compared with the timestamp of the last applied log entry, and is not a Unix time.
-    """
+    """The expiration time in group clock milliseconds, or 0 for none."""
     flags: int = 0
     date: int = 0
-    """The expiration as a Unix time in milliseconds if the client set it that way, otherwise 0. It
-    is stored so that it can be reported and compared exactly.
-    """
+    """The exact expiration in Unix milliseconds if the client set it that way, otherwise 0."""
     token: int = 0
     """The fencing token if it differs from ``version``, otherwise 0 (see ``cache.ops``)."""
 
 
 Chunks = tuple[tuple[int, bytes], ...]
-"""A sequence of (offset, bytes) writes to a value, applied in order. If an offset is past the end
-of the value, the gap is filled with zeros.
-"""
+"""(Offset, bytes) writes to a value, applied in order. Gaps are filled with zeros."""
 
 
 class Edit(NamedTuple):
-    """A partial overwrite of a value.
-
-    ``size`` is the resulting length and ``version`` is the new version and fencing token. Other
-    metadata is unchanged.
-    """
+    """A partial overwrite, with the resulting length and the new version and fencing token."""
 
     chunks: Chunks
     size: int
@@ -105,7 +77,7 @@ class Edit(NamedTuple):
 
 
 new_entry: Final[Callable[[tuple[Any, ...]], Entry]] = partial(tuple.__new__, Entry)
-"""A faster constructor for ``Entry`` that takes a tuple of all fields. It is twice as fast."""
+"""Builds an ``Entry`` from a tuple of all fields, twice as fast as the constructor."""
 
 
 def size_of(new: Entry | Edit) -> int:
@@ -114,27 +86,19 @@ def size_of(new: Entry | Edit) -> int:
 
 
 def _packed(entry: Entry) -> Entry:
-    """Return the entry as the table stores it, with a ``Packed`` in place of a collection.
+    """Return the entry with a ``Packed`` in place of a collection.
 
-    The collection then has pure Python containers, so a replica that uses the Python table runs no
-    C code. Comparing its state with that of other replicas is an independent check of the C
-    extension.
+    Its containers are pure Python, so this table is an independent check of the C extension.
     """
     return entry if type(entry[0]) is bytes else new_entry((Packed.of(entry[0]), *entry[1:]))
 
 
 def _unpacked(entry: Entry) -> Entry:
-    """Return a stored entry with its ``Packed`` value converted back to a collection."""
     return entry if type(entry[0]) is bytes else new_entry((entry[0].unpack(), *entry[1:]))
 
 
 def overwrite(entries: dict[bytes, Entry], key: bytes, chunks: Chunks, version: int) -> None:
-    """Write the (offset, bytes) pairs in ``chunks`` into the string value of ``entries[key]``.
-
-    The value is modified in place, in time proportional to the bytes written. It is copied only if
-    something else, such as a reply or a snapshot, references it. The entry gets the new
-    ``version``.
-    """
+    """Write ``chunks`` into ``entries[key]``, in place unless the value has other references."""
     value, _, deadline, flags, date, _ = entries[key]
     entries[key] = _NOTHING
     size, stream = len(value), BytesIO(value)
@@ -153,11 +117,7 @@ _NOTHING: Final = Entry(b"", 0)
 
 
 class Frozen:
-    """A point-in-time view of a table, for a snapshot.
-
-    Entries are read sequentially, with separate cursors for evictable and non-evictable (pinned)
-    entries.
-    """
+    """A point-in-time view of a table, with separate cursors for evictable and pinned entries."""
 
     def __init__(self, table: Table) -> None:
         evictable, pinned = table.unclassified_keys
@@ -169,14 +129,13 @@ class Frozen:
             len(pinned),
             len(table.older),
         )
-        """Numbers of entries that predate the last eviction policy change.
+        """Numbers of entries that predate the last policy change.
 
-        The first ``unclassified`` evictable entries have not been checked against the new policy.
-        The next ``older`` evictable entries were checked, but have not been accessed since. The
-        first ``unclassified_pinned`` non-evictable entries have not been checked either.
+        The evictable and the pinned entries each start with their unclassified ones. Among the
+        evictable entries, the ``older`` ones come next.
         """
         self.entries, self.pinned = len(order), len(pinned) + len(table.pinned_keys)
-        """Numbers of evictable entries (``entries``) and of non-evictable entries (``pinned``)."""
+        """``entries`` counts only the evictable entries."""
         self._marked = table.order.marked
         self._rows = (
             iter([(key, table.entries[key], mark) for key, mark in order]),
@@ -184,16 +143,11 @@ class Frozen:
         )
 
     def keys(self, limit: int) -> list[bytes]:
-        """Return the next keys, at most ``limit``. Evictable keys come before non-evictable
-        ones.
-        """
+        """Return up to ``limit`` more keys, evictable ones first."""
         return [key for key, _, _ in islice(chain(*self._rows), limit)]
 
     def read(self, pinned: bool, entries: int, size: int) -> Columns:
-        """Return the next evictable entries or, if ``pinned`` is set, the next non-evictable ones.
-
-        Reading stops after ``entries`` entries, or once their keys and values total ``size`` bytes.
-        """
+        """Return more entries, stopping once they number ``entries`` or total ``size`` bytes."""
         columns: Columns = ([], [], [], [], [], [], [], [])
         keys, values, versions, deadlines, marks, flags, dates, tokens = columns
         for index, (key, entry, mark) in enumerate(islice(self._rows[pinned], entries)):
@@ -216,17 +170,12 @@ class Frozen:
 
 
 class Table:
-    """The cache entries of a group.
+    """The cache entries of a group. ``policy`` is a key of ``eviction.ORDERS``.
 
-    ``policy`` names the eviction algorithm, and is a key of ``eviction.ORDERS``. Keys are at most
-    ``MAX_KEY_BYTES`` long.
-
-    Changes to the eviction policy, or to the set of keys that are exempt from eviction, are applied
-    lazily. Each existing entry is *unclassified* until it is checked against the new settings,
-    either on its next access or by ``classify``.
-
-    ``classify`` moves evictable entries to the ``older`` queue, in the old policy's order. These
-    entries are evicted before any that the new policy tracks.
+    Changes to the policy or to the protected keys are applied lazily. Each existing entry is
+    *unclassified* until it is checked against the new settings, on its next access or by
+    ``classify``. The latter moves evictable entries to the ``older`` queue, in the old policy's
+    order. They are evicted before any that the new policy tracks.
     """
 
     def __init__(self, policy: str, ghosts: Ghosts) -> None:
@@ -237,18 +186,9 @@ class Table:
         """Keys of non-evictable (pinned) entries, in insertion order."""
         self.older = Queue()
         self.unclassified_keys = Queue(), Queue()
-        """Keys that have yet to be classified as evictable or non-evictable after a change of
-        eviction policy.
-
-        The first queue holds the keys that were evictable before the change, and the second holds
-        the rest.
-        """
+        """The keys that were evictable before the policy change, and those that were pinned."""
         self.has_pinned = False
-        """Whether the current eviction settings can exempt entries from eviction.
-
-        If so, an entry is not evicted after a policy change until it has been checked against the
-        new policy, because it might be exempt.
-        """
+        """Whether the settings can pin entries. If so, unclassified entries are not evicted."""
         self.time_ms = 0
         """The timestamp of the last applied log entry, in milliseconds."""
         self.version = 0
@@ -258,26 +198,13 @@ class Table:
         self.budget = 0
         """Maximum memory for all entries, or 0 for no limit."""
         self.used = self.pinned_bytes = 0
-        """Bytes used by all entries (``used``), and by the non-evictable ones
-        (``pinned_bytes``).
-        """
+        """Bytes used by all entries, and by the pinned ones."""
         self.unclassified_bytes = 0
-        """Memory used by entries that have yet to be classified as evictable or non-evictable after
-        an eviction policy change.
-        """
         self.age = 0
-        """The aging offset of the LFU policy: the lowest access count at the time of the last
-        eviction.
-
-        New keys start with a count of ``age + 1``, so formerly popular keys are eventually evicted.
-        """
+        """LFU's aging offset: the lowest access count at the last eviction."""
         self.evictions = self.evictions_early = self.expirations = 0
-        """Numbers of evicted and of expired entries.
-
-        ``evictions_early`` counts only the entries that were evicted before their TTL elapsed.
-        """
+        """``evictions_early`` counts the entries that were evicted before their TTL elapsed."""
         self.hits = self.misses = 0
-        """Numbers of reads that found and did not find an entry."""
         self.removals: dict[int, int] = {}
         """Highest version of any removed entry, by key hash bucket (see ``missing_since``)."""
         self.cleared = 0
@@ -289,28 +216,19 @@ class Table:
         """Total number of entries ever created."""
         self._access_generations: dict[bytes, int] = {}
         self.created: list[bytes] | None = None
-        """Keys of newly created entries, collected for the ``SCAN`` index. None if no such index is
-        attached to the table.
-        """
+        """If not None, collects the keys of new entries for the ``SCAN`` index."""
         self.evicted: list[bytes] | None = None
         """If not None, collects the keys of evicted entries."""
         self.changed: list[bytes] | None = None
-        """Keys of the entries that have been written or removed. None if they are not being
-        collected.
+        """If not None, collects the keys that are written or removed.
 
-        The C table resets this attribute to None if it runs out of memory while appending to this
-        list or to ``events``.
+        The C table resets it to None if appending to it or to ``events`` runs out of memory.
         """
         self.events: list[tuple[str, bytes]] | None = None
-        """If not None, collects keyspace notifications as (event, key) pairs. The table adds
-        ``expired`` and ``evicted`` events, and the state machine adds all others.
-        """
+        """If not None, collects notifications. The table adds only ``expired`` and ``evicted``."""
         self.order = ORDERS[policy](self)
         self._deadlines: list[tuple[int, bytes]] = []
-        """A min-heap of (expiration time, key) pairs for all entries with a TTL.
-
-        It also holds outdated pairs for keys that were removed or got a new expiration time.
-        """
+        """A min-heap of (expiration time, key), including outdated pairs."""
 
     def __len__(self) -> int:
         return len(self.entries)
@@ -327,10 +245,7 @@ class Table:
         )
 
     def _count(self, key: bytes, number: int) -> None:
-        """Add ``number`` (1 or -1) to the count of entries in the database of ``key``.
-
-        If the entry has a TTL, also update that database's count of expiring entries.
-        """
+        """Add ``number`` (1 or -1) to the counts for the database of ``key``."""
         database = database_of(key)
         self._databases[database] += number
         self._expiring[database] += number if self.deadline(key) else 0
@@ -342,30 +257,18 @@ class Table:
 
     @property
     def pinned(self) -> int:
-        """Number of entries that cannot be evicted at present.
-
-        After the eviction policy changes, existing entries are checked against the new policy
-        gradually. If that policy can protect entries from eviction, the count includes all entries
-        that have not been checked yet.
-        """
+        """Number of entries that cannot be evicted at present."""
         return len(self.pinned_keys) + (self.unclassified if self.has_pinned else 0)
 
     @property
     def evictable(self) -> int:
-        """Number of evictable entries."""
         return len(self.entries) - self.pinned
 
     @property
     def unclassified(self) -> int:
-        """Number of entries that ``classify`` has yet to mark as evictable or non-evictable after
-        an eviction policy change.
-        """
         return sum(map(len, self.unclassified_keys))
 
     def is_unclassified(self, key: bytes) -> bool:
-        """Return whether the entry of ``key`` has yet to be marked as evictable or not after a
-        change of eviction policy.
-        """
         return any(key in queue for queue in self.unclassified_keys)
 
     def cost(self, key: bytes) -> int:
@@ -373,11 +276,6 @@ class Table:
         return self.entry_bytes + len(key) + length_of(self.entries[key].value)
 
     def deadline(self, key: bytes) -> int:
-        """Return when the entry of ``key`` expires, or 0 for never.
-
-        The result is in milliseconds on the group clock, the replicated monotonic clock that
-        timestamps log entries.
-        """
         return self.entries[key].deadline
 
     def find(self, key: bytes) -> Entry | None:
@@ -394,11 +292,7 @@ class Table:
         return key in self.entries and not 0 < self.deadline(key) <= self.time_ms
 
     def random_key(self, draw: int) -> bytes | None:
-        """Return an unexpired key selected by the random number ``draw``.
-
-        At most ``RANDOM_PROBES`` entries are examined, so None does not prove that the table is
-        empty.
-        """
+        """Return an unexpired key selected by ``draw``. None does not prove that there is none."""
         start = draw % max(1, len(self))
         keys = chain(islice(self.entries, start, None), islice(self.entries, start))
         for key in islice(keys, RANDOM_PROBES):
@@ -407,19 +301,14 @@ class Table:
         return None
 
     def oldest(self) -> tuple[bytes, int] | None:
-        """Return the key and version of the least recently used entry, or None if there is none.
-
-        The table must always have used the ``lru`` policy.
-        """
+        """Return the key and version of the LRU entry, in a table that has only used ``lru``."""
         key = next(iter(self.order.queues[0]), None)
         return None if key is None else (key, self.entries[key].version)
 
     def missing_since(self, key: bytes) -> int:
-        """Return a value of the group's version counter since which ``key`` has been missing.
+        """Return a version since which ``key`` has been missing, for ``WATCH``.
 
-        ``WATCH`` uses this to detect that a missing key was created and removed again. The result
-        is usually the version that the key had when it was removed. It can be higher, because
-        removals are recorded per hash bucket rather than per key.
+        It can exceed the key's last version, because removals are recorded per hash bucket.
         """
         entry = self.entries.get(key)
         expired = 0 if entry is None else entry.version
@@ -428,9 +317,8 @@ class Table:
     def record_removal(self, key: bytes, version: int) -> None:
         """Record that ``key`` was removed at ``version``, and add the key to ``changed``.
 
-        The table uses these records to determine the version at which a missing key was removed.
-        They include keys that were created and deleted within one batch of commands that commit
-        together, because a read in the same batch may have returned the value to a caching client.
+        This includes keys that were created and deleted within one commit, because a read in the
+        same batch may have returned the value to a caching client.
         """
         bucket = hash_of(key) % REMOVAL_BUCKETS
         self.removals[bucket] = max(version, self.removals.get(bucket, 0))
@@ -440,59 +328,29 @@ class Table:
     # -- fast path
 
     def run(self, commands: Any, start: int, *_context: object) -> int:
-        """Apply no operations and return ``start``, the index of the first operation not applied.
-
-        This is the Python counterpart of the C table's fast path, which applies common operations
-        itself. The Python table leaves all operations to ``state_machine``.
-        """
+        """Return the index of the first operation not applied. Only the C table applies any."""
         return start
 
     def prepare(self, ops: Any, *_context: object) -> Any:
-        """Return None, so that ``participant`` evaluates a cross-group transaction in Python.
-
-        The C table overrides this to evaluate common operations itself.
-        """
+        """Return None, so that ``participant`` evaluates the slice in Python."""
         return None
 
     def commit(self, entries: Any, *_context: object) -> bool:
-        """Return False, so that the caller applies the writes of a transaction in Python.
-
-        The C table stores most values itself.
-        """
+        """Return False, so that the caller stores the entries in Python."""
         return False
 
     def build(self, changes: Any, reads: Any, steps: int, /) -> Any:
-        """Return None, so that ``engine.effects`` validates an ``Effects`` and builds its entries
-        in Python.
-
-        The C table handles common effects itself.
-        """
+        """Return None, so that ``engine.effects`` validates and builds the entries in Python."""
         return None
 
     def read(self, commands: Any, start: int, *_context: object) -> tuple[int, bool]:
-        """Return ``(start, False)`` without serving any reads.
-
-        This is the Python counterpart of the C table's fast path for common reads. The Python table
-        leaves all reads to ``state_machine``.
-
-        Returns:
-            The index of the first read that was not served, and whether a served read found a key
-            whose expiration is not in the log yet. Such a key's TTL has run out, but no applied log
-            entry has a timestamp that late.
-        """
+        """Return the index of the first read left to Python, and whether an expiry is pending."""
         return start, False
 
     # -- mutation
 
     def store(self, key: bytes, entry: Entry, pinned: bool, space_reserved: bool) -> bool:
-        """Create or replace an entry, evicting other entries if necessary. Return whether the entry
-        is new.
-
-        Args:
-            pinned: Whether the entry is exempt from eviction.
-            space_reserved: Whether the caller has already freed enough memory, so that no eviction
-                is needed.
-        """
+        """Store an entry, evicting others unless ``space_reserved``. Return whether it is new."""
         old = self.entries.get(key)
         if old is not None and 0 < old.deadline <= self.time_ms:
             self.remove_expired(key)
@@ -533,10 +391,7 @@ class Table:
         return old is None
 
     def edit(self, key: bytes, edit: Edit, pinned: bool, space_reserved: bool) -> None:
-        """Apply ``edit`` to an unexpired entry, evicting others if necessary.
-
-        ``pinned`` and ``space_reserved`` have the same meaning as in ``store``.
-        """
+        """Apply ``edit`` to an unexpired entry, evicting others unless ``space_reserved``."""
         if key in self.older or self.is_unclassified(key):
             self._assign_queue(key, pinned, used=True)
         delta = edit.size - len(self.entries[key].value)
@@ -581,40 +436,23 @@ class Table:
         self.order.remove(key)
 
     def drop(self, limit: int) -> bool:
-        """Free about ``limit`` entries of a discarded table, and return whether to call again.
-
-        Freeing millions of entries at once would block the event loop. The C table also returns
-        True while a snapshot still needs its entries.
-        """
+        """Free about ``limit`` entries of a discarded table, and return whether to call again."""
         for key in [*islice(self.entries, limit)]:
             self.remove(key)
         return len(self.entries) > 0
 
     held_for_snapshots = 0
-    """Number of objects that are kept alive for snapshots.
-
-    It is always 0 in the Python table, which relies on reference counting.
-    """
+    """Number of objects that the C table keeps alive for snapshots."""
 
     def shrink(self, limit: int) -> None:
-        """Release unused parts of the indexes, doing about as much work as freeing ``limit``
-        entries.
-
-        This is a no-op in the Python table.
-        """
+        """In C, shrink the indexes, with about as much work as freeing ``limit`` entries."""
 
     def defragment(self, work: int) -> bool:
-        """Continue moving entries out of sparsely used slabs, and return whether work remains.
-
-        This is a no-op in the Python table.
-        """
+        """In C, move entries out of sparse slabs, and return whether work remains."""
         return False
 
     def reclaim(self, limit: int) -> None:
-        """Free up to ``limit`` old values that were retained for snapshots.
-
-        This is a no-op in the Python table, which relies on reference counting.
-        """
+        """In C, free up to ``limit`` old values that were retained for snapshots."""
 
     def touch(self, keys: tuple[bytes, ...]) -> None:
         """Update the eviction order for a read of ``keys``. Missing keys are ignored."""
@@ -623,23 +461,16 @@ class Table:
                 self.order.use(key)
 
     def frequency(self, key: bytes) -> int:
-        """Return the LFU access count of ``key``, relative to the count of the last evicted key.
-
-        The result is 0 if the key is missing or cannot be evicted, if the policy is not LFU, or if
-        the key has not been accessed since the policy was changed.
-        """
+        """Return the LFU count of ``key`` above the aging offset, or 0 if LFU does not track it."""
         order = self.order
         if isinstance(order, Lfu) and any(key in queue for queue in order.queues):
             return order.count(key) - self.age
         return 0
 
     def record_access(self, key: bytes, generation: int) -> bool:
-        """Record a read of ``key``, and return whether the read should be replicated so that all
-        replicas update their eviction order.
+        """Record a read, and return whether it needs a touch.
 
-        To limit replication of repeated reads, time is divided into periods. ``generation`` is the
-        number of the current period, and cycles from 1 to 255. Return False if a read of the key
-        was already recorded in this period or the previous one, or if the key is missing.
+        It does not if the key had one in this ``generation`` (1 to 255) or in the previous one.
         """
         if (
             key not in self.entries
@@ -652,10 +483,9 @@ class Table:
     # -- eviction
 
     def evict_for(self, needed: int, spared: tuple[bytes, ...]) -> None:
-        """Evict entries other than ``spared`` until ``needed`` more bytes fit in the memory budget.
+        """Evict entries other than ``spared`` until ``needed`` more bytes fit in the budget.
 
-        If usage still exceeds a recently reduced budget, evict only enough to keep usage from
-        growing.
+        Above a recently reduced budget, evict only enough to keep usage from growing.
         """
         if needed > 0 and 0 < self.budget < self.used + needed:
             present = {
@@ -669,9 +499,7 @@ class Table:
             self._evict(self.budget, limit, set())
 
     def _evict(self, target: int, limit: int | None, spared: set[bytes]) -> None:
-        """Evict until usage is at most ``target`` bytes, ``limit`` entries have been evicted, or
-        only ``spared`` remain.
-        """
+        """Evict up to ``limit`` entries other than ``spared``, down to ``target`` bytes."""
         evicted = 0
         while self.used > target and evicted != limit and self.evictable > len(spared):
             key = self._victim(spared)
@@ -693,11 +521,10 @@ class Table:
     # -- policy changes
 
     def change_policy(self, policy: str) -> None:
-        """Switch to the eviction algorithm ``policy``, and queue all entries for ``classify``.
+        """Switch to ``policy``, and mark all entries as unclassified.
 
-        ``classify`` later determines whether each entry is evictable under the new settings. Also
-        call this method when only the set of protected keys changes. Before the call, ``classify``
-        must have processed all entries queued by the previous change.
+        ``classify`` must have completed the previous change. Also call this when only the protected
+        keys change.
         """
         evictable = chain(self.older, (key for key, _ in self.order.order()))
         self.unclassified_keys = Queue.fromkeys(evictable, 0), self.pinned_keys
@@ -707,42 +534,20 @@ class Table:
         self.order = ORDERS[policy](self)
 
     def classify(self, limit: int, is_pinned: Callable[[bytes, Entry], bool] | None) -> None:
-        """Check up to ``limit`` entries against a changed eviction policy, and move them to their
-        new queues.
-
-        Args:
-            is_pinned: Returns whether a key's entry is exempt from eviction. None if all entries
-                are evictable.
-        """
+        """Move up to ``limit`` unclassified entries to their new queues."""
         for _ in range(min(limit, self.unclassified)):
             key = next(chain(*self.unclassified_keys))
             pinned = is_pinned is not None and is_pinned(key, _unpacked(self.entries[key]))
             self._assign_queue(key, pinned, used=False)
 
     def _classify_on_access(self, key: bytes) -> bool:
-        """Move an accessed key into the new eviction policy's queues, if it predates the policy
-        change.
-
-        If the new policy exempts some keys from eviction, a key is not moved until ``classify`` has
-        determined whether it is exempt.
-
-        Returns:
-            Whether the key is now in the new policy's queues.
-        """
+        """Classify an accessed key if possible, and return whether the policy now tracks it."""
         if key in self.older or (not self.has_pinned and self.is_unclassified(key)):
             self._assign_queue(key, False, used=True)
         return key not in self.pinned_keys and not self.is_unclassified(key)
 
     def _assign_queue(self, key: bytes, pinned: bool, used: bool) -> None:
-        """Move an entry that predates the last eviction policy change to its queue under the new
-        policy.
-
-        Args:
-            pinned: Whether the entry is exempt from eviction.
-            used: Whether a client is accessing the entry. If not, and the policy tracks accesses,
-                the entry goes to ``older``. That queue holds the entries not accessed since the
-                change, which are evicted first.
-        """
+        """Requeue an entry that predates the policy. ``used`` means that it is being accessed."""
         self._dequeue(key)
         if pinned:
             self.pinned_keys[key] = 0
@@ -770,10 +575,7 @@ class Table:
         return None
 
     def next_deadline(self) -> int:
-        """Return the earliest expiration time of any entry, or 0 if no entry has a TTL.
-
-        Like ``time_ms``, the result is in milliseconds on the group's replicated monotonic clock.
-        """
+        """Return the earliest ``Entry.deadline``, or 0 if no entry has a TTL."""
         earliest = self._earliest()
         return 0 if earliest is None else earliest[0]
 
@@ -792,16 +594,9 @@ class Table:
         return Frozen(self)
 
     def add(self, key: bytes, entry: Entry, pinned: bool, queue: int, mark: int) -> None:
-        """Add an entry from a snapshot. Entries must be added in snapshot order.
+        """Add the next entry of a snapshot, or raise ``ValueError`` if it is invalid.
 
-        Args:
-            pinned: Whether the entry is exempt from eviction.
-            queue: 1 for the main queue of S3-FIFO, ``OLDER`` or ``UNCLASSIFIED`` for an entry that
-                predates a policy change, and otherwise 0.
-            mark: The entry's access count, or 0 if the policy has none.
-
-        Raises:
-            ValueError: The key is a duplicate, or ``queue`` or ``mark`` is invalid for the policy.
+        ``queue`` is 0, 1 for the main queue of S3-FIFO, ``OLDER`` or ``UNCLASSIFIED``.
         """
         if key in self.entries:
             raise ValueError("duplicate key")
@@ -832,14 +627,7 @@ else:
 
 
 def entries_in(columns: Columns) -> Iterator[tuple[bytes, Entry, int]]:
-    """Yield ``(key, entry, access count)`` for each cache entry in ``columns``.
-
-    ``columns`` holds the parallel lists in which a snapshot stores entries. The access count is 0
-    if the eviction policy does not count accesses.
-
-    Raises:
-        ValueError: The columns differ in length.
-    """
+    """Yield (key, entry, mark). Raise ``ValueError`` if the columns differ in length."""
     keys, values, versions, deadlines, marks, *others = columns
     flags, dates, tokens = map(dict, others)
     lists = keys, values, versions, deadlines, marks or repeat(0, len(keys))
@@ -854,10 +642,7 @@ def rows(table: AnyTable) -> Iterator[tuple[bytes, Entry]]:
 
 
 def rows_in(frozen: AnyFrozen) -> Iterator[tuple[bytes, Entry]]:
-    """Iterate over the entries of a point-in-time view of a table.
-
-    The evictable entries come first, in eviction order, followed by the non-evictable entries.
-    """
+    """Like ``rows``, for a point-in-time view."""
     for pinned in (False, True):
         while (columns := frozen.read(pinned, 1024, 2**20))[0]:
             for key, entry, _ in entries_in(columns):

@@ -44,9 +44,7 @@ _CHUNK_BYTES: Final = 256 * 1024
 """Maximum number of bytes that ``walk`` copies at a time. A larger element is copied on its own."""
 _EAGER_ELEMENTS: Final = 32
 _EAGER_BYTES: Final = 4096
-"""Size in bytes up to which ``walk`` copies all elements at once, which is cheaper than lazy
-iteration.
-"""
+"""Size up to which ``walk`` copies all elements at once, which is cheaper."""
 
 
 ALL_ELEMENTS: Final = 2**32
@@ -73,18 +71,14 @@ _EMPTY: Final = Node([], leaf=True)
 
 
 def _nodes(parts: list[Any], leaf: bool) -> list[Node]:
-    """Distribute ``parts`` (elements if ``leaf``, otherwise child nodes) evenly over as few B-tree
-    nodes as possible.
-    """
+    """Distribute ``parts`` evenly over as few nodes as possible."""
     total = len(parts)
     count = -(-total // FANOUT)
     return [Node(parts[n * total // count : (n + 1) * total // count], leaf) for n in range(count)]
 
 
 def _spliced(node: Node, start: int, stop: int, new: list[Element]) -> list[Node]:
-    """Return the nodes that replace ``node`` when its elements ``start:stop`` are replaced with
-    ``new``.
-    """
+    """Return the nodes that result from replacing the elements ``start:stop`` with ``new``."""
     if node.leaf:
         return _nodes(node.parts[:start] + new + node.parts[stop:], leaf=True)
     children, index = node.parts, 0
@@ -151,15 +145,9 @@ class PythonElements:
         self.changed = False
         """Whether this object has been modified since it was created."""
         self.origin: bytes | None = None
-        """The key whose stored value the recorded changes apply to, or None if no changes are
-        recorded.
-
-        Recording stops once the journal is larger than the elements.
-        """
+        """The key whose stored value the journal applies to, or None if untracked."""
         self._journal: tuple[Any, bytes, int] | None = None
-        """The recorded changes as a linked list that copies share: (earlier changes, latest change,
-        total size).
-        """
+        """A linked list that copies share: (earlier splices, latest splice, total size)."""
 
     def __len__(self) -> int:
         return self.root.count
@@ -178,20 +166,13 @@ class PythonElements:
     # -- journal
 
     def tracked(self, origin: bytes, /) -> PythonElements:
-        """Return a copy that records its changes for replication.
-
-        Copies of that copy record them too.
-        """
+        """Return a tracked copy, whose own copies are tracked too."""
         copy = self.copy()
         copy.origin, copy._journal = origin, None
         return copy
 
     def splices(self, origin: bytes | None, /) -> bytes:
-        """Return the encoded changes that turn the stored value of the key ``origin`` into this
-        container.
-
-        If no changes were recorded since that value, the result replaces all elements.
-        """
+        """Return the journal if it starts at ``origin``, or else a replacement of all elements."""
         if origin is None or origin != self.origin:
             elements = enumerate(self.between(0, maxsize))
             inserts = [_encode_splice(rank, 0, element) for rank, element in elements]
@@ -203,11 +184,9 @@ class PythonElements:
         return b"".join(reversed(latest_first))
 
     def patch(self, splices: bytes, offset: int = 0, limit: int = maxsize, /) -> int:
-        """Apply up to ``limit`` splices, starting at the byte ``offset``, and return the offset of
-        the next one. The work is not metered.
+        """Apply up to ``limit`` splices from the byte ``offset``, and return the next offset.
 
-        Raises:
-            ValueError: A splice is malformed. The splices before it have been applied.
+        The work is not metered. A malformed splice raises ``ValueError`` after those before it.
         """
         while offset < len(splices) and limit > 0:
             start, offset = _decode_number(splices, offset)
@@ -227,10 +206,7 @@ class PythonElements:
         return offset
 
     def _record(self, start: int, removed: int, new: Element | None, count: int, size: int) -> None:
-        """Append a change to the journal, and stop recording if the journal outgrows the container.
-
-        ``count`` and ``size`` describe the container after the change.
-        """
+        """Record a splice. Stop tracking if the journal outgrows the new ``count`` and ``size``."""
         splice = _encode_splice(start, removed, new)
         total = len(splice) + (0 if self._journal is None else self._journal[2])
         self._journal = self._journal, splice, total
@@ -240,7 +216,6 @@ class PythonElements:
     # -- access by key, for elements sorted by key
 
     def get(self, key: bytes, /) -> bytes | None:
-        """Return the value of ``key``, or None if the key does not exist."""
         value = self._search(key)[1]
         charge(1, len(key) + len(value or b""))
         return value
@@ -288,7 +263,6 @@ class PythonElements:
     # -- access by rank
 
     def at(self, rank: int, /) -> Element:
-        """Return the element at ``rank``."""
         return self.items(rank, rank + 1)[0]
 
     def insert(self, rank: int, key: bytes, value: bytes = b"", /) -> None:
@@ -299,18 +273,12 @@ class PythonElements:
         self._splice(rank, rank, [(key, value)])
 
     def replace(self, rank: int, key: bytes, value: bytes = b"", /) -> None:
-        """Replace the element at ``rank``."""
         old = self.between(rank, rank + 1)[0]
         charge(1, len(key) + len(value))
         if old != (key, value):
             self._splice(rank, rank + 1, [(key, value)])
 
     def extend(self, keys: Sequence[bytes], values: Sequence[bytes], /) -> None:
-        """Append elements.
-
-        Raises:
-            ValueError: ``keys`` and ``values`` differ in length.
-        """
         if new := list(zip(keys, values, strict=True)):
             charge(len(new), _size_of(new))
             self._splice(len(self), len(self), new)
@@ -321,27 +289,20 @@ class PythonElements:
             self._splice(start, stop, [])
 
     def size_between(self, start: int, stop: int, /) -> int:
-        """Return the total size in bytes of the elements ``start:stop``.
-
-        Unlike other methods, this one is not charged to the running command's CPU budget (see
-        ``meter``).
-        """
+        """Return the total bytes of the elements ``start:stop``. The work is not metered."""
         return _size_of(self.between(start, stop))
 
     def items(self, start: int = 0, stop: int = maxsize, /) -> list[Element]:
-        """Return the elements ``start:stop``."""
         found = self.between(start, stop)
         charge(len(found), _size_of(found))
         return found
 
     def keys(self, start: int = 0, stop: int = maxsize, /) -> list[bytes]:
-        """Return the keys of the elements ``start:stop``."""
         found = [key for key, _ in self.between(start, stop)]
         charge(len(found), sum(map(len, found)))
         return found
 
     def values(self, start: int = 0, stop: int = maxsize, /) -> list[bytes]:
-        """Return the values of the elements ``start:stop``."""
         found = [value for _, value in self.between(start, stop)]
         charge(len(found), sum(map(len, found)))
         return found
@@ -349,11 +310,7 @@ class PythonElements:
     def find(
         self, key: bytes, start: int = 0, stop: int = maxsize, reverse: bool = False, skip: int = 0
     ) -> int:
-        """Return the first position in ``start:stop`` (the last, if ``reverse``) with ``key``, or
-        -1.
-
-        This is a linear search. The first ``skip`` bytes of each stored key are ignored.
-        """
+        """Search linearly for ``key``, ignoring ``skip`` leading bytes. Return its rank or -1."""
         ranks = range(start, self._clamped(start, stop))
         elements = self.between(start, stop)
         found, compared, length = -1, 0, skip + len(key)
@@ -378,9 +335,7 @@ class PythonElements:
         return min(stop, len(self))
 
     def _search(self, key: bytes) -> tuple[int, bytes | None]:
-        """Return the number of keys less than ``key``, and the value of ``key`` (None if it is
-        absent).
-        """
+        """Return the rank and the value of ``key``."""
         node, rank = self.root, 0
         while not node.leaf:
             index = bisect_right(node.parts, key, 1, key=_FIRST) - 1
@@ -470,9 +425,5 @@ def _chunks(
 
 
 def free_dropped(limit: int) -> bool:
-    """Free some elements of trees that are no longer referenced, and return whether any remain.
-
-    One call takes about as long as freeing ``limit`` cache entries. Only trees implemented in C are
-    freed incrementally, either by this function or by the ``reclaim`` method of the C table.
-    """
+    """Free about ``limit`` entries' worth of unreferenced C trees. Return whether any remain."""
     return core.free_elements(limit)

@@ -23,11 +23,7 @@ ELEMENT_BYTES: Final = 4
 PART_BYTES: Final = 4
 """Memory overhead of each nonempty container (part) of a collection."""
 LEAF_PART_BYTES: Final = 512
-"""Size up to which a collection's container (part) is counted as inline, without the overhead of
-B-tree leaves.
-
-The size includes ``ELEMENT_BYTES`` per element.
-"""
+"""Size, including ``ELEMENT_BYTES``, up to which a part is charged no ``LEAF_BYTES``."""
 LEAF_BYTES: Final = 64
 """Memory overhead of a B-tree leaf: its header, its share of a branch, and that of the allocator.
 
@@ -40,11 +36,7 @@ _PATCHED_SPLICES: Final = 1024
 Value = Any
 """A stored value: ``bytes`` or a ``Collection``."""
 Chunk = tuple[int, int, list[bytes], list[bytes]]
-"""Consecutive elements from one of a collection's containers, for serialization.
-
-The tuple holds the collection's type number, the index of the container in ``Collection.parts``,
-the elements' keys and their values.
-"""
+"""Consecutive elements of one part: (type number, index of the part, keys, values)."""
 
 TYPES: Final[dict[int, type[Collection]]] = {}
 """All collection types, by type number."""
@@ -62,9 +54,7 @@ class Collection:
     """The type name that ``TYPE`` returns."""
     number: ClassVar[int]
     queue: ClassVar[bool]
-    """Whether job queue libraries store their jobs in this type. If so, the ``cache-*`` eviction
-    policies evict a key of this type only if it has a TTL.
-    """
+    """Whether job queues use this type, so that ``cache-*`` policies pin it unless it has a TTL."""
 
     def __init_subclass__(cls, name: str, number: int, queue: bool = False) -> None:
         cls.name, cls.number, cls.queue = name, number, queue
@@ -92,9 +82,7 @@ class Collection:
 
     @property
     def exists(self) -> bool:
-        """Whether the collection has content to store. As in Redis, a key is deleted when its
-        collection becomes empty, unless it is a stream.
-        """
+        """Whether to keep the key. As in Redis, only a stream may be empty."""
         return len(self) > 0
 
     def encoding(self) -> str:
@@ -103,7 +91,6 @@ class Collection:
 
     @property
     def parts(self) -> list[Elements]:
-        """The ``Elements`` containers that together hold all of the collection's data."""
         return [getattr(self, slot) for slot in self.__slots__]
 
     @property
@@ -139,9 +126,7 @@ class Collection:
         return other
 
     def tracked(self, key: bytes) -> Self:
-        """Return a copy of the collection at ``key`` that records its changes for replication (see
-        ``splices``).
-        """
+        """Return a copy of the collection at ``key`` that records its changes as splices."""
         other = object.__new__(type(self))
         for slot in self.__slots__:
             setattr(other, slot, getattr(self, slot).tracked(key))
@@ -149,9 +134,7 @@ class Collection:
 
     @property
     def origin(self) -> bytes | None:
-        """The key whose stored value the recorded changes apply to, or None if no changes are
-        recorded.
-        """
+        """The key whose stored value the splices apply to, or None if untracked."""
         for slot in self.__slots__:
             origin: bytes | None = getattr(self, slot).origin
             if origin is not None:
@@ -159,18 +142,11 @@ class Collection:
         return None
 
     def splices(self, origin: bytes | None) -> tuple[bytes, ...]:
-        """Return the changes that turn the collection stored at ``origin`` into this one.
-
-        If ``origin`` is None, the changes start from an empty collection.
-        """
+        """Return the changes since the value at ``origin``, or since an empty one for None."""
         return tuple([getattr(self, slot).splices(origin) for slot in self.__slots__])
 
     def patch(self, splices: Sequence[bytes]) -> None:
-        """Apply the encoded changes that ``splices`` has returned.
-
-        Raises:
-            ValueError: ``splices`` is malformed.
-        """
+        """Apply the result of ``splices``, or raise ``ValueError`` if it is malformed."""
         for slot, each in zip(self.__slots__, splices, strict=True):
             offset = getattr(self, slot).patch(each, 0, _PATCHED_SPLICES) if each else 0
             while offset < len(each):
@@ -178,10 +154,7 @@ class Collection:
                 offset = getattr(self, slot).patch(each, offset, _PATCHED_SPLICES)
 
     def convert_to_python(self) -> None:
-        """Convert the collection's C containers, if any, to their pure Python equivalents.
-
-        Later copies of the collection then use the Python containers too.
-        """
+        """Convert the parts to ``PythonElements``."""
         for slot, part in zip(self.__slots__, self.parts, strict=True):
             if not isinstance(part, PythonElements):
                 python_part = PythonElements()
@@ -200,10 +173,7 @@ def type_name(number: int) -> str:
 
 
 def chunks_of(collection: Collection, max_elements: int, max_bytes: int) -> Iterator[Chunk]:
-    """Yield all elements of ``collection`` in one or more chunks.
-
-    A chunk ends once it reaches ``max_elements`` or ``max_bytes``.
-    """
+    """Yield at least one chunk. A chunk ends once it reaches either limit."""
     number, yielded = collection.number, False
     for index, part in enumerate(collection.parts):
         if 0 < len(part) <= max_elements and part.size <= max_bytes:
@@ -224,12 +194,7 @@ def chunks_of(collection: Collection, max_elements: int, max_bytes: int) -> Iter
 
 
 def append_chunk(collection: Collection | None, chunk: Chunk) -> Collection:
-    """Append a chunk's elements to ``collection``, or to a new collection if it is None, and return
-    it.
-
-    Raises:
-        ValueError: The chunk is invalid or belongs to a different type.
-    """
+    """Append a chunk to ``collection`` or to a new one. Raise ``ValueError`` if it is invalid."""
     number, index, keys, values = chunk
     kind = TYPES.get(number)
     if kind is None or not 0 <= index < len(kind.__slots__) or len(keys) != len(values):
@@ -262,11 +227,7 @@ def array_header(length: int) -> bytes:
 
 
 def unpack(data: bytes) -> Collection:
-    """Deserialize the output of ``pack``.
-
-    Raises:
-        ValueError: ``data`` is not a serialized collection.
-    """
+    """Deserialize the output of ``pack``, or raise ``ValueError``."""
     collection = None
     try:
         for chunk in _decode(data):
@@ -279,12 +240,10 @@ def unpack(data: bytes) -> Collection:
 
 
 class WaitCondition(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """The condition that a blocked client waits for: elements become available in ``key``.
+    """The availability of elements in ``key``, whose ``Collection.number`` must be ``kind``.
 
-    ``kind`` is the type number of the expected collection (``Collection.number``). For a stream,
-    the client waits for entries that have not been delivered to the consumer group ``group``. If
-    ``group`` is None, it waits for entries after the ID ``after``, which is in the binary form of
-    ``pack_id``.
+    For a stream, these are the entries not yet delivered to the consumer group ``group`` or,
+    without a group, the entries after the packed ID ``after``.
     """
 
     key: bytes

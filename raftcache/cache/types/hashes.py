@@ -16,9 +16,7 @@ class Hash(MemberMap, Collection, name="hash", number=1):
     max_small_members = 512
 
     def field_at(self, rank: int) -> bytes:
-        """Return the field at the 0-based position ``rank`` in the order of ``items``, without
-        copying its value.
-        """
+        """Return the field at ``rank`` in the order of ``items``, without copying its value."""
         if self.large:
             return self.large.keys(rank, rank + 1)[0][HASH_BYTES:]
         return self.small.keys(rank, rank + 1)[0]

@@ -6,11 +6,7 @@ from raftcache.cache.ops import INT64_MAX, INT64_MIN
 
 
 def parse_integer(value: bytes) -> int | None:
-    """Parse a signed 64-bit integer in canonical decimal form, as Redis's ``string2ll`` does.
-
-    Returns:
-        The integer, or ``None`` if ``value`` is malformed or out of range.
-    """
+    """Parse a canonical signed 64-bit integer like Redis's ``string2ll``, or return None."""
     if len(value) < 19 and value.isdigit():  # the common case, which cannot overflow
         return int(value) if value[0] != 48 or len(value) == 1 else None
     if len(value) > 20:  # int() raises an error for thousands of digits

@@ -12,11 +12,7 @@ LISTPACK_BYTES: Final = 8192
 
 
 class List(Collection, name="list", number=2, queue=True):
-    """A Redis list.
-
-    The elements are stored from left to right as the keys of ``items``. The values in ``items`` are
-    empty.
-    """
+    """A list, whose elements are the keys of ``items`` from left to right."""
 
     __slots__ = ("items",)
     items: Elements
@@ -28,7 +24,6 @@ class List(Collection, name="list", number=2, queue=True):
         return "listpack" if self.items.size + 2 * len(self) <= LISTPACK_BYTES else "quicklist"
 
     def push(self, element: bytes, left: bool) -> None:
-        """Add an element at the left or right end."""
         self.items.insert(0 if left else len(self.items), element)
 
     def pop(self, count: int, left: bool) -> list[bytes]:
@@ -40,16 +35,10 @@ class List(Collection, name="list", number=2, queue=True):
         return popped if left else popped[::-1]
 
     def rank(self, index: int) -> int | None:
-        """Convert a Redis list index to a 0-based position from the left, or return None if it is
-        out of range.
-
-        A negative index counts from the right.
-        """
+        """Return the position of a possibly negative index, or None if it is out of range."""
         return index % len(self) if -len(self) <= index < len(self) else None
 
     def span(self, first: int, last: int) -> range:
-        """Return the 0-based positions from Redis list index ``first`` to index ``last``,
-        inclusive.
-        """
+        """Return the positions between two inclusive, possibly negative indexes."""
         first, last = (index + len(self) if index < 0 else index for index in (first, last))
         return range(max(first, 0), min(last + 1, len(self)))

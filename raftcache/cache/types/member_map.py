@@ -19,14 +19,10 @@ from raftcache.cache.types.runs import append_in_runs, paced, sort_in_runs
 
 HASH_BYTES: Final = 4
 SMALL_BYTES: Final = 64
-"""Maximum length of a member or value in a small collection (Redis's
-``hash-max-listpack-value``).
-"""
+"""Maximum length of a member or value in a small collection (``hash-max-listpack-value``)."""
 PAGE_MEMBERS: Final = 1000
 PAGE_BYTES: Final = 64 * 1024
-"""Maximum number of members (``PAGE_MEMBERS``) and of bytes (``PAGE_BYTES``) that one call of
-``HSCAN``, ``SSCAN`` or ``ZSCAN`` examines.
-"""
+"""Limits on one call of ``HSCAN``, ``SSCAN`` or ``ZSCAN``."""
 
 
 def scan_key(member: bytes) -> bytes:
@@ -35,11 +31,7 @@ def scan_key(member: bytes) -> bytes:
 
 
 def page(elements: Elements, cursor: int, count: int) -> tuple[list[Element], int]:
-    """Return about ``count`` (member, value) pairs from ``cursor``, and the next cursor (0 at the
-    end).
-
-    The keys of ``elements`` must come from ``scan_key``.
-    """
+    """Return about ``count`` members in ``scan_key`` order, and the next cursor or 0."""
     if cursor >> 8 * HASH_BYTES:
         return [], 0
     found: list[Element] = []
@@ -55,23 +47,14 @@ def page(elements: Elements, cursor: int, count: int) -> tuple[list[Element], in
 
 
 class MemberMap:
-    """A mixin that stores the members of a hash or set.
-
-    A collection with a few short members keeps them in ``small``, in insertion order. Once there
-    are too many members, or one is too long, all members move to ``large``, in hash order.
-    """
+    """A mixin that stores the members of a hash or set in either ``small`` or ``large``."""
 
     __slots__ = ()
     small: Elements
-    """The members of a small collection, in insertion order. Empty if ``large`` is in use."""
+    """Members in insertion order."""
     large: Elements
-    """The members of a large collection, ordered by hash (see ``scan_key``). Empty if ``small`` is
-    in use.
-    """
+    """Members by ``scan_key``."""
     max_small_members: ClassVar[int]
-    """Maximum number of members that are kept in insertion order. A larger collection switches to
-    hash order.
-    """
 
     def __len__(self) -> int:
         return len(self.small) + len(self.large)
@@ -80,7 +63,6 @@ class MemberMap:
         return "hashtable" if self.large else "listpack"
 
     def get(self, member: bytes) -> bytes | None:
-        """Return the value of ``member``, or None if the member does not exist."""
         if self.large:
             return self.large.get(scan_key(member))
         rank = self.small.find(member)

@@ -26,17 +26,10 @@ from raftcache.cache.errors import LimitError
 from raftcache.native import ENABLED, core
 
 STEP_WORK: Final = 256
-"""CPU cost of one operation on one collection element (a *step*), as the equivalent number of bytes
-copied.
-
-``Meter.work`` uses it to combine steps and bytes into a single total.
-"""
+"""The number of bytes that ``Meter.work`` counts per step."""
 UNLIMITED: Final = 2**62
 PAUSE_WORK: Final = 1024 * STEP_WORK
-"""CPU cost between two calls of a meter's ``pause`` function, expressed in bytes copied.
-
-It corresponds to about 1 ms.
-"""
+"""Work between two calls of a meter's ``pause`` function, about 1 ms."""
 
 _T = TypeVar("_T")
 
@@ -58,14 +51,9 @@ def _exceeded(limit: int, of_bytes: bool) -> LimitError:
 
 
 class PythonMeter:
-    """A counter of the work that commands do, in steps (operations on one element) and in bytes
-    processed.
+    """A counter of steps and bytes, which enforces no limits until ``allow`` is called.
 
-    It enforces no limits until ``allow`` is called.
-
-    Args:
-        pause: Called after every ``PAUSE_WORK`` of work. It may suspend the command or raise an
-            exception, but must not modify the containers that the command uses.
+    ``pause`` may suspend the command or raise, but must not modify the command's containers.
     """
 
     __slots__ = (
@@ -86,26 +74,15 @@ class PythonMeter:
 
     @property
     def work(self) -> int:
-        """Total CPU cost counted so far, expressed in bytes copied. Each step (an operation on one
-        element) counts as ``STEP_WORK`` bytes.
-        """
         return STEP_WORK * self.steps + self.bytes
 
     def allow(self, steps: int, size: int, /) -> None:
-        """Set the limit on further CPU cost to ``steps`` operations on collection elements and
-        ``size`` bytes processed.
-
-        The limit applies from this call on. The meter's running totals are not reset.
-        """
+        """Allow ``steps`` more steps and ``size`` more bytes, without resetting the totals."""
         self._steps_before, self._bytes_before = self.steps, self.bytes
         self._max_steps, self._max_bytes = steps, size
 
     def run(self, function: Callable[..., _T], /, *args: Any) -> _T:
-        """Call ``function`` and count its CPU cost with this meter.
-
-        This meter is the thread's active meter during the call. The cost counts toward this meter
-        and not toward an enclosing one, even if the function raises.
-        """
+        """Call ``function``, and charge its work to this meter instead of an enclosing one."""
         outer, _thread.meter = _thread.meter, self
         try:
             return function(*args)
@@ -114,14 +91,7 @@ class PythonMeter:
 
 
 def charge_in_python(steps: int, size: int, /) -> None:
-    """Add ``steps`` element operations and ``size`` processed bytes to the running command's CPU
-    cost.
-
-    This has no effect outside ``Meter.run``.
-
-    Raises:
-        LimitError: The command would exceed its CPU cost limit. Nothing is added.
-    """
+    """Charge the active meter, if any. Beyond its limit, raise ``LimitError`` and add nothing."""
     meter = _thread.meter
     if meter is None:
         return
@@ -146,11 +116,7 @@ else:
 
 
 def join_in_steps(chunks: Sequence[bytes]) -> bytes:
-    """Concatenate ``chunks``, and charge their size so that the meter can pause between them.
-
-    Raises:
-        LimitError: The command would exceed its CPU cost limit.
-    """
+    """Concatenate ``chunks``, and charge their size so that the meter can pause between them."""
     size = sum(map(len, chunks))
     if size <= PAUSE_WORK:
         charge(0, size)

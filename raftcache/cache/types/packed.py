@@ -20,9 +20,7 @@ from raftcache.cache.types.btree import Node, PythonElements
 from raftcache.cache.types.collection import ELEMENT_BYTES, LEAF_PART_BYTES, TYPES, Collection
 
 INLINE_PART_BYTES = LEAF_PART_BYTES
-"""Maximum size of a collection's container (part) that is stored inline, including
-``ELEMENT_BYTES`` per element.
-"""
+"""Maximum size of an inline part, including ``ELEMENT_BYTES`` per element."""
 _HEADER_BYTES: Final = 3
 _PART_HEADER: Final = struct.Struct("=HH")
 

@@ -22,11 +22,7 @@ _T = TypeVar("_T")
 
 
 def runs(items: Iterable[_T]) -> Iterator[list[_T]]:
-    """Yield ``items`` in lists of up to ``RUN_ITEMS``, and count each item toward the command's CPU
-    cost.
-
-    The event loop can run before every full list.
-    """
+    """Yield ``items`` in runs, and charge a step per item. Each full run pauses the meter."""
     rest = iter(items)
     while run := [*islice(rest, RUN_ITEMS)]:
         charge(len(run) if len(run) < RUN_ITEMS else max(RUN_ITEMS, PAUSE_WORK // STEP_WORK), 0)
@@ -34,17 +30,12 @@ def runs(items: Iterable[_T]) -> Iterator[list[_T]]:
 
 
 def paced(items: Collection[_T]) -> Iterable[_T]:
-    """Return an iterable over ``items`` that, if there are many, counts their CPU cost and lets the
-    event loop run.
-    """
+    """Iterate over ``items``, in metered runs if there are many."""
     return items if len(items) <= RUN_ITEMS else chain.from_iterable(runs(items))
 
 
 def release(items: list[Any]) -> None:
-    """Empty the list ``items`` in chunks, so that the event loop can run in between.
-
-    Freeing a million objects at once takes up to 100 ms.
-    """
+    """Empty ``items`` in runs, because freeing a million objects takes up to 100 ms."""
     while len(items) > RUN_ITEMS:
         del items[-RUN_ITEMS:]
         charge(RUN_ITEMS // 4, 0)
@@ -52,9 +43,6 @@ def release(items: list[Any]) -> None:
 
 
 def append_in_runs(elements: Elements, keys: Iterable[bytes], values: Iterable[bytes]) -> None:
-    """Append the pairs of ``keys`` and ``values`` to ``elements`` in chunks, so that the event loop
-    can run in between.
-    """
     rest, values = iter(keys), iter(values)
     while run := [*islice(rest, RUN_ITEMS)]:
         elements.extend(run, [*islice(values, len(run))])

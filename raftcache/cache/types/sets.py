@@ -13,16 +13,11 @@ from raftcache.cache.types.member_map import MemberMap
 from raftcache.cache.types.meter import charge
 
 MAX_INTSET_ENTRIES: Final = 512
-"""Maximum size of an integer set that is stored in ascending order (Redis's
-``set-max-intset-entries``).
-"""
+"""Redis's ``set-max-intset-entries``."""
 
 
 def _number_key(member: bytes) -> bytes | None:
-    """Encode an integer member as a sortable key for ``Set.numbers``.
-
-    Return None if the member is not an integer.
-    """
+    """Return the sortable key for ``Set.numbers``, or None if ``member`` is not an integer."""
     number = parse_integer(member)
     return None if number is None else (number + 2**63).to_bytes(8)
 
@@ -40,7 +35,6 @@ class Set(MemberMap, Collection, name="set", number=3):
 
     @classmethod
     def of(cls, members: Iterable[bytes]) -> Set:
-        """Create a set from ``members``."""
         new, unique = cls(), dict.fromkeys(members, b"")
         keys = sorted(filter(None, map(_number_key, islice(unique, MAX_INTSET_ENTRIES))))
         if len(keys) == len(unique):

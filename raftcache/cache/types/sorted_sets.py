@@ -43,19 +43,14 @@ def unpack_score(packed: bytes) -> float:
 
 
 class SortedSet(Collection, name="zset", number=4, queue=True):
-    """A sorted set with two indexes: one by score, which also provides ranks, and one by member
-    name.
-    """
-
     __slots__ = ("order", "scores")
     order: Elements
     """Index by score. Each key is a packed score followed by the member, and values are empty."""
     scores: Elements
-    """Index by name. Each key is the member's hash followed by the member (see ``scan_key``), and
-    each value is the packed score.
+    """Index from ``scan_key`` to packed score.
 
-    This index would more than double the size of a small sorted set. It is empty until there are
-    more than ``MAX_UNINDEXED_MEMBERS`` members, or one is longer than ``SMALL_BYTES``.
+    It would more than double the size of a small set, so it is empty until there are more than
+    ``MAX_UNINDEXED_MEMBERS`` members, or one is longer than ``SMALL_BYTES``.
     """
 
     @classmethod
@@ -93,7 +88,6 @@ class SortedSet(Collection, name="zset", number=4, queue=True):
         return "listpack" if self.is_small else "skiplist"
 
     def score(self, member: bytes) -> float | None:
-        """Return a member's score, or None if the member is missing."""
         if not self.scores:
             rank = self.order.find(member, skip=SCORE_BYTES)
             return None if rank < 0 else unpack_score(self.order.at(rank)[0])
@@ -133,12 +127,7 @@ class SortedSet(Collection, name="zset", number=4, queue=True):
         return packed is not None
 
     def delete(self, ranks: range) -> None:
-        """Remove the members at ``ranks``, which must be an ascending range.
-
-        The ``scores`` index is not in rank order, so it cannot delete a range. Instead, the members
-        are removed from it one by one, or it is rebuilt from the remaining members if those are
-        fewer.
-        """
+        """Remove an ascending range of ranks. ``scores`` is rebuilt if that is cheaper."""
         if not self.scores:
             self.order.delete(ranks.start, ranks.stop)
             return
@@ -161,26 +150,17 @@ class SortedSet(Collection, name="zset", number=4, queue=True):
         return self.order.rank(pack_score(score) + member)
 
     def count_below(self, score: float, *, or_equal: bool = False) -> int:
-        """Return the number of members with a score less than (or, with ``or_equal``, equal to)
-        ``score``.
-        """
         packed = pack_score(score)
         if or_equal:
             packed = (int.from_bytes(packed, "big") + 1).to_bytes(SCORE_BYTES, "big")
         return self.order.rank(packed)
 
     def at(self, rank: int) -> Scored:
-        """Return the member and score at ``rank``."""
         key = self.order.at(rank)[0]
         return key[SCORE_BYTES:], unpack_score(key)
 
     def members(self, ranks: range | None = None, reverse: bool = False) -> Iterator[bytes]:
-        """Iterate lazily over the members whose ranks are in ``ranks``, or over all members if it
-        is None.
-
-        Ranks count from the lowest score, even with ``reverse``. The iterator reflects the sorted
-        set at the time of the call.
-        """
+        """Iterate lazily over the members as of this call. ``reverse`` does not affect ranks."""
         return (key[SCORE_BYTES:] for key, _ in self._walk(ranks, reverse))
 
     def scored(self, ranks: range | None = None, reverse: bool = False) -> Iterator[Scored]:

@@ -36,25 +36,14 @@ from raftcache.cache.types.runs import paced
 ID_BYTES: Final = 16
 MAX_ID: Final = 2**128 - 1
 MAX_NAME_BYTES: Final = 1024
-"""Maximum length in bytes of the name of a consumer group or consumer.
-
-The length is limited because every pending entry stores both names.
-"""
+"""Limits group and consumer names, because every pending entry stores both."""
 NODE_ENTRIES: Final = 100
 NODE_BYTES: Final = 4096
-"""Maximum number of entries (``NODE_ENTRIES``) and of bytes (``NODE_BYTES``) in one node of Redis's
-stream representation.
-
-These are needed to imitate approximate trimming (``~``), which removes only whole nodes.
-"""
+"""Limits of a Redis stream node, for imitating approximate trimming."""
 DELIVERY_STEPS: Final = 16
-"""Cost of delivering or claiming an entry, in work steps of about 1 us each."""
+"""Cost of delivering or claiming an entry."""
 UNKNOWN: Final = -1
-"""Sentinel for a missing number.
-
-It is used for a consumer group's ``entries-read`` counter when that cannot be determined, and for
-the active time of a consumer that has never received an entry.
-"""
+"""An undetermined ``entries-read``, or the active time of a consumer that was never active."""
 
 _HEADER: Final = Struct(">16s16sQ")
 _GROUP: Final = Struct(">16sq")
@@ -63,7 +52,6 @@ decode_fields: Final = msgpack.Decoder(list[bytes]).decode
 
 
 def pack_id(entry_id: int) -> bytes:
-    """Encode an ID for storage."""
     return entry_id.to_bytes(ID_BYTES, "big")
 
 
@@ -82,8 +70,6 @@ class StreamHeader(NamedTuple):
 
 
 class Consumer(NamedTuple):
-    """A consumer in a consumer group."""
-
     name: bytes
     seen_ms: int
     """Unix time of the last attempt to read or claim."""
@@ -101,9 +87,7 @@ class PendingEntry(NamedTuple):
 
 
 class Stream(Collection, name="stream", number=5, queue=True):
-    """A stream: entries ordered by ID, and consumer groups. Unlike other collections, it can exist
-    while empty.
-    """
+    """A stream. Unlike other collections, it can exist while empty."""
 
     __slots__ = ("header", "entries", "groups", "consumers", "pending", "owned")  # noqa: RUF023
     header: Elements
@@ -154,7 +138,6 @@ class Stream(Collection, name="stream", number=5, queue=True):
         return max(1, min(NODE_ENTRIES, NODE_BYTES * len(self) // max(1, self.entries.size)))
 
     def id_at(self, rank: int) -> int:
-        """Return the ID of the entry at ``rank``."""
         return unpack_id(self.entries.keys(rank, rank + 1)[0])
 
     def add(self, entry_id: int, fields: Sequence[bytes]) -> None:
@@ -164,9 +147,7 @@ class Stream(Collection, name="stream", number=5, queue=True):
         self.write_header(StreamHeader(entry_id, deleted, added + 1))
 
     def append(self, entry_id: int, fields: Sequence[bytes]) -> None:
-        """Append an entry without updating the stream's last ID or its count of added entries
-        (``StreamHeader``).
-        """
+        """Append an entry without updating the header."""
         self.entries.insert(len(self), pack_id(entry_id), msgpack.encode(fields))
 
     def all_entries(self) -> Iterator[tuple[int, list[bytes]]]:
@@ -174,17 +155,13 @@ class Stream(Collection, name="stream", number=5, queue=True):
         return ((unpack_id(key), decode_fields(stored)) for key, stored in walk(self.entries))
 
     def has(self, entry_id: int) -> bool:
-        """Return whether an entry with this ID exists."""
         return self.entries.has(pack_id(entry_id))
 
     def span(self, start: int = 0, end: int = MAX_ID) -> range:
-        """Return the 0-based positions of the entries with IDs from ``start`` to ``end``,
-        inclusive.
-        """
+        """Return the ranks of the entries with IDs from ``start`` to ``end``, inclusive."""
         return _span(self.entries, b"", start, end)
 
     def group(self, name: bytes) -> ConsumerGroup | None:
-        """Return the consumer group called ``name``, or None if it does not exist."""
         return None if self.groups.get(name) is None else ConsumerGroup(self, name)
 
     def all_groups(self) -> Iterator[ConsumerGroup]:
@@ -192,11 +169,9 @@ class Stream(Collection, name="stream", number=5, queue=True):
         return (ConsumerGroup(self, name) for name, _ in walk(self.groups))
 
     def added_up_to(self, entry_id: int) -> int:
-        """Return how many entries with IDs up to ``entry_id`` were ever added, including deleted
-        ones.
+        """Return how many entries were ever added up to ``entry_id``.
 
-        As in Redis, this can be determined only for IDs at either end of the stream. For other IDs,
-        the result is ``UNKNOWN``.
+        As in Redis, the result is ``UNKNOWN`` unless the ID is at either end of the stream.
         """
         last, deleted, added = self.read_header()
         if not added or (not len(self) and entry_id <= last):
@@ -226,11 +201,7 @@ class ConsumerGroup:
 
     @property
     def position(self) -> tuple[int, int]:
-        """The consumer group's read position, as a pair.
-
-        The first item is the ID of the last delivered entry. The second is Redis's ``entries-read``
-        counter, or ``UNKNOWN``.
-        """
+        """The last delivered ID, and ``entries-read`` or ``UNKNOWN``."""
         last, entries_read = _GROUP.unpack(self.stream.groups.get(self.name) or b"")
         return unpack_id(last), entries_read
 
@@ -279,12 +250,10 @@ class ConsumerGroup:
     # -- consumers
 
     def consumer(self, name: bytes) -> Consumer | None:
-        """Return the consumer called ``name``, or None if it does not exist."""
         stored = self.stream.consumers.get(self._prefix + name)
         return None if stored is None else Consumer(name, *_TWO_NUMBERS.unpack(stored))
 
     def consumer_count(self) -> int:
-        """Return the number of consumers in the consumer group."""
         return len(_with_prefix(self.stream.consumers, self._prefix))
 
     def consumers(self) -> Iterator[Consumer]:
@@ -294,7 +263,6 @@ class ConsumerGroup:
             yield Consumer(key[len(self._prefix) :], *_TWO_NUMBERS.unpack(stored))
 
     def put_consumer(self, consumer: Consumer) -> None:
-        """Add or replace a consumer."""
         self.stream.consumers.put(self._prefix + consumer.name, _TWO_NUMBERS.pack(*consumer[1:]))
 
     def remove_consumer(self, name: bytes) -> None:
@@ -308,19 +276,13 @@ class ConsumerGroup:
     # -- pending entries
 
     def span(self, consumer: bytes | None = None, start: int = 0, end: int = MAX_ID) -> range:
-        """Return the 0-based positions of the pending entries with IDs from ``start`` to ``end``,
-        inclusive.
-
-        If ``consumer`` is given, only its entries are included.
-        """
+        """Return the ranks of the group's or a consumer's pending entries in an ID range."""
         if consumer is None:
             return _span(self.stream.pending, self._prefix, start, end)
         return _span(self.stream.owned, self._prefix + _with_length(consumer), start, end)
 
     def pending_in(self, span: range, consumer: bytes | None = None) -> Iterator[PendingEntry]:
-        """Yield the pending entries at the positions in ``span``, which must lie within a range
-        that ``self.span`` returned for the same ``consumer``.
-        """
+        """Yield the pending entries in a ``span`` that was computed for the same consumer."""
         stream = self.stream
         part = stream.pending if consumer is None else stream.owned
         for key, stored in walk(part, span.start, span.stop) if span else ():
@@ -328,9 +290,6 @@ class ConsumerGroup:
             yield _pending(entry_id, stored or stream.pending.get(self._key(entry_id)) or b"")
 
     def pending(self, entry_id: int) -> PendingEntry | None:
-        """Return the pending entry with this ID, or None if the ID is not pending in this consumer
-        group.
-        """
         stored = self.stream.pending.get(self._key(entry_id))
         return None if stored is None else _pending(entry_id, stored)
 
@@ -367,11 +326,7 @@ def _with_length(name: bytes) -> bytes:
 
 
 def _span(part: Elements, prefix: bytes, start: int, end: int) -> range:
-    """Return the ranks of the keys in ``part`` whose stream IDs are between ``start`` and ``end``,
-    inclusive.
-
-    Each of these keys consists of ``prefix`` followed by a packed stream ID.
-    """
+    """Return the ranks of the keys with ``prefix`` and an ID in the inclusive range."""
     if start > end:
         return range(0)
     return range(part.rank(prefix + pack_id(start)), part.rank(prefix + pack_id(end) + b"\0"))
