@@ -51,11 +51,7 @@ ENABLED: Final = not (
 
 
 def _load_extension() -> ModuleType:
-    """Import the extension.
-
-    Raises:
-        ImportError: The extension is missing, broken or out of date.
-    """
+    """Import the extension. Raise ``ImportError`` if it is missing, broken or out of date."""
     remedy = (
         "Reinstall raftcache (in a checkout: pip install --editable .), or set"
         f" {installation.OPT_IN}=1 to run in pure Python, which is several times slower."

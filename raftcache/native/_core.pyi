@@ -483,12 +483,7 @@ class LuaBridge:
         client_resp3: bool,
         /,
     ) -> None:
-        """Prepare for a script.
-
-        Args:
-            on_error: Converts an exception of ``call_node`` to an error reply, or returns None if
-                the script must stop.
-        """
+        """Prepare for a script. ``on_error`` returns an error reply, or None to stop the script."""
 
     def end(self) -> None:
         """Release the references to the script's objects."""

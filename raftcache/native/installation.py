@@ -10,15 +10,12 @@ from typing import Final
 
 DIRECTORY: Final = Path(__file__).absolute().parent
 OPT_IN: Final = "RAFTCACHE_PURE_PYTHON"
-"""Environment variable that, when set to 1, selects the pure Python implementation instead of the C
-extension, at build time and at run time.
-"""
+"""The environment variable that selects pure Python if it is 1, at build time and at run time."""
 MARKER: Final = "PURE_PYTHON"
 """Name of the file that ``setup.py`` installs instead of the C extension to select pure Python."""
 
 
 def pure_python_requested() -> bool:
-    """Return whether the environment selects pure Python."""
     return os.environ.get(OPT_IN) == "1"
 
 

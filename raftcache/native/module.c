@@ -14,8 +14,7 @@
 #include "compat/lua_bridge.h"
 #include "wal_writer.h"
 
-/* Checksum of the C sources at build time, defined by ``setup.py``. ``raftcache.native``
- * compares it with the current sources to detect a stale build. */
+/* Defined by ``setup.py``, so that ``raftcache.native`` can detect a stale build. */
 #ifndef SOURCE_CHECKSUM
 #define SOURCE_CHECKSUM 0
 #endif

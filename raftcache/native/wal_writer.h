@@ -163,8 +163,7 @@ static PyObject *writer_write(BlockWriter *writer, PyObject *args)
     Py_RETURN_NONE;
 }
 
-/* Return the outcome of the completed write: 0 if the block is durable, otherwise an errno
- * value. Call this when the descriptor returned by ``fileno`` is readable. */
+/* Return 0 if the block is durable, or else an errno value. Call this when ``fileno`` is readable. */
 static PyObject *writer_take(BlockWriter *writer, PyObject *none)
 {
     char byte;

@@ -1,5 +1,4 @@
-/* Allocation wrappers for all memory other than Python objects. Live blocks are counted so that the simulator and the
- * tests can detect leaks. Callers must hold the GIL. */
+/* Allocation wrappers that count live blocks, so that tests can detect leaks. Callers must hold the GIL. */
 
 #pragma once
 

@@ -17,9 +17,7 @@ static inline uint64_t load_u64(const uint8_t *data)
     return word;
 }
 
-/* The 128-bit secret key of SipHash-1-3 (Aumasson and Bernstein, 2012), the hash function that
- * Python and Rust use for their hash tables. Keeping this key secret prevents hash flooding by
- * clients. */
+/* The key of SipHash-1-3 (Aumasson and Bernstein, 2012), which is secret to prevent hash flooding. */
 typedef struct {
     uint64_t k0, k1;
 } Seed;
@@ -94,8 +92,7 @@ static Hash128 murmur_hash128(const uint8_t *data, size_t length)
     return (Hash128){h1 + h2, h1 + 2 * h2};
 }
 
-/* Return the first 64 bits of ``murmur_hash128``, like ``mmh3.hash64``. The seed is fixed because
- * all replicas must choose the same keys to evict. */
+/* Like ``mmh3.hash64``. The seed is fixed because all replicas must choose the same keys to evict. */
 static inline uint64_t murmur_hash(const uint8_t *data, size_t length)
 {
     return murmur_hash128(data, length).low;

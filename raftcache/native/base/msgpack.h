@@ -46,7 +46,6 @@ static inline int put_text(Buffer *buffer, const char *text)
     return put_bytes(buffer, text, strlen(text));
 }
 
-/* Append a number as decimal text. */
 static inline int put_decimal(Buffer *buffer, uint64_t number)
 {
     char digits[20];
@@ -63,7 +62,7 @@ static inline int put_signed_decimal(Buffer *buffer, int64_t number)
         && put_decimal(buffer, number < 0 ? 0 - (uint64_t)number : (uint64_t)number);
 }
 
-/* Parse a signed 64-bit integer in canonical decimal form, like ``strings.parse_integer``. */
+/* Parse a signed 64-bit integer in canonical decimal form, like ``integers.parse_integer``. */
 static int parse_int64(Span text, int64_t *number)
 {
     const uint8_t *pos = text.data, *end = pos + text.length;
@@ -134,10 +133,7 @@ typedef struct {
     const uint8_t *pos, *end;
 } Input;
 
-/* Read a MessagePack header and store the integer or length that it encodes in ``number``.
- *
- * ``fix_base``, ``fix_limit`` and ``markers`` specify the expected type, as in ``pack_header``.
- * Returns false if the input is truncated or has another type. */
+/* The inverse of ``pack_header``. Returns false if the input is truncated or has another type. */
 static int unpack_header(Input *input, uint64_t *number, unsigned fix_base, uint64_t fix_limit,
                          const uint8_t markers[4])
 {

@@ -210,8 +210,7 @@ static inline int should_move(const void *block)
     return (slab != NULL && slab->draining) || !knobs.move_only_sparse;
 }
 
-/* Move a block out of a slab that is being emptied, and return its new address. If out of memory, returns the old
- * address. */
+/* Move a block out of a draining slab, and return its new address, or the old one if out of memory. */
 static void *move_block(void *block)
 {
     const Slab *slab = slab_of(block);
@@ -224,8 +223,7 @@ static void *move_block(void *block)
     return moved;
 }
 
-/* Select the emptiest slabs of a size class for defragmentation (draining). Only as many are selected as the free space
- * of that class can absorb. */
+/* Start draining the emptiest slabs of a size class, as many as its free space can absorb. */
 static void drain_sparsest(SizeClass *kind)
 {
     size_t count = kind->free_blocks / (SLAB_BYTES / kind->block_bytes);
@@ -240,8 +238,7 @@ static void drain_sparsest(SizeClass *kind)
         }
 }
 
-/* ``drain_slabs(enabled)``: end the current defragmentation pass. If ``enabled``, begin a new one by selecting the
- * slabs to empty. */
+/* ``drain_slabs(enabled)``: end the current defragmentation pass and, if ``enabled``, begin a new one. */
 static PyObject *drain_slabs(PyObject *module, PyObject *enabled)
 {
     for (Slab *slab; (slab = heap.draining) != NULL;) {

@@ -1,11 +1,7 @@
-/* Tunable size limits of the C data structures, called "knobs" in the code.
+/* Size limits of the C data structures ("knobs"), which only the simulator and the tests change.
  *
- * The simulator lowers the limits so that a few keys are enough to reach every boundary case
- * (see ``jepsen_like.simulation.knobs``). Production nodes never change them.
- *
- * Arrays are sized for the defaults, so a limit can only be lowered. Changing a limit is
- * memory-safe at any time. However, a key table records key removals in ``removal_cells`` hash
- * buckets, so changing that limit invalidates the existing records. */
+ * Arrays are sized for the defaults, so a limit can only be lowered. Changing one is memory-safe at any time, but a
+ * change of ``removal_cells`` invalidates a table's existing records of removals. */
 
 #pragma once
 
@@ -20,12 +16,10 @@
 #define REMOVAL_CELLS 4096
 #define MAX_OPERATIONS 1024
 #define FANOUT 32
-/* Maximum number of keys in a multi-key command such as ``DEL`` that C runs for a script. The script's limits are
- * checked only after the whole command. */
+/* Maximum number of keys in a script's command in C. The script's limits are checked only between commands. */
 #define MAX_CALLED_KEYS 16
 
-/* X macro that lists the tunable limits. Each ``KNOB`` call gives a limit's name, its default,
- * its minimum, and whether its value must be a power of two. */
+/* X macro of the knobs: name, default, minimum, and whether the value must be a power of two. */
 #define KNOBS(KNOB) \
     /* Slots per chunk of an eviction queue (``keyspace/eviction.h``). */ \
     KNOB(chunk_slots, CHUNK_SLOTS, 2, 0) \

@@ -15,17 +15,13 @@
 
 /* Maximum number of arguments after the key. Longer calls fall back to Python. */
 #define MAX_ARGS 256
-/* Constants for counting a command's CPU cost in steps of about 1 us (see ``cache.types.meter``).
- *
- * Each processed element counts as ``ELEMENT_STEPS`` steps, and every ``ARGUMENTS_PER_STEP``
- * command arguments count as one step. The values must match ``context.py`` and ``execute.py``. */
+/* Steps to charge for elements and arguments. Must match ``context.py`` and ``execute.py``. */
 #define ELEMENT_STEPS 5
 #define ARGUMENTS_PER_STEP 4
 /* Maximum number of B+ trees that make up one collection. */
 #define MAX_SLOTS 8
 
-/* Maximum number of elements and of bytes that C returns from a range of a collection. Python encodes longer replies,
- * in several event-loop iterations if necessary. */
+/* Limits on a range that C returns. Python encodes longer replies, over several ticks if necessary. */
 #define MAX_RANGE_ELEMENTS knobs.max_range_elements
 #define MAX_RANGE_BYTES knobs.max_range_bytes
 #define MAX_HMGET_FIELDS 8
@@ -49,8 +45,7 @@ typedef struct {
     Cost cost;
 } Call;
 
-/* Value that a function returns instead of a count if it runs out of memory. Boolean functions
- * return false in that case. */
+/* Returned instead of a count if out of memory. Boolean functions return false in that case. */
 #define FAILED (-1)
 
 static const Span NO_BYTES = {(const uint8_t *)"", 0};
@@ -67,8 +62,7 @@ static inline uint64_t read_big_endian(const uint8_t *bytes)
     return prefix_of((Span){bytes, 8});
 }
 
-/* Return a tree key that consists of ``head`` followed by ``member``. The key is built in the
- * scratch buffer and is valid until the buffer is reused. Its ``data`` is NULL if out of memory. */
+/* Return ``head`` and ``member``, valid until the scratch buffer is reused. ``data`` is NULL if out of memory. */
 static Span prefixed_key(Call *call, const void *head, size_t length, Span member)
 {
     call->scratch.used = 0;
@@ -79,8 +73,7 @@ static Span prefixed_key(Call *call, const void *head, size_t length, Span membe
 
 #define HASH_BYTES 4
 
-/* Return the tree key of a member: 4 bytes of the member's hash followed by the member. See
- * ``prefixed_key`` for the key's lifetime. */
+/* Return a ``prefixed_key`` that starts with the member's hash. */
 static Span hashed_key(Call *call, Span member)
 {
     char hash[HASH_BYTES];
@@ -88,17 +81,14 @@ static Span hashed_key(Call *call, Span member)
     return prefixed_key(call, hash, sizeof hash, member);
 }
 
-/* Replace the elements of ``part`` in [start, stop) with ``new``, or delete them if ``new`` is NULL, and record the
- * change for replication. Returns false on a Python error. */
+/* Replace [start, stop) with ``new``, which may be NULL, and record the splice. Returns false on a Python error. */
 static int splice_part(Tree *part, size_t start, size_t stop, const Element *new)
 {
     Elements *owner = (Elements *)((char *)part - offsetof(Elements, tree));
     return (start == stop && new == NULL) || splice_elements(owner, start, stop, new);
 }
 
-/* Insert or replace the element at ``rank`` in the tree ``part``, unless its value is unchanged.
- * ``old`` is the current value, with NULL ``data`` if the key is absent. Returns whether the key
- * is new. */
+/* Store ``new`` at ``rank``, given the current value (NULL ``data`` if absent). Returns whether the key is new. */
 static int put_at(Call *call, Tree *part, size_t rank, Span old, Element new)
 {
     add_cost(&call->cost, 1, element_bytes(&new));
@@ -107,8 +97,7 @@ static int put_at(Call *call, Tree *part, size_t rank, Span old, Element new)
     return splice_part(part, rank, rank + (old.data != NULL), &new) ? old.data == NULL : FAILED;
 }
 
-/* Set the value of a key in the sorted tree ``part``, like ``Elements.assign``. Returns whether
- * the key is new. */
+/* Like ``Elements.assign``. Returns whether the key is new. */
 static int put_key(Call *call, Tree *part, Span key, Span value)
 {
     size_t rank;
@@ -118,8 +107,7 @@ static int put_key(Call *call, Tree *part, Span key, Span value)
     return put_at(call, part, rank, old, (Element){key, value});
 }
 
-/* Remove a key from the sorted tree ``part``, like ``Elements.discard``. Returns whether the key
- * existed. */
+/* Like ``Elements.discard``. Returns whether the key existed. */
 static int remove_key(Call *call, Tree *part, Span key)
 {
     size_t rank;
@@ -157,8 +145,7 @@ static int reply_bulk(Call *call, Span bulk)
         && put_bytes(out, bulk.data, bulk.length) && put_text(out, "\r\n");
 }
 
-/* Call ``each`` on the command's arguments, ``step`` arguments at a time, and reply with the sum
- * of the returned counts. */
+/* Call ``each`` on ``step`` arguments at a time, and reply with the sum of the counts. */
 static int reply_sum(Call *call, size_t step, int (*each)(Call *, const Span *))
 {
     size_t sum = 0;
@@ -171,7 +158,7 @@ static int reply_sum(Call *call, size_t step, int (*each)(Call *, const Span *))
     return reply_count(call, sum);
 }
 
-/* -- hashes and sets (``members.MemberMap``) */
+/* -- hashes and sets (``MemberMap``) */
 
 enum { SMALL_PART, LARGE_PART, NUMBERS_PART };
 #define SMALL_BYTES knobs.small_bytes
@@ -179,8 +166,7 @@ enum { SMALL_PART, LARGE_PART, NUMBERS_PART };
 #define MAX_SMALL_MEMBERS knobs.max_small_members
 #define MAX_INTSET_MEMBERS knobs.max_intset_members
 
-/* Search ``part`` linearly for ``member``, and return its rank or -1. The first ``skip`` bytes of each stored key are
- * ignored. */
+/* Like ``Elements.find``. Returns the rank or -1. */
 static Py_ssize_t find_key(Call *call, const Tree *part, Span member, size_t skip)
 {
     Py_ssize_t found = find_in_tree(part, member, 0, part->count, 0, skip);
@@ -189,9 +175,7 @@ static Py_ssize_t find_key(Call *call, const Tree *part, Span member, size_t ski
     return found;
 }
 
-/* Find a member by linear search in a hash or set that uses the small, insertion-ordered
- * encoding. Returns the member's value and sets ``rank`` to its position. If the member is
- * absent, the result's ``data`` is NULL and ``rank`` is the number of members. */
+/* Return a member's value in the small part and set ``rank``. If absent, ``data`` is NULL and ``rank`` is the end. */
 static Span search_small(Call *call, Span member, size_t *rank)
 {
     const Tree *small = call->parts[SMALL_PART];
@@ -200,9 +184,7 @@ static Span search_small(Call *call, Span member, size_t *rank)
     return found < 0 ? (Span){NULL, 0} : element_at(small, *rank).value;
 }
 
-/* Add or update a hash field or set member. A collection that outgrows the small,
- * insertion-ordered encoding is converted to the large, hash-ordered one. Returns whether the
- * member is new. */
+/* Like ``MemberMap.put``. Returns whether the member is new. */
 static int put_member(Call *call, Span member, Span value, size_t max_small)
 {
     Tree *small = call->parts[SMALL_PART], *large = call->parts[LARGE_PART];
@@ -275,8 +257,7 @@ static int call_hmget(Call *call)
     return ok;
 }
 
-/* Return whether the reply to ``HMGET`` is certainly small enough for C to build, even if the command repeats a
- * field. */
+/* Return whether the reply to ``HMGET`` is small enough for C, even if the command repeats a field. */
 static int is_short_hmget(const Call *call)
 {
     size_t bytes = call->parts[SMALL_PART]->bytes + call->parts[LARGE_PART]->bytes;
@@ -332,8 +313,7 @@ static int call_hgetall(Call *call)
 
 #define SIGN_BIT ((uint64_t)1 << 63)
 
-/* Encode an integer set member as an 8-byte key that sorts numerically (see ``Set.numbers``).
- * Returns false if the member is not an integer. */
+/* Encode a member as a key of ``Set.numbers``. Returns false if it is not an integer. */
 static int number_key(Span member, uint8_t key[8])
 {
     int64_t number;
@@ -415,8 +395,7 @@ static int call_length(Call *call)
     return reply_count(call, call->parts[0]->count);
 }
 
-/* Convert the ``start stop`` arguments of ``LRANGE`` or ``ZRANGE`` to a half-open range of ranks. Returns false if they
- * are not integers. */
+/* Convert the arguments ``start stop`` to a half-open range of ranks. Returns false if they are not integers. */
 static int parse_ranks(const Call *call, size_t *start, size_t *stop)
 {
     int64_t first, last, count = (int64_t)call->parts[0]->count;
@@ -428,8 +407,7 @@ static int parse_ranks(const Call *call, size_t *start, size_t *stop)
     return 1;
 }
 
-/* Return whether the elements of a list or sorted set with ranks in [start, stop) are few and small enough for C to
- * process. */
+/* Return whether the elements in [start, stop) are few and small enough for C. */
 static int is_short_span(const Call *call, size_t start, size_t stop)
 {
     size_t bytes = 0;
@@ -446,8 +424,7 @@ static int is_short_range(const Call *call)
     return parse_ranks(call, &start, &stop) && is_short_span(call, start, stop);
 }
 
-/* Reply with the elements of a list or sorted set with ranks in [start, stop). The first ``skip`` bytes of each stored
- * key, such as the score, are omitted. */
+/* Reply with the keys in [start, stop), without their first ``skip`` bytes. */
 static int reply_span(Call *call, size_t start, size_t stop, size_t skip)
 {
     int ok = reply_header(call, "*", stop - start);
@@ -456,8 +433,7 @@ static int reply_span(Call *call, size_t start, size_t stop, size_t skip)
     return ok;
 }
 
-/* Reply with the elements that the command's ``start stop`` arguments select, omitting the first ``skip`` bytes of each
- * stored key. The caller must have checked ``is_short_range``. */
+/* Like ``reply_span``, for the arguments ``start stop``. The caller must have checked ``is_short_range``. */
 static int reply_range(Call *call, size_t skip)
 {
     size_t start, stop;
@@ -577,9 +553,7 @@ enum { ORDER_PART, SCORES_PART };
 #define SCORE_BYTES 8
 #define MAX_SCORE_DIGITS 31
 
-/* Return whether a score consists of an optional minus sign, digits and at most one decimal
- * point, and has at most ``MAX_SCORE_DIGITS`` characters. Any such number converts to a double
- * without overflow or underflow. */
+/* Return whether a score is a short decimal without an exponent, which can neither overflow nor underflow. */
 static int is_plain_score(Span arg)
 {
     size_t digits = 0, points = 0, signs = arg.length > 0 && arg.data[0] == '-';
@@ -612,8 +586,7 @@ static int zadd_option(const Call *call)
     return ZADD_ALWAYS;
 }
 
-/* Return whether the ``ZADD`` option ``NX``, ``XX``, ``GT`` or ``LT`` prevents changing a member's encoded score from
- * ``old`` to ``new``. ``old.data`` is NULL for a new member. */
+/* Return whether a ``ZADD`` option prevents a change of score. ``old.data`` is NULL for a new member. */
 static int is_prevented(int option, Span old, Span new)
 {
     if (old.data == NULL)
@@ -622,8 +595,7 @@ static int is_prevented(int option, Span old, Span new)
         || (option == ZADD_LT && compare_spans(new, old) >= 0);
 }
 
-/* Build the index from member names to scores of a sorted set, like ``SortedSet._build_index``. The index must be
- * empty. */
+/* Like ``SortedSet._build_index``. The index must be empty. */
 static int build_index(Call *call)
 {
     const Tree *order = call->parts[ORDER_PART];
@@ -637,9 +609,7 @@ static int build_index(Call *call)
     return 1;
 }
 
-/* Set a member's score in a small sorted set that has no index by name, or remove the member if ``packed`` is NULL.
- * ``rank`` is the member's rank, or -1 if it is absent. Returns whether a member was added or removed, or
- * ``FAILED``. */
+/* Like ``set_score``, for a sorted set without an index. ``rank`` is -1 if the member is absent. */
 static int set_unindexed_score(Call *call, Span member, Py_ssize_t rank, const uint8_t *packed, int option)
 {
     Tree *order = call->parts[ORDER_PART];
@@ -656,8 +626,7 @@ static int set_unindexed_score(Call *call, Span member, Py_ssize_t rank, const u
     return packed == NULL || !existed;
 }
 
-/* Set the score of a sorted set member, or remove the member if ``packed`` (the encoded score)
- * is NULL. Returns whether the member was added or removed. */
+/* Set a member's score, or remove it if ``packed`` is NULL. Returns whether it was added or removed. */
 static int set_score(Call *call, Span member, const uint8_t *packed, int option)
 {
     Tree *order = call->parts[ORDER_PART], *scores = call->parts[SCORES_PART];
@@ -730,8 +699,7 @@ static int is_ordinary_score(double score)
     return magnitude == 0 || (magnitude >= 1e-3 && magnitude < 1e15);
 }
 
-/* Append a score to the reply, like ``format_double`` in Python. The score must not need an exponent (see
- * ``is_ordinary_score``). */
+/* Append a score that satisfies ``is_ordinary_score``, like ``format_double`` in Python. */
 static int reply_score(Call *call, double score)
 {
     Buffer *text = &call->scratch;
@@ -761,8 +729,7 @@ static int is_short_zrange(const Call *call)
     return ok;
 }
 
-/* Convert the arguments ``start stop``, which count from the highest score, to a half-open range of ascending ranks.
- * Returns false if they are not integers. */
+/* Like ``parse_ranks``, for arguments that count from the highest score. */
 static int parse_reverse_ranks(const Call *call, size_t *start, size_t *stop)
 {
     size_t first, end, count = call->parts[ORDER_PART]->count;
@@ -790,8 +757,7 @@ static inline int is_word(Span arg, const char *word)
     return arg.length == strlen(word) && PyOS_strnicmp((const char *)arg.data, word, (Py_ssize_t)arg.length) == 0;
 }
 
-/* Convert one bound of a score range to a rank: that of the first member in the range, or of the first member after it
- * if ``is_maximum`` is set. Returns false if C does not support the bound's syntax. */
+/* Convert a score bound to one end of a half-open range of ranks. Returns false if its syntax is unsupported. */
 static int parse_score_bound(const Call *call, Span arg, int is_maximum, size_t *rank)
 {
     int exclusive = arg.length > 0 && arg.data[0] == '(';
@@ -804,8 +770,7 @@ static int parse_score_bound(const Call *call, Span arg, int is_maximum, size_t 
     return 1;
 }
 
-/* Convert the arguments ``min max [LIMIT offset count]`` to a half-open range of ranks. Returns false if they have an
- * unsupported form. */
+/* Convert ``min max [LIMIT offset count]`` to a half-open range of ranks. Returns false if unsupported. */
 static int parse_scores(const Call *call, size_t *start, size_t *stop)
 {
     int64_t offset = 0, count = -1;
@@ -1077,8 +1042,7 @@ static const CallSpec CALLS[] = {
 };
 #define CALL_COUNT (sizeof CALLS / sizeof *CALLS)
 
-/* Decode the arguments of a collection command from a MessagePack array. Returns false if they
- * are invalid or there are more than ``MAX_ARGS``. */
+/* Decode a MessagePack array of arguments. Returns false if it is invalid or exceeds ``MAX_ARGS``. */
 static int unpack_args(Input *input, Call *call)
 {
     uint64_t count;

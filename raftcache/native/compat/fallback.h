@@ -22,9 +22,7 @@ static int parse_args(const FastPath *fastpath, Input *input, PyObject **args)
     return outcome;
 }
 
-/* Add a command that Python has translated into operations to the pipeline. ``plan`` is a tuple of the object that
- * renders the reply, the operations, and whether the command may use undeclared keys (``OpsPlan.confined``). ``kind``
- * is the command's index in ``RESP_COMMANDS`` if it calls a script, and otherwise ``UINT8_MAX``. */
+/* Add ``plan``, a tuple (renderer, operations, ``OpsPlan.confined``). ``kind`` comes from ``script_kind``. */
 static int add_planned(const FastPath *fastpath, Pipeline *pipeline, PyObject *plan, Span command, uint8_t kind)
 {
     PyObject *ops = PyTuple_GET_ITEM(plan, 1);
@@ -60,8 +58,7 @@ static int add_planned(const FastPath *fastpath, Pipeline *pipeline, PyObject *p
     return PARSED;
 }
 
-/* Return whether ``args`` is a command without arguments whose reply type is ``reply``. This identifies ``MULTI`` and
- * ``EXEC``. */
+/* Return whether ``args`` is ``MULTI`` or ``EXEC``, as identified by its reply type. */
 static int has_reply(PyObject *args, uint8_t reply)
 {
     Span name;
@@ -79,8 +76,7 @@ static uint8_t script_kind(PyObject *args)
     return slot && RESP_COMMANDS[slot - 1].arguments == ARGS_SCRIPT ? slot - 1 : UINT8_MAX;
 }
 
-/* Return whether ``command`` is a script call that succeeded and has no side effects such as Pub/Sub messages, so that
- * C can send its reply without calling Python. */
+/* Return whether ``command`` is a successful script call without side effects, whose reply C can send. */
 static int has_plain_reply(const Client *client, const Command *command)
 {
     if (command->kind == UINT8_MAX)
@@ -93,9 +89,8 @@ static int has_plain_reply(const Client *client, const Command *command)
     return reply.length > 0 && reply.data[0] != '-';
 }
 
-/* Parse the next command, or all commands from ``MULTI`` to ``EXEC``, and append the arguments of each to the list
- * ``commands``. Returns ``FALLBACK`` for an incomplete transaction, because the client may be waiting for the reply to
- * ``MULTI``. */
+/* Append the next command, or ``MULTI`` through ``EXEC``, to ``commands``. Returns ``FALLBACK`` for an incomplete
+ * transaction, because the client may be waiting for the reply to ``MULTI``. */
 static int parse_commands(const FastPath *fastpath, Input *input, PyObject *commands)
 {
     for (;;) {
@@ -112,8 +107,7 @@ static int parse_commands(const FastPath *fastpath, Input *input, PyObject *comm
     }
 }
 
-/* Parse the next command or transaction and have Python translate it into operations. Returns ``FALLBACK`` if
- * the command cannot be added to the fast-path pipeline and must be handled entirely in Python. */
+/* Parse the next command or transaction, and have Python plan it. */
 static int parse_planned(const FastPath *fastpath, Input *input, Pipeline *pipeline)
 {
     const uint8_t *begin = input->pos;
@@ -135,9 +129,8 @@ static int parse_planned(const FastPath *fastpath, Input *input, Pipeline *pipel
     return outcome;
 }
 
-/* Append a reply that Python rendered, which is either bytes or a tuple of chunks. Chunks at odd
- * indexes are large values, which are written without being copied. Returns false on a Python
- * error or if out of memory. */
+/* Append a reply from Python: bytes, or a tuple whose chunks at odd indexes are large values that are not copied.
+ * Returns false on a Python error or if out of memory. */
 static int put_rendered(Output *out, PyObject *reply)
 {
     if (PyBytes_Check(reply))
@@ -151,8 +144,7 @@ static int put_rendered(Output *out, PyObject *reply)
     return ok;
 }
 
-/* Append the reply to a command that has a Python execution plan (``command->plan``) to ``out``.
- * Python renders the reply. Returns false on a Python error or if out of memory. */
+/* Append the reply that Python renders for a planned command. Returns false on a Python error or if out of memory. */
 static int put_planned_reply(const FastPath *fastpath, const Client *client, const Command *command, Output *out)
 {
     PyObject *results = results_of(client, command);

@@ -36,8 +36,7 @@ typedef struct {
     char client_resp3, script_resp3;
 } LuaBridge;
 
-/* Return the ``LuaBridge`` of the running C closure, which is its third upvalue. The first two are the Python fallbacks
- * that ``watchdog_dispatch`` calls. */
+/* Return the closure's third upvalue. The first two are the Python fallbacks for ``watchdog_dispatch``. */
 static LuaBridge *bridge_of(lua_State *state)
 {
     return lua.touserdata(state, LUA_GLOBALSINDEX - 3);
@@ -82,8 +81,7 @@ static int bridge_isolate(lua_State *state, LuaWatchdog *watchdog)
     return lua.error(state);
 }
 
-/* Convert the next RESP2 value of ``input`` to a Lua value and push it, like ``Interpreter._to_lua``. ``pushed`` counts
- * the values. */
+/* Push the next RESP2 value of ``input``, like ``Interpreter._to_lua``. ``pushed`` counts the values. */
 static void bridge_push_reply(lua_State *state, LuaWatchdog *watchdog, Input *input, size_t *pushed)
 {
     const uint8_t *line = input->pos, *end = memchr(line, '\r', (size_t)(input->end - line));
@@ -124,8 +122,7 @@ invalid:
     bridge_isolate(state, watchdog);
 }
 
-/* Run a Redis command through the Python callback ``call_node``. Store its reply in ``bridge->reply``, or NULL if the
- * script must stop. */
+/* Run a command through ``call_node``. ``bridge->reply`` becomes its reply, or NULL if the script must stop. */
 static void bridge_run_command(LuaBridge *bridge, const Span *args, int count)
 {
     PyGILState_STATE gil = PyGILState_Ensure();
@@ -199,9 +196,8 @@ static int bridge_pcall(lua_State *state)
 
 /* -- ``cmsgpack.unpack`` */
 
-/* Decode the next MessagePack value of ``input``, push it onto the Lua stack, and subtract the number of decoded values
- * from ``budget``. Returns false if the value is invalid, unsupported or too large. Values may then remain on the
- * stack. */
+/* Push the next MessagePack value, and subtract the number of values from ``budget``. Returns false if it is
+ * invalid, unsupported or too large. Values may then remain on the stack. */
 static int bridge_push_packed(lua_State *state, Input *input, int depth, int *budget)
 {
     static const uint8_t STRING_MARKERS[] = {0xd9, 0xda, 0, 0}, MAP_MARKERS[] = {0, 0xde, 0, 0};

@@ -205,8 +205,7 @@ static void watchdog_hook(lua_State *state, lua_Debug *event)
     watchdog->busy_since = 0;
 }
 
-/* Return whether a script has used too much CPU time since Lua last ran the watchdog's hook, as in a slow library
- * function. */
+/* Return whether too much CPU time has passed since the hook last ran, as in a slow library function. */
 static int watchdog_busy_too_long(LuaWatchdog *watchdog)
 {
     int64_t tick = watchdog_tick(watchdog);
@@ -252,8 +251,7 @@ static void watchdog_weigh_chains(LuaWatchdog *watchdog)
     watchdog->chain_count = globals->chain_count;
 }
 
-/* Return whether earlier scripts have left so much garbage, or such long hash chains, that the next script could exceed
- * a limit unless the garbage is collected. */
+/* Return whether the garbage of earlier scripts could make the next one exceed a limit. */
 static int watchdog_needs_collection(const LuaWatchdog *watchdog)
 {
     return watchdog->used > watchdog->collected + WATCHDOG_MAX_GARBAGE_BYTES
@@ -293,8 +291,7 @@ static void *watchdog_allocate(void *data, void *block, size_t old_size, size_t 
     return result;
 }
 
-/* The Lua function ``attach_watchdog``. It installs the watchdog's hook on the main Lua thread, and saves the previous
- * hook so that the watchdog can call it. */
+/* The Lua function ``attach_watchdog``, which wraps the hook of the main thread. */
 static int watchdog_attach(lua_State *state)
 {
     void *data;
@@ -318,8 +315,7 @@ static int watchdog_dispatch(lua_State *state)
     return lua.gettop(state);
 }
 
-/* The Lua function ``dispatch_by_count(few, many)``. It returns a closure that calls ``few`` or ``many``, depending on
- * the number of arguments (see ``watchdog_dispatch``). */
+/* The Lua function ``dispatch_by_count(few, many)``, which returns a closure of ``watchdog_dispatch``. */
 static int watchdog_new_dispatch(lua_State *state)
 {
     lua.pushcclosure(state, watchdog_dispatch, 2);

@@ -32,8 +32,7 @@ static const struct {
 /* ``GETS_INDEX`` is the index of ``gets`` in ``VERBS``. */
 enum { GETS_INDEX = 1, MEMCACHED_COMMANDS = sizeof VERBS / sizeof *VERBS };
 
-/* Number of result statuses whose replies the C fast path can encode: ``OK`` through
- * ``PRECONDITION_FAILED``. */
+/* Number of statuses whose replies C can encode. */
 #define NATIVE_STATUSES (PRECONDITION_FAILED + 1)
 /* Number of counters: one per command kind, then one per combination of kind and status. */
 #define MEMCACHED_COUNTERS (MEMCACHED_COMMANDS * (1 + NATIVE_STATUSES))
@@ -76,10 +75,7 @@ static int parse_parameters(const FastPath *fastpath, Input *line, Operation *op
     return 1;
 }
 
-/* Parse the keys of a ``get`` and add their operations.
- *
- * A line that could be an HTTP request line falls back to Python, which guards against
- * cross-protocol attacks from browsers. */
+/* Parse the keys of a ``get``. A possible HTTP request line goes to Python, which detects cross-protocol attacks. */
 static int parse_get_keys(const FastPath *fastpath, Input *line, Pipeline *pipeline)
 {
     int outcome = PARSED;
@@ -93,11 +89,7 @@ static int parse_get_keys(const FastPath *fastpath, Input *line, Pipeline *pipel
     return outcome;
 }
 
-/* Return the index of the command ``name`` in ``VERBS``, or the size of ``VERBS`` if the command
- * is unknown.
- *
- * ``complete`` is false if only part of the name has been received. Any command that starts with
- * ``name`` then matches. */
+/* Return the index of ``name`` in ``VERBS``, or their number if unknown. Unless ``complete``, a prefix matches. */
 static uint8_t find_verb(Span name, int complete)
 {
     uint8_t kind = 0;
@@ -181,8 +173,7 @@ static int put_entries(const Client *client, const Command *command, const Resul
     return ok && put_text(text, "END\r\n");
 }
 
-/* Return the reply line for a write. The caller passes ``NOT_FOUND`` as ``status`` if ``incr``
- * or ``cas`` failed because the key is missing. */
+/* Return the reply line for a write. ``status`` is ``NOT_FOUND`` if ``incr`` or ``cas`` found no key. */
 static const char *status_line(uint8_t kind, int status)
 {
     static const char *const SUCCESS_LINES[] = {
@@ -194,8 +185,7 @@ static const char *status_line(uint8_t kind, int status)
     return VERBS[kind].condition == IF_VERSION ? "EXISTS\r\n" : "NOT_STORED\r\n";
 }
 
-/* Append the reply to a command and update ``counters`` (see ``MEMCACHED_COUNTERS``). Returns 1 on success, 0 if Python
- * must render the reply, or -1 if out of memory. */
+/* Append a reply and update ``counters``. Returns 1, 0 if Python must render the reply, or -1 if out of memory. */
 static int put_memcached_reply(const FastPath *fastpath, const Client *client, const Command *command,
                                const ResultRef *refs, Output *out, uint32_t *counters)
 {

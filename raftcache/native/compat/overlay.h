@@ -8,14 +8,12 @@
 
 #include "../engine/effects.h"
 
-/* Maximum number of operations in an ``Atomic`` that C evaluates as a whole. For a longer one, Python calls C once per
- * operation. */
+/* Maximum length of an ``Atomic`` that C evaluates as a whole. Beyond it, Python calls C once per operation. */
 #define MAX_STEP_OPERATIONS 64
-/* Minimum length at which a string is logged by reference, and the encoded size of a key's metadata. Must match
- * ``overlay.py``. */
+/* Must match ``overlay.py``. */
 #define MIN_SHARED_BYTES ((Py_ssize_t)knobs.min_shared_bytes)
 #define CHANGE_BYTES 32
-/* CPU cost of accessing one key, in work steps of about 1 us each. Must match ``execute.py``. */
+/* Steps to access one key. Must match ``execute.py``. */
 #define KEY_STEPS 3
 #define MAX_VALUE_BYTES ((size_t)1 << 30)
 
@@ -24,8 +22,7 @@
 #define SLOT_ENUM(constant, name) constant,
 #define SLOT_NAME(constant, name) name,
 
-/* The attributes (``__slots__``) of the Python class ``Overlay`` that C accesses. Those before ``OVERLAY_NATIVE`` are
- * integers. */
+/* The slots of ``Overlay`` that C accesses. Those before ``OVERLAY_NATIVE`` are integers. */
 #define OVERLAY_SLOTS(SLOT) \
     SLOT(OVERLAY_VERSION, "_version") \
     SLOT(OVERLAY_OPERATION_BASE, "_operation_base") \
@@ -213,8 +210,7 @@ static PyObject *new_python_entry(const Fields *fields)
     return entry;
 }
 
-/* Call ``type`` with ``count`` arguments, stealing their references. Returns NULL on a Python error, which includes a
- * NULL argument. */
+/* Call ``type``, stealing the arguments. Returns NULL on a Python error, which includes a NULL argument. */
 static PyObject *construct(PyObject *type, PyObject **args, size_t count)
 {
     int complete = 1;
@@ -249,8 +245,7 @@ static inline PyObject *native_item(const Step *step, int item)
     return PyTuple_GET_ITEM(step->native, item);
 }
 
-/* Return the uncommitted state (``_Pending``) that ``step`` has buffered for ``key`` as a borrowed reference, or NULL
- * if there is none. */
+/* Return the ``_Pending`` that ``step`` has buffered for ``key`` as a borrowed reference, or NULL. */
 static PyObject *state_in_step(const Step *step, PyObject *key)
 {
     for (size_t i = step->count; i-- > 0;)
@@ -260,8 +255,7 @@ static PyObject *state_in_step(const Step *step, PyObject *key)
     return NULL;
 }
 
-/* Return the latest uncommitted state (``_Pending``) of ``key`` as a borrowed reference, or NULL if the key is
- * unchanged. */
+/* Return the latest ``_Pending`` of ``key`` as a borrowed reference, or NULL if the key is unchanged. */
 static PyObject *current_state(const Step *step, PyObject *key)
 {
     PyObject *state = state_in_step(step, key);
@@ -321,8 +315,7 @@ static PyObject *live_entry(Step *step, PyObject *key, Span name)
     return PyObject_CallMethodOneArg(overlay, live_name, key);
 }
 
-/* Return a new Python ``Result``. ``value`` may be NULL. If ``entry`` is NULL, only the status, version and value are
- * set. Otherwise, the TTL and fencing token come from ``entry``. */
+/* Return a new ``Result``. ``value`` may be NULL. Without ``entry``, only the first three fields are set. */
 static PyObject *new_result(Step *step, int status, int64_t version, PyObject *value, const Fields *entry,
                             int64_t flags, int64_t number)
 {
@@ -342,8 +335,7 @@ static inline PyObject *short_result(Step *step, int status, int64_t version, Py
     return new_result(step, status, version, value, NULL, 0, 0);
 }
 
-/* Buffer ``new`` in ``step`` as the new entry of ``key``, and assign it the next version. ``source`` and
- * ``keeps_lease`` are stored in the key's uncommitted state (``_Pending``). */
+/* Buffer ``new`` as the entry of ``key``, with the next version. */
 static int stage_entry(Step *step, PyObject *key, Fields *new, PyObject *source, int keeps_lease)
 {
     int64_t *counters = step->counters, cost = 0, old_cost = 0, own_cost = 0;
@@ -408,8 +400,7 @@ static PyObject *step_command(Step *step, const OpLayout *layout, const CallSpec
     return result;
 }
 
-/* Run the list command ``name`` on ``entry``, buffer the resulting list as the new value of ``key``, and return the
- * reply. */
+/* Run the list command ``name`` on ``entry``, buffer the new value of ``key``, and return the reply. */
 static PyObject *step_list_command(Step *step, const char *name, PyObject *args, PyObject *key, Fields *entry)
 {
     Call call;
@@ -435,8 +426,7 @@ static int list_end(PyObject *args, Py_ssize_t index)
                                                         : -1;
 }
 
-/* Evaluate ``RPOPLPUSH`` or ``LMOVE`` (an ``ExecuteMany`` operation) from an existing list to another key of database
- * 0. */
+/* Evaluate ``RPOPLPUSH`` or ``LMOVE`` from an existing list to another key of database 0. */
 static PyObject *step_move(Step *step, const OpLayout *layout, PyObject *op, PyObject *key, Span name, Fields source)
 {
     const char *command = command_name(op_field(layout, op, OP_NAME));
@@ -612,8 +602,7 @@ static PyObject *step_atomic(Step *step, const OpLayout *layout, PyObject *op)
     return construct(result_type, args, Py_ARRAY_LENGTH(args));
 }
 
-/* Return whether the uncommitted changes fit the memory budget even if none of them is evictable, like
- * ``Overlay._is_memory_ample``. */
+/* Return whether the changes fit even if all of them are pinned, like ``Overlay._is_memory_ample``. */
 static int is_memory_ample(const Step *step)
 {
     const Table *table = step->table;
@@ -624,8 +613,7 @@ static int is_memory_ample(const Step *step)
             && pinned + step->counters[OVERLAY_TOTAL_COST] <= table->budget);
 }
 
-/* Count the CPU cost of ``step`` toward the evaluation's limit. The event loop may run in the meantime. Returns false
- * to fall back to Python if the limit would be exceeded. */
+/* Charge the work of ``step``, which may suspend it. Returns false if the limit would be exceeded. */
 static int charge_step(const Step *step, int running)
 {
     if (step->cost.steps == 0 && step->cost.bytes == 0)
@@ -648,8 +636,7 @@ static int charge_step(const Step *step, int running)
     return ok;
 }
 
-/* Set the uncommitted state of ``key`` in the overlay, like ``Overlay._put``. The previous state is saved in ``undo``,
- * the undo log of the latest savepoint, unless that is NULL. */
+/* Like ``Overlay._put``. ``undo`` is the undo log of the latest savepoint, or NULL. */
 static int put_state(PyObject *overlay, PyObject *undo, PyObject *key, PyObject *state)
 {
     PyObject *pending = overlay_slot(overlay, OVERLAY_PENDING), *changed = overlay_slot(overlay, OVERLAY_CHANGED);
@@ -660,8 +647,7 @@ static int put_state(PyObject *overlay, PyObject *undo, PyObject *key, PyObject 
         && (changed == Py_None || PyList_Append(changed, key) == 0);
 }
 
-/* Apply the changes buffered in ``step`` to the overlay. ``before`` holds the overlay's counters at the start of the
- * step. Returns false only on a Python error. */
+/* Apply ``step`` to the overlay, whose counters were ``before``. Returns false only on a Python error. */
 static int commit_step(const Step *step, const int64_t *before)
 {
     PyObject *overlay = step->overlay, *savepoint = overlay_slot(overlay, OVERLAY_SAVEPOINT);
@@ -677,8 +663,7 @@ static int commit_step(const Step *step, const int64_t *before)
     return ok;
 }
 
-/* ``evaluate(overlay, op)``: evaluate an operation like ``Overlay.evaluate``, and return its result. Returns None if
- * the operation requires Python. */
+/* ``evaluate(overlay, op)``: like ``Overlay.evaluate``. Returns None if the operation requires Python. */
 static PyObject *evaluate_on_overlay(PyObject *module, PyObject *const *args, Py_ssize_t count)
 {
     if (!check_arg_count(2, count))

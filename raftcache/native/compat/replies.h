@@ -100,8 +100,7 @@ static int put_item(ReplyEncoder *self, Buffer *out, PyObject *item)
     return ok;
 }
 
-/* Return the next element to encode from the innermost unfinished aggregate. Returns NULL at the end of the reply or on
- * a Python error. */
+/* Return the next item of the innermost unfinished aggregate, or NULL at the end or on a Python error. */
 static PyObject *take_item(ReplyEncoder *self)
 {
     for (Py_ssize_t depth; (depth = PyList_GET_SIZE(self->stack)) > 0;) {

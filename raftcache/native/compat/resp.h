@@ -23,8 +23,7 @@ enum {
     REPLY_RAW
 };
 
-/* Argument syntaxes of commands. A value selects how the arguments after the key are parsed. ``ARGS_NO_KEY`` marks a
- * command that has no key. ``ARGS_SCRIPT`` marks a script call, which Python translates into an operation. */
+/* Syntaxes of the arguments after the key. Python plans the commands with ``ARGS_SCRIPT``. */
 enum {
     ARGS_NONE,
     ARGS_NO_KEY,
@@ -84,8 +83,7 @@ static size_t resp_command_count;
 /* Hash table with linear probing that maps a command name to its index in ``RESP_COMMANDS``, plus 1. */
 static uint8_t resp_command_slots[1024];
 
-/* Look up a command name of at most ``MAX_NAME_BYTES`` bytes, ignoring case, and return its slot in
- * ``resp_command_slots``. The slot contains 0 if there is no such command. */
+/* Return the slot for a name of at most ``MAX_NAME_BYTES``, ignoring case. It holds 0 for an unknown command. */
 static inline uint8_t *command_slot(Span name)
 {
     char lower[MAX_NAME_BYTES + 1] = {0};
@@ -211,8 +209,7 @@ static int parse_set_options(Input *input, size_t left, Operation *op)
     return PARSED;
 }
 
-/* Parse the arguments that follow a command's key into ``op``. ``form`` is an ``ARGS_*`` value,
- * and ``left`` is the number of arguments remaining. */
+/* Parse the ``left`` arguments after the key into ``op``. ``form`` is an ``ARGS_*`` value. */
 static int parse_arguments(const FastPath *fastpath, Input *input, uint8_t form, size_t left, Operation *op)
 {
     Span arg;
@@ -248,8 +245,7 @@ static int parse_arguments(const FastPath *fastpath, Input *input, uint8_t form,
     }
 }
 
-/* Parse the ``count`` arguments after the key of a collection command, and re-encode them as a
- * MessagePack array. */
+/* Parse the ``count`` arguments after the key of a collection command into a MessagePack array. */
 static int parse_call_args(const FastPath *fastpath, Input *input, Pipeline *pipeline, size_t kind, size_t count,
                            Operation *op)
 {
@@ -391,10 +387,7 @@ static PyObject *first_command_args(const Client *client)
     return args;
 }
 
-/* Return the client pipelines whose last pending operations are in this batch, for ``SLOWLOG``.
- *
- * Each pipeline is a tuple of the client, the arguments of the first command, and the number of
- * commands after the first. */
+/* Return the pipelines that this batch completes, as (client, first command, number of further commands). */
 static PyObject *callers_pipelines(Callers *callers, PyObject *unused)
 {
     PyObject *found = PyList_New(0);
@@ -478,10 +471,7 @@ static int put_reply(const Client *client, const Command *command, const ResultR
     }
 }
 
-/* Append the reply to an ``EXEC``.
- *
- * ``command`` points to the ``EXEC`` in the client's array of commands, where the transaction's
- * queued commands directly precede it. */
+/* Append the reply to an ``EXEC``, whose queued commands directly precede ``command`` in the client's array. */
 static int put_exec_reply(const FastPath *fastpath, const Client *client, const Command *command, Output *out)
 {
     const ResultRef *exec_ref = &client->result_refs[command->first];
@@ -509,8 +499,7 @@ static int put_exec_reply(const FastPath *fastpath, const Client *client, const 
     return ok ? 1 : -1;
 }
 
-/* Append the reply to a multi-key ``DEL`` that ran as one transaction with the result ``ref``. Returns 1 on success, 0
- * if Python must render the reply, or -1 if out of memory. */
+/* Like ``put_redis_reply``, for a multi-key ``DEL`` that ran as one transaction. */
 static int put_deleted_count(const ResultRef *ref, Output *out)
 {
     const OpResult *res = deref_result(ref);

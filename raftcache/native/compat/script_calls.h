@@ -5,13 +5,10 @@
 
 #include "resp.h"
 
-/* Maximum total argument size for C to handle a script's command. The arguments are copied several times, and the event
- * loop cannot run in between. */
+/* Maximum total size of the arguments, which are copied several times without yielding to the event loop. */
 #define MAX_CALLED_BYTES (256 * 1024)
 
-/* Parse the ``count`` arguments that follow the key of a script's command into ``op``, which may then point into
- * ``scratch``. ``kind`` is the command's index in ``RESP_COMMANDS``. Returns false if Python must handle the
- * command. */
+/* Parse the arguments after the key into ``op``, which may point into ``scratch``. Returns false to fall back. */
 static int parse_called_args(size_t kind, const Span *args, size_t count, size_t max_value_bytes, Buffer *scratch,
                              Operation *op)
 {
@@ -33,8 +30,7 @@ static int parse_called_args(size_t kind, const Span *args, size_t count, size_t
         == PARSED;
 }
 
-/* Evaluate one operation of a script: convert ``op``, on the key ``name`` of ``database``, to a Python object, pass it
- * to ``evaluate``, and return the result. Returns NULL on a Python error. */
+/* Return the result of ``evaluate`` for ``op`` on the key ``name``, or NULL on a Python error. */
 static PyObject *evaluate_called(PyObject *evaluate, Operation op, Span name, int database)
 {
     Buffer key = {0}, record = {0};
@@ -55,8 +51,7 @@ static PyObject *evaluate_called(PyObject *evaluate, Operation op, Span name, in
     return result;
 }
 
-/* Return the RESP reply to a script's command, whose index in ``RESP_COMMANDS`` is ``kind``. Returns ``results`` itself
- * if Python must render the reply. */
+/* Return the RESP reply to a script's command, or ``results`` itself if Python must render it. */
 static PyObject *render_called(size_t kind, Results *results, int resp3)
 {
     static const FastPath limits = {.max_response_bytes = SIZE_MAX};
@@ -76,9 +71,7 @@ static PyObject *render_called(size_t kind, Results *results, int resp3)
     return finish_bytes(&out.text, ok);
 }
 
-/* ``call_command(evaluate, args, resp3, database, read_only, max_key_bytes, max_value_bytes)``: run a command for a
- * script, and return its RESP reply. Returns None if Python must run the command, or the results if Python must render
- * the reply. */
+/* See ``call_command`` in ``_core.pyi``. */
 static PyObject *call_command(PyObject *module, PyObject *const *argv, Py_ssize_t argc)
 {
     Span args[MAX_ARGS + 2];

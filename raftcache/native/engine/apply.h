@@ -7,8 +7,7 @@
 #include "locks.h"
 #include "packed.h"
 
-/* Maximum number of entries evicted after an operation if memory usage already exceeded the group's memory budget. Must
- * match ``state_machine.py``. */
+/* Must match ``state_machine.py``. */
 #define EVICTIONS_PER_OPERATION 16
 
 /* Values of ``eviction.EvictionScope``. */
@@ -38,10 +37,7 @@ typedef struct {
     Sessions sessions;
 } ApplyContext;
 
-/* Return whether the values in ``results`` total more than 32 MiB.
- *
- * Beyond that size, further reads of collections fall back to Python, which enforces the limits
- * on CPU cost and reply size. */
+/* Return whether further reads of collections must go to Python, which limits their work and reply size. */
 static inline int exceeds_copy_limit(const Results *results)
 {
     return results != NULL && results->size > 32 << 20;
@@ -63,8 +59,7 @@ static inline int add_status(const ApplyContext *ctx, int status)
     return add_result(ctx, status, 0, -1, 0);
 }
 
-/* Return whether ``name`` starts with (or, if ``exact``, equals) any string in ``index``, which
- * groups the strings by their first byte (``protection.ByFirstByte``). */
+/* Return whether ``name`` starts with (or, if ``exact``, equals) a string in a ``protection.ByFirstByte``. */
 static inline int matches_any(PyObject *index, Span name, int exact)
 {
     PyObject *strings = PyTuple_GET_ITEM(index, name.length ? name.data[0] : 0);
@@ -81,8 +76,7 @@ static inline int matches_any(PyObject *index, Span name, int exact)
     return 0;
 }
 
-/* Return whether an entry with this key and expiration time (``deadline``) is protected from eviction. Mirrors
- * ``Cache.is_pinned``, except that it ignores the value type. */
+/* Like ``Cache.is_pinned``, but ignores the value type. */
 static int is_pinned(const Table *table, const ApplyContext *ctx, Span key, int64_t deadline)
 {
     if (!table->has_pinned)
@@ -94,8 +88,7 @@ static int is_pinned(const Table *table, const ApplyContext *ctx, Span key, int6
     return matches_any(ctx->prefixes, key, 0) || matches_any(ctx->names, key, 1);
 }
 
-/* Return whether an entry of ``cost`` bytes fits into the memory budget alongside the entries
- * that are protected from eviction. Mirrors ``Cache.has_capacity``. */
+/* Like ``Cache.has_capacity``, for one entry of ``cost`` bytes. */
 static int has_capacity(Table *table, const ApplyContext *ctx, Span key, int64_t cost)
 {
     int64_t pinned_bytes = cost_of_queue(table, PINNED);
@@ -108,11 +101,7 @@ static int has_capacity(Table *table, const ApplyContext *ctx, Span key, int64_t
     return cost <= old_cost || pinned_bytes + cost <= table->budget;
 }
 
-/* Store an entry and append the command's result.
- *
- * ``may_grow`` is true if the new entry may need more memory than the old one, in which case the
- * free capacity is checked first. ``number`` becomes the result's integer field, such as the new
- * counter value of an ``Incr``. */
+/* Store an entry and append a result with ``number``. The capacity is checked only if the entry ``may_grow``. */
 static int store_entry(Table *table, const ApplyContext *ctx, Span key, Content *content, int may_grow, int64_t number)
 {
     if (!entry_fits(table, key, content->value.length))
@@ -148,8 +137,7 @@ static int add_entry(Results *results, OpResultArray *array, Entry *entry, int64
     return attach_value(results, res, bytes_of(entry), entry->is_object ? object_of(entry) : NULL);
 }
 
-/* Report a read of ``entry`` to the eviction policy, if the policy tracks accesses. Returns
- * false on a Python error or if out of memory. */
+/* Report a read to the eviction policy. Returns false on a Python error or if out of memory. */
 static int record_read(Table *table, Entry *entry)
 {
     if (table->policy >= RANDOM)
@@ -203,8 +191,7 @@ static int apply_incr(Table *table, const ApplyContext *ctx, Span key, Entry *en
     return store_entry(table, ctx, key, &content, 1, number);
 }
 
-/* Return whether a command's precondition holds, given its key's existence and version. Mirrors
- * ``apply.condition_holds``. */
+/* Like ``apply.condition_holds``. */
 static inline int condition_holds(const Record *record, int exists, uint64_t version)
 {
     if (!exists)
@@ -257,10 +244,7 @@ static int apply_command(Table *table, const CommandBatch *batch, const Record *
 
 /* -- read-only collection commands (see ``execute.query``) */
 
-/* Initialize ``call``, the execution state of a hash, list, set, sorted set or stream command.
- *
- * The command will run on the value of ``entry``, or on an empty collection if ``entry`` is
- * NULL. ``view`` must remain valid until the command ends. Returns false if the command must fall back to Python. */
+/* Initialize ``call`` for ``entry``, which may be NULL. ``view`` must outlive it. Returns false to fall back. */
 static int begin_call(Call *call, const CommandBatch *batch, const Record *record, Entry *entry, PartsView *view)
 {
     int type = CALLS[record->call].type;
@@ -276,8 +260,7 @@ static int begin_call(Call *call, const CommandBatch *batch, const Record *recor
         && (CALLS[record->call].is_short == NULL || CALLS[record->call].is_short(call));
 }
 
-/* Free the buffers of a collection command. If ``ok`` is true and ``results`` is not NULL, first
- * append the command's reply to ``results``. */
+/* Append the reply to ``results`` if ``ok``, and free the buffers of ``call``. */
 static int end_call(Call *call, int ok, Results *results, uint64_t version)
 {
     if (ok && results != NULL) {
@@ -322,8 +305,7 @@ static int may_have_refresh_lease(PyObject *leases, Span key)
     return found != 0;
 }
 
-/* Return whether a command writes a key that may have a refresh lease. Such a command falls back to Python, which ends
- * the lease (see ``refresh_leases.py``). */
+/* Return whether a command writes a key that may have a refresh lease, which only Python can end. */
 static int may_end_refresh_lease(const ApplyContext *ctx, const CommandBatch *batch, const Record *record)
 {
     if (record->code == ATOMIC || record->code == SET_MANY) {
@@ -336,15 +318,13 @@ static int may_end_refresh_lease(const ApplyContext *ctx, const CommandBatch *ba
         && may_have_refresh_lease(ctx->refresh_leases, span_in(batch, record->key_offset, record->key_bytes));
 }
 
-/* Apply an ``Atomic`` or ``SetMany`` operation. This function is defined in
- * ``engine/transaction.h``. */
+/* Defined in ``engine/transaction.h``. */
 static int apply_multi_key(Table *table, const CommandBatch *batch, const Record *op, const ApplyContext *ctx);
 
-/* Apply an ``Idempotent`` operation. This function is defined in ``engine/sessions.h``. */
+/* Defined in ``engine/sessions.h``. */
 static int apply_idempotent(Table *table, const CommandBatch *batch, const Record *record, const ApplyContext *ctx);
 
-/* ``Table.run(commands, start, stop, results, ...)``: apply the commands of a log entry in [start, stop), stopping at
- * the first one that requires Python. Returns the index of the first command that was not applied. */
+/* ``Table.run``: see ``Cache.run``. */
 static PyObject *table_run(Table *table, PyObject *args)
 {
     PyObject *commands, *results, *changes, *locks;
@@ -396,8 +376,7 @@ static PyObject *table_run(Table *table, PyObject *args)
 
 /* -- reads of the current state */
 
-/* Return the key of a read operation. The span is valid for the lifetime of the batch, and its
- * ``data`` is NULL on a Python error. */
+/* Return the key of a read, valid for the lifetime of the batch. ``data`` is NULL on a Python error. */
 static Span key_of_read(const CommandBatch *batch, const Record *record)
 {
     Span key = {NULL, 0};
@@ -410,10 +389,7 @@ static Span key_of_read(const CommandBatch *batch, const Record *record)
     return key;
 }
 
-/* Return whether ``key`` may have changed after the group's write counter reached ``version``.
- * This is the C counterpart of ``Cache.changed_since``.
- *
- * ``entry`` is the key's entry, even if it has expired, or NULL if there is none. */
+/* Like ``Cache.changed_since``. ``entry`` is the key's entry, even if it has expired, or NULL. */
 static int changed_since(uint64_t version, Span key, const Entry *entry, const Py_buffer *changes, uint64_t known_from)
 {
     const uint64_t *cells = changes->buf;
@@ -422,9 +398,7 @@ static int changed_since(uint64_t version, Span key, const Entry *entry, const P
         || cells[murmur_hash(key.data, key.length) & mask] > version;
 }
 
-/* Append the result of a ``ReadUnchanged``: ``PRECONDITION_FAILED`` if ``changed`` is set,
- * otherwise ``OK``. The caller must then read the key and append that nested result to
- * ``results->parts``. Returns false if out of memory. */
+/* Append the result of a ``ReadUnchanged``, whose part the caller must append. Returns false if out of memory. */
 static int add_unchanged(const Table *table, Results *results, int changed)
 {
     OpResult *res = append_top_level(results, changed ? PRECONDITION_FAILED : OK);
@@ -435,27 +409,16 @@ static int add_unchanged(const Table *table, Results *results, int changed)
     return 1;
 }
 
-/* Append the entry's key to ``accessed``, the list of keys to mark as recently used for
- * eviction. Does nothing if a read of the key was recorded recently or the list already has
- * ``limit`` keys. Returns false on a Python error. */
+/* Append the key to ``accessed`` if it needs a touch, up to ``limit`` keys. Returns false on a Python error. */
 static inline int record_access(Entry *entry, long generation, Py_ssize_t limit, PyObject *accessed)
 {
     return !generation || PyList_GET_SIZE(accessed) >= limit || !mark_accessed(entry, generation)
         || append(accessed, key_as_bytes(entry));
 }
 
-/* ``Table.read(commands, start, results, now_ms, epoch_ms, changes, known_from, generation,
- * limit, accessed)``: execute the reads of a batch from index ``start``, stopping at the first
- * one that requires Python.
- *
- * Returns a pair. The first item is the index at which execution stopped. The second is true if a read found a key
- * whose expiration is not in the log yet. Such a key has expired by the current time (``now_ms``), but no applied log
- * entry has a timestamp that late. ``changes`` and ``known_from`` are the inputs of ``Cache.changed_since``.
- *
- * Up to ``limit`` keys that were read are appended to ``accessed``, to update the eviction order
- * later. To limit these updates, time is divided into periods, and ``generation`` numbers the
- * current one. A key is skipped if it was already appended in this period or the previous one.
- * If ``generation`` is 0, no keys are appended. */
+/* ``Table.read``: serve reads for ``Machine.query`` until one requires Python. Returns that index, and whether a
+ * key's expiration is not committed yet. Up to ``limit`` touches are appended to ``accessed``, or none if
+ * ``generation`` is 0. */
 static PyObject *table_read(Table *table, PyObject *args)
 {
     PyObject *commands, *results_object, *accessed;

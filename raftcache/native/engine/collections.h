@@ -32,8 +32,7 @@ static inline Elements *part_of(PyObject *collection, const CollectionType *kind
     return (Elements *)*slot_in(collection, kind, index);
 }
 
-/* Return the collection type of ``value``, or NULL unless it is a collection whose containers are all implemented in
- * C. */
+/* Return the type of ``value``, or NULL unless it is a collection whose parts are all implemented in C. */
 static const CollectionType *kind_of(PyObject *value)
 {
     const CollectionType *kind = collection_types + HASH_TYPE, *end = collection_types + TYPE_COUNT;
@@ -45,8 +44,7 @@ static const CollectionType *kind_of(PyObject *value)
     return kind < end ? kind : NULL;
 }
 
-/* Return a copy of the collection ``old``, or an empty collection if ``old`` is NULL. If ``origin``, the collection's
- * key, is not NULL, the copy records its changes for replication. Returns NULL on a Python error. */
+/* Return a copy of ``old`` (empty if NULL), tracked unless ``origin`` is NULL. Returns NULL on a Python error. */
 static PyObject *copy_parts(const CollectionType *kind, PyObject *old, PyObject *origin)
 {
     PyObject *copy = kind->type->tp_alloc(kind->type, 0);
@@ -179,12 +177,7 @@ static int override(PyTypeObject *type, const char *name, PyObject *descriptor)
     return ok;
 }
 
-/* ``declare_collection(type, number, queue, slots)``: register a collection class with the C
- * extension, which overrides the class's most frequently called methods.
- *
- * ``number`` is the type's numeric ID. ``queue`` is true if the type commonly holds job queues,
- * in which case the ``cache-*`` eviction policies evict its keys only if they have a TTL.
- * ``slots`` lists the descriptors of the class's ``__slots__`` in order. */
+/* ``declare_collection``: register a subclass of ``Collection``, and override its most frequently called methods. */
 static PyObject *declare_collection(PyObject *module, PyObject *args)
 {
     CollectionType kind = {0};
@@ -212,8 +205,7 @@ static PyObject *declare_collection(PyObject *module, PyObject *args)
     Py_RETURN_NONE;
 }
 
-/* Point ``call->parts`` at the B+ trees that make up ``collection``. Returns false if the
- * collection is not of type ``kind`` or uses the pure-Python ``Elements``. */
+/* Point ``call->parts`` at those of ``collection``. Returns false unless it is a ``kind`` with C parts. */
 static int bind_parts(Call *call, const CollectionType *kind, PyObject *collection)
 {
     if (Py_TYPE(collection) != kind->type)
@@ -227,8 +219,7 @@ static int bind_parts(Call *call, const CollectionType *kind, PyObject *collecti
     return 1;
 }
 
-/* Return the specification of the collection command with the lowercase ``name``, or NULL if C does not implement
- * it. */
+/* Return the collection command with the lowercase ``name``, or NULL if C does not implement it. */
 static const CallSpec *find_call(const char *name)
 {
     for (const CallSpec *spec = CALLS; spec < CALLS + CALL_COUNT; spec++)

@@ -21,8 +21,7 @@
 #include "../compat/commands.h"
 #include "results.h"
 
-/* Opcodes of the operation types in ``cache.ops``. ``OTHER`` stands for any operation that only
- * Python can apply. */
+/* Tags of the types in ``cache.ops``. ``OTHER`` is any operation that only Python can apply. */
 enum {
     GET,
     SET,
@@ -39,8 +38,7 @@ enum {
     INSPECT = 37,
     OTHER = 255
 };
-/* Maximum number of operations in an ``Atomic``, or key-value pairs in a ``SetMany``, that the C
- * extension handles. Larger ones are applied in Python. */
+/* Maximum length of an ``Atomic`` or ``SetMany`` that C applies. */
 #define MAX_PARTS 1024
 /* Preconditions. The values are those of ``ops.Match`` plus 1. */
 enum { ALWAYS, IF_EXISTS, IF_ABSENT, IF_VERSION, IF_NOT_VERSION };
@@ -59,8 +57,7 @@ typedef struct {
     uint8_t independent;
     /* Whether this ``GET`` within an ``Atomic`` is an ``Inspect``. */
     uint8_t is_inspect;
-    /* For a collection command: its index in ``CALLS``, and whether to reply in RESP2. The
-     * record's value is then the argument array. */
+    /* For a collection command: its index in ``CALLS``, and the reply format. The value holds the arguments. */
     uint8_t call, resp2;
     /* TTL in milliseconds, or the increment. */
     int64_t number;
@@ -91,11 +88,7 @@ typedef struct {
 
 static PyTypeObject CommandBatchType;
 
-/* Python objects registered by ``set_operations``.
- *
- * The first three are operation types. ``light_types`` is the set of cheap operation types,
- * which cost no more than changing one small value. ``decode_op`` and ``decode_request`` both
- * decode an operation, but ``decode_request`` rejects operations that only a leader may propose. */
+/* Registered by ``set_operations``. ``decode_request`` rejects operations that only a leader may propose. */
 static PyObject *get_type, *read_unchanged_type, *query_type, *light_types, *decode_op, *decode_request;
 
 static inline int reads_keys(uint64_t code)
@@ -108,9 +101,7 @@ static inline int is_call(uint64_t code)
     return code == EXECUTE || code == QUERY;
 }
 
-/* Estimate the worst-case CPU cost of a collection command with ``argc`` arguments.
- *
- * The unit is one write of a small value (see ``execute._work``). */
+/* Estimate the worst-case work of a collection command, in writes of a small value (see ``execute._work``). */
 static inline uint32_t changes_of_call(size_t argc)
 {
     return 2 + (uint32_t)argc / 8;
@@ -150,8 +141,7 @@ static Record *add_to_records(Record **records, uint32_t *count, uint32_t *capac
     return memset(&(*records)[(*count)++], 0, sizeof **records);
 }
 
-/* Append a zero-initialized record for one operation to the batch. Returns NULL if out of
- * memory. */
+/* Append a zeroed record. Returns NULL if out of memory. */
 static inline Record *add_record(CommandBatch *batch)
 {
     return add_to_records(&batch->records, &batch->count, &batch->capacity);
@@ -175,8 +165,7 @@ typedef struct {
     uint8_t cross_group;
     /* The name of a collection command. */
     const char *name;
-    /* Python object of an operation created in Python, or NULL. If set, ``value`` is the raw
-     * command. */
+    /* An operation that Python created, or NULL. If set, ``value`` is the raw command. */
     PyObject *object;
 } Operation;
 
@@ -255,8 +244,7 @@ static int pack_call(Buffer *out, const Operation *op)
 
 static int unpack_call(Input *input, Record *record, const uint8_t *begin);
 
-/* Append the record of an operation, including any operations nested in it. Returns false if out
- * of memory. */
+/* Append the record of an operation, including its nested operations. Returns false if out of memory. */
 static int batch_add_operation(CommandBatch *batch, const Operation *op)
 {
     Buffer *out = &batch->data;
@@ -323,8 +311,7 @@ static size_t batch_bytes(const CommandBatch *batch)
     return batch->source.obj != NULL ? (size_t)batch->source.len : batch->data.used + batch->unencoded_bytes;
 }
 
-/* Append a Python operation whose encoded size is about ``bytes``. Returns false on a Python error or if out of
- * memory. */
+/* Append a Python operation of about ``bytes`` bytes. Returns false on a Python error or if out of memory. */
 static int batch_add_object(CommandBatch *batch, PyObject *op, size_t bytes)
 {
     PyObject *type = (PyObject *)Py_TYPE(op);
@@ -398,10 +385,7 @@ static inline Span span_of_chunk(PyObject *chunk)
     return (Span){(const uint8_t *)PyBytes_AS_STRING(chunk), (size_t)PyBytes_GET_SIZE(chunk)};
 }
 
-/* Return the contents of ``buffer`` as a bytes object, with the encoded operations in ``chunks`` inserted at
- * ``offset``. Each value is thus copied only once. Frees ``buffer`` and ``chunks``.
- *
- * ``ok`` is false if filling either of them failed. In that case, returns NULL with a Python error set. */
+/* Like ``finish_bytes``, but insert ``chunks`` at ``offset`` and free them. Each value is copied only once. */
 static PyObject *join_records(Buffer *buffer, size_t offset, PyObject *chunks, int ok)
 {
     size_t size = buffer->used;
@@ -446,9 +430,7 @@ static int check_batches(PyObject *batches)
     return ok;
 }
 
-/* ``encode_entry(now_ms, touched, batches, epoch_ms, min_version=0)``: encode a log entry that
- * contains the commands of all batches. ``touched`` lists recently read keys, which update the
- * eviction order. ``LogCommand`` documents the other arguments. */
+/* See ``command_batch.encode_entry``. */
 static PyObject *encode_entry(PyObject *module, PyObject *args)
 {
     unsigned long long now_ms, epoch_ms, min_version = 0;
@@ -499,8 +481,7 @@ static int unpack_condition(Input *input, Record *record)
     return 1;
 }
 
-/* Decode an operation's arguments after the key. Trailing arguments are optional. Returns false
- * if the operation must fall back to Python. */
+/* Decode the fields after the key, of which trailing ones are optional. Returns false to fall back to Python. */
 static int unpack_fields(Input *input, Record *record, uint64_t left, const uint8_t *begin)
 {
     Span value;
@@ -537,8 +518,7 @@ static int unpack_fields(Input *input, Record *record, uint64_t left, const uint
 #undef NEXT
 }
 
-/* Return a borrowed reference to the Python object for the operation in ``record``, decoding it if necessary. Returns
- * NULL if the record is invalid. */
+/* Return a borrowed reference to the record's Python operation, or NULL if the record is invalid. */
 static PyObject *op_of(const CommandBatch *batch, Record *record, PyObject *decode)
 {
     if (record->op == NULL) {
@@ -562,8 +542,7 @@ static int unpack_single(Input *input, Record *record, const uint8_t *begin)
     return unpack_fields(input, record, fields - 2, begin);
 }
 
-/* Decode the start of an ``Idempotent``, up to the operation that it wraps. Returns false for any other operation, and
- * if the session's name or sequence number is invalid. */
+/* Decode an ``Idempotent`` up to the operation that it wraps. Returns false unless it is a valid one. */
 static int unpack_session(Input *input, Span *name, int64_t *seq)
 {
     uint64_t fields;
@@ -571,8 +550,7 @@ static int unpack_session(Input *input, Span *name, int64_t *seq)
         && name->length <= UINT16_MAX && unpack_int(input, seq) && *seq >= 0;
 }
 
-/* Decode an ``Idempotent`` that wraps a single-key write. For any other operation, returns false and changes
- * nothing. */
+/* Decode an ``Idempotent`` that wraps a single-key write, or return false and change nothing. */
 static int unpack_idempotent(Input *input, Record *record, const uint8_t *begin)
 {
     Input rest = *input;
@@ -588,8 +566,7 @@ static int unpack_idempotent(Input *input, Record *record, const uint8_t *begin)
     return 1;
 }
 
-/* Decode an ``Inspect``, which is a ``Get`` that omits the value. For any other operation,
- * returns false and consumes nothing. */
+/* Decode an ``Inspect``, or return false and consume nothing. */
 static int unpack_inspect(Input *input, Record *record, const uint8_t *begin)
 {
     Input rest = *input;
@@ -603,8 +580,7 @@ static int unpack_inspect(Input *input, Record *record, const uint8_t *begin)
     return 1;
 }
 
-/* Decode a single-key ``ReadUnchanged``, a read that also checks that the key has not changed
- * since a given version. For any other operation, returns false and consumes nothing. */
+/* Decode a single-key ``ReadUnchanged``, or return false and consume nothing. */
 static int unpack_read_unchanged(Input *input, Record *record, const uint8_t *begin)
 {
     Input rest = *input;
@@ -619,9 +595,7 @@ static int unpack_read_unchanged(Input *input, Record *record, const uint8_t *be
     return 1;
 }
 
-/* Decode a collection command that C supports and that carries no random seed or timestamp, and
- * set ``record->number`` to its argument count. For any other operation, returns false and
- * consumes nothing. */
+/* Decode a supported ``Query``, with its argument count in ``number``, or return false and consume nothing. */
 static int unpack_call(Input *input, Record *record, const uint8_t *begin)
 {
     Input rest = *input;
@@ -650,9 +624,7 @@ static int unpack_call(Input *input, Record *record, const uint8_t *begin)
     return 1;
 }
 
-/* Validate the list of watched keys in an ``Atomic``, and store the list's offset in ``record``.
- *
- * Each item of the list is a key and the version that the key had at the time of ``WATCH``. */
+/* Validate the encoding of ``Atomic.watched``, and store its offset in ``record``. */
 static int unpack_watched(Input *input, Record *record, const uint8_t *begin)
 {
     uint64_t count, fields;
@@ -668,8 +640,7 @@ static int unpack_watched(Input *input, Record *record, const uint8_t *begin)
     return 1;
 }
 
-/* Decode an ``Atomic`` or ``SetMany`` if C supports every operation in it. Returns false for any
- * other operation. */
+/* Decode an ``Atomic`` or ``SetMany``. Returns false unless C supports every operation in it. */
 static int unpack_multi_key(CommandBatch *batch, Input *input, Record *record, const uint8_t *begin)
 {
     uint64_t fields, code, count, pair;
@@ -705,9 +676,8 @@ static int unpack_multi_key(CommandBatch *batch, Input *input, Record *record, c
         && (fields < 5 || unpack_uint(input, &record->max_reply_bytes));
 }
 
-/* Decode the next operation and append its record to ``batch``. ``op`` is the operation's Python
- * object, or NULL. If ``op`` is NULL and C does not support the operation, ``decode`` creates
- * the object. Returns false if the operation is invalid or on a Python error. */
+/* Append the record of the next operation. If C does not support it, its Python object is ``op`` or else comes from
+ * ``decode``. Returns false if the operation is invalid or on a Python error. */
 static int unpack_record(CommandBatch *batch, Input *input, PyObject *op, PyObject *decode)
 {
     const uint8_t *begin = batch_data(batch), *start = input->pos;
@@ -762,11 +732,7 @@ static PyObject *decode_commands(PyObject *module, PyObject *bytes)
     return NULL;
 }
 
-/* ``decode_entry(payload, batches)``: decode a log entry.
- *
- * Returns the entry's fields in the order of ``LogCommand``, or None if the payload is invalid.
- * If the batches from which the entry was encoded are still available, pass them as ``batches``
- * so that their Python operations are reused. Otherwise, pass None. */
+/* See ``command_batch.decode_entry``. The Python operations of ``batches`` are reused. */
 static PyObject *decode_entry(PyObject *module, PyObject *args)
 {
     PyObject *payload, *batches, *touched = NULL, *result = NULL;

@@ -11,8 +11,7 @@
 /* Cost of reading or moving one block during defragmentation. The unit is the cost of visiting one hash table slot. */
 #define BLOCK_WORK 16
 
-/* Move the nodes of ``tree`` out of sparse slabs, starting at the element ``*rank``, until the budget ``*work`` is used
- * up. Returns whether the end of the tree was reached. If not, ``*rank`` is where to resume. */
+/* Move nodes from ``*rank`` on until ``*work`` is used up. Returns false if it must resume at ``*rank``. */
 static int move_nodes(Tree *tree, size_t *rank, int64_t *work)
 {
     *work -= BLOCK_WORK;
@@ -33,8 +32,7 @@ static int move_nodes(Tree *tree, size_t *rank, int64_t *work)
     return 1;
 }
 
-/* Move the tree nodes of a stored collection out of sparse slabs, starting at ``cursor``, until the budget ``*work`` is
- * used up. Returns whether all nodes have been visited. */
+/* Like ``move_nodes``, for all trees of a packed collection. */
 static int move_parts(uint8_t *packed, DefragmentCursor *cursor, int64_t *work)
 {
     for (size_t offset; (offset = PACKED_HEADER_BYTES + cursor->part * sizeof(Tree)) < inline_offset(packed);) {

@@ -5,8 +5,7 @@
 
 #include "transaction.h"
 
-/* Size limits on the effects that C installs. Larger effects fall back to Python, which can let the event loop run in
- * between. */
+/* Larger effects fall back to Python, which can be suspended. */
 #define MAX_EFFECTS_KEYS 4096
 #define MAX_EFFECTS_SPLICE_BYTES (1024 * 1024)
 
@@ -59,9 +58,8 @@ static int has_version(Table *table, PyObject *key, int64_t expected)
     return (entry == NULL ? 0 : entry->version) == (uint64_t)expected;
 }
 
-/* Apply the logged changes ``splices`` to the collection in ``old``, or to an empty collection if ``old`` is NULL, and
- * return the new collection. Adds the size of the changes to ``bytes``. Returns NULL to fall back to Python, and on a
- * Python error. */
+/* Return ``old`` (empty if NULL) with ``splices`` applied, and add their size to ``bytes``. Returns NULL to fall
+ * back to Python, and on a Python error. */
 static PyObject *patch_collection(const CollectionType *kind, Entry *old, PyObject *splices, size_t *bytes)
 {
     if (kind->type == NULL || (old != NULL && !has_packed(old, kind)) || !PyTuple_Check(splices)

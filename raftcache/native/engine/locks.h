@@ -1,12 +1,10 @@
-/* Checks of operations against the key locks of cross-group transactions. ``Participant.blocks`` defines the
- * behavior. */
+/* Checks of operations against the locks of cross-group transactions, as in ``Participant.blocks``. */
 
 #pragma once
 
 #include "command_batch.h"
 
-/* Return whether the dict ``locks`` contains ``name``, stealing the reference to ``name``. Also returns true on an
- * error. */
+/* Return whether ``locks`` contains ``name``, whose reference is stolen. Also returns true on an error. */
 static int has_lock(PyObject *locks, PyObject *name)
 {
     int found = name == NULL ? -1 : PyDict_Contains(locks, name);
@@ -21,8 +19,7 @@ static inline int is_key_locked(PyObject *locks, const CommandBatch *batch, cons
     return has_lock(locks, as_bytes(span_in(batch, record->key_offset, record->key_bytes)));
 }
 
-/* Return whether an operation may use a key or idempotency session in ``locks``. Also returns true if only Python can
- * determine the operation's keys. */
+/* Return whether an operation needs one of ``locks``, or only Python can determine its keys. */
 static int may_be_locked(PyObject *locks, const CommandBatch *batch, const Record *record)
 {
     if (record->bytes == 0)

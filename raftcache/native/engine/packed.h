@@ -14,8 +14,7 @@ typedef struct {
     uint16_t count, bytes;
 } InlineHeader;
 
-/* The B+ trees (parts) of a collection that is stored in an entry. They are borrowed from the entry, and are
- * read-only. */
+/* The read-only parts of a collection, borrowed from its entry. */
 typedef struct {
     Tree trees[MAX_SLOTS];
     uint32_t leaves[MAX_SLOTS][(sizeof(Leaf) + INLINE_PART_BYTES) / sizeof(uint32_t)];
@@ -104,9 +103,8 @@ static void release_packed(const uint8_t *packed)
 
 /* -- unpacking */
 
-/* Set ``trees`` to the B+ trees of a stored collection. Small trees that are stored inline are copied into ``view``,
- * and the others are borrowed. If ``view`` is NULL, each tree instead owns a reference to its root. Returns false if
- * out of memory. */
+/* Set ``trees`` to the parts of a packed collection. Inline parts are copied into ``view``, and the others are
+ * borrowed. If ``view`` is NULL, each tree owns a reference instead. Returns false if out of memory. */
 static int unpack_parts_to(const uint8_t *packed, Tree *const *trees, PartsView *view)
 {
     const uint8_t *next_tree = packed + PACKED_HEADER_BYTES, *next_inline = packed + inline_offset(packed);
@@ -156,8 +154,7 @@ static inline int has_packed(Entry *entry, const CollectionType *kind)
     return is_packed(entry) && value_storage(entry)[PACKED_TYPE] == kind - collection_types;
 }
 
-/* Point ``call->parts`` at the trees of the collection in ``entry``, or at empty trees if ``entry`` is NULL. The
- * pointers are valid as long as both ``entry`` and ``view`` are. */
+/* Point ``call->parts`` at the parts of ``entry`` (empty if NULL), valid as long as ``entry`` and ``view`` are. */
 static void view_parts(Call *call, const CollectionType *kind, Entry *entry, PartsView *view)
 {
     for (size_t i = 0; i < kind->slots; i++)
@@ -166,8 +163,7 @@ static void view_parts(Call *call, const CollectionType *kind, Entry *entry, Par
         unpack_parts_to(value_storage(entry), call->parts, view);
 }
 
-/* ``inline_form(collection)``: return the bytes in which C stores a collection, so that tests can compare them with
- * ``Packed.data`` from Python. */
+/* ``inline_form(collection)``: return the packed bytes, which tests compare with ``Packed.data``. */
 static PyObject *inline_form(PyObject *module, PyObject *collection)
 {
     size_t bytes = packed_bytes(collection);

@@ -4,12 +4,10 @@
 
 #include "transaction.h"
 
-/* Maximum number of operations in a ``Prepare`` that C evaluates. The limit exists because positions in a ``KeyList``
- * have 16 bits. */
+/* Maximum length of a ``Prepare`` that C evaluates. Positions in a ``KeyList`` have 16 bits. */
 #define MAX_PREPARED_PARTS 8192
 
-/* Decode the operations of a transaction from ``batch->data`` into ``batch->parts``. Returns false if C does not
- * support one of them. */
+/* Decode ``batch->data`` into ``batch->parts``. Returns false if an operation is unsupported. */
 static int unpack_parts(CommandBatch *batch)
 {
     const uint8_t *begin = batch_data(batch);
@@ -73,11 +71,8 @@ static PyObject *new_entries(const Transaction *transaction, PyTypeObject *entry
     return changes;
 }
 
-/* ``Table.prepare(ops, independent, max_reply_bytes, epoch_ms, refresh_leases, entry_type)``: evaluate the operations
- * of a transaction, and reserve their versions without applying their writes.
- *
- * Returns the results, the changes and their cost in bytes. Returns None and changes nothing if the transaction fails
- * or requires Python. */
+/* ``Table.prepare``: evaluate a slice and reserve its versions. Returns the results, the changes and their cost in
+ * bytes. Returns None and changes nothing if the slice fails or requires Python. */
 static PyObject *table_prepare(Table *table, PyObject *args)
 {
     PyObject *ops, *vote = NULL;
@@ -123,9 +118,8 @@ end:
     return vote != NULL || PyErr_Occurred() ? vote : PyErr_NoMemory();
 }
 
-/* Add one write of a prepared transaction, a (key, entry) pair, to ``transaction``. An entry that has expired since the
- * vote becomes a deletion. Returns false if the entry holds a collection that C does not support, and on a Python
- * error. */
+/* Add a (key, entry) pair to ``transaction``. An entry that has expired since the vote becomes a deletion. Returns
+ * false for an unsupported collection, and on a Python error. */
 static int stage_prepared(Transaction *transaction, PyObject *pair)
 {
     Change *change = &transaction->changes[transaction->changed.count];
@@ -148,8 +142,7 @@ static int stage_prepared(Transaction *transaction, PyObject *pair)
     return 1;
 }
 
-/* ``Table.commit(changes, cells, scope, prefixes, names)``: apply the changes of a prepared transaction. The other
- * arguments are as for ``Table.run``. Returns False and changes nothing if the changes require Python. */
+/* ``Table.commit``: see ``Cache.commit``. */
 static PyObject *table_commit(Table *table, PyObject *args)
 {
     PyObject *changes;

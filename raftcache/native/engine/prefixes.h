@@ -1,5 +1,4 @@
-/* A filter for writes to keys that start with the given prefixes. ``cache.command_batch.find_prefixed_writes`` defines
- * the behavior. */
+/* The C implementation of ``cache.command_batch.find_prefixed_writes``. */
 
 #pragma once
 
@@ -19,8 +18,7 @@ static int matches_prefix(Span text, PyObject *prefixes, int anywhere)
     return 0;
 }
 
-/* Return whether an operation may write a key that starts with one of ``prefixes``. Also returns true if only Python
- * can determine the operation's keys. */
+/* Return whether an operation may write a key with one of ``prefixes``, or only Python can determine its keys. */
 static int may_write_prefix(PyObject *prefixes, const CommandBatch *batch, const Record *record)
 {
     if (reads_keys(record->code))
@@ -35,8 +33,6 @@ static int may_write_prefix(PyObject *prefixes, const CommandBatch *batch, const
     return 1;
 }
 
-/* ``find_prefixed_writes(commands, prefixes)``: return the indexes of the operations that may write a key that starts
- * with one of ``prefixes``. */
 static PyObject *find_prefixed_writes(PyObject *module, PyObject *args)
 {
     CommandBatch *batch;

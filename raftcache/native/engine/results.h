@@ -59,8 +59,7 @@ typedef struct {
 
 static PyTypeObject ResultsType;
 
-/* Python objects registered by ``set_operations``: the ``ops.Result`` type, the tuple of
- * statuses, the MessagePack encoder for operations and results, and the decoder for results. */
+/* Registered by ``set_operations``. */
 static PyObject *result_type, *statuses, *encode, *decode_result;
 
 static Results *new_results(void)
@@ -200,8 +199,7 @@ static inline uint64_t integer_field(PyObject *result, int field)
     return PyLong_Check(value) ? PyLong_AsUnsignedLongLongMask(value) : 0;
 }
 
-/* Return the total size in bytes of the values in a ``Result`` and its nested results, like
- * ``command_batch.total_value_bytes``. */
+/* Like ``command_batch.total_value_bytes``, for one ``Result``. */
 static size_t total_value_bytes(PyObject *result)
 {
     if ((PyObject *)Py_TYPE(result) != result_type)
@@ -237,7 +235,7 @@ static int copy_py_result(OpResultArray *array, PyObject *result)
     return 1;
 }
 
-/* Append a Python ``Result`` as the result of the batch's next operation, and its nested results to ``results->parts``. Returns false on a Python error. */
+/* Append a Python ``Result`` and its parts. Returns false on a Python error. */
 static int append_py_result(Results *results, PyObject *result)
 {
     if (!copy_py_result(&results->all, result))
@@ -325,10 +323,7 @@ static int pack_py_object(Buffer *out, PyObject *object)
     return ok;
 }
 
-/* Convert a buffer to a Python bytes object, and free the buffer.
- *
- * ``ok`` is false if filling the buffer failed. In that case, returns NULL with a Python error
- * set. */
+/* Free a buffer and return its bytes. If filling it was not ``ok``, returns NULL with a Python error set. */
 static PyObject *finish_bytes(Buffer *buffer, int ok)
 {
     PyObject *bytes = ok ? PyBytes_FromStringAndSize(buffer->bytes, (Py_ssize_t)buffer->used) : NULL;

@@ -1,12 +1,10 @@
-/* Single-key writes with an idempotency key (``Idempotent``). ``cache.engine.sessions`` defines the behavior and the
- * format of the stored results. */
+/* ``Idempotent`` single-key writes. ``cache.engine.sessions`` defines the behavior and the record format. */
 
 #pragma once
 
 #include "apply.h"
 
-/* Limits on idempotency sessions: the record size above which CPU cost is counted, and the number of sessions that are
- * dropped at a time. Must match ``sessions.py``. */
+/* Must match ``sessions.py``. */
 #define SMALL_RECORD_BYTES 256
 #define MAX_SESSION_DROPS 1024
 
@@ -16,9 +14,8 @@ typedef struct {
     Hash128 fingerprint;
 } RecordHead;
 
-/* Hash the single-key operation in ``record`` so that retries can be recognized, like ``sessions.fingerprint``. The
- * operation is encoded again first, because its encoding in the log may not be the shortest one. Returns false if out
- * of memory. */
+/* Like ``sessions.fingerprint``. The operation is encoded again, because its encoding in the log may not be the
+ * shortest one. Returns false if out of memory. */
 static int fingerprint(const CommandBatch *batch, const Record *record, Buffer *scratch, Hash128 *hash)
 {
     Operation op = operation_of(batch, record);
@@ -29,8 +26,7 @@ static int fingerprint(const CommandBatch *batch, const Record *record, Buffer *
     return 1;
 }
 
-/* Store the record of an idempotency session, and mark the session as the most recently used. Returns false on a Python
- * error. */
+/* Store a session's record as the most recently used. Returns false on a Python error. */
 static int store_session(const Sessions *sessions, Span name, Span record, int64_t now_ms)
 {
     return store_content(sessions->table, name, &(Content){.value = record, .version = (uint64_t)now_ms}, 0, 1) >= 0;
@@ -42,8 +38,7 @@ static int is_over_limit(const Sessions *sessions)
     return count > sessions->max_count || (count > 1 && sessions->table->used > sessions->max_bytes);
 }
 
-/* Append the stored result of a retried write to the results, and extend the lifetime of its idempotency session.
- * Returns 1 on success, 0 on a Python error, and -1 to fall back to Python. */
+/* Append the stored result of a retry, and extend the session. Returns the same as ``apply_idempotent``. */
 static int replay(const ApplyContext *ctx, Span name, Span record, int64_t now_ms)
 {
     uint8_t copy[SMALL_RECORD_BYTES]; /* storing the record overwrites or frees the original */
@@ -56,8 +51,7 @@ static int replay(const ApplyContext *ctx, Span name, Span record, int64_t now_m
     return store_session(&ctx->sessions, name, (Span){copy, record.length}, now_ms);
 }
 
-/* Apply a write that is not a retry, and store its result like ``Sessions.remember``. Returns false on a Python error
- * or if out of memory. */
+/* Apply a new write, then do ``Sessions.remember``. Returns false on a Python error or if out of memory. */
 static int apply_and_remember(Table *table, const CommandBatch *batch, const Record *record, const ApplyContext *ctx,
                               Span name, const RecordHead *head, Buffer *scratch)
 {
@@ -81,8 +75,7 @@ static int apply_and_remember(Table *table, const CommandBatch *batch, const Rec
     return 1;
 }
 
-/* Apply an ``Idempotent`` that wraps a single-key write. Returns 1 on success, 0 on a Python error or if out of memory,
- * and -1 to fall back to Python. */
+/* Returns 1 on success, 0 on a Python error or if out of memory, and -1 to fall back to Python. */
 static int apply_idempotent(Table *table, const CommandBatch *batch, const Record *record, const ApplyContext *ctx)
 {
     Span encoded = span_in(batch, record->offset, record->bytes), name = {NULL, 0};

@@ -195,8 +195,7 @@ static PyObject *table_record_removal(Table *table, PyObject *const *args, Py_ss
     return Py_NewRef(Py_None);
 }
 
-/* Detach the key index and the expiration heaps from a discarded table, so that their memory can
- * be released incrementally. Returns false if out of memory. */
+/* Detach the index and the heaps of a discarded table for ``release_step``. Returns false if out of memory. */
 static int retire(Table *table)
 {
     Index empty;
@@ -214,8 +213,7 @@ static int retire(Table *table)
     return 1;
 }
 
-/* Shrink a large allocation by ``knobs.release_step_bytes``, or free it if it is no larger than
- * that. Returns whether any of the allocation remains. */
+/* Release up to ``knobs.release_step_bytes`` of an allocation. Returns whether any of it remains. */
 static int release_step(LargeAllocation *allocation)
 {
     void *rest = NULL;
@@ -381,8 +379,7 @@ static PyObject *table_is_unclassified(Table *table, PyObject *object)
     return PyBool_FromLong(entry != NULL && is_unclassified(table, entry));
 }
 
-/* Switch the eviction policy. This relinks the chunks of the eviction queues and does not visit
- * each entry. */
+/* Relinks the chunks of the eviction queues, without visiting each entry. */
 static PyObject *table_change_policy(Table *table, PyObject *name)
 {
     int policy = as_policy(name);
@@ -569,10 +566,7 @@ COUNT(unclassified_count, unclassified_count(table))
 COUNT(unclassified_bytes, cost_of_queue(table, UNCLASSIFIED) + cost_of_queue(table, UNCLASSIFIED_PINNED))
 COUNT(volatile, count_expiring(table))
 
-/* Return the number of objects that are kept in memory for snapshots.
- *
- * This counts each snapshot that has not been freed yet, and each replaced or removed entry that
- * such a snapshot retains. */
+/* Count the snapshots that have not been freed, and the old entries that they retain. */
 static PyObject *table_held_for_snapshots(Table *table, void *unused)
 {
     size_t count = 0;

@@ -40,15 +40,13 @@ typedef struct {
     uint64_t reply_bytes;
 } Transaction;
 
-/* A key's existence and content as a transaction sees them, including the transaction's own
- * buffered writes. */
+/* A key as a transaction sees it, including its own writes. */
 typedef struct {
     int exists;
     Content content;
 } KeyState;
 
-/* Return the hash table slot for a key. The slot holds the key's 1-based position in ``keys``,
- * or 0 if the key is absent. */
+/* Return the slot for a key, which holds 0 if the key is absent. */
 static uint16_t *key_slot(const KeyList *keys, const Table *table, Span key)
 {
     for (size_t i = index_hash(&table->index, key);; i++) {
@@ -85,9 +83,7 @@ static KeyState lookup_key(Transaction *transaction, Span key)
                       }};
 }
 
-/* Buffer a write, or a deletion if ``content`` is NULL, and assign it the next version. Returns
- * the buffered change, or NULL if the transaction's new entries together would exceed the memory
- * budget. */
+/* Buffer a write, or a deletion for NULL, with the next version. Returns NULL beyond the memory budget. */
 static Change *stage_change(Transaction *transaction, Span key, const Content *content)
 {
     Table *table = transaction->table;
@@ -151,8 +147,7 @@ static OpResult *evaluate_get(Transaction *transaction, Results *results, Span k
                                                                                                             : NULL;
 }
 
-/* Evaluate one operation of a transaction, and append its result to the nested results
- * (``results->parts``). Returns NULL if out of memory. */
+/* Evaluate one operation, and append its result to ``results->parts``. Returns NULL if out of memory. */
 static OpResult *evaluate(Transaction *transaction, Results *results, const CommandBatch *batch, const Record *op)
 {
     Table *table = transaction->table;
@@ -218,8 +213,7 @@ static OpResult *evaluate(Transaction *transaction, Results *results, const Comm
     }
 }
 
-/* Return whether all keys that the transaction watches (``WATCH``) are unchanged, like
- * ``Transaction.validate``. */
+/* Return whether all watched keys are unchanged, like ``Transaction.validate``. */
 static int validate(Transaction *transaction, const CommandBatch *batch, const Record *op)
 {
     uint64_t count = 0, fields;
@@ -240,8 +234,7 @@ static int validate(Transaction *transaction, const CommandBatch *batch, const R
     return 1;
 }
 
-/* Return whether all of a transaction's writes fit into the memory budget alongside the entries
- * that are protected from eviction, like ``Cache.has_capacity``. */
+/* Like ``Cache.has_capacity``. */
 static int has_capacity_for_all(const Transaction *transaction)
 {
     Table *table = transaction->table;
@@ -265,8 +258,7 @@ static int has_capacity_for_all(const Transaction *transaction)
     return new_cost <= old_cost || pinned_bytes + new_cost <= table->budget;
 }
 
-/* Advance the table's version counter past the transaction's changes, and report its reads to the eviction policy.
- * Returns false on a Python error or if out of memory. */
+/* Advance the version counter and record the reads. Returns false on a Python error or if out of memory. */
 static int reserve(Transaction *transaction)
 {
     Table *table = transaction->table;
@@ -281,9 +273,7 @@ static int reserve(Transaction *transaction)
     return 1;
 }
 
-/* Apply a transaction's buffered changes to the table: first the deletions, then the writes. No
- * key that the transaction writes is evicted to free memory for its other writes. Returns false
- * on a Python error or if out of memory. */
+/* Apply the deletions, then the writes, which never evict each other. Returns false on any error. */
 static int apply_changes(Transaction *transaction)
 {
     Table *table = transaction->table;
@@ -332,17 +322,12 @@ static int apply_changes(Transaction *transaction)
 
 /* -- Atomic and SetMany */
 
-/* Largest reply that C builds for a transaction that sets ``max_reply_bytes``. If the values
- * read are larger, the transaction falls back to Python. Must match
+/* A transaction with ``max_reply_bytes`` falls back to Python if its reply is larger than this. Must match
  * ``reply_limit.SMALL_REPLY_BYTES``. */
 #define SMALL_REPLY_BYTES ((uint64_t)64 * 1024)
 
-/* Evaluate the operations of an ``Atomic`` transaction, buffering their writes, and return the
- * transaction's status.
- *
- * If ``max_reply_bytes`` is set and the reply would exceed that limit or ``SMALL_REPLY_BYTES``,
- * the status is ``LIMIT_EXCEEDED`` and no results are appended. The transaction can then fall
- * back to the Python implementation. */
+/* Buffer the writes of an ``Atomic``, and return its status, or -1 if out of memory. ``LIMIT_EXCEEDED`` appends no
+ * results, and means that Python must enforce ``max_reply_bytes``. */
 static int evaluate_atomic(Transaction *transaction, Results *results, const CommandBatch *batch, const Record *op,
                            uint64_t *version)
 {
@@ -396,8 +381,7 @@ static int evaluate_set_many(Transaction *transaction, const CommandBatch *batch
     return OK;
 }
 
-/* Return whether a ``SetMany`` sets any key more than once. ``keys`` is scratch space that is
- * large enough for all of the operation's keys. */
+/* Return whether a ``SetMany`` repeats a key. ``keys`` is scratch space for all of its keys. */
 static int has_duplicate_keys(const CommandBatch *batch, const Record *op, const Table *table, KeyList *keys)
 {
     for (uint32_t i = 0; i < op->part_count; i++) {
@@ -413,9 +397,7 @@ static int has_duplicate_keys(const CommandBatch *batch, const Record *op, const
     return 0;
 }
 
-/* Allocate the change array and both key lists for a transaction of ``count`` operations. They
- * share one allocation, which is freed through ``transaction->changes``. Returns false if out of
- * memory. */
+/* Allocate all arrays in one block, freed through ``transaction->changes``. Returns false if out of memory. */
 static int allocate_transaction(Transaction *transaction, size_t count)
 {
     size_t slot_count = 8;
@@ -433,8 +415,7 @@ static int allocate_transaction(Transaction *transaction, size_t count)
     return 1;
 }
 
-/* Count the reads of a committed transaction as cache hits or misses. The transaction's results
- * start at index ``first`` of ``results->parts``. */
+/* Count the hits and misses in ``results->parts`` from the index ``first``. */
 static void count_reads(Table *table, const Results *results, uint32_t first, const Record *parts)
 {
     for (uint32_t i = first; i < results->parts.count; i++)
@@ -444,8 +425,7 @@ static void count_reads(Table *table, const Results *results, uint32_t first, co
         }
 }
 
-/* Apply an ``Atomic`` transaction or a ``SetMany`` (``MSET``). Returns 1 on success, 0 on a
- * Python error or if out of memory, and -1 to fall back to Python. */
+/* Returns 1 on success, 0 on a Python error or if out of memory, and -1 to fall back to Python. */
 static int apply_multi_key(Table *table, const CommandBatch *batch, const Record *op, const ApplyContext *ctx)
 {
     if (op->part_count == 0)

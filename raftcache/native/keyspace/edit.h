@@ -44,8 +44,7 @@ static inline int owns_value(const Table *table, Entry *entry)
     return entry->is_object && Py_REFCNT(object_of(entry)) == 1 && snapshot_needing(table->snapshots, entry) == NULL;
 }
 
-/* Zero-pad the value of ``entry`` to ``size`` bytes. The value must have no other references. If
- * out of memory, remove the entry and return false. */
+/* Zero-pad a value that has no other references. If out of memory, remove the entry and return false. */
 static int extend_value(Table *table, Entry *entry, size_t size)
 {
     PyObject *object = object_of(entry);

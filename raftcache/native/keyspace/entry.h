@@ -44,7 +44,6 @@ typedef struct {
     uint32_t flags;
     /* Number of snapshots that do not need the block, because they started before it existed or have read it. */
     uint32_t created_at_snapshot;
-    /* Whether the entry is pinned, that is, protected from eviction. */
     uint8_t pinned : 1;
     /* Whether the entry is being written and is temporarily exempt from eviction. */
     uint8_t spared : 1;
@@ -60,8 +59,7 @@ typedef struct {
     uint8_t is_collection : 1;
     /* Eviction policy epoch that the entry belongs to (``keyspace/table.h``). */
     uint8_t policy_epoch : 1;
-    /* Number of the time period in which a read of the entry was last recorded for the eviction
-     * order (see ``mark_accessed``), or 0 for none. */
+    /* The generation of the last touch (see ``mark_accessed``), or 0 for none. */
     uint8_t access_generation;
     uint8_t data[];
 } Entry;
@@ -75,12 +73,10 @@ typedef struct {
 
 /* Return the number of bytes needed to store a collection inside an entry, or 0 if it cannot be stored that way. */
 static size_t packed_bytes(PyObject *collection);
-/* Write a collection's stored form, of ``packed_bytes`` bytes, to ``packed``. The caller must later pass it to
- * ``release_packed``. */
+/* Write ``packed_bytes`` bytes to ``packed``, which the caller must later pass to ``release_packed``. */
 static void pack_collection(PyObject *collection, uint8_t *packed);
 static void release_packed(const uint8_t *packed);
-/* Create a Python collection from its stored form, or return NULL on a Python error. If ``origin``, the collection's
- * key, is not NULL, the collection records its changes for replication. */
+/* Return a new collection, tracked unless ``origin`` is NULL. Returns NULL on a Python error. */
 static PyObject *unpack_collection(const uint8_t *packed, PyObject *origin);
 
 static inline int is_packed(const Entry *entry)
@@ -115,8 +111,7 @@ static inline uint64_t token_of(const Entry *entry)
     return token;
 }
 
-/* Set the entry's fencing token, where 0 means that it equals the version. ``token`` must be 0 if the entry was
- * allocated without space for one. */
+/* Set the fencing token, where 0 means the version. It must be 0 if the entry has no space for one. */
 static inline void set_token(Entry *entry, uint64_t token)
 {
     if (entry->has_token)
@@ -167,8 +162,7 @@ static inline int expires_before(Entry *entry, Entry *other)
     return order != 0 ? order < 0 : entry->key_bytes < other->key_bytes;
 }
 
-/* Allocate an entry for ``key``, with space for a value of ``value_bytes`` bytes. The caller
- * fills in the value. Returns NULL if out of memory. */
+/* Allocate an entry, whose value the caller fills in. Returns NULL if out of memory. */
 static Entry *new_block(Span key, size_t value_bytes, int is_object, int64_t date, uint64_t token)
 {
     size_t stored_bytes = is_object ? sizeof(PyObject *) : value_bytes;

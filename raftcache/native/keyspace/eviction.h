@@ -76,8 +76,7 @@ static inline uint64_t make_slot(Entry *entry, unsigned mark)
     return (uint64_t)(uintptr_t)entry | (uint64_t)mark << MARK_SHIFT;
 }
 
-/* Copy on write: save the slots (entry pointers) of this block of an eviction queue before they
- * are modified, so that a snapshot in progress still sees the old eviction order. */
+/* Save a chunk's slots for the snapshot in progress, before they are modified. */
 static void save_slots(Chunk *chunk)
 {
     FrozenChunk *frozen = chunk->frozen;
@@ -144,8 +143,7 @@ static inline int reserve_push(EvictionOrder *order, Queue *queue)
     return (queue->last != NULL && queue->last->end < order->chunk_slots) || new_chunk(order, queue) != NULL;
 }
 
-/* Append an entry to a queue, with ``mark`` as its S3-FIFO access count. The caller must have
- * called ``reserve_push``. */
+/* Append an entry to a queue. The caller must have called ``reserve_push``. */
 static inline void queue_push(EvictionOrder *order, Queue *queue, Entry *entry, unsigned mark)
 {
     if (queue->last == NULL || queue->last->end == order->chunk_slots)
@@ -203,8 +201,7 @@ static inline int should_merge(const EvictionOrder *order, const Chunk *chunk, c
     return next != NULL && next->next != NULL && chunk->live + next->live < order->chunk_slots / 2;
 }
 
-/* Remove an entry from its eviction queue, and return the access count that the queue stored for
- * it. */
+/* Remove an entry from its queue, and return its mark. */
 static unsigned queue_remove(EvictionOrder *order, Entry *entry)
 {
     Chunk *chunk = order->by_id[entry->chunk];

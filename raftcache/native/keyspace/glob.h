@@ -7,8 +7,7 @@
 
 enum { GLOB_NO_MATCH = -1, GLOB_NO_MEMORY = -2, GLOB_SHORT_STEPS = 128 };
 
-/* One element of a pattern that matches a single byte: a literal, a ``[...]`` set or ``?``. The
- * wildcard ``?`` is represented as the negation of an empty set. */
+/* A literal byte or a ``[...]`` set. ``?`` is the negation of an empty set. */
 typedef struct {
     /* The text between the brackets of a set. */
     const uint8_t *members, *end;
@@ -67,8 +66,7 @@ static GlobPart glob_part(const uint8_t *pos, const uint8_t *end)
     return part;
 }
 
-/* Return whether ``part``, a pattern section without ``*``, matches at the start of ``text``, which must have at least
- * ``part.length`` bytes. */
+/* Return whether ``part`` matches at the start of ``text``, which must have at least ``part.length`` bytes. */
 static int glob_part_matches(GlobPart part, const uint8_t *text)
 {
     for (const uint8_t *pos = part.begin; pos < part.end; text++) {
@@ -100,10 +98,7 @@ static Py_ssize_t glob_find_literal(GlobPart part, const uint8_t *text, Py_ssize
     return found == NULL ? GLOB_NO_MATCH : found - text;
 }
 
-/* Return the offset of the first match of ``part``, a pattern section that contains ``?`` or
- * ``[...]``.
- *
- * The search uses the shift-and algorithm, with one bit of state for each position in ``part``. */
+/* Like ``glob_find``, with the shift-and algorithm. */
 static Py_ssize_t glob_find_wild(GlobPart part, const uint8_t *text, Py_ssize_t size)
 {
     size_t words = ((size_t)part.length + 63) / 64, index = 0;
@@ -138,9 +133,7 @@ static Py_ssize_t glob_find_wild(GlobPart part, const uint8_t *text, Py_ssize_t 
     return found;
 }
 
-/* Return the offset in ``text`` of the first match of ``part``, a pattern section without ``*``.
- * Returns ``GLOB_NO_MATCH`` if there is none, or ``GLOB_NO_MEMORY`` if out of memory. Small
- * inputs use a naive search, which is cheaper than preprocessing the pattern. */
+/* Return the offset of the first match, ``GLOB_NO_MATCH`` or ``GLOB_NO_MEMORY``. Small inputs use a naive search. */
 static Py_ssize_t glob_find(GlobPart part, const uint8_t *text, Py_ssize_t size)
 {
     if (part.length > 0 && size * (part.end - part.begin) > GLOB_SHORT_STEPS)

@@ -11,8 +11,7 @@
 
 typedef uint64_t Slot;
 #define EMPTY ((Slot)0)
-/* Tombstone that marks the slot of a removed entry. Unlike an empty slot, it does not end a
- * probe sequence. */
+/* A tombstone, which does not end a probe sequence. */
 #define REMOVED ((Slot)1)
 #define ADDRESS_MASK ((Slot)0xffffffffffff)
 

@@ -88,8 +88,7 @@ static int as_storable_key(PyObject *object, Span *key)
     return key->length <= UINT16_MAX;
 }
 
-/* Convert a Python ``Entry``, or any tuple with the same fields, to the C struct ``Content``.
- * Returns false on a Python error. */
+/* Convert a tuple with the fields of ``Entry``. Returns false on a Python error. */
 static int as_content(PyObject *object, Content *content)
 {
     long long deadline, date;
@@ -138,11 +137,7 @@ static PyObject *key_as_bytes(Entry *entry)
     return as_bytes(key_span(entry));
 }
 
-/* Record a read of the entry, and return whether the read should update the eviction order.
- *
- * To keep frequently read keys from updating the order on every read, time is divided into
- * periods. Returns false if a read was already recorded in this period or the previous one.
- * ``generation`` is the number of the current period, cycling from 1 to 255. */
+/* Record a read, and return whether it needs a touch, like ``Table.record_access``. */
 static inline int mark_accessed(Entry *entry, long generation)
 {
     if (entry->access_generation != 0 && (generation - entry->access_generation + 255) % 255 < 2)

@@ -44,10 +44,7 @@ static uint16_t crc16(const uint8_t *data, Py_ssize_t length)
     return crc;
 }
 
-/* Match ``pattern`` against the start of the key ``name``.
- *
- * ``pattern`` is one item of the ``colocate_prefixes`` setting. Returns the number of bytes
- * matched, or 0 if there is no match. */
+/* Return the number of leading bytes of ``name`` that a ``colocate_prefixes`` pattern matches, or 0. */
 static size_t match_prefix(const uint8_t *pattern, const uint8_t *name, size_t length)
 {
     size_t pos = 0;
@@ -64,10 +61,7 @@ static size_t match_prefix(const uint8_t *pattern, const uint8_t *name, size_t l
     return pos;
 }
 
-/* Return how many leading bytes of the key ``name`` determine its hash slot.
- *
- * The key must have no hash tag. If the key matches a pattern in the ``colocate_prefixes``
- * setting, only the matching prefix is hashed. Otherwise, the whole key is hashed. */
+/* Return how many leading bytes of a key without a hash tag determine its slot. */
 static inline size_t hashed_length(PyObject *table, const uint8_t *name, size_t length)
 {
     const uint8_t *filter = (const uint8_t *)PyBytes_AS_STRING(table) + HASH_SLOTS;
@@ -83,8 +77,7 @@ static inline size_t hashed_length(PyObject *table, const uint8_t *name, size_t 
     return length;
 }
 
-/* Return the hash slot of a key, like ``SlotMap.slot_of``. ``table`` is ``SlotMap.native``, or None for a single
- * group. */
+/* Like ``SlotMap.slot_of``. ``table`` is ``SlotMap.native``, or None to ignore ``colocate_prefixes``. */
 static uint16_t hash_slot(PyObject *table, const uint8_t *key, size_t length)
 {
     if (database_of(key, length))

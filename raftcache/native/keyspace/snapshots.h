@@ -26,10 +26,7 @@ typedef struct {
 
 static PyTypeObject FrozenType;
 
-/* Fill ``queues`` with the eviction policy's queues, in eviction order, and return their number.
- *
- * Under LFU, all entries of a queue have the same access count, which is stored at the same
- * index of ``marks``. Under other policies, ``marks`` is filled with zeros. */
+/* List the policy's queues in eviction order, each with its LFU access count or 0, and return their number. */
 static int queues_of(Table *table, Queue **queues, int64_t *marks)
 {
     int count = table->policy == LFU ? QUEUES : table->policy == S3FIFO ? 2 : 1;
@@ -40,10 +37,7 @@ static int queues_of(Table *table, Queue **queues, int64_t *marks)
     return count;
 }
 
-/* Add eviction queues to a snapshot without copying their entries.
- *
- * The chunks that make up the queues are listed in ``cursor`` and become copy-on-write. Returns
- * false if out of memory. */
+/* List the chunks of ``queues`` in ``cursor``, and make them copy-on-write. Returns false if out of memory. */
 static int freeze_queues(ChunkCursor *cursor, Queue *const *queues, const int64_t *marks, int count)
 {
     size_t chunks = 0;
@@ -60,8 +54,7 @@ static int freeze_queues(ChunkCursor *cursor, Queue *const *queues, const int64_
     return cursor->chunks != NULL;
 }
 
-/* Start a point-in-time snapshot of the table. The eviction queues store their entries in
- * chunks, and this visits only the chunks, not every entry. */
+/* Start a snapshot. This visits only the chunks, not every entry. */
 static PyObject *table_freeze(Table *table, PyObject *unused)
 {
     Frozen *frozen = (Frozen *)FrozenType.tp_alloc(&FrozenType, 0);
@@ -79,8 +72,7 @@ static PyObject *table_freeze(Table *table, PyObject *unused)
     table->snapshots = snapshot;
     Queue *all = table->queues, *queues[QUEUES + 2] = {&all[UNCLASSIFIED], &all[OLDER]};
     Queue *pinned[] = {&all[UNCLASSIFIED_PINNED], &all[PINNED]};
-    /* Ignore the access counts of entries in the UNCLASSIFIED queues, because the previous
-     * policy set those counts. */
+    /* The marks of unclassified entries are ignored, because the previous policy set them. */
     int64_t marks[QUEUES + 2] = {-1, 0};
     int count = 2 + queues_of(table, queues + 2, marks + 2);
     frozen->has_marks = table->policy == LFU || table->policy == S3FIFO;
@@ -97,10 +89,7 @@ static PyObject *table_freeze(Table *table, PyObject *unused)
     return PyErr_NoMemory();
 }
 
-/* Close a snapshot and free its copies of the eviction queues.
- *
- * Afterward, ``free_retained`` can free the replaced or removed entries that were kept for the
- * snapshot. */
+/* Close a snapshot and free its copies of the queues. ``free_retained`` frees its entries later. */
 static void release_snapshot(Frozen *frozen)
 {
     if (frozen->snapshot == NULL)
@@ -126,10 +115,7 @@ static void frozen_dealloc(Frozen *frozen)
     Py_TYPE(frozen)->tp_free((PyObject *)frozen);
 }
 
-/* Return the next entry of a snapshot, and set ``mark`` to the entry's access count.
- *
- * If ``pinned`` is true, this iterates over the entries that are protected from eviction, and
- * otherwise over the evictable entries. Returns NULL at the end or on a Python error. */
+/* Return the next pinned or evictable entry, and set ``mark``. Returns NULL at the end or on a Python error. */
 static Entry *frozen_next(Frozen *frozen, int pinned, int64_t *mark)
 {
     ChunkCursor *cursor = &frozen->cursors[pinned], *other_cursor = &frozen->cursors[!pinned];
@@ -190,8 +176,6 @@ static int append_row(PyObject *const columns[8], Entry *entry, int64_t mark, in
         && (!token || append(columns[7], Py_BuildValue("nK", row, token)));
 }
 
-/* Return the snapshot's next entries as one list per field (keys, values, versions and so on).
- * The lists are empty after the last entry. */
 static PyObject *frozen_read(Frozen *frozen, PyObject *args)
 {
     int pinned;

@@ -11,28 +11,18 @@
 /* Eviction policies. ``RANDOM`` and ``TTL`` do not track accesses. */
 enum { LRU, LFU, S3FIFO, RANDOM, TTL };
 
-/* Width of the range of LFU access counts (see ``eviction.Lfu``). A count stops growing once it
- * is this much higher than the count of the last evicted entry. */
+/* Must match ``eviction.py``. */
 #define LFU_MAX_COUNT 16
 #define QUEUES (LFU_MAX_COUNT + 1)
-/* Maximum access count of an entry under the S3-FIFO eviction policy (see ``eviction.S3Fifo``). */
 #define S3_MAX_COUNT 3
-/* Numbers of the eviction queues. The eviction policy uses the numbers below QUEUES; SMALL and
- * MAIN are the two queues of S3-FIFO. The remaining queues are:
- * - PINNED: entries that are protected from eviction.
- * - OLDER: evictable entries that have not been accessed since the eviction policy last changed.
- * - UNCLASSIFIED, UNCLASSIFIED_PINNED: entries not yet checked against a changed eviction
- *   policy, split by whether the previous policy protected them. */
+/* Queue numbers. The policy uses those below QUEUES, such as S3-FIFO's SMALL and MAIN. UNCLASSIFIED_PINNED holds the
+ * unclassified entries that the previous policy pinned. */
 enum { SMALL, MAIN, PINNED = QUEUES, OLDER, UNCLASSIFIED, UNCLASSIFIED_PINNED, ALL_QUEUES };
 /* Maximum number of slots that ``random_key`` probes, as in ``table.py``. */
 #define RANDOM_PROBES 4096
 
-/* The table's record of one snapshot.
- *
- * A snapshot may still read entries that were replaced or removed after it started, so these
- * entries are retained in ``blocks``. Each entry is retained by the newest snapshot that needs
- * it. When that snapshot finishes, the entry passes to an older snapshot that also needs it, if
- * there is one. */
+/* A replaced or removed entry is retained in the ``blocks`` of the newest snapshot that needs it. When that snapshot
+ * finishes, the entry passes to an older one that also needs it, if any. */
 typedef struct Snapshot {
     struct Snapshot *older, *newer;
     /* Sequence number of the snapshot. It needs the blocks with a lower ``created_at_snapshot``. */
@@ -48,8 +38,7 @@ typedef struct {
     size_t bytes;
 } LargeAllocation;
 
-/* Progress of a defragmentation pass: a hash table slot, and the tree and element rank within that slot's
- * collection. */
+/* Progress of a defragmentation pass: an index slot, and a position in its collection. */
 typedef struct {
     size_t slot, part, rank;
 } DefragmentCursor;
@@ -61,9 +50,7 @@ typedef struct {
     Queue queues[ALL_QUEUES];
     /* Deadline heaps, indexed by policy epoch and then by ``pinned``. */
     DeadlineHeap deadlines[2][2];
-    /* Current policy epoch, which flips with each eviction policy change. Entries of the other
-     * epoch have not been checked against the new policy ("unclassified"), so the change itself
-     * modifies no entry. */
+    /* Flips with each policy change, which makes all entries unclassified without modifying them. */
     uint8_t policy_epoch;
     /* Number of entries that are collections. */
     int64_t collections;
@@ -102,8 +89,7 @@ static inline int64_t cost_of(const Table *table, const Entry *entry)
     return table->entry_bytes + entry->key_bytes + entry->value_bytes;
 }
 
-/* Return the number of bytes that an entry with this key and value length counts toward the
- * memory budget. */
+/* Like ``Cache.cost``. */
 static inline int64_t cost_for(const Table *table, Span key, size_t value_bytes)
 {
     return table->entry_bytes + (int64_t)(key.length + value_bytes);
@@ -155,10 +141,7 @@ static inline DeadlineHeap *deadlines_of(Table *table, const Entry *entry)
     return &table->deadlines[entry->policy_epoch][entry->pinned];
 }
 
-/* Return whether the entry is left over from the previous eviction policy.
- *
- * Such an entry has not been accessed since the policy changed, and is not in a queue of the
- * current policy yet. */
+/* Return whether the entry is unclassified or in the OLDER queue. */
 static inline int predates_policy(Table *table, Entry *entry)
 {
     return is_unclassified(table, entry)
@@ -170,10 +153,7 @@ static inline size_t evictable_count(const Table *table)
     return table->index.count - table->queues[PINNED].live - (table->has_pinned ? unclassified_count(table) : 0);
 }
 
-/* Return the newest open snapshot if it may still read ``entry``, or NULL otherwise.
- *
- * ``snapshot`` is the head of a list of snapshots, newest first. An open snapshot may read only
- * the entries that were created before it. */
+/* Return the first open snapshot in the list ``snapshot`` if it may still read ``entry``, or else NULL. */
 static inline Snapshot *snapshot_needing(Snapshot *snapshot, const Entry *entry)
 {
     while (snapshot != NULL && !snapshot->is_open)
@@ -181,10 +161,7 @@ static inline Snapshot *snapshot_needing(Snapshot *snapshot, const Entry *entry)
     return snapshot != NULL && entry->created_at_snapshot < snapshot->number ? snapshot : NULL;
 }
 
-/* Free an entry that has been removed from the table.
- *
- * If an open snapshot in the list ``snapshots`` may still read the entry, that snapshot retains
- * the entry instead. */
+/* Free a removed entry, or retain it for an open snapshot that may still read it. */
 static void dispose_block(Snapshot *snapshots, Entry *entry)
 {
     Snapshot *snapshot = snapshot_needing(snapshots, entry);
@@ -197,9 +174,7 @@ static void dispose_block(Snapshot *snapshots, Entry *entry)
         snapshot->blocks[snapshot->count++] = entry;
 }
 
-/* Free replaced or removed entries that were retained for snapshots that are now finished.
- *
- * At most ``limit`` entries are processed per call. Returns whether more remain. */
+/* Dispose of up to ``limit`` entries that finished snapshots retain. Returns whether more remain. */
 static int free_retained(Table *table, int64_t limit)
 {
     for (Snapshot *snapshot = table->snapshots, *older; snapshot != NULL; snapshot = older) {
@@ -227,17 +202,13 @@ static inline Queue *lfu_queue(Table *table, int64_t count)
     return &table->queues[count % QUEUES];
 }
 
-/* Return the LFU access count that all entries in ``queue`` share.
- *
- * The count is at least ``table->age``, which was the lowest count at the last eviction. It
- * exceeds that value by at most ``LFU_MAX_COUNT``. */
+/* Return the access count of the entries in ``queue``, which is 0 to ``LFU_MAX_COUNT`` above ``table->age``. */
 static inline int64_t lfu_count(const Table *table, const Queue *queue)
 {
     return table->age + (queue - table->queues - table->age % QUEUES + QUEUES) % QUEUES;
 }
 
-/* Return the entry at ``position`` in the queue of the RANDOM eviction policy, or NULL if out of
- * memory. */
+/* Return the entry at ``position`` in the queue of the RANDOM policy, or NULL if out of memory. */
 static Entry *entry_at_position(Table *table, size_t position)
 {
     size_t slots = table->order.chunk_slots;
@@ -378,10 +349,7 @@ static Entry *victim_of_random(Table *table)
     return entry;
 }
 
-/* Return the next entry to evict, or NULL on a Python error or if out of memory.
- *
- * The caller must ensure that there is a candidate: an evictable entry that is not temporarily
- * exempt from eviction (see ``set_spared``). */
+/* Return the next entry to evict, or NULL on an error. An evictable entry that is not spared must exist. */
 static Entry *next_victim(Table *table)
 {
     Entry *victim = NULL;
@@ -422,8 +390,7 @@ static Entry *next_victim(Table *table)
 
 /* -- mutations */
 
-/* Set whether an entry is temporarily exempt from eviction. The exemption keeps a write from
- * evicting the entry that it modifies. */
+/* Keeps a write from evicting the entry that it modifies. */
 static void set_spared(Table *table, Entry *entry, int spared)
 {
     if (entry->pinned || entry->spared == spared)
@@ -437,8 +404,7 @@ static void set_spared(Table *table, Entry *entry, int spared)
         heap_add(deadlines_of(table, entry), entry);
 }
 
-/* Add an entry to the table's counts of collections and of keys per database if ``number`` is 1,
- * or subtract the entry if ``number`` is -1. */
+/* Add ``number`` (1 or -1) to the counts of collections and of keys per database. */
 static inline void count_entry(Table *table, Entry *entry, int number)
 {
     int database = database_of(key_of(entry), entry->key_bytes);
@@ -454,10 +420,7 @@ static inline uint64_t *removal_of(Table *table, Span key)
     return &table->removals[murmur_hash(key.data, key.length) & (knobs.removal_cells - 1)];
 }
 
-/* Return an upper bound on the version at which the missing ``key`` last existed, like
- * ``Table.missing_since``.
- *
- * The key has been absent ever since the table's version counter had that value. */
+/* Like ``Table.missing_since``. */
 static uint64_t removed_version(Table *table, Span key)
 {
     const Entry *entry = find_entry(table, key);
@@ -478,10 +441,8 @@ static int append_key(PyObject *list, Span key)
     return ok;
 }
 
-/* Handle an allocation failure while recording a changed key or a keyspace event.
- *
- * The write itself still takes effect, so that this replica matches the other replicas.
- * ``Table.changed`` is set to None to report that both it and ``Table.events`` are incomplete. */
+/* Report that ``Table.changed`` and ``Table.events`` are incomplete after an allocation failure. The write itself
+ * still takes effect, so that this replica matches the others. */
 static void drop_changed(Table *table)
 {
     PyErr_Clear();
@@ -503,8 +464,7 @@ static inline void record_removal(Table *table, Span key, uint64_t version)
     report_changed(table, key);
 }
 
-/* Append an ``expired`` or ``evicted`` event for a key to ``Table.events``, unless that list is
- * None. */
+/* Append an ``expired`` or ``evicted`` event to ``Table.events``, unless that is None. */
 static void report_event(Table *table, const char *name, Span key)
 {
     if (table->events == NULL || table->events == Py_None)
@@ -537,9 +497,8 @@ static void remove_expired(Table *table, Entry *entry)
     table->expirations++;
 }
 
-/* Evict until at most ``limit`` bytes are used, ``max_count`` entries have been evicted, or no
- * evictable entry remains. ``spared`` is the number of entries that are temporarily exempt from
- * eviction (see ``set_spared``). Returns false on a Python error or if out of memory. */
+/* Evict up to ``max_count`` entries, down to ``limit`` bytes. ``spared`` is the number of spared entries. Returns
+ * false on a Python error or if out of memory. */
 static int evict(Table *table, int64_t limit, int64_t max_count, size_t spared)
 {
     for (; table->used > limit && max_count > 0 && evictable_count(table) > spared; max_count--) {
@@ -557,10 +516,7 @@ static int evict(Table *table, int64_t limit, int64_t max_count, size_t spared)
     return 1;
 }
 
-/* Evict entries until ``needed`` more bytes fit into the memory budget.
- *
- * Usage can already exceed the budget if the budget was lowered. In that case, evict only enough
- * to keep usage from growing. */
+/* Like ``Table.evict_for``. */
 static int evict_to_fit(Table *table, int64_t needed, size_t spared)
 {
     if (needed <= 0 || table->budget == 0 || table->used + needed <= table->budget)
@@ -569,8 +525,7 @@ static int evict_to_fit(Table *table, int64_t needed, size_t spared)
     return evict(table, ceiling - needed, INT64_MAX, spared);
 }
 
-/* Evict other entries so that the entry ``old`` can grow by ``delta`` bytes. ``old`` is NULL for
- * a new key. */
+/* Evict other entries so that ``old``, which is NULL for a new key, can grow by ``delta`` bytes. */
 static int evict_for_entry(Table *table, Entry *old, int64_t delta)
 {
     if (delta <= 0)
@@ -628,12 +583,7 @@ static Entry *new_entry_block(Table *table, Span key, const Content *content)
     return entry;
 }
 
-/* Move an entry that is left over from the previous eviction policy to its queue under the
- * current policy.
- *
- * ``pinned`` is true if the current policy protects the entry from eviction. ``accessed`` is
- * true if a read or write triggered the move. Returns false on a Python error or if out of
- * memory. */
+/* Like ``Table._assign_queue``. Returns false on a Python error or if out of memory. */
 static int reclassify(Table *table, Entry *entry, int pinned, int accessed)
 {
     Span key = key_span(entry);
@@ -655,11 +605,7 @@ static int reclassify(Table *table, Entry *entry, int pinned, int accessed)
     return 1;
 }
 
-/* Add an accessed entry to the current policy's eviction order if it predates the last change of
- * eviction policy. Mirrors ``Table._classify_on_access``.
- *
- * The entry is not added if it might be exempt from eviction under the new policy and has not
- * been checked yet. Returns whether the entry is now in the eviction order, or -1 on an error. */
+/* Like ``Table._classify_on_access``. Returns whether the policy now tracks the entry, or -1 on an error. */
 static int track_entry(Table *table, Entry *entry)
 {
     if (predates_policy(table, entry) && !(table->has_pinned && is_unclassified(table, entry))
@@ -712,8 +658,7 @@ static void set_deadline(Table *table, Entry *entry, int64_t deadline)
         heap_add(deadlines, entry);
 }
 
-/* Results of ``store_content``. ``STORED_RECREATED`` means that the old entry was removed first,
- * because the write changes whether the key is protected from eviction. */
+/* ``STORED_RECREATED``: the old entry was removed first, because the write changes whether it is pinned. */
 enum { STORED_REPLACED, STORED_NEW, STORED_RECREATED };
 
 /* Create or replace an entry, evicting other entries if necessary. Returns a ``STORED_*`` value,

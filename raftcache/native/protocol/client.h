@@ -8,11 +8,9 @@
 /* Client protocols. */
 enum { REDIS, HTTP, MEMCACHED };
 
-/* Maximum number of commands per pipeline. It exceeds ``MAX_OPERATIONS`` because some commands,
- * such as ``EXEC``, produce no cache operation. */
+/* Limit per pipeline. Some commands, such as ``EXEC``, produce no operation. */
 #define MAX_COMMANDS (2 * MAX_OPERATIONS)
-/* Threshold for memory accounting of a client's unparsed input. Smaller input is not counted
- * toward the client's memory usage (see ``limits.ACCOUNTING_BYTES``). */
+/* Smaller unparsed input does not count toward a client's memory (see ``limits.ACCOUNTING_BYTES``). */
 #define NOTICE_BYTES (8 * 1024)
 
 typedef struct {
@@ -27,8 +25,7 @@ static void free_output(Output *output)
     Py_CLEAR(output->chunks);
 }
 
-/* Append the contents of ``output->text`` to the list ``output->chunks`` as a bytes object, and
- * empty the buffer. Returns false on a Python error. */
+/* Move the contents of ``output->text`` to ``output->chunks``. Returns false on a Python error. */
 static int flush_text(Output *output)
 {
     if (output->chunks == NULL && (output->chunks = PyList_New(0)) == NULL)
@@ -59,15 +56,11 @@ typedef struct {
     /* Offset of the command in ``Client.pipeline_data``. */
     uint32_t offset;
     uint64_t version;
-    /* For a command that Python translated into operations: the object from which Python renders
-     * the reply. */
+    /* For a planned command: the object from which Python renders the reply. */
     PyObject *plan;
 } Command;
 
-/* The location of one operation's result within the results of a batch.
- *
- * If ``in_parts`` is set, ``index`` refers to a nested result, such as that of a command within
- * a transaction. ``results`` is NULL until the result arrives. */
+/* The location of a result, or of a nested one if ``in_parts``. ``results`` is NULL until it arrives. */
 typedef struct {
     Results *results;
     uint32_t index, in_parts;
@@ -165,8 +158,7 @@ static void end_pipeline(Client *client)
     }
 }
 
-/* Visit the client's references for the garbage collector. This is needed because the client and
- * its transport form a reference cycle. */
+/* The client and its transport form a reference cycle. */
 static int client_traverse(Client *client, visitproc visit, void *arg)
 {
     Py_VISIT(client->fastpath);
@@ -225,8 +217,7 @@ static PyObject *results_of(const Client *client, const Command *command)
     return results;
 }
 
-/* Parser state for one client pipeline. It holds the commands parsed so far and the operations
- * that they translate to. */
+/* The commands of one pipeline that have been parsed so far, and their operations. */
 typedef struct {
     const Client *client;
     uint32_t command_count, operation_count;

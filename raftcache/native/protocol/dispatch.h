@@ -8,8 +8,7 @@
 #include "snapshot_read.h"
 #include "../compat/fallback.h"
 
-/* Size of the array in which ``fastpath_finish`` counts commands and errors for the statistics.
- * It is large enough for every protocol. */
+/* Number of statistics counters, enough for every protocol. */
 #define MAX_COUNTERS 272
 _Static_assert(MAX_RESP_COMMANDS + CROSS_GROUP < MAX_COUNTERS && MEMCACHED_COUNTERS <= MAX_COUNTERS
                    && HTTP_COUNTERS <= MAX_COUNTERS,
@@ -17,8 +16,7 @@ _Static_assert(MAX_RESP_COMMANDS + CROSS_GROUP < MAX_COUNTERS && MEMCACHED_COUNT
 
 /* -- from input to batches */
 
-/* Amount that each operation counts toward ``max_tick_operations`` if Python has translated any command of its
- * pipeline. Otherwise, an operation counts as 1. */
+/* Weight of an operation toward ``max_tick_operations`` if its pipeline has a planned command. */
 #define PLANNED_WEIGHT 8
 
 /* Return whether the lowercase ``name`` names a list, sorted set or stream command. */
@@ -54,8 +52,7 @@ static int parse_pipeline(const FastPath *fastpath, PyObject *data, Pipeline *pi
             pipeline->command_count = commands, pipeline->operation_count = operations;
             outcome = parse_planned(fastpath, &input, pipeline);
         }
-        /* Keep the earlier commands if Python has already translated any into operations, so
-         * that it does not translate them twice. */
+        /* Keep the earlier commands if Python has planned any, so that it does not plan them twice. */
         if (outcome == FALLBACK)
             outcome = pipeline->plans != NULL && pipeline->end > pipeline->begin ? DEFERRED : FALLBACK;
         if (outcome == FALLBACK)
@@ -91,14 +88,12 @@ static int parse_pipeline(const FastPath *fastpath, PyObject *data, Pipeline *pi
     }
     if (pipeline->transaction == 0)
         return PARSED;
-    /* The input ends inside a transaction. The client may be waiting for the reply to ``MULTI``, so Python must handle
-     * it. */
+    /* The input ends inside a transaction, and the client may be waiting for the reply to ``MULTI``. */
     pipeline->command_count = commands, pipeline->operation_count = operations;
     return (pipeline->plans != NULL || pipeline->sequenced) && pipeline->end > pipeline->begin ? DEFERRED : FALLBACK;
 }
 
-/* Schedule ``fastpath_end_tick``, which submits the open batches, for the end of the event-loop
- * iteration. Returns false on a Python error. */
+/* Schedule ``fastpath_end_tick``. Returns false on a Python error. */
 static int schedule_flush(FastPath *fastpath)
 {
     if (fastpath->scheduled)
@@ -121,9 +116,8 @@ static int submit_batch(FastPath *fastpath, uint32_t batch_index)
     return result != NULL;
 }
 
-/* Add an operation of a client's pipeline to an open batch, creating the batch if necessary, and record the client that
- * awaits its result. If out of memory, returns false and leaves the batch unchanged, because it may hold the operations
- * of other clients. */
+/* Add an operation and its caller to an open batch, creating it if necessary. If out of memory, returns false and
+ * leaves the batch unchanged, because it may hold the operations of other clients. */
 static int enqueue_operation(FastPath *fastpath, uint32_t batch_index, Client *client, const Pipeline *pipeline,
                              const Operation *op)
 {
@@ -182,8 +176,7 @@ static int enqueue_pipeline(FastPath *fastpath, Client *client, const Pipeline *
     return 1;
 }
 
-/* Update the client's memory usage to reflect the size of its unparsed input. Returns false on a
- * Python error. */
+/* Count the unparsed input toward the client's memory. Returns false on a Python error. */
 static int account_unparsed(Client *client)
 {
     int is_large = client->unparsed != NULL && PyBytes_GET_SIZE(client->unparsed) >= NOTICE_BYTES;
@@ -195,8 +188,7 @@ static int account_unparsed(Client *client)
     return result != NULL;
 }
 
-/* Record the current reading of the monotonic clock as the arrival time of the unparsed input.
- * Returns false on a Python error. */
+/* Record the arrival time of the unparsed input. Returns false on a Python error. */
 static int stamp_unparsed(Client *client)
 {
     PyObject *now = PyObject_CallNoArgs(((FastPath *)client->fastpath)->now);
@@ -265,15 +257,13 @@ static PyObject *pass_to_python(Client *client, PyObject *data)
     return result;
 }
 
-/* Hand the unparsed input to Python. Python calls this before it closes the connection or
- * enforces a timeout. */
+/* Hand the unparsed input to Python, before it closes the connection or enforces a timeout. */
 static PyObject *client_release_input(Client *client, PyObject *unused)
 {
     return client->unparsed != NULL ? pass_to_python(client, NULL) : Py_NewRef(Py_None);
 }
 
-/* Schedule the client's unparsed input to be processed by the next ``fastpath_end_tick``.
- * Returns false on a Python error. */
+/* Let the next ``fastpath_end_tick`` process the client's unparsed input. Returns false on a Python error. */
 static int schedule_resume(FastPath *fastpath, Client *client)
 {
     if (fastpath->resumed == NULL && (fastpath->resumed = PyList_New(0)) == NULL)
@@ -281,8 +271,7 @@ static int schedule_resume(FastPath *fastpath, Client *client)
     return PyList_Append(fastpath->resumed, (PyObject *)client) == 0 && schedule_flush(fastpath);
 }
 
-/* Process the unparsed input of a client that has no operations in flight. Large input is
- * postponed if this event-loop iteration has already accepted too many operations. */
+/* Process the input of a client with nothing in flight. Large input waits if this tick is full. */
 static PyObject *process_unparsed(Client *client)
 {
     FastPath *fastpath = (FastPath *)client->fastpath;
@@ -297,14 +286,8 @@ static PyObject *process_unparsed(Client *client)
     return result;
 }
 
-/* Disable the fast path for the client if the node's ACL lease has expired.
- *
- * The ACL lease is the period during which the node trusts its cached permissions. Once the last
- * known expiration time of the lease has passed, the Python method ``Client.check_lease`` makes
- * the decision.
- *
- * The check runs after every socket read, because the process may have been suspended for any
- * length of time before the read. Returns false on a Python error. */
+/* Disable the client's fast path if the ACL lease has expired. This runs after every socket read, because the
+ * process may have been suspended before it. Returns false on a Python error. */
 static int check_lease(const FastPath *fastpath, Client *client)
 {
     PyObject *now = PyObject_CallNoArgs(fastpath->now);
@@ -354,8 +337,7 @@ static void abort_client(PyObject *client)
     PyErr_Clear();
 }
 
-/* Process the buffered input of clients that were scheduled to resume, and submit the batches of
- * this event-loop iteration. */
+/* Resume the scheduled clients, and submit the batches of this tick. */
 static PyObject *fastpath_end_tick(FastPath *fastpath, PyObject *unused)
 {
     fastpath->scheduled = 0, fastpath->tick_operations = 0;
@@ -380,9 +362,7 @@ static PyObject *fastpath_end_tick(FastPath *fastpath, PyObject *unused)
 
 /* -- from results to replies */
 
-/* Call into Python to encode a command's reply, and append the reply to ``out``. For ``EXEC``,
- * the callback receives all commands from ``MULTI`` onward. Returns false on a Python error or
- * if out of memory. */
+/* Append a reply that Python renders. Returns false on a Python error or if out of memory. */
 static int put_python_reply(const FastPath *fastpath, Client *client, uint32_t number, Output *out)
 {
     const Command *command = &client->commands[number];
@@ -416,10 +396,8 @@ static int write_output(FastPath *fastpath, const Client *client, Output *output
     return written != NULL;
 }
 
-/* Resume processing the input that the client sent while its last pipeline was in flight.
- *
- * ``late`` is true if that pipeline ran until its timeout. The buffered commands may then have
- * timed out as well, so Python handles them. Returns false on a Python error. */
+/* Resume the input that arrived during the last pipeline. If that ran until its timeout (``late``), the buffered
+ * commands may have timed out too, so Python handles them. Returns false on a Python error. */
 static int continue_client(FastPath *fastpath, Client *client, int late)
 {
     PyObject *result = NULL;
@@ -442,8 +420,7 @@ static int continue_client(FastPath *fastpath, Client *client, int late)
     return result != NULL;
 }
 
-/* Append the preformatted reply for a common error, such as a missing leader. Returns the error's status, 0 if there is
- * no such reply, or -1 if out of memory. */
+/* Append a preformatted error reply. Returns its status, 0 if there is none, or -1 if out of memory. */
 static int put_error(const FastPath *fastpath, const Command *command, const ResultRef *refs, Output *out)
 {
     const OpResult *first = deref_result(refs);
@@ -456,11 +433,8 @@ static int put_error(const FastPath *fastpath, const Command *command, const Res
     return put_bytes(&out->text, PyBytes_AS_STRING(text), (size_t)PyBytes_GET_SIZE(text)) ? first->status : -1;
 }
 
-/* Send the replies to a client's pipeline after all of its results have arrived.
- *
- * This also updates the statistics in ``counters``. That array holds one counter per command
- * kind, followed by counters per result status, except for HTTP (see ``HTTP_COUNTERS``). Returns false on a Python
- * error or if out of memory. */
+/* Send the replies to a complete pipeline. ``counters`` has one item per command kind, then items per status, except
+ * for HTTP (see ``HTTP_COUNTERS``). Returns false on a Python error or if out of memory. */
 static int send_replies(FastPath *fastpath, Client *client, int may_retry, int late, uint32_t *counters)
 {
     Output output = {0};
@@ -496,11 +470,8 @@ static int send_replies(FastPath *fastpath, Client *client, int may_retry, int l
     return ok;
 }
 
-/* ``finish(callers, results, may_retry, late)``: deliver the results of a batch, and reply to
- * every client whose pipeline is now complete.
- *
- * Returns statistics on the commands and errors as a list of (counter index, count) pairs,
- * omitting zero counts. ``send_replies`` describes the counters. */
+/* ``finish(callers, results, may_retry, late)``: deliver the results of a batch, and reply to every complete
+ * pipeline. Returns the nonzero counters of ``send_replies`` as (index, count) pairs. */
 static PyObject *fastpath_finish(FastPath *fastpath, PyObject *args)
 {
     PyObject *callers_object, *iterable;

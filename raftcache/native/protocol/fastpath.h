@@ -1,5 +1,4 @@
-/* ``FastPath``: collects the commands from all connections of a listener into batches, per group
- * and event-loop iteration (tick). */
+/* ``FastPath``: collects the commands from all connections of a listener into batches, per group and tick. */
 
 #pragma once
 
@@ -16,10 +15,7 @@ enum { READ_BATCH, WRITE_BATCH, IDEMPOTENT_BATCH, EVALUATED_BATCH, SEQUENCED_BAT
 
 static PyTypeObject FastPathType, CallersType;
 
-/* A client that is waiting for the result of one operation.
- *
- * The waiting clients are kept outside the ``CommandBatch``, because the code that routes a
- * batch only needs to know which of them have disconnected. */
+/* A client that awaits one result. It is outside the ``CommandBatch``, since routing needs only ``disconnected``. */
 typedef struct {
     Client *client;
     /* Index of the operation in the client's pipeline. */
@@ -106,8 +102,7 @@ static Py_ssize_t callers_length(Callers *callers)
     return callers->count;
 }
 
-/* Record that ``client`` is waiting for the result of the batch's next operation. Returns false
- * if out of memory. */
+/* Record the caller of the batch's next operation. Returns false if out of memory. */
 static int add_caller(Callers *callers, Client *client, uint32_t operation)
 {
     if (!ENSURE_CAPACITY(callers->callers, callers->count, callers->capacity))
@@ -160,27 +155,20 @@ static PyObject *callers_select(Callers *callers, PyObject *iterable)
 
 /* -- parsing helpers */
 
-/* Allocate ``pipeline->keys``, the buffer for re-encoded keys and arguments.
- *
- * The buffer is sized for the worst case of ``size`` bytes of input. It is therefore never
- * reallocated, and pointers into it stay valid. Returns false if out of memory. */
+/* Allocate ``pipeline->keys`` for the worst case, so that pointers stay valid. Returns false if out of memory. */
 static inline int reserve_keys(Pipeline *pipeline, size_t size)
 {
     return pipeline->keys.bytes != NULL
         || buffer_reserve(&pipeline->keys, size + MAX_OPERATIONS * DATABASE_PREFIX) != NULL;
 }
 
-/* Return the parse outcome for a command that does not fit into the pipeline.
- *
- * If the pipeline already has commands, the outcome is ``DEFERRED`` and the command waits for
- * the next pipeline. Otherwise, the outcome is ``FALLBACK`` and Python handles the command. */
+/* Return the outcome for a command that does not fit: it waits for the next pipeline, unless it is the first. */
 static int pipeline_full(const Pipeline *pipeline)
 {
     return pipeline->end > pipeline->begin ? DEFERRED : FALLBACK;
 }
 
-/* Return whether the operation's key starts with a prefix that the user's ACL rules allow. False
- * does not mean denied, only that Python must check the permission. */
+/* Return whether the user's key prefixes allow the operation. False means that Python must check, not denied. */
 static int is_key_allowed(const Client *client, const Operation *op)
 {
     PyObject *prefixes = reads_keys(op->code) ? client->readable : client->writable;
@@ -220,8 +208,7 @@ static int add_operation(const FastPath *fastpath, Pipeline *pipeline, Operation
     return PARSED;
 }
 
-/* Add a parsed command to the pipeline. The command's operations must already have been added,
- * starting at index ``first``. */
+/* Add a command whose operations have already been added, starting at index ``first``. */
 static int add_command(Pipeline *pipeline, uint8_t kind, const uint8_t *begin, uint32_t first)
 {
     const Operation *ops = pipeline->operations;
@@ -244,10 +231,8 @@ static int add_command(Pipeline *pipeline, uint8_t kind, const uint8_t *begin, u
     return PARSED;
 }
 
-/* Complete the ``Atomic`` or ``SetMany`` operation at index ``first`` of the pipeline.
- *
- * All operations after that index become its nested operations. Returns ``FALLBACK`` if there
- * are none, or if they only read and belong to different groups. Python then reads without locks. */
+/* Nest all later operations in the ``Atomic`` or ``SetMany`` at index ``first``. Returns ``FALLBACK`` if there are
+ * none, or if they only read and belong to different groups. Python then reads without locks. */
 static int add_parts(Pipeline *pipeline, uint32_t first)
 {
     Operation *parent = &pipeline->operations[first];
@@ -278,9 +263,7 @@ static PyObject *error_text(const FastPath *fastpath, int status)
 #define STALE 0xFFFF0000
 #define PLACEHOLDER 0xFFFFFFFF
 
-/* Return the flags that a client stored with a value, like ``server.recaching.flags_of``. This
- * removes the internal markers with which cache stampede protection identifies stale values and
- * placeholders. */
+/* Remove the internal markers from a value's flags, like ``server.recaching.flags_of``. */
 static inline uint32_t flags_of(uint32_t flags)
 {
     return flags < STALE ? flags : flags == PLACEHOLDER ? 0 : flags - STALE;

@@ -9,8 +9,7 @@
 
 #define MAX_HEADER_FIELDS 64
 
-/* The HTTP request methods, indexed by the opcodes ``GET`` to ``INCR``. For HTTP, the opcode is also the command
- * kind. */
+/* Methods by opcode, which for HTTP is also the command kind. */
 static const char *const METHODS[] = {[GET] = "GET", [SET] = "PUT", [DELETE] = "DELETE", [INCR] = "POST"};
 /* The HTTP status codes of the responses that C renders, in the order of ``fastpath._STATUSES``. */
 enum { HTTP_200, HTTP_201, HTTP_204, HTTP_304, HTTP_404, HTTP_412, HTTP_STATUSES };
@@ -19,8 +18,7 @@ enum { HTTP_200, HTTP_201, HTTP_204, HTTP_304, HTTP_404, HTTP_412, HTTP_STATUSES
 
 static const char PREFIX[] = " /v1/keys/", INCR_SUFFIX[] = "/incr", VERSION[] = " HTTP/1.1\r\n";
 
-/* Header fields that change the meaning of a request, so that it must be handled in Python
- * instead of C. Unknown fields are ignored. */
+/* Header fields that change the meaning of a request, which Python must then handle. Unknown fields are ignored. */
 static const char *const FALLBACK_FIELDS[] = {
     "transfer-encoding", "expect",           "content-encoding",
     "content-range",     "origin",           "sec-fetch-site",
@@ -70,8 +68,7 @@ static inline int hex_digit(uint8_t byte)
     return byte >= 'a' && byte <= 'f' ? byte - 'a' + 10 : -1;
 }
 
-/* Parse and percent-decode the key in a request target, up to the space or query. ``keys`` must have space for the
- * whole input. */
+/* Parse and percent-decode the key in a request target. ``keys`` must have space for the whole input. */
 static int parse_target_key(Input *input, Buffer *keys, Span *key)
 {
     const uint8_t *begin = input->pos, *pos = begin;
@@ -144,8 +141,7 @@ static int set_contains(PyObject *set, Span text)
     return found > 0;
 }
 
-/* Return whether a request carries the credentials that Python last authenticated on this
- * connection. ``authorization`` is the value of the request's ``Authorization`` header. */
+/* Return whether ``authorization`` is the value that Python last authenticated on this connection. */
 static int has_same_credentials(const Client *client, Span authorization)
 {
     PyObject *expected = client->authorization;
@@ -188,8 +184,7 @@ static int parse_idempotency_key(const FastPath *fastpath, const Client *client,
     return 1;
 }
 
-/* Parse the header fields into ``op`` (its condition), ``session`` and ``length``. ``length`` is the Content-Length or
- * -1 if it is absent. Returns false if Python must handle the request. */
+/* Parse the header fields. ``length`` is -1 without a Content-Length. Returns false to fall back to Python. */
 static int parse_fields(const FastPath *fastpath, const Client *client, Input *input, Operation *op, SessionId *session,
                         int64_t *length)
 {
@@ -264,8 +259,7 @@ static Span parse_query_value(Input *input)
     return (Span){begin, (size_t)(input->pos - begin)};
 }
 
-/* Parse the URL's query string, if any. Returns false unless it has only ``ttl``, for a ``PUT`` or an increment, and
- * ``by``, for an increment. */
+/* Parse the query. Returns false unless it has only ``ttl`` and ``by``, where the operation supports them. */
 static int parse_query(Input *input, Operation *op)
 {
     int64_t *ttl_ms = op->code == SET ? &op->number : op->code == INCR ? &op->initial_ttl_ms : NULL;
@@ -379,8 +373,7 @@ static int put_length(Buffer *out, size_t length)
     return put_field(out, "\r\nContent-Length: ", length, "\r\n\r\n");
 }
 
-/* Append the rest of an error response. ``document`` is the problem document, to which ``version`` is added unless it
- * is 0. */
+/* Append the rest of an error response. A nonzero ``version`` is added to the problem ``document``. */
 static int put_problem(Buffer *out, PyObject *document, uint64_t version)
 {
     char end[40] = "}";
@@ -419,8 +412,7 @@ static int put_counter(Buffer *out, const OpResult *res)
         && put_length(out, (size_t)length) && put_bytes(out, body, (size_t)length);
 }
 
-/* Append the response to a request and update ``counters`` (see ``HTTP_COUNTERS``). Returns 1 on success, 0 if Python
- * must render the response, or -1 if out of memory. */
+/* Append a response and update ``counters``. Returns 1, 0 if Python must render it, or -1 if out of memory. */
 static int put_http_reply(const FastPath *fastpath, const Command *command, const ResultRef *ref, Output *out,
                           uint32_t *counters)
 {

@@ -17,12 +17,8 @@
 /* Number of attempts before the read falls back to Python. */
 #define MAX_FASTPATH_ATTEMPTS 3
 
-/* Convert each ``Get`` of the pipeline to a ``ReadUnchanged``.
- *
- * Each converted read carries the latest version that this node knows for the key's group, and
- * fails if the key has changed since that version. The versions are looked up only once per
- * event-loop iteration. This is safe because an outdated version can only cause a retry. Returns
- * false on a Python error. */
+/* Convert each ``Get`` to a ``ReadUnchanged``. The versions are looked up once per tick, which is safe because an
+ * outdated one can only cause a retry. Returns false on a Python error. */
 static int convert_to_read_unchanged(FastPath *fastpath, Pipeline *pipeline)
 {
     if (fastpath->versions == NULL && (fastpath->versions = PyObject_CallNoArgs(fastpath->known_versions)) == NULL)
@@ -37,11 +33,7 @@ static int convert_to_read_unchanged(FastPath *fastpath, Pipeline *pipeline)
     return !PyErr_Occurred();
 }
 
-/* Return the number of commands in a cross-group read that precede the first conflict.
- *
- * A conflict is a ``ReadUnchanged`` that failed because its key had changed. For each read
- * before the conflict, this also points the client's result reference at the ``Get`` result
- * nested in the ``ReadUnchanged`` result. */
+/* Return the number of commands before the first changed key, and point their results at the nested ``Get``. */
 static uint16_t count_unchanged_commands(Client *client)
 {
     for (uint16_t number = 0; number < client->command_count; number++) {
@@ -58,12 +50,8 @@ static uint16_t count_unchanged_commands(Client *client)
     return client->command_count;
 }
 
-/* Retry the pipeline's commands from index ``first`` onward, ahead of any input that arrived
- * later.
- *
- * A retry on the fast path restarts the timeout, so the caller sets ``may_retry`` only if the
- * failed attempt finished quickly. If ``may_retry`` is false, Python performs the retry. Returns
- * false on a Python error. */
+/* Retry the commands from ``first`` on, ahead of later input. A retry in C restarts the timeout, so ``may_retry`` is
+ * set only after a quick attempt. Otherwise, Python retries. Returns false on a Python error. */
 static int retry_reads(FastPath *fastpath, Client *client, uint16_t first, int may_retry)
 {
     Py_ssize_t offset = client->commands[first].offset, size = PyBytes_GET_SIZE(client->pipeline_data) - offset;

@@ -28,8 +28,7 @@ typedef struct {
     uint64_t prefix;
 } Tree;
 
-/* A leaf node. It holds either up to about ``knobs.leaf_bytes`` bytes of elements, or a single
- * element of any size. */
+/* Holds up to about ``knobs.leaf_bytes`` of elements, or a single element of any size. */
 typedef struct {
     Node node;
     uint32_t bytes, first_key_bytes;
@@ -49,8 +48,7 @@ typedef struct {
 
 /* -- memory */
 
-/* List of unreferenced branches that are waiting to be freed. ``free_dead`` releases their
- * children incrementally, so that dropping a large tree does not cause a long pause. */
+/* Unreferenced branches, which are freed incrementally so that dropping a large tree causes no long pause. */
 static Branch *dead_branches;
 
 static inline size_t leaf_bytes_for(size_t count, size_t bytes)
@@ -73,9 +71,8 @@ static size_t release_node(Node *node)
     return bytes;
 }
 
-/* Free about ``limit`` bytes of unreferenced branches and their descendants. Each node
- * allocation calls this with twice the new node's size, so memory usage does not grow while
- * unreferenced nodes remain. ``Cache.reclaim`` frees the rest. */
+/* Free about ``limit`` bytes of dead branches and their descendants. Each allocation frees twice its size, so memory
+ * usage does not grow while any remain. ``Cache.reclaim`` frees the rest. */
 static void free_dead(size_t limit)
 {
     for (size_t freed = 0; dead_branches != NULL && freed < limit; freed += sizeof(Tree)) {
@@ -89,9 +86,7 @@ static void free_dead(size_t limit)
     }
 }
 
-/* Free some unreferenced tree nodes.
- *
- * The work is limited to roughly the cost of freeing ``entries`` cache entries. */
+/* Free dead nodes, with about as much work as freeing ``entries`` cache entries. */
 static void free_dead_for(int64_t entries)
 {
     free_dead(entries > 0 ? (size_t)entries * 256 : 0);
@@ -155,8 +150,7 @@ static inline int same_spans(Span one, Span other)
     return one.length == other.length && memcmp(one.data, other.data, one.length) == 0;
 }
 
-/* Return the first 8 bytes of a key as a big-endian integer. If the prefixes of two keys differ,
- * comparing the prefixes gives the order of the keys. */
+/* Return the first 8 bytes of a key as a big-endian integer. Different prefixes sort like their keys. */
 static inline uint64_t prefix_of(Span key)
 {
     uint64_t prefix = 0;
@@ -165,8 +159,7 @@ static inline uint64_t prefix_of(Span key)
     return prefix;
 }
 
-/* Return the child that contains the element at ``rank``, and make ``rank`` relative to that
- * child. A rank past the end selects the last child. */
+/* Return the child that contains ``rank``, or else the last one, and make ``rank`` relative to it. */
 static inline Tree *child_containing(const Tree *tree, size_t *rank)
 {
     Tree *child = children_of(tree), *last = child + tree->node->count - 1;
@@ -232,8 +225,7 @@ static Span search_tree(const Tree *tree, Span key, size_t *rank)
     return (Span){NULL, 0};
 }
 
-/* Return the first position in [start, stop) whose element has this key (the last if ``reverse``), or -1. The first
- * ``skip`` bytes of each stored key are ignored. */
+/* Like ``Elements.find``, but not metered. */
 static Py_ssize_t find_in_tree(const Tree *tree, Span key, size_t start, size_t stop, int reverse, size_t skip)
 {
     while (start < stop) {
@@ -328,15 +320,13 @@ static Tree make_branch(const Tree *children, size_t count)
     return tree;
 }
 
-/* Temporary list of adjacent nodes on one level of a tree. The list holds a reference to each
- * node. */
+/* A temporary list of adjacent nodes, which holds a reference to each. */
 typedef struct {
     Tree trees[FANOUT + 2];
     size_t count;
 } Siblings;
 
-/* Append ``tree`` to ``siblings``. Returns false and appends nothing if ``tree.node`` is NULL,
- * which indicates that the caller failed to allocate it. */
+/* Append ``tree``, or return false if the caller failed to allocate its node. */
 static inline int add_sibling(Siblings *siblings, Tree tree)
 {
     if (tree.node != NULL)
@@ -350,8 +340,7 @@ static void release_siblings(Siblings *siblings)
         release_node(siblings->trees[--siblings->count].node);
 }
 
-/* Merge the sibling nodes at ``index`` and ``index + 1``, provided that the merged node would be
- * at most 75% full. */
+/* Merge the nodes at ``index`` and ``index + 1`` if the result is at most 75% full. */
 static void merge_siblings(Siblings *siblings, size_t index)
 {
     Tree *one = &siblings->trees[index], *other = one + 1, merged = {0};
@@ -372,16 +361,14 @@ static void merge_siblings(Siblings *siblings, size_t index)
 
 /* -- mutation: replace the elements in [start, stop) with ``new``, or delete them if it is NULL */
 
-/* Return the size in bytes that a leaf would have after replacing its elements in [start, stop)
- * with ``new``. */
+/* Return the size that a leaf would have after the splice. */
 static inline size_t leaf_bytes_after(const Tree *tree, size_t start, size_t stop, const Element *new)
 {
     size_t bytes = tree->bytes - slice_bytes((Slice){(Leaf *)tree->node, start, stop}) + element_bytes(new);
     return leaf_bytes_for(tree->count - (stop - start) + (new != NULL), bytes);
 }
 
-/* Build the leaves, at most three, that result from replacing a leaf's elements in [start, stop)
- * with ``new``, and append them to ``out``. Returns false if out of memory. */
+/* Append the resulting leaves, at most three, to ``out``. Returns false if out of memory. */
 static int splice_leaf(const Tree *tree, size_t start, size_t stop, const Element *new, Siblings *out)
 {
     Slice left = {(Leaf *)tree->node, 0, start}, right = {left.leaf, stop, tree->count};
@@ -405,9 +392,7 @@ static int splice_leaf(const Tree *tree, size_t start, size_t stop, const Elemen
     return ok;
 }
 
-/* Build the nodes that result from replacing a subtree's elements in [start, stop) with ``new``,
- * and append them to ``out``. The original subtree is not modified. Returns false if out of
- * memory. */
+/* Append the resulting nodes to ``out``, without modifying the subtree. Returns false if out of memory. */
 static int splice_node(const Tree *tree, size_t start, size_t stop, const Element *new, Siblings *out)
 {
     if (!tree->node->is_branch)
@@ -438,9 +423,8 @@ static int splice_node(const Tree *tree, size_t start, size_t stop, const Elemen
     return ok;
 }
 
-/* Replace the elements in [start, stop) with ``new`` without copying any branch. This works in
- * the common case that the change affects one leaf, needs no split or merge, and no branch above
- * the leaf is shared. Returns false in all other cases. */
+/* Splice without copying branches. Returns false unless one leaf changes, under unshared branches, without a split
+ * or merge. */
 static int splice_in_place(Tree *tree, size_t start, size_t stop, const Element *new)
 {
     if (!tree->node->is_branch) {
@@ -464,9 +448,8 @@ static int splice_in_place(Tree *tree, size_t start, size_t stop, const Element 
     return 1;
 }
 
-/* Replace the elements in [start, stop) with ``new``, or delete them if ``new`` is NULL. The
- * ranks must be in range, and ``new`` may replace at most one element. Returns false if out of
- * memory. */
+/* Replace the elements in [start, stop) with ``new``, or delete them if it is NULL. The ranks must be in range, and
+ * ``new`` may replace at most one element. Returns false if out of memory. */
 static int splice_tree(Tree *tree, size_t start, size_t stop, const Element *new)
 {
     if (start == stop && new == NULL)

@@ -27,16 +27,14 @@ static int check_arg_range(Py_ssize_t min, Py_ssize_t max, Py_ssize_t count)
     return count >= min && count <= max;
 }
 
-/* Convert the Python arguments ``(key[, value])`` to an ``Element``. The value defaults to
- * empty. */
+/* Convert the arguments ``(key[, value])``. The value defaults to empty. */
 static int as_element(PyObject *const *args, Py_ssize_t count, Element *element)
 {
     element->value = (Span){(const uint8_t *)"", 0};
     return as_key(args[0], &element->key) && (count < 2 || as_key(args[1], &element->value));
 }
 
-/* Convert a Python integer to a rank, which is an element's position in the tree. Raises
- * IndexError unless the rank is in [0, end). */
+/* Raises IndexError unless the rank is in [0, end). */
 static int as_rank(PyObject *object, size_t end, size_t *rank)
 {
     Py_ssize_t number = PyNumber_AsSsize_t(object, NULL);
@@ -48,8 +46,7 @@ static int as_rank(PyObject *object, size_t end, size_t *rank)
     return 0;
 }
 
-/* Convert the Python arguments ``(start, stop)`` to a range of ranks, clamped to the size of the
- * tree. Missing or NULL arguments default to the start and the end of the tree. */
+/* Convert the arguments ``(start, stop)``, which may be missing or NULL, to a clamped range of ranks. */
 static int as_range(const Elements *self, PyObject *const *args, Py_ssize_t count, size_t *start, size_t *stop)
 {
     *start = 0, *stop = SIZE_MAX;
@@ -85,8 +82,7 @@ static PyObject *pair_object(Element element)
     return pair;
 }
 
-/* Replace the elements in [start, stop) with ``new``, or delete them if ``new`` is NULL. If the container records its
- * changes for replication, add this one to its journal. Returns false on a Python error. */
+/* Like ``splice_tree``, and record the splice if the container is tracked. Returns false on a Python error. */
 static int splice_elements(Elements *self, size_t start, size_t stop, const Element *new)
 {
     if (!splice_tree(&self->tree, start, stop, new))
@@ -103,8 +99,7 @@ static int splice_elements(Elements *self, size_t start, size_t stop, const Elem
     return 1;
 }
 
-/* Replace the elements in [start, stop) with ``new``, or delete them if ``new`` is NULL, and
- * return ``result``. Steals the reference to ``result``. */
+/* Like ``splice_elements``, but return ``result``, whose reference is stolen. */
 static PyObject *splice_and_return(Elements *self, size_t start, size_t stop, const Element *new, PyObject *result)
 {
     if (result == NULL || (start == stop && new == NULL))
@@ -211,8 +206,7 @@ static PyObject *elements_rank(Elements *self, PyObject *object)
     return PyLong_FromSize_t(rank);
 }
 
-/* Set the value of a key. Returns the old value if ``returns_old`` (``Elements.put``), and
- * otherwise whether the key is new (``Elements.assign``). */
+/* Implements ``Elements.put`` if ``returns_old``, and otherwise ``Elements.assign``. */
 static PyObject *store_element(Elements *self, PyObject *const *args, Py_ssize_t count, int returns_old)
 {
     Element new;
@@ -238,8 +232,7 @@ static PyObject *elements_assign(Elements *self, PyObject *const *args, Py_ssize
     return store_element(self, args, count, 0);
 }
 
-/* Remove a key. Returns the old value if ``returns_old`` (``Elements.remove``), and otherwise
- * whether the key existed (``Elements.discard``). */
+/* Implements ``Elements.remove`` if ``returns_old``, and otherwise ``Elements.discard``. */
 static PyObject *remove_element(Elements *self, PyObject *object, int returns_old)
 {
     Span key;
@@ -333,8 +326,7 @@ static PyObject *elements_delete(Elements *self, PyObject *const *args, Py_ssize
 
 enum { OF_KEYS = 1, OF_VALUES = 2 };
 
-/* Return the total size of the elements with ranks in [start, stop). ``which`` selects whether
- * keys, values or both are counted. */
+/* Return the total size of the keys, the values or both in [start, stop). */
 static size_t bytes_between(const Tree *tree, size_t start, size_t stop, int which)
 {
     size_t bytes = 0;
@@ -357,8 +349,7 @@ static PyObject *elements_size_between(Elements *self, PyObject *const *args, Py
     return PyLong_FromSize_t(bytes_between(&self->tree, start, stop, OF_KEYS | OF_VALUES));
 }
 
-/* Return a list of the elements in a range of ranks. ``which`` selects whether the list holds
- * keys, values or (key, value) pairs. */
+/* Return a list of the keys, values or pairs in a range of ranks. */
 static PyObject *list_range(Elements *self, PyObject *const *args, Py_ssize_t count, int which)
 {
     size_t start, stop;
@@ -460,9 +451,7 @@ static PyTypeObject ElementsType = {
     .tp_as_sequence = &elements_as_sequence,
 };
 
-/* ``free_elements(limit)``: free some unreferenced tree nodes, and return whether more remain.
- *
- * The work is limited to roughly the cost of freeing ``limit`` cache entries. */
+/* See ``btree.free_dropped``. */
 static PyObject *free_elements(PyObject *module, PyObject *object)
 {
     int64_t limit = PyLong_AsLongLong(object);

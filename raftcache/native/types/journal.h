@@ -9,8 +9,7 @@
 #include "../base/msgpack.h"
 #include "btree.h"
 
-/* The removal count that empties a container, and the approximate overhead of one splice in bytes. Must match
- * ``ALL_ELEMENTS`` and ``_SPLICE_BYTES`` in ``btree.py``. */
+/* Must match ``ALL_ELEMENTS`` and ``_SPLICE_BYTES`` in ``btree.py``. */
 #define ALL_ELEMENTS ((uint64_t)1 << 32)
 #define SPLICE_BYTES 6
 /* Maximum size of a splice's header, which consists of up to four LEB128 numbers. */
@@ -65,8 +64,7 @@ static inline size_t write_leb128(uint8_t *out, uint64_t number)
     return length;
 }
 
-/* Write the header of a splice to ``out``, and return its size. The header holds the rank, the number of removed
- * elements, and the lengths of the new key and value. */
+/* Write the header of a splice to ``out``, and return its size. */
 static size_t write_splice_header(uint8_t *out, uint64_t start, uint64_t removed, const Element *new)
 {
     size_t length = write_leb128(out, start);
@@ -86,8 +84,7 @@ static int put_splice(Buffer *out, uint64_t start, uint64_t removed, const Eleme
         || (put_bytes(out, new->key.data, new->key.length) && put_bytes(out, new->value.data, new->value.length));
 }
 
-/* Add a change (a splice) to a journal. Returns false if the journal would exceed ``limit`` bytes, or if out of
- * memory. */
+/* Add a splice to a journal. Returns false if it would exceed ``limit`` bytes, or if out of memory. */
 static int record_splice(Journal *journal, size_t start, size_t removed, const Element *new, size_t limit)
 {
     uint8_t header[MAX_SPLICE_HEADER];

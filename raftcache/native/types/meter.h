@@ -1,5 +1,4 @@
-/* Measurement and limits for the CPU cost of commands, counted in steps (operations on one
- * element) and bytes processed. ``cache/types/meter.py`` is the specification. */
+/* Measurement and limits for the work of commands. ``cache/types/meter.py`` is the specification. */
 
 #pragma once
 
@@ -22,11 +21,9 @@ typedef struct {
     uint64_t paused_at;
 } Meter;
 
-/* The ``Meter`` that counts the CPU cost of the running command, or NULL. It is thread-local because
- * snapshots are restored in other threads, and their work must not be counted. */
+/* The active meter, or NULL. It is thread-local, because restoring a snapshot in a thread must not be charged. */
 static _Thread_local Meter *running_meter;
-/* Python function ``limit_error(limit, of_bytes)`` that returns the exception to raise when a command exceeds the limit
- * on its CPU cost. ``of_bytes`` distinguishes the byte limit from the limit on steps (operations on one element). */
+/* The Python function ``meter._exceeded``. */
 static PyObject *limit_error;
 
 static inline uint64_t work_of(const Meter *meter)
@@ -39,8 +36,7 @@ static inline void add_cost(Cost *cost, uint64_t steps, uint64_t bytes)
     cost->steps += steps, cost->bytes += bytes;
 }
 
-/* Return the CPU cost counted for a linear search. ``compared`` is the number of elements compared,
- * ``key_bytes`` the length of the search key, and ``size`` the container's size in bytes. */
+/* Return the work of a linear search through ``compared`` elements of a container of ``size`` bytes. */
 static inline Cost cost_of_find(size_t compared, size_t key_bytes, size_t size)
 {
     uint64_t bytes = (uint64_t)compared * key_bytes;
@@ -75,8 +71,7 @@ static int charge(uint64_t steps, uint64_t bytes)
     return 0;
 }
 
-/* Convert the Python arguments ``(steps, bytes)`` to a ``Cost``. Returns false on a Python
- * error. */
+/* Convert the arguments ``(steps, bytes)``. Returns false on a Python error. */
 static int as_cost(PyObject *const *args, Py_ssize_t count, Cost *cost)
 {
     if (!check_arg_count(2, count))
@@ -111,8 +106,7 @@ static PyObject *meter_new(PyTypeObject *type, PyObject *args, PyObject *keyword
     return (PyObject *)meter;
 }
 
-/* Free a meter. The garbage collector does not track meters, so a ``pause`` callback that references its own meter
- * would leak it. */
+/* The garbage collector does not track meters, so a ``pause`` that references its own meter would leak it. */
 static void meter_dealloc(Meter *self)
 {
     Py_XDECREF(self->pause);
