@@ -29,30 +29,17 @@ from raftcache.runtime.callbacks import for_each
 from raftcache.runtime.effects import Runtime
 
 LINGER_TICKS: Final = 6
-"""Number of event-loop iterations for which new batches are delayed after responses are sent.
+"""Ticks for which new batches linger.
 
-The delay lets a batch collect the next requests of the clients that received the responses. An idle
-iteration takes about 20 us, and a request needs 3 iterations to get from its socket to the router.
-
-Measured on loopback with 50 clients and 3 nodes on 2 cores: 17-32% more writes and 3-17% more
-reads, with 10-25% less CPU time per request; 6-14% more writes through followers. A value of 12
-performs equally well; 2-4 makes reads slower.
+An idle tick takes about 20 us, and a request needs 3 to get from its socket to the router. With 50
+clients on loopback, lingering gives 17-32% more writes and 3-17% more reads. A value of 12 performs
+equally well, and 2-4 makes reads slower.
 """
 SMALL_BATCH_WAIT_S: Final = 0.001
-"""Maximum time for which an in-flight batch delays new small batches, counted from its dispatch.
-
-On loopback with 50 clients, this delay reduced the CPU time per read by 9%.
-"""
+"""How long an in-flight batch may delay small ones. Saves 9% of the CPU time per read."""
 LARGE_OPERATIONS: Final = 64
-"""Minimum number of operations in a large batch.
-
-Unlike a small batch, a large one is not delayed by ``SMALL_BATCH_WAIT_S``.
-"""
+"""A batch with at least this many operations is not delayed by ``SMALL_BATCH_WAIT_S``."""
 MAX_RANKINGS: Final = 256
-"""Maximum number of cached rankings of peers by reply latency (``PeerRanking``).
-
-There is one ranking per set of replicas. The oldest ranking is evicted first.
-"""
 
 
 class BatchLimits(NamedTuple):
@@ -60,18 +47,11 @@ class BatchLimits(NamedTuple):
 
     in_flight: int = 2
     small_in_flight: int = 2
-    """A batch with few operations is sent only while fewer than this many batches are in flight.
-
-    The limit applies to batches with fewer than ``LARGE_OPERATIONS`` operations. Larger batches use
-    the limit ``in_flight``.
-    """
+    """The limit for sending a batch with fewer than ``LARGE_OPERATIONS`` operations."""
 
 
 class Linger:
-    """Timer that delays new batches so that they can collect more requests.
-
-    The delay lasts ``LINGER_TICKS`` event-loop iterations, after which ``resume`` is called.
-    """
+    """Timer that calls ``resume`` after ``LINGER_TICKS`` ticks."""
 
     def __init__(self, runtime: Runtime, resume: Callable[[], None]) -> None:
         self._runtime = runtime
@@ -81,15 +61,10 @@ class Linger:
 
     @property
     def active(self) -> bool:
-        """Whether new batches are currently being delayed to collect more requests."""
         return self._ticks_left > 0
 
     def begin(self) -> None:
-        """Start the delay during which new batches collect requests, unless it is already running.
-
-        Call this when responses are sent, because their clients are likely to send new requests
-        soon.
-        """
+        """Start the timer unless it is running. Call this when responses are sent."""
         if not self._ticks_left:
             self._ticks_left = LINGER_TICKS
             self._runtime.call_soon(self._next)
@@ -103,53 +78,30 @@ class Linger:
 
 
 class DispatchWindow:
-    """Scheduler that decides when the groups on a node may send their write or read batches.
-
-    All batches that are sent in the same event-loop iteration share network frames.
-    """
+    """Scheduler for the write or read batches of all groups on a node."""
 
     def __init__(self, runtime: Runtime) -> None:
         self._runtime = runtime
         self._rankings: dict[tuple[str, ...], PeerRanking] = {}
         self._linger = Linger(runtime, self._wake)
         self._waiting: dict[Callable[[], None], None] = {}
-        """One-shot callbacks registered by ``wait``, invoked when ``may_dispatch`` should be
-        retried.
-        """
         self.number = 0
-        """Sequence number of the last event-loop iteration that dispatched a batch.
-
-        Batches that are dispatched in the same iteration share a number. ``end`` uses the number to
-        determine whether a completed batch is counted in ``_outstanding``.
-        """
+        """Sequence number of the last tick that dispatched a batch."""
         self._dispatched_at = -1e18
         self._outstanding = 0
-        """Number of in-flight batches among those dispatched in event-loop iteration ``number``,
-        the last iteration that dispatched any.
-        """
+        """Number of batches from tick ``number`` that are still in flight."""
         self._open = False
-        """Whether a batch has been dispatched in the current event-loop iteration.
-
-        If so, further batches need not wait, because they travel in the same network frames as that
-        batch.
-        """
+        """Whether this tick has dispatched a batch. Further batches can share its frames."""
         self._timer_armed = False
 
     def ranking_for(self, nodes: Sequence[str]) -> PeerRanking:
-        """Return the ranking of ``nodes`` by reply latency.
-
-        ``nodes`` are the other replicas of a group. Groups with the same replicas share a ranking.
-        """
+        """Return the latency ranking shared by groups whose other replicas are ``nodes``."""
         if len(self._rankings) >= MAX_RANKINGS:
             del self._rankings[next(iter(self._rankings))]
         return self._rankings.setdefault(tuple(sorted(nodes)), PeerRanking(nodes))
 
     def may_dispatch(self, *, large: bool) -> bool:
-        """Return whether a batch may be dispatched now, or should wait for more requests.
-
-        Args:
-            large: Whether the batch has at least ``LARGE_OPERATIONS`` operations.
-        """
+        """Return whether a batch may be sent now instead of waiting for more requests."""
         if self._open:
             return True
         if self._linger.active:
@@ -167,7 +119,7 @@ class DispatchWindow:
         self._waiting[resume] = None
 
     def dispatch(self) -> None:
-        """Count a batch as in flight. Call this when the batch is sent."""
+        """Count a batch as in flight."""
         if not self._open:
             self._open = True
             self.number += 1
@@ -180,14 +132,9 @@ class DispatchWindow:
         self._open = False
 
     def end(self, number: int, *, single: bool) -> None:
-        """Record the completion of a batch, just before its responses are sent.
+        """Complete a batch from tick ``number``, just before its responses are sent.
 
-        New batches are then delayed briefly, to collect the next requests of the same clients.
-
-        Args:
-            number: Value of ``self.number`` just after the batch was dispatched.
-            single: Whether the batch served only one client. The delay is then omitted, unless
-                another batch is already waiting.
+        ``single`` means that the batch served only one client.
         """
         if number == self.number and self._outstanding:
             self._outstanding -= 1
@@ -210,11 +157,7 @@ def _call(function: Callable[[], None]) -> None:
 
 
 class InFlight:
-    """Limiter for the number of write batches or read batches that one group has in flight.
-
-    If ``may_dispatch`` returns False, the ``resume`` callback is called when the group should try
-    again.
-    """
+    """Limiter for the write batches or read batches that one group has in flight."""
 
     def __init__(
         self, window: DispatchWindow, resume: Callable[[], None], limits: BatchLimits
@@ -223,22 +166,16 @@ class InFlight:
         self._resume = resume
         self._limits = limits
         self._dispatch_ticks: deque[int] = deque()
-        """The event-loop iteration (``DispatchWindow.number``) in which each in-flight batch was
-        dispatched, oldest first.
-        """
+        """``DispatchWindow.number`` of each in-flight batch, oldest first."""
 
     @property
     def in_flight(self) -> int:
-        """Number of batches in flight."""
         return len(self._dispatch_ticks)
 
     def may_dispatch(self, operations: int = 1, *, alone: bool = False) -> bool:
-        """Return whether a batch with this many ``operations`` may be sent now.
+        """Return whether a batch may be sent now. If not, ``resume`` is called later.
 
-        If not, the caller is notified by a callback when it should retry.
-
-        Args:
-            alone: Whether the batch must wait until no other batch is in flight.
+        With ``alone``, the batch waits until no other is in flight.
         """
         large = operations >= LARGE_OPERATIONS or buggify("small batch dispatched as large")
         limit = self._limits.in_flight if large else self._limits.small_in_flight
@@ -250,17 +187,11 @@ class InFlight:
         return False
 
     def dispatch(self) -> None:
-        """Record the dispatch of a batch."""
         self._window.dispatch()
         self._dispatch_ticks.append(self._window.number)
 
     def end(self, *, single: bool = False) -> None:
-        """Record that the oldest in-flight batch has completed or failed.
-
-        Args:
-            single: Whether the batch contained only one operation. If so, the next batch is
-                normally not delayed to collect more requests.
-        """
+        """Complete the oldest batch. ``single`` means that it had only one operation."""
         self._window.end(self._dispatch_ticks.popleft(), single=single)
 
 
@@ -269,6 +200,4 @@ class Batching:
 
     def __init__(self, runtime: Runtime) -> None:
         self.writes = DispatchWindow(runtime)
-        """Scheduler for proposing log entries."""
         self.reads = DispatchWindow(runtime)
-        """Scheduler for the leader's ReadIndex rounds and for followers' ReadIndex requests."""

@@ -37,14 +37,11 @@ _NO_TERM: Final = -1
 
 
 class GroupClock:
-    """One replica's estimate of the group clock, by which the keys of a Raft group expire.
-
-    The group clock is a replicated monotonic clock that counts milliseconds since the group was
-    created. Followers synchronize their estimates with the leader's.
+    """One replica's estimate of the group clock.
 
     Args:
         now: The node's monotonic clock, in seconds.
-        max_drift: Maximum fraction by which the node's clock may run faster than another node's.
+        max_drift: Maximum fraction by which that clock may run faster than another node's.
     """
 
     def __init__(self, now: Callable[[], float], max_drift: float) -> None:
@@ -53,33 +50,20 @@ class GroupClock:
         self._base_ms, self._base_at = 0.0, now()
         self._term = _NO_TERM
         self._synced_ms, self._synced_at = self._base_ms, self._base_at
-        """The last synchronization of this clock with the leader's.
-
-        ``_synced_ms`` is the value to which the clock was set. ``_synced_at`` is the local
-        monotonic time at which that happened.
-        """
+        """The value that the last ``sync`` set, and its local monotonic time."""
 
     def now_ms(self) -> int:
-        """Return this replica's estimate of the milliseconds since the group was created.
-
-        This is the group clock, the replicated monotonic clock by which keys expire.
-        """
         return self.at_ms(self._now())
 
     def at_ms(self, now: float) -> int:
-        """Convert the local monotonic time ``now`` to milliseconds since the group was created.
-
-        The result is a reading of the group clock, the replicated monotonic clock by which keys
-        expire.
-        """
+        """Return the group clock's reading at the local monotonic time ``now``."""
         return int(self._base_ms + (now - self._base_at) * 1000.0)
 
     def sync(self, term: int, reading_ms: int) -> None:
-        """Synchronize this replica's clock for key expiration with the leader of ``term``.
+        """Adopt a reading from the leader of ``term``.
 
-        ``reading_ms`` is the time that the leader read from its own clock. Call this only if the
-        leader already had all of this replica's log entries when it took the reading. Otherwise the
-        reading could be earlier than the timestamp of one of those entries.
+        The leader must have had all of this replica's entries when it took the reading. Otherwise
+        the reading could precede the timestamp of one of them.
         """
         now, reading = self._now(), float(min(reading_ms, MAX_READING_MS))
         if term == self._term:
@@ -88,9 +72,7 @@ class GroupClock:
         self._synced_ms, self._synced_at = reading, now
 
     def advance_to(self, time_ms: int) -> None:
-        """Advance the clock to ``time_ms``, the timestamp of the last applied entry, unless the
-        clock is already past that time.
-        """
+        """Advance the clock to at least ``time_ms``, the timestamp of an applied entry."""
         if time_ms <= self._base_ms:
             return
         now = self._now()

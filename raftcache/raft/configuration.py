@@ -16,15 +16,12 @@ from raftcache.raft.log_entries import CONFIGURATION
 
 
 class Configuration(msgspec.Struct, array_like=True, frozen=True):
-    """A Raft configuration: the set of voters of a group.
+    """The set of voters of a group.
 
     Attributes:
-        version: Increases with every change. 0 means that the voters are only assumed from the
-            initial replica placement.
+        version: Increases with every change. 0 means assumed from the initial placement.
         voters: Node IDs, with the preferred leader first.
-        epoch: Term of the last forced recovery (an operator's restart of the group from one
-            surviving replica), or 0. Once a configuration with a higher epoch is committed,
-            replicas from lower epochs are obsolete (see ``recovery``).
+        epoch: Term of the last forced recovery, or 0 (see ``recovery``).
     """
 
     version: int = 0
@@ -33,7 +30,6 @@ class Configuration(msgspec.Struct, array_like=True, frozen=True):
 
     @property
     def majority(self) -> int:
-        """Quorum size."""
         return len(self.voters) // 2 + 1
 
     def encode(self) -> bytes:
@@ -42,11 +38,7 @@ class Configuration(msgspec.Struct, array_like=True, frozen=True):
 
 
 def decode_configuration(command: bytes) -> Configuration:
-    """Decode a configuration from a log entry command.
-
-    Raises:
-        ValueError: The command is malformed, or its voter list is empty or has duplicates.
-    """
+    """Decode the result of ``Configuration.encode``. Raises ``ValueError`` if it is invalid."""
     try:
         configuration = msgspec.msgpack.decode(command[1:], type=Configuration)
     except (msgspec.MsgspecError, RecursionError) as error:
@@ -61,11 +53,10 @@ class ConfigurationTracker:
 
     def __init__(self) -> None:
         self.committed = Configuration()
-        """Latest configuration known to be committed."""
         self.latest = self.committed
         """Configuration currently in effect."""
         self._pending: list[tuple[int, Configuration]] = []
-        """Configuration entries that are in the log but not applied yet, with their indexes."""
+        """Unapplied configuration entries, with their indexes."""
         self.on_change: Callable[[], None] = lambda: None
         """Callback invoked when ``latest`` changes."""
 
@@ -75,12 +66,10 @@ class ConfigurationTracker:
         return not self._pending
 
     def on_appended(self, index: int, command: bytes) -> None:
-        """Record a configuration entry appended at ``index``."""
         self._pending.append((index, decode_configuration(command)))
         self._update_latest()
 
     def on_truncated(self, index: int) -> None:
-        """Discard configurations at or after ``index`` following a log truncation."""
         self._pending = [each for each in self._pending if each[0] < index]
         self._update_latest()
 

@@ -26,21 +26,11 @@ if TYPE_CHECKING:
     from raftcache.raft.group import RaftGroup
 
 CRASH_STAGGER_S: Final = 0.015
-"""Interval at which the followers start their pre-votes, one after another, after a leader crash.
-
-The stagger avoids split votes.
-"""
+"""Interval between the followers' pre-votes after a leader crash, to avoid split votes."""
 BOOTSTRAP_STAGGER_S: Final = 0.15
-"""Interval at which the voters of a new group start their first election, one after another.
-
-The preferred leader starts first, so it usually wins.
-"""
+"""Interval between the first campaigns in a new group. The preferred leader starts first."""
 ELECTION_TIMEOUTS: Final = 6.0
-"""Maximum expected duration of an election, as a multiple of the election timeout.
-
-If a group has had no leader for longer, requests stop waiting for one (see
-``Election.no_leader_expected``).
-"""
+"""Election timeouts without a leader after which requests stop waiting for one."""
 _NEVER: Final = -1e18
 _NO_CAMPAIGN: Final[tuple[int, dict[str, int]]] = (-1, {})
 
@@ -61,41 +51,24 @@ class Election:
         self._last_contact_at = _NEVER
         """Time of the last message from the current leader, or of this node's last vote."""
         self._promised_until = _NEVER
-        """Monotonic time until which this node has promised the leader not to vote.
-
-        The leader's lease relies on this promise.
-        """
+        """This node does not vote until this time. The leader's lease relies on that."""
         self._pre_votes: tuple[int, set[str]] | None = None
-        """The term of the current pre-vote round and the nodes that have granted a pre-vote so far,
-        or None if no round is in progress.
-        """
+        """The term of the current pre-vote round and the nodes that have granted one."""
         self._votes = _NO_CAMPAIGN
-        """This node's current campaign: its term and the votes received so far.
-
-        Each vote maps the voter to its incarnation (process start ID).
-        """
+        """The term of the current campaign, and the incarnation of each node that voted."""
         self._held: list[tuple[str, wire.RequestVote | wire.Vote]] = []
-        """Votes and vote requests that are held back until this node's term and vote are
-        durable.
-        """
+        """Messages that wait until this node's term and vote are durable."""
         self.was_transfer = False
-        """Whether the last election in which this node was a candidate or voter was part of a
-        leadership transfer.
-        """
+        """Whether the last election that involved this node was a leadership transfer."""
         self.campaigns = 0
-        """Number of elections started by this node."""
         self._leaderless_s = 0.0
-        """Seconds for which the group has had no leader.
-
-        The count restarts on contact with a leader and when a quorum reconnects.
-        """
+        """Restarts on contact with a leader and when a quorum reconnects."""
         self._checked_at = self._now()
         self._had_quorum = False
         self._assume_promise()
         self._election_timeout_s = self._random_timeout_s()
-        """Election timeout, randomized for each election."""
         self._deadline = self._now() + self._election_timeout_s
-        """Monotonic time at which this replica next checks whether to start an election."""
+        """Time of the next check whether to start an election."""
 
     def _random_timeout_s(self) -> float:
         random = 0.0 if buggify("shortest election timeout") else self._runtime.random.random()
@@ -104,11 +77,7 @@ class Election:
     # -- election timeout and lease promises
 
     def bootstrap(self) -> None:
-        """Schedule the first election of a new group, with the preferred leader campaigning first.
-
-        The voters may vote immediately, because a new group has no earlier leader whose lease could
-        still be valid.
-        """
+        """Schedule the first election of a new group, which has no lease to wait for."""
         self._promised_until = _NEVER
         rank = self._group.voters.index(self._group.node)
         self._deadline = self._now() + 0.005 + rank * BOOTSTRAP_STAGGER_S
@@ -121,9 +90,7 @@ class Election:
 
     @property
     def has_leader_contact(self) -> bool:
-        """Whether this node has received a message from the leader or granted a vote within the
-        last ``LIVENESS_HEARTBEATS`` heartbeat intervals.
-        """
+        """Whether this node has recently had contact with the leader or granted a vote."""
         return self._now() - self._last_contact_at < LIVENESS_HEARTBEATS * self._options.heartbeat_s
 
     def _assume_promise(self) -> None:
@@ -142,7 +109,6 @@ class Election:
 
     @property
     def _lease_promised(self) -> bool:
-        """Whether a lease granted to the leader currently prevents this node from voting."""
         if self._now() < self._promised_until:
             mark("voting blocked by leader lease")
             return True
@@ -157,10 +123,7 @@ class Election:
         return disconnected or self._now() - self._last_contact_at >= silence
 
     def _discount_suspension(self, now: float) -> None:
-        """Extend the election timeout by the time for which this process was suspended.
-
-        Messages that peers sent during the suspension may still be waiting to be read.
-        """
+        """Extend the timeout after a process suspension, as messages may still be unread."""
         suspended_s = now - self._checked_at
         if suspended_s > 2 * self._options.heartbeat_s:
             # Some of those messages may have been read already.
@@ -170,11 +133,7 @@ class Election:
 
     @property
     def no_leader_expected(self) -> bool:
-        """Whether the group has been leaderless for longer than an election takes.
-
-        Waiting for a leader is then pointless. The condition clears on contact with a leader or
-        when a quorum reconnects.
-        """
+        """Whether the group has been leaderless for longer than an election takes."""
         if not self._leaderless_s:
             return False
         longest_apply_s = self._group.machine.longest_apply_s()
@@ -206,10 +165,7 @@ class Election:
 
     @aborts_on_error
     def on_timer(self) -> None:
-        """Start a pre-vote round if the election timeout has elapsed.
-
-        Must be called every few tens of milliseconds.
-        """
+        """Start a pre-vote round if it is due. Call every few tens of milliseconds."""
         now = self._now()
         self._discount_suspension(now)
         self._count_leaderless(now)
@@ -246,11 +202,7 @@ class Election:
             self.campaign()
 
     def campaign(self, *, transfer: bool = False) -> None:
-        """Become a candidate in the next term and request votes.
-
-        Args:
-            transfer: Whether the leader triggered the campaign with ``TimeoutNow``.
-        """
+        """Become a candidate. ``transfer`` means that the leader has sent ``TimeoutNow``."""
         if not self._can_win():
             return
         group, log = self._group, self._log
@@ -267,12 +219,6 @@ class Election:
         self._count_votes()
 
     def _can_win(self) -> bool:
-        """Return whether this replica could win an election.
-
-        The replica must be a voter and be connected to at least one other voter. A group's sole
-        voter needs no connection, but its current term and vote must be durable
-        (``hard_state_durable``).
-        """
         group = self._group
         can_campaign = (
             any(map(self._connected, group.other_voters))
@@ -284,12 +230,7 @@ class Election:
     # -- pre-votes, transfers and higher terms
 
     def on_pre_vote(self, node: str, message: wire.PreVote) -> None:
-        """Grant a pre-vote if this node has no working leader and the candidate's log is up to
-        date.
-
-        There is no working leader if the leader has disconnected or the election timeout has passed
-        without contact. Logs are compared as in Raft section 5.4.1.
-        """
+        """Grant a pre-vote to an up-to-date candidate (Raft section 5.4.1) if leaderless."""
         log = self._log
         self._discount_suspension(self._now())
         if message.term < log.term:
@@ -306,17 +247,15 @@ class Election:
                 self._campaign_instead()
 
     def _campaign_instead(self) -> None:
-        """Start an election now, after denying a pre-vote to a candidate with an outdated log.
+        """Start an election after denying a pre-vote to a candidate with an outdated log.
 
-        This applies to groups whose quorum is two voters. If the third voter is down, the candidate
-        needs this node's vote and cannot get it, so only this node can become leader.
+        With a quorum of two and the third voter down, only this node can win.
         """
         if self._group.majority == 2 and self._pre_votes is None:
             self._deadline = self._now()
             self.on_timer()
 
     def on_pre_vote_granted(self, node: str, message: wire.PreVoteGranted) -> None:
-        """Count a pre-vote, and campaign once a quorum has granted one."""
         if self._pre_votes and self._pre_votes[0] == message.term == self._log.term:
             self._pre_votes[1].add(node)
             self._count_pre_votes()
@@ -329,11 +268,9 @@ class Election:
             self.campaign(transfer=True)
 
     def on_term_notice(self, _node: str, message: wire.TermNotice) -> None:
-        """Handle a peer's notice that this node sent a message with a stale term."""
         self.on_higher_term(message.term)
 
     def on_higher_term(self, term: int) -> None:
-        """Step down to follower in ``term`` if it is higher than the current term."""
         if term > self._log.term:
             mark("node stepped down on higher term")
             self._engine.step_down(term)
@@ -341,12 +278,9 @@ class Election:
     # -- votes
 
     def on_request_vote(self, node: str, message: wire.RequestVote) -> None:
-        """Handle RequestVote.
+        """Handle RequestVote (Raft section 5.4.1), unless a lease forbids voting.
 
-        The vote is granted if this node has not voted in the term and the candidate's log is up to
-        date (Raft section 5.4.1). However, a node that has granted the leader a read lease does not
-        vote until that lease expires. A leadership transfer is exempt, because the leader has
-        already released the lease.
+        A leadership transfer is exempt, because the leader has already released the lease.
         """
         if not self._group.may_vote or buggify("vote rejected"):
             return
@@ -360,14 +294,12 @@ class Election:
             self.send_vote(node)
 
     def send_vote(self, node: str) -> None:
-        """Send this node's vote to the candidate ``node`` and reset the election timer."""
         self.reset_timer()
         self._send_durable(
             node, wire.Vote(self._group.id, self._log.term, self._network.incarnations)
         )
 
     def on_vote(self, node: str, message: wire.Vote) -> None:
-        """Record a vote. Each voter counts once."""
         self._network.merge_incarnations(message.incarnations)
         if self._votes is _NO_CAMPAIGN or message.term != self._votes[0]:
             return
@@ -399,12 +331,7 @@ class Election:
             self._votes = _NO_CAMPAIGN
 
     def _is_current_incarnation(self, voter: str, incarnation: int) -> bool:
-        """Return whether a vote is still valid, which requires that ``voter`` has not restarted
-        since casting it.
-
-        ``incarnation`` identifies the run of the voter's process that cast the vote, and increases
-        with each restart. The vote counts unless a higher incarnation is known.
-        """
+        """Return whether ``voter`` has not restarted since it voted, as far as is known."""
         if incarnation < self._network.incarnations.get(voter, 0):
             mark("vote ignored because voter has restarted")
             return False
@@ -427,8 +354,5 @@ class Election:
         self._count_votes()
 
     def drop_held(self, node: str) -> None:
-        """Discard the unsent votes and vote requests for ``node`` when it reconnects.
-
-        These messages were waiting for this node's term and vote to become durable.
-        """
+        """Discard the held messages for ``node`` when it reconnects."""
         self._held = [held for held in self._held if held[0] != node]

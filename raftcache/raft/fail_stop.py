@@ -54,12 +54,7 @@ def describe_stop(group: int, stop: ReplicaStop) -> str:
 
 
 def _rank(stop: ReplicaStop | None) -> tuple[bool, bool, int]:
-    """Return a sort key that ranks replicas by how usable their state is.
-
-    A replica that still applies log entries (``stop`` is None) ranks highest. One whose state has
-    diverged or was discarded ranks lowest. Otherwise, a replica that stopped applying at a later
-    entry ranks higher.
-    """
+    """Return a sort key that is higher for replicas with a more usable state."""
     if stop is None:
         return True, True, 0
     return (
@@ -70,7 +65,7 @@ def _rank(stop: ReplicaStop | None) -> tuple[bool, bool, int]:
 
 
 class FailStop:
-    """Handler that stops a replica from applying log entries when its state cannot be trusted."""
+    """Stopping and repair of one replica."""
 
     def __init__(self, group: RaftGroup) -> None:
         self._group = group
@@ -79,26 +74,14 @@ class FailStop:
         self._record = group.log.apply_record
         self._slots = self._record.slots
         self.stop: ReplicaStop | None = None
-        """The log index at which this replica stopped applying entries, and the cause. None if the
-        replica has not stopped.
-        """
+        """Where and why this replica stopped, or None if it is running."""
         self.stops = 0
-        """Number of times that the replica has stopped applying log entries after an error."""
         self.crash_index = 0
-        """Index of an entry that has repeatedly crashed the process, or 0.
-
-        The replica stops at that entry instead of applying it again.
-        """
+        """Index at which to stop because the entry keeps crashing the process, or 0."""
         self._last_skip_index = 0
-        """Log index of the last ``Skip`` entry that this replica has executed.
-
-        A ``Skip`` entry records an operator's decision not to apply an earlier entry.
-        """
+        """Index of the last ``Skip`` that this replica executed."""
         self._proposed_skip = (0, 0)
-        """Index and term of the last ``Skip`` entry that this replica appended as leader.
-
-        A ``Skip`` entry records an operator's decision not to apply an earlier entry.
-        """
+        """Index and term of the last ``Skip`` that this replica proposed."""
         self._read_record()
 
     def _read_record(self) -> None:
@@ -119,11 +102,7 @@ class FailStop:
     # -- applying
 
     def apply(self, index: int, payload: bytes | memoryview, decoded: Any) -> Any:
-        """Apply a committed command and return its result.
-
-        This is the only caller of ``StateMachine.apply``. If the state machine raises an exception,
-        ``stop`` is set and the result is None.
-        """
+        """The only caller of ``StateMachine.apply``. On error, sets ``stop``."""
         self._slots[APPLYING] = index
         try:
             result = self._machine.apply(index, payload, decoded)
@@ -134,11 +113,7 @@ class FailStop:
         return result
 
     def advance(self, index: int, payload: bytes | memoryview, decoded: Any) -> bool:
-        """Apply the next step of an expensive log entry, and return whether ``apply`` can now
-        complete it.
-
-        If the state machine raises an exception, ``stop`` is set.
-        """
+        """Call ``StateMachine.advance``. On error, set ``stop`` and return False."""
         self._slots[APPLYING] = index
         try:
             complete = self._machine.advance(payload, decoded)
@@ -173,15 +148,11 @@ class FailStop:
     # -- stopping
 
     def on_diverged(self) -> None:
-        """Stop the replica because its state differs from that of the group."""
         self._slots[DIVERGED] = index = self._group.applied_index + 1
         self._stop(ReplicaStop(index, StopCause.DIVERGED))
 
     @property
     def discarded(self) -> bool:
-        """Whether the replica has discarded its state to free memory, and is waiting for a
-        snapshot.
-        """
         return self.stop is not None and self.stop.cause is StopCause.DISCARDED
 
     def discard_state(self) -> None:
@@ -212,18 +183,10 @@ class FailStop:
     # -- repair
 
     def needs_snapshot(self, index: int) -> bool:
-        """Return whether a snapshot up to ``index`` would repair this replica.
-
-        Only a replica that has stopped applying log entries needs repair.
-        """
+        """Return whether a snapshot up to ``index`` would repair this replica."""
         return self.stop is not None and index >= self.stop.index
 
     def on_installed(self, index: int) -> None:
-        """Resume applying entries if the installed snapshot covers the entry that stopped this
-        replica.
-
-        ``index`` is the last log index that the snapshot covers.
-        """
         if self.needs_snapshot(index):
             mark("replica repaired")
             self._resume("replica repaired from a snapshot")
@@ -236,11 +199,7 @@ class FailStop:
         self._group.schedule()
 
     def on_timer(self) -> None:
-        """Repair or resume replicas that have stopped applying log entries.
-
-        A leader sends a snapshot to each stopped follower. If this replica is stopped itself, it
-        tries to resume. Call every half heartbeat interval.
-        """
+        """Repair stopped followers or try to resume. Call every half heartbeat interval."""
         group, log = self._group, self._log
         self._record.reset_crashes(group.applied_index)
         if self.crash_index <= group.applied_index:
@@ -297,17 +256,14 @@ class FailStop:
     # -- skipping an entry
 
     def propose_skip(self, index: int, *, keep_partial: bool, force: bool) -> None:
-        """Propose skipping the log entry that this leader cannot apply, on an operator's request.
+        """Propose skipping the entry that this leader cannot apply.
 
         Args:
-            index: Index of the entry to skip.
-            keep_partial: Allow the group to continue with this replica's state, even if the entry
-                has partly modified that state or the state has diverged from the other replicas.
-            force: Proceed if a majority of the voters is known to have stopped applying entries.
-                By default, all voters must have stopped.
+            keep_partial: Continue with this replica's state even if it is partial or diverged.
+            force: Require only a majority of the voters to have stopped, instead of all.
 
         Raises:
-            ValueError: A precondition does not hold. The message names the precondition.
+            ValueError: A precondition, named in the message, does not hold.
         """
         group, stop = self._group, self.stop
         if not group.is_leader:
@@ -360,10 +316,7 @@ class FailStop:
             )
 
     def _find_skip(self, index: int) -> int:
-        """Return the log index of the last decision to skip the entry at ``index``, or 0.
-
-        An operator makes the decision, and a ``Skip`` entry records it in the log.
-        """
+        """Return the index of the last ``Skip`` for the entry at ``index``, or 0."""
         return max(
             (skip_index for skip_index, skip in self._log.skips.items() if skip.index == index),
             default=0,
@@ -389,13 +342,9 @@ class FailStop:
             self._resume("replica resumed by operator request")
 
     def admit(self, index: int) -> bool | None:
-        """Decide whether to apply the next committed entry, which is at ``index``.
+        """Return True to apply the entry at ``index``, False to skip it, or None to wait.
 
-        The check is needed only if an entry has repeatedly crashed the process (``crash_index``) or
-        the log contains an operator's decision to skip an entry (``Skip``).
-
-        Returns:
-            True to apply the entry, False to skip it, or None if the replica must not advance yet.
+        Needed only if ``crash_index`` is set or the log contains a ``Skip``.
         """
         group, skips = self._group, self._log.skips
         if skip_index := self._find_skip(index):
@@ -424,10 +373,7 @@ class FailStop:
     def may_snapshot(self) -> bool:
         """Whether a snapshot may be taken.
 
-        False while the replica has stopped applying entries or is in the middle of one. Also False
-        if the replica has passed an entry that an operator chose to skip, but has not reached the
-        ``Skip`` entry that records this decision. A snapshot taken there would not show whether the
-        skipped entry was applied.
+        A snapshot between a skipped entry and its ``Skip`` would not show whether it was applied.
         """
         applied = self._group.applied_index
         skip_pending = any(
@@ -436,13 +382,9 @@ class FailStop:
         return self.stop is None and not skip_pending and not self._machine.applying
 
     def commit_for(self, last_sent: int) -> int:
-        """Return the commit index to send to a follower that has been sent the log up to
-        ``last_sent``.
+        """Return the commit index for a follower that was sent the log up to ``last_sent``.
 
-        This is normally the leader's commit index. However, an operator can append a ``Skip`` entry
-        to make all replicas skip an earlier entry that they cannot apply. Until the follower has
-        been sent the ``Skip``, the result stays below the skipped entry, so that the follower does
-        not apply it.
+        It stays below a skipped entry until the ``Skip`` is sent, or the follower would apply it.
         """
         limits = (
             skip.index - 1 for skip_index, skip in self._log.skips.items() if skip_index > last_sent

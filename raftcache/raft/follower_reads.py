@@ -27,14 +27,7 @@ if TYPE_CHECKING:
 
 
 class _PendingRequest(NamedTuple):
-    """A ReadIndex request that awaits the leader's reply.
-
-    Attributes:
-        leader: Node to which the request was sent.
-        term: Term in which the request was sent.
-        started: Monotonic time at which the request was sent.
-        waiting: Callbacks of the reads that need the reply.
-    """
+    """A ReadIndex request that awaits the leader's reply."""
 
     leader: str
     term: int
@@ -54,10 +47,7 @@ class FollowerReads:
         self._reads = group.reads
         self._in_flight = InFlight(group.network.batching.reads, group.schedule, BatchLimits())
         self._fresh_at = -1e18
-        """Monotonic time from which the staleness of this replica is measured.
-
-        The replica is known to have applied every entry that was committed before this time.
-        """
+        """This replica has applied every entry committed before this monotonic time."""
         self._last_id = 0
         self._requests: dict[int, _PendingRequest] = {}
         self._applying: list[tuple[int, float, list[ReadCallback]]] = []
@@ -65,33 +55,20 @@ class FollowerReads:
         """Whether no reads are pending, in which case ``advance`` is a no-op."""
         self._waiting: list[ReadCallback] = []
         self._disconnects: dict[str, int] = {}
-        """Number of times that the connection to each node has closed.
-
-        The leader does not reply to a ReadIndex request if the count has changed since the request
-        arrived, because the request then belongs to an earlier connection.
-        """
+        """Number of closed connections per node, to recognize requests from earlier ones."""
 
     def is_fresh(self, max_staleness_s: float) -> bool:
-        """Return whether this replica is known to lag by at most ``max_staleness_s`` seconds."""
         return self._runtime.now() - self._fresh_at <= max_staleness_s
 
     def confirm(self, max_staleness_s: float, callback: ReadCallback) -> None:
-        """Wait until this replica is fresh enough to serve a bounded-staleness read.
-
-        ``callback`` receives True once the state is at most ``max_staleness_s`` seconds old, or
-        False if there is no leader.
-        """
+        """See ``RaftGroup.confirm_bounded_read``."""
         if self.is_fresh(max_staleness_s) and not buggify("fresh replica requests read index"):
             callback(True)
         else:
             self._wait(callback)
 
     def confirm_linearizable(self, callback: ReadCallback) -> None:
-        """Wait until this follower can serve a linearizable read.
-
-        ``callback`` receives True once the follower has applied every entry that was committed
-        before this call, or False if there is no leader.
-        """
+        """Call back with True once all earlier commits are applied, or False if leaderless."""
         self._wait(callback)
 
     def _wait(self, callback: ReadCallback) -> None:
@@ -99,9 +76,7 @@ class FollowerReads:
         self._waiting.append(callback)
 
     def advance(self) -> None:
-        """Complete the reads whose read index has been applied, and send a ReadIndex request for
-        new reads.
-        """
+        """Complete the reads whose read index is applied, and request one for new reads."""
         self._advance()
         self.idle = not (self._waiting or self._requests or self._applying)
 
@@ -126,7 +101,6 @@ class FollowerReads:
             self._waiting += self._pop_request(request_id).waiting
 
     def _pop_request(self, request_id: int) -> _PendingRequest:
-        """Remove and return a request that has completed or been abandoned."""
         self._in_flight.end()
         return self._requests.pop(request_id)
 
@@ -153,11 +127,7 @@ class FollowerReads:
             self._finish(started, waiting, False)
 
     def resend_requests(self) -> None:
-        """Resend ReadIndex requests that have been pending for a heartbeat interval.
-
-        A reply can be lost on an open connection, because a replica ignores replies while it is
-        recovering lost state. Call every half heartbeat interval.
-        """
+        """Resend overdue requests, because a recovering replica may have ignored the reply."""
         cutoff = self._runtime.now() - self._group.options.heartbeat_s
         for request_id, request in self._requests.items():
             if request.started <= cutoff and request.term == self._log.term:
@@ -169,11 +139,7 @@ class FollowerReads:
         )
 
     def _confirming_term(self) -> int:
-        """Return the term to include in a ReadIndex request, or -1 while recovering lost state.
-
-        The leader counts a request with its own term as a confirmation of its leadership. A
-        recovering replica must not give that confirmation.
-        """
+        """Return the term, or -1 while recovering, so as not to confirm the leadership."""
         return self._log.term if self._group.may_vote else -1
 
     def _finish(self, started: float, waiting: list[ReadCallback], ok: bool) -> None:
@@ -211,7 +177,6 @@ class FollowerReads:
             self._reply(node, request_id, disconnects, ok)
 
     def on_reply(self, node: str, message: wire.ReadIndexReply) -> None:
-        """Handle the leader's reply to a ReadIndex request."""
         request = self._requests.get(message.id)
         if request is None or request.leader != node:
             return
@@ -231,7 +196,6 @@ class FollowerReads:
         self._finish(0.0, waiting + [each for item in applying for each in item[2]], False)
 
     def on_down(self, node: str) -> None:
-        """Fail the requests that were pending on the closed connection to ``node``."""
         self._disconnects[node] = self._disconnects.get(node, 0) + 1
         for request_id in [n for n, request in self._requests.items() if request.leader == node]:
             request = self._pop_request(request_id)

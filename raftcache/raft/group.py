@@ -40,23 +40,13 @@ from raftcache.runtime.tick import APPLY
 MAX_APPLY_ENTRIES: Final = 1000
 MAX_APPLY_BYTES: Final = 256 * 1024
 MAX_APPLY_S: Final = 0.01
-"""Limits on the log entries applied in one event-loop iteration: count, bytes and seconds.
-
-After a restart there may be a long log to apply. Without the limits, a leader would handle no
-messages during that time and would step down.
-"""
+"""Limits on the entries applied per tick, so that a leader keeps handling messages."""
 MAX_COPY_BYTES: Final = 2048
-"""Size up to which a log entry's payload is copied before it is applied.
-
-A larger payload is passed as a ``memoryview``, which is cheaper at that size.
-"""
+"""Above this size, a ``memoryview`` of a payload is cheaper than a copy."""
 MAX_READ_LAG: Final = 16
 """Maximum apply lag, in entries, at which a follower serves reads instead of forwarding them."""
 _RECOVERY_MESSAGES: Final = (wire.RecoveryRequest, wire.RecoveryReply)
-"""The only message types that a replica handles in the first phase of recovering lost state.
-
-This phase lasts until the replica has found the current leader.
-"""
+"""The only messages that a recovering replica handles until it has found the leader."""
 
 
 class RaftGroup:
@@ -82,53 +72,28 @@ class RaftGroup:
         self.voters: tuple[str, ...] = ()
         """Voters in the current configuration, with the preferred leader first."""
         self.other_voters: tuple[str, ...] = ()
-        """Voters other than this node."""
         self.majority = 1
         self.runtime = self._runtime = network.runtime
         self.options = options
         self.log = log
         self.machine = machine
-        """The state machine to which committed entries are applied.
-
-        Outside tests, this is a ``cluster.replica.replica.Replica``, which wraps the cache.
-        """
         self.network = network
         self.leader: str | None = None
-        """Known leader of the current term. Remains set after that leader fails, until the term
-        changes.
-        """
+        """Known leader of the current term, even if it has since failed."""
         self.is_leader = False
         """Whether this node believes that it is the leader."""
         self.commit_index = self.applied_index = self._restore()
-        """Highest index known to be committed, and highest index applied to the state machine.
-
-        These are copies of the engine's indexes. Only the engine's callbacks and the installation
-        of a snapshot may change them.
-        """
+        """Copies of the engine's indexes, changed only by its callbacks and by snapshots."""
         self._notified: tuple[str | None, int, bool] = (None, -1, False)
-        """Leadership status that was last reported to the state machine.
-
-        The tuple holds the leader, the term and the value of ``leader_ready``.
-        """
+        """The leader, term and ``leader_ready`` last reported to the state machine."""
         self.closed = False
         self.throttled = False
-        """Whether log growth is paused because the node is low on memory.
-
-        A follower then drops new entries. On the leader, the caller should delay its proposals.
-        """
+        """Set while memory is low. A follower drops entries, and proposals should wait."""
         self.fenced: Collection[str] = ()
-        """Peers whose messages are ignored because their replica may be obsolete.
-
-        After a forced recovery (an operator's restart of the group from one surviving replica), a
-        peer may still have a replica with the old history. The peer stays in this set until it
-        reports that it knows of the forced recovery (see the ``recovery`` module).
-        """
+        """Peers that are ignored until they learn of a forced recovery (see ``recovery``)."""
         self.proposals = Proposals()
         self._decoded: Any = None
-        """The decoded command of the entry being applied.
-
-        It is available only if this node has proposed the entry.
-        """
+        """The decoded command of the entry being applied, if this node proposed it."""
         self.engine = Engine(self)
         self.followers = Followers(log, self.engine)
         self.fail_stop = FailStop(self)
@@ -170,11 +135,7 @@ class RaftGroup:
             self.recovery.begin()
 
     def _restore(self) -> int:
-        """Restore the stored snapshot, if any, and return the index from which to resume.
-
-        Raises:
-            CorruptDataError: The snapshot cannot be decoded.
-        """
+        """Restore the stored snapshot, if any, and return the index from which to resume."""
         stored, self.log.stored_snapshot = self.log.stored_snapshot, None
         if stored is None:
             # PySyncObj starts every log with an entry at index 1, which counts as committed.
@@ -195,9 +156,7 @@ class RaftGroup:
     # -- configuration
 
     def on_configuration(self) -> None:
-        """Update the voter set and the replication targets after a change to the Raft membership
-        configuration or to the learner (the non-voting node that is catching up).
-        """
+        """Update the voters and followers after the configuration or learner has changed."""
         latest = self.log.configurations.latest
         if latest.voters != self.voters:
             self.voters, self.majority = latest.voters, latest.majority
@@ -207,7 +166,6 @@ class RaftGroup:
 
     @property
     def is_voter(self) -> bool:
-        """Whether this node is a voter in the current configuration."""
         return self.node in self.voters
 
     # -- leadership
@@ -220,16 +178,11 @@ class RaftGroup:
             self.replication.begin_term()
 
     def follows(self, node: str, term: int) -> bool:
-        """Return whether this replica already follows ``node`` in ``term``."""
         return self.leader == node and self.log.term == term
 
     @property
     def leader_ready(self) -> bool:
-        """Whether this node is a leader that can serve requests.
-
-        The leader must have applied an entry from its own term, and thus all earlier entries. It
-        must not have stopped applying entries because of an error.
-        """
+        """Whether this is a running leader that has applied an entry of its own term."""
         if self.fail_stop.stop is not None:
             return False
         return self.is_leader and self.log.term_at(self.applied_index) == self.log.term
@@ -247,28 +200,21 @@ class RaftGroup:
         return not self.election.no_leader_expected and self.network.connected(self.leader)
 
     def is_responsive(self, node: str) -> bool:
-        """Return whether the follower ``node`` has replied recently and could take over
-        leadership.
-        """
+        """Return whether the follower ``node`` has replied recently."""
         return self.followers[node].is_responsive(self.runtime.now(), self.options.heartbeat_s)
 
     # -- replica status
 
     @property
     def may_vote(self) -> bool:
-        """Whether this replica may vote.
-
-        False after ``close``, and while the replica recovers from a loss of its votes or
-        acknowledged entries.
-        """
         return not self.recovery.active and not self.closed
 
     @property
     def hard_state_durable(self) -> bool:
-        """Whether the persistent state is durable, so that a vote or acknowledgment may be sent.
+        """Whether a vote or acknowledgment may be sent.
 
-        The current term and vote must be on disk. Peers must also have recorded this start of the
-        node, so that they can detect a later rollback of its data directory to an older copy.
+        The term and vote must be on disk. Peers must also have recorded this incarnation, so that
+        they can detect a later rollback of the data directory.
         """
         return self.log.vote_durable and self.network.incarnation_acked
 
@@ -279,25 +225,19 @@ class RaftGroup:
 
     @property
     def nearly_caught_up(self) -> bool:
-        """Whether this follower has applied nearly all committed entries, so local reads are
-        fast.
-        """
+        """Whether this follower lags little enough for local reads to be fast."""
         if self.recovery.active or self.fail_stop.stop or self.replication.leader_commit is None:
             return False
         return self.leader is not None and not self.no_leader_expected and self.lag <= MAX_READ_LAG
 
     @property
     def caught_up(self) -> bool:
-        """Whether this replica is a leader that can serve requests, or a follower that has applied
-        nearly all committed entries.
-        """
         return self.leader_ready if self.is_leader else self.nearly_caught_up
 
     # -- proposals
 
     @property
     def accepts_proposals(self) -> bool:
-        """Whether ``propose`` currently accepts proposals."""
         if self.fail_stop.stop is not None:
             return False
         return self.is_leader and not self.transfers.active and not self.followers.disks_full
@@ -322,11 +262,7 @@ class RaftGroup:
             self.schedule()
 
     def rejection_outcome(self) -> ProposalOutcome:
-        """Return the outcome with which to reject a proposal: ``FULL`` or ``NOT_APPLIED``.
-
-        ``FULL`` means that this replica is the leader, full disks prevent commits, and no
-        leadership transfer is in progress.
-        """
+        """Return ``FULL`` if only full disks prevent a proposal, otherwise ``NOT_APPLIED``."""
         if not self.is_leader or not self.followers.disks_full:
             return ProposalOutcome.NOT_APPLIED
         self.transfers.transfer_if_disk_full()
@@ -376,11 +312,7 @@ class RaftGroup:
     # -- network, disk and timer events
 
     def on_message(self, node: str, message: wire.GroupMessage) -> None:
-        """Handle a message from ``node``.
-
-        Raises:
-            WireError: The message violates the protocol.
-        """
+        """Handle a message. Raises ``WireError`` if it violates the protocol."""
         if node in self.fenced:
             return
         kind = type(message)
@@ -434,12 +366,7 @@ class RaftGroup:
 
     @aborts_on_error
     def on_durable(self) -> None:
-        """Send the votes and acknowledgments that were waiting for durable state.
-
-        Called after a disk write completes. Also called at startup, once all running peers have
-        recorded this node's restart and checked that its data is not an older copy (see
-        ``Network.incarnation_acked``).
-        """
+        """Send the votes and acknowledgments that waited for the disk or for peers."""
         self.election.on_durable()
         self.replication.on_durable()
         if self._has_work:
@@ -476,17 +403,12 @@ class RaftGroup:
     # -- end of an event-loop iteration
 
     def schedule(self) -> None:
-        """Schedule this replica to send messages, apply committed entries and complete reads at the
-        end of this event-loop iteration.
-        """
+        """Send messages, apply entries and complete reads at the end of this tick."""
         if not self.closed:
             self.runtime.tick.schedule(APPLY, self._end_tick)
 
     @property
     def _has_work(self) -> bool:
-        """Whether the replica has work for the end of this event-loop iteration, such as sending
-        messages, applying entries or completing reads.
-        """
         return (
             self.commit_index > self.applied_index
             or self.leader != self._notified[0]
@@ -560,12 +482,7 @@ class RaftGroup:
             self.schedule()
 
     def _advance(self, index: int, command: bytes) -> bool:
-        """Apply the next step of an expensive log entry, and return whether it can now be
-        completed.
-
-        Otherwise, the work continues in the next event-loop iteration. Elections and replication
-        continue in the meantime.
-        """
+        """Apply one step of an expensive entry, and return whether it can be completed."""
         started_at = self.runtime.now()
         complete = self.fail_stop.advance(index, memoryview(command)[1:], self._decoded)
         self.log.applying_s += self.runtime.now() - started_at
@@ -576,11 +493,7 @@ class RaftGroup:
         return complete
 
     def _execute(self, index: int, command: bytes) -> tuple[ProposalOutcome, Any]:
-        """Apply a command to the state machine, and return the outcome and result of its proposal.
-
-        If the state machine raises an exception, the replica stops before ``index`` and the outcome
-        is unknown, because other replicas may apply the entry.
-        """
+        """Apply a command. On error the outcome is unknown, as other replicas may succeed."""
         self.applied_index = index
         decoded, self._decoded = self._decoded, None
         payload = command[1:] if len(command) <= MAX_COPY_BYTES else memoryview(command)[1:]
@@ -592,23 +505,17 @@ class RaftGroup:
         return ProposalOutcome.APPLIED, result
 
     def _pass_over(self, index: int, command: bytes) -> tuple[ProposalOutcome, Any]:
-        """Apply an entry that does not reach the state machine.
-
-        This is a no-op, a configuration, a ``Skip``, or a command that an operator chose to skip.
-        Only a skipped command can have a proposal, whose outcome is unknown.
-        """
+        """Apply a no-op, a configuration, a ``Skip`` or a skipped command."""
         self.applied_index = index
         if command[0] == CONFIGURATION[0]:
             self._apply_configuration()
         return ProposalOutcome.UNKNOWN, None
 
     def _apply_configuration(self) -> None:
-        """Mark the oldest pending configuration as committed, because its entry is being applied.
+        """Mark the oldest pending configuration as committed.
 
-        In a forced recovery, an operator restarts the group from one surviving replica. The first
-        configuration that follows is also written to disk, before any later write is acknowledged.
-        The commit index is not persisted, so a restarted replica could not otherwise determine that
-        the forced recovery was committed.
+        A new epoch is persisted before any later write is acknowledged. The commit index is not
+        persisted, so a restarted replica could not otherwise know that the epoch was committed.
         """
         configurations = self.log.configurations
         epoch = configurations.committed.epoch
@@ -617,9 +524,7 @@ class RaftGroup:
             self.log.store_configuration()
 
     def on_installed(self, index: int) -> None:
-        """Update the replica after a snapshot has replaced the state and the log up to
-        ``index``.
-        """
+        """Handle a snapshot that has replaced the state and the log up to ``index``."""
         self.commit_index = self.applied_index = index
         self.engine.on_snapshot()
         self.proposals.complete_compacted(index, self.log.last_term)
@@ -627,11 +532,7 @@ class RaftGroup:
         self.schedule()
 
     def on_repaired(self, index: int) -> None:
-        """Resume applying entries after a snapshot at ``index`` has repaired this stopped replica.
-
-        Unlike in a normal snapshot installation, the log already contains the entry at ``index``.
-        The later entries are kept, because this replica may have acknowledged them.
-        """
+        """Resume after a repair, keeping later entries, which may have been acknowledged."""
         for command, _, _ in self.log.entries_after(self.applied_index)[
             : index - self.applied_index
         ]:

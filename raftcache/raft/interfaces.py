@@ -15,45 +15,33 @@ class Network(Protocol):
     """The subset of ``peers.Peers`` that a group uses."""
 
     @property
-    def node(self) -> str:
-        """ID of this node."""
-        ...
+    def node(self) -> str: ...
 
     @property
     def runtime(self) -> Runtime: ...
 
     @property
     def incarnations(self) -> dict[str, int]:
-        """Latest known incarnation (process start ID) of each other node."""
+        """Latest known incarnation of each other node."""
         ...
 
     @property
     def incarnation_acked(self) -> bool:
-        """Whether all running peers have recorded this node's incarnation (process start ID).
+        """Whether all running peers have recorded this node's incarnation.
 
-        While recording it, each peer checks whether this node has restarted from an older copy of
-        its data. Once this is True, any such rollback has therefore been detected.
+        Once this is True, any rollback of this node's data has been detected.
         """
         ...
 
     @property
-    def connected_nodes(self) -> Collection[str]:
-        """IDs of the connected peers."""
-        ...
+    def connected_nodes(self) -> Collection[str]: ...
 
     @property
-    def other_members(self) -> Collection[str]:
-        """IDs of the other cluster members."""
-        ...
+    def other_members(self) -> Collection[str]: ...
 
     @property
     def may_bootstrap(self) -> bool:
-        """Whether this node knows all cluster members, so that it may bootstrap a group with an
-        empty log.
-
-        A group is bootstrapped only if no member has data for it. That check is unsafe if the
-        cluster may have members that are missing from ``other_members``.
-        """
+        """Whether ``other_members`` is complete, so that a group may be bootstrapped."""
         ...
 
     @property
@@ -63,10 +51,7 @@ class Network(Protocol):
 
     @property
     def first_term(self) -> int:
-        """Term that a newly bootstrapped group uses for its first election.
-
-        The value comes from the wall clock, so a recreated group does not reuse earlier terms.
-        """
+        """First term of a new group, from the wall clock so that terms are never reused."""
         ...
 
     @property
@@ -79,11 +64,11 @@ class Network(Protocol):
     def connected(self, node: str) -> bool: ...
 
     def incarnation_of(self, node: str) -> int:
-        """Return the incarnation (process start ID) of ``node``, or 0 if it is not connected."""
+        """Return the incarnation of ``node``, or 0 if it is not connected."""
         ...
 
     def merge_incarnations(self, incarnations: dict[str, int]) -> None:
-        """Add the incarnations (process start IDs) that a peer knows to ``self.incarnations``."""
+        """Add the incarnations that a peer knows to ``self.incarnations``."""
         ...
 
 
@@ -118,39 +103,24 @@ class StateMachine(Protocol):
 
     @property
     def needs_steps(self) -> bool:
-        """Whether the next log entry is so expensive that it must be applied in steps, with
-        ``advance``.
-        """
+        """Whether the next entry must be applied in steps, with ``advance``."""
         ...
 
     @property
     def applying(self) -> bool:
-        """Whether a log entry is partly applied: ``advance`` has been called for it, but not
-        ``apply``.
-
-        No snapshot may be taken in this state.
-        """
+        """Whether an entry is between ``advance`` and ``apply``, which forbids snapshots."""
         ...
 
     def advance(self, payload: bytes | memoryview, decoded: Any) -> bool:
-        """Do a few milliseconds of the work of applying the next entry.
-
-        Returns:
-            Whether the work is complete, so that ``apply`` returns quickly.
-        """
+        """Work on the next entry for a few milliseconds. Return whether the work is done."""
         ...
 
     def snapshot(self) -> Iterator[bytes]:
-        """Return a snapshot of the current state, in chunks.
-
-        Log entries may be applied during the iteration; they must not affect the snapshot.
-        """
+        """Return the current state in chunks, unaffected by entries applied meanwhile."""
         ...
 
     def longest_apply_s(self) -> float:
-        """Return an upper bound on how long applying one log entry blocks the event loop, in
-        seconds.
-        """
+        """Return an upper bound on how long applying one entry blocks the event loop."""
         ...
 
     def snapshot_reader(self) -> SnapshotReader:
@@ -166,9 +136,5 @@ class StateMachine(Protocol):
         ...
 
     def on_leadership(self) -> None:
-        """Handle a change in who leads the group or in whether this replica can serve requests.
-
-        Called when the leader, the term or ``RaftGroup.leader_ready`` changes, and when the replica
-        stops or resumes applying log entries.
-        """
+        """Handle a change of leader, term or ``leader_ready``, or a stop or resumption."""
         ...

@@ -17,9 +17,7 @@ if TYPE_CHECKING:
 TRANSFER_TIMEOUTS: Final = 2.0
 """Timeout for a leadership transfer, as a multiple of the election timeout."""
 FULL_DISK_INTERVAL: Final = 10.0
-"""Interval between attempts to transfer leadership away from a leader whose disk is full, as a
-multiple of the election timeout.
-"""
+"""Election timeouts between transfer attempts of a leader whose disk is full."""
 
 
 class LeadershipTransfer:
@@ -29,21 +27,16 @@ class LeadershipTransfer:
         self._group = group
         self._now = group.runtime.now
         self.active = False
-        """Whether a transfer is in progress."""
         self._target: str | None = None
         """Transfer target, or None for the follower with the longest log."""
         self._deadline = 0.0
         self._timeout_now_sent = False
-        """Whether ``TimeoutNow`` has been sent to the target."""
         self._next_full_disk_attempt_at = -1e18
-        """Earliest time of the next transfer attempt caused by a full disk."""
 
     def begin(self, target: str | None) -> None:
-        """Start a leadership transfer to ``target``, or to the follower with the longest log if
-        None.
+        """Start a transfer to ``target``, or to the follower with the longest log if None.
 
-        Does nothing if the target is unresponsive, because the leader would reject proposals until
-        the transfer timed out.
+        An unresponsive target is ignored, because proposals would be rejected until the timeout.
         """
         group = self._group
         if group.is_leader and not self.active and self._successors(target):
@@ -53,10 +46,7 @@ class LeadershipTransfer:
             group.schedule()
 
     def transfer_if_disk_full(self) -> None:
-        """Transfer leadership if this leader's disk is full and a quorum has free space.
-
-        The target is the follower with the longest log among those with free space.
-        """
+        """Transfer leadership if this leader's disk is full and a quorum has free space."""
         group, now = self._group, self._now()
         if self.active or group.log.disk_writable or now < self._next_full_disk_attempt_at:
             return
@@ -72,24 +62,13 @@ class LeadershipTransfer:
             self.begin(max(candidates, key=lambda follower: follower.match).node)
 
     def _successors(self, target: str | None) -> list[str]:
-        """Return the voters that have replied recently and may take over leadership.
-
-        A follower that has stopped applying entries is eligible only if this leader has stopped too
-        (see the ``fail_stop`` module).
-
-        Args:
-            target: The only node to consider, or None to consider all other voters.
-        """
+        """Return the voters that may take over, restricted to ``target`` if it is given."""
         group = self._group
         found = [n for n in group.other_voters if target in (None, n) and group.is_responsive(n)]
         return [n for n in found if group.fail_stop.stop or not group.followers[n].stop]
 
     def advance(self) -> None:
-        """Send ``TimeoutNow`` once the target has the entire log.
-
-        The transfer ends if it has timed out, no target is eligible, or this node is no longer the
-        leader.
-        """
+        """Send ``TimeoutNow`` once the target has the entire log, or end the transfer."""
         group, successors = self._group, self._successors(self._target)
         timed_out = self._now() >= self._deadline or buggify("transfer aborted")
         if not group.is_leader or timed_out or not successors:

@@ -33,29 +33,21 @@ class Log:
 
     def __init__(self) -> None:
         self.term = 0
-        """The latest term that this replica has seen (currentTerm)."""
         self.voted_for: str | None = None
-        """The candidate that received this replica's vote in the current term (votedFor)."""
         self.entries: list[Entry] = []
         self.first_index = 0
-        """Index of the oldest entry in memory. All entries up to and including this index have been
-        applied.
-        """
+        """Index of the oldest entry in memory, which has always been applied."""
         self.last_index = 0
         self.bytes = 0
         """Total size of the commands in ``entries``, in bytes."""
         self.trimmed_bytes = 0
-        """Bytes of log entries that were trimmed since the node last reset this counter.
+        """Bytes trimmed since the last reset, as a measure of lagging replicas' progress.
 
-        It measures the progress of lagging replicas, so it omits entries that were dropped although
-        a connected follower lacks them.
+        It omits entries that were dropped although a connected follower lacks them.
         """
         self.configurations = ConfigurationTracker()
         self.skips: dict[int, Skip] = {}
-        """The ``Skip`` entries in the log, keyed by their own log index.
-
-        Each records an operator's decision not to apply an earlier entry.
-        """
+        """The ``Skip`` entries in the log, by their own index."""
         self.apply_record = ApplyRecord()
         self.durable_index = 0
         """Highest index that would survive a crash."""
@@ -66,31 +58,19 @@ class Log:
         self.on_durable: Callable[[], None] = lambda: None
         """Callback invoked when ``durable_index`` or ``vote_durable`` advances."""
         self.may_have_lost_state = True
-        """Whether this replica may have lost votes or acknowledged entries.
-
-        True if it started without data or from an old copy of its data.
-        """
+        """Whether this replica started without data or from an old copy of its data."""
         self.on_disk = False
-        """Whether the log and snapshots are persisted to disk."""
         self.stored_snapshot: StoredSnapshot | None = None
-        """Snapshot that was loaded from disk at startup, if any.
-
-        Reset to None once the state machine has been restored from the snapshot.
-        """
+        """The snapshot found at startup, until the state machine has been restored from it."""
         self.applying_s = 0.0
-        """Seconds spent applying entries since the last stored snapshot.
-
-        This estimates how long replaying the log would take after a restart.
-        """
+        """Time spent applying since the last stored snapshot, which estimates replay time."""
 
     def vote(self, term: int, candidate: str | None) -> None:
-        """Set the current term and vote. ``candidate`` is None if no vote has been cast."""
         self.term, self.voted_for = term, candidate
 
     # -- entries
 
     def entry_at(self, index: int) -> Entry | None:
-        """Return the entry at ``index``, or None if it is not in the log."""
         position = index - self.first_index
         if not 0 <= position < len(self.entries):
             return None
@@ -99,9 +79,7 @@ class Log:
         return self.entries[position]
 
     def page_in(self, index: int) -> None:
-        """Load the command of the entry at ``index`` from disk, replacing the ``PAGED_OUT``
-        placeholder.
-        """
+        """Replace the ``PAGED_OUT`` command at ``index`` with the one on disk."""
         raise NotImplementedError
 
     @property
@@ -110,20 +88,18 @@ class Log:
         return self.bytes + ENTRY_OVERHEAD_BYTES * len(self.entries)
 
     def entries_after(self, index: int) -> list[Entry]:
-        """Return all entries after ``index``. The entry at ``index`` must still be in the log.
+        """Return the entries after ``index``, some of which may be ``PAGED_OUT``.
 
-        Commands that were durable at startup may be ``PAGED_OUT``.
+        The entry at ``index`` must still be in the log.
         """
         return self.entries[index + 1 - self.first_index :]
 
     def term_at(self, index: int) -> int | None:
-        """Return the term of the entry at ``index``, or None if it is not in the log."""
         position = index - self.first_index
         return self.entries[position][2] if 0 <= position < len(self.entries) else None
 
     @property
     def last_term(self) -> int:
-        """Term of the last entry."""
         return self.entries[-1][2]
 
     def append(self, command: bytes, term: int) -> int:
@@ -156,11 +132,8 @@ class Log:
     def trim(self, applied: int, keep_bytes: int, pinned: int | None) -> None:
         """Drop the oldest entries until at most ``keep_bytes`` of commands remain.
 
-        Args:
-            applied: Applied index. Entries from ``applied - 1`` onward are kept.
-            keep_bytes: Target size in bytes.
-            pinned: Index of a snapshot being sent, or None. Entries from ``pinned - 1`` onward are
-                kept, because the follower needs them next.
+        Entries from ``applied - 1`` onward are kept, as are those from ``pinned - 1`` onward, which
+        a follower needs next.
         """
         limit = applied - 1 if pinned is None else min(applied, pinned) - 1
         entries, max_count, excess = self.entries, limit - self.first_index, self.bytes - keep_bytes
@@ -211,12 +184,7 @@ class Log:
         """Delete the stored snapshot at ``index``, unless it is the log's current snapshot."""
 
     def compact(self, snapshot_index: int) -> None:
-        """Compact the log after a snapshot has been stored.
-
-        Args:
-            snapshot_index: Index of the last entry that the snapshot covers, or 0 if no snapshot
-                could be taken yet.
-        """
+        """Compact the log up to a stored snapshot. 0 means that none could be taken yet."""
 
     # -- disk state (no-ops for an in-memory log)
 
@@ -230,19 +198,11 @@ class Log:
         return True
 
     def end_recovery(self) -> bool:
-        """Persist that this replica has recovered from a loss of votes or entries, and persist the
-        committed configuration.
-
-        Returns:
-            False if the write fails or is not possible yet. The caller must try again later.
-        """
+        """Persist the end of recovery and the configuration. If False, retry later."""
         return True
 
     def store_configuration(self) -> None:
-        """Persist the committed configuration of a replica that is not recovering.
-
-        Failures are logged and otherwise ignored.
-        """
+        """Persist the committed configuration outside recovery. Failures are only logged."""
 
     def close(self) -> None:
         """Stop writing the log to disk."""

@@ -12,9 +12,7 @@ NO_OP: Final = b"\x01"
 COMMAND: Final = b"\x40"
 """First byte of every proposed command. PySyncObj uses other values for its own entries."""
 CONFIGURATION: Final = b"\x41"
-"""First byte of a configuration entry (see ``configuration``)."""
 SKIP: Final = b"\x42"
-"""First byte of a ``Skip`` entry, an operator's decision not to apply an earlier entry."""
 PAGED_OUT: Final = COMMAND + b"paged out"
 """Placeholder for a command that is still on disk after a restart. Compare it with ``is``."""
 
@@ -23,18 +21,16 @@ Entry = tuple[bytes, int, int]
 
 
 class Skip(msgspec.Struct, array_like=True, frozen=True):
-    """An operator's decision to skip the log entry at ``index``, which the replicas fail to apply.
+    """An operator's decision to skip the entry at ``index`` (see ``fail_stop``).
 
-    See the ``fail_stop`` module. ``partial`` means that a failed attempt to apply the entry may
-    have modified the state machine. The group then continues with the state of the leader that
-    appended this decision, and all other replicas need a snapshot from that leader.
+    ``partial`` means that the failed attempt may have modified the state. The group then continues
+    with the proposer's state, and all other replicas need a snapshot of it.
     """
 
     index: int
     partial: bool
 
     def encode(self) -> bytes:
-        """Encode this ``Skip`` as the command of a log entry."""
         return SKIP + msgspec.msgpack.encode(self)
 
 
@@ -47,15 +43,7 @@ def decode_skip(command: bytes) -> Skip:
 
 
 class SnapshotHeader(msgspec.Struct, array_like=True, frozen=True):
-    """Snapshot metadata.
-
-    Attributes:
-        index: Index of the last entry that the snapshot covers.
-        term: Term of that entry.
-        previous_term: Term of the preceding entry.
-        command: Command of the last covered entry.
-        configuration: Encoded configuration as of ``index``.
-    """
+    """The last entry that a snapshot covers, and the encoded configuration at that entry."""
 
     index: int
     term: int
@@ -65,17 +53,11 @@ class SnapshotHeader(msgspec.Struct, array_like=True, frozen=True):
 
     @property
     def last(self) -> Entry:
-        """The last entry that the snapshot covers."""
         return (self.command, self.index, self.term)
 
     @property
     def previous(self) -> Entry:
-        """Placeholder for the second-to-last entry that the snapshot covers.
-
-        Installing the snapshot resets the log to this entry followed by ``last``. The oldest entry
-        of a log is never sent to followers, so only its index and term matter, and its command is a
-        no-op.
-        """
+        """Placeholder for the entry before ``last``. A log's oldest entry is never sent."""
         return (NO_OP, self.index - 1, self.previous_term)
 
 

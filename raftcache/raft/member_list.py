@@ -15,24 +15,13 @@ import msgspec
 from raftcache.config import split_address
 
 MAX_LIST_BYTES: Final = 24 * 1024
-"""Maximum size of the encoded list, which must fit in the ``members`` file.
-
-A node that would exceed the limit cannot join. The limit allows 200 nodes with IP addresses, or 60
-with long Kubernetes DNS names.
-"""
+"""Keeps the list within the ``members`` file: 200 IP addresses or 60 long DNS names."""
 ALL_INCARNATIONS: Final = 2**63
-"""A number higher than any incarnation (process start ID).
-
-As the value of ``MemberEntry.remove_up_to``, it removes a member even if the member restarts.
-"""
+"""As ``MemberEntry.remove_up_to``, removes a member even if it restarts."""
 
 
 class BootstrapConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Settings with which a cluster is bootstrapped.
-
-    All initial ``members`` must agree on them, because they determine the initial replica
-    placement.
-    """
+    """Settings that determine the initial placement. All initial members must agree on them."""
 
     members: tuple[str, ...]
     groups: int
@@ -41,15 +30,11 @@ class BootstrapConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     @property
     def digest(self) -> str:
-        """Hash of all fields."""
         return hashlib.blake2b(msgspec.json.encode(self), digest_size=16).hexdigest()
 
 
 class NodeProfile(msgspec.Struct, array_like=True, frozen=True):
-    """A node's self-reported addresses and capabilities.
-
-    Addresses have the form ``host:port``. Numeric fields are 0 until the node has reported them.
-    """
+    """A node's self-reported addresses (``host:port``) and capabilities (0 until reported)."""
 
     id: str
     peer: str
@@ -57,35 +42,19 @@ class NodeProfile(msgspec.Struct, array_like=True, frozen=True):
     resp: str | None = None
     memcached: str | None = None
     explicit_address: bool = False
-    """Whether this node's addresses were configured explicitly, rather than taken from its
-    ``members`` setting.
-
-    Other nodes prefer explicit addresses to the ones in their own ``members`` setting.
-    """
+    """Whether the addresses were set explicitly, and so override any ``members`` setting."""
     zone: str = ""
     memory_bytes: int = 0
     """Bytes of memory available for the cache entries of all groups on the node."""
     replication: int = 0
-    """The node's ``replication`` setting."""
     release: str = ""
     cluster_version: int = 0
-    """Highest cluster version (peer protocol and log format) that the node supports.
-
-    See ``runtime.cluster_version``.
-    """
+    """Highest cluster version that the node supports."""
     memory_confirmed: bool = False
-    """Whether the operator has approved ``memory_bytes`` with the ``confirm_max_memory`` setting.
-
-    Without this approval, a reduced memory limit takes effect only if a majority of the members
-    report the same limit.
-    """
+    """Whether ``confirm_max_memory`` lets a reduced limit take effect without a majority."""
 
     def __post_init__(self) -> None:
-        """Raise ``ValueError`` if an address is invalid.
-
-        An invalid address in the membership list would prevent every node that has stored the list
-        from starting.
-        """
+        """Reject an invalid address, which would keep nodes that store it from starting."""
         for address in (self.peer, self.http, *filter(None, (self.resp, self.memcached))):
             split_address(address)
 
@@ -94,33 +63,23 @@ class MemberEntry(msgspec.Struct, array_like=True, frozen=True):
     """An entry in the membership list.
 
     Attributes:
-        shares: Number of equal shares into which the member's memory for logs and idempotency
-            records is divided. There are at least as many shares as replicas on the member.
-        remove_up_to: An incarnation (process start ID) if the member is being removed, otherwise 0.
-            The removal does not apply if the member restarts with a higher incarnation.
+        shares: Divisor of the member's memory for logs and sessions. At least its replica count.
+        remove_up_to: The highest incarnation to which a pending removal applies, or 0 for none.
     """
 
     profile: NodeProfile
     shares: int = 1
     remove_up_to: int = 0
     memory_bytes: int = 0
-    """The member's effective memory limit in bytes, which determines the groups' memory budgets.
-
-    The value is 0 until the cluster has stored its first membership list. It exceeds
-    ``profile.memory_bytes`` if the member has reported a lower limit that is not in effect yet.
-    """
+    """The effective memory limit, which can exceed the reported one. 0 before the first list."""
 
 
 class MemberList(msgspec.Struct, array_like=True, frozen=True):
     """The versioned list of cluster members.
 
     Attributes:
-        revision: Increases with every change. 0 means that no list exists yet, and the members are
-            those in the settings.
-        replication: Target number of replicas per group.
-        cluster_version: Version of the peer protocol and log format that the cluster uses.
-        removed: Node ID and incarnation (process start ID) of each recently removed node. Such a
-            node may rejoin after a restart, which gives it a higher incarnation.
+        revision: Increases with every change. At 0, the members are those in the settings.
+        removed: ID and incarnation of recently removed nodes, which may rejoin after a restart.
     """
 
     revision: int = 0
@@ -130,15 +89,10 @@ class MemberList(msgspec.Struct, array_like=True, frozen=True):
     removed: tuple[tuple[str, int], ...] = ()
 
     def encode(self) -> bytes:
-        """Encode the list as MessagePack."""
         return msgspec.msgpack.encode(self)
 
     def allows_memory_reduction(self, profile: NodeProfile) -> bool:
-        """Return whether a member's memory limit may be lowered to ``profile.memory_bytes``.
-
-        The operator must have confirmed that limit with ``confirm_max_memory``, or a majority of
-        the members must report the same limit.
-        """
+        """Return whether the operator or a majority has confirmed ``profile.memory_bytes``."""
         others = (each.profile for each in self.members if each.profile.id != profile.id)
         count = 1 + sum(other.memory_bytes == profile.memory_bytes for other in others)
         return profile.memory_confirmed or 2 * count > len(self.members)
@@ -150,11 +104,9 @@ class MemberList(msgspec.Struct, array_like=True, frozen=True):
         return median if 2 * limits.count(median) > len(limits) else 0
 
     def newer_than(self, other: MemberList) -> bool:
-        """Return whether this membership list supersedes ``other``.
+        """Return whether this list supersedes ``other``.
 
-        The list with the higher revision is newer. Different lists can have the same revision only
-        if group 0, which stores the list, has lost its data. Such a tie is broken by comparing the
-        encoded lists, so that all nodes choose the same one.
+        Revisions can collide only if group 0 has lost its data. All nodes break the tie alike.
         """
         if self.revision != other.revision or not self.revision:
             return self.revision > other.revision

@@ -21,11 +21,7 @@ from raftcache.raft.configuration import Configuration
 from raftcache.raft.member_list import MemberList
 
 PROTOCOL_VERSION: Final = 1
-"""Version of the handshake and framing.
-
-All other changes to peer messages and log entries are enabled only once every member supports them
-(see ``runtime.cluster_version``), so that different releases can interoperate.
-"""
+"""Version of the handshake and framing. The cluster version covers all other changes."""
 LENGTH_BYTES: Final = 4
 HANDSHAKE_FRAME_BYTES: Final = 1024
 """Maximum frame size on an unauthenticated connection."""
@@ -43,10 +39,8 @@ class Append(msgspec.Struct, array_like=True, gc=False, tag=1):
 
     Attributes:
         entries: (command, term) pairs, starting at index ``prev_index + 1``.
-        clock_ms: The leader's reading of the group clock, in milliseconds since the group was
-            created. Keys expire by this replicated monotonic clock.
-        match_all: Highest index that every replica has persisted. The follower may drop entries up
-            to this index from memory.
+        clock_ms: The leader's reading of the group clock.
+        match_all: Highest index that every replica has persisted.
     """
 
     group: int
@@ -67,34 +61,25 @@ class StopCause(enum.Enum):
     FAILED = "failed"
     """The state machine raised an exception, so the entry may be partly applied."""
     CRASHED = "crashed"
-    """Applying the next entry would crash the process, so the replica stopped before that entry
-    with its state intact.
-    """
+    """The next entry would crash the process. The state is intact."""
     DISCARDED = "discarded"
     """The replica has discarded its state to free memory for a snapshot from the leader."""
 
 
 class ReplicaStop(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """The log index at which a replica has stopped applying entries, and the cause.
-
-    Installing a snapshot that includes the entry at ``index`` repairs the replica.
-    """
+    """Where and why a replica has stopped. A snapshot that includes ``index`` repairs it."""
 
     index: int
     cause: StopCause
 
 
 class AppendReply(msgspec.Struct, array_like=True, gc=False, tag=2):
-    """AppendEntries reply.
-
-    If ``success`` and ``reset`` are both False, the reply only shows that the follower is alive.
+    """AppendEntries reply. Without ``success`` or ``reset``, it only shows liveness.
 
     Attributes:
         success: The follower's log matches the leader's below ``next_index``.
         reset: The logs do not match, and the leader should resend from ``next_index``.
-        disk_writable: The follower's disk is not full.
-        healthy: The follower is not recovering lost state and has not stopped applying entries.
-        stop: The index and cause if the follower has stopped applying entries.
+        healthy: The follower is neither recovering nor stopped.
     """
 
     group: int
@@ -108,10 +93,7 @@ class AppendReply(msgspec.Struct, array_like=True, gc=False, tag=2):
 
 
 class RequestVote(msgspec.Struct, array_like=True, gc=False, tag=3):
-    """RequestVote request (Raft figure 2).
-
-    ``transfer`` is set if the leader triggered the campaign and has released its lease.
-    """
+    """RequestVote (Raft figure 2). ``transfer`` means that the leader has released its lease."""
 
     group: int
     term: int
@@ -121,11 +103,7 @@ class RequestVote(msgspec.Struct, array_like=True, gc=False, tag=3):
 
 
 class Vote(msgspec.Struct, array_like=True, gc=False, tag=4):
-    """A granted vote, with the latest known incarnation (process start ID) of every node.
-
-    The candidate uses the incarnations to discard votes from nodes that have restarted since
-    voting.
-    """
+    """A granted vote, with the latest known incarnation of every node (see ``recovery``)."""
 
     group: int
     term: int
@@ -157,10 +135,7 @@ class TermNotice(msgspec.Struct, array_like=True, gc=False, tag=7):
 
 
 class LeaderCheck(msgspec.Struct, array_like=True, gc=False, tag=8):
-    """Heartbeat that confirms the sender's leadership for a ReadIndex round.
-
-    If ``lease_ms`` is positive, a reply also promises not to vote for that many milliseconds.
-    """
+    """Heartbeat of a ReadIndex round. A reply also promises not to vote for ``lease_ms``."""
 
     group: int
     term: int
@@ -184,10 +159,7 @@ class TimeoutNow(msgspec.Struct, array_like=True, gc=False, tag=10):
 
 
 class ReadIndex(msgspec.Struct, array_like=True, gc=False, tag=11):
-    """A follower's request for the index that it must apply before serving a linearizable read.
-
-    ``term`` is the follower's current term, or -1 while it is recovering lost state.
-    """
+    """A follower's request for a read index. ``term`` is -1 while it is recovering."""
 
     group: int
     id: int
@@ -195,11 +167,7 @@ class ReadIndex(msgspec.Struct, array_like=True, gc=False, tag=11):
 
 
 class ReadIndexReply(msgspec.Struct, array_like=True, gc=False, tag=12):
-    """Reply to the ``ReadIndex`` request with the same ``id``.
-
-    An ``index`` of 0 is a rejection: the sender is not the leader or could not confirm its
-    leadership.
-    """
+    """Reply to ``ReadIndex``. An ``index`` of 0 means that leadership was not confirmed."""
 
     group: int
     id: int
@@ -232,14 +200,11 @@ class SnapshotChunk(msgspec.Struct, array_like=True, gc=False, tag=13):
 
 
 class SnapshotReply(msgspec.Struct, array_like=True, gc=False, tag=14):
-    """InstallSnapshot reply.
-
-    The reply does not advance the follower's match index; only an ``AppendReply`` does.
+    """InstallSnapshot reply. It never advances the follower's match index.
 
     Attributes:
         offset: Number of bytes received in order so far.
-        done: The transfer has ended because the snapshot was installed, is no longer needed, or was
-            aborted.
+        done: The snapshot was installed, is no longer needed, or was aborted.
     """
 
     group: int
@@ -257,13 +222,7 @@ class RecoveryRequest(msgspec.Struct, array_like=True, gc=False, tag=16):
 
 
 class RecoveryReply(msgspec.Struct, array_like=True, gc=False, tag=17):
-    """A replica's status, in reply to ``RecoveryRequest``. Nodes without a replica also reply.
-
-    Attributes:
-        phase: A ``recovery.RecoveryPhase`` value.
-        committed: Latest configuration known to be committed.
-        latest: Configuration in effect.
-    """
+    """A replica's status, with a ``RecoveryPhase``. Nodes without a replica also reply."""
 
     group: int
     round: int
@@ -284,12 +243,7 @@ class Payload(msgspec.Struct, array_like=True, gc=False, tag=15):
 
 @final
 class ClusterInfo(msgspec.Struct, array_like=True, gc=False, tag=22):
-    """Announcement of the cluster ID or a newer membership list (see ``transport.identity``).
-
-    ``confirmed`` means that the sender knows its list to be current, because the sender has had
-    contact with the leader of group 0 or took part in bootstrap. A list that was only copied from a
-    peer could be outdated.
-    """
+    """The sender's cluster ID, membership list and ``Membership.confirmed``."""
 
     id: str
     member_list: MemberList = MemberList()
@@ -310,11 +264,7 @@ class LastAcknowledged(msgspec.Struct, array_like=True, gc=False, tag=23):
 
 
 class StateDigest(msgspec.Struct, array_like=True, gc=False, tag=40):
-    """Hash of the sender's state after applying the entry at ``index`` (see ``state_check``).
-
-    The leader of ``term`` starts a comparison of all voters' states by sending this message with an
-    empty ``digest``.
-    """
+    """Hash of the sender's state at ``index``. An empty ``digest`` starts a state check."""
 
     group: int
     term: int
@@ -369,10 +319,7 @@ class _Preamble(msgspec.Struct, array_like=True):
 
 
 class Hello(_Preamble):
-    """First frame that each side of a connection sends.
-
-    ``auth_methods`` lists the ``mutual_tls.PeerAuthMethod`` values that the sender supports.
-    """
+    """First frame from each side. ``auth_methods`` holds ``PeerAuthMethod`` values."""
 
     cluster: str
     sender: str
@@ -384,13 +331,9 @@ class Introduction(msgspec.Struct, array_like=True):
     """Handshake frame that each side sends after ``Hello``, over TLS.
 
     Attributes:
-        bootstrap_digest: Digest of the sender's ``BootstrapConfig``.
         cluster_id: Empty if the sender does not know the cluster ID yet.
-        incarnations: Latest incarnation (process start ID) of every node known to the sender.
-        connected: Incarnation of the receiver to which the sender already has an established
-            connection, or 0.
-        survivor: Whether an operator has chosen the sender's data to rebuild groups that lost
-            their majority (forced recovery).
+        connected: The receiver's incarnation to which the sender is already connected, or 0.
+        survivor: Whether the sender is the survivor of a forced recovery.
     """
 
     bootstrap_digest: str
@@ -402,26 +345,19 @@ class Introduction(msgspec.Struct, array_like=True):
     member_list: MemberList
     groups: int
     address: tuple[str, int] | None
-    """Host and port at which the sender accepts peer connections, or None if unknown."""
+    """The sender's peer address, if known."""
     explicit_address: bool
-    """Whether the sender's ``address`` was configured explicitly.
-
-    If so, the receiver prefers ``address`` to the entry in its own ``members`` setting.
-    """
+    """Whether ``address`` overrides the receiver's ``members`` setting."""
     release: str
     cluster_versions: tuple[int, int]
-    """Lowest and highest cluster version (peer protocol and log format) of the sender's release."""
+    """Lowest and highest cluster version of the sender's release."""
     required_releases: str
     """Description of the releases that can join the sender's cluster, for error messages."""
     colocate_prefixes: tuple[str, ...]
-    """The sender's ``colocate_prefixes`` setting, which affects the mapping of keys to groups."""
     fixed_members: tuple[str, ...] = ()
     """The sender's ``members`` if ``fixed_membership`` is set, otherwise empty."""
     superseded: tuple[int, ...] = ()
-    """Earlier incarnations (process start IDs) of the receiver.
-
-    The receiver must check that its data directory records them.
-    """
+    """Earlier incarnations of the receiver, which must check that it has recorded them."""
 
 
 MAGIC: Final = "raftcache-peer"
@@ -441,11 +377,7 @@ def frame(body: bytes) -> bytes:
 
 
 def take_frame(buffer: bytearray, limit: int) -> bytes | None:
-    """Remove the first frame from ``buffer`` and return its body, or None if it is incomplete.
-
-    Raises:
-        WireError: The declared length exceeds ``limit`` bytes.
-    """
+    """Remove the first frame and return its body, or None if it is incomplete."""
     if len(buffer) < LENGTH_BYTES:
         return None
     prefix = bytes(buffer[:LENGTH_BYTES])
@@ -460,16 +392,11 @@ def take_frame(buffer: bytearray, limit: int) -> bytes | None:
 
 
 def encode_body(value: list[Message] | Hello | Introduction) -> bytes:
-    """Encode the body of a frame."""
     return _encoder.encode(value)
 
 
 def encode_messages(messages: list[Message], min_bytes: int) -> tuple[bytes, list[bytes]]:
-    """Return the body of a frame and its attachments, without modifying ``messages``.
-
-    Args:
-        min_bytes: Size from which a command or a ``data`` field becomes an attachment.
-    """
+    """Return a frame body and attachments of at least ``min_bytes``. The input is unchanged."""
     items: list[tuple[int, int, int]] = []
     attachments: list[bytes] = []
     messages = messages.copy()
@@ -496,11 +423,7 @@ def encode_messages(messages: list[Message], min_bytes: int) -> tuple[bytes, lis
 
 
 def attach(messages: list[Message], index: int, entry: int, data: bytes) -> None:
-    """Store a received attachment in its message (see ``Attachments``).
-
-    Raises:
-        WireError: ``index`` and ``entry`` do not identify a field that can be an attachment.
-    """
+    """Store a received attachment in its message (see ``Attachments``)."""
     message = messages[index] if 0 <= index < len(messages) else None
     if type(message) is Append and 0 <= entry < len(message.entries):
         message.entries[entry] = data, message.entries[entry][1]
@@ -519,11 +442,7 @@ def decode_messages(body: Bytes) -> list[Message]:
 
 
 def decode_hello(body: Bytes) -> Hello:
-    """Decode the first frame of a handshake.
-
-    Raises:
-        WireError: The frame is malformed or uses another protocol version.
-    """
+    """Decode the first frame. Raises ``WireError`` if it is malformed or of another version."""
     try:
         preamble = _preamble_decoder.decode(body)
         if (preamble.magic, preamble.version) != (MAGIC, PROTOCOL_VERSION):
@@ -538,7 +457,6 @@ def decode_hello(body: Bytes) -> Hello:
 
 
 def decode_introduction(body: Bytes) -> Introduction:
-    """Decode the frame that follows ``Hello``. Raises ``WireError`` if it is malformed."""
     try:
         return _introduction_decoder.decode(body)
     except _MALFORMED as error:

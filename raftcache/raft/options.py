@@ -15,29 +15,16 @@ class RaftOptions(msgspec.Struct, frozen=True):
     heartbeat_s: float = 0.05
     """Maximum interval between messages from the leader to a follower."""
     election_timeout_s: float = 0.4
-    """Minimum election timeout. The actual timeout is randomized between 1 and 2 times this
-    value.
-    """
+    """The actual timeout is randomized between 1 and 2 times this value."""
     lease_s: float = 0.2
-    """Duration of a leader lease, in seconds. Followers that grant a lease do not vote until it
-    expires.
-    """
     lease_reads: bool = False
     """Whether the leader may serve every linearizable read under its lease, without ReadIndex."""
     max_clock_drift: float = 0.05
-    """Maximum fraction by which one node's monotonic clock may run faster than another's.
-
-    Leases and key expiration rely on this bound.
-    """
+    """Maximum fraction by which one node's monotonic clock may run faster than another's."""
     log_retention_bytes: int = 16 * 1024 * 1024
-    """Maximum size of the commands kept in the in-memory log for a lagging follower. A follower
-    that falls further behind receives a snapshot.
-    """
+    """Log kept in memory for a lagging follower. Beyond it, the follower needs a snapshot."""
     log_lag_bytes: int = 0
-    """Bytes of log that the leader retains for a connected follower that lags.
-
-    If 0, it is 4 times ``log_retention_bytes``.
-    """
+    """The limit for a connected follower. 0 means 4 times ``log_retention_bytes``."""
     log_recent_bytes: int = 256 * 1024
     """Target size of the in-memory log, in bytes, while all followers are up to date."""
     max_append_bytes: int = 1024 * 1024
@@ -47,7 +34,4 @@ class RaftOptions(msgspec.Struct, frozen=True):
     state_check_interval_s: float = 0.0
     """Interval at which replicas compare hashes of their state. 0 disables the comparison."""
     max_apply_attempts: int = 2
-    """Maximum number of times that applying the same log entry may crash the process.
-
-    After that many consecutive crashes, the replica stops at the entry instead of trying again.
-    """
+    """Consecutive crashes at one entry after which the replica stops instead of retrying."""

@@ -37,26 +37,13 @@ ProposalCallback = Callable[[ProposalOutcome, Any], None]
 
 @dataclass(slots=True)
 class Proposal:
-    """A proposal that is in the log but has not been applied yet.
-
-    PySyncObj calls it with the result.
-
-    Attributes:
-        decoded: The command before encoding, which is passed to the local state machine.
-        done: Callback for the outcome.
-    """
+    """An unapplied proposal. ``decoded`` is its command before encoding."""
 
     decoded: Any
     done: ProposalCallback
 
     def __call__(self, executed: tuple[ProposalOutcome, Any], discarded: int) -> None:
-        """Complete the proposal after PySyncObj has applied the entry at its log index.
-
-        Args:
-            executed: The outcome and result of executing the entry.
-            discarded: Nonzero if an entry from another term was committed at the proposal's index.
-                ``executed`` is then meaningless.
-        """
+        """Called by PySyncObj. ``discarded`` means that another entry took the index."""
         if discarded:
             mark("proposal overwritten by entry of another term")
             self.done(ProposalOutcome.NOT_APPLIED, None)
@@ -76,33 +63,24 @@ class Proposals(defaultdict[int, list[tuple[int, Proposal]]]):
         super().__init__(list)
 
     def decoded(self, index: int, term: int | None) -> Any:
-        """Return the decoded command of the entry with ``index`` and ``term``, or None if this node
-        has no proposal for that entry.
-        """
+        """Return the decoded command of an entry, or None unless it was proposed here."""
         for proposed_term, proposal in self.get(index, ()):
             if proposed_term == term:
                 return proposal.decoded
         return None
 
     def complete_overwritten(self, term: int) -> None:
-        """Report the pending proposals from terms before ``term`` as not applied.
+        """Report proposals from before ``term`` as not applied, once ``term`` has committed.
 
-        Call after an entry from ``term`` has been committed. All pending proposals come after that
-        entry, and terms never decrease within a log, so those with an earlier term can never
-        commit.
+        They follow the committed entry, and terms never decrease in a log, so they cannot commit.
         """
         overwritten = [index for index, pending in self.items() if pending[-1][0] < term]
         self._complete(overwritten, ProposalOutcome.NOT_APPLIED)
 
     def complete_compacted(self, index: int, term: int) -> None:
-        """Report an unknown outcome for the proposals that an installed snapshot covers.
+        """Complete the proposals that a snapshot at ``index`` and ``term`` supersedes.
 
-        The snapshot does not show which entries were committed at their indexes.
-
-        Args:
-            index: Index of the snapshot's last entry.
-            term: Term of that entry. Remaining proposals from earlier terms are reported as not
-                applied.
+        Outcomes up to ``index`` are unknown, because a snapshot does not show its entries.
         """
         covered = [i for i in self if i <= index]
         if covered:

@@ -30,20 +30,14 @@ if TYPE_CHECKING:
     from raftcache.raft.group import RaftGroup
 
 HEDGE_DELAY_S: Final = 0.005
-"""Delay before a ReadIndex round contacts all replicas.
-
-A round first contacts only the fastest replicas that are needed for a quorum.
-"""
+"""Delay before a ReadIndex round contacts all replicas."""
 
 ReadCallback = Callable[[bool], None]
 """Callback that receives True when the state machine may be read, or False on failure."""
 
 
 class _Round:
-    """One ReadIndex round, which confirms leadership for all reads that were waiting for it.
-
-    ``index`` is the read index: the commit index when the round started.
-    """
+    """One ReadIndex round. ``index`` is the commit index at its start."""
 
     __slots__ = (
         "contacted",
@@ -67,11 +61,11 @@ class _Round:
         self.waiting = waiting
         self.contacted: set[str] = set()
         self.voters: set[str] = set()
-        """Replicas that have confirmed this node's leadership in this ReadIndex round."""
+        """Replicas that have confirmed the leadership."""
         self.race = False
-        """Whether this ReadIndex round was sent to all replicas at once, to find the fastest."""
+        """Whether the round was sent to all replicas at once, to find the fastest."""
         self.lease = False
-        """Whether replies to this ReadIndex round also grant the leader a lease."""
+        """Whether replies also grant a lease."""
 
 
 class LeaderReads:
@@ -90,51 +84,37 @@ class LeaderReads:
         self._rounds: deque[_Round] = deque()
         """ReadIndex rounds that a quorum has not confirmed yet, oldest first."""
         self._applying: deque[tuple[int, list[ReadCallback]]] = deque()
-        """Reads for which leadership is confirmed, but whose read index is not applied yet.
-
-        Each element holds a read index and the callbacks of its reads.
-        """
+        """Confirmed reads, with the read index that has yet to be applied."""
         window = group.network.batching.reads
         self._in_flight = InFlight(window, group.schedule, BatchLimits())
         self._ranking = window.ranking_for(())
         self._hedge_timer_armed = False
         self._number = 0
         self._lease_requested = False
-        """Whether the next ReadIndex round should also request a leader lease."""
         self._lease = (0, -1e18)
         """Term of the last leader lease, and its expiration time on the monotonic clock."""
         self._lease_released_term = -1
-        """Last term in which this leader gave up its lease for a leadership transfer.
-
-        The leader must not acquire another lease in that term.
-        """
+        """Last term in which the lease was released. That term must not get another."""
         self.rounds = 0
-        """Number of ReadIndex rounds started."""
 
     def reconfigure(self) -> None:
-        """Drop the lease after a configuration change, because the new quorum may not have granted
-        it.
-        """
+        """Drop the lease, because the new quorum may not have granted it."""
         self._ranking = self._group.network.batching.reads.ranking_for(self._group.other_voters)
         self._lease = (0, -1e18)
 
     # -- read requests
 
     def confirm(self, callback: ReadCallback) -> None:
-        """Confirm leadership for a linearizable read, with the next ReadIndex round.
-
-        If ``lease_reads`` is set, a valid leader lease is used instead.
-        """
+        """Confirm a read with the next round, or with the lease if ``lease_reads`` is set."""
         if self._options.lease_reads:
             self.confirm_by_lease(callback)
         else:
             self._wait(callback)
 
     def confirm_by_lease(self, callback: ReadCallback) -> None:
-        """Confirm a linearizable read with the leader lease, or with ReadIndex if it has expired.
+        """Confirm a read with the lease, or with ReadIndex if the lease has expired.
 
-        A lease read still waits until the current commit index is applied, because followers may
-        have applied that index already.
+        The commit index must still be applied first, because followers may have applied it already.
         """
         if self.lease_valid():
             self._confirm_applied(callback)
@@ -143,14 +123,10 @@ class LeaderReads:
             self._wait(callback)
 
     def confirm_by_follower(self, node: str, callback: ReadCallback) -> bool:
-        """Confirm a read for the follower ``node`` without a ReadIndex round, if possible.
+        """Confirm a follower's read without a round, or return False without calling back.
 
-        If two voters form a quorum, the follower's request itself confirms this node's leadership.
-        Electing another leader requires a vote from this node or that follower, and neither was in
-        a later term when the request was sent or handled.
-
-        Returns:
-            False if a ReadIndex round is required, in which case ``callback`` is not called.
+        With a quorum of two, another leader needs a vote from this node or that follower, and
+        neither was in a later term when the request was sent or handled.
         """
         group = self._group
         if group.majority > 2 or node not in group.other_voters or not self._own_term_committed():
@@ -159,7 +135,6 @@ class LeaderReads:
         return True
 
     def _confirm_applied(self, callback: ReadCallback) -> None:
-        """Call ``callback`` with True once the log is applied up to the current commit index."""
         if self._group.applied_index >= self._group.commit_index:
             callback(True)
             return
@@ -167,7 +142,6 @@ class LeaderReads:
         self._applying.append((self._group.commit_index, [callback]))
 
     def lease_valid(self) -> bool:
-        """Return whether this node is the leader and holds an unexpired lease."""
         term, expires_at = self._lease
         valid = (
             self._group.is_leader and term == self._log.term and self._runtime.now() < expires_at
@@ -194,9 +168,7 @@ class LeaderReads:
         self._waiting.append(callback)
 
     def advance(self) -> None:
-        """Start a ReadIndex round for waiting reads, and complete the reads whose read index has
-        been applied.
-        """
+        """Start a round for waiting reads, and complete those whose read index is applied."""
         self._advance()
         self.idle = not (self._waiting or self._rounds or self._applying)
 
@@ -220,7 +192,6 @@ class LeaderReads:
         self._finish_applied()
 
     def _pop_round(self) -> _Round:
-        """Remove and return the oldest ReadIndex round."""
         self._in_flight.end()
         return self._rounds.popleft()
 
@@ -250,10 +221,7 @@ class LeaderReads:
         self._check_quorum(round_)
 
     def _send_checks(self, round_: _Round, count: int) -> None:
-        """Send ``LeaderCheck`` to up to ``count`` more replicas for the ReadIndex round ``round_``.
-
-        The fastest connected replicas that have not been contacted yet are chosen.
-        """
+        """Send ``LeaderCheck`` to the ``count`` fastest replicas not yet contacted."""
         for node in self._ranking.nodes:
             if count <= 0:
                 return
@@ -276,11 +244,7 @@ class LeaderReads:
             self._runtime.call_later(delay_s, self._hedge)
 
     def _hedge(self) -> None:
-        """Contact all replicas for ReadIndex rounds that have been pending for ``HEDGE_DELAY_S``.
-
-        Replicas that have not replied are ranked as the slowest, so later rounds contact others
-        first.
-        """
+        """Contact all replicas for overdue rounds, and demote those that have not replied."""
         self._hedge_timer_armed = False
         now, term = self._runtime.now(), self._log.term
         for round_ in self._rounds:
@@ -302,11 +266,7 @@ class LeaderReads:
                 self._send_check(node, round_)
 
     def resend_checks(self) -> None:
-        """Resend ``LeaderCheck`` to replicas that have not replied within a heartbeat interval.
-
-        A replica that is recovering lost state ignores the message even though its connection stays
-        open. Call on the leader every half heartbeat interval.
-        """
+        """Resend overdue checks, which a recovering replica may have ignored."""
         cutoff = self._runtime.now() - self._options.heartbeat_s
         for round_ in self._rounds:
             if round_.started <= cutoff and round_.term == self._log.term:
@@ -317,11 +277,7 @@ class LeaderReads:
             self._check_quorum(self._rounds[0])
 
     def on_leader_check(self, node: str, message: wire.LeaderCheck) -> None:
-        """Reply to a ReadIndex heartbeat, confirming that ``node`` is still the leader.
-
-        If ``lease_ms`` is set, this replica also promises not to vote for that long, which grants
-        the leader a lease.
-        """
+        """Confirm that ``node`` is still the leader, and grant a lease if requested."""
         if message.term < self._log.term:
             self._send(node, wire.TermNotice(self._group.id, self._log.term))
             return
@@ -347,10 +303,9 @@ class LeaderReads:
                 return
 
     def _check_quorum(self, round_: _Round) -> None:
-        """Complete the ReadIndex round ``round_`` if a quorum has confirmed this leader in it.
+        """If a quorum has confirmed ``round_``, complete it and all earlier rounds.
 
-        Earlier pending rounds also complete, with the read index of ``round_``, because their reads
-        started before ``round_`` did.
+        They can use its read index, because their reads started before it did.
         """
         if len(round_.voters.intersection(self._group.other_voters)) + 1 < self._group.majority:
             return
@@ -366,12 +321,7 @@ class LeaderReads:
         self._finish_applied()
 
     def _lease_duration_s(self) -> float:
-        """Return how long the leader may serve reads under a lease, in seconds of its monotonic
-        clock.
-
-        Followers promise not to vote for ``lease_s``. The result is shorter than that by the
-        maximum clock drift, because their clocks may run faster than the leader's.
-        """
+        """Return ``lease_s`` less the drift, because the followers' clocks may run faster."""
         return self._options.lease_s * (1.0 - self._options.max_clock_drift)
 
     def _fail_all(self) -> None:

@@ -43,26 +43,17 @@ class Reconfiguration:
         self._log = group.log
         self._runtime = group.runtime
         self.learner: str | None = None
-        """The non-voting node that is being caught up, if any."""
         self._target: tuple[str, ...] | None = None
         self._round_index, self._round_started_at = 0, NEVER
-        """The log index that followers must reach to count as caught up, and when it was set.
-
-        A follower must reach ``_round_index`` within an election timeout of ``_round_started_at``
-        (Raft dissertation, section 4.2.1).
-        """
+        """Index to reach within an election timeout (Raft dissertation, section 4.2.1)."""
 
     @property
     def can_change(self) -> bool:
-        """Whether this leader can serve requests and has no configuration change in progress."""
         return self._group.leader_ready and self._log.configurations.settled
 
     @aborts_on_error
     def advance(self, target: tuple[str, ...] | None) -> None:
-        """Take the next step toward the voter set ``target``, or cancel the change if it is None.
-
-        Call every half heartbeat.
-        """
+        """Step toward the voters ``target``, or cancel if None. Call every half heartbeat."""
         group = self._group
         if not self.can_change or not group.accepts_proposals:
             return
@@ -99,8 +90,7 @@ class Reconfiguration:
     def _begin_round(self) -> None:
         """Append a no-op that followers must acknowledge to count as caught up.
 
-        Older acknowledgments do not count, because a follower may have lost or deleted its replica
-        since sending them.
+        Older acknowledgments do not count, because a follower may since have lost its replica.
         """
         self._append(NO_OP)
         self._round_index, self._round_started_at = self._log.last_index, self._group.runtime.now()

@@ -55,22 +55,14 @@ QUERY_INTERVAL_S: Final = 0.1
 RECORD_RETRY_S: Final = 0.5
 """Delay before retrying after a state loss could not be recorded on disk."""
 LEADER_LOST_TIMEOUT_S: Final = 1.0
-"""Time for which a recovering replica waits for a leader while catching up.
-
-If the group still has no leader then, the replica queries its peers again.
-"""
+"""Time without a leader after which a replica that is catching up queries its peers again."""
 CAMPAIGN_INTERVAL_S: Final = 2.0
-"""Interval between election attempts by the replica from which an operator rebuilds a group.
-
-An attempt can fail because peers are still down.
-"""
+"""Interval between a survivor's campaigns, which can fail while peers are down."""
 SKIPPED_TERMS: Final = 1_000_000
-"""Minimum increase of the term when an operator rebuilds a group from one surviving replica.
+"""A forced recovery raises the term by a random 1 to 2 times this value.
 
-The actual increase is random, up to twice this value. Replicas that are down may have entries from
-terms that the surviving replica never saw, even from an earlier such forced recovery. The large
-increase avoids reusing those terms, so that two different entries never have the same index and
-term.
+Replicas that are down may have entries from terms that the survivor never saw, even from an earlier
+forced recovery. Reusing such a term would give different entries the same index and term.
 """
 
 _UNBOUNDED_TERM: Final = 2**62
@@ -99,10 +91,7 @@ _EMPTY_PHASES: Final = (RecoveryPhase.QUERYING, RecoveryPhase.PRISTINE)
 def reply_without_replica(
     request: wire.RecoveryRequest, configuration: Configuration
 ) -> wire.RecoveryReply:
-    """Build the reply to a recovery request for a group that has no replica on this node.
-
-    ``configuration`` is the group's last committed configuration known to this node.
-    """
+    """Build the reply of a node that has no replica, only a committed ``configuration``."""
     return wire.RecoveryReply(
         request.group,
         request.round,
@@ -125,30 +114,19 @@ class Recovery:
         self._runtime = group.runtime
         self._send = group.network.send
         self.active = False
-        """Whether recovery is in progress: this replica is querying its peers or catching up.
-
-        The replica must not vote or campaign during this time.
-        """
+        """Whether this replica is querying or catching up, and must not vote or campaign."""
         self._querying = False
         self._bootstrapping = False
-        """Whether this replica has decided to bootstrap the group, but the decision is not yet on
-        disk.
-        """
+        """Whether the decision to bootstrap has yet to be persisted."""
         self._forcing = False
-        """Whether a forced recovery has been requested, but the decision is not yet on disk.
-
-        In a forced recovery, an operator declares this replica's data authoritative, and the
-        replica stops trying to recover from its peers.
-        """
+        """Whether the decision to force a recovery has yet to be persisted."""
         self._round = int(self._runtime.now() * 1e6)
-        """ID of the latest broadcast of recovery requests. Replies with another ID are ignored.
+        """ID of the latest query.
 
-        The first ID comes from the monotonic clock. If this node had an earlier replica of the
-        group, late replies to that replica therefore have different IDs.
+        It starts at the clock's value, so that late replies to an earlier replica do not match.
         """
         self._queried_at = -1e18
         self._replies: dict[str, wire.RecoveryReply] = {}
-        """Replies to the latest broadcast of recovery requests, by node."""
         self._requested_at: dict[str, float] = {}
         """Time of the last recovery request from each other voter."""
         self._target = 0
@@ -156,14 +134,12 @@ class Recovery:
         self._followed_term = 0
         self._followed_at = 0.0
         self.survivor = False
-        """Whether the group is being rebuilt from this replica's data after a forced recovery.
+        """Whether the group is being rebuilt from this replica, until a quorum has its data.
 
-        The flag is cleared once a quorum has a copy of the data. Winning an election is not enough,
-        because this replica may be deposed before any follower has caught up.
+        Winning an election is not enough, because it may be deposed before a follower catches up.
         """
         self._campaigned_at = -1e18
         self._started_empty = False
-        """Whether this replica's log was empty when its recovery started."""
         self._loss_recorded = True
         """Whether the state loss that started this recovery is recorded on disk."""
         self._record_again_at = 0.0
@@ -172,11 +148,7 @@ class Recovery:
 
     @property
     def ignores_messages(self) -> bool:
-        """Whether this replica is still querying its peers in order to recover lost state.
-
-        Until the query completes, the replica must ignore all messages other than recovery
-        messages.
-        """
+        """Whether all messages other than recovery messages must be ignored."""
         return self._querying
 
     def _phase(self) -> RecoveryPhase:
@@ -189,10 +161,7 @@ class Recovery:
 
     @property
     def pending_reason(self) -> str:
-        """Description of what the recovery is still waiting for, for status messages.
-
-        The text has no subject, for example "has caught up to index 5 of 9".
-        """
+        """What recovery waits for, without a subject: "has caught up to index 5 of 9"."""
         if not self._querying:
             return f"has caught up to index {self._log.last_index} of {self._target}"
         intact = self._intact_voters(self._group.voters)
@@ -201,16 +170,11 @@ class Recovery:
 
     @property
     def recovering_voters(self) -> list[str]:
-        """Other voters that appear to be recovering lost state, because they recently sent this
-        replica a recovery request.
-        """
+        """Other voters that have recently sent a recovery request."""
         since = self._runtime.now() - LEADER_LOST_TIMEOUT_S
         return [node for node, at in self._requested_at.items() if at > since]
 
     def _intact_voters(self, voters: tuple[str, ...]) -> list[str]:
-        """Return the nodes in ``voters`` that have reported no loss of votes or acknowledged log
-        entries.
-        """
         replies = self._replies.items()
         return [node for node, reply in replies if reply.phase in _INTACT_PHASES and node in voters]
 
@@ -223,7 +187,7 @@ class Recovery:
         self._query()
 
     def _query(self) -> None:
-        """Send a new recovery request to all connected nodes, and discard earlier replies.
+        """Query all peers, and discard earlier replies.
 
         This is repeated whenever a connection opens or closes, so that recovery only combines
         replies that were all valid at the same time.
@@ -243,10 +207,9 @@ class Recovery:
             self._finish(bootstrap=True)
 
     def _nothing_to_recover(self) -> bool:
-        """Return whether no member has data for the group, so that this voter may bootstrap it.
+        """Return whether no member has data for the group, so that this voter may bootstrap.
 
-        All other members must have replied that they have no state. This replica must be empty too,
-        unless it is the only voter, which continues with whatever state it has.
+        A sole voter continues with whatever state it has.
         """
         group, replies = self._group, self._replies
         all_replied = all(
@@ -263,11 +226,7 @@ class Recovery:
             self._query()
 
     def on_timer(self) -> None:
-        """Resend recovery requests to the peers and, in a forced recovery, retry the election when
-        due.
-
-        Call this twice per heartbeat interval.
-        """
+        """Retry queries and a survivor's campaign. Call every half heartbeat interval."""
         if not (self.active or self.survivor or self._bootstrapping):
             return
         now = self._runtime.now()
@@ -285,13 +244,7 @@ class Recovery:
 
     @aborts_on_error
     def recover(self) -> bool:
-        """Start recovery after detecting that votes or acknowledged entries were lost.
-
-        The replica does not participate in its group until it has recovered from its peers.
-
-        Returns:
-            Whether the loss has been recorded on disk.
-        """
+        """Start recovery after a detected state loss. Return whether the loss is on disk."""
         if self.active:
             return self._loss_recorded or self._record_loss()
         persisted = self._record_loss()
@@ -307,10 +260,7 @@ class Recovery:
         return self._loss_recorded
 
     def send_last_acknowledged(self, node: str) -> None:
-        """Send the follower ``node`` the last index that it has acknowledged.
-
-        This lets the follower detect that its data was replaced with an older copy.
-        """
+        """Send ``node`` its last acknowledged index, so that it can detect a rollback."""
         group, follower = self._group, self._group.followers.get(node)
         index = 0 if follower is None else follower.acknowledged
         entry_term = self._log.term_at(index)
@@ -335,15 +285,9 @@ class Recovery:
 
     @aborts_on_error
     def force_recovery(self, configuration: Configuration) -> bool:
-        """Make this replica's data authoritative after too many other replicas have lost their
-        data.
+        """Make this replica the survivor. Return False, unchanged, if there is a leader.
 
-        Args:
-            configuration: The new voters, with ``version`` set to the highest configuration version
-                known to this node.
-
-        Returns:
-            False if the group has a leader, in which case nothing is changed.
+        ``configuration`` has the new voters and the highest version known to this node.
         """
         if self._group.has_leader:
             return False
@@ -365,12 +309,7 @@ class Recovery:
         return True
 
     def _campaign_if_due(self) -> None:
-        """Campaign if the group has no leader and an operator chose to rebuild the group from this
-        replica.
-
-        Campaigns are at least ``CAMPAIGN_INTERVAL_S`` apart. An attempt that does not start a new
-        term does not count.
-        """
+        """Campaign as the survivor. An attempt that starts no new term does not count."""
         now, term = self._runtime.now(), self._log.term
         if (
             self.survivor
@@ -382,12 +321,7 @@ class Recovery:
                 self._campaigned_at = now
 
     def on_request(self, node: str, message: wire.RecoveryRequest) -> None:
-        """Reply to a recovery request with this replica's status.
-
-        A replica sends this request if it has lost its state, or if an operator has chosen to
-        rebuild the group from its data. This node does not reply until it has verified that its own
-        state is intact. In the meantime, the sender keeps retrying.
-        """
+        """Reply with this replica's status, once this node has verified its own state."""
         requests = {**self._requested_at, node: self._runtime.now()}
         self._requested_at = {x: requests[x] for x in self._group.other_voters if x in requests}
         if (follower := self._group.followers.get(node)) is not None:
@@ -409,7 +343,6 @@ class Recovery:
         self._send(node, reply)
 
     def on_reply(self, node: str, message: wire.RecoveryReply) -> None:
-        """Record a reply to a recovery request, and proceed once there are enough replies."""
         if not (self._querying or self.survivor) or message.round != self._round:
             return
         epoch = self._log.configurations.latest.epoch
@@ -439,26 +372,15 @@ class Recovery:
             return
 
     def _is_confirmed(self, leader: wire.RecoveryReply) -> bool:
-        """Return whether the recovery replies confirm a node's claim to be the current leader.
-
-        A quorum of the voters in that node's configuration must have reported intact state. None of
-        those voters may have reported a later term.
-
-        Args:
-            leader: The reply in which the node reported itself as leader.
-        """
+        """Return whether a quorum of the leader's voters is intact, with no later term."""
         terms = [self._replies[node].term for node in self._intact_voters(leader.latest.voters)]
         return len(terms) >= leader.latest.majority and max(terms) == leader.term
 
     def _follow(self, leader: str, term: int, last_index: int, *, elect: bool = False) -> None:
         """Enter ``term`` and start catching up with ``leader``, up to ``last_index``.
 
-        This node may have voted in this term before it lost its state. To avoid voting for a second
-        candidate, it records a vote for ``leader``, which has normally won the term already.
-
-        Args:
-            elect: Also send the vote, because an operator chose to rebuild the group from
-                ``leader``, which has not won its election yet.
+        This node may already have voted in the term, so it records a vote for ``leader`` to prevent
+        another. With ``elect``, it also sends the vote, because a survivor has yet to win.
         """
         mark("recovering replica started following leader")
         self._querying = False
@@ -470,19 +392,11 @@ class Recovery:
         _logger.info("replica recovering", group=self._group.id, term=term, target_index=last_index)
 
     def _vote_for(self, candidate: str, *, send: bool) -> None:
-        """Vote for ``candidate`` unless this replica has already voted in the current term.
-
-        If ``send`` is false, the vote is only recorded locally and is not sent to the candidate.
-        """
         if self._engine.grant_vote(candidate, self._log.term, 0, _UNBOUNDED_TERM) and send:
             self._group.election.send_vote(candidate)
 
     def advance(self) -> None:
-        """Finish recovery if the log has caught up with the leader.
-
-        If the term has advanced since this replica started following that leader, query the peers
-        again instead.
-        """
+        """Finish recovery if the log has caught up, or query again if the term has advanced."""
         if self._bootstrapping or self._forcing:
             self._finish(bootstrap=self._bootstrapping)
         if not self.active or self._querying:

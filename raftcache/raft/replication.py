@@ -27,20 +27,11 @@ if TYPE_CHECKING:
     from raftcache.raft.group import RaftGroup
 
 CHECK_QUORUM_TIMEOUTS: Final = 2.0
-"""CheckQuorum timeout, as a multiple of the election timeout.
-
-A leader steps down if no quorum has replied for this long.
-"""
+"""Election timeouts without replies from a quorum after which a leader steps down."""
 MAX_BACKLOG_BYTES: Final = 16 * 1024 * 1024
-"""Limit on the bytes that a follower has appended but not yet written to disk.
-
-Above the limit, the follower drops new entries, and the leader resends them later.
-"""
+"""Unwritten bytes above which a follower drops new entries. The leader resends them."""
 MAX_BURST_BYTES: Final = 1024 * 1024
-"""Size of the entries that are sent to a follower at once.
-
-The rest follows in later event-loop iterations, so that backpressure can limit the send buffer.
-"""
+"""Bytes sent to a follower per tick, so that backpressure can limit the send buffer."""
 _FORCED_RECOVERY_HINT: Final = (
     "; if this node was excluded from a forced recovery, restart it without its data"
 )
@@ -65,16 +56,11 @@ class Replication:
         self._thrifty = Thrifty(group.followers, group.runtime, self._send_missing)
         self._elected_at = NEVER
         self._handled_index = 0
-        """The log's last index when ``send_new`` last ran or the term began. Later entries are
-        new.
-        """
+        """The log's last index when ``send_new`` last ran or the term began."""
         self._highest_ack = 0
         """Highest index that any follower has acknowledged in this term."""
         self._resumed = False
-        """Whether replication to a follower has resumed, so that ``send_new`` must run again.
-
-        Replication resumes after a reconnect, and when a snapshot transfer or backpressure ends.
-        """
+        """Whether replication to a follower has resumed, so that ``send_new`` must run."""
         # Follower state.
         self.leader_commit: int | None = None
         """Commit index in the last message from a leader, or None if there has been none."""
@@ -82,10 +68,7 @@ class Replication:
         """Last acknowledgment sent, as (leader, term, next index)."""
         self._last_ack_at = 0.0
         self._pending_ack: tuple[str, int, int] | None = None
-        """Acknowledgment waiting for a disk write, as (leader, term, next index).
-
-        One slot is enough, because a new term invalidates earlier acknowledgments.
-        """
+        """Acknowledgment waiting for the disk. A new term invalidates it, so one suffices."""
 
     # -- followers and their connections
 
@@ -103,9 +86,6 @@ class Replication:
                 self._probe(follower, self._log.last_index)
 
     def on_up(self, node: str) -> None:
-        """Probe the newly connected ``node`` to find the last index at which its log matches the
-        leader's.
-        """
         self.on_down(node)
         if (follower := self._followers.get(node)) is not None:
             self._probe(follower, follower.sent)
@@ -121,7 +101,6 @@ class Replication:
             self._pending_ack = None
 
     def on_congested(self, node: str, congested: bool) -> None:
-        """Pause or resume replication to ``node`` because of backpressure."""
         follower = self._followers.get(node)
         if follower is None:
             return
@@ -133,9 +112,7 @@ class Replication:
             self._resumed = True
 
     def on_snapshot_ended(self, node: str) -> None:
-        """Resume sending AppendEntries to ``node`` after a snapshot transfer succeeded or
-        failed.
-        """
+        """Resume AppendEntries to ``node`` after a snapshot transfer succeeded or failed."""
         follower = self._followers.get(node)
         if follower is not None and follower.state is SNAPSHOT:
             self._probe(follower, follower.sent)
@@ -155,22 +132,13 @@ class Replication:
 
     @property
     def has_work(self) -> bool:
-        """Whether this replica is the leader and ``send_new`` needs to run.
-
-        This is the case if entries have been appended, or if replication to a follower has resumed
-        after a reconnect, a snapshot transfer or backpressure.
-        """
+        """Whether ``send_new`` needs to run."""
         return self._group.is_leader and (
             self._resumed or self._log.last_index != self._handled_index
         )
 
     def send_new(self) -> None:
-        """Send the entries appended since the last call.
-
-        The fastest followers receive the entries immediately. The other followers, including any
-        learner, receive them with the next heartbeat (see ``thrifty``). Each message also carries
-        the commit index; if no more entries follow, ``on_timer`` sends the new commit index.
-        """
+        """Send new entries to the preferred followers, and defer them for the others."""
         last, handled_index = self._log.last_index, self._handled_index
         if not self.has_work:
             return
@@ -191,18 +159,13 @@ class Replication:
                 self._thrifty.defer(follower, last)
 
     def flush_deferred(self) -> None:
-        """Send the entries that thrifty replication has delayed for the slower followers.
-
-        This is done before log compaction and before a leadership transfer.
-        """
+        """Send the entries that ``thrifty`` has deferred."""
         self._thrifty.flush()
 
     def _send_missing(self, follower: Progress) -> None:
-        """Send all unsent entries to ``follower``, or a heartbeat if there are none.
+        """Send unsent entries to ``follower``, or a heartbeat if there are none.
 
-        The entries are split into messages of limited size. While the follower's match index is
-        unknown (``PROBE``), it receives one message with entries and then only heartbeats until it
-        replies.
+        In ``PROBE``, it receives one message with entries, and only heartbeats until it replies.
         """
         follower.deferred = False
         probing = follower.state is PROBE
@@ -242,10 +205,7 @@ class Replication:
         return sent
 
     def send_commit(self, node: str) -> None:
-        """Send the commit index to ``node`` immediately, unless it has already been sent.
-
-        Call this when a read on ``node`` is waiting for the commit index.
-        """
+        """Send a new commit index to ``node`` immediately, because it is waiting for it."""
         follower = self._followers.get(node)
         if follower is None:
             return
@@ -253,11 +213,7 @@ class Replication:
             self._send_missing(follower)
 
     def on_timer(self) -> None:
-        """Send heartbeats and the entries that were held back from slower followers.
-
-        The leader also steps down if a quorum is unresponsive. Call on the leader every half
-        heartbeat interval.
-        """
+        """Send heartbeats and deferred entries, and step down without a responsive quorum."""
         now, commit, timeout_s = self._now(), self._group.commit_index, self._quorum_timeout_s()
         for follower in self._followers.values():
             heartbeat_due = now - follower.sent_at > 0.7 * self._heartbeat_s
@@ -270,18 +226,12 @@ class Replication:
             self._engine.resign()
 
     def _quorum_timeout_s(self) -> float:
-        """Return the CheckQuorum timeout in seconds.
-
-        The leader steps down if no quorum has replied for this long. The timeout includes the
-        maximum time to apply one entry, because a follower cannot reply while it is applying.
-        """
+        """Return the CheckQuorum timeout, which allows for a follower that is applying an entry."""
         longest_apply_s = self._group.machine.longest_apply_s()
         return CHECK_QUORUM_TIMEOUTS * self._group.options.election_timeout_s + longest_apply_s
 
     def advance_commit(self) -> None:
-        """Advance the commit index through PySyncObj, if a quorum may have stored an uncommitted
-        entry.
-        """
+        """Advance the commit index if a quorum may have stored an uncommitted entry."""
         group = self._group
         limit = self._highest_ack if self._followers.voters else self._log.durable_index
         if limit > group.commit_index and group.is_leader:
@@ -290,10 +240,6 @@ class Replication:
     # -- leader: handling replies
 
     def on_append_reply(self, node: str, message: wire.AppendReply) -> None:
-        """Handle an AppendEntries reply.
-
-        Replies from another term or beyond the end of the log are ignored.
-        """
         _, term, next_index, success, reset, disk_writable, healthy, stop = astuple(message)
         follower = self._followers.get(node)
         if follower is None:
@@ -326,17 +272,13 @@ class Replication:
             self._rewind(follower, next_index - 1)
 
     def _is_current(self, term: int) -> bool:
-        """Return whether an acknowledgment from ``term`` belongs to the current term.
-
-        An acknowledgment from an earlier term may refer to entries that have since been replaced.
-        """
+        """Reject acknowledgments from other terms, whose entries may have been replaced."""
         if term != self._log.term:
             mark("append reply from another term ignored")
             return False
         return True
 
     def record_reply(self, node: str) -> None:
-        """Record that ``node`` has replied, so that the leader counts it as responsive."""
         if node in self._followers:
             self._followers[node].last_reply_at = self._now()
 
@@ -357,9 +299,7 @@ class Replication:
                 self._send_missing(follower)
 
     def on_snapshot_installed(self, node: str, index: int) -> None:
-        """Record that ``node`` has installed a snapshot up to ``index``, not necessarily
-        durably.
-        """
+        """Record that ``node`` has installed a snapshot, not necessarily durably."""
         self._followers[node].installed = index
         self._engine.resume_after(node, max(self._followers[node].sent, index))
 
@@ -411,11 +351,7 @@ class Replication:
                 mark("follower capped commit index at last matching entry")
 
     def _check_committed(self, prev_index: int, prev_term: int, entries: list[Entry]) -> None:
-        """Raise ``WireError`` if an AppendEntries message conflicts with a committed entry.
-
-        A leader has every committed entry (Raft section 5.4.3), so such a conflict is a protocol
-        violation.
-        """
+        """Raise ``WireError`` on a conflict with a committed entry (Raft section 5.4.3)."""
         committed = entries[: self._group.commit_index - prev_index]
         for _, index, term in ((b"", prev_index, prev_term), *committed):
             if self._log.term_at(index) != term:
@@ -425,14 +361,9 @@ class Replication:
                 )
 
     def check_covered(self, term: int, committed: int) -> None:
-        """Raise ``WireError`` if the leader's log contradicts this replica's committed entries.
+        """Raise ``WireError`` if the leader's log cannot contain the entry at ``committed``.
 
-        Terms never decrease within a log. If ``term`` is higher than the term of the local entry at
-        ``committed``, the leader's log therefore cannot contain that entry.
-
-        Args:
-            term: Term of an entry in the leader's log whose index is at most ``committed``.
-            committed: An index that is committed on this replica.
+        ``term`` belongs to a leader's entry at or before that index, and terms never decrease.
         """
         if term > (self._log.term_at(committed) or 0):
             raise wire.WireError(
@@ -441,12 +372,7 @@ class Replication:
             )
 
     def _skip_conflicting_term(self, next_index: int) -> int:
-        """Return the index to request after the engine has rejected an AppendEntries message.
-
-        The engine requests ``next_index``. If the log has an entry there, that entry conflicts with
-        the leader's. The result is then the first uncommitted index of the entry's term, so that
-        the leader can backtrack over the whole term in one step (end of Raft section 5.3).
-        """
+        """Back up over the uncommitted entries of a conflicting term (Raft section 5.3)."""
         log, index, term = self._log, next_index, self._log.term_at(next_index)
         while index - 1 > self._group.commit_index and log.term_at(index - 1) == term:
             index -= 1
@@ -455,14 +381,11 @@ class Replication:
         return index
 
     def follow(self, node: str, term: int) -> None:
-        """Become a follower of ``node`` in ``term``, unless this replica already is one."""
         if not self._group.follows(node, term):
             self._engine.follow(node, term)
 
     def on_verified(self, node: str, term: int, index: int) -> None:
-        """Commit and acknowledge the log up to ``index``, after a snapshot from the leader ``node``
-        has shown that those entries are committed.
-        """
+        """Commit and acknowledge up to ``index``, which a snapshot has shown to be committed."""
         self._engine.follow(node, term, index)
         self._acknowledge(node, self._log.term, index + 1)
 
@@ -474,10 +397,7 @@ class Replication:
         self._reply(node, next_index, success=False, reset=True)
 
     def _acknowledge(self, node: str, term: int, next_index: int) -> None:
-        """Send the leader an acknowledgment for the durable entries below ``next_index``.
-
-        An identical acknowledgment is not repeated within half a heartbeat interval.
-        """
+        """Acknowledge the durable entries below ``next_index``, suppressing rapid repeats."""
         durable = self._durable_next(node, term, next_index)
         if durable is None:
             return
@@ -489,12 +409,7 @@ class Replication:
             self._reply(node, durable, success=True)
 
     def _durable_next(self, node: str, term: int, next_index: int) -> int | None:
-        """Return the ``next_index`` that may be acknowledged now.
-
-        An acknowledgment must cover only durable entries, so the result may be lower than the
-        requested ``next_index``. ``on_durable`` acknowledges the remaining entries later. Returns
-        None if no acknowledgment may be sent yet (see ``RaftGroup.hard_state_durable``).
-        """
+        """Return the next index to acknowledge now, if any. ``on_durable`` sends the rest."""
         will_remember, durable_index = self._group.hard_state_durable, self._log.durable_index
         if will_remember and durable_index >= next_index - 1:
             return next_index
@@ -511,11 +426,7 @@ class Replication:
                 self._acknowledge(node, self._log.term, next_index)
 
     def _same_term(self, term: int) -> bool:
-        """Return whether a delayed acknowledgment from ``term`` may still be sent.
-
-        The acknowledgment was waiting for a disk write. If the term has changed in the meantime, a
-        new leader may have replaced the entries.
-        """
+        """Return whether the term is unchanged. A new leader may have replaced the entries."""
         if term != self._log.term:
             mark("pending acknowledgment dropped after term change")
             return False
@@ -528,9 +439,7 @@ class Replication:
 
 
 def check_commands(entries: list[tuple[bytes, int]]) -> None:
-    """Raise ``WireError`` if any of ``entries`` has an unknown type or is a malformed ``Skip`` or
-    configuration entry.
-    """
+    """Raise ``WireError`` if an entry is malformed or has an unknown type."""
     for command, _ in entries:
         if command[:1] != COMMAND and command != NO_OP:
             (_check_skip if command[:1] == SKIP else check_configuration)(command)

@@ -37,9 +37,7 @@ if TYPE_CHECKING:
     from raftcache.raft.group import RaftGroup
 
 RETRY_S: Final = 0.5
-"""Delay before the next transfer, after a follower has failed to install a snapshot or the leader
-has aborted a transfer to free memory.
-"""
+"""Delay before the next transfer after a failed or aborted one."""
 LOG_BYTES_PER_SENT_BYTE: Final = 2
 """Additional log that the leader may retain for a follower, per snapshot byte sent to it."""
 _NEVER: Final = -1e18
@@ -123,38 +121,26 @@ class SnapshotTransfer:
         self._outgoing: dict[str, _Outgoing] = {}
         self._incoming: _Incoming | None = None
         self._aborted_at = _NEVER
-        """Monotonic time at which this replica last failed to install a snapshot."""
         self._resume_at = _NEVER
         """Monotonic time before which no outgoing transfer starts."""
         self.sent = 0
-        """Number of outgoing transfers started."""
         self.received = 0
-        """Number of snapshots installed."""
         self.storing = 0
         """Number of snapshots of this replica's own state that are being written to disk."""
         self.progress_bytes = 0
         """Bytes read from this replica's snapshots since the node last reset this counter."""
         self.catch_up_bytes = 0
-        """Additional log bytes that may be retained for followers that have just installed a
-        snapshot. ``log_trimming`` resets this when the log is within its normal limit again.
-        """
+        """Extra log retained for followers that have just installed a snapshot."""
         self.peak_bytes = 0
-        """Peak size of the state machine, in bytes, since the last snapshot to disk began.
-
-        ``cluster.replica.reserve`` updates it.
-        """
+        """Peak state size since the last snapshot to disk began. Set by the memory reserve."""
 
     @property
     def active(self) -> bool:
-        """Whether a snapshot is being sent, received or stored."""
         return bool(self._outgoing or self._incoming or self.storing)
 
     @property
     def pinned_index(self) -> int | None:
-        """Index of the oldest snapshot being sent, or None if there is none.
-
-        The log must retain later entries, because the follower needs them next.
-        """
+        """Index of the oldest snapshot being sent. The log must retain later entries."""
         return min((out.index for out in self._outgoing.values()), default=None)
 
     @property
@@ -163,18 +149,12 @@ class SnapshotTransfer:
         return self._incoming is not None and self._incoming.installing
 
     def sent_bytes(self, node: str) -> int | None:
-        """Return the number of snapshot bytes that ``node`` has acknowledged, or None if no
-        snapshot is being sent to that node.
-        """
+        """Return the snapshot bytes that ``node`` has acknowledged, if it is receiving one."""
         out = self._outgoing.get(node)
         return None if out is None else out.acknowledged
 
     def _header(self) -> SnapshotHeader | None:
-        """Return the header for a snapshot of the current state.
-
-        Return None if the log lacks the last applied entry or the term of its predecessor, or if
-        ``fail_stop.may_snapshot`` is false.
-        """
+        """Return the header for a snapshot of the current state, or None if none is possible."""
         index, log = self._group.applied_index, self._log
         entry, previous_term = log.entry_at(index), log.term_at(index - 1)
         if entry is None or previous_term is None or not self._group.fail_stop.may_snapshot:
@@ -183,9 +163,7 @@ class SnapshotTransfer:
         return SnapshotHeader(index, entry[2], previous_term, entry[0], configuration)
 
     def take(self) -> Iterator[bytes] | None:
-        """Take a snapshot of the state machine and return its chunks. If that fails, log the error
-        and return None.
-        """
+        """Return the chunks of a new snapshot, or log the error and return None."""
         try:
             return self._machine.snapshot()
         except Exception:
@@ -266,7 +244,6 @@ class SnapshotTransfer:
         return with_state + group.is_voter >= group.majority
 
     def on_reply(self, node: str, message: wire.SnapshotReply) -> None:
-        """Handle a follower's progress report or the end of a transfer."""
         out = self._outgoing.get(node)
         if message.term != self._log.term or not self._group.is_leader:
             return
@@ -290,16 +267,9 @@ class SnapshotTransfer:
             self._replication.on_snapshot_ended(node)
 
     def abort_slow(self, log_bytes: int) -> None:
-        """Abort snapshot transfers that cannot keep up with the growth of the log.
+        """Abort transfers that cannot keep up with the log, which would grow without bound.
 
-        The leader must keep all entries after a snapshot that it is sending. During a slow
-        transfer, the log would grow without bound and the follower would never catch up. After
-        an abort, the group starts no transfer for ``RETRY_S``.
-
-        Args:
-            log_bytes: Number of bytes by which the log exceeds the most that a leader keeps for a
-                lagging follower. A transfer is aborted if this exceeds ``LOG_BYTES_PER_SENT_BYTE``
-                times the bytes that it has sent.
+        ``log_bytes`` is the log's excess over the limit for a lagging follower.
         """
         min_sent = log_bytes / LOG_BYTES_PER_SENT_BYTE
         for node in [node for node, out in self._outgoing.items() if out.sent < min_sent]:
@@ -336,22 +306,17 @@ class SnapshotTransfer:
             yield chunk
 
     def stop_all(self) -> None:
-        """Abort all outgoing transfers, for example after losing leadership."""
         for node in list(self._outgoing):
             self.stop(node)
 
     def close(self) -> None:
-        """Abort all outgoing and incoming transfers."""
         self.stop_all()
         self._set_incoming(None)
 
     def keep_alive(self) -> None:
-        """Send an empty chunk to every follower that is receiving a snapshot.
+        """Send an empty chunk as a heartbeat to every follower that receives a snapshot.
 
-        The chunk acts as a heartbeat and checks that the follower is still receiving, because a
-        follower that is recovering lost state ignores chunks even though its connection stays open.
-        A transfer also ends with an empty chunk, so this call retransmits that final chunk if it
-        was ignored.
+        A recovering follower ignores chunks. This detects that, and retransmits the final chunk.
         """
         term = self._log.term
         for node, out in self._outgoing.items():
@@ -418,10 +383,7 @@ class SnapshotTransfer:
         self._incoming = incoming
 
     def discard_old_state(self) -> None:
-        """Free the replica's state if a snapshot that replaces it is being received.
-
-        The leader must have permitted this, unless the replica has stopped applying entries.
-        """
+        """Free the state that an incoming snapshot replaces, if permitted or already stopped."""
         incoming, group = self._incoming, self._group
         if incoming is None or self._is_outdated(incoming):
             return
@@ -434,11 +396,7 @@ class SnapshotTransfer:
             group.fail_stop.discard_state()
 
     async def _arriving(self, incoming: _Incoming) -> AsyncGenerator[bytes, None]:
-        """Yield and acknowledge the chunks that have yet to be written to disk.
-
-        Raises:
-            EOFError: The transfer ended before the last chunk.
-        """
+        """Yield and acknowledge unwritten chunks. Raises ``EOFError`` after an abort."""
         while incoming.chunks or not incoming.installing:
             if self._incoming is not incoming:
                 raise EOFError
@@ -453,10 +411,7 @@ class SnapshotTransfer:
             yield chunk
 
     def drop_outdated(self) -> None:
-        """Drop a partially received snapshot if its term has ended or the replica has caught up.
-
-        Must be called twice per heartbeat interval.
-        """
+        """Drop a partial snapshot if its term has ended or the replica has caught up."""
         incoming = self._incoming
         if incoming is None or incoming.installing:
             return
@@ -480,12 +435,9 @@ class SnapshotTransfer:
         )
 
     def _on_keepalive(self, node: str, message: wire.SnapshotChunk) -> None:
-        """Reply to an empty snapshot chunk, which the leader sends as a keepalive.
+        """Reply to an empty chunk. If data is missing, end the transfer so that it restarts.
 
-        The leader has already sent all data up to the chunk's ``offset``, so any missing data will
-        never arrive. In that case, the reply ends the transfer, and the leader starts a new one.
-        The transfer is not ended during a snapshot installation or shortly after a failed one,
-        because this replica could not accept a new snapshot yet.
+        The restart is postponed while this replica could not accept a new snapshot.
         """
         incoming = self._incoming
         in_progress = incoming is not None and (
@@ -498,11 +450,7 @@ class SnapshotTransfer:
         self._reply(node, message, 0, done=not in_progress and not busy)
 
     def _is_redundant(self, message: wire.SnapshotChunk) -> bool:
-        """Return whether the offered snapshot is redundant and must not be installed.
-
-        A snapshot is redundant if the log already has its last entry. The exception is a snapshot
-        that would repair a replica that has stopped applying entries.
-        """
+        """Return whether the log has the snapshot's last entry and no repair needs it."""
         return self._in_log(message) and not self._group.fail_stop.needs_snapshot(message.index)
 
     def _in_log(self, message: wire.SnapshotChunk) -> bool:
@@ -576,11 +524,7 @@ class SnapshotTransfer:
         self._abort(incoming)
 
     def _abort(self, incoming: _Incoming) -> None:
-        """Discard an incoming snapshot that cannot be installed.
-
-        After ``RETRY_S``, this replica reports to the leader that the transfer has ended. The
-        leader then starts a new transfer.
-        """
+        """Discard an incoming snapshot, and have the leader start again after ``RETRY_S``."""
         mark("incoming snapshot discarded after failure")
         if self._incoming is incoming:
             self._set_incoming(None)

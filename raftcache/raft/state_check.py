@@ -32,28 +32,21 @@ if TYPE_CHECKING:
 CHUNK_INTERVAL_S: Final = 0.001
 """Pause between hashing two chunks, which leaves most CPU time for client requests."""
 STAGGERED_GROUPS: Final = 16
-"""Number of time slots over which groups spread their periodic state digest comparisons.
-
-The slots keep all groups from hashing their state at once. The group ID selects the slot, and the
-slots together span half of ``state_check_interval_s``.
-"""
+"""Number of time slots, within half the check interval, over which groups spread their checks."""
 
 _logger = structlog.get_logger()
 
 
 class StateCheck:
-    """A replica's part in the periodic corruption check, which compares hashes of the replicas'
-    states.
-    """
+    """One replica's part in the state check."""
 
     def __init__(self, group: RaftGroup) -> None:
         self._group = group
         self._log = group.log
         self._runtime = group.runtime
         self._round = (0, 0)
-        """Term and sequence number that identify the latest comparison of replica state digests."""
+        """Term and sequence number of the latest check."""
         self._index = 0
-        """Log index at which the latest state check compares the replicas' states."""
         self.pending_index = 0
         """Log index at which this replica must compute a state digest, or 0 if none is pending."""
         self._chunks: Iterator[bytes] | None = None
@@ -64,21 +57,14 @@ class StateCheck:
         self.verified_index = 0
         """Last log index at which this replica's state digest matched that of the majority."""
         self.verified = 0
-        """Number of state checks in which this replica's digest matched that of the majority."""
         self._verified_round = (0, 0)
         self.mismatches = 0
         """Number of state checks in which this replica saw differing digests."""
         self.conflict = False
-        """Whether the replicas' state digests differ without a majority for any one digest.
-
-        It is then unknown which replicas have diverged.
-        """
+        """Whether the digests differ and none has a majority."""
 
     def on_timer(self) -> None:
-        """Start a state check if this replica is the leader and the check interval has elapsed.
-
-        Call every half heartbeat interval.
-        """
+        """Start a check on the leader if one is due. Call every half heartbeat interval."""
         group, interval_s = self._group, self._group.options.state_check_interval_s
         if (
             not (interval_s and group.leader_ready and group.other_voters)
@@ -92,11 +78,7 @@ class StateCheck:
             self._broadcast(b"")
 
     def on_digest(self, node: str, message: wire.StateDigest) -> None:
-        """Record the digest of a peer's state machine, for detecting diverged replicas.
-
-        If the message belongs to a newer round of comparison, this replica first joins that round,
-        unless it is still computing its digest for the current one.
-        """
+        """Record a peer's digest, first joining its round if that is newer."""
         round_ = message.term, message.round
         if message.term != self._log.term or message.release != __version__:
             return
@@ -117,11 +99,7 @@ class StateCheck:
             self.begin()
 
     def begin(self) -> None:
-        """Start hashing the state machine.
-
-        Call this immediately after applying the entry at ``pending_index``, so that all replicas
-        hash the state at the same index.
-        """
+        """Start hashing. Call immediately after applying the entry at ``pending_index``."""
         self.pending_index = 0
         if self._group.fail_stop.may_snapshot:
             self._chunks = self._group.snapshots.take()
@@ -176,8 +154,6 @@ class StateCheck:
             group.fail_stop.on_diverged()
 
     def cancel(self) -> None:
-        """Discard this replica's state digest (its hash for the divergence check), because the
-        state is being replaced or discarded.
-        """
+        """Discard the local digest, because the state is being replaced or discarded."""
         self.pending_index, self._chunks = 0, None
         self._digests.pop(self._group.node, None)

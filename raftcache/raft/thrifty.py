@@ -20,34 +20,14 @@ from raftcache.runtime.buggify import buggify
 from raftcache.runtime.effects import Runtime
 
 RACE_INTERVAL_S: Final = 0.1
-"""Interval between measurements of follower latency, which determine the followers that receive new
-entries first.
-
-For each measurement, the leader sends the same message to all followers at once.
-"""
 MIN_REPLY_TIMEOUT_S: Final = 0.005
-"""Minimum reply timeout for the fastest followers, which receive new entries first.
-
-When the timeout expires, the leader also sends the entries to the remaining followers. With a slow
-disk, the timeout grows to twice the fastest follower's average latency, up to
-``MAX_REPLY_TIMEOUT_S``.
-"""
 MAX_REPLY_TIMEOUT_S: Final = 0.025
 LARGE_BYTES: Final = 64 * 1024
-"""Total size of new entries above which the leader sends them to all followers immediately.
-
-Below this size, only the fastest followers that form a quorum receive the entries immediately. The
-others receive them later in one batch, which saves messages. For large entries, that saving is
-negligible.
-"""
+"""Larger appends go to all followers immediately, because deferring them saves little."""
 
 
 class PeerRanking:
-    """The other replicas of a group, ordered by latency with the fastest first.
-
-    Groups with the same replicas share a ranking, so that their messages go to the same nodes and
-    share frames.
-    """
+    """A group's other replicas, fastest first. Groups share a ranking to share frames."""
 
     def __init__(self, nodes: Sequence[str]) -> None:
         self.nodes = list(nodes)
@@ -57,44 +37,29 @@ class PeerRanking:
 
     @property
     def reply_timeout_s(self) -> float:
-        """Seconds that the leader waits for the fastest followers to acknowledge new entries.
-
-        After that, the leader also sends the entries to the remaining followers.
-        """
+        """Time for the preferred followers to reply before the others are sent the entries."""
         return min(max(MIN_REPLY_TIMEOUT_S, 2 * self._latency_s), MAX_REPLY_TIMEOUT_S)
 
     def start_race_if_due(self, now: float) -> bool:
-        """Return whether it is time to measure which follower is fastest.
-
-        If so, the caller sends the next entry to all followers at once and observes which replies
-        first. Returns True at most once per ``RACE_INTERVAL_S``.
-        """
+        """Return whether the caller should send its next message to all followers."""
         due = now - self._raced_at >= RACE_INTERVAL_S
         if due:
             self._raced_at = now
         return due
 
     def promote(self, node: str) -> None:
-        """Rank ``node`` as the fastest, because it replied first to a message sent to all nodes."""
         self.nodes.remove(node)
         self.nodes.insert(0, node)
 
     def record_latency(self, seconds: float) -> None:
-        """Update the moving average of the fastest follower's reply latency with a new sample."""
         self._latency_s += (seconds - self._latency_s) / 4
 
     def demote(self, nodes: Collection[str]) -> None:
-        """Rank ``nodes`` as the slowest, because they did not reply in time."""
         self.nodes.sort(key=nodes.__contains__)
 
 
 class Thrifty:
-    """Thrifty replication policy, which sends new entries immediately to the fastest followers that
-    form a quorum and delays them for the others.
-
-    Args:
-        send: Sends a follower all entries that it lacks.
-    """
+    """Thrifty replication for one group. ``send`` sends a follower all that it lacks."""
 
     def __init__(
         self,
@@ -108,38 +73,17 @@ class Thrifty:
         self._runtime = runtime
         self._send = send
         self._race_index = 0
-        """Index of the entry that was sent to all followers at once to find the fastest one, or 0
-        if no such measurement is in progress.
-
-        The first acknowledgment of the entry ends the measurement.
-        """
+        """Index of the entry of the race in progress, or 0."""
         self._raced_at = 0.0
         self._preferred: Sequence[str] = ()
-        """The fastest followers, to which the leader sent the latest entries immediately. Sending
-        to the other followers is deferred.
-        """
         self._deferred_index = 0
-        """Index of the last log entry that was held back from the slower followers to save
-        messages.
-        """
         self._timer_armed = False
-        """Whether a call to ``_on_timeout`` is scheduled."""
 
     def reconfigure(self, ranking: PeerRanking) -> None:
-        """Replace the ranking of the other voters after a configuration change, and recompute how
-        many followers a quorum needs.
-        """
         self.ranking, self._needed = ranking, (len(ranking.nodes) + 1) // 2
 
     def select_preferred(self, index: int, size: int) -> Sequence[str]:
-        """Return the followers that should receive new entries immediately.
-
-        These are normally the fastest followers that form a quorum with the leader.
-
-        Args:
-            index: Index of the last new entry.
-            size: Total size of the new commands, in bytes.
-        """
+        """Return the followers to which ``size`` bytes of entries up to ``index`` go now."""
         nodes = self.ranking.nodes
         if buggify("entries deferred for all followers"):
             return ()
@@ -159,12 +103,7 @@ class Thrifty:
         return follower.can_pipeline and follower.disk_writable
 
     def defer(self, follower: Progress, index: int) -> None:
-        """Postpone sending the entries up to ``index`` to ``follower``, because faster followers
-        suffice for a quorum.
-
-        The entries are sent with the next heartbeat, or earlier if the faster followers do not
-        reply in time.
-        """
+        """Hold back entries up to ``index`` until the next heartbeat or the reply timeout."""
         follower.deferred, self._deferred_index = True, index
         if not self._timer_armed:
             self._arm_timer()
@@ -186,17 +125,13 @@ class Thrifty:
             self._arm_timer()
 
     def flush(self) -> None:
-        """Send all entries that were held back from the slower followers."""
+        """Send all deferred entries."""
         for follower in self._followers.values():
             if follower.deferred:
                 self._send(follower)
 
     def on_ack(self, node: str, index: int) -> None:
-        """Record that ``node`` has acknowledged the log up to ``index``.
-
-        The first follower to acknowledge an entry that was sent to all followers is ranked as the
-        fastest.
-        """
+        """Promote ``node`` if its acknowledgment wins the race."""
         if 0 < self._race_index <= index and node in self.ranking.nodes:
             self._race_index = 0
             self.ranking.promote(node)

@@ -75,13 +75,10 @@ class SyncObj(pysyncobj.SyncObj):  # type: ignore[misc]
         self._host, self._log = host, host.log
         self._outbox = Outbox()
         self._leader: str | None = None
-        """The leader that was last reported to the replica (``EngineHost.on_leader``)."""
+        """The leader that was last reported to the host."""
         self._max_bytes = 0
         """Size limit for the entries of the AppendEntries message that is being built."""
         self._execute: Callable[[int, bytes], Any]
-        """The callback that applies the current log entry to the state machine (see
-        ``apply_next``).
-        """
         conf = pysyncobj.SyncObjConf(
             autoTick=False,
             appendEntriesBatchSizeBytes=_UNREACHABLE,  # defect ``split-entries``
@@ -137,34 +134,21 @@ class SyncObj(pysyncobj.SyncObj):  # type: ignore[misc]
         return entries[start:]
 
     def __doApplyCommand(self, command: bytes) -> Any:
-        """Apply a log entry as opaque bytes.
-
-        PySyncObj would unpickle and interpret it (defects ``network-pickles`` and
-        ``unchecked-membership``).
-        """
+        """Apply opaque bytes (defects ``network-pickles`` and ``unchecked-membership``)."""
         return self._execute(self.__raftLastApplied + 1, command)
 
     def __applyLogEntries(self) -> None:
-        """Do nothing, so that entries are applied only through ``apply_next``.
-
-        PySyncObj would apply all committed entries in one tick (defect ``unbounded-apply``).
-        """
+        """Leave applying to ``apply_next`` (defect ``unbounded-apply``)."""
 
     def __tryLogCompaction(self) -> None:
-        """Disable PySyncObj's log compaction, because ``Log`` compacts itself (defects
-        ``in-place-compaction`` and ``compaction-to-memory``).
-        """
+        """Do nothing (defects ``in-place-compaction`` and ``compaction-to-memory``)."""
 
     def __generateRaftTimeout(self) -> float:
-        """Disable PySyncObj's election timer, because ``election`` starts elections with PreVote
-        (defect ``no-pre-vote``).
-        """
+        """Leave the election timer to ``election`` (defect ``no-pre-vote``)."""
         return math.inf
 
     def __connectedToAnyone(self) -> bool:
-        """Report a connection, so that PySyncObj starts an election as soon as ``campaign`` is
-        called (defect ``stuck-transfer``).
-        """
+        """Let ``campaign`` start an election immediately (defect ``stuck-transfer``)."""
         return True
 
     def __getCurrentLogIndex(self) -> int:
@@ -194,12 +178,7 @@ class SyncObj(pysyncobj.SyncObj):  # type: ignore[misc]
     # -- elections (Raft section 5.2)
 
     def campaign(self) -> dict[str, tuple[int, int]]:
-        """Become a candidate in the next term and vote for this node.
-
-        Returns:
-            The last log index and term of the RequestVote message for each voter. The order of the
-            keys is unspecified.
-        """
+        """Become a candidate. Return each voter's RequestVote (index, term), in no order."""
         self.resign()
         self.__raftElectionDeadline = -math.inf
         self.doTick()
@@ -207,10 +186,7 @@ class SyncObj(pysyncobj.SyncObj):  # type: ignore[misc]
         return {node: (each["last_log_index"], each["last_log_term"]) for node, each in requests}
 
     def grant_vote(self, candidate: str, term: int, last_index: int, last_term: int) -> bool:
-        """Return whether ``candidate`` gets this node's vote, given its last log index and term.
-
-        A higher ``term`` becomes the current term even if the vote is denied.
-        """
+        """Return whether ``candidate`` gets the vote. A higher term is adopted regardless."""
         request = {
             "type": "request_vote",
             "term": term,
@@ -220,14 +196,10 @@ class SyncObj(pysyncobj.SyncObj):  # type: ignore[misc]
         return bool(self._deliver(_Node(candidate), request))
 
     def count_votes(self, nodes: Iterable[str]) -> None:
-        """Become leader if this node is a candidate and ``nodes`` include a quorum of the voters.
+        """Become leader if this node is a candidate and ``nodes`` include a quorum.
 
-        Every call counts from the start, so each voter counts once (defect ``duplicate-votes``)
-        and a vote that has become invalid no longer counts.
-
-        Args:
-            nodes: All nodes with a valid, durable vote for this node in the current term,
-                including this node.
+        ``nodes`` must be all valid, durable votes of the term, including this node's, because every
+        call counts from the start (defect ``duplicate-votes``).
         """
         self.__votesCount = 1
         for voter in sorted(self.__otherNodes.intersection(nodes)):
@@ -308,9 +280,7 @@ class SyncObj(pysyncobj.SyncObj):  # type: ignore[misc]
             self.next_index[node] = next_index
 
     def resume_after(self, node: str, index: int) -> None:
-        """Make the next AppendEntries for ``node`` start after ``index``, if this node is the
-        leader.
-        """
+        """On the leader, make the next AppendEntries for ``node`` start after ``index``."""
         reply = {
             "type": "next_node_idx",
             "next_node_idx": index + 1,
@@ -320,11 +290,7 @@ class SyncObj(pysyncobj.SyncObj):  # type: ignore[misc]
         self.__onMessageReceived(node, reply)
 
     def forget(self, node: str, index: int) -> None:
-        """Stop counting the entries after ``index`` as stored on ``node``, which may have lost
-        them.
-
-        PySyncObj assumes that a follower never loses acknowledged entries (defect ``amnesia``).
-        """
+        """Stop counting entries after ``index`` as stored on ``node`` (defect ``amnesia``)."""
         self.match_index[node] = min(self.match_index[node], index)
 
     def advance_commit(self) -> None:
@@ -416,7 +382,6 @@ class SyncObj(pysyncobj.SyncObj):  # type: ignore[misc]
         return replies.pop()[1] if replies else {}
 
     def _report_leader(self) -> None:
-        """Notify the host if the leader has changed."""
         leader, node = self.__raftLeader, self._host.node
         if leader == node:
             # PySyncObj changes its role before it clears the leader.

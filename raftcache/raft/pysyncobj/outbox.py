@@ -26,11 +26,7 @@ class Outbox(Transport):  # type: ignore[misc]
         """The nodes that PySyncObj regards as connected, and for which it builds AppendEntries."""
 
     def send(self, node: str, message: Message) -> None:
-        """Queue ``message`` for ``node``, and mark all nodes as disconnected.
-
-        PySyncObj keeps building messages for a node until the node disconnects, so this limits it
-        to one message per call.
-        """
+        """Queue ``message`` and disconnect all nodes, so that PySyncObj builds no more."""
         self.messages.append((node, message))
         self.connected.clear()
 

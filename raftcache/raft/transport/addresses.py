@@ -19,7 +19,6 @@ from raftcache.config import split_address
 from raftcache.raft.member_list import MemberList
 
 GUEST_TTL_S: Final = 5.0
-"""Time after which this node forgets the address of a disconnected non-member node."""
 
 
 class _AddressEntry(NamedTuple):
@@ -36,9 +35,7 @@ class AddressBook:
         self._seeds = seeds
         self._listed: dict[str, _AddressEntry] = {}
         self._reported: dict[str, _AddressEntry] = {}
-        """Addresses that peers reported in handshakes, which may be newer than the membership
-        list.
-        """
+        """Addresses from handshakes, which may be newer than the membership list."""
 
     def __iter__(self) -> Iterator[str]:
         return iter({**self._seeds, **self._listed, **self._reported})
@@ -60,29 +57,20 @@ class AddressBook:
         }
 
     def set_member_list(self, member_list: MemberList) -> None:
-        """Replace the member addresses with those in ``member_list``."""
         self._listed = self._entries_from(member_list, 0.0)
 
     def add_unverified_list(self, member_list: MemberList, now: float) -> None:
-        """Temporarily add the addresses in a peer's membership list that is not trusted yet.
-
-        This node can then dial those members and check that they report the same cluster ID.
-        """
+        """Add an untrusted list's members as guests, to check their cluster IDs."""
         self._reported |= self._entries_from(member_list, now)
 
     def record_address(
         self, node: str, address: tuple[str, int], explicit: bool, now: float
     ) -> None:
-        """Record the address that ``node`` reported in its handshake.
-
-        If ``explicit`` is set, the address overrides the one in this node's ``members`` setting.
-        """
+        """Record the address that ``node`` reported in its handshake."""
         self._reported[node] = _AddressEntry(address, explicit, now)
 
     def expire(self, now: float, connected: Mapping[str, object]) -> None:
-        """Forget the address that a node reported in its handshake once the node has been
-        disconnected for ``GUEST_TTL_S``.
-        """
+        """Forget reported addresses of nodes that were disconnected for ``GUEST_TTL_S``."""
         for node, entry in [*self._reported.items()]:
             if node in connected:
                 self._reported[node] = entry._replace(seen_at=now)

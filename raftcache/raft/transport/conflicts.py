@@ -18,43 +18,25 @@ from raftcache.raft.messages import Introduction
 from raftcache.runtime.effects import Runtime
 
 CLAIM_TTL_S: Final = 5.0
-"""Time after a peer's last handshake for which its claim on this node remains valid.
-
-A peer claims this node if it belongs to another cluster and its handshake lists this node as a
-member. Nodes redial several times per second, so a running peer keeps renewing its claim.
-"""
+"""Lifetime of a claim. A running peer renews it by redialing several times per second."""
 LOG_INTERVAL_S: Final = 60.0
 
 _log = structlog.get_logger()
 
 
 class ConflictDetector:
-    """Detector of other clusters that list this node as a member.
-
-    Args:
-        node: ID of this node.
-        address: Peer address of this node. A membership list counts as a conflict only if it
-            contains both ``node`` and this address.
-    """
+    """Detector of other clusters that *claim* this node, by listing its ID and address."""
 
     def __init__(self, runtime: Runtime, node: str, address: tuple[str, int] | None) -> None:
         self._now = runtime.now
         self._node = node
         self._address = address
         self._claims: dict[str, tuple[str, int, float]] = {}
-        """Peers from other clusters whose membership list contains this node.
-
-        Each value holds the peer's cluster ID, the size of that cluster, and the monotonic time of
-        the peer's last handshake.
-        """
+        """Each claiming peer's cluster ID, cluster size and time of last handshake."""
         self._next_log_at = runtime.now()
 
     def on_introduction(self, node: str, introduction: Introduction, cluster_id: str) -> None:
-        """Check a peer's handshake for a conflict: ``node`` belongs to another cluster whose
-        membership list also contains this node.
-
-        A conflict is recorded and logged. ``cluster_id`` is the ID of this node's own cluster.
-        """
+        """Record any claim in a peer's handshake. ``cluster_id`` is the local cluster's ID."""
         self._claims.pop(node, None)
         if not cluster_id or introduction.cluster_id in ("", cluster_id):
             return
@@ -90,10 +72,7 @@ class ConflictDetector:
 
     @property
     def claimed_by_majority(self) -> bool:
-        """Whether a majority of another cluster's members list this node as a member.
-
-        Only recent handshakes count.
-        """
+        """Whether a majority of another cluster's members have recently claimed this node."""
         claims = self._recent_claims().values()
         ids = [claim[0] for claim in claims]
         return any(2 * ids.count(cluster_id) > size for cluster_id, size, _ in claims)

@@ -28,9 +28,6 @@ _log = structlog.get_logger()
 class NodeCredentials:
     """This node's peer credentials, reloaded when their files change.
 
-    ``tls`` reflects the last valid contents of the files, and ``on_change`` is called after each
-    reload.
-
     Raises:
         UnusableFileError: The files cannot be loaded initially.
     """
@@ -67,7 +64,6 @@ class NodeCredentials:
         return self.tls.own.expires
 
     def start(self) -> None:
-        """Start watching the credential files, if any are configured."""
         if self._setting_names:
             self._watcher.start()
 

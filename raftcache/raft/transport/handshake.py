@@ -16,11 +16,7 @@ if TYPE_CHECKING:
     from raftcache.raft.transport.peers import Peers
 
 BOOTSTRAP_HOLD_OFF_S: Final = 1.0
-"""Time for which a node without a cluster ID refuses to bootstrap after an existing cluster has
-contacted it.
-
-The node should join that cluster instead of creating another one.
-"""
+"""Time for which a blank node does not bootstrap after an existing cluster has contacted it."""
 
 
 class Handshake:
@@ -31,32 +27,16 @@ class Handshake:
         self._options, self._membership = peers.options, peers.membership
         self.conflicts = ConflictDetector(peers.runtime, peers.node, peers.options.address)
         self._contacted_by = ("", 0.0)
-        """The ID of the last existing cluster that contacted this node, and the monotonic time of
-        that contact.
-
-        It is recorded only while this node has no cluster ID, so that the node joins that cluster
-        instead of bootstrapping another one.
-        """
         self._unrecorded_loss = 0
-        """An earlier incarnation (process start ID) of this node whose state is known to be lost,
-        or 0.
-
-        It is reset once the loss is recorded on disk. Until then, the node rejects every peer
-        handshake.
-        """
+        """A lost incarnation, or 0. Handshakes are rejected until the loss is on disk."""
 
     @property
     def contacted_by(self) -> str:
-        """ID of an existing cluster that this node should join instead of bootstrapping.
-
-        The ID is recorded when a cluster contacts this node while the node has no cluster ID. It is
-        empty if there was no such contact within the last ``BOOTSTRAP_HOLD_OFF_S`` seconds.
-        """
+        """ID of a cluster that recently contacted this node while it was blank, or empty."""
         cluster_id, at = self._contacted_by
         return cluster_id if self._now() - at < BOOTSTRAP_HOLD_OFF_S else ""
 
     def build_introduction(self, receiver: str) -> wire.Introduction:
-        """Build this node's ``Introduction`` for the authenticated peer ``receiver``."""
         membership, options = self._membership, self._options
         return wire.Introduction(
             options.bootstrap_digest,
@@ -78,13 +58,7 @@ class Handshake:
         )
 
     def check_introduction(self, node: str, introduction: wire.Introduction) -> None:
-        """Validate a peer's handshake, and record its address and incarnations (process start IDs).
-
-        The peer validates this node in the same way.
-
-        Raises:
-            WireError: The peer must not connect to this node.
-        """
+        """Record a peer's address and incarnations, or raise ``WireError`` to reject it."""
         membership = self._membership
         self._check_cluster(node, introduction)
         self._check_lost_state(introduction)
@@ -109,11 +83,7 @@ class Handshake:
             )
 
     def _check_cluster(self, node: str, introduction: wire.Introduction) -> None:
-        """Adopt the peer's cluster ID and membership list if they are newer and trustworthy.
-
-        Raises:
-            WireError: The nodes neither belong to the same cluster nor can bootstrap one together.
-        """
+        """Adopt a trustworthy cluster ID and list. Raises ``WireError`` on a mismatch."""
         membership, options = self._membership, self._options
         joining = bool(introduction.cluster_id) and not membership.cluster_id
         if joining:
@@ -178,9 +148,7 @@ class Handshake:
     def _check_cluster_version(self, node: str, introduction: wire.Introduction) -> None:
         """Raise ``WireError`` unless both nodes support the cluster version in effect.
 
-        The cluster version identifies the peer protocol and log format. The one in effect is the
-        higher of the versions in the two nodes' membership lists. If neither node has a list, any
-        version that both support is sufficient.
+        If neither node has a membership list, any common version is sufficient.
         """
         local_list = self._membership.member_list
         version = max(local_list.cluster_version, introduction.member_list.cluster_version)
@@ -210,14 +178,10 @@ class Handshake:
             raise WireError(cluster_version.describe_mismatch(node, introduction.release, required))
 
     def _check_lost_state(self, introduction: wire.Introduction) -> None:
-        """Start recovery if a peer's handshake shows that this node's stored state is outdated.
-
-        The state is outdated if the peer has seen an incarnation (process start ID) of this node
-        that is not recorded locally, as when the data directory is an older copy.
+        """Start recovery if the peer knows an incarnation that is not recorded locally.
 
         Raises:
-            WireError: The state loss could not be recorded on disk, or this node had to change its
-                incarnation and must reconnect.
+            WireError: The loss could not be recorded, or this node's incarnation had to change.
         """
         membership = self._membership
         for known in (*introduction.superseded, introduction.incarnations.get(self._peers.node, 0)):
@@ -243,11 +207,7 @@ class Handshake:
             )
 
     def _check_incarnation(self, node: str, incarnation: int) -> None:
-        """Raise ``WireError`` if a connection comes from an earlier process of ``node``.
-
-        ``incarnation`` identifies the connecting process and increases with each restart, so a
-        value below the highest one seen for ``node`` is stale.
-        """
+        """Raise ``WireError`` if a connection comes from an earlier process of ``node``."""
         if incarnation < self._membership.incarnations.get(node, 0):
             mark("connection from peer's earlier process rejected")
             raise WireError(

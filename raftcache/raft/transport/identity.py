@@ -34,26 +34,16 @@ from raftcache.runtime.buggify import mark
 
 MAX_INCARNATION: Final = 2**63
 MAX_INCARNATION_STEP: Final = 2**30
-"""Upper bound on the random step by which an incarnation (process start ID) is raised.
-
-Incarnations normally come from the wall clock, in units of about 1 µs. The step is needed only if
-the clock has moved backward, to keep the number above that of the previous start.
-"""
+"""Bound on the random step that raises an incarnation if the wall clock has moved backward."""
 MAX_STORED_INCARNATIONS: Final = 100
-"""Maximum number of earlier incarnations (process start IDs) of one node to keep on disk."""
 
 _logger = structlog.get_logger()
 
 
 class MembershipState(msgspec.Struct):
-    """Membership state that a node persists. The field names are part of the on-disk format.
+    """The persistent part of ``Membership``. The field names are part of the on-disk format.
 
-    Attributes:
-        starts: This node's own incarnations (process start IDs), oldest first.
-        known: Latest known incarnation of every other node.
-        confirmed: Whether the membership list was verified with the leader of group 0 or at
-            bootstrap (see ``Membership.confirmed``).
-        superseded: See ``Membership.superseded``.
+    ``starts`` is ``own_incarnations``, and ``known`` is ``incarnations``.
     """
 
     cluster_id: str = ""
@@ -65,13 +55,10 @@ class MembershipState(msgspec.Struct):
 
 
 class Membership:
-    """One node's view of its cluster: the cluster ID, members and incarnations (process start IDs).
+    """One node's view of its cluster: the cluster ID, members and incarnations.
 
     Args:
-        seeds: The other nodes in the ``members`` setting.
-        first_incarnation: A unique number for this process start, normally derived from the wall
-            clock so that it exceeds the number of the previous one.
-        state: The state persisted by the previous process.
+        first_incarnation: A unique number for this start, normally from the wall clock.
         on_change: Called with the new state whenever it must be persisted.
     """
 
@@ -87,51 +74,34 @@ class Membership:
         self._seeds = tuple(seeds)
         self._on_change = on_change
         self.cluster_id = state.cluster_id
-        """Cluster ID, or empty if the node has not joined a cluster yet.
-
-        A node without a cluster ID does not participate in any group.
-        """
+        """Empty until the node has joined a cluster. Until then, it participates in no group."""
         self.member_list = state.member_list
         self.other_members = self.other_members_of(self.member_list)
-        """IDs of the other members."""
         self.confirmed = state.confirmed
-        """Whether this node's membership list has been verified against an authoritative source.
+        """Whether the list was verified at bootstrap or by a report from the controller.
 
-        Set once the node receives a status report from the leader of group 0, which stores the
-        list, or takes part in bootstrap. A node that has lost its data starts with False, because
-        it copies the list from a peer, and that copy could be outdated. A node that detects that
-        its data directory is stale resets the flag.
+        A list that was copied from a peer, or read from a stale data directory, could be outdated.
         """
         self.confirmed_peers: set[str] = set()
-        """Connected peers that have reported their own ``confirmed`` flag as set.
-
-        Such a peer has verified its membership list with the leader of group 0 (the metadata
-        group), or took part in bootstrap.
-        """
+        """Connected peers whose own ``confirmed`` flag is set."""
         self.incarnations = {**state.known}
-        """Latest known incarnation (process start ID) of every other node."""
+        """Latest known incarnation of every other node."""
         self.superseded = {**state.superseded}
-        """For each restarted node, its earlier incarnations (process start IDs), oldest first.
-
-        They are kept until that node has verified that its data directory records them.
-        """
+        """Each restarted node's earlier incarnations, oldest first, until it has checked them."""
         earlier = state.starts[-MAX_STORED_INCARNATIONS:]
         self.incarnation = first_incarnation
         self._raise_incarnation_above(max(earlier, default=0))
         self.own_incarnations = [*earlier, self.incarnation]
-        """This node's incarnations (process start IDs) as recorded in its data directory, oldest
-        first.
+        """This node's recorded incarnations, oldest first.
 
-        The votes and acknowledgments that these incarnations sent are on disk or being recovered.
-        If a peer knows an incarnation that is not listed, this node has lost state. Incarnations
-        older than the first element are exempt from that check.
+        The votes and acknowledgments that they sent are on disk or being recovered. An unlisted
+        incarnation indicates lost state, unless it is older than the first one.
         """
         self._reported_ids: dict[str, str] = {}
         """Cluster ID reported by each peer; empty if the peer has none."""
 
     @property
     def state(self) -> MembershipState:
-        """The state to persist."""
         own_incarnations, incarnations = [*self.own_incarnations], {**self.incarnations}
         return MembershipState(
             self.cluster_id,
@@ -145,21 +115,13 @@ class Membership:
     # -- cluster ID and membership list
 
     def other_members_of(self, member_list: MemberList) -> tuple[str, ...]:
-        """Return the members of ``member_list`` other than this node.
-
-        If the cluster has no list yet, returns the other nodes in the ``members`` setting.
-        """
+        """Return the other members of ``member_list``, or the seeds if there is no list yet."""
         if not member_list.revision:
             return self._seeds
         return tuple(x.profile.id for x in member_list.members if x.profile.id != self._node)
 
     def join(self, cluster_id: str, member_list: MemberList) -> bool:
-        """Adopt ``cluster_id`` if this node has no cluster ID, and ``member_list`` if it is newer
-        than the current list.
-
-        Returns:
-            Whether the cluster ID or the membership list changed.
-        """
+        """Adopt a first cluster ID or a newer list, and return whether anything changed."""
         if not cluster_id or self.cluster_id not in ("", cluster_id):
             return False
         newer = member_list.newer_than(self.member_list)
@@ -179,14 +141,7 @@ class Membership:
         return True
 
     def confirm(self) -> bool:
-        """Record that this node's membership list is known to be current.
-
-        Call after bootstrap, or after a status report from the leader of group 0, which stores the
-        list.
-
-        Returns:
-            Whether this call changed ``confirmed``.
-        """
+        """Set ``confirmed``, and return whether it changed."""
         if self.confirmed or not self.cluster_id:
             return False
         self.confirmed = True
@@ -195,21 +150,15 @@ class Membership:
 
     @property
     def list_is_reliable(self) -> bool:
-        """Whether the membership list is unlikely to be missing any members.
+        """Whether at least half of the members have a confirmed list.
 
-        At least half of the members must have verified their list, either with the leader of group
-        0 (the metadata group) or by taking part in bootstrap (see ``confirmed``). A smaller set of
-        members could have been partitioned while the rest of the cluster added nodes and moved Raft
-        groups to those nodes.
+        Fewer could have been partitioned while the rest added nodes and moved groups to them.
         """
         confirmed = self.confirmed + len(self.confirmed_peers.intersection(self.other_members))
         return 2 * confirmed >= len(self.other_members) + 1
 
     def forget(self, node: str) -> None:
-        """Forget the non-member ``node``, which has stopped connecting.
-
-        This drops its incarnation (process start ID) and the cluster ID that it reported.
-        """
+        """Forget the non-member ``node``, which has stopped connecting."""
         self.incarnations.pop(node, None)
         self.superseded.pop(node, None)
         self._reported_ids.pop(node, None)
@@ -230,24 +179,18 @@ class Membership:
         address: tuple[str, int] | None = None,
         failed: Collection[str] = (),
     ) -> bool:
-        """Record the cluster ID that ``node`` reports, and return whether this node may adopt it.
+        """Record the cluster ID that ``node`` reports, and return whether to adopt it.
 
-        A node without a cluster ID does not adopt the first ID that it receives, because a
-        configured address may belong to another cluster. It adopts an ID in these cases:
+        A configured address may belong to another cluster, so a blank node adopts an ID only if:
 
-        - A majority of the other members report the ID.
-        - Fewer members report the ID, and all remaining members have no ID or are unreachable. In
-          addition, either at least two members report the ID, or the sender's membership list
-          contains this node with its actual address.
-        - An operator has chosen to rebuild groups from the sender's data (forced recovery).
-        - The sender knows one of this node's incarnations (process start IDs), which shows that
-          both nodes bootstrapped the cluster together.
-        - This node is not in the sender's membership list. As a new node, it has no state to
-          recover, so it joins even if members are down.
+        - A majority of the other members report it.
+        - All remaining members are blank or unreachable, and either two members report the ID or
+          the sender lists this node with its actual address.
+        - The sender is the survivor of a forced recovery.
+        - The sender knows one of this node's incarnations, so both bootstrapped together.
+        - The sender does not list this node, which therefore has no state to recover.
 
         Args:
-            node: The sender of ``introduction``.
-            introduction: The sender's handshake message.
             address: This node's peer address, or None if it may change between restarts.
             failed: Nodes to which the last connection attempt failed or is overdue.
         """
@@ -274,10 +217,7 @@ class Membership:
         return agreeing > 1 or not listed or address in (None, split_address(listed[self._node]))
 
     def check_cluster(self, cluster_id: str) -> None:
-        """Raise ``WireError`` unless a peer's ``cluster_id`` equals this node's.
-
-        Both IDs are empty before bootstrap, which counts as a match.
-        """
+        """Raise ``WireError`` unless the cluster IDs are equal or both empty."""
         if self.cluster_id == cluster_id:
             return
         mark("peer with different cluster ID rejected")
@@ -298,21 +238,16 @@ class Membership:
     # -- incarnations
 
     def _raise_incarnation_above(self, previous: int) -> None:
-        """Raise this node's incarnation (process start ID) above ``previous``, the incarnation of
-        an earlier start, if necessary.
+        """Keep the incarnation above ``previous`` if the wall clock has moved backward.
 
-        This is needed if the wall clock has moved backward. The new number is ``previous`` plus a
-        pseudorandom step. With a fixed step, a node restored from an older copy of its data could
-        repeat a number that it has already used, and its peers would not detect the restore.
+        The step is pseudorandom. With a fixed step, a node restored from an older copy could repeat
+        a number, and its peers would not detect the restore.
         """
         if self.incarnation <= previous:
             self.incarnation = previous + 1 + self.incarnation % MAX_INCARNATION_STEP
 
     def merge_incarnations(self, incarnations: dict[str, int], sender: str = "") -> None:
-        """Merge the incarnations (process start IDs) that a peer reports, keeping the newest.
-
-        An incarnation is ignored unless its node is a member, is already tracked, or is ``sender``.
-        """
+        """Keep the newest incarnation of ``sender``, the members and other tracked nodes."""
         changed = False
         for node, incarnation in incarnations.items():
             tracked = node == sender or node in self.incarnations or node in self.other_members
@@ -326,10 +261,7 @@ class Membership:
             self._on_change(self.state)
 
     def on_handshake(self, node: str, incarnation: int) -> None:
-        """Record that the process ``incarnation`` of ``node`` has completed a handshake.
-
-        That process has checked the earlier incarnations and has recorded any loss on disk.
-        """
+        """Drop the superseded incarnations that ``node`` has checked in its handshake."""
         if node not in self.superseded:
             return
         if unchecked := tuple(each for each in self.superseded[node] if each >= incarnation):
@@ -339,13 +271,9 @@ class Membership:
         self._on_change(self.state)
 
     def has_lost_incarnation(self, latest: int) -> bool:
-        """Return whether ``latest`` identifies a run of this node that is not recorded in the local
-        data.
+        """Return whether a peer knows an incarnation of this node that is not recorded here.
 
         If so, the data directory is an older copy, or another process has run under this node's ID.
-
-        Args:
-            latest: An incarnation (process start ID) of this node that a peer knows.
         """
         if (
             self.own_incarnations[0] < latest < MAX_INCARNATION
@@ -356,13 +284,9 @@ class Membership:
         return False
 
     def record_lost_incarnation(self, latest: int) -> None:
-        """Record that this node's data directory lacks the writes of an earlier process with the
-        same node ID, and that recovery has begun.
+        """Record the lost incarnation ``latest``, so that it is not detected again.
 
-        ``latest`` is the incarnation (process start ID) of that process. It is added to the
-        persisted incarnations, so that the same loss is not detected again. The current incarnation
-        is raised above ``latest`` if necessary. The membership list is no longer ``confirmed``,
-        because the lost writes may have included a newer list.
+        The list is no longer ``confirmed``, because the lost writes may have included a newer one.
         """
         self.confirmed = False
         self._raise_incarnation_above(latest)

@@ -20,19 +20,11 @@ if TYPE_CHECKING:
     from raftcache.raft.transport.peers import Peers
 
 HANDSHAKE_TIMEOUT_S: Final = 1.5
-"""Timeout for each handshake phase: ``Hello``, TLS and ``Introduction``.
-
-The value allows for round trips of up to 1 s. The timeout also closes connections to a host that
-lost power during the handshake.
-"""
+"""Timeout for each of ``Hello``, TLS and ``Introduction``. Allows round trips of 1 s."""
 WRITE_HIGH_WATER_BYTES: Final = 4 * 1024 * 1024
 """Send buffer size above which replication to a peer pauses until the buffer drains."""
 ATTACHMENT_BYTES: Final = 16 * 1024
-"""Minimum size of data that is sent directly, instead of being copied into a frame.
-
-This applies to the fields that can be attachments (see ``messages.Attachments``), and to the body
-of a frame, which is otherwise concatenated with its length prefix.
-"""
+"""Minimum size of data that is sent directly, instead of being copied into a frame."""
 
 NOT_CONNECTED_REASON: Final = "peer has not connected to this node"
 
@@ -43,10 +35,7 @@ _logger = structlog.get_logger()
 class _LinkState(enum.Enum):
     INTRODUCTION = 0
     PERSISTING = 1
-    """Last handshake phase, in which each side persists the other's incarnation (process start ID).
-
-    Each side then sends an empty frame as its acknowledgment.
-    """
+    """Each side persists the other's incarnation, then acknowledges it with an empty frame."""
     LIVE = 2
     CLOSED = 3
 
@@ -64,13 +53,9 @@ class PeerLink(asyncio.Protocol):
         self._state = _LinkState.INTRODUCTION
         self._transport: asyncio.Transport | None = None
         self._chunks: list[bytes] = []
-        """Chunks of an incomplete length prefix, body or attachment. They are joined only when all
-        have arrived, because copying is the main cost of receiving a large value.
-        """
+        """Incomplete data, joined only at the end because copying dominates for large values."""
         self._missing_bytes = wire.LENGTH_BYTES
-        """Number of bytes still missing from the length prefix, body or attachment that is being
-        received.
-        """
+        """Bytes missing from the current length prefix, body or attachment."""
         self._in_body = False
         """Whether the length prefix of the next frame has been read."""
         self._messages: list[Message] = []
@@ -82,12 +67,7 @@ class PeerLink(asyncio.Protocol):
         self.reason = "peer closed the connection during the handshake; see its log"
         """Reason why the connection closed before the handshake completed."""
         self._ack_sent = self._ack_received = False
-        """Whether this side has sent the final handshake acknowledgment, and whether the peer's has
-        arrived.
-
-        Each side sends its acknowledgment after persisting the other side's incarnation (process
-        start ID).
-        """
+        """Progress of the ``PERSISTING`` phase."""
         self._introduced_at = self.last_received = self.last_sent = peers.runtime.now()
 
     # -- asyncio.Protocol
@@ -226,7 +206,6 @@ class PeerLink(asyncio.Protocol):
             self.abort()
 
     def write_frame(self, body: bytes, attachments: Sequence[bytes] = ()) -> None:
-        """Send ``body`` as one length-prefixed frame, followed by its ``attachments``."""
         length = _LENGTH.pack(len(body))
         if len(body) < ATTACHMENT_BYTES:
             self.stream.send(length + body, *attachments)
@@ -267,9 +246,7 @@ class PeerLink(asyncio.Protocol):
         self._peers.when_stored(self._on_stored)
 
     def _on_stored(self) -> None:
-        """Notify the peer that this node has persisted the peer's incarnation (process start
-        ID).
-        """
+        """Notify the peer that its incarnation is persisted."""
         if self._state is _LinkState.PERSISTING:
             self._ack_sent = True
             self.write_frame(wire.encode_body([]))
@@ -284,17 +261,14 @@ class PeerLink(asyncio.Protocol):
 
     @property
     def inbound(self) -> bool:
-        """Whether the peer initiated the connection."""
         return self._dialing is None
 
     @property
     def live(self) -> bool:
-        """Whether the handshake has completed and the connection is open."""
         return self._state is _LinkState.LIVE
 
     @property
     def authenticated(self) -> bool:
-        """Whether the peer has proven its identity."""
         return self.stream.authenticated
 
     def reject(self, error: WireError) -> None:

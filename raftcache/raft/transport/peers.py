@@ -3,13 +3,11 @@
 The node with the smaller ID dials. It may not know the other node or its address, so while there is
 no connection, the other node sends *dial-back requests*: it connects, reports its ID and address,
 and disconnects. A connection is live once both sides have authenticated (see ``secure_stream``),
-verified that they belong to the same cluster, and persisted each other's incarnation (process
-start ID; see ``identity``). From then on, all messages from one event-loop iteration are sent as
-one frame.
+verified that they belong to the same cluster, and persisted each other's incarnation (see
+``identity``).
 
-There is at most one connection per peer. A newer connection replaces an older one, but a second
-process with the same node ID is rejected while the first is alive. A silent connection is closed,
-because the peer may be down.
+A newer connection replaces an older one, but a second process with the same node ID is rejected
+while the first is alive. A silent connection is closed.
 """
 
 from __future__ import annotations
@@ -42,61 +40,37 @@ from raftcache.runtime.tick import SEND
 
 DIAL_BACKOFF_MIN_S: Final = 0.02
 DIAL_BACK_BACKOFF_MIN_S: Final = 0.1
-"""Initial delay before this node requests a connection from a peer with a smaller ID.
-
-The node with the smaller ID always opens the connection between two peers, and usually does so
-within this delay. If it has not, the node with the larger ID connects briefly, only to report its
-own ID and address.
-"""
+"""Initial delay before a dial-back request. The peer usually dials within this time."""
 DIAL_BACKOFF_MAX_S: Final = 0.25
 MAX_HANDSHAKES: Final = 64
-"""Maximum number of unauthenticated incoming connections, each of which uses a file descriptor.
+"""Maximum number of unauthenticated incoming connections.
 
-Above the limit, the node picks the IP address with the most such connections and closes one of them
-at random. If it closed the oldest connection instead, a connection flood could disconnect a
-legitimate peer before that peer has sent its certificate.
+Above the limit, a random connection of the busiest IP address is closed. Closing the oldest would
+let a flood disconnect a legitimate peer before it has sent its certificate.
 """
 PING_INTERVAL_S: Final = 0.5
 """Idle time after which an empty frame is sent as a keepalive."""
 READ_TIMEOUT_S: Final = 4.0
 """Time without a frame from the peer after which the connection is closed."""
 LIVENESS_WINDOW_S: Final = 3 * PING_INTERVAL_S
-"""A connected peer counts as alive if it has sent a frame within this time.
-
-While a peer is alive, a second process with the same node ID is rejected.
-"""
+"""A connected peer counts as alive if it has sent a frame within this time."""
 REJECTION_LOG_INTERVAL_S: Final = 60.0
-"""Minimum interval between repeated log events about rejected or unreachable peers.
-
-For an identified peer, a different reason is logged immediately. For unauthenticated peers, each
-kind of error is rate-limited separately.
-"""
+"""Minimum interval between repeated log events about rejected or unreachable peers."""
 UNREACHABLE_LOG_DELAY_S: Final = 5.0
 """Time after which an unreachable peer is logged. Shorter outages are usually restarts."""
 INCARNATION_ACK_TIMEOUT_S: Final = 1.0
-"""Maximum time that a starting node waits for its peers to record the restart.
-
-Each peer must persist the node's new incarnation (process start ID). The node sends no votes or
-acknowledgments while it waits. The timeout is needed because some peers may be down.
-"""
+"""Maximum wait at startup for peers, which may be down, to record the new incarnation."""
 MAX_FRAME_BYTES: Final = 3 * 2**30
-"""Maximum size of a frame between peers, including its attachments.
+"""Maximum size of a frame with its attachments.
 
-The limit is fixed by the protocol instead of being configurable, so that every node can receive any
-data that another node has accepted. Client requests and replies are limited to 1 GiB, so they
-always fit.
+It is fixed so that every node can receive what another has accepted (at most 1 GiB per request).
 """
 
 _logger = structlog.get_logger()
 
 
 class PeerOptions(NamedTuple):
-    """Identity and transport settings of this node.
-
-    Attributes:
-        bootstrap_digest: Digest of the node's ``BootstrapConfig``.
-        seeds: (host, port) of every other configured node, by ID.
-    """
+    """Identity and transport settings of this node. ``seeds`` excludes the node itself."""
 
     node: str
     cluster: str
@@ -108,14 +82,10 @@ class PeerOptions(NamedTuple):
     groups: int = 0
     address: tuple[str, int] | None = None
     explicit_address: bool = False
-    """Whether ``address`` was configured explicitly.
-
-    If so, peers prefer it to the entry for this node in their own ``members`` setting.
-    """
+    """Whether ``address`` overrides the peers' ``members`` settings."""
     fixed_members: tuple[str, ...] = ()
     """Node IDs in the ``members`` setting if ``fixed_membership`` is set, otherwise empty."""
     colocate_prefixes: tuple[str, ...] = ()
-    """The ``colocate_prefixes`` setting, which affects the mapping of keys to groups."""
     allowed_names: tuple[str, ...] = ("*",)
     """Glob patterns for the node IDs that may connect, from ``peer_allowed_names``."""
 
@@ -138,17 +108,11 @@ class PeerEvents(Protocol):
         ...
 
     def on_layout_mismatch(self, groups: int, colocate_prefixes: tuple[str, ...]) -> None:
-        """Handle a mismatch between this node's sharding settings and the cluster that it joins.
-
-        The arguments are the cluster's values of the ``groups`` and ``colocate_prefixes`` settings.
-        At least one of them differs from this node's value.
-        """
+        """Handle joining a cluster whose given settings differ from this node's."""
         ...
 
     def on_unsupported_release(self, error: cluster_version.ReleaseError) -> None:
-        """Handle the error that this node's release does not support the cluster version (the peer
-        protocol and log format in use).
-        """
+        """Handle a cluster version that this release does not support."""
         ...
 
     def on_up(self, node: str) -> None: ...
@@ -158,21 +122,11 @@ class PeerEvents(Protocol):
     def on_congested(self, node: str, congested: bool) -> None: ...
 
     def on_incarnation_acked(self) -> None:
-        """Allow this node's replicas to vote and to acknowledge log entries.
-
-        Called once all peers have persisted this node's new incarnation (the ID of one process
-        start), or after ``INCARNATION_ACK_TIMEOUT_S``. The peers need that record to detect if the
-        node later returns with outdated data.
-        """
+        """Allow votes and acknowledgments (see ``Peers.incarnation_acked``)."""
         ...
 
     def on_lost_state(self) -> bool:
-        """Start recovering this node's replicas, because the node has lost votes or log entries
-        that it had acknowledged.
-
-        Returns:
-            Whether the loss has been recorded on disk.
-        """
+        """Start recovering all replicas, and return whether the loss is recorded on disk."""
         ...
 
 
@@ -200,11 +154,7 @@ class Peers:
         self.events = events
         self.cluster = options.cluster
         self.tls = options.tls
-        """Current TLS credentials, which are replaced when the credential files change.
-
-        New credentials must support the same authentication methods. A connection that relies on
-        credentials that are no longer accepted is reauthenticated or closed.
-        """
+        """Current credentials. A reload must keep the same authentication methods."""
         self.membership = Membership(
             options.node,
             options.seeds,
@@ -218,22 +168,18 @@ class Peers:
         self.id_stored = bool(self.membership.cluster_id)
         """Whether this node has a cluster ID and, if it has a disk, has persisted the ID."""
         self.incarnations = self.membership.incarnations
-        """Latest known incarnation (process start ID) of each other node."""
         self.merge_incarnations = self.membership.merge_incarnations
         self.when_stored = when_stored
         self.incarnation_acked = state is None
-        """Whether all running peers have recorded this node's incarnation (process start ID).
+        """Whether all running peers have recorded this node's incarnation.
 
-        A peer that records the incarnation also checks that this node's data is not an older copy.
-        Until this is True, the node must not send votes or acknowledgments, because it may have
-        lost state without knowing it.
+        Until then, the node must not vote or acknowledge, because it may unknowingly have lost
+        state.
         """
         self._unacked_peers = set(self.other_members)
-        """Peers that have not recorded this node's current incarnation (process start ID) yet."""
         self.groups: dict[int, Callable[[str, wire.GroupMessage], None]] = {}
         """Message handler of each local group. All other messages go to ``events``."""
         self.batching = Batching(runtime)
-        """Batch schedulers and peer latency rankings shared by the groups on this node."""
         self._links: dict[str, PeerLink] = {}
         self._open_links: dict[PeerLink, None] = {}
         self._queues: dict[str, list[Message]] = {}
@@ -244,16 +190,11 @@ class Peers:
         """Nodes with an open or scheduled outbound connection."""
         self._backoff: dict[str, float] = {}
         self.survivor = False
-        """Whether an operator has chosen to rebuild groups from this node's data (forced
-        recovery).
-        """
+        """Whether this node is the survivor of a forced recovery."""
         self._logged_failures: dict[str, tuple[str, float]] = {}
         """Reason and time of the last logged connection failure, by node."""
         self._unauthenticated_logged_at: dict[str, float] = {}
-        """Time at which a rejection of an unauthenticated peer was last logged, by kind of error.
-
-        There are few kinds of error, so the dictionary stays small.
-        """
+        """Keyed by ``PeerAuthError.kind``, which has few values."""
         self._failure_reasons: dict[str, str] = {}
         """Reason for the last failed connection attempt to or from each node."""
         self._disconnected_since: dict[str, float] = {}
@@ -286,31 +227,26 @@ class Peers:
 
     @property
     def other_members(self) -> Collection[str]:
-        """IDs of the other cluster members."""
         return self.membership.other_members
 
     @property
     def may_bootstrap(self) -> bool:
-        """Whether this node's membership list is reliable enough to bootstrap an empty Raft group.
+        """Whether the membership list is reliable enough to bootstrap an empty group.
 
-        A group is bootstrapped only if no member has data for it, so a member missing from the list
-        would make the check unsafe. This node must have stored the cluster ID, and the list must be
-        fixed or satisfy ``list_is_reliable``.
+        A member that is missing from the list could have data for the group.
         """
         reliable = bool(self.options.fixed_members) or self.membership.list_is_reliable
         return self.id_stored and reliable
 
     @property
     def first_term(self) -> int:
-        """Term that a newly bootstrapped group uses for its first election.
+        """First term of a new group.
 
-        The value is the wall clock in microseconds. Terms advance much more slowly than that, so a
-        group that is recreated after losing all its state never reuses an earlier term.
+        Terms advance more slowly than this clock, so a recreated group never reuses a term.
         """
         return max(1, int(self.runtime.wall() * 1e6))
 
     def connected(self, node: str) -> bool:
-        """Return whether there is a live, authenticated connection to ``node``."""
         return node in self._links
 
     def congested(self, node: str) -> bool:
@@ -329,10 +265,7 @@ class Peers:
         return self._links[node].host
 
     def disconnected_s(self, node: str) -> float:
-        """Return how many seconds ``node`` has been disconnected, or 0 if it is connected.
-
-        Time before this process started is not counted.
-        """
+        """Return how long ``node`` has been disconnected from this process, or 0."""
         now = self.runtime.now()
         return 0.0 if node in self._links else now - self._disconnected_since.get(node, now)
 
@@ -342,23 +275,18 @@ class Peers:
         return {*self._failure_reasons, *silent}
 
     def incarnation_of(self, node: str) -> int:
-        """Return the incarnation (process start ID) of ``node``, or 0 if it is not connected."""
+        """Return the incarnation of ``node``, or 0 if it is not connected."""
         link = self._links.get(node)
         return 0 if link is None else link.incarnation
 
     def live_incarnation(self, node: str) -> int:
-        """Return the incarnation (process start ID) of ``node`` if it is alive, otherwise 0.
-
-        A node is alive if it has sent a frame within ``LIVENESS_WINDOW_S``.
-        """
+        """Return the incarnation of ``node`` if it has sent a frame recently, otherwise 0."""
         link = self._links.get(node)
         recent = link is not None and self.runtime.now() - link.last_received < LIVENESS_WINDOW_S
         return link.incarnation if link is not None and recent else 0
 
     def silence_s(self, node: str) -> float:
-        """Return the seconds since data from ``node`` last arrived, or infinity if the node is not
-        connected.
-        """
+        """Return the time since data from ``node`` arrived, or infinity if disconnected."""
         link = self._links.get(node)
         return float("inf") if link is None else self.runtime.now() - link.last_received
 
@@ -369,11 +297,7 @@ class Peers:
             link.write_frame(wire.encode_body([]))
 
     def join_cluster(self, cluster_id: str, member_list: MemberList) -> None:
-        """Adopt a cluster ID and membership list learned from the log or a peer.
-
-        Changes are propagated to all peers, because not every node has a replica of group 0 or can
-        reach its leader.
-        """
+        """Adopt a cluster ID and list, and pass them on, as peers may not reach group 0."""
         was_uninitialized = not self.membership.cluster_id
         if self.membership.join(cluster_id, member_list):
             self._addresses.set_member_list(self.membership.member_list)
@@ -388,11 +312,7 @@ class Peers:
         self.events.on_id_stored()
 
     def confirm_list(self) -> None:
-        """Record that this node's membership list is up to date, and notify the connected peers.
-
-        Call this at bootstrap, and after a status report from the leader of group 0 (the metadata
-        group, which stores the list).
-        """
+        """Set ``Membership.confirmed`` and notify the connected peers."""
         if self.membership.confirm():
             self.broadcast_cluster_info()
 
@@ -412,12 +332,7 @@ class Peers:
             )
 
     def on_cluster_info(self, node: str, info: wire.ClusterInfo) -> None:
-        """Handle a peer's announcement of its cluster ID and membership list.
-
-        Raises:
-            WireError: The peer belongs to another cluster. This can happen after the handshake if
-                neither side had a cluster ID then.
-        """
+        """Handle ``ClusterInfo``. The IDs can differ if both nodes connected while blank."""
         self.join_cluster(info.id, info.member_list)
         if info.id != self.membership.cluster_id:
             raise WireError(f"peer belongs to another cluster with the same name (ID {info.id})")
@@ -427,13 +342,9 @@ class Peers:
             self.membership.confirmed_peers.discard(node)
 
     def send(self, node: str, message: Message) -> bool:
-        """Queue a message for the frame sent at the end of this event-loop iteration.
+        """Queue a message for the end of this tick. Return False if ``node`` is disconnected.
 
-        Messages to a node arrive in order. If the connection is lost, the most recent ones may be
-        dropped.
-
-        Returns:
-            False if ``node`` is not connected.
+        Messages arrive in order. If the connection is lost, the most recent ones may be dropped.
         """
         if node not in self._links:
             return False
@@ -455,7 +366,6 @@ class Peers:
     # -- connections
 
     def dial_missing(self) -> None:
-        """Connect to the nodes in the address book that are not connected yet."""
         if self._listener is not None:
             for node in self._addresses:
                 self._disconnected_since.setdefault(node, self.runtime.now())
@@ -463,20 +373,13 @@ class Peers:
                 self._redial(node)
 
     def dial_now(self, node: str) -> None:
-        """Connect to ``node`` immediately, unless a connection exists or an attempt is pending.
-
-        Do nothing unless this node has the smaller ID, because that side opens the connection.
-        """
+        """Dial ``node`` now if this node has the smaller ID and no attempt is pending."""
         if self.node < node and node not in self._dialing and node not in self._links:
             self._dialing.add(node)
             self._dial(node)
 
     def _redial(self, node: str) -> None:
-        """Schedule a connection attempt to ``node``, with exponential backoff.
-
-        The node with the smaller ID opens the connection between two peers. If that is ``node``,
-        the attempt only requests that ``node`` connect back.
-        """
+        """Schedule a connection attempt or dial-back request, with exponential backoff."""
         if self._stopped or node in self._dialing or node in self._links:
             return
         self._dialing.add(node)
@@ -564,7 +467,6 @@ class Peers:
             self._finish_incarnation_wait()
 
     def _has_unacked_peers(self) -> bool:
-        """Return whether some peer has not recorded this node's incarnation (process start ID)."""
         return len(self._unacked_peers) > 0
 
     def _finish_incarnation_wait(self) -> None:
@@ -603,7 +505,6 @@ class Peers:
             self._redial(node)
 
     def _close_unresponsive(self, link: PeerLink) -> None:
-        """Close a connection whose peer is silent because it is partitioned or hung."""
         node, identified = link.node, link.live or not link.inbound
         link.abort()
         if node is not None and identified:
@@ -632,11 +533,7 @@ class Peers:
         self._expire_guests(now)
 
     def _check_credentials(self, link: PeerLink) -> None:
-        """Reauthenticate the peer with a new TLS session if the current session is outdated.
-
-        A session is outdated if its credentials have expired or are no longer accepted, or if it
-        has sent more than ``MAX_SESSION_BYTES``.
-        """
+        """Reauthenticate the peer if its TLS session needs renewal."""
         try:
             if link.stream.needs_renewal or buggify("peer TLS session renewed early"):
                 link.stream.renew()

@@ -32,16 +32,10 @@ from raftcache.runtime.effects import Runtime
 from raftcache.runtime.mutual_tls import CertificateInfo, PeerAuthMethod, Tls, TlsError, TlsSession
 
 MAX_SESSION_BYTES: Final = 2**36
-"""Maximum number of bytes sent in one TLS session before a new session is negotiated.
-
-The value is 1/6 of the limit for one AES-GCM key in RFC 8446, section 5.5.
-"""
+"""Bytes sent before a renewal: 1/6 of the AES-GCM limit in RFC 8446, section 5.5."""
 
 _TLS_PREFIX: Final = b"\x16\x03"
-"""First bytes of a TLS handshake, by which a listener distinguishes TLS from a plaintext ``Hello``.
-
-The length prefix of a ``Hello`` never starts with these bytes.
-"""
+"""First bytes of a TLS handshake. The length prefix of a ``Hello`` never starts with them."""
 _HANDSHAKE_FAILURE: Final = b"\x15\x03\x03\x00\x02\x02\x28"
 """TLS handshake_failure alert, sent by a node that has no certificate."""
 _CREDENTIAL_NAMES: Final = {
@@ -52,10 +46,9 @@ _CREDENTIAL_NAMES: Final = {
 
 
 class PeerAuthError(WireError):
-    """This node could not authenticate a peer, or the peer rejected this node's credentials.
+    """Authentication failed in either direction.
 
-    ``kind`` is the fixed part of the message. It contains no text from the peer, so it can serve as
-    the key for rate-limiting log events.
+    ``kind`` contains no text from the peer, so it can serve as the key for rate-limiting the log.
     """
 
     def __init__(self, kind: str, detail: str = "") -> None:
@@ -95,9 +88,7 @@ class SecureStream:
 
     Args:
         dialing: The node being dialed, or None for an inbound connection.
-        write: A function that writes bytes to the network.
-        introduce: A callback that sends this node's first frame. It is called once, as soon as
-            frames may be sent.
+        introduce: Called once to send this node's first frame.
     """
 
     def __init__(
@@ -110,17 +101,10 @@ class SecureStream:
         self._local, self._write, self._introduce = local, write, introduce
         self._dialing = dialing is not None
         self.node = dialing
-        """The peer's node ID: the ID that was dialed, or the ID that an incoming peer claims.
-
-        It is unverified until ``authenticated`` is set.
-        """
+        """The peer's ID, which is unverified until ``authenticated`` is set."""
         self.authenticated = False
-        """Whether the peer has proven that it is ``node``."""
         self.handshake_started_at: float | None = local.runtime.now()
-        """Monotonic time at which the current handshake step began, or None if none is in progress.
-
-        A step is the ``Hello`` exchange or a TLS handshake.
-        """
+        """Start time of the ``Hello`` exchange or TLS handshake in progress, if any."""
         self._auth_method = PeerAuthMethod.PLAIN
         self._credentials = local.tls.credentials
         """Credentials with which the current TLS session was started."""
@@ -141,21 +125,13 @@ class SecureStream:
             self._write(self._hello())
 
     def detach(self) -> None:
-        """Drop the ``introduce`` callback after the connection has closed.
-
-        The callback forms a reference cycle with the stream's owner, which would keep the TLS
-        session in memory.
-        """
+        """Break the reference cycle that would keep a closed TLS session in memory."""
         self._introduce = lambda: None
 
     # -- data transfer
 
     def receive(self, data: bytes) -> list[bytes]:
-        """Process bytes from the network and return the decrypted frame data, in chunks.
-
-        Raises:
-            WireError: The handshake or decryption failed.
-        """
+        """Return the decrypted chunks. Raises ``WireError`` if TLS or the handshake fails."""
         session = self._session
         if session is None:
             chunks = [data]
@@ -184,7 +160,6 @@ class SecureStream:
     # -- negotiation
 
     def _hello(self) -> bytes:
-        """Return this side's ``Hello`` as a frame."""
         local, methods = self._local, self._credentials.auth_methods
         assert self.node is not None
         names = local.cluster, local.node, self.node
@@ -291,11 +266,6 @@ class SecureStream:
 
     @property
     def needs_renewal(self) -> bool:
-        """Whether the TLS session should be replaced with a new one on the same connection.
-
-        True if credentials that the session may rely on are no longer accepted, the peer's
-        certificate has expired, or more than ``MAX_SESSION_BYTES`` have been sent.
-        """
         return (
             not self._local.tls.credentials.accepts_all_of(self._credentials, self._auth_method)
             or self._local.runtime.wall() > self._expires_at
