@@ -43,11 +43,7 @@ because replicas with different per-entry costs would evict different entries.
 
 _IDENTITY: Final = "identity.json"
 _DATA_FILES: Final = ("log", "members", "placement", "scripts", "users")
-"""Names of the files that show that a directory holds data.
-
-They are created only after ``identity.json`` is durable. If one of them exists without
-``identity.json``, that file has been lost.
-"""
+"""Files that are created only after ``identity.json`` is durable."""
 _GROUPS: Final = NumberedFiles("group", digits=4)
 _STATES_WITH_DATA: Final = (LogState.COMPLETE, LogState.OUTDATED)
 
@@ -57,19 +53,12 @@ class StorageError(Exception):
 
 
 class DirectoryIdentity(msgspec.Struct):
-    """The node and cluster that own a data directory.
-
-    This keeps a node from starting with another node's data, which could make it vote twice in a
-    term or lack entries that it has acknowledged.
-    """
+    """The owner of a data directory. With another node's data, a node could vote twice."""
 
     cluster: str
     node: str
     layout: BootstrapConfig
-    """The node's bootstrap settings, such as the initial members and the number of groups.
-
-    The cluster's members and replication factor may have changed since bootstrap.
-    """
+    """The settings at bootstrap. The members and replication may have changed since."""
 
 
 class _Preamble(msgspec.Struct):
@@ -111,11 +100,8 @@ class DataDirectory:
         self._runtime = runtime
         self._path = path
         self.scripts = f"{path}/scripts"
-        """Path of the file that stores scripts loaded by Redis clients."""
         self.users = f"{path}/users"
-        """Path of the file that stores this node's copy of the ACL users."""
         self.placement = f"{path}/placement"
-        """Path of the file that stores the last known replica placement."""
         disk = runtime.disk
         try:
             disk.make_directory(path)
@@ -134,14 +120,10 @@ class DataDirectory:
             self.bootstrap_config = self._resolve_bootstrap_config(
                 found, identity.layout, bool(used), any_groups
             )
-            """Settings with which this node was bootstrapped."""
             self.wal = WriteAheadLog.open(runtime, f"{path}/log", found.seeds[0])
             self._apply_records = self._map_apply_records()
             self.groups = self._find_replicas(states)
-            """Groups that had a local replica at startup.
-
-            The caller must open each with ``group_log`` immediately.
-            """
+            """Groups with a replica at startup. Open each with ``group_log`` immediately."""
         except OSError as error:
             self._release()
             raise StorageError(f"{path}: {error.strerror or error}") from error
@@ -150,14 +132,7 @@ class DataDirectory:
             raise
 
     def _read_identity(self) -> IdentityFile | None:
-        """Read ``identity.json`` without modifying the directory.
-
-        Returns:
-            The file's content, or None if the directory has no data yet.
-
-        Raises:
-            StorageError: The format is unsupported or unknown.
-        """
+        """Read ``identity.json`` without modifying anything. Return None for a new directory."""
         disk, name = self._runtime.disk, f"{self._path}/{_IDENTITY}"
         names = disk.list(self._path)
         if _IDENTITY not in names:
@@ -190,10 +165,7 @@ class DataDirectory:
         )
 
     def _claim(self, identity: DirectoryIdentity) -> IdentityFile:
-        """Verify that the directory belongs to this node, and return its ``identity.json``.
-
-        If the directory is new, the file is first created from ``identity``.
-        """
+        """Verify that the directory belongs to this node, or claim it if it is new."""
         found = self._read_identity()
         if found is None:
             return self._write_identity(identity, self._runtime.random.getrandbits(32))
@@ -223,15 +195,7 @@ class DataDirectory:
     def _resolve_bootstrap_config(
         self, found: IdentityFile, requested: BootstrapConfig, used: bool, any_groups: bool
     ) -> BootstrapConfig:
-        """Return the bootstrap settings that this node must use.
-
-        Args:
-            found: The directory's ``identity.json``, with the stored settings.
-            requested: Bootstrap settings from the node's current configuration.
-            used: Whether the directory already has a cluster ID or replica data. If so, the stored
-                settings are kept. Otherwise ``requested`` replaces them.
-            any_groups: Accept a stored number of groups that differs from ``requested``.
-        """
+        """Return the stored settings if the directory is ``used``, or store ``requested``."""
         if not used and found.layout != requested:
             return self._write_identity(
                 DirectoryIdentity(found.cluster, found.node, requested), found.seeds[0]
@@ -248,10 +212,7 @@ class DataDirectory:
         return f"{self._path}/{_GROUPS.name(group)}"
 
     def _map_apply_records(self) -> memoryview:
-        """Memory-map the ``applying`` file, which records the entry that each replica is applying.
-
-        Falls back to ordinary memory on failure, so that a node can start on a full disk.
-        """
+        """Map the ``applying`` file, or use ordinary memory so as to start on a full disk."""
         size = self.bootstrap_config.groups * RECORD_BYTES
         try:
             return self._runtime.disk.map(f"{self._path}/applying", size)
@@ -264,10 +225,7 @@ class DataDirectory:
             return memoryview(bytearray(size))
 
     def _find_replicas(self, states: dict[int, LogState | None]) -> list[int]:
-        """Return the groups that have a replica in this directory.
-
-        If the WAL still lists a replica that was removed, resume deleting that replica.
-        """
+        """Return the groups that have a replica here, and resume interrupted removals."""
         groups = []
         for group in sorted({*states, *self.wal.unregistered_groups}):
             if group < self.bootstrap_config.groups and states.get(group) is not LogState.REMOVED:

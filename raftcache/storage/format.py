@@ -31,24 +31,16 @@ _log: Final = structlog.get_logger()
 
 
 class NumberedFiles:
-    """Naming scheme for files of the form ``PREFIX-NUMBER``, with at least ``digits`` digits.
-
-    Operators, editors and backup tools may leave other files in the same directory. Names that do
-    not match exactly are logged at startup and otherwise ignored.
-    """
+    """Files named ``PREFIX-NUMBER``. Other names are logged at startup and then ignored."""
 
     def __init__(self, prefix: str, digits: int) -> None:
         self._prefix = f"{prefix}-"
         self._digits = digits
 
     def name(self, number: int) -> str:
-        """Return the file name for ``number``."""
         return f"{self._prefix}{number:0{self._digits}d}"
 
     def numbers(self, names: Iterable[str]) -> list[int]:
-        """Return the file numbers in ``names``, skipping names not of the form
-        ``PREFIX-NUMBER``.
-        """
         return [number for name in names if (number := self._number(name)) is not None]
 
     def _number(self, name: str) -> int | None:
@@ -59,9 +51,6 @@ class NumberedFiles:
         return number if self.name(number) == name else None
 
     def log_unrecognized(self, directory: str, names: Iterable[str], known: Iterable[str]) -> None:
-        """Log a warning about the ``names`` that are not numbered files of this kind and are not in
-        ``known``.
-        """
         unrecognized = [name for name in names if self._number(name) is None and name not in known]
         if unrecognized:
             _log.warning(
@@ -81,15 +70,12 @@ SNAPSHOTS: Final = NumberedFiles("snapshot", digits=20)
 
 
 class LogRecord(msgspec.Struct, array_like=True, gc=False):
-    """A WAL record: one change to one group's log, similar to an AppendEntries request.
+    """One change to one group's log, with the current term and vote.
 
     Attributes:
-        term: Current term.
-        vote: Vote in the current term.
-        snapshot: Index of the newest durable snapshot, or 0. Entries up to it are no longer needed.
-        prev_index: Index of the entry that precedes ``entries``. Any existing entries after this
-            index are replaced. After a snapshot from the leader, the index may be beyond the
-            previous end of the log.
+        snapshot: Index of the newest durable snapshot, or 0.
+        prev_index: ``entries`` replace everything after this index. After a snapshot from the
+            leader, it may be beyond the previous end of the log.
     """
 
     group: int
@@ -106,27 +92,20 @@ class LogRecord(msgspec.Struct, array_like=True, gc=False):
 
     @property
     def end(self) -> LogRecord:
-        """The state of the log after this record, as a record without entries.
-
-        It holds the term, vote, snapshot index and last index.
-        """
+        """The state of the log after this record, as a record without entries."""
         return LogRecord(self.group, self.term, self.vote, self.snapshot, self.last, [])
 
 
 class SegmentStart(msgspec.Struct, array_like=True):
-    """Header of a WAL segment, stored in its first block.
+    """Header of a WAL segment, which lets replay start there.
 
-    The header records where the previous segment ends and the state of each log at that point.
-    Replay can therefore start at this segment, and older segments can be deleted. Any data after
-    the recorded end comes from failed writes, as does any segment numbered between ``previous`` and
-    this one.
+    Data after the recorded end of ``previous``, and any segment in between, is from failed writes.
 
     Attributes:
         previous: Number of the preceding segment, or 0 if there is none.
         blocks: Number of valid blocks in that segment.
         end: Offset at which those blocks end.
-        groups: For each group, a record without entries that holds its term, vote, snapshot index
-            and last index.
+        groups: The ``LogRecord.end`` of each group at that point.
     """
 
     previous: int
@@ -156,11 +135,7 @@ _decode: Final = msgspec.msgpack.Decoder(BlockPayload).decode
 
 
 def decode_payload(path: str, payload: bytes | memoryview) -> BlockPayload:
-    """Decode the payload of an intact block from the file ``path``.
-
-    Raises:
-        CorruptDataError: The payload is not in this release's format.
-    """
+    """Decode an intact block's payload. Raises ``CorruptDataError`` for an unknown format."""
     try:
         return _decode(payload)
     except msgspec.MsgspecError as error:
@@ -188,10 +163,7 @@ def encoded_records(payload: memoryview) -> Iterator[tuple[int, memoryview]]:
 
 
 MAGIC: Final = b"\xc5RC1"
-"""First bytes of every block, used to find the next block after a corrupt one.
-
-The last byte is the format version.
-"""
+"""First bytes of every block. The last byte is the format version."""
 _HEADER: Final = struct.Struct("<4sIII")
 HEADER_BYTES: Final = _HEADER.size
 _POSITION: Final = struct.Struct("<IIII")
@@ -231,9 +203,7 @@ def read_block(
 
 
 def looks_like_block(data: bytes, offset: int, number: int, seed: int) -> bool:
-    """Return whether the data at ``offset`` starts with ``MAGIC`` and the block number ``number``.
-    The checksum is not verified.
-    """
+    """Return whether block ``number`` seems to start at ``offset``, ignoring the checksum."""
     return data[offset : offset + 8] == MAGIC + (number ^ seed).to_bytes(4, "little")
 
 
@@ -247,10 +217,9 @@ def read_blocks(data: bytes, segment: int, seed: int = 0) -> Iterator[tuple[memo
 
 
 def has_intact_block_after(data: bytes, start: int, segment: int, number: int, seed: int) -> bool:
-    """Return whether a segment has an intact block after the corrupt block at offset ``start``.
+    """Scan for an intact block above ``number``, after the corrupt one at offset ``start``.
 
-    Only blocks numbered above ``number`` count. The corrupt block's length field cannot be trusted,
-    so every later occurrence of ``MAGIC`` is tried as the start of a block.
+    The corrupt block's length cannot be trusted, so every occurrence of ``MAGIC`` is tried.
     """
     offset = data.find(MAGIC, start + 1)
     while offset >= 0:

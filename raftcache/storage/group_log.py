@@ -44,27 +44,19 @@ from raftcache.storage.wal import WriteAheadLog, delete_soon
 STORE_RETRY_S: Final = 5.0
 """Delay before retrying after a snapshot could not be stored."""
 SNAPSHOT_AFTER_BYTES: Final = 16 * 1024 * 1024
-"""Log growth in bytes that triggers a snapshot.
+"""Log growth that triggers a snapshot, if it also exceeds twice the last snapshot's size.
 
-The growth must also exceed twice the size of the last snapshot. The threshold limits startup time,
-because a node must apply all entries since the last snapshot. Measured after 900,000 overwrites of
-10,000 keys: 3 nodes start in 2.5 s, compared with 5.4 s for a 64 MB threshold. The cost of writes
-is the same with both thresholds.
+This bounds startup time: 2.5 s after 900,000 overwrites, compared with 5.4 s for 64 MB.
 """
 SNAPSHOT_AFTER_S: Final = 1.0
-"""Estimated log replay time that triggers a snapshot.
+"""Estimated replay time that triggers a snapshot, if it also exceeds the snapshot's load time.
 
-The replay time is estimated as the time spent applying entries since the last snapshot. No snapshot
-is taken until it also exceeds the estimated time to load the last snapshot. Log size alone does not
-bound the replay time, because operations of equal size can differ in execution time by a factor of
-1,000.
+Log size does not bound it, because operations of equal size can differ 1,000-fold in cost.
 """
 SNAPSHOT_LOAD_BYTES_PER_S: Final = 50 * 1024 * 1024
 """Measured load rate for a snapshot of small entries, in bytes per second."""
 SNAPSHOT_INTERVAL_S: Final = 10.0
-"""Time since the last snapshot after which the log growth threshold for a new snapshot drops to 25%
-of ``SNAPSHOT_AFTER_BYTES``.
-"""
+"""Time since the last snapshot after which 25% of ``SNAPSHOT_AFTER_BYTES`` suffices."""
 
 _log = structlog.get_logger()
 
@@ -82,32 +74,16 @@ class GroupLog(Log):
         self._directory = directory
         self._closed = False
         self.durable = LogRecord(group, 0, None, 0, 0, [])
-        """Term, vote, snapshot index and last index of the log on disk, as a record without
-        entries.
-
-        Some entries on disk may since have been truncated in memory. ``durable_index`` is the last
-        index up to which the logs on disk and in memory are identical.
-        """
+        """The end of the log on disk, which matches memory only up to ``durable_index``."""
         self._writing: LogRecord | None = None
         """The record that the WAL is writing for this log, or None if no write is pending."""
         self._writing_index = 0
-        """Index that becomes durable when the pending WAL write completes.
-
-        This is normally the last index in the record being written. It is lower if the log has been
-        truncated since the write began.
-        """
+        """Index that ``_writing`` makes durable. A truncation in the meantime lowers it."""
         self._in_wal = False
-        """Whether at least one record of this log has been written durably to the WAL.
-
-        The WAL may also have records of an earlier log of the same group, which was discarded at
-        startup. Those records do not count.
-        """
+        """Whether the WAL has a durable record of this log, rather than of a discarded one."""
         self._replaces_old_log = False
         """Whether this log replaces one that was discarded at startup."""
         self._paged: PagedRecords | None = None
-        """The WAL locations of the log entries that were not loaded into memory at startup, or None
-        if none remain.
-        """
         self._snapshots = SnapshotFiles(runtime, directory)
         self._snapshot_index = 0
         """Index of the newest durable snapshot, even if the WAL does not reference it yet."""
@@ -119,11 +95,7 @@ class GroupLog(Log):
         self._snapshot_requested = False
         """Whether a snapshot was requested, usually so that old WAL segments can be deleted."""
         self._rewrite_entries = False
-        """Whether the next WAL record must contain all entries after the snapshot.
-
-        This includes entries that are already on disk. Writing them again lets the WAL delete the
-        old segments that hold them.
-        """
+        """Whether to rewrite all entries after the snapshot, in order to free old segments."""
 
     # -- recovery
 
@@ -183,23 +155,13 @@ class GroupLog(Log):
         return True
 
     def begin_recovery(self) -> bool:
-        """Record on disk that the log lacks data that this replica has acknowledged.
-
-        The outdated log is not deleted. If all replicas were restored from backups, an operator
-        must choose one of their logs from which to rebuild the group (forced recovery).
-
-        Returns:
-            False if the write fails.
-        """
+        """Mark the log as outdated, but keep it, because a forced recovery may need it."""
         return self._set_state(LogState.OUTDATED)
 
     def end_recovery(self) -> bool:
-        """Record on disk that this replica has recovered its lost state and that its log is
-        complete.
+        """Mark the log as complete, and return whether that succeeded.
 
-        Returns:
-            False if the write fails or the WAL has no record of this log yet. Without a WAL record,
-            a log marked as complete would appear lost after a restart.
+        The WAL must have a record of the log, which would otherwise appear lost after a restart.
         """
         return self._in_wal and self._set_state(LogState.COMPLETE)
 
@@ -207,11 +169,7 @@ class GroupLog(Log):
         self._set_state(LogState.COMPLETE)
 
     def _adopt(self, recovered: RecoveredLog) -> None:
-        """Initialize this log from the result of WAL replay.
-
-        If the last replayed record has not been synced to disk, it is treated as a write in
-        progress.
-        """
+        """Initialize this log from replay. An unsynced record counts as a write in progress."""
         end = recovered.end
         self.entries = recovered.entries
         if any(entry[0] is PAGED_OUT for entry in self.entries):
@@ -302,9 +260,6 @@ class GroupLog(Log):
         return max(self.durable_index, self._snapshot_index)
 
     def _has_current_vote(self, record: LogRecord) -> bool:
-        """Return whether the term and vote in ``record`` equal this replica's current term and
-        vote.
-        """
         return record.term == self.term and record.vote == self.voted_for
 
     def _count_backlog(self) -> None:
@@ -326,17 +281,10 @@ class GroupLog(Log):
         return self._make_record(prev_index, entries)
 
     def next_urgent_record(self) -> LogRecord | None:
-        """Return a minimal WAL record that lets the group elect a leader when the disk is full.
+        """Return a minimal record that lets the group elect a leader on a full disk, or None.
 
-        The record holds the term and the vote. If the unwritten entries start with no-ops, it holds
-        those too, because a new leader's first entry is a no-op.
-
-        A term may therefore reach the disk before entries that were appended earlier. This is safe,
-        because those entries have not been acknowledged, so after a crash they appear never to have
-        arrived.
-
-        Returns:
-            The record, or None if it would contain nothing that is not durable already.
+        It has only the term, the vote and leading no-ops. A term may thus reach the disk before
+        earlier entries, which is safe because they have not been acknowledged.
         """
         prev_index = self._safe_index
         entries: list[Entry] = []
@@ -393,7 +341,6 @@ class GroupLog(Log):
 
     @property
     def storing_snapshot(self) -> bool:
-        """Whether a snapshot is being written."""
         return bool(self._snapshots.storing)
 
     def request_snapshot(self) -> None:

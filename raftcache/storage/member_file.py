@@ -1,11 +1,8 @@
-"""The ``members`` file, which stores the cluster ID and the incarnations of all nodes.
+"""The ``members`` file, which stores a node's ``MembershipState``.
 
-An incarnation identifies one start of a node (see ``raft.transport.identity``). The file is created
-atomically at its full size and then updated in place, so a node can start and record its new
-incarnation even if the disk is full.
-
-Writes alternate between the two halves of the file, and each has a higher version number. After a
-torn write, the other half still has the previous version.
+The file is created atomically at its full size and then updated in place, so a node can record its
+new incarnation even if the disk is full. Writes alternate between the two halves, with increasing
+version numbers. After a torn write, the other half still has the previous version.
 """
 
 from __future__ import annotations
@@ -28,26 +25,18 @@ from raftcache.runtime.effects import Runtime
 HALF_BYTES: Final = 32 * 1024
 """Size of each half of the ``members`` file, enough for 400 members with maximum-length IDs."""
 RETRY_S: Final = 1.0
-"""Delay before retrying a failed write."""
 
 MAGIC: Final = b"\xc5RM1"
 """First bytes of each half of the ``members`` file. The last byte is the format version."""
 _CHECKSUM: Final = struct.Struct("<I")
 """CRC-32 of the header and content."""
 _HEADER: Final = struct.Struct("<II")
-"""Header of each half of the ``members`` file: version number and content length.
-
-The version number increases with every write, so it identifies the newer half.
-"""
+"""Version number and content length."""
 _log = structlog.get_logger()
 
 
 class MemberFile:
-    """The ``members`` file, which stores the cluster ID and each node's incarnation (process start
-    ID).
-
-    The file is created in ``directory`` if it does not exist. Writes alternate between its two
-    halves, so that a torn write leaves the previous version intact.
+    """The ``members`` file in ``directory``, which is created if necessary.
 
     Raises:
         CorruptDataError: Both halves of the file are corrupt.
@@ -60,11 +49,7 @@ class MemberFile:
         self.state = MembershipState()
         """Latest cluster membership state, which may not be durable yet."""
         self._version = 0
-        """Sequence number of the last durable write.
-
-        Writes alternate between the two halves of the file. The half with the higher number is
-        current.
-        """
+        """Version of the last durable write."""
         if "members" not in disk.list(directory):
             first, offset = self._encode_next()
             disk.replace(path, (bytes(offset) + first).ljust(2 * HALF_BYTES, b"\0"))
@@ -77,7 +62,6 @@ class MemberFile:
         self._file.write(data[newest : newest + HALF_BYTES], newest)
         self._file.sync()
         self.durable = self.state
-        """Latest cluster membership state that is known to be on disk."""
         self._writing = self._closed = False
         self._waiting: list[Callable[[], None]] = []
 
@@ -98,11 +82,7 @@ class MemberFile:
             raise CorruptDataError(f"{path}: corrupt; {CORRUPTION_REMEDY}")
 
     def _encode_next(self) -> tuple[bytes, int]:
-        """Encode the current state for the next write, and return the bytes and their file offset.
-
-        Writes alternate between the two halves of the file, so the last durable state is not
-        overwritten.
-        """
+        """Return the bytes and the file offset of the next write."""
         version = self._version + 1
         content = msgspec.msgpack.encode(self.state)
         rest = _HEADER.pack(version, len(content)) + content

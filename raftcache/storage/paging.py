@@ -25,17 +25,12 @@ from raftcache.storage.segments import segment_path
 RESIDENT_BYTES = 8 * 1024 * 1024
 """Size of the replayed WAL beyond which the commands of log entries stay on disk until needed."""
 MIN_RECORD_BYTES = 128
-"""Minimum size of a WAL record that stays on disk at startup.
-
-For a smaller one, that would not save memory.
-"""
+"""Leaving a smaller record on disk would not save memory."""
 _FIELDS = 4
 
 
 class PagedRecords:
-    """The WAL locations of one group's log entries that were not loaded into memory at startup, in
-    log order.
-    """
+    """The WAL locations of one group's paged-out records, in log order."""
 
     def __init__(self) -> None:
         self._first_indexes = array("Q")
@@ -45,12 +40,7 @@ class PagedRecords:
         """Index of the last log entry whose command was left on disk."""
 
     def page_out(self, record: LogRecord, encoded: memoryview, segment: int, offset: int) -> None:
-        """Replace the commands in ``record`` with ``PAGED_OUT``, and remember where the record is
-        stored.
-
-        ``encoded`` is the record as stored at ``offset``. Entries that Raft itself interprets, such
-        as configurations, stay in memory.
-        """
+        """Replace the commands in ``record``, stored as ``encoded``, with ``PAGED_OUT``."""
         if not record.entries or len(encoded) < MIN_RECORD_BYTES:
             return
         superseded = bisect_left(self._first_indexes, record.prev_index + 1)

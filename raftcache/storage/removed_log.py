@@ -21,23 +21,14 @@ from raftcache.storage.state_file import LogState, write_state
 from raftcache.storage.wal import WriteAheadLog
 
 RETRY_S: Final = 0.1
-"""Delay before retrying a failed step of a replica's removal.
-
-This is also the polling interval while the removal waits for a snapshot write to finish.
-"""
 
 _log = structlog.get_logger()
 
 
 class RemovedLog:
-    """Background removal of a replica's log and snapshots.
+    """Background removal of a replica's data. It replaces the group's log in the WAL.
 
-    This object registers with the WAL in place of the group's log, and writes a record that empties
-    the log.
-
-    Args:
-        old_log: The group's closed log, or None at startup if the ``state`` file already records
-            the removal.
+    ``old_log`` is the closed log, or None at startup if the removal is already recorded.
     """
 
     snapshot_after_bytes = 0

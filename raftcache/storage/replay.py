@@ -53,50 +53,28 @@ class UnsyncedTail:
 
 @dataclass(slots=True)
 class RecoveredLog:
-    """The log of one group, as recovered from the WAL.
-
-    ``end`` is a record without entries that holds the final term, vote, snapshot index and last
-    index.
-    """
+    """The log of one group, as recovered from the WAL."""
 
     end: LogRecord
     entries: list[Entry] = field(default_factory=list)
     """Entries after the snapshot."""
     paged: paging.PagedRecords = field(default_factory=paging.PagedRecords)
     complete_from: int = 0
-    """Index just before the first entry that replay has recovered.
-
-    The entries up to this index are not in the WAL, so the group's snapshot must cover them.
-    """
+    """Index just before the first recovered entry. The snapshot must cover it."""
     bytes: int = 0
     """Approximate bytes of entries written to the WAL since the group's last snapshot."""
     unsynced: LogRecord | None = None
-    """The group's record in the last WAL block, or None if that block has none.
-
-    The last block may not have been synced, so the record may not be durable.
-    """
+    """The group's record in the last block, if any."""
     synced_end: LogRecord | None = None
-    """The log's term, vote, snapshot index and last index, excluding the last WAL block.
-
-    The last block may not have been synced, so only this state is known to be durable. None if that
-    block has no record for this group (``unsynced`` is None).
-    """
+    """``end`` without the ``unsynced`` record, or None if there is no such record."""
 
     @property
     def durable(self) -> LogRecord:
-        """Term, vote, snapshot index and last index that are known to be on disk.
-
-        The last WAL block is excluded, because it may not have been synced.
-        """
         return self.end if self.synced_end is None else self.synced_end
 
     @property
     def durable_index(self) -> int:
-        """Highest log index that is known to be durable.
-
-        The last WAL block may not have been synced, so entries that it adds or replaces do not
-        count.
-        """
+        """Highest index that the unsynced record neither adds nor replaces."""
         synced_end, unsynced = self.synced_end, self.unsynced
         if synced_end is None or unsynced is None:
             return self.end.last
@@ -105,9 +83,7 @@ class RecoveredLog:
         return min(synced_end.last, unsynced.prev_index)
 
     def apply(self, record: LogRecord, size: int) -> bool:
-        """Apply ``record``, whose entries have ``size`` bytes in the WAL, to the log. Return False
-        if it is not contiguous with the log.
-        """
+        """Apply a record with ``size`` bytes of entries. Return False if it leaves a gap."""
         entries, prev_index, new_entries = self.entries, record.prev_index, record.entries
         if prev_index > self.end.last:
             if prev_index > record.snapshot:
@@ -140,11 +116,7 @@ class ReplayResult:
 
 
 def recover(disk: Disk, directory: str, numbers: list[int], seed: int) -> ReplayResult:
-    """Replay the segments with the given ``numbers``, using the checksum ``seed``.
-
-    Raises:
-        CorruptDataError: A segment is corrupt or missing.
-    """
+    """Replay the segments. Raises ``CorruptDataError`` if one is corrupt or missing."""
     replay = _Replay(disk, directory, seed)
     chain = _drop_compacted(replay.chain(sorted(numbers, reverse=True)))
     for position, (number, _) in enumerate(chain):
@@ -154,13 +126,7 @@ def recover(disk: Disk, directory: str, numbers: list[int], seed: int) -> Replay
 
 
 def _drop_compacted(chain: list[tuple[int, SegmentStart]]) -> list[tuple[int, SegmentStart]]:
-    """Remove the oldest segments from ``chain`` if snapshots cover all their entries.
-
-    Such segments need no replay. Their files still exist only because they were awaiting reuse.
-
-    Args:
-        chain: Number and header of each segment in use, oldest first.
-    """
+    """Drop the oldest segments if snapshots cover them, as they were only awaiting reuse."""
     snapshots = {group.group: group.snapshot for group in chain[-1][1].groups} if chain else {}
     for position in range(len(chain) - 1, 0, -1):
         if all(group.last <= snapshots[group.group] for group in chain[position][1].groups):
@@ -226,12 +192,7 @@ class _Replay:
         )
 
     def replay_segment(self, number: int, next_start: SegmentStart | None) -> None:
-        """Replay the blocks of segment ``number``.
-
-        Args:
-            next_start: Header of the following segment, which records where the valid blocks of
-                this segment end. None if this is the last segment.
-        """
+        """Replay a segment up to the end that the next header, if there is one, records."""
         data, path = self._read(number), segment_path(self._directory, number)
         segment = Segment(path, number, len(data))
         last_payload: memoryview | None = None
@@ -256,13 +217,7 @@ class _Replay:
     def _replay_tail(
         self, segment: Segment, data: bytes, content: BlockPayload, offset: int
     ) -> None:
-        """Replay the WAL's last intact block, which may not have been synced.
-
-        A torn block after it is discarded.
-
-        Raises:
-            CorruptDataError: A corrupt block is followed by an intact one.
-        """
+        """Replay the last intact block as unsynced, and discard a torn block after it."""
         if has_intact_block_after(data, segment.end, segment.number, segment.blocks, self._seed):
             raise self._corrupt(segment.number, segment.end)
         if looks_like_block(data, segment.end, segment.blocks, self._seed):
@@ -308,10 +263,7 @@ class _Replay:
             )
 
     def _check_start(self, path: str, start: SegmentStart) -> None:
-        """Check that a segment's header matches the logs recovered so far.
-
-        For the first segment, the header initializes the logs instead.
-        """
+        """Check a segment's header against the logs so far, or initialize them from it."""
         groups = self._result.groups
         for end in start.groups:
             log = groups.get(end.group)

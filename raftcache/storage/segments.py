@@ -32,28 +32,17 @@ from raftcache.runtime.effects import Runtime
 from raftcache.storage.format import SEGMENTS
 
 SEGMENT_BYTES: Final = 4 * 1024 * 1024
-"""Default size of a WAL segment file.
-
-A block that exceeds this size gets a larger segment. A WAL has at least 2 segments.
-"""
+"""Default segment size. A larger block gets a larger segment."""
 RESERVE_DIVISOR: Final = 16
-"""Divisor for the space reserved at the end of the newest segment: 16 reserves 1/16 of it.
-
-The reserve lets groups persist terms and votes, and so elect leaders, when the disk is full.
-"""
+"""This fraction (1/N) of the newest segment is reserved for elections on a full disk."""
 LARGE_BLOCK_BYTES: Final = 128 * 1024
-"""WAL block size at which zero-filling of new segments stops.
-
-If the most recent block is at least this large, a new segment is only preallocated.
-"""
+"""After a block of this size, a new segment is reserved but not zero-filled."""
 MAX_REUSABLE: Final = 8
 """Number of old segments that are kept for recycling indefinitely."""
 REUSE_WITHIN_S: Final = 30.0
 """Time for which old segments beyond ``MAX_REUSABLE`` are kept for recycling.
 
-Snapshots release many segments at once. If those were deleted, a busy WAL would have to zero-fill
-as many bytes as it logs. Keeping them does not raise the peak disk usage of the WAL, because no new
-file is allocated in the meantime.
+Snapshots release many at once. If they were deleted, a busy WAL would zero-fill as much as it logs.
 """
 RETRY_S: Final = 0.25
 """Delay before retrying a failed allocation."""
@@ -62,16 +51,11 @@ _log = structlog.get_logger()
 
 
 def segment_path(directory: str, number: int) -> str:
-    """Return the path of segment ``number``."""
     return f"{directory}/{SEGMENTS.name(number)}"
 
 
 class Segment:
-    """A WAL segment file.
-
-    ``size`` is the file size in bytes, ``blocks`` is the number of blocks written, and ``end`` is
-    the offset just past the last block.
-    """
+    """A WAL segment file of ``size`` bytes, whose ``blocks`` end at offset ``end``."""
 
     __slots__ = ("blocks", "end", "file", "last_index", "number", "path", "size")
 
@@ -84,33 +68,23 @@ class Segment:
         self.blocks = 0
         self.end = 0
         self.last_index: dict[int, int] = {}
-        """Highest log index that each group has in this segment, keyed by group ID.
-
-        Entries that were later truncated from the group's log do not count.
-        """
+        """Each group's highest index in this segment, excluding truncated entries."""
 
     def close(self) -> None:
-        """Close the segment for writing."""
         if self.file is not None:
             self.file.close()
             self.file = None
 
 
 def truncate(segments: Iterable[Segment], group: int, index: int) -> None:
-    """Update ``segments`` after the log of ``group`` was truncated to ``index``.
-
-    The truncated entries then no longer prevent the segments from being deleted.
-    """
+    """Keep the truncated entries of ``group`` after ``index`` from retaining ``segments``."""
     for segment in segments:
         if segment.last_index.get(group, 0) > index:
             segment.last_index[group] = index
 
 
 class Segments:
-    """The segment files of a WAL.
-
-    ``on_change`` is called after every attempt to allocate a new segment file.
-    """
+    """The segment files of a WAL. ``on_change`` is called after every allocation attempt."""
 
     def __init__(self, runtime: Runtime, directory: str, on_change: Callable[[], None]) -> None:
         self._runtime = runtime
@@ -121,18 +95,12 @@ class Segments:
         self.current: Segment | None = None
         """The segment to which blocks are being appended, or None if a new one must be started."""
         self.spares: list[Segment] = []
-        """Empty segments that have been allocated in advance.
-
-        There is usually one. A second, larger one is allocated for a block that does not fit in the
-        first.
-        """
+        """Empty segments: usually one, and a larger one if a block does not fit in that."""
         self.next_number = 1
         self._failed_number = 0
         """Number of the latest segment that is allocated again because its first write failed."""
         self.full = False
-        """Whether the disk counts as full, because the last attempt to allocate a segment
-        failed.
-        """
+        """Whether the last allocation failed."""
         self.segment_bytes = SEGMENT_BYTES
         self.start_bytes = 0
         """Bytes reserved in each new segment for its header (see ``SegmentStart``)."""
@@ -147,10 +115,7 @@ class Segments:
     # -- allocation
 
     def prepare(self, block_bytes: int = 0) -> None:
-        """Start allocating the next segment, large enough for a block of ``block_bytes``.
-
-        Does nothing if such an empty segment already exists or an allocation is in progress.
-        """
+        """Start allocating a spare that fits ``block_bytes``, if necessary."""
         if self._allocating or self._closed:
             return
         min_size = (block_bytes + self.start_bytes) * RESERVE_DIVISOR // (RESERVE_DIVISOR - 1) + 1
@@ -211,12 +176,7 @@ class Segments:
     # -- writing
 
     def find_space(self, block_bytes: int, *, urgent: bool) -> Segment | None:
-        """Return a segment with space for a block of ``block_bytes``, or None if there is none yet.
-
-        Args:
-            urgent: Whether the block may use the reserved space at the end of the last segment.
-                That space is only for the terms, votes and no-op entries that elections need.
-        """
+        """Return a segment with enough space, if any. ``urgent`` blocks may use the reserve."""
         current = self.current
         if current is not None:
             free = current.size - current.end
@@ -233,12 +193,7 @@ class Segments:
         return None
 
     def on_written(self, segment: Segment, size: int) -> bool:
-        """Record that a WAL block of ``size`` bytes was durably written to ``segment``.
-
-        Returns:
-            Whether it is the segment's first block, in which case ``segment`` becomes the current
-            segment.
-        """
+        """Record a durable block, and return whether it is the segment's first."""
         segment.blocks += 1
         segment.end += size
         self._last_block_bytes = size
@@ -295,14 +250,7 @@ class Segments:
     # -- old segments
 
     def release(self, snapshots: Mapping[int, int]) -> list[str]:
-        """Release the oldest segments whose entries are all covered by snapshots.
-
-        Args:
-            snapshots: Snapshot index of each group.
-
-        Returns:
-            Paths of the segments that are not recycled and should be deleted.
-        """
+        """Release the segments that ``snapshots`` cover, and return the paths to delete."""
         retained, count = self.retained, 0
         while count < len(retained) - 1 and _is_covered(retained[count], snapshots):
             count += 1
@@ -320,33 +268,23 @@ class Segments:
 
     @property
     def has_surplus(self) -> bool:
-        """Whether more than ``MAX_REUSABLE`` old segments are kept for recycling."""
         return len(self._reusable) > MAX_REUSABLE
 
     def take_surplus(self) -> list[str]:
-        """Return the paths of old segments that should be deleted instead of recycled.
-
-        These are the segments beyond ``MAX_REUSABLE`` that were not reused within
-        ``REUSE_WITHIN_S``, or all beyond that number if the disk is full.
-        """
+        """Return the paths of old segments that should be deleted instead of recycled."""
         cutoff, paths = self._runtime.now() - REUSE_WITHIN_S, []
         while self.has_surplus and (self.full or self._reusable[0][0] <= cutoff):
             paths.append(self._reusable.pop(0)[1])
         return paths
 
     def obsolete_paths(self, numbers: Iterable[int]) -> list[str]:
-        """Return the paths of obsolete WAL segment files left over from before the last restart.
-
-        Args:
-            numbers: The numbers of all segments on disk.
-        """
+        """Return the paths left over from before the restart, given all ``numbers`` on disk."""
         known = {segment.path for segment in self.retained} | {path for _, path in self._reusable}
         newest = self.retained[-1].number
         older = [segment_path(self._directory, n) for n in numbers if n < newest]
         return [path for path in older if path not in known]
 
     def close(self) -> None:
-        """Close all segment files."""
         self._closed = True
         if self.current is not None:
             self.current.close()

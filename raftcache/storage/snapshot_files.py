@@ -18,11 +18,7 @@ from raftcache.runtime.effects import Runtime
 from raftcache.storage.format import HEADER_BYTES, SNAPSHOTS, block_bytes, encode_block, read_blocks
 
 SYNC_BYTES: Final = 4 * 1024 * 1024
-"""Bytes written between syncs of a snapshot file.
-
-Concurrent WAL syncs wait for the snapshot's dirty pages: up to 0.3 s for a 300 MB snapshot that is
-synced only at the end, and 0.02 s with this setting.
-"""
+"""WAL syncs wait for a snapshot's dirty pages: 0.02 s for this much, and 0.3 s for 300 MB."""
 READ_BYTES: Final = 1024 * 1024
 """Size of the chunks in which a snapshot is read at startup."""
 
@@ -54,11 +50,7 @@ class SnapshotFiles:
         return f"{self._directory}/{SNAPSHOTS.name(index)}"
 
     def load(self, index: int) -> tuple[StoredSnapshot, int]:
-        """Return the snapshot at ``index``, which the WAL references, and its file size.
-
-        Raises:
-            CorruptDataError: The file is missing or corrupt.
-        """
+        """Return a referenced snapshot and its file size, or raise ``CorruptDataError``."""
         path, disk = self._path(index), self._runtime.disk
         try:
             size = disk.size(path)
@@ -74,13 +66,7 @@ class SnapshotFiles:
     async def store(
         self, header: SnapshotHeader, chunks: Iterable[bytes] | AsyncIterable[bytes]
     ) -> int:
-        """Write a snapshot durably in a background thread and return its file size.
-
-        Raises:
-            OSError: The write failed. The partial file is deleted.
-            EOFError: ``chunks`` raised it. The partial file is deleted.
-            MemoryError: A chunk could not be encoded. The partial file is deleted.
-        """
+        """Write a snapshot durably and return its file size. A failure deletes the file."""
         path = self._path(header.index)
         self.storing.add(header.index)
         try:

@@ -20,10 +20,7 @@ class LogState(enum.Enum):
     """Completeness of a replica's log. The values are part of the on-disk format."""
 
     RECOVERING = b"recovering"
-    """The replica started without data and is still recovering from its peers.
-
-    If the process restarts in this state, the partial log is discarded and recovery begins again.
-    """
+    """The replica started without data and is recovering. A restart discards the partial log."""
     COMPLETE = b"whole"
     """The log contains everything that this replica has acknowledged."""
     OUTDATED = b"outdated"
@@ -33,13 +30,7 @@ class LogState(enum.Enum):
 
 
 def read_state(disk: Disk, directory: str) -> tuple[LogState | None, Configuration]:
-    """Return whether the log in ``directory`` is complete, and the stored Raft configuration.
-
-    The ``LogState`` is None if the ``state`` file does not exist.
-
-    Raises:
-        CorruptDataError: The file is corrupt.
-    """
+    """Read the file. The state is None if it is missing. May raise ``CorruptDataError``."""
     path = f"{directory}/state"
     try:
         content = disk.read(path)

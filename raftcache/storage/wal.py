@@ -50,10 +50,7 @@ RETRY_S: Final = 0.25
 SURPLUS_INTERVAL_S: Final = 1.0
 """Interval at which the WAL checks for old segments that were not reused in time."""
 BLOCK_DIVISOR: Final = 4
-"""Ratio of the WAL segment size to the maximum block size.
-
-A block may exceed the maximum to hold a single large entry.
-"""
+"""Ratio of the segment size to the maximum block size. A single entry may exceed the maximum."""
 _START_BYTES: Final = 320
 """Maximum size of one group's record in a segment header (see ``SegmentStart``)."""
 
@@ -68,32 +65,20 @@ class LoggedGroup(Protocol):
 
     @property
     def durable(self) -> LogRecord:
-        """The group's term, vote, snapshot index and last index on disk, as a record without
-        entries.
-        """
+        """The end of the group's log on disk."""
         ...
 
     @property
     def snapshot_after_bytes(self) -> int:
-        """Log growth in bytes that makes this group take a snapshot.
-
-        The WAL uses the sum over all groups as its own size limit.
-        """
+        """Log growth that makes this group take a snapshot."""
         ...
 
     def next_record(self, max_bytes: int) -> LogRecord:
-        """Return a record with the group's next unwritten entries.
-
-        The entries total at most about ``max_bytes``, unless the first entry alone is larger.
-        """
+        """Return the next unwritten entries: about ``max_bytes`` at most, or a single entry."""
         ...
 
     def next_urgent_record(self) -> LogRecord | None:
-        """Return a minimal WAL record that lets the group elect a leader when the disk is full.
-
-        The record holds only the term, the vote and no-op entries. Returns None if all of these are
-        already written.
-        """
+        """Return only what an election needs on a full disk, or None if that is written."""
         ...
 
     def on_written(self, record: LogRecord) -> None:
@@ -115,10 +100,7 @@ class _Block:
 
 
 class WriteAheadLog:
-    """The WAL in ``directory``.
-
-    Use ``open`` to recover it, and then call ``register`` for every group that it contains.
-    """
+    """The WAL in ``directory``. After ``open``, ``register`` every group that it contains."""
 
     def __init__(self, runtime: Runtime, directory: str, seed: int) -> None:
         self._runtime = runtime
@@ -138,10 +120,7 @@ class WriteAheadLog:
         self._failures = 0
         """Number of consecutive failed writes."""
         self._may_have_obsolete = True
-        """Whether the directory must still be checked for obsolete segment files.
-
-        The previous process may have exited before deleting segments that it no longer needed.
-        """
+        """Whether the previous process may have left obsolete segment files."""
 
     @classmethod
     def open(cls, runtime: Runtime, directory: str, seed: int = 0) -> WriteAheadLog:
@@ -170,10 +149,7 @@ class WriteAheadLog:
         return log
 
     def _resume_at(self, tail: UnsyncedTail) -> None:
-        """Resume writing in the last segment, starting with a rewrite of its last block.
-
-        The previous process may not have synced that block.
-        """
+        """Resume writing in the last segment, starting with a rewrite of its last block."""
         segments, last = self.segments, tail.segment
         last.file = self._runtime.disk.open(last.path)
         segments.next_number = last.number + 1
@@ -185,11 +161,7 @@ class WriteAheadLog:
         self._unsynced_tail = tail
 
     def register(self, group: LoggedGroup) -> RecoveredLog | None:
-        """Register a group, replacing any group with the same ID.
-
-        Returns:
-            The group's recovered log, or None if there is none.
-        """
+        """Register or replace a group, and return its recovered log, if any."""
         if group.group in self._groups:
             self.cancel_write(self._groups[group.group])
         else:
@@ -199,18 +171,11 @@ class WriteAheadLog:
 
     @property
     def unregistered_groups(self) -> list[int]:
-        """IDs of the groups that were recovered from the WAL but have not been passed to
-        ``register``.
-        """
+        """Groups recovered from the WAL but not yet registered."""
         return [*self._recovered]
 
     def read_paged(self, paged: PagedRecords, index: int) -> list[Entry]:
-        """Return the entries of the paged-out record that contains ``index``.
-
-        Raises:
-            CorruptDataError: The record has changed since it was replayed.
-            OSError: The record cannot be read.
-        """
+        """See ``PagedRecords.read``."""
         return paged.read(self._runtime.disk, self._directory, index)
 
     # -- writing
@@ -221,12 +186,10 @@ class WriteAheadLog:
         return not self.segments.full and self._failures == 0
 
     def request_write(self, group: LoggedGroup) -> None:
-        """Schedule a write for the pending changes of ``group``."""
         self._dirty[group] = None
         self._schedule()
 
     def cancel_write(self, group: LoggedGroup) -> None:
-        """Cancel the pending write request of ``group``."""
         self._dirty.pop(group, None)
 
     def _schedule(self) -> None:
@@ -291,11 +254,7 @@ class WriteAheadLog:
         self._submit(segment, block, records)
 
     def _next_records(self) -> list[LogRecord]:
-        """Collect records from the groups until the block is full.
-
-        A group whose entries do not all fit requests another write and moves to the end of the
-        queue.
-        """
+        """Fill a block. A group whose entries do not all fit moves to the end of the queue."""
         records: list[LogRecord] = []
         max_bytes = (
             1 if buggify("block of one entry") else self.segments.segment_bytes // BLOCK_DIVISOR
@@ -359,8 +318,7 @@ class WriteAheadLog:
             self._release()
         if is_first:
             self._unpin_oldest()
-        # Run callbacks only after the loop above, because one group's callback may inspect another
-        # group.
+        # Run callbacks last, because one group's callback may inspect another group.
         for_each(block.records, lambda record: self._groups[record.group].on_durable())
         if self._dirty:
             self._schedule()
@@ -396,9 +354,7 @@ class WriteAheadLog:
         self._delete(paths)
 
     def _delete(self, paths: list[str]) -> None:
-        """Delete WAL segment files, and schedule a later check for spare segments that were not
-        recycled in time.
-        """
+        """Delete segment files, and schedule a check for those that are not recycled in time."""
         if paths:
             delete_soon(self._runtime, paths, self._runtime.disk.delete)
         if self.segments.has_surplus and not self._surplus_timer_armed:
@@ -411,12 +367,7 @@ class WriteAheadLog:
             self._delete(self.segments.take_surplus())
 
     def _unpin_oldest(self) -> None:
-        """If the WAL is too large, request snapshots so that its oldest segment can be deleted.
-
-        The request goes to each group that still needs entries in that segment. The size limit is
-        the sum of the groups' ``snapshot_after_bytes``, which is the space that separate logs would
-        use.
-        """
+        """If the WAL is too large, request the snapshots that free its oldest segment."""
         retained, groups = self.segments.retained, self._groups
         limit = sum([group.snapshot_after_bytes for group in groups.values()])
         if len(retained) > 2 and sum([segment.size for segment in retained]) > limit:
@@ -432,10 +383,7 @@ class WriteAheadLog:
 
 
 def delete_soon(runtime: Runtime, paths: Iterable[str], delete: Callable[[str], None]) -> None:
-    """Call ``delete`` on each path in a background thread.
-
-    Failures are ignored, because leftover files are harmless.
-    """
+    """Delete ``paths`` in a thread, ignoring failures because leftover files are harmless."""
 
     def delete_all() -> None:
         for path in paths:
