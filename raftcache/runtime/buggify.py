@@ -22,9 +22,7 @@ from typing import Protocol
 
 
 class Simulator(Protocol):
-    """The simulator's handler for the fault-injection (``buggify``) and coverage (``mark``)
-    hooks.
-    """
+    """The simulator's handler for ``buggify`` and ``mark``."""
 
     def buggify(self, name: str) -> bool: ...
 
@@ -35,16 +33,12 @@ _simulator: Simulator | None = None
 
 
 def buggify(name: str) -> bool:
-    """Return whether the simulator forces the rarely taken branch ``name``. Always False in
-    production.
-    """
+    """Return whether the simulator forces the branch ``name``. Always False in production."""
     return _simulator is not None and _simulator.buggify(name)
 
 
 def mark(name: str) -> None:
-    """Record, for the simulator's coverage statistics, that the rare branch ``name`` was
-    reached.
-    """
+    """Record that the coverage mark ``name`` was reached."""
     if _simulator is not None:
         _simulator.mark(name)
 

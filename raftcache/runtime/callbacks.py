@@ -10,11 +10,7 @@ T = TypeVar("T")
 
 
 def for_each(items: Iterable[T], call: Callable[[T], object]) -> None:
-    """Call ``call(item)`` for every item, even if some calls raise.
-
-    An exception indicates a bug, but it must not prevent the remaining calls, because requests may
-    be waiting for them. The last exception is re-raised after all calls.
-    """
+    """Call ``call`` for every item even if some calls raise, then re-raise the last error."""
     failure: Exception | None = None
     for item in items:
         try:
@@ -26,15 +22,10 @@ def for_each(items: Iterable[T], call: Callable[[T], object]) -> None:
 
 
 def reraise(error: Exception) -> None:
-    """Raise ``error``.
-
-    When scheduled with ``call_soon``, this makes the event loop report an error without
-    interrupting the code that caught it.
-    """
+    """Raise ``error``. Use with ``call_soon`` to report it without interrupting the caller."""
     raise error
 
 
 def set_result_if_pending(future: asyncio.Future[T], result: T) -> None:
-    """Set the future's result, unless it is already done or canceled."""
     if not future.done():
         future.set_result(result)

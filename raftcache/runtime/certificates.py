@@ -49,7 +49,6 @@ class KeyPair:
 
     @property
     def certificate_pem(self) -> bytes:
-        """The certificate in PEM format."""
         return self.certificate.public_bytes(_PEM)
 
     @property
@@ -60,9 +59,7 @@ class KeyPair:
 
 
 def create_ca(name: str, now: float, days: float, key: Key | None = None) -> KeyPair:
-    """Create a self-signed CA that is valid for ``days`` days. ``key`` defaults to a new P-256
-    key.
-    """
+    """Create a self-signed CA. ``key`` defaults to a new P-256 key."""
     key = key or ec.generate_private_key(ec.SECP256R1())
     builder = (
         _base_builder(name, key, now, days)
@@ -131,9 +128,7 @@ def revocation_list(
 
 
 def expiry(certificates: Iterable[bytes]) -> float:
-    """Return the earliest expiration time of the PEM ``certificates``, as a Unix time in
-    seconds.
-    """
+    """Return the earliest expiration time of the PEM ``certificates``."""
     found = map(x509.load_pem_x509_certificate, certificates)
     return min(each.not_valid_after_utc.timestamp() for each in found)
 

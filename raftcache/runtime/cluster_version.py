@@ -17,14 +17,10 @@ from collections.abc import Iterable
 from typing import Final
 
 RELEASES: Final = {1: "0.1"}
-"""The first release that supports each cluster version (peer protocol and log format).
-
-Version 0 means that the version is not known yet.
-"""
+"""The first release that supports each cluster version. Version 0 means unknown."""
 CLUSTER_VERSION: Final = max(RELEASES)
-"""The highest cluster version (peer protocol and log format) that this release supports."""
+"""The highest cluster version that this release supports."""
 MIN_CLUSTER_VERSION: Final = max(min(RELEASES), CLUSTER_VERSION - 1)
-"""The lowest cluster version (peer protocol and log format) that this release supports."""
 
 
 class ReleaseError(Exception):
@@ -32,12 +28,7 @@ class ReleaseError(Exception):
 
 
 def releases_of(cluster_version: int, running: Iterable[str] = ()) -> str:
-    """Describe the releases that support ``cluster_version``, for an error message.
-
-    Args:
-        running: The releases that the cluster's members run. If ``cluster_version`` is newer than
-            any version that this node knows, the description lists these releases instead.
-    """
+    """Describe the releases that support a version, or those ``running`` if it is too new."""
     if cluster_version > CLUSTER_VERSION:
         return " or ".join(sorted({*map(_series, running)})) or "a later release"
     return " or ".join(
@@ -46,10 +37,7 @@ def releases_of(cluster_version: int, running: Iterable[str] = ()) -> str:
 
 
 def describe_mismatch(node: str, release: str, needed: str) -> str:
-    """Return the error message for a node whose ``release`` is incompatible with the cluster.
-
-    ``needed`` is a description from ``releases_of``.
-    """
+    """Return the error for an incompatible release. ``needed`` comes from ``releases_of``."""
     needed = needed or "an earlier release"
     return f"{node} runs release {_series(release)}, but this cluster requires {needed}"
 

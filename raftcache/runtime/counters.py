@@ -23,20 +23,14 @@ RECACHE_OUTCOMES: Final = ("granted", "pending", "unrecorded", "stored", "reject
 """Outcomes of a read that requests a refresh lease, and of a write that is conditional on one."""
 
 MAX_ERROR_CODES: Final = 64
-"""Maximum number of distinct error codes, since scripts can return arbitrary ones. Further codes
-count as ``OTHER``.
-"""
+"""Scripts can return arbitrary error codes. Those beyond this number count as ``OTHER``."""
 MAX_TIMEOUT_USERS: Final = 256
 """Maximum number of ACL users for which near cache timeouts are counted."""
 _ERROR_CODE: Final = re.compile(rb"-([A-Z]{1,32})(?![^ \r])")
 
 
 def quantile(bounds: Sequence[float], counts: Sequence[int], fraction: float) -> float:
-    """Estimate the quantile ``fraction`` (0 to 1) from the buckets of a ``Histogram``.
-
-    Values are assumed to be uniformly distributed within a bucket. Values in the overflow bucket
-    count as its lower bound.
-    """
+    """Interpolate the quantile ``fraction``. The overflow bucket counts as its lower bound."""
     rank, below, lower = fraction * sum(counts), 0, 0.0
     for bound, count in zip(bounds, counts, strict=False):
         if count and below + count >= rank:
@@ -46,10 +40,7 @@ def quantile(bounds: Sequence[float], counts: Sequence[int], fraction: float) ->
 
 
 class Histogram:
-    """A histogram with inclusive upper ``bounds`` and an overflow bucket.
-
-    Histograms share their list of bounds, which keeps it in the CPU cache.
-    """
+    """A histogram with inclusive upper ``bounds`` and an overflow bucket."""
 
     __slots__ = ("bounds", "counts", "total")
 
@@ -60,20 +51,15 @@ class Histogram:
         """Sum of all values."""
 
     def observe(self, value: float, count: int = 1) -> None:
-        """Record ``count`` observations of ``value``."""
         self.counts[bisect_left(self.bounds, value)] += count
         self.total += value * float(count)
 
     @property
     def count(self) -> int:
-        """Number of observations."""
         return sum(self.counts)
 
     def quantile(self, fraction: float) -> float:
-        """Estimate the quantile ``fraction`` (0 to 1) of the observed values.
-
-        The estimate is capped at the sum of the values, since no single value can be larger.
-        """
+        """Estimate the quantile ``fraction`` (0 to 1), capped at the sum of the values."""
         return min(quantile(self.bounds, self.counts, fraction), self.total)
 
     def buckets(self) -> list[tuple[str, float]]:
@@ -87,8 +73,7 @@ class SequencerCounters:
 
     def __init__(self) -> None:
         self.epoch_transactions = Histogram(OPERATIONS)
-        """Histogram of the number of transactions per committed epoch (a shared two-phase commit).
-        """
+        """Transactions per committed epoch."""
         self.aborted_epochs = 0
         self.unmerged = 0
         """Number of cross-group transactions that had a two-phase commit of their own."""
@@ -131,13 +116,9 @@ class GroupMetrics:
         self.evaluated = 0
         """Commands, scripts and transactions that this node evaluated as leader."""
         self.failed_validations = 0
-        """Number of log entries whose effects, as computed by the leader, were outdated when
-        applied.
-        """
+        """Log entries whose effects were outdated when applied."""
         self.rejected_writes = 0
-        """Commands and transactions that the group rejected for lack of memory. Each is counted by
-        one node, which need not host a replica.
-        """
+        """Writes rejected for lack of memory, each counted by one node (not always a replica)."""
         self.forwarded = 0
         """Operations that this node forwarded to the group's leader."""
         self.follower_reads = 0
@@ -145,11 +126,8 @@ class GroupMetrics:
         self.applied = 0
         self.not_applied = 0
         self.unknown = 0
-        """Counts of the operations that this node proposed, by outcome: ``applied``,
-        ``not_applied``, or ``unknown`` (may or may not have been applied).
-        """
+        """Operations that this node proposed, by outcome."""
         self.read_rounds = 0
-        """ReadIndex rounds. Each round confirms leadership for all pending reads."""
         self.snapshots_sent = 0
         self.snapshots_received = 0
         self.elections = 0
@@ -172,10 +150,7 @@ class FrontEndCounters:
         """Function that returns the body and the content type of the ``/metrics`` response."""
 
     def observe(self, operation: str, code: int, seconds: float, count: int = 1) -> None:
-        """Record ``count`` requests that completed in ``seconds``.
-
-        ``operation`` must come from a small fixed set of names.
-        """
+        """Record ``count`` requests. ``operation`` must come from a small fixed set."""
         if count:
             key = (operation, code)
             self.requests[key] = self.requests.get(key, 0) + count
@@ -187,9 +162,7 @@ class NearCacheCounters:
 
     def __init__(self, usage: Callable[[], tuple[int, int, int]] = lambda: (0, 0, 0)) -> None:
         self.usage = usage
-        """A function that returns the number of connected near cache clients, the number of lease
-        sessions in the groups that this node leads, and the bytes that these sessions use.
-        """
+        """Returns the number of clients, the number of lease sessions and their bytes."""
         self.grants = 0
         self.revocations = 0
         self.limited = 0
@@ -197,15 +170,10 @@ class NearCacheCounters:
         self.timeouts: Counter[str] = Counter()
         """Number of near cache leases that delayed a write until they expired, by ACL user."""
         self.wait_seconds = Histogram(SECONDS)
-        """Histogram of the time that writes waited for near cache leases to be revoked or to
-        expire.
-        """
+        """Time that writes waited for leases to be revoked or to expire."""
 
     def record_timeout(self, user: str) -> None:
-        """Count a lease of ``user`` that delayed a write until it expired.
-
-        Beyond ``MAX_TIMEOUT_USERS``, the user whose last timeout is the oldest is dropped.
-        """
+        """Count a timeout, evicting the least recent user beyond ``MAX_TIMEOUT_USERS``."""
         self.timeouts[user] = self.timeouts.pop(user, 0) + 1
         if len(self.timeouts) > MAX_TIMEOUT_USERS:
             del self.timeouts[next(iter(self.timeouts))]
@@ -216,7 +184,6 @@ class WatchCounters:
 
     def __init__(self, history_bytes: Callable[[], int] = lambda: 0) -> None:
         self.history_bytes = history_bytes
-        """Function that returns the memory used by the node's change histories."""
         self.watchers = {"stream": 0, "read": 0}
         """Number of open streams and of blocking reads in progress."""
         self.events = {"resync": 0, "change": 0, "progress": 0}
@@ -252,25 +219,18 @@ class Traffic:
         self.connections: dict[Any, None] = {}
         """Open connections, oldest first."""
         self.accepted = self.rejected = 0
-        """Number of accepted connections, and number of connections rejected because of
-        ``max_clients``.
-        """
+        """Connections accepted, and rejected because of ``max_clients``."""
         self.received_bytes = self.sent_bytes = 0
-        """Bytes received from and sent to clients."""
         self.fastpath: ByteCounts | None = None
-        """Byte counters of the fast path (C code for common requests), or None if it is not in
-        use.
-        """
 
     def collect_bytes(self) -> None:
-        """Move the byte counts of the C request handler (``fastpath``) into these counters."""
+        """Move the fast path's byte counts into these counters."""
         if self.fastpath is not None:
             self.received_bytes += self.fastpath.received_bytes
             self.sent_bytes += self.fastpath.sent_bytes
             self.fastpath.received_bytes = self.fastpath.sent_bytes = 0
 
     def reset(self) -> None:
-        """Reset the counters to zero."""
         self.collect_bytes()
         self.accepted = self.rejected = self.received_bytes = self.sent_bytes = 0
 
@@ -281,19 +241,14 @@ class RespCounters(Traffic):
     def __init__(self) -> None:
         super().__init__()
         self.routed = 0
-        """Number of keys in requests from Redis Cluster clients, which send each request directly
-        to the leader for its keys.
-        """
+        """Number of keys in requests from Redis Cluster clients."""
         self.seconds: dict[str, Histogram] = {}
         """Latency from receiving a command to its reply, by command name."""
         self.errors: dict[str, int] = {}
         """Number of error replies by error code, such as ``WRONGTYPE``."""
 
     def observe(self, command: str, seconds: float, count: int = 1) -> None:
-        """Record ``count`` pipelined commands that completed in ``seconds``.
-
-        ``command`` must come from a fixed set of names, because each name gets its own histogram.
-        """
+        """Record ``count`` pipelined commands. ``command`` must come from a fixed set."""
         try:
             histogram = self.seconds[command]
         except KeyError:
@@ -301,7 +256,6 @@ class RespCounters(Traffic):
         histogram.observe(seconds, count)
 
     def record_error(self, reply: bytes, count: int = 1) -> None:
-        """Record that the error ``reply`` was sent ``count`` times."""
         found = _ERROR_CODE.match(reply)
         code = "OTHER" if found is None else found[1].decode()
         if code not in self.errors and len(self.errors) >= MAX_ERROR_CODES:

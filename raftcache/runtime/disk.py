@@ -15,25 +15,15 @@ from collections.abc import Callable, Iterator
 from typing import Final, Protocol
 
 TRUNCATE_STEP_BYTES: Final = 16 * 1024 * 1024
-"""Number of bytes by which a file is truncated at a time.
-
-A file system cannot sync other files while it frees a file's space. On ext4, freeing 300 MB at once
-stalls syncs for 0.1 to 0.2 s, whereas a step of this size stalls them for 0.03 s.
-"""
+"""On ext4, freeing 300 MB at once stalls all syncs for 0.1-0.2 s, and this much for 0.03 s."""
 _ZEROS: Final = bytes(1024 * 1024)
 
 
 class SystemCalls(Protocol):
-    """The POSIX calls that ``Disk`` needs, with the names and arguments of ``os``.
-
-    All methods raise ``OSError`` on failure.
-    """
+    """The POSIX calls that ``Disk`` needs, with the names, arguments and errors of ``os``."""
 
     def open(self, path: str, flags: int, /) -> int:
-        """Open a file or directory. Directories are opened only to sync them.
-
-        A newly created file is readable only by its owner.
-        """
+        """Open a file or directory. A new file is readable only by its owner."""
         ...
 
     def close(self, descriptor: int, /) -> None: ...
@@ -46,9 +36,7 @@ class SystemCalls(Protocol):
 
     def ftruncate(self, descriptor: int, size: int, /) -> None: ...
 
-    def size(self, descriptor: int, /) -> int:
-        """Return the size of a file in bytes."""
-        ...
+    def size(self, descriptor: int, /) -> int: ...
 
     def fdatasync(self, descriptor: int, /) -> None:
         """Make a file's content durable, but not its directory entry."""
@@ -151,11 +139,9 @@ class DataFile:
 
     @property
     def descriptor(self) -> int:
-        """The file descriptor."""
         return self._descriptor
 
     def write_durably(self, data: bytes, offset: int) -> None:
-        """Write ``data`` and sync it."""
         self.write(data, offset)
         self.sync()
 
@@ -167,7 +153,6 @@ class DataFile:
             view, offset = view[count:], offset + count
 
     def sync(self) -> None:
-        """Make all previous writes durable."""
         self._calls.fdatasync(self._descriptor)
 
     def resize(self, size: int) -> None:
@@ -176,7 +161,6 @@ class DataFile:
         self._calls.ftruncate(self._descriptor, size)
 
     def truncate_gradually(self) -> None:
-        """Truncate the file to zero length in steps of ``TRUNCATE_STEP_BYTES``."""
         for size in range(self._calls.size(self._descriptor), 0, -TRUNCATE_STEP_BYTES):
             self._calls.ftruncate(self._descriptor, max(0, size - TRUNCATE_STEP_BYTES))
 
@@ -204,8 +188,7 @@ class Disk:
     def make_directory(self, path: str) -> None:
         """Create a directory and any missing parents, durably.
 
-        If the directory already exists, its entries are synced. An earlier process may have created
-        them and then been killed before syncing them.
+        An existing directory is synced too, because its creator may have been killed before that.
         """
         try:
             self._calls.mkdir(path)
@@ -228,7 +211,6 @@ class Disk:
         return self._calls.read(path, offset, size)
 
     def size(self, path: str) -> int:
-        """Return the size of a file in bytes."""
         with contextlib.closing(self.open(path)) as file:
             return self._calls.size(file.descriptor)
 
@@ -307,11 +289,9 @@ class Disk:
             self._calls.unlink(path)
 
     def delete_large(self, path: str) -> None:
-        """Delete a file if it exists, truncating it gradually so that syncs of other files do not
-        stall.
+        """Delete a file by truncating it in steps, so that syncs of other files do not stall.
 
-        A crash can leave the file partially truncated, so call this only if its content is no
-        longer needed.
+        A crash can leave it partly truncated, so its content must no longer be needed.
         """
         with contextlib.suppress(FileNotFoundError):
             file = self.open(path)
@@ -341,9 +321,7 @@ class Disk:
 
     @contextlib.contextmanager
     def _cleanup_on_error(self, file: DataFile, path: str | None) -> Iterator[None]:
-        """Close ``file`` if the ``with`` block raises ``OSError``, and also delete ``path`` unless
-        it is None.
-        """
+        """On ``OSError``, close ``file`` and delete ``path`` if it is given."""
         try:
             yield
         except OSError:

@@ -28,13 +28,9 @@ from raftcache.runtime.threads import BlockWriter, NativeWriter, ThreadPool, sta
 from raftcache.runtime.tick import Tick
 
 CONNECT_TIMEOUT_S: Final = 3.0
-"""Timeout for a TCP connection attempt, excluding name resolution. The kernel would retry for 2
-minutes with exponential backoff, so after a 1-minute partition its next attempt could be 30 s away.
-"""
+"""Excludes name resolution. The kernel's own backoff could delay a reconnect by 30 s."""
 LOOKUP_TIMEOUT_S: Final = 30.0
-"""Timeout for name resolution. Without it, a lookup would never finish if its thread died for lack
-of memory.
-"""
+"""A lookup would otherwise never finish if its thread died for lack of memory."""
 
 
 class Cancellable(Protocol):
@@ -44,9 +40,7 @@ class Cancellable(Protocol):
 
 
 class Listener(Protocol):
-    """A listening socket. If port 0 was requested, ``port`` is the port that the system
-    assigned.
-    """
+    """A listening socket and its bound port."""
 
     @property
     def port(self) -> int: ...
@@ -67,13 +61,7 @@ class Runtime(Protocol):
     def disk(self) -> Disk: ...
 
     @property
-    def tick(self) -> Tick:
-        """The scheduler for work within each event-loop iteration.
-
-        It orders the callbacks at the end of an iteration, and limits the time spent on client
-        requests.
-        """
-        ...
+    def tick(self) -> Tick: ...
 
     @property
     def simulated(self) -> bool:

@@ -31,10 +31,7 @@ def exit_process(event: str, error: BaseException, **fields: object) -> None:
 def aborts_on_error(
     method: Callable[Concatenate[Any, _P], _R],
 ) -> Callable[Concatenate[Any, _P], _R]:
-    """Decorate a method that modifies Raft state, so that any exception terminates the process.
-
-    The method's instance must have a ``_runtime`` attribute, whose ``abort`` is called.
-    """
+    """Decorate a method so that any exception calls ``self._runtime.abort``."""
 
     @functools.wraps(method)
     def guarded(self: Any, /, *args: _P.args, **kwargs: _P.kwargs) -> _R:

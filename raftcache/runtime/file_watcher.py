@@ -40,15 +40,11 @@ class WatchedFiles(Generic[T]):
 
     Args:
         name: The name of the files in messages, usually the setting that configures them.
-        paths: The paths of the files. A path is None if that file is not configured.
-        load: Builds the value, or raises ``ValueError`` with a message for operators. It receives
-            one argument per path: the file's content, or None if the path is None. The constructor
-            makes the first call, and later calls run in a thread.
+        load: Builds the value from each file's content (None if its path is None), or raises
+            ``ValueError`` with a message for operators. Reloads run in a thread.
         on_change: Called with each reloaded value.
-        interval_s: Time between checks.
-        check_change: Called before a reload with the old and new content of the first file, if that
-            file has changed. It raises ``ValueError`` to reject the new content, for example if an
-            interrupted write has left the file truncated.
+        check_change: Receives the old and new content of the first file if it has changed, and
+            raises ``ValueError`` to reject the change.
 
     Raises:
         UnusableFileError: The initial load failed.
@@ -78,12 +74,10 @@ class WatchedFiles(Generic[T]):
             raise UnusableFileError(f"{name}: {error}") from None
 
     def start(self) -> None:
-        """Start checking the files periodically."""
         if self._task is None:
             self._task = self._runtime.spawn(self._watch(), f"watch {self._name}")
 
     def stop(self) -> None:
-        """Stop checking the files."""
         if self._task is not None:
             self._task.cancel()
             self._task = None
@@ -113,11 +107,7 @@ class WatchedFiles(Generic[T]):
                 self.problem = problem
 
     async def check(self) -> None:
-        """Check the files now and reload them if they have changed.
-
-        Raises:
-            ValueError: The files are unreadable or invalid.
-        """
+        """Reload the files if they have changed. Raises ``ValueError`` if they are unusable."""
         in_thread, seen = self._runtime.in_thread, self._contents
         while (contents := await in_thread(self._read)) != seen:
             seen = contents
@@ -143,11 +133,7 @@ class WatchedFiles(Generic[T]):
 
 
 def lines(content: bytes) -> list[bytes]:
-    """Return the non-blank lines of a password or secret file.
-
-    Raises:
-        ValueError: The file has no such lines.
-    """
+    """Return the non-blank lines of a file. Raises ``ValueError`` if there are none."""
     found = [line for line in content.splitlines() if line.strip()]
     if not found:
         raise ValueError("the file is empty")
@@ -155,14 +141,9 @@ def lines(content: bytes) -> list[bytes]:
 
 
 def check_last_line(old: bytes, new: bytes) -> None:
-    """Reject new file content whose last password or secret may have been truncated.
+    """Raise ``ValueError`` if ``new`` is empty or its last line may be truncated.
 
-    A missing final newline suggests truncation, but Kubernetes secrets often have none. The newline
-    is therefore required only if ``old`` ended with one, or if the last line of ``new`` is a prefix
-    of a line in ``old``.
-
-    Raises:
-        ValueError: The new content is empty or may be truncated.
+    Kubernetes secrets often lack a final newline, so that alone does not indicate truncation.
     """
     last = lines(new)[-1]
     shortened = any(line != last and line.startswith(last) for line in lines(old))

@@ -24,13 +24,9 @@ from raftcache.runtime.effects import Cancellable, Runtime
 HUGE_BYTES: Final = 2 * 1024 * 1024
 INTERVAL_S: Final = 1.0
 PAGES_PER_PASS: Final = 64
-"""Maximum number of huge pages created per ``INTERVAL_S``. This keeps up with memory growth of 128
-MB/s.
-"""
+"""Keeps up with memory growth of 128 MB/s."""
 MOSTLY_USED: Final = 0.95
-"""Fraction of a 2 MB region's small pages that must be resident before the region is converted to a
-huge page.
-"""
+"""Fraction of a region that must be resident before it is collapsed."""
 
 _MADV_COLLAPSE: Final = 25
 _ENABLED: Final = Path("/sys/kernel/mm/transparent_hugepage/enabled")
@@ -48,19 +44,15 @@ class HugePages:
         self._libc = ctypes.CDLL(None, use_errno=True)
         self._page_size = os.sysconf("SC_PAGE_SIZE")
         self._done: set[int] = set()
-        """Start addresses of the memory regions that are already huge pages or cannot be
-        converted.
-        """
+        """Addresses of the regions that are already collapsed or cannot be."""
         self._timer: Cancellable | None = None
         self._stopped = False
 
     def start(self) -> None:
-        """Start converting memory to huge pages periodically, if the kernel supports it."""
         if self.is_supported():
             self._schedule()
 
     def stop(self) -> None:
-        """Stop converting memory to huge pages."""
         self._stopped = True
         if self._timer is not None:
             self._timer.cancel()
@@ -116,9 +108,7 @@ class HugePages:
 
 
 def candidate_addresses(maps: str) -> Iterator[int]:
-    """Yield the addresses at which a huge page could start, given the content of
-    ``/proc/self/maps``.
-    """
+    """Yield the possible huge page addresses, given the content of ``/proc/self/maps``."""
     for found in _ANONYMOUS_MAPPING.finditer(maps):
         start, end = int(found[1], 16), int(found[2], 16)
         yield from range(-(-start // HUGE_BYTES) * HUGE_BYTES, end - HUGE_BYTES + 1, HUGE_BYTES)

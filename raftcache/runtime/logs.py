@@ -22,42 +22,21 @@ import structlog
 from structlog.typing import EventDict, Processor, WrappedLogger
 
 BURST: Final = 1000
-"""Number of log lines that can be written in a burst before rate limiting starts.
-
-The limit applies separately to each event text and to each library's logger.
-"""
+"""Lines of one kind that can be logged before rate limiting starts."""
 _MAX_KINDS: Final = 1000
 
 
 class RateLimit:
-    """A token-bucket rate limiter for log lines.
-
-    Each *kind* of line has its own bucket. The kind is the message text for structlog events, and
-    the logger name for ``logging`` records from libraries. After a burst of ``BURST`` lines of one
-    kind, only ``per_s`` such lines per second are logged. The next line that is logged reports how
-    many were suppressed.
-    """
+    """A token bucket for each *kind* of log line: an event text or a library's logger name."""
 
     def __init__(self, per_s: int, now: Callable[[], float]) -> None:
         self._per_s = per_s
         self._now = now
         self._kinds: dict[str, tuple[float, float, int]] = {}
-        """Token buckets for rate limiting, by event text or logger name.
-
-        Each is a tuple of (available tokens, monotonic time of the last update, lines suppressed
-        since the last logged line).
-        """
+        """(tokens, time of last update, lines suppressed) for each kind."""
 
     def admit(self, kind: str) -> int | None:
-        """Apply the rate limit to one log line.
-
-        Args:
-            kind: The line's event text or logger name, which selects the token bucket.
-
-        Returns:
-            None if the line must be suppressed. Otherwise, the number of lines of this kind that
-            were suppressed since the last logged one.
-        """
+        """Return None to suppress a line, or else how many were suppressed before it."""
         now = self._now()
         if kind not in self._kinds and len(self._kinds) >= _MAX_KINDS:
             kind = ""
@@ -68,30 +47,23 @@ class RateLimit:
         return suppressed if passes else None
 
     def __call__(self, _logger: WrappedLogger, _method: str, event: EventDict) -> EventDict:
-        """Rate-limit a structlog event. Events with the same text share one limit."""
+        """Rate-limit a structlog event."""
         suppressed = self.admit(str(event["event"]))
         if suppressed is None:
             raise structlog.DropEvent
         return {**event, "suppressed": suppressed} if suppressed else event
 
     def filter(self, record: logging.LogRecord) -> bool:
-        """Return whether a ``logging`` record passes the rate limit. Records from the same logger
-        share one limit.
-        """
+        """Rate-limit a ``logging`` record."""
         suppressed = self.admit(f"logger {record.name}")
         record.suppressed = suppressed
         return suppressed is not None
 
 
 class LogFile:
-    """A log file that only its owner can read. At ``max_bytes``, it is rotated to the suffix
-    ``.1``.
+    """A log file that only its owner can read, rotated to the suffix ``.1`` at ``max_bytes``.
 
-    ``logging.handlers.RotatingFileHandler`` is unsuitable because it creates world-readable files
-    and prints a traceback for every line that fails on a full disk.
-
-    Raises:
-        OSError: The file cannot be opened.
+    ``RotatingFileHandler`` creates world-readable files and prints tracebacks on a full disk.
     """
 
     def __init__(self, path: Path, max_bytes: int) -> None:
@@ -122,7 +94,6 @@ class LogFile:
         os.close(full)
 
     def close(self) -> None:
-        """Close the file."""
         os.close(self._file)
 
 
@@ -180,9 +151,7 @@ def _json() -> list[Processor]:
 def _route_logging(
     number: int, shared: list[Processor], renderers: list[Processor], rate_limit: RateLimit
 ) -> None:
-    """Make messages from the standard library's ``logging`` use structlog's format and rate
-    limit.
-    """
+    """Apply structlog's format and rate limit to the standard library's ``logging``."""
 
     def add_logger(_logger: WrappedLogger, _method: str, event: EventDict) -> EventDict:
         record: Any = event.get("_record")

@@ -25,28 +25,17 @@ from raftcache.runtime import tls
 MAX_HANDSHAKE_BYTES: Final = 64 * 1024
 """Maximum number of bytes that the peer may send before its certificate is verified."""
 CHUNK_BYTES: Final = 128 * 1024
-"""Number of bytes that pass through OpenSSL's memory buffers at a time.
-
-Buffers of this size stay in the CPU cache. They also never shrink, so one large write would
-increase memory usage permanently.
-"""
+"""Keeps OpenSSL's memory buffers, which never shrink, small enough for the CPU cache."""
 
 FOREVER_DAYS: Final = 2_900_000
-"""Validity period of the certificates derived from the cluster secret, in days from 1970.
-
-The certificates effectively never expire, so a wrong wall clock cannot break authentication.
-"""
+"""Derived certificates never expire, so a wrong wall clock cannot break authentication."""
 
 SECRET_MISMATCH: Final = "the peer has a different cluster secret"
 _END_OF_CERTIFICATE: Final = b"-----END CERTIFICATE-----"
 
 
 class PeerAuthMethod(enum.StrEnum):
-    """A method by which two nodes authenticate each other.
-
-    The methods are listed in order of preference, and two nodes use the first one that both
-    support.
-    """
+    """The methods by which two nodes authenticate each other, in order of preference."""
 
     CERTIFICATE = "certificate"
     """Certificates loaded from files."""
@@ -58,11 +47,9 @@ class PeerAuthMethod(enum.StrEnum):
 
 @dataclass(frozen=True)
 class Credentials:
-    """The credentials that a node presents to peers and accepts from them.
+    """The cluster secrets and the contents of the ``peer_*_file`` files.
 
-    ``secrets`` holds the cluster secrets. The node authenticates itself with the first one, and
-    accepts peers that use any of them. The other fields hold the contents of the files named by the
-    ``peer_*_file`` settings.
+    The node authenticates itself with the first secret, and accepts any of them.
     """
 
     secrets: tuple[bytes, ...] = field(default=(), repr=False)
@@ -83,11 +70,7 @@ class Credentials:
         )
 
     def accepts_all_of(self, previous: Credentials, method: PeerAuthMethod) -> bool:
-        """Return whether a change from ``previous`` to these credentials keeps all peers accepted.
-
-        Only peers that authenticated with ``method`` are considered. The check is conservative:
-        False means that some peer might now be rejected.
-        """
+        """Return whether all peers that ``previous`` accepted by ``method`` are sure to pass."""
         if method is not PeerAuthMethod.CERTIFICATE:
             return {*previous.secrets} <= {*self.secrets}
         authorities = previous.ca.split(_END_OF_CERTIFICATE)
@@ -116,16 +99,10 @@ class TlsSession(Protocol):
     peer: CertificateInfo | None
     """The peer's certificate, once it is verified. ``send`` must not be called before then."""
     rest: bytes | None
-    """Raw bytes that arrived on the connection after the peer closed this TLS session, such as the
-    start of the next session. None while the session is open.
-    """
+    """Raw bytes received after the peer closed this session, or None while it is open."""
 
     def receive(self, data: bytes) -> list[bytes]:
-        """Process bytes from the network and return the decrypted data, in chunks.
-
-        Raises:
-            TlsError: The handshake or decryption failed.
-        """
+        """Return the decrypted chunks of ``data``, or raise ``TlsError``."""
         ...
 
     def send(self, *chunks: bytes) -> None: ...
@@ -136,9 +113,7 @@ class TlsSession(Protocol):
 
 
 class Tls(Protocol):
-    """A factory for TLS sessions with loaded credentials. ``own`` is the node's certificate, if
-    any.
-    """
+    """A factory for TLS sessions. ``own`` is the node's certificate, if any."""
 
     credentials: Credentials
     own: CertificateInfo | None
@@ -150,20 +125,13 @@ class Tls(Protocol):
 
 @lru_cache(maxsize=8)
 def stretch_secret(secret: bytes, cluster: str) -> bytes:
-    """Derive a key from the cluster secret with scrypt (RFC 7914).
-
-    This takes about 0.1 s and 32 MB, which is also the cost of each guess for an attacker.
-    """
+    """Derive a key with scrypt (RFC 7914). Each guess costs an attacker 0.1 s and 32 MB."""
     salt = b"raftcache|" + cluster.encode()
     return hashlib.scrypt(secret, salt=salt, n=2**15, r=8, p=1, maxmem=2**26, dklen=32)
 
 
 class OpenSsl:
-    """A ``Tls`` implementation based on Python's ``ssl``.
-
-    Construction takes about 0.1 s per secret, and raises ``ValueError`` with a message for
-    operators if the credentials are invalid.
-    """
+    """``Tls`` based on Python's ``ssl`` (see ``Runtime.tls``)."""
 
     def __init__(self, credentials: Credentials, cluster: str, node: str) -> None:
         self.credentials = credentials
@@ -218,9 +186,7 @@ class _Session:
         return chunks
 
     def _decrypt(self, data: bytes | memoryview, chunks: list[bytes]) -> None:
-        """Decrypt the TLS records that ``data`` completes, and append the plaintext to
-        ``chunks``.
-        """
+        """Append the plaintext of the records that ``data`` completes to ``chunks``."""
         incoming = self._incoming
         incoming.write(data)
         try:

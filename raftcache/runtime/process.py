@@ -15,8 +15,7 @@ _LIBRARY_PATHS: Final = ("LD_LIBRARY_PATH", "DYLD_LIBRARY_PATH")
 
 
 def child_environment(*names: str) -> dict[str, str]:
-    """Return the environment for a helper process: only the library search path and the variables
-    in ``names``. Any other variable may contain a credential."""
+    """Return only the library path and ``names``, as other variables may hold credentials."""
     return {name: os.environ[name] for name in (*_LIBRARY_PATHS, *names) if name in os.environ}
 
 
@@ -40,9 +39,7 @@ def system_bytes() -> int | None:
 
 
 def cgroup_limit_bytes(root: Path = Path("/")) -> int | None:
-    """Return the lowest memory limit of this process's cgroup and its ancestors, or None if there
-    is no limit. ``root`` is the directory that contains ``proc`` and ``sys``.
-    """
+    """Return the lowest memory limit of this process's cgroup and its ancestors, if any."""
     try:
         lines = (root / "proc/self/cgroup").read_text().splitlines()
     except OSError:
@@ -71,11 +68,9 @@ def allow_clients(count: int) -> int:
 
 
 def allow_open_files(count: int) -> int:
-    """Raise the open file limit (``RLIMIT_NOFILE``) to ``count``, capped at the hard limit, and
-    return the resulting limit.
+    """Raise ``RLIMIT_NOFILE`` toward ``count``, and return the resulting limit.
 
-    Child processes inherit the limit. At the usual default of 1,024, a node would run out of file
-    descriptors at about 1,000 clients and could then no longer accept peer connections either.
+    At the usual default of 1,024, clients could use up the descriptors that peers need.
     """
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if soft == resource.RLIM_INFINITY:

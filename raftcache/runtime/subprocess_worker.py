@@ -24,15 +24,10 @@ import structlog
 from raftcache.runtime.process import child_environment
 
 START_TIMEOUT_S: Final = 10.0
-"""Timeout for a child process to start."""
 POLL_TIMEOUT_MS: Final = 1
-"""Maximum time for which the event loop blocks while it waits for the child process's next
-message.
-"""
+"""Maximum time for which the event loop blocks on the child's next message."""
 MAX_BLOCKING_S: Final = 0.002
-"""Maximum time for which the node handles consecutive messages from the child process before it
-yields to the event loop.
-"""
+"""Maximum time spent on consecutive messages before yielding to the event loop."""
 _CHUNK_BYTES: Final = 256 * 1024
 
 _log = structlog.get_logger("raftcache.worker")
@@ -47,10 +42,7 @@ class WorkerTimeoutError(WorkerError):
 
 
 MessageHandler = Callable[[bytes | WorkerError], object]
-"""A function that receives the queries of one request, and then its result or failure.
-
-Each message includes its first byte, which identifies the kind.
-"""
+"""Receives a request's queries, then its result or failure. The kind byte is included."""
 
 
 class Worker(Protocol):
@@ -70,14 +62,7 @@ class Worker(Protocol):
 
 
 class ProcessWorker:
-    """A ``Worker`` whose child process is started on first use.
-
-    Args:
-        program: Path of the Python file to run.
-        arguments: Its command-line arguments.
-        max_s: Time for which to wait for each message from the child, in seconds.
-        max_bytes: Size limit for one message.
-    """
+    """A ``Worker`` whose child process is started on first use (see ``Runtime.worker``)."""
 
     def __init__(
         self, program: str, arguments: Sequence[str], max_s: float, max_bytes: int
@@ -95,7 +80,6 @@ class ProcessWorker:
         self._reset()
 
     def _reset(self) -> None:
-        """Reset all state that describes the child process, as if none had been started."""
         self.process: subprocess.Popen[bytes] | None = None
         self._started = self._ready = False
         """Whether the child has reported its startup, and whether it is waiting for a request."""
@@ -212,12 +196,7 @@ class ProcessWorker:
             self._loop.remove_writer(self._socket)
 
     def _read(self) -> None:
-        """Handle a message from the child process, then block briefly for any messages that follow
-        it.
-
-        Without this wait, a busy node would handle only one message per event-loop iteration. That
-        would slow down scripts, which send one message for each command that they call.
-        """
+        """Handle a message and block briefly for more, as scripts send one per command."""
         deadline = time.monotonic() + MAX_BLOCKING_S
         self._read_some()
         while self._deadline is not None and not self._unsent and time.monotonic() < deadline:

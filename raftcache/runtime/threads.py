@@ -23,9 +23,7 @@ from typing import Any, Final, Protocol
 from raftcache.runtime.disk import DataFile
 
 THREADS: Final = 8
-"""Maximum number of concurrent blocking calls, which mostly wait for the disk. Multiple threads
-keep the fsync of a large snapshot from delaying the WAL.
-"""
+"""Several threads keep the fsync of a large snapshot from delaying the WAL."""
 
 
 _Outcome = tuple[Any, BaseException | None]
@@ -40,10 +38,7 @@ def attempt(function: Callable[[], Any]) -> _Outcome:
 
 
 def resolve(future: asyncio.Future[Any], outcome: _Outcome) -> None:
-    """Complete ``future`` with the outcome of a call, unless it is already done.
-
-    This must be called on the event loop.
-    """
+    """Complete ``future`` unless it is done. Call on the event loop."""
     result, error = outcome
     if future.done():
         return
@@ -54,13 +49,9 @@ def resolve(future: asyncio.Future[Any], outcome: _Outcome) -> None:
 
 
 def start_thread(function: Callable[[], object]) -> None:
-    """Run ``function`` in a new daemon thread.
+    """Run ``function`` in a new daemon thread, or raise ``OSError``.
 
-    This avoids ``threading.Thread.start``, which waits for the new thread and would block the event
-    loop forever if that thread ran out of memory before its first statement.
-
-    Raises:
-        OSError: The thread could not be created.
+    ``Thread.start`` would block forever if the thread ran out of memory before its first statement.
     """
     try:
         _thread.start_new_thread(function, ())
@@ -69,11 +60,7 @@ def start_thread(function: Callable[[], object]) -> None:
 
 
 class ThreadPool:
-    """A thread pool for one event loop.
-
-    The threads run until ``close`` or process exit. The first one starts immediately, so calls make
-    progress even if no further thread can be started.
-    """
+    """A thread pool that starts one thread immediately, in case no more can be started later."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
@@ -91,10 +78,7 @@ class ThreadPool:
         return threading.Thread(target=self._work, name=f"blocking-{number}", daemon=True)
 
     def run(self, function: Callable[[], Any]) -> asyncio.Future[Any]:
-        """Call ``function`` in a thread and return a future for its outcome.
-
-        This must be called on the event loop.
-        """
+        """Run ``function`` in a thread. Call on the event loop."""
         future = self._loop.create_future()
         self._running += 1
         if self._threads < min(self._running, THREADS):
@@ -121,8 +105,7 @@ class ThreadPool:
                     self._loop.call_soon_threadsafe(self._finish)
 
     def _finish(self) -> None:
-        # Reset this first, so that a call that finishes after the loop below triggers another
-        # wakeup.
+        # Reset this first, so that a call that finishes after the loop triggers a wakeup.
         self._woken = False
         completed = self._completed
         while completed:
@@ -142,9 +125,7 @@ class NativeWriter(Protocol):
         ...
 
     def take(self) -> int:
-        """Collect the result of the completed write: 0 if the data is durable, otherwise the
-        ``errno``.
-        """
+        """Collect the completed write's result: 0 if it is durable, otherwise the ``errno``."""
         ...
 
 
@@ -160,7 +141,6 @@ class BlockWriter:
 
     @property
     def busy(self) -> bool:
-        """Whether a write is in progress."""
         return self._written is not None
 
     def write(self, file: DataFile, data: bytes, offset: int) -> asyncio.Future[None]:

@@ -39,20 +39,11 @@ GATHER, DISPATCH, PROPOSE, SEND, WRITE, APPLY = range(6)
 """
 
 TICK_BUDGET_S: Final = 0.005
-"""Time budget for processing client requests in one event-loop iteration.
-
-Processing that has already started when the budget runs out finishes its current step, which takes
-at most a few milliseconds.
-"""
+"""Time for client requests per tick. A step in progress may exceed it by a few milliseconds."""
 
 
 class Tick:
-    """A node's scheduler for the work within each event-loop iteration (a *tick*).
-
-    It runs callbacks in phase order at the end of a tick, and limits the time spent on client
-    requests. Each ``Runtime`` creates one instance from its own monotonic clock and scheduling
-    functions.
-    """
+    """A node's scheduler for the work within each tick."""
 
     def __init__(
         self,
@@ -62,27 +53,15 @@ class Tick:
     ) -> None:
         self._now, self._call_soon, self._future = now, call_soon, future
         self._deadline: float | None = None
-        """Monotonic time at which this event-loop iteration's time budget for client requests runs
-        out.
-
-        Remaining requests then wait for a later iteration. None until the iteration starts to use
-        the budget.
-        """
+        """End of this tick's budget, or None until the tick starts to use it."""
         self._waiting: deque[Callable[[], object]] = deque()
         self._long: deque[Callable[[], object]] = deque()
         self._long_first = False
         self._steps: dict[Callable[[], object], int] = {}
-        """The callbacks to run at the end of this event-loop iteration, mapped to their phase
-        numbers.
-
-        Lower phases run first.
-        """
+        """The callbacks for the end of this tick, with their phases."""
 
     def schedule(self, phase: int, step: Callable[[], object]) -> None:
-        """Call ``step`` in ``phase`` at the end of this event-loop iteration.
-
-        A callback that is scheduled several times in one iteration runs only once.
-        """
+        """Call ``step`` once in ``phase`` at the end of this tick, even if scheduled again."""
         if not self._steps:
             self._call_soon(self._end)
         self._steps[step] = phase
@@ -93,17 +72,12 @@ class Tick:
 
     @property
     def exhausted(self) -> bool:
-        """Whether this event-loop iteration has used up its time budget for client requests.
-
-        If so, processing that can wait should be postponed with ``defer``.
-        """
+        """Whether this tick's budget is used up, so that work should be deferred."""
         now = self._now()
         return now > (self._begin(now) if self._deadline is None else self._deadline)
 
     def _begin(self, now: float) -> float:
-        """Start this event-loop iteration's time budget for client requests, and return its
-        deadline on the monotonic clock.
-        """
+        """Start this tick's budget and return its deadline."""
         self._deadline = deadline = (
             -math.inf if buggify("tick budget exhausted") else now + TICK_BUDGET_S
         )
@@ -111,15 +85,9 @@ class Tick:
         return deadline
 
     def defer(self, work: Callable[[], object], *, long: bool = False) -> None:
-        """Run ``work`` in a later event-loop iteration.
+        """Run ``work`` in a later tick. It must make progress even if the budget is used up.
 
-        ``work`` must make some progress even if the iteration's time budget for client requests is
-        exhausted. It must then defer any remainder again.
-
-        Args:
-            long: Whether the work uses up the whole time budget whenever it runs. Long and short
-                work are kept in separate queues, which take turns running first. Short work
-                therefore does not wait behind all long work.
+        ``long`` work uses a whole budget. It has its own queue, so that short work can overtake it.
         """
         (self._long if long else self._waiting).append(work)
         if self._deadline is None:
@@ -140,13 +108,9 @@ class Tick:
             self.defer(partial(self._release_some, items, step), long=True)
 
     async def pause(self, cost_s: float = math.inf) -> None:
-        """Suspend the calling coroutine until a later event-loop iteration, so that other work can
-        run.
+        """Suspend the calling coroutine until a later tick.
 
-        Args:
-            cost_s: Estimated time for which the coroutine runs once it is resumed. This is deducted
-                from the time budget in advance. By default, the time is unknown, and only one
-                coroutine is resumed per iteration.
+        ``cost_s`` is charged to that tick's budget in advance. The default uses up the budget.
         """
         resumed: asyncio.Future[None] = self._future()
 
@@ -160,9 +124,7 @@ class Tick:
         await resumed
 
     def _next(self) -> None:
-        """Reset the time budget for a new event-loop iteration, and run deferred work until the
-        budget is exhausted.
-        """
+        """Reset the budget, and run deferred work until it is exhausted."""
         self._deadline = None
         self._long_first = not self._long_first
         queues = (self._waiting, self._long)

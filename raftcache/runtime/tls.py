@@ -121,20 +121,12 @@ def _trust(ssl_context: ssl.SSLContext, blocks: list[bytes], description: str) -
 
 
 def certificates_in(content: bytes, description: str) -> list[bytes]:
-    """Return the PEM certificates in ``content``. ``description`` names the file in errors.
-
-    Raises:
-        ValueError: ``content`` has no certificate or is truncated.
-    """
+    """Return the PEM certificates, or raise a ``ValueError`` that names ``description``."""
     return _blocks(content, _CERTIFICATE, f"{description} contains no PEM certificate", description)
 
 
 def revocation_lists_in(content: bytes) -> list[bytes]:
-    """Return the revocation lists in ``content``, which is PEM or a single DER list, as PEM.
-
-    Raises:
-        ValueError: ``content`` has no revocation list or is truncated.
-    """
+    """Return the PEM or DER revocation lists in ``content`` as PEM, or raise ``ValueError``."""
     if content.startswith(b"\x30") and b"-----BEGIN" not in content:
         text = base64.encodebytes(content).decode()
         content = f"-----BEGIN {_CRL}-----\n{text}-----END {_CRL}-----\n".encode()
@@ -202,13 +194,7 @@ def names_of(certificate: Mapping[str, Any] | None) -> tuple[str, ...]:
 
 
 def describe_failure(error: ssl.SSLError, other: str = "the peer", own: str = "our") -> str:
-    """Describe why a TLS handshake failed.
-
-    Args:
-        error: The handshake error.
-        other: How to refer to the peer, for example "the client".
-        own: The possessive for the local side, for example "this node's".
-    """
+    """Describe a failed handshake, with names such as "the client" and "this node's"."""
     if isinstance(error, ssl.SSLCertVerificationError):
         if error.verify_code in _NAME_MISMATCH_CODES:
             name = error.verify_message.rpartition(" for ")[2].rstrip(".")
