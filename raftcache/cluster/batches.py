@@ -42,23 +42,16 @@ from raftcache.runtime.callbacks import for_each
 
 MAX_BATCH_OPERATIONS: Final = 1024
 MAX_SHARED_BATCH_BYTES: Final = 64 * 1024
-"""Maximum bytes of keys and values in a batch that several requests share. A larger request gets
-its own batch so that it does not delay small requests.
-"""
+"""A larger request gets its own batch so that it does not delay small requests."""
 MAX_BATCH_REPLY_FACTOR: Final = 4
-"""Maximum total size of the replies of one batch or log entry, as a multiple of
-``max_response_bytes``.
-"""
+"""Limits the replies of one batch or log entry, as a multiple of ``max_response_bytes``."""
 DEADLINE_TOLERANCE_S: Final = 0.005
-"""Maximum difference between the deadlines of requests that share a batch. The deadline of the
-first request applies to all.
-"""
+"""Maximum difference between the deadlines in a batch. The first request's applies to all."""
 
 
 _UNSHARED_KINDS: Final = (BatchKind.SCAN,)
 """Kinds of batches that hold exactly one request."""
 MUTATING_KINDS: Final = (BatchKind.WRITE, BatchKind.EVALUATE, BatchKind.SEQUENCE)
-"""Kinds of batches that may modify state."""
 PIPELINED_KINDS: Final = (BatchKind.EVALUATE, BatchKind.SEQUENCE)
 """Kinds of batches that record where each client's operations end (``Batch.pipelines``)."""
 _FOLLOWER_KINDS: Final = (BatchKind.READ, BatchKind.STALE_READ)
@@ -71,15 +64,10 @@ ENCODED_TOO_LARGE: Final = Result(
 """Error result for an operation that is too large for a message between nodes."""
 
 DECLINED: Final = Result(Status.ABORTED, number=-1)
-"""Result of a two-phase commit ``Prepare`` that a busy leader has rejected without logging it.
-
-It counts as a no vote.
-"""
+"""Result of a ``Prepare`` that a busy leader rejected without logging it. It is a no vote."""
 
 _MAX_PACKED_BYTES: Final = 1024 * 1024
-"""Maximum size, in bytes, that is charged for a chunked transaction (``Packed``) against the size
-limits of batches and queues.
-"""
+"""Maximum size that a ``Packed`` operation is charged in batches and queues."""
 _LOCKED: Final = Result(Status.LOCKED)
 _NO_RESULTS: Final = Results()
 
@@ -89,10 +77,7 @@ FinishCallback = Callable[[Sequence[Result]], None]
 
 
 class ExtensibleDeadline(float):
-    """A default request deadline, as opposed to one that the client specified.
-
-    It is extended while a large command is in progress (see ``Batch.extend``).
-    """
+    """A default deadline, which unlike a client's is extended during a large command."""
 
     __slots__ = ()
 
@@ -105,11 +90,7 @@ def extended(deadline: float, until: float) -> float:
 
 
 class RenewedResults(list[Result]):
-    """A request's results, together with its extended ``deadline``.
-
-    The deadline is extended when a replica executes some of the request's operations and postpones
-    an expensive one (``Status.POSTPONED``), and while the request waits for a large command.
-    """
+    """Results with a ``deadline`` that was extended for a postponed or large command."""
 
     def __init__(self, results: Sequence[Result], deadline: float) -> None:
         super().__init__(results)
@@ -117,10 +98,7 @@ class RenewedResults(list[Result]):
 
 
 class PartialResults(RenewedResults):
-    """The results of some operations of a ``SharedRequest``, at the positions ``indexes``.
-
-    ``indexes`` are their positions in it.
-    """
+    """The results of the operations at ``indexes`` in a ``SharedRequest``."""
 
     def __init__(self, results: Sequence[Result], deadline: float, indexes: Sequence[int]) -> None:
         super().__init__(results, deadline)
@@ -128,7 +106,7 @@ class PartialResults(RenewedResults):
 
 
 class Callers(Protocol):
-    """The clients whose operations the fast path (request handling in C) has put into one batch."""
+    """The clients whose operations the fast path has put into one batch."""
 
     def disconnected(self) -> Sequence[bool]:
         """Return, for each operation, whether its client has disconnected."""
@@ -140,22 +118,14 @@ class Callers(Protocol):
 
 
 def final_deadline(results: Sequence[Result], deadline: float) -> float:
-    """Return the effective deadline of the request that produced ``results``.
-
-    This is the original ``deadline``, unless the timeout was restarted because the request made
-    progress (see ``RenewedResults``).
-    """
+    """Return the extended deadline of ``results``, or else the original ``deadline``."""
     return results.deadline if isinstance(results, RenewedResults) else deadline
 
 
 class ClientRequest:
-    """A client request consisting of ``count`` operations.
+    """A request of ``count`` operations. ``finish`` is called once, with the ordered results.
 
-    ``finish`` is called exactly once, with the results in order.
-
-    Batches reference their requests, but a request must not reference its batches. That would
-    create reference cycles, whose garbage collection took 50% of the CPU time with pipelines of 16
-    commands.
+    A request must not reference its batches. Collecting those cycles took 50% of the CPU time.
     """
 
     __slots__ = (
@@ -173,20 +143,14 @@ class ClientRequest:
         self._count = count
         self.finish = finish
         self.disconnected = False
-        """Whether the client has disconnected."""
         self.held_bytes = 0
-        """Bytes of replies that this request has buffered so far.
-
-        Replies are buffered when a replica postpones the request's remaining operations
-        (``Status.POSTPONED``), because the results are delivered only once all have arrived.
-        """
+        """Bytes of replies buffered while the remaining operations are postponed."""
         self._renewed = False
         self._results: dict[int, Result] = {}
         """Results received so far, by operation index. Used if the request spans several groups."""
 
     @property
     def has_partial_results(self) -> bool:
-        """Whether some, but not all, results have arrived."""
         return 0 < len(self._results) < self._count
 
     def disconnected_flags(self, indexes: Sequence[int]) -> list[bool]:
@@ -198,9 +162,7 @@ class ClientRequest:
         self.deadline, self._renewed = max(self.deadline, deadline), True
 
     def add_results(self, indexes: Sequence[int], results: Sequence[Result]) -> None:
-        """Record the results of the operations at ``indexes``, and call ``finish`` once all have
-        arrived.
-        """
+        """Record the results at ``indexes``, and call ``finish`` once all have arrived."""
         if len(indexes) == self._count and not self._renewed:
             self.finish(results)
             return
@@ -291,9 +253,7 @@ class Batch:
         self.kind = kind
         self.deadline = deadline
         self.extensible_until = 0.0
-        """Monotonic time up to which the deadline may be extended for a large command, or 0 if it
-        may not.
-        """
+        """Limit on extending the deadline for a large command, or 0 for no extension."""
         self.working = False
         """Whether this node is doing slow work for the batch, such as encoding a large reply."""
         self.max_staleness_s = max_staleness_s
@@ -303,11 +263,7 @@ class Batch:
         self.size = 0
         """Total bytes of keys and values."""
         self.parts: list[tuple[ClientRequest, Sequence[int], slice]] = []
-        """One ``(request, indexes, slice)`` tuple per client request in the batch.
-
-        ``indexes`` gives the positions of the operations within the request, and ``slice`` locates
-        the same operations in ``ops``.
-        """
+        """Each request, with its operations' positions in the request and in ``ops``."""
         self.pipelines: Sequence[int] = ()
         """The length of each pipeline in ``ops``, if the kind is in ``PIPELINED_KINDS``.
 
@@ -317,29 +273,18 @@ class Batch:
         self.finished = False
         """Whether the results have been delivered to the requests."""
         self.idempotent = kind not in MUTATING_KINDS
-        """Whether executing the batch twice is harmless, so that it can be retried after an unknown
-        outcome.
-        """
+        """Whether the batch can be retried after an unknown outcome."""
         self.needs_leader = kind not in _FOLLOWER_KINDS
-        """Whether only the leader may serve the batch."""
         self.in_flight_write = False
-        """Whether the current attempt may be applied even if no reply arrives, because it was
-        forwarded to the leader or proposed locally.
-        """
+        """Whether the current attempt was forwarded or proposed, and so may be applied."""
         self.maybe_applied = False
         """Whether an earlier attempt may have been applied."""
         self.sent_to = ""
         """The node to which the batch was last forwarded."""
         self.sent_at = 0.0
-        """Monotonic time at which the batch was forwarded, or at which the node ``sent_to`` last
-        sent a chunk of the results.
-        """
+        """When the batch was forwarded, or the last chunk of its results arrived."""
         self.waiting_since = 0.0
-        """Monotonic time at which the batch began to wait for locked keys, or 0 if it has not
-        waited.
-
-        Cross-group transactions lock keys (see ``replica.lock_table``).
-        """
+        """When the batch began to wait for locked keys, or 0."""
         self.partial: list[Result] = []
         """Results received so far from the node to which the batch was forwarded."""
 
@@ -369,12 +314,7 @@ class Batch:
     def add(
         self, request: ClientRequest, indexes: Sequence[int], ops: Sequence[Op], size: int
     ) -> None:
-        """Add operations of ``request`` to the batch.
-
-        Args:
-            indexes: Positions of ``ops`` in the request.
-            size: Bytes of keys and values in ``ops``.
-        """
+        """Add ``ops``, which have ``size`` bytes and are at ``indexes`` in ``request``."""
         start = len(self.ops)
         self.ops.extend(ops)
         self.size += size
@@ -383,10 +323,7 @@ class Batch:
         self.parts.append((request, indexes, slice(start, len(self.ops))))
 
     def pipeline_lengths(self) -> Sequence[int]:
-        """Return the length of each pipeline in ``ops``, whatever the kind of the batch.
-
-        An empty result means that every operation is a pipeline of its own.
-        """
+        """Return the pipeline lengths for any kind. Empty means that all are 1."""
         if self.pipelines or not self.parts:
             return self.pipelines
         request = self.parts[0][0]
@@ -419,15 +356,9 @@ class Batch:
 
 
 def sub_batch(batch: Batch, indexes: Sequence[int], skipped_result: Result = _LOCKED) -> Batch:
-    """Return a new batch with the operations of ``batch`` at ``indexes``.
+    """Return a batch of the operations at ``indexes``, whose end also ends this attempt.
 
-    This lets some operations execute now while the rest wait. When the new batch ends, the current
-    attempt to execute ``batch`` ends with the same outcome.
-
-    Args:
-        indexes: Positions in ``batch`` of the operations to include.
-        skipped_result: The result to report for the omitted operations, which are not applied. Its
-            status makes the router resubmit them.
+    The omitted operations get ``skipped_result``, which makes the router resubmit them.
     """
     on_end = partial(_on_sub_batch_ended, batch, indexes, skipped_result)
     part = Batch(batch.group, batch.kind, on_end, batch.deadline)
@@ -471,11 +402,9 @@ def split_pipelines(batch: Batch) -> list[Batch]:
 
 
 def can_be_declined(op: Op) -> bool:
-    """Return whether ``op`` is a ``Prepare`` that a leader may reject while it runs a large
-    command.
+    """Return whether ``op`` is a ``Prepare`` that a leader may reject during a large command.
 
-    If the ``Prepare`` waited instead, the transaction's keys would stay locked in the other groups,
-    and unrelated transactions in the same epoch would be delayed. A ``Prepare`` that contains
+    Waiting would keep keys locked in other groups and delay the whole epoch. A ``Prepare`` with
     effects always waits, because they are expensive to compute again.
     """
     return type(op) is Prepare and not op.waits and type(op.part) is Atomic
@@ -489,9 +418,7 @@ def key_of(op: Op) -> bytes | None:
 
 
 def keys_and_size(ops: Sequence[Op]) -> tuple[list[bytes | None], int]:
-    """Return the routing key of each operation (None if keyless) and the total bytes of keys and
-    values.
-    """
+    """Return each operation's routing key (None if keyless) and their total size."""
     keys: list[bytes | None] = []
     size = 0
     for op in ops:

@@ -1,8 +1,4 @@
-"""Best-effort files in the data directory: the Lua script cache, and local copies of the ACL user
-table and the replica placement.
-
-A node can run without these files.
-"""
+"""Best-effort files for local copies of scripts, ACL users and the replica placement."""
 
 from __future__ import annotations
 
@@ -17,11 +13,7 @@ from raftcache.runtime.effects import Runtime
 MAGIC: Final = b"\xc5RH1"
 """The first bytes of the file. The last of these bytes is the format version."""
 _WRITE_INTERVAL_S: Final = 0.5
-"""Minimum interval between writes of a ``HintFile``.
-
-Some clients send a new Lua script with every request, which would otherwise rewrite the script
-cache file each time.
-"""
+"""Limits the write rate, because some clients send a new script with every request."""
 
 _log = structlog.get_logger()
 

@@ -19,9 +19,7 @@ from raftcache.runtime.counters import GroupMetrics
 RECENT_S: Final = 60.0
 """Time for which an eviction or a rejected write counts as recent."""
 NEARLY_FULL: Final = 0.9
-"""Fraction of a group's maximum memory budget, or of a node's memory, above which non-evictable
-data raises an alarm.
-"""
+"""Fraction of a group's limit or a node's memory at which protected keys raise an alarm."""
 REMEDY: Final = (
     "Delete keys, raise max_memory, add nodes, or protect fewer keys with the eviction policy and"
     " no_evict_prefixes."
@@ -37,27 +35,18 @@ class _Window:
         self._samples: deque[tuple[float, Mapping[int, int]]] = deque()
 
     def add(self, now: float, totals: Mapping[int, int]) -> None:
-        """Record the counters at the monotonic time ``now``."""
         self._samples.append((now, totals))
         while self._samples[0][0] < now - RECENT_S:
             self._samples.popleft()
 
     def count(self, group: int, total: int) -> EventCount:
-        """Return the counter value ``total`` of ``group``, together with its increase within the
-        window.
-        """
+        """Return ``total`` together with its increase within the window."""
         before = next((totals[group] for _, totals in self._samples if group in totals), 0)
         return EventCount(total, max(0, total - before))
 
 
 class MemoryPressure:
-    """Collector of the eviction and rejected-write counts of all nodes.
-
-    Args:
-        now: Returns the monotonic time in seconds.
-        replicas: The local replicas, by group.
-        metrics: The counters of every group, by group.
-    """
+    """Collector of the eviction and rejected-write counts of all nodes."""
 
     def __init__(
         self,
@@ -67,10 +56,7 @@ class MemoryPressure:
     ) -> None:
         self._now, self._replicas, self._metrics = now, replicas, metrics
         self.resident: Callable[[], tuple[int, int]] = lambda: (0, 0)
-        """A function that returns the resident memory of the process and its upper bound, in bytes.
-
-        Each is 0 if unknown.
-        """
+        """Returns the process's resident bytes and their upper bound, each 0 if unknown."""
         self._evictions, self._rejections = _Window(), _Window()
         self._rejections.add(now(), dict.fromkeys(metrics, 0))
         self._peers: dict[str, MemoryStatistics] = {}
@@ -87,12 +73,10 @@ class MemoryPressure:
         return MemoryStatistics(*self.resident(), evictions, self._local_rejections())
 
     def on_statistics(self, node: str, statistics: MemoryStatistics) -> None:
-        """Record the statistics of the peer ``node``."""
         self._peers[node] = statistics
         self._reported_evictions |= statistics.evictions
 
     def on_down(self, node: str) -> None:
-        """Discard the statistics of a disconnected peer."""
         self._peers.pop(node, None)
 
     def status(self, placement: Sequence[Placement]) -> MemoryStatus:
@@ -157,11 +141,9 @@ class MemoryPressure:
 
 
 def _is_nearly_full(group: Placement, placement: Sequence[Placement]) -> bool:
-    """Return whether non-evictable data uses most of the memory available to ``group``.
+    """Return whether protected keys use most of the memory available to ``group``.
 
-    If such data is spread over all groups, each group stays far below its own limit until the node
-    is full. The group with the most non-evictable data is therefore also reported when the total
-    of all groups nearly fills its node.
+    They can fill a node without filling any group, so the group with the most counts all of them.
     """
     pinned, free = group.pinned_bytes, group.limit_bytes - group.pinned_bytes
     if not (pinned and group.limit_bytes):
@@ -173,21 +155,13 @@ def _is_nearly_full(group: Placement, placement: Sequence[Placement]) -> bool:
 
 
 def _fullness(group: GroupMemory) -> tuple[int, int, float]:
-    """Return a sort key that orders groups from emptiest to fullest.
-
-    Groups with an alarm sort last.
-    """
+    """Return a sort key from emptiest to fullest, with alarms last."""
     severity = _SEVERITY.get(group.state, 0)
     return severity, group.bytes if severity else 0, group.bytes / max(1, group.limit_bytes)
 
 
 def _describe_alarm(group: GroupMemory, others: int, *, short: bool) -> str:
-    """Return the text of the memory alarm for ``group``, with a remedy if any group is nearly full.
-
-    Args:
-        others: The number of other groups that have an alarm.
-        short: Whether any group is nearly full now.
-    """
+    """Describe an alarm that ``others`` share. ``short`` means that a group is nearly full."""
     count = group.recent_rejected_writes
     problem = (
         f"rejected {count:,} write{'s' * (count > 1)} for lack of memory in the last minute"

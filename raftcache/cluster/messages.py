@@ -1,8 +1,4 @@
-"""Peer messages other than Raft's: forwarding, load reports, rebalancing, Pub/Sub, watches,
-ACLs and backups.
-
-``raft.transport.peers`` carries each message as the bytes of a ``Payload``.
-"""
+"""Peer messages other than Raft's, each carried as the bytes of a ``Payload``."""
 
 from __future__ import annotations
 
@@ -55,18 +51,15 @@ class Forward(msgspec.Struct, array_like=True, gc=False, tag=0):
     max_staleness_ms: int = -1
     target: str = ""
     remaining_ms: int = 0
-    """Milliseconds until the request's deadline, or 0 if unknown. The operations must not be
-    applied after the deadline.
-    """
+    """Time after which the operations must not be applied, or 0 if unknown."""
     pipelines: tuple[int, ...] = ()
     """The number of operations of each client in the batch (see ``Batch.pipelines``)."""
     extension_ms: int = 0
     """Milliseconds by which the deadline may be extended (see ``Batch.extensible_until``)."""
     fragments: int = 0
-    """Number of ``Fragment`` messages that were sent ahead of this message.
+    """Number of ``Fragment`` messages sent ahead.
 
-    If ``ops`` is empty, they contain the operations. Otherwise, they contain the chunks of the last
-    operation (see ``packing.detach``).
+    They hold the operations if ``ops`` is empty, and otherwise the last operation's chunks.
     """
 
 
@@ -104,32 +97,24 @@ class Fragment(msgspec.Struct, array_like=True, gc=False, tag=16):
 
 
 class InProgress(msgspec.Struct, array_like=True, gc=False, tag=17):
-    """Notice that the forwarded batches with these ``ids`` are waiting for a large command, so
-    their timeouts should restart.
-    """
+    """Notice that forwarded batches wait for a large command, so their timeouts restart."""
 
     ids: list[int]
 
 
 class Touches(msgspec.Struct, array_like=True, gc=False, tag=2):
-    """Keys that clients have read from the sender's replica, reported to the group's leader.
-
-    The leader appends them to the log for LRU and LFU eviction. There is no reply.
-    """
+    """Keys read from the sender's replica, which the leader logs as touches."""
 
     group: int
     keys: list[bytes]
 
 
 class LoadReport(msgspec.Struct, array_like=True, gc=False, tag=3):
-    """The sender's client load during the last second, for leader placement.
-
-    See ``control.leader_balancer``.
+    """The sender's client load during the last second (see ``control.leader_balancer``).
 
     Attributes:
         plain: Operations from clients other than Redis Cluster clients.
-        routed: Operations from Redis Cluster clients, which locate leaders themselves.
-        claims_all: Whether the sender requests the leadership of every group that it hosts.
+        routed: Operations from Redis Cluster clients.
         ready: Whether the sender could take over leadership immediately.
     """
 
@@ -140,10 +125,7 @@ class LoadReport(msgspec.Struct, array_like=True, gc=False, tag=3):
 
 
 class ScriptUpdate(msgspec.Struct, array_like=True, gc=False, tag=4):
-    """Sources of Lua scripts that Redis clients loaded on the sender.
-
-    If ``flush`` is set, the receiver first discards all scripts (``SCRIPT FLUSH``).
-    """
+    """Scripts loaded on the sender. With ``flush``, the receiver first discards all others."""
 
     sources: list[bytes]
     flush: bool = False
@@ -177,21 +159,16 @@ class GroupStatistics(msgspec.Struct, array_like=True, gc=False):
 
 
 class EventCount(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """The number of evictions or rejected writes since a node started, and within the last
-    ``memory_pressure.RECENT_S`` seconds.
-    """
+    """A count since the node started, and within the last ``memory_pressure.RECENT_S``."""
 
     total: int
     recent: int
 
 
 class MemoryStatistics(msgspec.Struct, array_like=True, gc=False):
-    """The sender's memory use, evictions and rejected writes.
+    """The sender's memory use (0 if unknown), and its evictions and rejected writes by group.
 
-    Attributes:
-        resident_bytes: Resident memory of the process, or 0 if unknown.
-        evictions: Evicted keys of the groups that the sender leads, by group.
-        rejected_writes: Rejected writes that the sender has counted, by group.
+    ``evictions`` covers only the groups that the sender leads.
     """
 
     resident_bytes: int
@@ -201,15 +178,9 @@ class MemoryStatistics(msgspec.Struct, array_like=True, gc=False):
 
 
 class NodeStatistics(msgspec.Struct, array_like=True, gc=False, tag=5):
-    """Periodic statistics of the sender, for ``GET /v1/cluster/overview``.
+    """Periodic statistics of the sender, totaled over its replicas.
 
-    Memory, hits and misses are totals over all of the sender's replicas.
-
-    Attributes:
-        latencies: Latency histogram of the client requests since the previous message. The bucket
-            bounds are ``counters.SECONDS``.
-        clients: Number of connected clients.
-        led_groups: The groups that the sender leads.
+    ``latencies`` counts the requests since the previous message, in ``counters.SECONDS`` buckets.
     """
 
     latencies: list[int]
@@ -223,30 +194,19 @@ class NodeStatistics(msgspec.Struct, array_like=True, gc=False, tag=5):
 
 
 class PinLeader(msgspec.Struct, array_like=True, gc=False, tag=6):
-    """Notice that an operator is transferring the leadership of ``group`` to the receiver.
-
-    The receiver must not automatically transfer the leadership back.
-    """
+    """Notice that an operator is moving leadership to the receiver, which must keep it."""
 
     group: int
 
 
 class ShutdownQuery(msgspec.Struct, array_like=True, gc=False, tag=7):
-    """Query whether the receiver's replicas are intact, that is, neither stopped nor recovering
-    lost data.
-
-    An in-memory node sends this query before it stops, because its own replicas are lost when it
-    exits.
-    """
+    """A query from a stopping in-memory node about whether the receiver's replicas are intact."""
 
 
 class ShutdownReply(msgspec.Struct, array_like=True, gc=False, tag=8):
     """The reply to ``ShutdownQuery``.
 
-    Attributes:
-        intact: Whether the sender's replicas are intact (neither stopped nor recovering lost data)
-            and the sender is not stopping.
-        stopping: Whether the sender is also stopping.
+    ``intact`` means that the sender is running and has no stopped or recovering replica.
     """
 
     intact: bool
@@ -254,24 +214,13 @@ class ShutdownReply(msgspec.Struct, array_like=True, gc=False, tag=8):
 
 
 class SentinelNames(msgspec.Struct, array_like=True, gc=False, tag=9):
-    """Redis Sentinel service names that clients have looked up on the sender.
-
-    Each element of ``names`` is a (service name, ACL user, connection ID) tuple. See
-    ``metadata.sentinel_names``.
-    """
+    """Sentinel lookups on the sender, as (service name, ACL user, connection ID)."""
 
     names: list[tuple[str, bytes, str]]
 
 
 class TimeRequest(msgspec.Struct, array_like=True, gc=False, tag=10):
-    """Request for the cluster time, the Unix time that all nodes share (see ``metadata.clock``).
-    All values are in seconds.
-
-    Attributes:
-        sent: The sender's monotonic clock.
-        wall: The sender's wall clock.
-        time: The sender's estimate of the cluster time; 0 if it has none.
-    """
+    """The sender's monotonic clock, wall clock and cluster time (0 if unknown), in seconds."""
 
     sent: float
     wall: float
@@ -279,13 +228,7 @@ class TimeRequest(msgspec.Struct, array_like=True, gc=False, tag=10):
 
 
 class TimeReply(msgspec.Struct, array_like=True, gc=False, tag=11):
-    """The reply to a ``TimeRequest``: the cluster time (the Unix time that all nodes share), in
-    seconds.
-
-    Attributes:
-        sent: ``TimeRequest.sent`` of the request; 0 if the message is unsolicited.
-        is_source: Whether the sender is the cluster's time source.
-    """
+    """The cluster time in seconds. ``sent`` echoes the request, or is 0 if unsolicited."""
 
     sent: float
     time: float
@@ -317,12 +260,7 @@ class Demand(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class ReplicaBudget(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """The memory that one replica holds.
-
-    Attributes:
-        revision: The ``Grant.revision`` that the replica has applied.
-        held_bytes: The replica's budget, or its memory usage if that is higher.
-    """
+    """A replica's applied ``Grant.revision``, and the greater of its budget and its usage."""
 
     group: int
     revision: int
@@ -336,11 +274,7 @@ class Keep(enum.IntEnum):
     PINNED = 1
     """The group keeps the keys that cannot be evicted."""
     NOTHING = 2
-    """The budget shrinks regardless, because a node's capacity is too small even for the
-    non-evictable keys.
-
-    These keys remain, and exceed the budget.
-    """
+    """A node is too small even for the protected keys. They remain, and exceed the budget."""
 
 
 class Grant(msgspec.Struct, array_like=True, frozen=True, gc=False):
@@ -401,9 +335,7 @@ class GroupReport(msgspec.Struct, array_like=True, gc=False):
     policy: str = DEFAULT_POLICY
     events: str = ""
     live: tuple[str, ...] = ()
-    """The voters that are reachable, have not lost their data, and are caught up with the leader's
-    log.
-    """
+    """The voters that are reachable, healthy and caught up."""
     budget_revision: int = 0
     """The revision of the memory budget that the leader has applied (``Grant.revision``)."""
     demand: Demand = Demand()
@@ -414,10 +346,7 @@ class Lifecycle(enum.IntEnum):
 
     RUNNING = 0
     DRAINING = 1
-    """The node is delaying its exit until the other replicas of each of its groups form a majority.
-
-    This applies only to an in-memory node, which loses its replicas when it exits.
-    """
+    """An in-memory node is waiting until its groups have a majority without it."""
     STOPPING = 2
     """The node is about to exit, and no longer waits for its replicas to move to other nodes."""
 
@@ -425,42 +354,26 @@ class Lifecycle(enum.IntEnum):
 class NodeReport(msgspec.Struct, array_like=True, gc=False, tag=12):
     """The state of the sender and of the groups that it leads (see ``control.reports``).
 
-    ``placement`` holds the last committed Raft configuration of every group known to the sender. It
-    is included only in the first report on a connection and after the sender learns of a forced
-    recovery.
+    ``placement`` is sent only in the first report on a connection and after a forced recovery.
     """
 
     profile: NodeProfile
     disk_writable: bool
     led_groups: list[GroupReport]
     settings: Configure
-    """The cluster-wide settings as configured on the sender.
-
-    A value takes effect only when a majority of the members is configured with that value (see
-    ``control.agreement``).
-    """
+    """The cluster-wide settings as configured on the sender."""
     dead_node_timeout_s: float
     placement: list[Configuration] = []
     lifecycle: Lifecycle = Lifecycle.RUNNING
     with_data: tuple[int, ...] = ()
-    """The groups for which the sender has data. Replicas that are still recovering their state are
-    excluded.
-    """
+    """The groups for which the sender has data, unless it is querying peers for recovery."""
     replicas: tuple[ReplicaBudget, ...] = ()
-    """The memory that each of the sender's replicas holds."""
     allocation_revision: int = 0
     """The revision of the latest memory budgets (``Allocation``) that the sender has received."""
 
 
 class MoveOrder(msgspec.Struct, array_like=True, frozen=True):
-    """An instruction to the leader of ``group`` to change the group's voters.
-
-    It is sent by the controller, the node that manages membership and rebalancing.
-
-    Attributes:
-        version: Version of the Raft configuration to replace.
-        voters: The new voters.
-    """
+    """The controller's instruction to replace configuration ``version`` with ``voters``."""
 
     group: int
     version: int
@@ -499,12 +412,7 @@ class MoveStatus(msgspec.Struct, frozen=True):
 
 
 class RebalancePlan(msgspec.Struct, array_like=True, frozen=True, tag=13):
-    """Rebalancing status of the cluster controller, the node that manages membership and
-    rebalancing.
-
-    It holds either the replica move in progress or the reason that rebalancing is blocked.
-    ``revision`` is the revision of the membership list on which the plan is based.
-    """
+    """The move in progress or the obstacle to it, based on the membership list ``revision``."""
 
     revision: int = 0
     order: MoveOrder | None = None
@@ -513,16 +421,12 @@ class RebalancePlan(msgspec.Struct, array_like=True, frozen=True, tag=13):
 
 
 class RemoveRequest(msgspec.Struct, array_like=True, frozen=True, tag=14):
-    """Request to the cluster controller (the node that manages membership and rebalancing) to
-    remove ``nodes`` from the cluster.
+    """Request to the controller to remove ``nodes`` from the cluster.
 
     Attributes:
         allow_under_replication: Proceed even if groups end up with too few replicas.
         evict: Proceed even if the remaining nodes must evict keys.
-        leaves_up_to: Highest incarnation to which the removal applies. A node's incarnation
-            increases with each restart, and a node that restarts with a higher one remains a
-            member.
-        is_retry: Whether this request was sent before.
+        leaves_up_to: Highest incarnation to which the removal applies.
     """
 
     nodes: tuple[str, ...]
@@ -534,9 +438,7 @@ class RemoveRequest(msgspec.Struct, array_like=True, frozen=True, tag=14):
 
 
 class RemoveReply(msgspec.Struct, array_like=True, frozen=True, tag=15):
-    """The reply to the ``RemoveRequest`` with the same ``id``. ``rejection`` is None if the removal
-    has started.
-    """
+    """The reply to a ``RemoveRequest``. ``rejection`` is None if the removal has started."""
 
     id: int
     rejection: str | None = None
@@ -561,10 +463,7 @@ class Publication(msgspec.Struct, array_like=True, frozen=True, gc=False):
 class PublishRequest(msgspec.Struct, array_like=True, gc=False, tag=20):
     """Pub/Sub messages that the sender's clients have published (see ``pubsub.channels``).
 
-    Attributes:
-        round: Request ID, which the reply echoes.
-        incarnation: ID of the sender's current process start.
-        number: Sequence number, which restarts at 1 each time the sender starts.
+    ``round`` is the request ID. ``number`` is a sequence number, from 1 in each incarnation.
     """
 
     round: int
@@ -574,9 +473,7 @@ class PublishRequest(msgspec.Struct, array_like=True, gc=False, tag=20):
 
 
 class SubscriptionsRequest(msgspec.Struct, array_like=True, gc=False, tag=21):
-    """Request for the subscriber counts of ``names``, or for the subscribed names that match
-    ``pattern``.
-    """
+    """Request for the subscriber counts of ``names``, or the names that match ``pattern``."""
 
     round: int
     topic: Topic
@@ -602,12 +499,7 @@ class SubscriptionsReply(msgspec.Struct, array_like=True, gc=False, tag=22):
 
 
 class LastPublished(msgspec.Struct, array_like=True, gc=False, tag=23):
-    """Gossip message with which nodes detect that they have missed Pub/Sub messages.
-
-    ``senders`` has one (node ID, incarnation, sequence number) tuple per publishing node, where the
-    incarnation is the ID of one process start. The tuple identifies that node's latest
-    ``PublishRequest``, as far as the gossiping node knows.
-    """
+    """Gossip to detect missed messages: each node's last (ID, incarnation, sequence number)."""
 
     senders: list[tuple[str, int, int]]
 
@@ -625,11 +517,7 @@ class Interest(enum.IntFlag):
 
 
 class LogPosition(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """The identity of a committed log entry (see ``watch.history``).
-
-    Attributes:
-        last_version: The group's key version counter after the entry.
-    """
+    """The identity of a committed log entry, with the key version counter after it."""
 
     index: int
     term: int
@@ -663,7 +551,6 @@ class ChangeRecord(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
     @property
     def position(self) -> LogPosition:
-        """The position of the entry."""
         return LogPosition(self.index, self.term, self.last_version)
 
 
@@ -711,16 +598,15 @@ class HistoryPage(msgspec.Struct, array_like=True, gc=False, tag=28):
 
 
 class Wait(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """A client that is blocked in a command such as ``BLPOP`` until any condition in ``awaited``
-    holds.
+    """A client that is blocked, as in ``BLPOP``, until any condition in ``awaited`` holds.
 
     Attributes:
         id: Sequence number, unique on the client's node.
-        since: Cluster time (the Unix time that all nodes share) at which the client blocked.
+        since: Cluster time at which the client blocked.
         count: Number of elements that the client consumes when it is served.
-        op: The client's command, which the leader executes as soon as a condition holds. If None,
-            the leader only wakes the client. For an ``Idempotent``, the leader reports the ID in
-            exactly one ``Wakeup``, and does not execute the command afterward.
+        op: The command for the leader to execute, or None to only wake the client. For an
+            ``Idempotent``, the leader reports the ID in exactly one ``Wakeup``, and does not
+            execute the command afterward.
     """
 
     id: int
@@ -731,15 +617,9 @@ class Wait(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class WaitUpdate(msgspec.Struct, array_like=True, gc=False, tag=30):
-    """Message that registers or unregisters the sender's blocked clients with the leader of
-    ``group``.
+    """Registration of the sender's blocked clients with the leader of ``group``.
 
-    See the ``blocking`` package.
-
-    Attributes:
-        added: Clients that have just blocked, or that block again after a wakeup.
-        ended: The ``Wait.id`` of each client to remove from the queues.
-        reset: Whether to first discard all blocked clients that the sender registered earlier.
+    ``ended`` holds ``Wait.id`` values. ``reset`` first discards the sender's earlier registrations.
     """
 
     group: int
@@ -772,27 +652,19 @@ class Wakeup(msgspec.Struct, array_like=True, gc=False, tag=31):
 
 
 class UsersChanged(msgspec.Struct, array_like=True, gc=False, tag=70):
-    """Notice that the sender has changed the ACL user table (see ``metadata.users``).
-
-    ``round`` numbers the sender's changes. The receiver echoes the number in ``UsersAck``.
-    """
+    """Notice that the sender has changed the user table. ``UsersAck`` echoes ``round``."""
 
     round: int
 
 
 class UsersAck(msgspec.Struct, array_like=True, gc=False, tag=71):
-    """Acknowledgment that the sender has reloaded the ACL user table after receiving
-    ``UsersChanged``.
-    """
+    """Acknowledgment that the sender has reloaded the user table."""
 
     round: int
 
 
 class UsersRequest(msgspec.Struct, array_like=True, gc=False, tag=72):
-    """Request to confirm that the sender's copy of the ACL user table is up to date.
-
-    The leader of group 0 (the metadata group) gives the confirmation. See ``metadata.users``.
-    """
+    """Request to the leader of group 0 to confirm the sender's copy of the user table."""
 
     id: int
     sent: float
@@ -800,11 +672,7 @@ class UsersRequest(msgspec.Struct, array_like=True, gc=False, tag=72):
     version: int
     digest: bytes
     all_reply: bool
-    """Whether every node should reply, not only the leader of group 0 (the metadata group).
-
-    Each node reports the version of its user table, and includes the table if it is newer than the
-    requester's.
-    """
+    """Whether every node should reply with its version, and with its table if that is newer."""
 
 
 class UsersReply(msgspec.Struct, array_like=True, gc=False, tag=73):
@@ -816,15 +684,9 @@ class UsersReply(msgspec.Struct, array_like=True, gc=False, tag=73):
     table: bytes | None
     """The encoded ``UserTable``, or ``None`` if the receiver does not need it."""
     confirmed: bool = False
-    """Whether ``version`` is confirmed to be the latest committed version of the user table.
-
-    The sender performed this check after it received the request.
-    """
+    """Whether ``version`` was confirmed as the latest after the request arrived."""
     no_users: bool = False
-    """Whether the cluster has never had ACL users.
-
-    Only a sender whose copy of the user table is up to date sets this field.
-    """
+    """Whether the cluster has never had ACL users. Set only by a sender with a valid lease."""
 
 
 class BackupStep(enum.IntEnum):
@@ -835,9 +697,7 @@ class BackupStep(enum.IntEnum):
     CONFIRM = 2
     PAGE = 3
     RENEW = 4
-    """Restart the expiration timer of the group snapshots that a node holds for a backup. ``RENEW``
-    and ``DROP`` have no reply.
-    """
+    """Restart the backup's expiration timer. ``RENEW`` and ``DROP`` have no reply."""
     DROP = 5
 
 
@@ -860,11 +720,7 @@ class BackupRequest(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=
 
 
 class YesVote(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """A group's vote to commit a cross-group transaction, in two-phase commit.
-
-    ``voters`` lists all participating groups with their voting deadlines (see ``Prepare.groups``).
-    It is empty if this group has already applied the transaction.
-    """
+    """A group's yes vote. ``voters`` is ``Prepare.groups``, or empty once it is applied."""
 
     id: bytes
     voters: tuple[tuple[int, int], ...]
@@ -888,20 +744,15 @@ class BackupReply(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=81
 
 
 class BootstrapQuery(msgspec.Struct, array_like=True, gc=False, tag=90):
-    """Request for the receiver's state during cluster bootstrap (see ``control.bootstrap``).
-
-    The receiver returns a ``BootstrapReply``.
-    """
+    """Request for a ``BootstrapReply``."""
 
 
 class BootstrapReply(msgspec.Struct, array_like=True, gc=False, tag=91):
-    """The sender's state during cluster bootstrap.
+    """The sender's state during bootstrap (see ``control.bootstrap``).
 
     Attributes:
-        cluster_id: ID of the cluster that the sender belongs to, or whose nodes have contacted the
-            sender. Empty if there is no such cluster.
-        view: The incarnation (the ID of one process start) of each member; 0 for a member that is
-            not connected to the sender.
+        cluster_id: The cluster that the sender belongs to or was contacted by, or empty.
+        view: The incarnation of each member, or 0 if it is not connected to the sender.
         nonce: Random bytes, fixed for the life of the sender's process.
     """
 
@@ -911,18 +762,11 @@ class BootstrapReply(msgspec.Struct, array_like=True, gc=False, tag=91):
 
 
 class ListConfirmed(msgspec.Struct, array_like=True, gc=False, tag=92):
-    """Notice that the membership list is complete.
-
-    The node that handles a bootstrap request sends this to the other members, after verifying that
-    the cluster has no unlisted nodes.
-    """
+    """Notice that a bootstrap request has verified that the membership list is complete."""
 
 
 class ClientAddresses(msgspec.Struct, array_like=True, gc=False, tag=95):
-    """The addresses at which the sender accepts plaintext and TLS clients, by protocol.
-
-    An empty string means the address that is configured for the sender in the membership list.
-    """
+    """The sender's client addresses by protocol. Empty means the one in the membership list."""
 
     plain: dict[str, str]
     tls: dict[str, str]
@@ -933,12 +777,7 @@ class ClientAddresses(msgspec.Struct, array_like=True, gc=False, tag=95):
 
 
 class RevokeCopies(msgspec.Struct, array_like=True, gc=False, tag=100):
-    """A leader's request that near cache clients of the receiver drop their copies of ``keys``.
-
-    Attributes:
-        id: A random number that identifies the revocation.
-        keys: None for all keys.
-    """
+    """A leader's request that ``holders`` drop their copies of ``keys`` (None for all)."""
 
     group: int
     id: int
@@ -947,9 +786,7 @@ class RevokeCopies(msgspec.Struct, array_like=True, gc=False, tag=100):
 
 
 class RevocationAck(msgspec.Struct, array_like=True, gc=False, tag=101):
-    """Confirmation that the near cache client ``holder`` has dropped the keys of the
-    ``RevokeCopies`` with this ID.
-    """
+    """Confirmation that ``holder`` has dropped the keys of the ``RevokeCopies`` with this ID."""
 
     group: int
     id: int
@@ -1018,11 +855,7 @@ def payload(message: Message) -> wire.Payload:
 
 
 def decode_payload(data: bytes) -> Message:
-    """Decode the bytes of a ``Payload``.
-
-    Raises:
-        WireError: The data is not a valid message.
-    """
+    """Decode the bytes of a ``Payload``. Raises ``WireError`` if they are malformed."""
     try:
         message: Message = _decoder.decode(data)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:

@@ -31,21 +31,14 @@ STEPS: Final = 150
 
 
 def quantile_ms(latencies: Sequence[int], fraction: float) -> float | None:
-    """Return a latency quantile in milliseconds, or None if there were no requests.
-
-    Args:
-        latencies: Latency histogram of the requests, with the bucket bounds ``SECONDS``.
-        fraction: The quantile, between 0 and 1.
-    """
+    """Return a quantile of a histogram with the bounds ``SECONDS``, or None if it is empty."""
     return round(1000 * quantile(SECONDS, latencies, fraction), 3) if any(latencies) else None
 
 
 class OverviewCollector:
     """Collector of the statistics of all nodes.
 
-    Args:
-        clients: Returns the latency histogram of all requests since startup, and the number of
-            connected clients.
+    ``clients`` returns the latency histogram since startup and the number of connected clients.
     """
 
     def __init__(
@@ -73,11 +66,7 @@ class OverviewCollector:
 
     @handles(NodeEvent.TIMER)
     def on_timer(self) -> None:
-        """Every ``STEP_S``, broadcast this node's statistics and add a sample to the request
-        history.
-
-        Called every half heartbeat.
-        """
+        """Broadcast statistics and extend the history when due. Called every half heartbeat."""
         now = self._now()
         if now < self._next_report_at:
             return
@@ -120,7 +109,6 @@ class OverviewCollector:
 
     @handles(NodeStatistics)
     def on_load(self, node: str, load: NodeStatistics) -> None:
-        """Record the statistics reported by ``node``."""
         self._loads[node] = load
         if node != self._topology.node:
             self._memory.on_statistics(node, load.memory)
@@ -131,7 +119,6 @@ class OverviewCollector:
 
     @handles(NodeEvent.PEER_DOWN)
     def on_down(self, node: str) -> None:
-        """Discard the statistics of a disconnected peer."""
         self._loads.pop(node, None)
         self._memory.on_down(node)
 
@@ -194,7 +181,6 @@ class OverviewCollector:
         )
 
     def _reachable_leader(self, group: int) -> str | None:
-        """Return the leader of ``group``, or None if it is unknown or unreachable."""
         leader = self._topology.leaders[group]
         is_local = leader == self._topology.node
         return leader if is_local or (leader and self._peers.connected(leader)) else None

@@ -44,9 +44,7 @@ _BIN_32: Final = b"\xc6"
 """MessagePack marker of a byte string with a 32-bit length."""
 
 _Item = bytes | tuple[bytes, bytes]
-"""One item of a large operation: an argument of a command or script, or a key-value pair of a
-``SetMany``.
-"""
+"""An argument of a command or script, or a key-value pair of a ``SetMany``."""
 
 _encode: Final = msgspec.msgpack.Encoder().encode
 _decode_chunk: Final = msgspec.msgpack.Decoder(tuple[list[_Item], list[Simple]]).decode
@@ -71,7 +69,6 @@ class Packer:
         self._flushed_size = 0
 
     def add(self, op: Simple) -> Iterator[None]:
-        """Append the operation ``op`` to the chunks."""
         self.count += 1
         items = _items_of(op)
         if len(items) > CHUNK_ITEMS or ((size := size_of(op)) > CHUNK_BYTES and items):
@@ -104,7 +101,6 @@ class Packer:
             self._ops, self._flushed_size = [], self.size
 
     def finish(self) -> tuple[bytes, ...]:
-        """Return the chunks."""
         self._flush()
         return tuple(self._chunks)
 
@@ -134,9 +130,7 @@ def read_operations(chunks: Iterable[bytes], ops: list[Simple]) -> Iterator[None
 
 
 def unpack(op: Packed) -> Atomic:
-    """Decode the chunks of ``op`` into the original transaction, letting the event loop run between
-    chunks.
-    """
+    """Decode the original transaction, letting the event loop run between chunks."""
     ops: list[Simple] = []
     for _ in read_operations(op.chunks, ops):
         checkpoint()
@@ -175,9 +169,7 @@ def pack_result(result: Result) -> Result:
 
 
 def encode_results(results: Sequence[Result], size: int) -> Iterator[bytes]:
-    """Yield the output of ``Results.encode`` in fragments of ``size`` bytes, without copying a
-    large value as a whole. The last fragment may be shorter.
-    """
+    """Yield the output of ``Results.encode`` in fragments, without copying a whole value."""
     buffer = bytearray()
     for data in _encoded_fields(results, size):
         for start in range(0, len(data), size):
@@ -208,9 +200,7 @@ def _encoded_fields(results: Sequence[Result], max_copied_bytes: int) -> Iterato
 
 
 def read_results(result: Result, parts: list[Result]) -> Iterator[None]:
-    """Decode the chunks that ``pack_result`` has produced, append the results to ``parts``, and
-    yield after each chunk.
-    """
+    """Append the results from ``pack_result`` to ``parts``, and yield after each chunk."""
     for chunk in result.parts:
         parts += chunk.parts or _decode_results(chunk.value or b"")
         yield
@@ -220,9 +210,7 @@ def read_results(result: Result, parts: list[Result]) -> Iterator[None]:
 
 
 def has_chunks(op: Any) -> bool:
-    """Return whether ``op`` is transferred in chunks: a ``Packed``, or a ``Prepare`` with large
-    effects.
-    """
+    """Return whether ``op`` is a ``Packed``, or a ``Prepare`` with large effects."""
     return type(op) is Packed or staging.has_large_part(op)
 
 
@@ -235,11 +223,7 @@ def detach(op: Any) -> tuple[Any, Iterator[bytes]]:
 
 
 def attach(op: Any, chunks: Sequence[bytes]) -> Any:
-    """Return the operation that ``detach`` has split into ``op`` and ``chunks``.
-
-    Raises:
-        ValueError: The arguments are not the output of ``detach``.
-    """
+    """Reverse ``detach``. Raises ``ValueError`` if the arguments are not its output."""
     if type(op) is Packed:
         return replace(op, chunks=tuple(chunks))
     if type(op) is not Prepare or type(op.part) is not Effects:

@@ -24,10 +24,6 @@ def place_groups(
 ) -> tuple[tuple[str, ...], ...]:
     """Return the replicas of each group, preferred leader first.
 
-    Every member is the preferred leader of ``groups // len(members)`` groups, or one more. A member
-    appended to ``members`` takes over a proportional number of replicas and leaders from the
-    earlier members, and no other replica moves.
-
     Raises:
         ValueError: There are fewer members than ``replication``, or duplicate members.
     """
@@ -43,11 +39,7 @@ def place_groups(
 
 
 def _join(placement: list[list[str]], members: Sequence[str], replication: int) -> None:
-    """Add the last of ``members`` to ``placement``.
-
-    The new member gets its fair share of leaderships and replicas. They are moved one at a time
-    from the member that currently has the most.
-    """
+    """Give the last of ``members`` its share, taken from the members that have the most."""
     *old, new = members
     order = sorted(
         range(len(placement)), key=lambda group: mmh3.hash128(f"{new} {group}".encode(), _SEED)

@@ -87,7 +87,7 @@ class Service(Protocol):
         ...
 
     def wall(self) -> float:
-        """Return the cluster time: the Unix time in seconds that all nodes share."""
+        """Return the cluster time in seconds."""
         ...
 
     def random_int(self) -> int:
@@ -151,12 +151,10 @@ class Service(Protocol):
         finish: FinishCallback,
         kind: BatchKind,
     ) -> None:
-        """Submit a batch from the fast path (request handling in C), with operations of several
-        clients for one group.
+        """Submit the operations that the fast path has collected for one group.
 
         Args:
-            finish: Called either once with all results, or once for each subset of the results
-                that arrives, with ``PartialResults``.
+            finish: Called once with all results, or with ``PartialResults`` for each subset.
         """
         ...
 
@@ -168,9 +166,7 @@ class Service(Protocol):
         ...
 
     def atomically(self, op: Atomic | Idempotent, deadline: float, finish: FinishCallback) -> None:
-        """Apply ``op`` atomically, even if its keys span several groups. ``finish`` receives one
-        result.
-        """
+        """Apply ``op`` atomically, even across groups. ``finish`` receives one result."""
         ...
 
     def sequence(
@@ -184,11 +180,7 @@ class Service(Protocol):
         ...
 
     def known_versions(self) -> list[int]:
-        """Return the latest known key version of each group.
-
-        Each group assigns key versions from an increasing counter. ``ReadUnchanged`` uses these
-        values to detect keys that were written later.
-        """
+        """Return the latest known key version of each group, for ``ReadUnchanged``."""
         ...
 
     def status(self) -> ClusterStatus:
@@ -200,11 +192,7 @@ class Service(Protocol):
         ...
 
     def is_isolated(self) -> bool:
-        """Return whether this node has had no contact with any leader for longer than an election
-        takes.
-
-        If so, its view of the cluster may be stale.
-        """
+        """Return whether no leader has been in contact for longer than an election takes."""
         ...
 
 
@@ -216,10 +204,7 @@ def submit_to_groups(
     finish: FinishCallback,
     max_staleness: float | None = None,
 ) -> None:
-    """Submit a keyless operation to each of ``groups``.
-
-    ``finish`` receives one result per group, in the order of ``groups``.
-    """
+    """Submit a keyless operation to ``groups``. ``finish`` receives their results in order."""
     remaining = len(groups)
     results: list[Result] = [Result(Status.UNAVAILABLE)] * remaining
     if not groups:

@@ -26,14 +26,11 @@ class SlotMap:
         self.groups = groups
         colocation = ColocationRules(colocate_prefixes if groups > 1 else ())
         self.slot_of = colocation.slot_of
-        """Function that returns the hash slot of a key."""
         self.table = _slot_table(groups)
         """The group of each slot."""
         use_native = groups <= core.MAX_GROUPS
         self.native = _pack(self.table, colocation.patterns) if use_native else None
-        """The slot-to-group table in the binary format of the C extension, or None if the extension
-        cannot be used. See ``native/keyspace/slots.h``.
-        """
+        """The table in the format of ``native/keyspace/slots.h``, or None if that is unusable."""
 
     def group_of(self, key: bytes) -> int:
         """Return the group of ``key``. This is on the hot path of every operation."""
@@ -44,7 +41,6 @@ class SlotMap:
         return core.group_of(key, self.native)
 
     def groups_of(self, keys: Sequence[bytes]) -> list[int]:
-        """Return the group of each key."""
         if self.groups == 1:
             return [0] * len(keys)
         if self.native is None:
@@ -52,9 +48,7 @@ class SlotMap:
         return core.groups_of(keys, self.native)
 
     def ranges(self) -> tuple[tuple[int, int, int], ...]:
-        """Return maximal (first slot, last slot, group) ranges that cover all slots, in slot
-        order.
-        """
+        """Return maximal (first slot, last slot, group) ranges, in slot order."""
         return _ranges(self.groups)
 
     def counts(self) -> tuple[int, ...]:

@@ -67,9 +67,7 @@ class StatusReporter:
         self._started_at = node.runtime.now()
         self._redundancy_restored = False
         self._last_serving: dict[int, tuple[int, float]] = {}
-        """For each group, the term and the monotonic time at which the local replica was last seen
-        to have a leader and to be caught up.
-        """
+        """The term and time at which each replica last had a leader and was caught up."""
 
     @handles(NodeEvent.TIMER)
     def on_timer(self) -> None:
@@ -80,11 +78,7 @@ class StatusReporter:
                 self._last_serving[group] = replica.raft.log.term, now
 
     def _in_leadership_transfer(self, group: int) -> bool:
-        """Return whether a planned leadership transfer has just interrupted the local replica.
-
-        The node stays ready for up to one election timeout, because requests wait for the new
-        leader. A replica that was not serving before the transfer gets no such grace period.
-        """
+        """Return whether a transfer has just interrupted a replica, which then stays ready."""
         raft = self._replicas[group].raft
         if not raft.election.was_transfer or group not in self._last_serving:
             return False
@@ -174,12 +168,10 @@ class StatusReporter:
         return None if self.cluster_id() else self._node.bootstrapper.pending_reason
 
     def _restoring_redundancy(self) -> str | None:
-        """Describe an under-replicated group that could get a replica on this node, or return None.
+        """Describe an under-replicated group that could get a replica on this node, if any.
 
-        Such a group keeps a starting node from being ready, because in a rolling restart an
-        orchestrator stops the next node as soon as this node is ready. The check is disabled after
-        it first passes, so later failures of other nodes never make this node unready. It is also
-        skipped while rebalancing is blocked.
+        A rolling restart stops the next node as soon as this one is ready. The check ends once it
+        has passed, so that later failures elsewhere do not make this node unready.
         """
         if self._redundancy_restored:
             return None
@@ -210,9 +202,7 @@ class StatusReporter:
         return tuple(x for x in range(self._topology.groups) if len(live(x)) < replicas)
 
     def under_replication_reason(self) -> str | None:
-        """Describe a group with too few live, caught-up replicas, or return None if there is
-        none.
-        """
+        """Describe a group with too few live, caught-up replicas, if there is one."""
         members = self._topology.member_list
         replication = members.replication if members.revision else self._topology.me.replication
         if not (groups := self._groups_below(replication)):
@@ -224,11 +214,7 @@ class StatusReporter:
         )
 
     def non_member_reason(self, *, was_member: bool = False) -> str:
-        """Explain why this node is not in the membership list.
-
-        Args:
-            was_member: Whether the previous list contained this node.
-        """
+        """Explain why this node is not listed. ``was_member`` refers to the previous list."""
         removed = dict(self._topology.member_list.removed).get(self._topology.node, 0)
         if removed >= self._peers.membership.incarnation:
             return "the node was removed from the cluster; stop it, or restart it to rejoin"
@@ -246,9 +232,7 @@ class StatusReporter:
         return reason or self._node.controller.plan.rebalance_blocked_reason
 
     def _unreachable_suffix(self, nodes: Iterable[str]) -> str:
-        """Return a message suffix that lists the unreachable ``nodes`` with reasons; empty if there
-        are none.
-        """
+        """Return a message suffix that lists any unreachable ``nodes``, with reasons."""
         reasons = [
             f"{node} ({self._peers.disconnect_reason(node)})"
             for node in nodes
@@ -257,7 +241,6 @@ class StatusReporter:
         return (reasons and f"; unreachable: {', '.join(reasons)}") or ""
 
     def cluster_id(self) -> str:
-        """Return the ID of the node's cluster, or an empty string if it has not joined one."""
         return self._peers.membership.cluster_id
 
     def status(self) -> ClusterStatus:
@@ -310,7 +293,6 @@ class StatusReporter:
         )
 
     def capacity_bytes(self, node: str) -> int:
-        """Return the memory in bytes that the replicas on the member ``node`` share."""
         return self._node.budgets.capacity(node)
 
     def _placement(self, group: int) -> Placement:

@@ -122,13 +122,9 @@ class GroupStatus(msgspec.Struct, frozen=True):
     recovering: bool = False
     """Whether the replica has lost its state and does not vote until it has recovered it."""
     verified_index: int = 0
-    """The last log index at which a majority of the replicas had the same state digest (hash of the
-    data) as this replica, or 0.
-    """
+    """The last log index at which a majority had the same state digest as this replica, or 0."""
     state_conflict: bool = False
-    """Whether the state digests (hashes of the data) of the replicas differ and none has a
-    majority.
-    """
+    """Whether the state digests of the replicas differ and none has a majority."""
 
 
 class StoppedReplica(msgspec.Struct, frozen=True):
@@ -226,9 +222,7 @@ class ClusterStatus(msgspec.Struct, frozen=True):
     slot_ranges: tuple[tuple[int, int, int], ...]
     """(first slot, last slot, group) in slot order, covering all 16384 slots."""
     clock_error_s: float = 0.0
-    """Seconds by which the node's wall clock is ahead of the cluster time (the Unix time that all
-    nodes share).
-    """
+    """Seconds by which the node's wall clock is ahead of the cluster time."""
     placement: tuple[Placement, ...] = ()
     """The placement of every group."""
     replication: int = 0

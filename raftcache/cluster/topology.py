@@ -25,16 +25,7 @@ from raftcache.runtime.cluster_version import MIN_CLUSTER_VERSION
 
 
 class Topology:
-    """The cluster as known to the local node.
-
-    Until the node learns otherwise, the members are ``seeds`` and the groups have their initial
-    placement.
-
-    Args:
-        me: Profile of the local node.
-        seeds: The ``members`` setting.
-        bootstrap: The parameters with which the cluster was created.
-    """
+    """The cluster as known to the local node: at first, ``seeds`` and the initial placement."""
 
     def __init__(
         self, me: NodeProfile, seeds: Sequence[Member], bootstrap: BootstrapConfig
@@ -45,13 +36,9 @@ class Topology:
         self.colocate_prefixes = bootstrap.colocate_prefixes
         self.slots = SlotMap(groups, bootstrap.colocate_prefixes)
         self.placement = [*place_groups(groups, bootstrap.members, bootstrap.replication)]
-        """The last known replicas of each group, preferred leader first. A stale entry costs a
-        request one extra hop.
-        """
+        """Each group's last known voters, preferred leader first. Staleness costs one hop."""
         self.configurations = [Configuration(0, voters) for voters in self.placement]
-        """The last known Raft configuration (version and voters) of each group. ``placement`` holds
-        the same voters.
-        """
+        """The last known committed configuration of each group."""
         self.leaders: list[str | None] = [None] * groups
         """The leader of each group, or None if unknown. Updated through ``set_leader``."""
         self._terms = [0] * groups
@@ -72,17 +59,12 @@ class Topology:
     # -- members
 
     def set_member_list(self, member_list: MemberList) -> None:
-        """Install a new membership list."""
         self.member_list = member_list
         self.listed = {each.profile.id: each for each in member_list.members}
-        """The entries of the membership list, by node id."""
         self.members = {
             name: self._resolve_profile(each.profile) for name, each in self.listed.items()
         }
-        """All members by ID, with the addresses at which this node reaches them.
-
-        Includes this node unless it is joining or was removed. See ``raft.transport.addresses``.
-        """
+        """All members, with the addresses at which this node reaches them."""
         self._addresses: dict[tuple[str, bool], dict[str, tuple[str, int]]] = {}
 
     def _resolve_profile(self, profile: NodeProfile) -> NodeProfile:
@@ -95,20 +77,13 @@ class Topology:
         )
 
     def set_ports(self, node: str, ports: ClientAddresses) -> None:
-        """Record the plaintext and TLS client addresses of ``node``."""
         self._ports[node] = ports
         self._addresses = {}
 
     def addresses(self, port: str, tls: bool = False) -> dict[str, tuple[str, int]]:
-        """Return the client address, as (host, port), of every member that serves a given protocol.
+        """Return the (host, port) of every member for ``http``, ``resp`` or ``memcached``.
 
-        If this node advertises no address for this combination of ``port`` and ``tls``, the
-        members' configured addresses are returned. That happens when the client uses a Unix socket,
-        for example.
-
-        Args:
-            port: The protocol: ``http``, ``resp`` or ``memcached``.
-            tls: Whether the client uses TLS.
+        If this node advertises no such address, as for a Unix socket, the configured ones are used.
         """
         if (port, tls) not in self._addresses:
             local = self._advertised_address(self.node, port, tls)
@@ -136,12 +111,9 @@ class Topology:
         return None if ports is None else (ports.tls if tls else ports.plain).get(port)
 
     def url(self, node: str, address: str, tls: bool, port: str = "http") -> str:
-        """Return the URL of a member.
+        """Return a member's ``http`` or ``resp`` URL, given its configured ``address``.
 
-        Args:
-            address: The member's configured address for ``port``.
-            tls: Whether to prefer TLS if the member serves both TLS and plaintext.
-            port: ``http`` or ``resp``.
+        ``tls`` is the preference if the member serves both TLS and plaintext.
         """
         scheme = "redis" if port == "resp" else port
         source = node if node in self._ports else self.node
@@ -154,9 +126,7 @@ class Topology:
     # -- groups
 
     def on_committed(self, group: int, configuration: Configuration) -> None:
-        """Record a committed configuration of ``group``, unless a later version is already
-        known.
-        """
+        """Record a committed configuration, unless a later version is already known."""
         if configuration.version > self.configurations[group].version:
             self.configurations[group], self.placement[group] = configuration, configuration.voters
             if self._file is not None:
@@ -164,13 +134,9 @@ class Topology:
                 self._file.write([data, b"%d" % crc32(data)])
 
     def persist_to(self, file: HintFile, *, read: bool) -> None:
-        """Save the voters of all groups (``configurations``) to ``file`` whenever they change.
+        """Keep ``configurations`` saved in ``file``, after loading them if ``read`` is set.
 
-        After a full cluster restart, the file is the only record of which nodes a group needs to
-        elect a leader.
-
-        Args:
-            read: Whether to first load the configurations that the file already contains.
+        After a full restart, only this file shows which nodes a group needs to elect a leader.
         """
         match file.read() if read else None:
             case [data, checksum] if checksum == b"%d" % crc32(data):
@@ -186,18 +152,12 @@ class Topology:
         return max(each.shares for each in self.member_list.members)
 
     def memory_bytes(self, node: str) -> int:
-        """Return the memory in bytes that the membership list records for ``node``, or this node's
-        own memory if unknown.
-        """
+        """Return the listed memory of ``node``, or this node's own if that is unknown."""
         entry = self.listed.get(node)
         return (entry and entry.memory_bytes) or self.me.memory_bytes
 
     def share_bytes(self, nodes: Iterable[str]) -> int:
-        """Return a group's equal share of memory in bytes, if its replicas are on ``nodes``.
-
-        Each node divides its memory equally among its groups, and the smallest of these parts
-        applies.
-        """
+        """Return a group's equal share of memory, which is the smallest among its ``nodes``."""
         listed = self.listed
         shares = (self.memory_bytes(x) // listed[x].shares for x in nodes if x in listed)
         return max(1, min(shares, default=self.me.memory_bytes // self.max_hosted))
@@ -212,7 +172,6 @@ class Topology:
                 listener(group)
 
     def on_leader_report(self, group: int, leader: str, term: int) -> None:
-        """Record that ``leader`` has reported itself as the leader of ``group`` in ``term``."""
         known = self._terms[group]
         if term > known or (term == known and self.leaders[group] is None):
             self._terms[group] = term

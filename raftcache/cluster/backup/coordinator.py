@@ -35,16 +35,11 @@ from raftcache.raft.transport.peers import Peers
 from raftcache.runtime.effects import Cancellable, Runtime
 
 PAUSES_MS: Final = (100, 200, 400, 800)
-"""Maximum time for which writes are paused in each successive attempt to snapshot all groups. The
-last value applies to all later attempts.
-"""
+"""Maximum write pause of each successive attempt. The last value repeats."""
 STEP_TIMEOUT_S: Final = 2.0
 """Time to wait for the group leaders to reply to one step of the backup protocol."""
 RETRY_INTERVAL_S: Final = 0.1
-"""Base delay before retrying a failed attempt to snapshot all groups for a backup.
-
-If the attempt tried to pause writes, twice its maximum pause (see ``PAUSES_MS``) is added.
-"""
+"""Delay before a retry, plus twice the maximum pause if the attempt paused writes."""
 
 
 class BackupUnavailableError(Exception):
@@ -56,18 +51,14 @@ class BackupRejectedError(Exception):
 
 
 class BackupPoint(NamedTuple):
-    """A consistent point-in-time backup, consisting of one snapshot per group.
-
-    After all snapshots were taken, each group confirmed that its state had not changed since its
-    snapshot.
-    """
+    """A consistent backup, consisting of one frozen state per group."""
 
     backup: str
     """The backup id."""
     nodes: Sequence[str]
-    """For each group, the node that holds the group's snapshot for this backup."""
+    """The node that froze each group."""
     groups: Sequence[BackupReply]
-    """For each group, its reply to ``FREEZE``, the step that takes the group's snapshot."""
+    """Each group's reply to ``FREEZE``."""
 
 
 class _PendingRequest(NamedTuple):
@@ -77,11 +68,7 @@ class _PendingRequest(NamedTuple):
 
 
 class BackupCoordinator:
-    """The backup coordinator of a node.
-
-    Args:
-        replicas: The local replicas, by group.
-    """
+    """The backup coordinator of a node."""
 
     def __init__(
         self,
@@ -94,7 +81,6 @@ class BackupCoordinator:
         self._runtime, self._peers, self._topology = runtime, peers, topology
         self.frozen = FrozenGroups(runtime, topology.node, replicas, limits)
         self._pending: dict[int, _PendingRequest] = {}
-        """Requests awaiting a reply, by ``BackupRequest.id``."""
 
     async def begin(self, deadline: float) -> BackupPoint:
         """Take a snapshot of all groups at a single point in time, retrying until ``deadline``.
@@ -151,9 +137,7 @@ class BackupCoordinator:
         ).page
 
     def broadcast_step(self, backup: str, step: BackupStep) -> None:
-        """Instruct all nodes, including this one, to keep (``RENEW``) or discard (``DROP``) their
-        snapshots for a backup.
-        """
+        """Send ``RENEW`` or ``DROP`` to all nodes, including this one."""
         request = BackupRequest(0, backup, step)
         broadcast(self._peers, request)
         self.frozen.on_request(request, lambda reply: None)
@@ -161,19 +145,13 @@ class BackupCoordinator:
     # -- requests and replies
 
     def _new_request_id(self) -> int:
-        """Return a new request ID. IDs are random to avoid collisions with those used before a
-        restart.
-        """
+        """Return a random ID, which does not collide with those used before a restart."""
         return self._runtime.random.getrandbits(63)
 
     async def _run_step(
         self, nodes: Sequence[str], backup: str, step: BackupStep, **fields: Any
     ) -> list[BackupReply]:
-        """Run a backup step for all groups concurrently, and return the reply of each group.
-
-        Args:
-            nodes: For each group, the node that performs the step.
-        """
+        """Run a step concurrently on each group's node, and return the replies."""
         replies = [
             self._send_request(
                 node,
@@ -206,7 +184,6 @@ class BackupCoordinator:
 
     @handles(BackupRequest)
     def on_request(self, node: str, request: BackupRequest) -> None:
-        """Perform the backup step that ``node`` requested and send the reply."""
 
         def send_reply(reply: BackupReply) -> None:
             self._peers.send(node, payload(reply))
@@ -215,7 +192,6 @@ class BackupCoordinator:
 
     @handles(BackupReply)
     def on_reply(self, node: str, reply: BackupReply) -> None:
-        """Complete the pending request that ``reply`` belongs to."""
         if reply.id in self._pending and self._pending[reply.id].node == node:
             self._complete(reply.id, reply)
 
@@ -235,13 +211,9 @@ def _check_reply(node: str, reply: BackupReply | None) -> BackupReply:
 
 
 def _committed_votes(groups: Sequence[BackupReply]) -> list[bytes]:
-    """Return the vote IDs of the committed cross-group transactions that some group has not
-    applied.
+    """Return the vote IDs of the committed transactions that some group has not applied.
 
-    ``groups`` holds each group's reply to ``FREEZE``, the step that takes its snapshot. In
-    two-phase commit, a transaction is committed once all its groups have voted yes. The replies
-    contain every vote needed to check this, because no group discards its vote until all groups
-    have applied the transaction.
+    The ``FREEZE`` replies have all votes needed, because none is discarded until all have applied.
     """
     cast_votes = {(group, vote.id) for group, reply in enumerate(groups) for vote in reply.votes}
     unapplied = {x.id[:TXN_BYTES]: x.voters for reply in groups for x in reply.votes if x.voters}

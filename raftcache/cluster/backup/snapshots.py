@@ -26,9 +26,7 @@ from raftcache.runtime.buggify import buggify, mark
 from raftcache.runtime.effects import Runtime
 
 POLL_INTERVAL_S: Final = 0.001
-"""Polling interval while a leader, with writes paused for a backup, waits until it has applied its
-entire log.
-"""
+"""Polling interval while a paused leader applies the rest of its log."""
 
 ReplyCallback = Callable[[BackupReply], None]
 
@@ -36,10 +34,7 @@ _log = structlog.get_logger()
 
 
 class FrozenGroup:
-    """A point-in-time view of a group's keys for a backup.
-
-    The leader creates the view after pausing writes and applying its entire log.
-    """
+    """A point-in-time view of a group's keys for a backup."""
 
     def __init__(self, replica: Replica) -> None:
         machine, log = replica.machine, replica.raft.log
@@ -50,9 +45,7 @@ class FrozenGroup:
         self._pages: Iterator[bytes] = iter(())
         self._number = -1
         self._page: bytes | None = None
-        """The most recently returned page of backup data, kept in case the request is retried. None
-        after the last page.
-        """
+        """The last page returned, kept for retries."""
 
     @property
     def votes(self) -> list[YesVote]:
@@ -60,22 +53,14 @@ class FrozenGroup:
         return [YesVote(x, () if t.committed else t.groups) for x, t in self._prepared.items()]
 
     def commit(self, votes: Container[bytes]) -> None:
-        """Resolve the cross-group transactions that were prepared when this snapshot was taken.
-
-        The backup includes the writes of the transactions whose vote IDs are in ``votes``, and
-        omits the writes of all other prepared transactions.
-        """
+        """Include the writes of the prepared transactions in ``votes``, and omit the others."""
         committed = (each for vote, each in self._prepared.items() if vote in votes)
         changes = {key: entry for each in committed for key, entry in each.changes}
         self._pages = pages(_iter_keys(self._rows, changes, self._time_ms, self._epoch_ms))
         self._prepared = {}
 
     def page(self, number: int) -> bytes | None:
-        """Return page ``number`` of the backup, or None past the last page.
-
-        Raises:
-            LookupError: ``number`` is neither the page returned last nor the one after it.
-        """
+        """Return a page, or None past the end. Raises ``LookupError`` if it is out of order."""
         if number == self._number + 1:
             self._number, self._page = number, next(self._pages, None)
         elif number != self._number:
@@ -89,13 +74,9 @@ def _iter_keys(
     time_ms: int,
     epoch_ms: int,
 ) -> Iterator[StoredKey | None]:
-    """Yield the keys to back up: the (key, entry) pairs in ``rows``, overlaid with the transaction
-    writes in ``changes``.
+    """Yield ``rows`` overlaid with ``changes``, with None for each entry that is skipped.
 
-    Yield None in place of each entry that is overwritten, deleted or expired.
-
-    This is not a method of ``FrozenGroup``, because the resulting reference cycle would keep the
-    key table in copy-on-write mode after the backup ends.
+    As a method, it would form a reference cycle that keeps the table in copy-on-write mode.
     """
     unchanged = ((key, None if key in changes else entry) for key, entry in rows)
     for key, entry in chain(unchanged, changes.items()):
@@ -122,12 +103,7 @@ class BackupState:
 
 
 class FrozenGroups:
-    """The point-in-time views of groups that a node holds, for all backups in progress.
-
-    Args:
-        name: The node's id.
-        replicas: The local replicas, by group.
-    """
+    """The frozen groups that a node holds, for all backups in progress."""
 
     def __init__(
         self, runtime: Runtime, name: str, replicas: Mapping[int, Replica], limits: Limits
@@ -136,15 +112,11 @@ class FrozenGroups:
         self._replicas = replicas
         self._limits = limits
         self.held: dict[str, BackupState] = {}
-        """This node's state for each backup in progress, by backup ID."""
         self._aborted = ""
         """ID of the most recent backup that was aborted for lack of memory (see ``abort_all``)."""
 
     def on_request(self, request: BackupRequest, respond: ReplyCallback) -> None:
-        """Perform one step of the backup protocol.
-
-        ``respond`` is called once with the reply. The steps ``RENEW`` and ``DROP`` have no reply.
-        """
+        """Perform one step, and call ``respond`` once unless it is ``RENEW`` or ``DROP``."""
         held = self.held.get(request.backup)
         if held is not None:
             held.expires_at = self._runtime.now() + self._limits.backup_timeout
@@ -201,11 +173,7 @@ class FrozenGroups:
             self._freeze(held, request, respond)
 
     def _freeze(self, held: BackupState, request: BackupRequest, respond: ReplyCallback) -> None:
-        """Create a point-in-time view of a group's keys for a backup.
-
-        Writes to the group must already be paused. This node, the group's leader, first waits until
-        it has applied its entire log.
-        """
+        """Freeze a paused group once its entire log is applied."""
         mark("group paused for backup")
         replica = held.paused.get(request.group)
         if replica is None:
@@ -233,11 +201,9 @@ class FrozenGroups:
             respond(reply)
 
     def _confirm(self, held: BackupState, request: BackupRequest, respond: ReplyCallback) -> None:
-        """Check that the group's backup snapshot is still current, and resume the writes that were
-        paused for the backup.
+        """Resume writes, and confirm that the log has not grown and that this node still leads.
 
-        The snapshot is current if the log has not grown and this node is still the leader. The
-        reply waits for a quorum to confirm the leadership, but writes resume immediately.
+        Only the reply waits for a quorum to confirm the leadership.
         """
         mark("backup about to be confirmed")
         frozen, replica = held.frozen[request.group], self._replicas.get(request.group)
@@ -279,9 +245,7 @@ class FrozenGroups:
             held.frozen.clear()
 
     def abort_all(self) -> None:
-        """Abort all backups, because the overwritten values that they retain use too much
-        memory.
-        """
+        """Abort all backups, because the values that they retain use too much memory."""
         for backup in [*self.held]:
             mark("backup aborted for lack of memory")
             _log.warning("backup aborted: write rate exceeds backup rate", backup=backup)

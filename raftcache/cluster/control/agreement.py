@@ -38,11 +38,7 @@ SHARED_FIELDS: Final = tuple(
     for name in Configure.__struct_fields__
     if name not in _DERIVED and not name.startswith("configured_")
 )
-"""Names of the cluster-wide settings among the fields of ``Configure``.
-
-Each node is configured separately, and a value takes effect only if a majority of the members is
-configured with that value.
-"""
+"""The cluster-wide settings among the fields of ``Configure``."""
 _SETTING_NAMES: Final = {
     "idempotency_key_ttl_ms": "idempotency_key_ttl",
     "near_cache_lease_ms": "near_cache_lease",
@@ -53,11 +49,7 @@ _log = structlog.get_logger()
 
 
 class SettingsAgreement:
-    """One node's view of the majority value of each cluster-wide setting.
-
-    Args:
-        replicas: The local replicas, by group.
-    """
+    """One node's view of the majority value of each cluster-wide setting."""
 
     def __init__(
         self,
@@ -71,9 +63,7 @@ class SettingsAgreement:
         self._replicas = replicas
         self._reports = reports
         self._majority: dict[str, Any] = dict.fromkeys(SHARED_FIELDS)
-        """For each cluster-wide setting, the value that a majority of the members has, or None if
-        no value has a majority.
-        """
+        """The majority value of each setting, or None if there is none."""
         self.dead_node_timeout_s = math.inf
         """Seconds after which an unreachable node is declared dead; infinite if disabled."""
         self._reports_seen = 0
@@ -82,11 +72,7 @@ class SettingsAgreement:
 
     @handles(NodeEvent.TIMER)
     def on_timer(self) -> None:
-        """Recompute the cluster-wide settings from the nodes' reports, and log which of this node's
-        configured values are not in effect.
-
-        A value takes effect only when a majority of the members is configured with it.
-        """
+        """Recount the reported settings, and log the local values that are not in effect."""
         if self._reports_seen != self._reports.count:
             self._reports_seen = self._reports.count
             self._count()
@@ -105,11 +91,9 @@ class SettingsAgreement:
         self.dead_node_timeout_s = timeouts[len(timeouts) // 2] if timeouts else math.inf
 
     def settings_for(self, current: Configure | None) -> Configure:
-        """Return the cluster-wide settings that a group should use, given its ``current`` settings.
+        """Return the settings that a group should use.
 
-        Each setting takes the value that a majority of the members has. Without a majority, an
-        existing group keeps its current value. A new group, which has no data to lose, gets this
-        node's value.
+        Without a majority, a group keeps its ``current`` value, and a new group gets this node's.
         """
         values = {name: value for name, value in self._majority.items() if value is not None}
         if len(values) < len(SHARED_FIELDS) and current is not None and current.budget_bytes:
@@ -117,9 +101,7 @@ class SettingsAgreement:
         return replace(self._reports.settings, **values)
 
     def pending(self) -> tuple[str, ...]:
-        """Return the names of this node's settings that are not in effect because no majority
-        shares them.
-        """
+        """Return the names of this node's settings that no majority shares."""
         topology = self._topology
         known = topology.member_list.revision > 0 and topology.node in topology.listed
         return tuple(self._pending()) if known else ()
@@ -144,12 +126,7 @@ class SettingsAgreement:
         return lower and not topology.member_list.allows_memory_reduction(topology.me)
 
     def memory_conflict(self) -> str | None:
-        """Return an error message if an unapproved reduction of this node's ``max_memory`` would
-        evict keys, otherwise None.
-
-        A reduction is approved once a majority of the members has the lower value, or
-        ``confirm_max_memory`` is set to that value on this node.
-        """
+        """Return an error if an unapproved reduction of ``max_memory`` would evict keys."""
         if not self._reduction_pending():
             return None
         capacity = self._topology.me.memory_bytes
@@ -178,9 +155,7 @@ class SettingsAgreement:
 
 
 def _without_overrides(settings: Configure) -> dict[str, Any]:
-    """Return the cluster-wide settings in ``settings`` without the changes made by ``CONFIG
-    SET``.
-    """
+    """Return the cluster-wide settings without the changes made by ``CONFIG SET``."""
     values = {name: getattr(settings, name) for name in SHARED_FIELDS}
     values["policy"] = settings.configured_policy or settings.policy
     if settings.configured_events is not None:

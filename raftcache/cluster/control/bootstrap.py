@@ -56,15 +56,11 @@ class BootstrapResult(msgspec.Struct, frozen=True):
 
     cluster_id: str
     created: bool
-    """Whether the cluster is new. True if this node had no cluster ID when the bootstrap request
-    arrived.
-    """
+    """Whether this node had no cluster ID when the request arrived."""
     pending_reason: str | None = None
     """Why the bootstrap is not complete; ``None`` if it is."""
     rejection: str | None = None
-    """Error message with a remedy, if the request was rejected and retrying on this node cannot
-    succeed.
-    """
+    """Error message with a remedy, if retrying on this node cannot succeed."""
 
 
 class Bootstrap:
@@ -80,41 +76,28 @@ class Bootstrap:
         self._reports = reports
         self._nonce = runtime.random.randbytes(8)
         self._requests: list[tuple[float, bool, asyncio.Future[BootstrapResult]]] = []
-        """Pending bootstrap requests, as ``(deadline, had_no_cluster_id, future)`` tuples.
-
-        ``had_no_cluster_id`` is whether this node had no cluster ID when the request arrived.
-        """
+        """Pending requests, as (deadline, whether this node was blank, future)."""
         self._replies: dict[str, BootstrapReply] = {}
         self._starting = False
-        """Whether the members have agreed to bootstrap, but not every group has elected a leader
-        yet.
-        """
+        """Whether the bootstrap is decided, but not every group has a leader yet."""
         self._query_at = 0.0
         self._log_at = runtime.now() + LOG_AFTER_S
 
     def request(self, deadline: float) -> asyncio.Future[BootstrapResult]:
-        """Start a bootstrap request, and return a future that completes when the cluster has
-        started or ``deadline`` has passed.
-        """
+        """Request a bootstrap. The future completes on success or at ``deadline``."""
         future: asyncio.Future[BootstrapResult] = self._runtime.future()
         self._requests.append((deadline, not self._membership.cluster_id, future))
         return future
 
     @property
     def complete(self) -> bool:
-        """Whether the cluster has started, so that no further ``raftcache bootstrap`` request is
-        needed.
-        """
+        """Whether the cluster has started, so that no further request is needed."""
         started = self._peers.id_stored and self._membership.member_list.revision > 0
         return started and (self._peers.may_bootstrap or self._reports.leader_report(0) is not None)
 
     @property
     def pending_reason(self) -> str | None:
-        """Why this node is waiting to be bootstrapped or contacted by its cluster, or None if it is
-        not waiting.
-
-        The node cannot serve requests while it waits.
-        """
+        """Why this node cannot serve until it is bootstrapped or contacted, or None."""
         membership = self._membership
         if membership.cluster_id:
             return _UNCONFIRMED if self._needs_confirmation else None
@@ -140,12 +123,7 @@ class Bootstrap:
 
     @property
     def _needs_confirmation(self) -> bool:
-        """Whether group 0 (the metadata group) can start only after ``raftcache bootstrap``
-        verifies that the membership list is complete.
-
-        This is the case if all members have sent a status report and none of them has data of group
-        0.
-        """
+        """Whether no member has data of group 0, and the list must be verified to restart it."""
         peers = self._peers
         if peers.may_bootstrap or not peers.id_stored or self._reports.leader_report(0) is not None:
             return False
@@ -160,11 +138,7 @@ class Bootstrap:
 
     @handles(NodeEvent.TIMER)
     def on_timer(self) -> None:
-        """Query the members during a bootstrap, complete finished bootstrap requests, and
-        periodically log what this node is waiting for.
-
-        Called every half heartbeat.
-        """
+        """Query the members, finish requests and log any wait. Called every half heartbeat."""
         now = self._runtime.now()
         if not self._membership.confirmed and self._reports.leader_report(0) is not None:
             self._peers.confirm_list()
@@ -219,7 +193,6 @@ class Bootstrap:
     # -- the exchange
 
     def reply(self) -> BootstrapReply:
-        """Return this node's bootstrap state, as the reply to a ``BootstrapQuery``."""
         peers, membership = self._peers, self._membership
         view = {node: peers.incarnation_of(node) for node in peers.other_members}
         view[peers.node] = membership.incarnation
@@ -233,18 +206,13 @@ class Bootstrap:
 
     @handles(BootstrapReply)
     def on_reply(self, node: str, reply: BootstrapReply) -> None:
-        """Record the bootstrap state of ``node``, and bootstrap the cluster once all members have
-        replied consistently.
-        """
         if self._active:
             self._replies[node] = reply
             self._decide()
 
     @handles(ListConfirmed)
     def on_decided(self, node: str, message: ListConfirmed) -> None:
-        """Allow the groups to start, because this node or a peer has verified that all members are
-        ready to bootstrap.
-        """
+        """Allow the groups to start, because this node or a peer has decided."""
         self._starting = True
         self._peers.confirm_list()
 

@@ -24,16 +24,11 @@ from msgspec.structs import replace
 from raftcache.cluster.messages import Allocation, Demand, Grant, Keep, ReplicaBudget
 
 UNITS_PER_SHARE: Final = 16
-"""Number of *units* into which a group's equal share of memory is divided.
-
-Every group keeps at least one unit, and smaller amounts are not redistributed.
-"""
+"""Every group keeps at least one *unit*, and smaller amounts are not redistributed."""
 AGE_RATIO: Final = 2.0
-"""Minimum ratio between the idle times of two groups' oldest keys at which memory is redistributed.
-The group with the more recently used keys receives the memory.
+"""Ratio between the idle times of two groups' oldest keys at which memory moves.
 
-The margin keeps memory from moving back and forth. It must cover sampling errors and the effect of
-one transfer, which can enlarge a small group by 50% or more.
+To prevent oscillation, it must cover sampling errors and one transfer, which can add 50% or more.
 """
 
 
@@ -67,33 +62,23 @@ class GroupView(NamedTuple):
         return (*self.nodes, self.incoming) if added else self.nodes
 
     def has_applied(self, grant: Grant) -> bool:
-        """Return whether the leader and all connected replicas have applied the memory budget
-        ``grant``.
-        """
+        """Return whether the leader and all connected replicas have applied ``grant``."""
         revisions = (self.revision, *(each.revision for each in self.replicas.values()))
         return 0 < grant.revision <= min(revisions)
 
     def is_lagging(self, grant: Grant) -> bool:
-        """Return whether the leader has applied the memory budget ``grant``, but a connected
-        replica has not.
-        """
+        """Return whether the leader has applied ``grant``, but a connected replica has not."""
         return 0 < grant.revision <= self.revision and not self.has_applied(grant)
 
 
 def equal_shares(capacities: Mapping[str, int], views: Sequence[GroupView]) -> list[int]:
-    """Return each group's memory budget if every node divides its capacity equally among its
-    groups.
-    """
+    """Return each group's budget if every node divides its capacity equally."""
     hosted = Counter(node for view in views for node in view.hosts)
     return [max(1, min(capacities[x] // hosted[x] for x in view.hosts)) for view in views]
 
 
 def limits(capacities: Mapping[str, int], views: Sequence[GroupView]) -> list[tuple[int, str]]:
-    """Return, for each group, the largest memory budget that it can reach and the node that limits
-    it.
-
-    That budget assumes that the other groups evict all their evictable keys.
-    """
+    """Return each group's budget if the others evict all they can, and the limiting node."""
     kept, remaining = [], dict(capacities)
     for view, share in zip(views, equal_shares(capacities, views), strict=True):
         unit, demand = _unit(share), view.demand
@@ -108,11 +93,9 @@ def limits(capacities: Mapping[str, int], views: Sequence[GroupView]) -> list[tu
 
 
 def granted_budget(grant: Grant, budget: int, used: int, pinned: int) -> int:
-    """Return the memory budget that a leader sets after the controller has sent it ``grant``.
+    """Return the budget that a leader sets for ``grant``, which is based on older reports.
 
-    The grant is based on older reports. If ``grant.keep`` protects data that no longer fits into
-    ``grant.budget``, the result is raised to that data's size, but never above the present
-    ``budget``, which is still reserved.
+    It covers the data that ``grant.keep`` protects, up to ``budget``, which is still reserved.
     """
     kept = {Keep.EVERYTHING: used, Keep.PINNED: pinned, Keep.NOTHING: 0}[grant.keep]
     return max(grant.budget, min(budget, kept))
@@ -128,13 +111,9 @@ def forecast(
 def next_allocation(
     allocation: Allocation, capacities: Mapping[str, int], views: Sequence[GroupView]
 ) -> Allocation:
-    """Compute the next division of memory among the groups.
+    """Return the successor of the committed ``allocation``, or itself if nothing changes.
 
-    Return ``allocation`` itself if nothing changes.
-
-    Args:
-        allocation: The latest committed allocation. It has no grants in a new cluster.
-        capacities: The capacity in bytes of every node that occurs in the other arguments.
+    ``capacities`` must include every node that occurs in the other arguments.
     """
     grants = _observe(allocation, capacities, views)
     policy = _Policy(capacities, views, grants)
@@ -173,9 +152,7 @@ def next_allocation(
 def _observe(
     allocation: Allocation, capacities: Mapping[str, int], views: Sequence[GroupView]
 ) -> list[Grant]:
-    """Return the controller's memory grants, updated with each group's applied budget and released
-    memory.
-    """
+    """Return the grants, updated with each group's applied budget and released memory."""
     grants = allocation.grants
     if not grants:
         shares = zip(views, equal_shares(capacities, views), strict=True)
@@ -201,11 +178,9 @@ def _observe(
 
 
 def _overflow(grants: Sequence[Grant], views: Sequence[GroupView], moved: int) -> int:
-    """Return the bytes by which non-evictable keys exceed their groups' budgets on the node that is
-    receiving a replica.
+    """Return the bytes by which protected keys exceed their budgets on a move's target.
 
-    This happens after ``maxmemory`` has been reduced. The excess must not block the move, because
-    no eviction can free it.
+    This follows a reduction of ``maxmemory``. No eviction frees it, so it must not block the move.
     """
     node = views[moved].incoming
     return sum(
@@ -220,9 +195,7 @@ def _unit(share: int) -> int:
 
 
 _Floor = Callable[[int], int]
-"""A function that returns a group's *floor*: the memory budget below which a planning step does not
-shrink the group.
-"""
+"""Returns the budget below which a planning step does not shrink a group."""
 
 
 class _Policy:
@@ -244,14 +217,9 @@ class _Policy:
         self.overfull: set[int] = set()
         """The groups on nodes whose capacity is too small even for the non-evictable data."""
         self._frozen = {g: grants[g].reserved for g, view in enumerate(views) if view.frozen}
-        """The bytes reserved for each group that cannot release memory, for example because it has
-        no leader.
-        """
+        """The bytes reserved for each group that cannot release memory."""
         self._lagging = [g for g in self._frozen if views[g].is_lagging(grants[g])]
-        """The groups with a lagging replica.
-
-        They cannot release memory, but their budgets can still grow.
-        """
+        """The frozen groups whose budgets can still grow, because only a replica lags."""
         # Growth that waits for such a group is planned again, without that group's memory.
         for group, reserved in self._frozen.items():
             for node in self._hosts[group] if reserved > self.targets[group] else ():
@@ -277,9 +245,7 @@ class _Policy:
         return self.targets
 
     def target_for(self, group: int, demand: Demand) -> int:
-        """Return the memory budget that ``group`` would get for ``demand``, without modifying the
-        plan.
-        """
+        """Return the budget that ``group`` would get for ``demand``, leaving the plan as is."""
         targets, known = [*self.targets], self._demands[group]
         self._demands[group] = demand
         self._grow(group)
@@ -297,18 +263,14 @@ class _Policy:
         return demand.required <= target, demand.needed <= target, demand.age_s
 
     def _release(self, group: int) -> None:
-        """Reduce a group's memory budget toward its equal share, if most of the budget above that
-        share has long been unused.
-        """
+        """Reduce a target toward the equal share if most of it has long been unused."""
         demand, share = self._demands[group], self._shares[group]
         peak = max(demand.peak, demand.needed)
         if 2 * peak <= share or 3 * peak < self.targets[group]:
             self.targets[group] = min(self.targets[group], max(share, 2 * peak))
 
     def _fit(self, node: str) -> None:
-        """Reduce the target budgets on a node that has lost capacity or is about to receive a
-        replica.
-        """
+        """Reduce the targets on a node that has lost capacity or is receiving a replica."""
         groups = self._groups[node]
         excess = sum(self.targets[group] for group in groups) - self._capacities[node]
         active = [group for group in groups if group not in self._frozen]
@@ -322,9 +284,7 @@ class _Policy:
                 self.overfull.update(groups)
 
     def _grow(self, group: int) -> None:
-        """Raise the target budget of ``group`` if the group needs more memory and memory is
-        available.
-        """
+        """Raise the target of ``group`` if it needs more memory and some is available."""
         demand, targets = self._demands[group], self.targets
         if 8 * demand.needed <= 7 * targets[group]:
             return
@@ -347,9 +307,7 @@ class _Policy:
             self._take(group, demand.required + headroom, [*floors, self._needed, self._required])
 
     def _headroom(self, group: int) -> int:
-        """Return the bytes granted to ``group`` beyond its demand when other groups must evict
-        keys.
-        """
+        """Return the bytes granted beyond the demand when other groups must evict keys."""
         return max(2 * self._units[group], self.targets[group] // 16)
 
     def _unallocated(self, node: str) -> int:
@@ -361,9 +319,7 @@ class _Policy:
         return [x for x in self._groups[node] if x != group and x not in self._frozen]
 
     def _available(self, group: int, floors: Sequence[_Floor]) -> int:
-        """Return by how many bytes the budget of ``group`` can grow if the other groups on its
-        nodes shrink to the lowest of their ``floors``.
-        """
+        """Return how far ``group`` can grow if the others shrink to their lowest floor."""
         donors = {node: self._donors(node, group) for node in self._hosts[group]}
         spare = {
             other: max(0, self.targets[other] - min(floor(other) for floor in floors))
@@ -372,9 +328,7 @@ class _Policy:
         return min(self._unallocated(x) + sum(map(spare.__getitem__, donors[x])) for x in donors)
 
     def _take(self, group: int, target: int, floors: Sequence[_Floor], minimum: int = 0) -> None:
-        """Raise the target budget of ``group`` toward ``target``, if at least ``minimum`` bytes are
-        available. ``minimum`` defaults to one unit (see ``UNITS_PER_SHARE``).
-        """
+        """Grow toward ``target`` if ``minimum`` bytes (by default one unit) are available."""
         available = self._available(group, floors)
         if available >= (minimum or self._units[group]) and target > self.targets[group]:
             gain = min(available, target - self.targets[group])
@@ -383,11 +337,7 @@ class _Policy:
             self.targets[group] += gain
 
     def _shrink(self, groups: Sequence[int], amount: int, floors: Sequence[_Floor]) -> int:
-        """Take ``amount`` bytes from the target budgets of ``groups``, and return the shortfall.
-
-        Each of ``floors`` gives a minimum budget per group, and they are tried in order. Each group
-        contributes in proportion to its budget above that minimum.
-        """
+        """Take ``amount`` proportionally, trying ``floors`` in order. Return the shortfall."""
         for floor in floors:
             if amount <= 0:
                 break
@@ -409,11 +359,9 @@ class _Policy:
         return max(self._units[group], self._demands[group].needed)
 
     def _about_to_use(self, age_s: float, group: int) -> int:
-        """Return the budget that ``group`` keeps if another group requests its memory.
+        """Return the memory that ``group`` needs, plus headroom if it evicts younger keys.
 
-        This is the memory that ``group`` needs, plus headroom if it evicts keys after a shorter
-        idle time than ``age_s``, that of the other group. The headroom keeps newly granted memory
-        from being taken back at once.
+        The headroom keeps newly granted memory from being taken back at once.
         """
         younger = 0 < self._demands[group].age_s < age_s
         return self._needed(group) + younger * self._headroom(group)
@@ -431,9 +379,7 @@ class _Policy:
         return max(1, self._demands[group].pinned)
 
     def _recently_used(self, age_s: float, group: int) -> int:
-        """Return the memory that ``group`` would need after evicting the keys that have been idle
-        for more than ``age_s`` seconds.
-        """
+        """Return what ``group`` needs after evicting keys idle for more than ``age_s``."""
         demand = self._demands[group]
         idle_s = demand.idle_s
         if not idle_s or (idle_s[0] <= AGE_RATIO * age_s and idle_s[-1] <= age_s):

@@ -41,33 +41,19 @@ from raftcache.runtime.buggify import buggify, mark
 from raftcache.runtime.effects import Runtime
 
 SILENCE_S: Final = 1.4 * REPORT_INTERVAL_S
-"""Time without a status report from a node after which the controller redistributes memory without
-waiting for that node's replicas to shrink.
-"""
+"""Time without a report after which the controller stops waiting for a node to shrink."""
 APPLY_TIMEOUT_S: Final = SILENCE_S + 0.2
-"""Time after which a group that has not applied its new memory budget counts as unable to release
-memory.
-"""
+"""Time after which a group that has not applied its grant counts as unable to release memory."""
 ELECTION_TIMEOUT_S: Final = 3.0
 """Time after which a group without a leader counts as unable to release memory."""
 UPDATE_S_PER_GROUP: Final = 0.0002
-"""Minimum interval between two computations of the memory budgets, in seconds per group.
-
-It bounds the CPU time in a large cluster.
-"""
+"""Minimum interval between recomputations, which bounds the CPU time in a large cluster."""
 RELAY_AFTER_S: Final = 0.5
-"""Time after which any node forwards the current memory allocation to a peer that still reports an
-older one.
-"""
+"""Time after which any node forwards the allocation to a peer that reports an older one."""
 
 
 class Budgets:
-    """A node's view of the groups' memory budgets. On the controller, it also redistributes them.
-
-    Args:
-        replicas: The local replicas that receive client requests, by group.
-        current_move: Returns the replica move that the controller has planned next.
-    """
+    """A node's view of the memory budgets. On the controller, it also redistributes them."""
 
     def __init__(
         self,
@@ -84,31 +70,19 @@ class Budgets:
         self._replicas = replicas
         self._reports, reports.listener = reports, self._on_report
         self.allocation = Allocation()
-        """The latest committed division of memory among the groups that this node has received."""
+        """The latest committed allocation that this node has received."""
         self._received_at = 0.0
         self._logged = b""
-        """The latest division of memory among the groups, as encoded in the local replica of group
-        0.
-        """
+        """The encoded allocation in the local replica of group 0."""
         self._proposed = 0, b""
-        """The term in which this node last proposed a division of memory, and the encoded proposal.
-        """
+        """The term and encoding of this node's last proposal."""
         self._current_move = current_move
         self._planned_for: object = None
-        """The membership list revision and the planned replica move, as last seen by ``on_timer``.
-
-        The budgets are recomputed when either changes.
-        """
+        """The list revision and replica move that ``on_timer`` last saw."""
         self._unapplied: dict[int, tuple[object, float]] = {}
-        """The groups that have no leader or have not applied their new memory budget.
-
-        Each maps to the progress of its slowest replica and the monotonic time of the last
-        progress.
-        """
+        """For each group that has yet to apply its grant, its last progress and the time."""
         self._controller_at = runtime.now()
-        """Monotonic time at which the cluster was last known to have a controller (a leader of
-        group 0).
-        """
+        """When the cluster was last known to have a controller."""
         self._views: list[GroupView] | None = None
         self._limits: list[tuple[int, str]] | None = None
         self._empty_limits: list[tuple[int, str]] | None = None
@@ -119,35 +93,23 @@ class Budgets:
     # -- queries
 
     def capacity(self, node: str) -> int:
-        """Return the bytes that the groups on ``node`` share, including the effect of ``CONFIG SET
-        maxmemory``.
-        """
+        """Return the bytes that the groups on ``node`` share, after any ``CONFIG SET``."""
         return self.allocation.memory_limit or self._topology.memory_bytes(node)
 
     def grant(self, group: int) -> Grant | None:
-        """Return the memory that the controller last assigned to ``group``, or None if that is not
-        known.
-        """
         return self.allocation.grants[group] if self.allocation.grants else None
 
     def limit(self, group: int) -> tuple[int, str]:
-        """Return the largest memory budget in bytes that ``group`` can reach, and the node that
-        limits it.
-
-        That budget assumes that the other groups evict all their evictable keys.
-        """
+        """Return the largest budget that ``group`` can reach, and the node that limits it."""
         if self._limits is None:
             views = self._current_views()
             self._limits = budget_planner.limits(self._capacities(views), views)
         return self._limits[group]
 
     def would_fit(self, group: int, size: int | None) -> bool:
-        """Return whether a write that exceeds the budget of ``group`` would fit if the other groups
-        were empty.
+        """Return whether a write of ``size`` bytes would fit if the other groups were empty.
 
-        Args:
-            size: The bytes that the write needs. If None, the write is assumed to fit if the other
-                groups' data reduces the attainable budget by more than 1/16.
+        An unknown size fits if the other groups reduce the attainable budget by more than 1/16.
         """
         if self._empty_limits is None:
             views = self._current_views()
@@ -157,10 +119,7 @@ class Budgets:
         return self.limit(group)[0] < most - most // 16 if size is None else size <= most
 
     def expected_budget(self, group: int, demand: Demand) -> int:
-        """Return the budget that ``group`` is expected to get if its leader reports ``demand``.
-
-        The result is 0 if there has been no controller for longer than an election takes.
-        """
+        """Predict the budget for ``demand``, or return 0 if no controller is expected."""
         if self._runtime.now() - self._controller_at > ELECTION_TIMEOUT_S:
             return 0
         if self._forecast is None:
@@ -171,7 +130,6 @@ class Budgets:
         return self._forecast(group, demand)
 
     def granted_budget(self, grant: Grant, budget: int, used: int, pinned: int) -> int:
-        """Return the memory budget that a leader sets for the controller's ``grant``."""
         return budget_planner.granted_budget(grant, budget, used, pinned)
 
     def is_in_effect(self, memory_limit: int) -> bool:
@@ -245,12 +203,7 @@ class Budgets:
 
     @handles(Allocation)
     def on_allocation(self, sender: str, allocation: Allocation) -> None:
-        """Record a committed division of memory among the groups, unless a later one is already
-        known.
-
-        Raises:
-            WireError: The allocation does not have one grant per group.
-        """
+        """Record a committed allocation, unless a later one is already known."""
         if len(allocation.grants) != self._topology.groups:
             raise WireError("invalid memory allocation: wrong number of Raft groups")
         if allocation.revision > self.allocation.revision:
@@ -266,10 +219,7 @@ class Budgets:
             self._schedule()
 
     def on_timer(self) -> None:
-        """Recompute the memory budgets after a membership change, a new replica move or a timeout.
-
-        Called every half heartbeat.
-        """
+        """Recompute after a membership change, move or timeout. Called every half heartbeat."""
         if self._reports.leader_report(0) is not None:
             self._controller_at = self._runtime.now()
         move = self._current_move()
@@ -326,10 +276,7 @@ class Budgets:
         return proposed if proposed and term == group_zero.raft.log.term else None
 
     def log_allocation(self, settings: Configure) -> bytes:
-        """Return the encoded division of memory for the next settings entry of group 0.
-
-        This is the pending allocation if there is one, and otherwise the one in ``settings``.
-        """
+        """Return the encoded allocation for the next settings entry of group 0."""
         group_zero = self._replicas.get(0)
         return (group_zero and self._pending(group_zero)) or settings.allocation
 

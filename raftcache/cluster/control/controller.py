@@ -54,31 +54,16 @@ from raftcache.runtime.buggify import mark
 from raftcache.runtime.effects import Runtime
 
 MAX_REMOVED: Final = 32
-"""Number of removed nodes that the membership list records to keep them from rejoining.
-
-Once its record is dropped, a removed node rejoins the cluster if it is still running.
-"""
+"""Number of removed nodes that the list records. An older one rejoins if it is still running."""
 ABSENT_S: Final = 15.0
-"""Seconds after which an unreachable node is no longer assumed to be restarting.
-
-Until then, an in-memory node that is shutting down waits for an unreachable voter of its groups to
-return.
-"""
+"""Time after which an unreachable node is no longer assumed to be restarting."""
 
 _IDLE: Final = RebalancePlan()
 _log = structlog.get_logger()
 
 
 class Controller:
-    """One node's instance of the cluster controller, which maintains the membership list and moves
-    replicas.
-
-    It is active while the node leads group 0. On other nodes it only tracks the rebalancing plan
-    that the active controller publishes.
-
-    Args:
-        replicas: The local replicas, by group.
-    """
+    """One node's controller. Unless the node leads group 0, it only tracks the published plan."""
 
     def __init__(
         self,
@@ -98,42 +83,28 @@ class Controller:
         self._agreement = agreement
         self._plan, self._plan_at = _IDLE, 0.0
         self._logged, self._logged_bytes = MemberList(), b""
-        """The membership list in the state machine of group 0 (the metadata group)."""
+        """The membership list in the state machine of group 0."""
         self._proposed: tuple[int, MemberList] | None = None
         """The membership list proposed by this node, with the term in which it was proposed."""
         self._reports_seen = 0
         self._moves: Rebalancer | None = None
         self.awaited_members: Callable[[], Collection[str]] = tuple
-        """Callback that returns the members that group 0 (the metadata group) must still query for
-        their ACL user table.
-
-        After group 0 has lost its log, these members may hold the newest table. They are therefore
-        not removed automatically, even if they are dead.
-        """
+        """Returns the members that may hold the newest user table, and so must stay listed."""
 
     @property
     def plan(self) -> RebalancePlan:
-        """The latest rebalancing plan, or an empty plan if no controller has published one
-        recently.
-        """
+        """The latest plan, or an empty one if no controller has published one recently."""
         return self._plan if self._runtime.now() - self._plan_at < REPORT_TTL_S else _IDLE
 
     @handles(RebalancePlan)
     def on_plan(self, sender: str, plan: RebalancePlan) -> None:
-        """Record a rebalancing plan published by a controller.
-
-        Ignore the plan if it is based on an older membership list than the current plan.
-        """
+        """Record a published plan, unless it is based on an older membership list."""
         if plan.revision >= self.plan.revision:
             self._plan, self._plan_at = plan, self._runtime.now()
 
     @handles(NodeEvent.TIMER)
     def on_timer(self) -> None:
-        """Run the controller's periodic work. Called every half heartbeat interval.
-
-        The leader of group 0 (the metadata group) updates the membership list and the rebalancing
-        plan. The leader of the group being rebalanced executes the current replica move.
-        """
+        """Update the list and plan, and execute the move. Called every half heartbeat."""
         group_zero = self._replicas.get(0)
         if group_zero is not None:
             self._read_log(group_zero.machine.settings)
@@ -152,9 +123,8 @@ class Controller:
     def _should_follow(self, replica: Replica, order: MoveOrder) -> bool:
         """Return whether ``replica`` should execute the voter change in ``order``.
 
-        The replica must lead ``order.group``, and every new voter must be a member that is not
-        being removed. A change starts only if the controller based it on a Raft configuration at
-        least as recent as the committed one, and on a membership list no newer than this node's.
+        A change starts only if it is based on a configuration at least as recent as the committed
+        one, and on a membership list no newer than this node's.
         """
         listed, raft = self._topology.listed, replica.raft
         if order.group != replica.id or not raft.is_leader:
@@ -183,9 +153,7 @@ class Controller:
 
     @property
     def _pending(self) -> MemberList | None:
-        """The uncommitted membership list that this node has proposed in its current term as leader
-        of group 0, or None if there is none.
-        """
+        """The uncommitted list that this node has proposed in its current term, if any."""
         if self._proposed is None or not self._is_active:
             return None
         term, proposed = self._proposed
@@ -193,9 +161,7 @@ class Controller:
         return proposed if newer and term == self._replicas[0].raft.log.term else None
 
     def log_metadata(self, settings: Configure) -> tuple[str, bytes]:
-        """Return the cluster id and the encoded membership list to write to the log of group 0 (the
-        metadata group).
-        """
+        """Return the cluster ID and the encoded list to write to the log of group 0."""
         cluster_id, pending = self._peers.membership.cluster_id, self._pending
         return cluster_id, settings.members if pending is None else pending.encode()
 
@@ -226,9 +192,6 @@ class Controller:
             self.on_plan(self._topology.node, plan)
 
     def _incarnation(self, node: str) -> int:
-        """Return the latest known incarnation of ``node``. Each restart of a node begins a new
-        incarnation.
-        """
         is_local = node == self._topology.node
         return (
             self._peers.membership.incarnation
@@ -237,9 +200,7 @@ class Controller:
         )
 
     def _with_profiles(self, members: MemberList) -> MemberList:
-        """Return the membership list, updated with the addresses and capabilities (``NodeProfile``)
-        that each node has reported and with any joining nodes.
-        """
+        """Return the list with the reported profiles and any joining nodes."""
         listed, removed = {**self._topology.listed}, dict(members.removed)
         for node, report in self._reports.nodes.items():
             if (entry := listed.get(node)) is not None:
@@ -259,13 +220,10 @@ class Controller:
         return replace(members, members=(*listed.values(),), removed=(*removed.items(),))
 
     def _new_entry(self, profile: NodeProfile) -> MemberEntry:
-        """Return the membership list entry for a joining node.
+        """Return the entry for a joining node.
 
-        If the cluster has fewer members than the replication factor, the new node hosts every
-        group, so a node with less memory than any member would shrink the memory budget of every
-        group. In that case, the entry records the smallest member's memory instead of the node's
-        own. The node's lower ``max_memory`` takes effect once a majority of the members or the
-        operator approves it (see ``agreement``).
+        Below the replication factor, a new node hosts every group, so a small one would shrink
+        every budget. It is then listed with the smallest member's memory until its own is approved.
         """
         members = self._topology.member_list
         staying = [each.memory_bytes for each in members.members if not each.remove_up_to]
@@ -273,12 +231,10 @@ class Controller:
         return MemberEntry(profile, memory_bytes=max(minimum, profile.memory_bytes))
 
     def _without_departed(self, members: MemberList) -> MemberList:
-        """Return the membership list without the leaving or dead nodes that host no replicas.
+        """Return the list without the leaving or dead nodes that host no replicas.
 
-        The list is returned unchanged in two cases. First, some group's leader has an older
-        membership list or is changing its voters, so it may be about to add a replica on such a
-        node. Second, some group's leader has not sent a status report yet, so that group's replicas
-        are unknown.
+        Nothing is removed while a group's replicas are unknown, or while a leader that has an older
+        list or is changing its voters may add a replica on such a node.
         """
         if self._peers.options.fixed_members:
             return members
@@ -304,12 +260,7 @@ class Controller:
     def _with_shares(
         self, members: MemberList, situation: ClusterState, moves: Sequence[ReplicaMove]
     ) -> MemberList:
-        """Return the membership list with each member's ``shares`` updated.
-
-        A node's memory for logs is divided into ``shares`` equal parts, one per hosted group.
-        The target of the next replica move gets an additional part for the incoming group. Once all
-        moves are done, ``shares`` equals the number of hosted groups.
-        """
+        """Give each member one share per hosted group, and one for an incoming group."""
         hosted = planner.hosted(situation.placement)
         shares = Counter({each.profile.id: each.shares for each in members.members})
         if not (situation.leaderless or any(move.target or move.source for move in moves)):
@@ -320,13 +271,9 @@ class Controller:
         return replace(members, members=(*entries,))
 
     def _with_memory(self, members: MemberList, situation: ClusterState) -> MemberList:
-        """Return the membership list with all increases and all approved reductions of
-        ``max_memory`` applied.
+        """Apply all increases and all approved reductions of ``max_memory`` to the list.
 
-        A reduction is approved if a majority of the members report the same limit, or if the
-        operator has confirmed it with ``confirm_max_memory``. It is applied only after the node's
-        excess replicas have moved to other nodes. Otherwise, too many groups would share the
-        reduced memory and evict keys needlessly.
+        A reduction waits until the node's excess replicas have moved, to avoid needless eviction.
         """
         entries = []
         for entry in members.members:
@@ -342,10 +289,7 @@ class Controller:
         return replace(members, members=(*entries,))
 
     def _planned_memory(self, node: str) -> int:
-        """Return the memory limit of ``node`` in bytes, after any pending ``max_memory`` reduction.
-
-        Only a reduction that ``MemberList.allows_memory_reduction`` permits is taken into account.
-        """
+        """Return the memory limit of ``node`` after any approved reduction."""
         topology = self._topology
         entry, memory = topology.listed.get(node), topology.memory_bytes(node)
         if entry is None or not 0 < entry.profile.memory_bytes < memory:
@@ -357,12 +301,9 @@ class Controller:
         )
 
     def _with_replication_and_version(self, members: MemberList) -> MemberList:
-        """Return the membership list with an updated replication factor and cluster version.
+        """Adopt the majority's replication factor and the highest common cluster version.
 
-        The replication factor is the ``replication`` setting of a majority of the members. The
-        cluster version (of the peer protocol and log format) is the highest that all members
-        support. It does not advance while a member is unreachable, because that member may be
-        rolling back to an earlier release.
+        The version does not advance while a member is unreachable, because it may be rolling back.
         """
         profiles = [each.profile for each in members.members]
         replication, count = Counter(each.replication for each in profiles).most_common(1)[0]
@@ -445,17 +386,9 @@ class Controller:
 
 
 def _has_shed_groups(situation: ClusterState, node: str, memory_bytes: int, shares: int) -> bool:
-    """Return whether all groups that must move off ``node`` have done so, which allows its memory
-    to be reduced to ``memory_bytes`` without needless eviction.
+    """Return whether no group has yet to move off ``node`` for it to fit ``memory_bytes``.
 
-    All of the following must hold:
-
-    - ``situation``, the input of the replica placement planner, already lists the node with
-      ``memory_bytes``.
-    - ``shares``, the number of equal parts into which the node's memory is divided, does not exceed
-      the number of groups on the node.
-    - The planner would move no group off the node, even if all temporarily unavailable nodes were
-      up.
+    Temporarily unavailable nodes count as possible targets.
     """
     state = situation.nodes.get(node)
     if state is None or state.memory_bytes != memory_bytes:

@@ -1,6 +1,4 @@
-"""Node removal: the safety checks, and the client that sends requests to the controller (the node
-that manages membership and rebalancing).
-"""
+"""Node removal: safety checks and requests to the controller."""
 
 from __future__ import annotations
 
@@ -39,9 +37,7 @@ def check_members(names: Sequence[str], members: Sequence[str]) -> str | None:
 
 
 def lost_majority(situation: ClusterState) -> str | None:
-    """Return an error message for the first leaderless group that has lost its majority, or None if
-    no group has.
-    """
+    """Return an error message for the first group that has lost its majority, if any."""
     for group in sorted(situation.leaderless):
         voters = situation.placement[group]
         unreachable = [node for node in voters if not situation.nodes[node].up]
@@ -62,11 +58,7 @@ def _without_majority(group: int, voters: Voters, unreachable: Sequence[str]) ->
 def rejection_reason(
     situation: ClusterState, members: Sequence[str], request: RemoveRequest, memory_limit: int = 0
 ) -> str | None:
-    """Return why the requested nodes cannot be removed, with a remedy, or None if they can.
-
-    Args:
-        memory_limit: The capacity of every node as set by ``CONFIG SET maxmemory``, or 0.
-    """
+    """Return why the nodes cannot be removed, or None. ``memory_limit`` is 0 if unset."""
     if reason := check_members(request.nodes, members) or lost_majority(situation):
         return reason
     staying = [name for name, node in situation.nodes.items() if not node.leaving]
@@ -98,9 +90,7 @@ def rejection_reason(
 
 
 def _placement_without(situation: ClusterState, departing: Sequence[str]) -> list[Voters] | None:
-    """Return the voters of each group after the ``departing`` nodes have left the cluster, or None
-    if their replicas cannot be moved.
-    """
+    """Return the placement without ``departing``, or None if their replicas cannot move."""
     nodes = {
         name: NodeState(node.memory_bytes, node.zone, leaving=node.leaving or name in departing)
         for name, node in situation.nodes.items()
@@ -131,12 +121,7 @@ def _remaining_capacity(
 
 
 class RemovalClient:
-    """Sender of a node's removal requests to the controller (the node that manages membership and
-    rebalancing).
-
-    Args:
-        local_handler: ``Controller.on_remove`` of this node.
-    """
+    """Sender of removal requests. ``local_handler`` is this node's ``Controller.on_remove``."""
 
     def __init__(
         self,
@@ -164,17 +149,12 @@ class RemovalClient:
 
     @property
     def is_member(self) -> bool:
-        """Whether this node is in the membership list."""
         return self._topology.node in self._topology.listed
 
     def leave(self, deadline: float) -> asyncio.Future[RemoveReply | None]:
-        """Request the removal of this node from the cluster because it is shutting down.
+        """Request this node's removal at shutdown. A restart before it completes cancels it.
 
-        If the node restarts before the removal completes, it remains a member.
-
-        The removal proceeds even if the remaining nodes must evict keys to make room for this
-        node's data. The node stops either way, so rejecting the removal would only leave each of
-        its groups short of a voter.
+        Eviction is allowed: the node stops anyway, and a rejection would cost its groups a voter.
         """
         incarnation = self._peers.membership.incarnation
         return self.submit(
@@ -201,9 +181,7 @@ class RemovalClient:
         )
 
     def no_controller_reason(self) -> str | None:
-        """Return why group 0 (the metadata group) cannot elect a leader to process node removals,
-        as seen from this node, or None if it can.
-        """
+        """Return why group 0 cannot elect a leader, as seen from this node, or None."""
         voters, this_node = self._topology.placement[0], self._topology.node
         unreachable = [
             node for node in voters if node != this_node and not self._peers.connected(node)
@@ -213,7 +191,6 @@ class RemovalClient:
 
     @handles(RemoveReply)
     def on_reply(self, sender: str, reply: RemoveReply) -> None:
-        """Complete the pending request that the controller's ``reply`` belongs to."""
         self._complete(reply.id, reply)
 
     def _complete(self, request_id: int, reply: RemoveReply | None) -> None:

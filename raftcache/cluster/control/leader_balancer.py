@@ -35,45 +35,20 @@ from raftcache.runtime.callbacks import set_result_if_pending
 from raftcache.runtime.effects import Runtime
 
 BALANCE_INTERVAL_S: Final = 1.0
-"""Length of a balancing interval. Once per interval, a node checks whether to transfer the
-leadership of any group.
-
-The ``*_INTERVALS`` constants count these intervals.
-"""
+"""Length of the intervals that the ``*_INTERVALS`` constants count."""
 MAX_LAG_ENTRIES: Final = 1000
-"""Lag, in log entries, at which a replica is no longer eligible for leadership. Clients would have
-to wait for it to catch up.
-"""
+"""Lag at which a replica is not eligible for leadership, because clients would have to wait."""
 
 MIN_OPERATIONS: Final = 100
-"""Minimum number of client operations in the cluster per balancing interval for the load to
-influence leader placement.
-"""
+"""Client operations in the cluster per interval below which the load is ignored."""
 CLAIM_AFTER_INTERVALS: Final = 2
-"""Number of consecutive balancing intervals in which a node must receive nearly all client
-operations before it requests the leadership of every group that it hosts.
-"""
+"""Consecutive intervals with nearly all client operations before a node claims leadership."""
 RELEASE_AFTER_INTERVALS: Final = 10
-"""Number of consecutive balancing intervals in which client load must be spread over several nodes
-before a node that has claimed the leadership of all its groups withdraws the claim.
-
-It is higher than ``CLAIM_AFTER_INTERVALS`` because the node's clients may only be idle for a
-moment.
-"""
+"""Longer than ``CLAIM_AFTER_INTERVALS``, because clients may only be idle for a moment."""
 FLAPPING_INTERVALS: Final = 30
-"""Number of balancing intervals for which leadership is not transferred to a node that was replaced
-as leader by an election.
-
-Such a node may keep stalling or disconnecting, and each recurrence would cost clients two leader
-changes.
-"""
+"""Intervals in which a deposed leader is not given leadership, because it may stall again."""
 RETURN_INTERVALS: Final = 20
-"""Number of balancing intervals allowed for leadership to return to each group's preferred leader.
-
-A node may take over the leadership of all its groups to save its clients a forwarding hop
-(``claims_all``). During that time, and for this many intervals afterward, ``CLUSTER SLOTS`` lists
-the preferred leaders instead of the actual ones.
-"""
+"""Intervals after a claim ends in which ``CLUSTER SLOTS`` still lists the preferred leaders."""
 MIN_ADVERTISED_S: Final = 5.0
 """Minimum time for which ``CLUSTER SLOTS`` must have listed this node as a group's leader for the
 group to count as recently advertised.
@@ -95,11 +70,7 @@ _log = structlog.get_logger()
 
 
 class PreferredLeaders:
-    """This node's view of which node should lead each group.
-
-    Args:
-        placement: The ``leader_placement`` setting.
-    """
+    """This node's view of which node should lead each group."""
 
     def __init__(self, topology: Topology, placement: str) -> None:
         self._topology = topology
@@ -107,48 +78,24 @@ class PreferredLeaders:
         self._claims_by_default = placement == "first" and topology.node == next(
             iter(topology.members)
         )
-        """Whether this node is the first member and ``leader_placement`` is ``"first"``.
-
-        Such a node starts with ``claims_all`` set, so it requests the leadership of every group
-        that it hosts. It clears the flag when another node reports ``claims_all``.
-        """
         self._loads: dict[str, LoadReport] = {}
-        """The latest load report (client operation counts) of this node and of each connected
-        peer.
-        """
+        """The latest report of this node and of each connected peer."""
         self._last_operations = self._last_routed = 0
-        """Cumulative client operation counts at the previous balancing interval.
-        ``_last_operations`` covers all clients, and ``_last_routed`` only Redis Cluster clients.
-        """
         self._was_ready = False
         self._contradictions = 0
-        """Number of consecutive balancing intervals in which the distribution of client load called
-        for the opposite value of ``claims_all``.
-
-        With ``claims_all`` set, this node requests the leadership of every group that it hosts. The
-        flag should be set only while the node receives nearly all client requests. With
-        ``leader_placement = "first"``, the first member sets it by default.
-        """
+        """Consecutive intervals whose load called for the opposite value of ``claims_all``."""
         self._interval = 0
         self._flapping_until: dict[str, int] = {}
         self._intervals_since_claim = RETURN_INTERVALS
-        """Number of balancing intervals since any node last requested the leadership of all its
-        groups (``claims_all`` in its load report).
-        """
+        """Intervals since any node last claimed leadership."""
         self.claims_all = self._claims_by_default
-        """Whether this node requests the leadership of every group that it hosts, to save its
-        clients a forwarding hop.
-        """
+        """Whether this node claims the leadership of every group that it hosts."""
 
     def on_interval(self, operations: int, routed: int, *, ready: bool = True) -> LoadReport:
-        """Start the next balancing interval and return the load report to broadcast.
+        """Start the next interval and return the load report to broadcast.
 
-        Args:
-            operations: Number of client operations on this node since startup.
-            routed: How many of these operations came from Redis Cluster clients.
-            ready: Whether this node could take over leadership immediately. False is reported only
-                after two consecutive intervals, because every leader change makes a node briefly
-                unready.
+        ``operations`` counts from startup and includes ``routed``, those of Redis Cluster clients.
+        Unreadiness is reported only after two intervals, because every leader change causes some.
         """
         self._interval += 1
         routed_now = routed - self._last_routed
@@ -165,15 +112,7 @@ class PreferredLeaders:
         return load
 
     def _update_claim(self, plain: int, routed: int) -> None:
-        """Decide whether this node should lead every group that it replicates (``claims_all``).
-
-        The decision depends on how the client load is distributed across the nodes.
-
-        Args:
-            plain: Operations that this node received in the last reporting interval from clients
-                that do not use the Redis Cluster protocol.
-            routed: Operations that it received in that interval from Redis Cluster clients.
-        """
+        """Update ``claims_all`` from the last interval's non-cluster and cluster operations."""
         others = [each for node, each in self._loads.items() if node != self._topology.node]
         all_plain = plain + sum(each.plain for each in others)
         all_routed = routed + sum(each.routed for each in others)
@@ -193,7 +132,6 @@ class PreferredLeaders:
 
     @handles(LoadReport)
     def on_load_report(self, node: str, load: LoadReport) -> None:
-        """Record the client operation counts that ``node`` has reported for leader placement."""
         self._loads[node] = load
         if load.claims_all:
             self._intervals_since_claim = 0
@@ -202,13 +140,10 @@ class PreferredLeaders:
 
     @handles(NodeEvent.PEER_DOWN)
     def on_down(self, node: str) -> None:
-        """Discard the client load report of a disconnected peer."""
         self._loads.pop(node, None)
 
     def on_lost_leadership(self, node: str) -> None:
-        """Record that ``node`` lost the leadership of a group in an election, so that leadership is
-        not transferred back to it for ``FLAPPING_INTERVALS`` balancing intervals.
-        """
+        """Mark ``node``, which an election has deposed, as flapping."""
         flapping = {
             each: until for each, until in self._flapping_until.items() if self.flapping(each)
         }
@@ -221,19 +156,15 @@ class PreferredLeaders:
     def ready(self, node: str) -> bool:
         """Return whether ``node`` has reported that it is ready to take over leadership.
 
-        A node is not ready while it replays its log after a restart, because clients would have to
-        wait for the replay to finish.
+        A node is not ready while it replays its log, because clients would have to wait.
         """
         return self._loads.get(node, _NO_REPORT).ready
 
     def advertised_leader(self, group: int) -> str | None:
-        """Return the node that ``CLUSTER SLOTS`` should name for ``group``, or None to name the
-        actual leader.
+        """Return the node for ``CLUSTER SLOTS`` to name, or None for the actual leader.
 
-        While one node leads all groups for the benefit of non-cluster clients, each group's
-        preferred leader is named. Otherwise a single node would own all slots. Redis Cluster
-        clients, notably ``redis-benchmark``, ignore nodes without slots, and fail if such a node
-        acquires slots later.
+        During a claim, one node would otherwise own all slots. Clients such as ``redis-benchmark``
+        ignore nodes without slots, and fail if such a node acquires slots later.
         """
         preferred = self._topology.placement[group][0]
         return (
@@ -253,12 +184,7 @@ class PreferredLeaders:
 
 
 class LeaderBalancer:
-    """Balancer that transfers the leadership of groups from this node to their preferred leaders.
-
-    Args:
-        replicas: The local replicas, by group.
-        placement: The ``leader_placement`` setting.
-    """
+    """Balancer that transfers leadership from this node to the preferred leaders."""
 
     def __init__(
         self,
@@ -278,30 +204,16 @@ class LeaderBalancer:
         self.stopping = False
         """Whether this node is shutting down and transferring the leadership of all its groups."""
         self._next_interval_at = 0.0
-        """Monotonic time at which the next balancing interval starts."""
         self._unchecked: list[int] = []
         """Groups not yet checked for a leadership transfer in this balancing interval."""
         self._last_leaders: dict[int, str] = {}
         self._pinned: set[int] = set()
-        """Groups whose leadership an operator transferred to this node, and that are therefore
-        exempt from balancing.
-        """
+        """Groups that an operator transferred to this node, which are exempt from balancing."""
         self._advertised: dict[int, tuple[float, float]] = {}
-        """Start and end time of the latest period in which ``CLUSTER SLOTS`` named this node for
-        each group.
-
-        Used by ``advertised_groups`` to find the groups that this node served recently.
-        """
+        """The latest period in which ``CLUSTER SLOTS`` named this node for each group."""
 
     def on_timer(self, operations: int, routed: int, ready: Callable[[], bool]) -> None:
-        """Broadcast this node's client load once per balancing interval, and start leadership
-        transfers. Called twice per heartbeat interval.
-
-        Args:
-            operations: Number of client operations on this node since startup.
-            routed: How many of these operations came from Redis Cluster clients.
-            ready: Returns whether this node is ready to take over the leadership of groups.
-        """
+        """Broadcast the load when due and start transfers. Called every half heartbeat."""
         if self.stopping:
             # A group may have been transferred here just before the shutdown began.
             self.transfer_all()
@@ -319,10 +231,7 @@ class LeaderBalancer:
             self._transfer_next()
 
     def _transfer_next(self) -> None:
-        """Transfer the leadership of the next group that another node should lead.
-
-        Groups are transferred one at a time, so that only one group's clients have to wait.
-        """
+        """Transfer one group at a time, so that only one group's clients have to wait."""
         if any(replica.raft.transfers.active for replica in self._replicas.values()):
             return
         while self._unchecked:
@@ -334,12 +243,7 @@ class LeaderBalancer:
                 return
 
     def _can_transfer_to(self, node: str, group: int) -> bool:
-        """Return whether this node can transfer the leadership of ``group`` to ``node`` now.
-
-        This node must be the leader, no replica of the group may be moving, and ``node`` must be
-        able to take over immediately. A large command must finish first, because the next leader
-        would have to start it again.
-        """
+        """Return whether ``node`` can take over now, without restarting a large command."""
         replica = self._replicas.get(group)
         if replica is None or replica.target_voters is not None or replica.busy:
             return False
@@ -356,11 +260,7 @@ class LeaderBalancer:
         )
 
     def transfer_all(self) -> bool:
-        """Start transferring the leadership of every group that this node leads.
-
-        Returns:
-            False if the node leads no group or has no connected peer.
-        """
+        """Start transferring all led groups. Return False if there is no such group or peer."""
         if not self._peers.connected_nodes:
             return False
         led_groups = [replica.raft for replica in self._replicas.values() if replica.raft.is_leader]

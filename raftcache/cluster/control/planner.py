@@ -43,9 +43,7 @@ class NodeState(NamedTuple):
     leaving: bool = False
     lost: bool = False
     draining: bool = False
-    """Whether the node is shutting down in in-memory mode, and is therefore about to lose its
-    replicas.
-    """
+    """Whether the node is shutting down in in-memory mode, and so will lose its replicas."""
     absent: bool = False
     """Whether the node has been unreachable for longer than a restart usually takes."""
     disk_full: bool = False
@@ -73,20 +71,12 @@ class ClusterState(NamedTuple):
 
     @property
     def target_replicas(self) -> int:
-        """The target number of replicas per group: the replication factor, capped at the number of
-        members that are not leaving.
-
-        Unreachable and dead nodes count as members.
-        """
+        """The replication factor, capped at the members (even dead ones) that are staying."""
         return max(1, min(self.replication, sum(not x.leaving for x in self.nodes.values())))
 
 
 class ReplicaMove(NamedTuple):
-    """A change of the voters of ``group`` to ``voters``.
-
-    The move adds a replica on ``target``, removes the one on ``source``, or, with neither, only
-    reorders the voters.
-    """
+    """A change to ``voters`` that adds ``target``, removes ``source`` or only reorders them."""
 
     group: int
     voters: Voters
@@ -113,10 +103,7 @@ def zone_conflicts(zones: Iterable[str]) -> int:
 
 
 def blocked_reason(cluster: ClusterState) -> str | None:
-    """Return the reason why rebalancing is blocked, or None if no replica needs to move.
-
-    Call this only when no replica can move.
-    """
+    """Return why no replica can move, or None if none needs to. Call only if none can."""
     nodes = cluster.nodes
     unavailable = [name for name, x in nodes.items() if (x.draining or not x.up) and not x.leaving]
     for group, voters in enumerate(cluster.placement):
@@ -163,25 +150,16 @@ class _Planner:
         self._hosted = hosted(self._placement)
         self._pinned = cluster.pinned or [0] * len(self._placement)
         self._stored, self._stored_pinned = Counter[str](), Counter[str]()
-        """The bytes stored on each node, and the non-evictable bytes on each node."""
         for group in range(len(self._placement)):
             self._count(group, 1)
         self._groups = [x for x in range(len(self._placement)) if x not in cluster.leaderless]
         self._running = {name for name, node in nodes.items() if node.up and not node.draining}
         self._targets = [x for x, node in nodes.items() if x in self._running and not node.leaving]
         self._all_present = all(x in self._running or n.leaving or n.lost for x, n in nodes.items())
-        """Whether every node is running, except those that are leaving or have been unreachable for
-        longer than ``dead_node_timeout``.
-
-        While this is False, the planner moves no replica to a node that would have to evict keys to
-        make room, because the missing node may return and host the replica instead.
-        """
+        """If False, a missing node may return, so moves avoid evicting keys."""
 
     def next_move(self) -> ReplicaMove | None:
-        """Return the highest-priority replica move, or None if there is no suitable move.
-
-        Moves that would leave their group without a majority of live voters are skipped.
-        """
+        """Return the highest-priority move that keeps a majority of live voters, if any."""
         moves = chain(
             self._fix_replica_counts(),
             self._drain(),
@@ -219,20 +197,11 @@ class _Planner:
         return zone_conflicts(self._nodes[node].zone for node in voters)
 
     def _others_up(self, group: int, source: str | None) -> bool:
-        """Return whether all voters of ``group`` other than ``source`` are up.
-
-        A move temporarily adds a voter, which can raise the quorum. If another voter were down, the
-        group might not reach that quorum.
-        """
+        """Return whether the other voters are up, as a temporary voter can raise the quorum."""
         return all(self._nodes[node].up for node in self._placement[group] if node != source)
 
     def _replacements(self, group: int, source: str | None) -> list[ReplicaMove]:
-        """Return the candidate moves that add a replica to ``group``, best first.
-
-        The new replica replaces the one on ``source``, if given. Moves are ordered by the number of
-        replicas that would share a zone, then by whether they evict keys, and then by the number of
-        groups per byte of memory that the target node would host.
-        """
+        """Return the moves that add a replica, in place of ``source`` if given, best first."""
         targets = [node for node in self._targets if node not in self._placement[group]]
         targets.sort(key=lambda node: self._load(node, 1))
         moves = [self._move(group, node, source) for node in targets]
@@ -260,11 +229,10 @@ class _Planner:
                 yield from filter(self._fits_pinned if self._all_present else self._fits, moves)
 
     def _drain(self) -> Iterator[ReplicaMove]:
-        """Yield replica moves that preserve each group's majority when in-memory nodes shut down.
+        """Yield moves that preserve each group's majority when in-memory nodes shut down.
 
-        A stopping node's replica is moved to a node that has enough memory for it. If the group has
-        no other running replica, only its non-evictable keys must fit. Otherwise, if no node has
-        capacity, the group shrinks to its running voters, and grows again when nodes return.
+        If a group has no other running replica, only its non-evictable keys must fit on the target.
+        Otherwise, if no node has capacity, it shrinks to its running voters until nodes return.
         """
         nodes = self._nodes
         for group in self._groups if any(node.draining for node in nodes.values()) else ():
@@ -311,9 +279,7 @@ class _Planner:
         return self._sizes[move.group] <= free
 
     def _fits_pinned(self, move: ReplicaMove) -> bool:
-        """Return whether the group would fit on the target of ``move`` if all evictable keys were
-        evicted.
-        """
+        """Return whether the group would fit on the target if only protected keys remained."""
         assert move.target is not None
         free = self._nodes[move.target].memory_bytes - self._stored_pinned[move.target]
         return self._pinned[move.group] <= free
@@ -357,14 +323,10 @@ class _Planner:
         yield from filter(self._fits_pinned, evicting)
 
     def _balance_leaders(self) -> Iterator[ReplicaMove]:
-        """Yield moves that even out the number of groups for which each node is the preferred
-        leader.
+        """Yield reorderings of voters that even out the preferred leaders.
 
-        A group's preferred leader is its first voter, so these moves only reorder voters.
-        Leadership can only pass between replicas of a group, so relieving a node may take a chain
-        of transfers through other nodes. A breadth-first search finds chains from the nodes that
-        lead the most groups to a node that leads at least two fewer. Only the last transfer of each
-        chain is yielded.
+        Relieving a node may take a chain of transfers. A breadth-first search finds chains from the
+        busiest nodes to one that leads at least two groups fewer, and yields their last transfers.
         """
         if len(self._targets) < len(self._nodes):
             return

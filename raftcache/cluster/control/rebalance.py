@@ -20,23 +20,11 @@ from raftcache.cluster.messages import MoveOrder, MoveStatus, RebalancePlan
 from raftcache.cluster.topology import Topology
 
 PLANNING_BUDGET: Final = 64 * 1024
-"""Limit on the CPU time for computing one rebalancing plan, as the number of groups examined.
-
-A plan has at most ``PLANNING_BUDGET // groups`` moves, because planning one move examines every
-group.
-"""
+"""Groups examined per plan, which bounds its CPU time. Each move examines every group."""
 SIZE_REFRESH_S: Final = 0.05
-"""Seconds per Raft group for which a cached rebalancing plan ignores changes in group sizes.
-
-If only the sizes have changed, the plan is recomputed at most once every ``SIZE_REFRESH_S *
-groups`` seconds.
-"""
+"""Seconds per group for which a cached plan ignores changes in group sizes."""
 STALL_TIMEOUT_S: Final = 10.0
-"""Time without progress after which a replica move is reported as stalled.
-
-If nothing has been copied, the move is also set aside for ``DEFER_S`` so that other moves can
-proceed.
-"""
+"""Time without progress after which a move is reported, and deferred if nothing was copied."""
 DEFER_S: Final = 20.0
 
 
@@ -47,15 +35,7 @@ class _CachedPlan(NamedTuple):
 
 
 class _Series(NamedTuple):
-    """Totals of the current rebalance, for reporting its progress.
-
-    A rebalance is an uninterrupted sequence of replica moves.
-
-    Attributes:
-        started_at: Monotonic time at which the first move began.
-        moves: Highest number of remaining moves seen so far.
-        total_bytes: Highest number of bytes left to copy seen so far.
-    """
+    """The start of an uninterrupted sequence of moves, and its peak remaining work."""
 
     started_at: float
     moves: int = 0
@@ -63,11 +43,7 @@ class _Series(NamedTuple):
 
 
 class Rebalancer:
-    """The rebalancing state of the cluster controller, the node that manages membership and
-    rebalancing.
-
-    The state starts empty each time a node is elected controller.
-    """
+    """The controller's rebalancing state, which starts empty after each election."""
 
     def __init__(self, topology: Topology, reports: Reports, budgets: Budgets) -> None:
         self._budgets = budgets
@@ -76,15 +52,10 @@ class Rebalancer:
         self._cached: _CachedPlan | None = None
         self._series: _Series | None = None
         self._step: tuple[MoveOrder, int] | None = None
-        """The current replica move and the bytes copied for it so far, used to detect a stalled
-        move.
-        """
+        """The current move and its copied bytes, to detect a stall."""
         self._step_at = 0.0
         self._deferred: dict[int, tuple[float, str]] = {}
-        """The groups whose replica move has stalled and is postponed in favor of other moves.
-
-        Each value holds the monotonic time until which the move is postponed, and the reason.
-        """
+        """For each group with a stalled move, the end of its deferral and the reason."""
 
     def pending_moves(self, cluster: ClusterState, now: float) -> list[ReplicaMove]:
         """Return the replica moves that are currently possible, in execution order."""
@@ -111,13 +82,7 @@ class Rebalancer:
         current_order: MoveOrder | None,
         now: float,
     ) -> RebalancePlan:
-        """Return a ``RebalancePlan`` for the first of ``moves``.
-
-        If there are no moves, the plan holds only the reason that rebalancing is blocked, if any.
-
-        Args:
-            current_order: The voter change that the controller has already broadcast, if any.
-        """
+        """Return the plan for the first move. ``current_order`` was already broadcast."""
         revision = self._topology.member_list.revision
         reason = next((reason for _, reason in self._deferred.values()), None)
         if not moves:
@@ -142,11 +107,9 @@ class Rebalancer:
         return RebalancePlan(revision, order if may_begin else None, status, reason)
 
     def _has_reserved_memory(self, move: ReplicaMove) -> bool:
-        """Return whether the target of ``move`` has set aside memory for the group.
+        """Return whether the other groups on the target of ``move`` have lowered their budgets.
 
-        The groups on a node share its memory, so the existing ones must first lower their memory
-        budgets. A move also waits while an earlier one, which the controller has withdrawn, can
-        still change the voters of another group.
+        A move also waits while a withdrawn one can still change the voters of another group.
         """
         for group in range(self._topology.groups):
             led = self._reports.leader_report(group)
@@ -183,11 +146,7 @@ class Rebalancer:
 
 
 def _stall_reason(move: MoveStatus, ordered: bool) -> str:
-    """Return the likely reason that a replica move makes no progress.
-
-    Args:
-        ordered: Whether the group's leader has been instructed to start the move.
-    """
+    """Return the likely reason for a stall. ``ordered`` means that the move may begin."""
     if not ordered:
         return (
             f"group {move.group} is waiting for the groups on {move.target} to lower their memory"

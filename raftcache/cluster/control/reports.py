@@ -47,12 +47,9 @@ class LeaderReport(NamedTuple):
 
 
 class Reports:
-    """Status report exchange: sends this node's reports and stores those received from peers.
+    """Exchange of status reports.
 
-    Args:
-        replicas: The local replicas that receive client requests, by group.
-        hosted: All replicas on this node, including learners and stopped replicas.
-        disk_writable: Returns whether this node's disk is writable.
+    ``replicas`` receive client requests. ``hosted`` also includes learners and stopped replicas.
     """
 
     def __init__(
@@ -73,68 +70,37 @@ class Reports:
         self.nodes: dict[str, NodeReport] = {}
         """The latest status report of this node and of each connected peer."""
         self.received_at: dict[str, float] = {}
-        """The monotonic time at which each report in ``nodes`` arrived."""
         self.epochs: dict[str, list[int]] = {}
-        """For each connected peer, the epoch of each group as known to that peer.
-
-        A group's epoch is the Raft term of its last forced recovery, or 0.
-        """
+        """For each connected peer, the epoch of each group as known to that peer."""
         self._announced = [0] * topology.groups
-        """The epoch (Raft term of the last forced recovery) of each group, as last broadcast by
-        this node.
-
-        When a group's epoch differs from this list, the node broadcasts the Raft configurations
-        again.
-        """
+        """The epoch of each group, as last broadcast by this node."""
         self._groups: dict[int, tuple[str, GroupReport, float]] = {}
         """The latest status report from each group's leader, with its sender and arrival time."""
         self._reported_state: list[tuple[object, ...]] = []
-        """Summary of each group that this node led at its last report.
-
-        A summary includes the term, Raft configuration, memory budget and live voters. If any
-        summary changes, a new report is sent immediately.
-        """
+        """Summary of the last report. Any change triggers a new report immediately."""
         self._next_report_at = 0.0
         self.count = 0
-        """Number of status reports processed so far, from all nodes. Other components compare it to
-        detect new reports.
-        """
+        """Number of reports processed, by which other components detect new ones."""
         self.settings = Configure(0, "", 0, 0)
         self.dead_node_timeout_s = 0.0
-        """This node's ``dead_node_timeout`` setting, in seconds.
-
-        Every status report includes this value and ``settings``, so ``raftcache.node`` must set
-        both before the first report is sent.
-        """
+        """``raftcache.node`` must set this and ``settings`` before the first report."""
         self._lifecycle = Lifecycle.RUNNING
         self.allocation_revision = 0
-        """The revision of the latest memory budgets (``Allocation``) that this node has
-        received.
-        """
         self.listener: Callable[[str, NodeReport], None] = lambda node, report: None
-        """A callback that receives each recorded status report and its sender, which may be this
-        node.
-        """
+        """Receives each recorded report and its sender, which may be this node."""
         self._sending = self._closed = False
 
     def leader_report(self, group: int) -> LeaderReport | None:
-        """Return the ID of ``group``'s leader and its latest status report, or None if there is no
-        recent report.
-        """
+        """Return the leader of ``group`` and its report, or None unless that is recent."""
         leader, report, received_at = self._groups.get(group) or ("", None, 0.0)
         fresh = leader in self.nodes and self._now() - received_at < REPORT_TTL_S
         return LeaderReport(leader, report) if report is not None and fresh else None
 
     def last(self, group: int) -> GroupReport | None:
-        """Return the latest status report on ``group``, however old, or None if none has
-        arrived.
-        """
+        """Return the latest report on ``group``, however old."""
         return self._groups[group][1] if group in self._groups else None
 
     def has_report(self, group: int) -> bool:
-        """Return whether this node has received a status report from any leader of ``group`` since
-        startup.
-        """
         return group in self._groups
 
     def size_of(self, group: int) -> int:
@@ -146,10 +112,7 @@ class Reports:
         return self._groups[group][1].demand.pinned if group in self._groups else 0
 
     def live(self, group: int) -> list[str]:
-        """Return the voters of ``group`` that are reachable, caught up and not stopping.
-
-        A group without a leader has none.
-        """
+        """Return the reachable, caught-up and running voters. A leaderless group has none."""
         current, this_node = self.leader_report(group), self._topology.node
         return [
             node
@@ -160,17 +123,11 @@ class Reports:
         ]
 
     def with_data(self, group: int) -> list[str]:
-        """Return the nodes that store data for ``group``, among this node and its connected
-        peers.
-        """
+        """Return the reporting nodes that store data for ``group``."""
         return sorted(node for node, report in self.nodes.items() if group in report.with_data)
 
     def needs_forced_recovery(self) -> str | None:
-        """Return a message for the operator if a leaderless group needs ``raftcache
-        force-recovery`` because its data survives only on a minority of its voters.
-
-        Return None if there is no such group.
-        """
+        """Return a message if a leaderless group's data survives only on a minority."""
         for group, voters in enumerate(self._topology.placement):
             if self.leader_report(group) is not None:
                 continue
@@ -186,9 +143,7 @@ class Reports:
         return None
 
     def announce(self, lifecycle: Lifecycle) -> None:
-        """Report this node's shutdown stage (``lifecycle``) to its peers immediately if it has
-        changed.
-        """
+        """Report a changed ``lifecycle`` to the peers immediately."""
         if lifecycle is not self._lifecycle:
             self._lifecycle, self._next_report_at = lifecycle, 0.0
             self.on_timer()
@@ -212,11 +167,10 @@ class Reports:
 
     @handles(NodeEvent.TIMER)
     def on_timer(self) -> None:
-        """Broadcast a status report if the state has changed or the reporting interval has elapsed.
+        """Broadcast a report if one is due. Called every half heartbeat interval.
 
-        Called every half heartbeat interval, before the replicas' timers. The order matters when a
-        voter is removed from a group and then added back as a learner: the report of the removal,
-        which makes that node delete its old replica, must be sent first.
+        This must precede the replicas' timers. If a removed voter is added back as a learner, the
+        report that makes it delete its old replica must be sent first.
         """
         self._announce_epochs()
         led_replicas = [replica for replica in self._replicas.values() if replica.raft.leader_ready]
@@ -273,11 +227,7 @@ class Reports:
 
     @handles(NodeEvent.PEER_UP)
     def on_up(self, node: str) -> None:
-        """Send a full status report to a newly connected peer.
-
-        The report lists the voters of every group, because the peer cannot learn those of a
-        leaderless group from a leader.
-        """
+        """Send a new peer the voters of all groups, as some may have no leader to do so."""
         self._peers.send(node, payload(self._full_report()))
 
     def _full_report(self) -> NodeReport:
@@ -286,22 +236,14 @@ class Reports:
         return report
 
     def _announce_epochs(self) -> None:
-        """Broadcast the Raft configurations of all groups if any group's epoch has changed, which
-        indicates a forced recovery.
-        """
+        """Broadcast the configurations of all groups if any epoch has changed."""
         epochs = [each.epoch for each in self._topology.configurations]
         if epochs != self._announced:
             self._announced = epochs
             broadcast(self._peers, self._full_report())
 
     def on_report(self, node: str, report: NodeReport) -> None:
-        """Record the status report of ``node``.
-
-        Leaders that a forced recovery has superseded are removed from ``report.led_groups``.
-
-        Raises:
-            WireError: The report is inconsistent with its sender or with the cluster.
-        """
+        """Record a report, removing leaders of older epochs from ``report.led_groups``."""
         mark("node report received")
         topology, now = self._topology, self._now()
         groups = (*(x.id for x in report.led_groups), *(x.group for x in report.replicas))
@@ -329,16 +271,13 @@ class Reports:
 
     @handles(NodeEvent.PEER_DOWN)
     def on_down(self, node: str) -> None:
-        """Discard the status report of a disconnected peer."""
         self.nodes.pop(node, None)
         self.received_at.pop(node, None)
         self.epochs.pop(node, None)
 
 
 def _excess(replica: Replica) -> int:
-    """Return by how much a replica's memory usage exceeds its budget, in units of 1/16 of the
-    group's equal share of memory, rounded up.
-    """
+    """Return a replica's memory above its budget, in sixteenths of its share, rounded up."""
     machine = replica.machine
     excess = max(0, machine.cache.table.used - machine.settings.budget_bytes)
     return -(-16 * excess // max(1, machine.settings.share_bytes))

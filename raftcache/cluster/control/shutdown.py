@@ -33,23 +33,14 @@ from raftcache.runtime.buggify import mark
 from raftcache.runtime.effects import Runtime
 
 REPLY_GRACE_S: Final = 0.5
-"""Time that a stopping node waits before it first logs that its shutdown is blocked.
-
-Normally, the peers confirm within this time that their replicas have lost no data, and the node
-exits without that message.
-"""
+"""Time for peers to reply before a stopping node logs that it is blocked."""
 LOG_INTERVAL_S: Final = 5.0
-"""Interval between log messages while the node is waiting."""
 
 _log = structlog.get_logger()
 
 
 class GracefulStop:
-    """The graceful shutdown of a node.
-
-    Args:
-        replicas: The local replicas, including learners, by group.
-    """
+    """The graceful shutdown of a node. ``replicas`` includes learners."""
 
     def __init__(
         self,
@@ -69,18 +60,10 @@ class GracefulStop:
         self._removals = removals
         self._reports = reports
         self.stopping = False
-        """Whether the shutdown has begun."""
         self.has_transactions: Callable[[], bool] = lambda: False
-        """A function that returns whether this node is still executing cross-group transactions
-        after another node has taken over as the sequencer.
-
-        Shutdown waits for them.
-        """
+        """Returns whether this former sequencer still has transactions to finish."""
         self._have_data: set[str] = set()
-        """Peers that have confirmed since the shutdown began that their replicas are intact.
-
-        A replica is intact unless it has stopped applying log entries or is recovering lost data.
-        """
+        """Peers that have confirmed since the shutdown began that their replicas are intact."""
         self._leaving: set[str] = set()
         """Peers that have reported, since the shutdown began, that they are also stopping."""
         self._disconnected: set[str] = set()
@@ -88,7 +71,6 @@ class GracefulStop:
 
     @handles(ShutdownQuery)
     def on_shutdown_query(self, node: str, query: ShutdownQuery) -> ShutdownReply:
-        """Return the reply to the ``ShutdownQuery`` of ``node``."""
         if self.stopping:
             self.on_reply(node, ShutdownReply(intact=False, stopping=True))
         incomplete = any(
@@ -99,9 +81,6 @@ class GracefulStop:
 
     @handles(ShutdownReply)
     def on_reply(self, node: str, reply: ShutdownReply) -> None:
-        """Record a peer's reply to ``ShutdownQuery``: whether its replicas are intact (neither
-        stopped nor recovering lost data), and whether it is also shutting down.
-        """
         for nodes, belongs in ((self._have_data, reply.intact), (self._leaving, reply.stopping)):
             nodes.discard(node)
             if belongs:
@@ -109,18 +88,13 @@ class GracefulStop:
 
     @handles(NodeEvent.PEER_UP)
     def on_up(self, node: str) -> None:
-        """Forget that the reconnected peer ``node`` was disconnected or shutting down, since it may
-        have restarted.
-        """
+        """Forget that ``node`` was disconnected or stopping, because it may have restarted."""
         self._leaving.discard(node)
         self._disconnected.discard(node)
 
     @handles(NodeEvent.PEER_DOWN)
     def on_down(self, node: str) -> None:
-        """Record that ``node`` disconnected and may have lost its data.
-
-        Must be called before ``Reports.on_down``, because it reads the node's last report.
-        """
+        """Record a disconnect. Call before ``Reports.on_down``, which drops the last report."""
         self._have_data.discard(node)
         if self.stopping:
             self._disconnected.add(node)
@@ -129,11 +103,7 @@ class GracefulStop:
                 self._leaving.add(node)
 
     async def wait_until_safe(self, stop: asyncio.Event) -> None:
-        """Wait until this node can stop without causing data loss.
-
-        The wait ends early after ``recovery_grace``, or when a second shutdown signal sets
-        ``stop``.
-        """
+        """Wait until stopping loses no data, ``recovery_grace`` ends, or ``stop`` is set."""
         now = self._runtime.now
         deadline = now() + self._settings.recovery_grace
         if self._settings.leave_on_stop:
@@ -161,9 +131,7 @@ class GracefulStop:
             await asyncio.sleep(self._settings.heartbeat_interval)
 
     async def _leave(self, stop: asyncio.Event, deadline: float) -> None:
-        """Leave the cluster. Replica moves that are unfinished at ``deadline`` continue without
-        this node.
-        """
+        """Leave the cluster. Moves unfinished at ``deadline`` continue without this node."""
         removals, now = self._removals, self._runtime.now
         if not removals.is_member:
             return
@@ -179,11 +147,7 @@ class GracefulStop:
             await asyncio.sleep(self._settings.heartbeat_interval)
 
     def _at_risk(self) -> list[int]:
-        """Return the groups for which this node should delay its exit.
-
-        These groups would lose their majority if this in-memory node exited now, and waiting may
-        prevent that. The list is empty if the node has a data directory.
-        """
+        """Return the groups that would lose their majority if this in-memory node exited now."""
         if self._settings.data_dir is not None:
             return []
         return [group for group, replica in self._replicas.items() if self._needs_node(replica)]

@@ -32,39 +32,19 @@ from raftcache.raft.transport.peers import Peers
 from raftcache.runtime.effects import Runtime
 
 POLL_INTERVAL_S: Final = 0.5
-"""Interval at which nodes poll the leader of group 0 (the metadata group) for the cluster time (the
-Unix time that all nodes share).
-
-At the same interval, that leader compares the cluster time with the nodes' wall clocks.
-"""
+"""Interval at which nodes poll the time source, and the source corrects its time."""
 SAMPLE_TTL_S: Final = 5 * POLL_INTERVAL_S
 """Time for which a peer's clock sample remains valid."""
 SLEW_RATE: Final = 0.1
-"""Maximum rate at which the cluster time (the Unix time that all nodes share) is corrected, as a
-fraction of elapsed time.
-"""
+"""Maximum rate of correction, as a fraction of elapsed time."""
 TOLERANCE_S: Final = 0.02
-"""Largest difference between the cluster time (the Unix time that all nodes share) and the nodes'
-wall clocks that is not corrected.
-
-Network delay makes the samples too imprecise to correct smaller differences.
-"""
+"""Smaller offsets are not corrected, because network delay makes the samples imprecise."""
 STEP_THRESHOLD_S: Final = 1.0
-"""Threshold for stepping the cluster time (the Unix time that all nodes share).
-
-If a majority of the wall clocks is ahead by more than this, the cluster time jumps forward. A
-smaller lag is corrected gradually (slewed).
-"""
+"""If a majority of the wall clocks is further ahead, the time is stepped instead of slewed."""
 WARN_OFFSET_S: Final = 1.0
-"""Maximum difference between a node's wall clock and the cluster time (the Unix time that all nodes
-share) before the node logs a warning. ``raftcache status`` also flags such a node.
-"""
+"""Wall clock offset above which a node logs a warning and ``raftcache status`` flags it."""
 TARGET_UNCERTAINTY_S: Final = 0.1
-"""Acceptable error of a node's estimate of the cluster time (the Unix time that all nodes share).
-
-While the error may be larger, the node polls the time source, the leader of group 0, twice per
-heartbeat interval instead of every ``POLL_INTERVAL_S``.
-"""
+"""While its estimate is less certain than this, a node polls every half heartbeat."""
 DRIFT: Final = 0.02
 """Assumed maximum drift between two nodes' clocks, as a fraction."""
 
@@ -72,11 +52,7 @@ _log = structlog.get_logger("raftcache.clock")
 
 
 class ClusterClock:
-    """A node's estimate of the cluster time (the Unix time that all nodes share).
-
-    Args:
-        replicas: The local replicas, by group.
-    """
+    """A node's estimate of the cluster time."""
 
     def __init__(
         self,
@@ -89,31 +65,20 @@ class ClusterClock:
         self._peers = peers
         self._replicas = replicas
         self.known = False
-        """Whether this node has obtained the cluster time (the Unix time that all nodes share)
-        since it started.
-        """
+        """Whether this node has obtained the cluster time since it started."""
         self._base, self._at, self._uncertainty_s = 0.0, runtime.now(), 0.0
-        """The last reference point of the cluster time.
-
-        ``_base`` is the cluster time at local monotonic time ``_at``, and ``_uncertainty_s`` is its
-        maximum error.
-        """
+        """The cluster time at the monotonic time ``_at``, and its maximum error."""
         self._last_returned = 0.0
         self._samples: dict[str, tuple[float, float, float]] = {}
-        """The latest clock sample from each peer, as (arrival time, wall clock offset, cluster time
-        offset).
+        """Each peer's (arrival time, wall clock offset, cluster time offset or 0).
 
-        Each offset is the peer's reading minus the local monotonic clock. The cluster time offset
-        is 0 if the peer does not know the cluster time.
+        The offsets are relative to the local monotonic clock.
         """
         self._next_poll_at = runtime.now()
         self._warned = False
 
     def now(self) -> float:
-        """Return the cluster time in Unix seconds, which never decreases.
-
-        Until the cluster time is known, this is the local wall clock.
-        """
+        """Return the cluster time in seconds, or the wall clock until it is known."""
         if not self.known:
             return self._runtime.wall()
         self._last_returned = max(self._last_returned, self._estimate())
@@ -127,20 +92,9 @@ class ClusterClock:
         return self._base + self._now() - self._at
 
     def epoch_ms(self, now_ms: int, logged_ms: int) -> int:
-        """Return the cluster time in milliseconds at which a group's clock read 0, or 0 if the
-        cluster time is unknown.
+        """See ``EpochSource.epoch_ms``.
 
-        The group clock is a replicated monotonic clock that counts milliseconds since the group was
-        created. Adding the result to one of its readings gives a Unix time.
-
-        After a slow reply from the time source (the leader of group 0), this node's estimate of the
-        cluster time may be far off. In that case ``logged_ms`` is returned, unless it differs from
-        the computed value by more than the estimate's uncertainty.
-
-        Args:
-            now_ms: Current reading of the group clock.
-            logged_ms: The earlier result that is recorded in the group's log; 0 if the log has
-                none.
+        After a slow reply, the estimate may be far off, so a plausible ``logged_ms`` is preferred.
         """
         if not self.known:
             return 0
@@ -151,25 +105,15 @@ class ClusterClock:
         )
 
     def error_s(self) -> float:
-        """Return the local wall clock's offset from the cluster time in seconds, positive if the
-        wall clock is ahead.
-        """
+        """Return how far the local wall clock is ahead of the cluster time."""
         return self._runtime.wall() - self.now()
 
     def uncertainty_s(self) -> float:
-        """Return the maximum error of ``now``, in seconds.
-
-        This includes the amount by which ``now`` is held ahead of the latest estimate to keep it
-        monotonic.
-        """
+        """Return the maximum error of ``now``, including that from keeping it monotonic."""
         return self._estimate_uncertainty_s() + max(0.0, self._last_returned - self._estimate())
 
     def _estimate_uncertainty_s(self) -> float:
-        """Return the maximum error of this node's estimate of the cluster time, in seconds.
-
-        The error grows with the time since the last update, because clocks drift and the time
-        source may slew the cluster time.
-        """
+        """Return the estimate's maximum error, which grows through drift and slewing."""
         return self._uncertainty_s + (self._now() - self._at) * (DRIFT + SLEW_RATE)
 
     def _set(self, time: float, uncertainty_s: float) -> None:
@@ -188,11 +132,7 @@ class ClusterClock:
 
     @handles(NodeEvent.TIMER)
     def on_timer(self) -> None:
-        """Poll the time source (the leader of group 0), or correct the cluster time if this node is
-        the source.
-
-        Called every half heartbeat.
-        """
+        """Poll the source, or correct the time as the source. Called every half heartbeat."""
         now = self._now()
         if now < self._next_poll_at and self.known and self._uncertainty_s <= TARGET_UNCERTAINTY_S:
             return
@@ -230,12 +170,7 @@ class ClusterClock:
         self._set(time, 0.0)
 
     def _logged_time(self) -> float:
-        """Return the cluster time (the Unix time that all nodes share) according to the local
-        replica of group 0, in seconds.
-
-        The result is the start time recorded in the group's log (``Cache.epoch_ms``) plus the time
-        elapsed on the group's replicated clock. It is 0 if no start time is recorded yet.
-        """
+        """Return the cluster time according to the log of group 0, or 0 if it has none."""
         replica = self._replicas[0]
         epoch_ms = replica.machine.cache.epoch_ms
         return (epoch_ms + replica.clock.now_ms()) / 1000 if epoch_ms else 0.0
@@ -259,7 +194,6 @@ class ClusterClock:
 
     @handles(TimeReply)
     def on_reply(self, sender: str, message: TimeReply) -> None:
-        """Update this node's estimate of the cluster time from a peer's reply."""
         now = self._now()
         if self._is_source or (self.known and not message.is_source):
             return

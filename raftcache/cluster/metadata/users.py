@@ -60,24 +60,15 @@ MAX_BYTES: Final = 512 * 1024
 NO_USERS: Final = 1
 """The value of ``UserTable.version`` in a cluster that has never had ACL users."""
 STARTUP_GRACE_S: Final = 2.0
-"""Time for which client requests wait for an unavailable group 0 (the metadata group) after this
-node starts or its lease on the ACL user table expires.
+"""Time after startup or lease expiration in which requests wait even for a leaderless group 0.
 
-The node needs that lease to authorize clients, and only the leader of group 0 can renew it.
-Normally, requests fail immediately if the group has no leader and is unlikely to elect one soon.
-During this grace period they wait instead, because peers may take a second to reconnect.
+Peers may take a second to reconnect.
 """
 ACK_TIMEOUT_S: Final = 1.0
 """Maximum time to wait for peers to acknowledge a change to the ACL user table."""
 RENEWALS: Final = 5
-"""Number of times per ``acl_lease`` period that a node renews its lease on the ACL user table.
-
-The lease allows the node to authorize clients with its local copy of the table.
-"""
+"""Lease renewals per ``acl_lease``."""
 RETRY_INTERVAL_S: Final = 0.1
-"""Interval at which a node repeats its request for confirmation that its ACL user table is up to
-date, until the leader of group 0 (the metadata group) replies.
-"""
 
 _HEADER: Final = struct.Struct(">QQ")
 _log = structlog.get_logger()
@@ -87,33 +78,21 @@ class UserTable(NamedTuple):
     """One version of the ACL user table. The default instance means that no version is known."""
 
     version: int = 0
-    """Time of the last change in microseconds, or ``NO_USERS`` if there have never been any users.
-
-    It is read from the cluster time (the Unix time that all nodes share). Every change increases
-    the version, even if the clock has moved back.
-    """
+    """Cluster time of the last change in microseconds, or ``NO_USERS``. It always increases."""
     term: int = 0
-    """The Raft term in which a leader of group 0 (the metadata group) last verified that no member
-    had a newer user table.
-
-    A forced recovery may roll the table back, and advances the term by ``SKIPPED_TERMS``. A leader
-    whose term is at least that far ahead of this one therefore repeats the verification.
-    """
+    """The term in which a leader last verified that no member had a newer table."""
     value: bytes = b""
     digest: bytes = b""
     """Hash of ``version``, ``term`` and ``value``."""
 
     @classmethod
     def create(cls, version: int, term: int, value: bytes) -> UserTable:
-        """Create a table and compute its digest."""
         digest = hashlib.sha256(_HEADER.pack(version, term) + value).digest()[:DIGEST_BYTES]
         return cls(version, term, value, digest)
 
     @classmethod
     def decode(cls, stored: bytes) -> UserTable:
-        """Parse the result of ``encode``. Return an empty table with version 0 if ``stored`` is
-        empty or corrupt.
-        """
+        """Parse the result of ``encode``. Empty or corrupt input yields version 0."""
         start = DIGEST_BYTES + _HEADER.size
         if len(stored) < start:
             return cls()
@@ -138,11 +117,7 @@ class UserStoreDependencies(NamedTuple):
 
 
 class _Reader(NamedTuple):
-    """A caller waiting for confirmation that this node's ACL user table is up to date.
-
-    The confirmation comes from the leader of group 0 (the metadata group). ``request`` is the ID of
-    the ``UsersRequest`` sent for this caller. Replies to earlier requests do not end the wait.
-    """
+    """A caller waiting for the leader to confirm ``request`` or a later one."""
 
     request: int
     deadline: float
@@ -163,14 +138,10 @@ class UserStore:
         self.table = UserTable.decode(b"".join(file.read()) if file is not None else b"")
         """The newest version of the ACL user table that this node has received."""
         self.current = False
-        """Whether this node's lease on its copy of the user table was valid at the last
-        ``check_lease``.
-        """
+        """Whether the lease was valid at the last ``check_lease``."""
         self.starting_until = self._now() + STARTUP_GRACE_S
         self.on_change: Callable[[], None] = lambda: None
-        """Called when the ACL user table (``table``) changes, or when this node's lease on its copy
-        of the table becomes valid or expires (``current``).
-        """
+        """Called when ``table`` or ``current`` changes."""
         self._valid_until = -math.inf
         self._has_users = self.table.version > NO_USERS
         """Whether this node or any peer has seen a user table that contains ACL users."""
@@ -180,20 +151,10 @@ class UserStore:
         self._peer_versions: dict[str, int] = {}
         """The latest user table version reported by each connected peer."""
         self._surveyed: dict[str, int] = {}
-        """The ACL user table version that each peer has reported in this node's latest survey.
-
-        A survey queries all members for the newest table. The leader of group 0 (the metadata
-        group) runs one when the group is new or has lost its log. Peers remain listed after they
-        disconnect.
-        """
+        """The version that each peer reported in the survey, kept after a disconnect."""
         self._logged = UserTable()
         self._survey = (0, 0)
-        """The (Raft term, first request ID) of this node's latest survey of the members.
-
-        A survey queries all members for the newest ACL user table. The leader of group 0 (the
-        metadata group) runs one when the group is new or has lost its log. Replies with a lower
-        request ID do not count toward the survey.
-        """
+        """Term and first request ID of the latest survey of the members' tables."""
         self._writing_back = False
         self._readers: list[_Reader] = []
         self._waiting: list[tuple[float, Callable[[], None]]] = []
@@ -205,14 +166,10 @@ class UserStore:
     # -- the lease
 
     def check_lease(self) -> float:
-        """Check whether the lease on this node's copy of the user table has expired, and clear
-        ``current`` if so.
+        """Clear ``current`` if the lease has expired, and return the time at which it ends.
 
-        Call this after reading client input and before acting on that input. A timer is not enough,
-        because a process that was suspended may read its sockets before its timers run.
-
-        Returns:
-            The monotonic time at which the lease ends.
+        Call this between reading client input and acting on it. A timer is not enough, because a
+        process that was suspended may read its sockets before its timers run.
         """
         if self.current and self._now() >= self._valid_until:
             mark("ACL lease expired")
@@ -228,14 +185,9 @@ class UserStore:
             self._resume_waiting()
 
     def when_current(self, deadline: float, callback: Callable[[], None]) -> bool:
-        """Call ``callback`` once this node has a valid lease on the user table or ``deadline``
-        passes.
+        """Call back once the lease is valid, ``deadline`` passes or no leader is expected.
 
-        After the grace period (``STARTUP_GRACE_S``), the wait also ends if group 0, whose leader
-        renews the lease, has no leader and is unlikely to elect one soon.
-
-        Returns:
-            False, without calling ``callback``, if there is no need to wait.
+        Return False, without calling back, if there is no need to wait.
         """
         if self.current or self._should_give_up(deadline):
             return False
@@ -255,12 +207,7 @@ class UserStore:
 
     @handles(NodeEvent.TIMER)
     def on_timer(self) -> None:
-        """Do the periodic maintenance of the ACL user table, twice per heartbeat interval.
-
-        This renews the lease during which the node trusts its copy of the table, restores the table
-        if group 0 (the metadata group) has lost it, and times out the callers that are waiting for
-        an up-to-date table.
-        """
+        """Renew the lease, restore a lost table and end waits. Called every half heartbeat."""
         self.check_lease()
         now = self._now()
         self._adopt_logged()
@@ -283,13 +230,7 @@ class UserStore:
 
     @property
     def _needs_replies(self) -> bool:
-        """Whether all nodes, not only the leader of group 0 (the metadata group), should reply to
-        this node's ``UsersRequest``.
-
-        This is the case if this node's lease on its copy of the ACL user table has expired, or a
-        peer has a newer table. It is also the case if this node leads group 0 and the group's log
-        may lack the newest table.
-        """
+        """Whether all nodes, not only the leader, should reply to a ``UsersRequest``."""
         if not self.current or self._newest_version > self.table.version:
             return True
         return (leader := self._leader) is not None and not self._is_complete(leader)
@@ -318,7 +259,6 @@ class UserStore:
 
     @handles(NodeEvent.PEER_DOWN)
     def on_down(self, node: str) -> None:
-        """Discard the user table version that a disconnected peer reported."""
         self._peer_versions.pop(node, None)
 
     def _note_version(self, node: str, version: int) -> None:
@@ -327,7 +267,6 @@ class UserStore:
 
     @handles(UsersRequest)
     def on_request(self, node: str, request: UsersRequest) -> None:
-        """Handle a peer's request to confirm that its user table is up to date."""
         self._note_version(node, request.version)
         # A node with entries that a forced recovery has discarded disconnects before it replies.
         self._surveyed[node] = request.version
@@ -342,9 +281,7 @@ class UserStore:
 
     @handles(UsersReply)
     def on_reply(self, node: str, reply: UsersReply) -> None:
-        """Adopt a newer table, and renew the lease if the reply confirms that this node's copy is
-        up to date.
-        """
+        """Adopt a newer table, and renew the lease if the reply confirms the local copy."""
         if not self._first_request <= reply.id < self._next_request:
             return
         self.check_lease()
@@ -373,9 +310,7 @@ class UserStore:
         self.on_change()
 
     def _adopt_logged(self) -> UserTable:
-        """Return this node's user table, after adopting any newer version from the local replica of
-        group 0 (the metadata group).
-        """
+        """Adopt any newer table from the local replica of group 0, and return ``table``."""
         if (replica := self._replicas.get(GROUP)) is not None:
             logged = self._table_of(replica)
             if logged.version > self.table.version:
@@ -413,31 +348,20 @@ class UserStore:
             self._peers.send(node, payload(reply))
 
     def _is_verified(self, leader: Replica) -> bool:
-        """Return whether the ACL user table in the log of group 0 (the metadata group) can be
-        trusted without querying the members.
+        """Return whether the logged table can be trusted without a survey.
 
-        If the group has lost its log, a member may hold a newer table than the log does, so the
-        leader must compare it with the members' copies. Such a loss is detectable: a group that
-        restarts empty has no user table, and a forced recovery advances the term at least
-        ``SKIPPED_TERMS`` beyond the table's term.
+        A loss of the log is detectable: a group that restarts empty has no table, and a forced
+        recovery advances the term at least ``SKIPPED_TERMS`` beyond the table's term.
         """
         table = self._table_of(leader)
         return table.version > 0 and leader.raft.log.term - table.term < SKIPPED_TERMS
 
     def _is_complete(self, leader: Replica) -> bool:
-        """Return whether the user table in the log of group 0 (the metadata group) is at least as
-        new as every member's copy.
-        """
+        """Return whether the logged table is at least as new as every member's copy."""
         return self._is_verified(leader) and self._table_of(leader).version >= self._newest_version
 
     def awaited_members(self) -> list[str]:
-        """Return the nodes whose ACL user table this node must still query as the leader of group 0
-        (the metadata group).
-
-        The query is needed when group 0 is new or has lost its log, because any member may then
-        hold a newer table than the log does. Otherwise, and on nodes that do not lead group 0, the
-        list is empty.
-        """
+        """Return the nodes that this leader's survey still waits for, if one is needed."""
         leader, peers = self._leader, self._peers
         if leader is None or self._is_verified(leader):
             return []
@@ -455,12 +379,7 @@ class UserStore:
         )
 
     def _write_back(self, leader: Replica) -> None:
-        """Restore the user table to the log of group 0 (the metadata group), which may have lost
-        it.
-
-        Every node keeps a copy of the table. Nothing is written until this leader has queried the
-        members and has received the newest copy.
-        """
+        """Write the newest copy back to the log once the survey is complete."""
         if self.awaited_members() or self._newest_version > self.table.version:
             return
         if self._writing_back or not self._peers.membership.cluster_id:
@@ -483,12 +402,9 @@ class UserStore:
     # -- reading and changing
 
     def _read(self, deadline: float, done: Callable[[bool], None]) -> None:
-        """Request confirmation from the leader of group 0 (the metadata group) that this node's
-        user table is up to date.
+        """Request the leader's confirmation that the table is current.
 
-        ``done`` receives True once the leader confirms a request sent during or after this call. It
-        receives False if the deadline passes, or if the group has no leader and is unlikely to
-        elect one soon.
+        ``done`` receives whether it arrived. Replies to earlier requests do not count.
         """
         self._readers.append(_Reader(self._next_request, deadline, done))
         self._send_request()
@@ -573,6 +489,5 @@ class UserStore:
 
     @handles(UsersAck)
     def on_ack(self, node: str, message: UsersAck) -> None:
-        """Record that ``node`` has applied this node's latest ACL change."""
         if message.round == self._round and node in self._unacknowledged:
             set_result_if_pending(self._unacknowledged[node], None)

@@ -26,16 +26,9 @@ from raftcache.runtime.buggify import mark
 MAX_WAIT_S: Final = 2.0
 """Maximum time for which writes wait for a larger memory budget while the budget does not grow."""
 RETRY_AFTER_S: Final = 30.0
-"""Time for which writes no longer wait for a larger memory budget after one such wait has timed
-out.
-
-The period ends early if the controller issues a new allocation.
-"""
+"""Time for which writes do not wait after a timeout, unless the allocation changes."""
 PEAK_WINDOW_S: Final = 2.0
-"""Minimum time for which a group keeps reporting its peak memory demand.
-
-The maximum is twice as long.
-"""
+"""A group reports its peak demand for 1 to 2 times this long."""
 CHECKS_PER_BUDGET: Final = 32
 """Number of memory demand checks per full memory budget of written bytes."""
 
@@ -70,10 +63,7 @@ class BudgetSource(Protocol):
 
 
 def usage(machine: Machine) -> tuple[int, int]:
-    """Return the bytes that a group uses, and how many of them cannot be evicted.
-
-    Both include the writes of cross-group transactions that are prepared but not yet committed.
-    """
+    """Return a group's used and non-evictable bytes, including prepared transactions."""
     cache, prepared = machine.cache, machine.participant.bytes
     table = cache.table
     pinned = table.pinned_bytes + (table.unclassified_bytes if cache.has_pinned else 0)
@@ -81,23 +71,12 @@ def usage(machine: Machine) -> tuple[int, int]:
 
 
 def entry_overhead(work: int) -> int:
-    """Estimate the memory in bytes that writes need in addition to their keys and values.
-
-    Args:
-        work: The estimated CPU cost of the writes (see ``cache.engine.cost``), from which the
-            number of changed entries is derived.
-    """
+    """Estimate the bytes needed beyond keys and values, from the writes' CPU cost."""
     return work // ENTRY_WORK * ENTRY_BYTES
 
 
 class DemandTracker:
-    """Tracker of a group's memory demand on the leader. It delays writes until the memory budget
-    has grown.
-
-    Args:
-        machine: Returns the replica's current state machine.
-        resume: Called when writes that have waited may be proposed.
-    """
+    """The leader's tracker of memory demand. It calls ``resume`` when writes stop waiting."""
 
     def __init__(
         self,
@@ -114,9 +93,7 @@ class DemandTracker:
         self.holding = False
         """Whether writes are waiting for a larger memory budget."""
         self.report_below = 0
-        """Memory usage in bytes below which the last status report is outdated and a new one is
-        due.
-        """
+        """Memory usage below which a new status report is due."""
         self._admitted = 0
         """Estimated memory, in bytes, of the writes admitted to the next log entry so far."""
         self._in_flight: deque[int] = deque()
@@ -126,13 +103,9 @@ class DemandTracker:
         """
         self._requested_at = 0.0
         self._deadline, self._held_budget = 0.0, 0
-        """Monotonic time at which writes stop waiting for memory (0 if none are waiting), and the
-        memory budget when the wait began.
-        """
+        """The end of the wait (0 if there is none), and the budget when it began."""
         self._gave_up = -1, 0.0
-        """The revision of the memory allocation when a wait for memory last timed out, and the
-        monotonic time from which writes may wait again.
-        """
+        """The allocation revision at the last timeout, and when writes may wait again."""
         self._peaks, self._peak_at = [0, 0], 0.0
         self._reported = 0
         self._idle_times: IdleTimes | None = None
@@ -225,18 +198,13 @@ class DemandTracker:
         return now < self._deadline
 
     def recheck(self) -> None:
-        """Recheck the writes that wait for memory, after the budget or other groups' demand has
-        changed.
-        """
+        """Recheck the waiting writes after the budget or other groups' demand has changed."""
         self.credit = 0
         if self.holding and self._request is not None and not self._must_wait(self._request):
             self._resume()
 
     def on_timer(self) -> None:
-        """Recheck the writes that wait for memory, and report any change in memory demand.
-
-        Called every half heartbeat.
-        """
+        """Recheck waiting writes and report changed demand. Called every half heartbeat."""
         machine = self._machine()
         self._sample().update(self._now())
         self._report_if_changed(usage(machine)[0], machine.settings.budget_bytes)

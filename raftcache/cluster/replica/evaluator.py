@@ -15,11 +15,7 @@ from raftcache.cluster.batches import Batch
 from raftcache.raft.proposals import ProposalOutcome
 
 BUSY_S: Final = 0.25
-"""Time after which the leader counts as busy with a large command, if it is still evaluating the
-command or applying its log entry.
-
-Request timeouts are extended while the leader is busy.
-"""
+"""Time on one command after which the leader counts as busy, which extends request timeouts."""
 
 
 class Evaluator:
@@ -38,11 +34,9 @@ class Evaluator:
         self.blocked: list[Any] = []
         """The client pipelines that are waiting for a locked key."""
         self.prepares: deque[Batch] = deque()
-        """Batches of two-phase commit ``Prepare`` operations that must be evaluated or logged in
-        chunks.
+        """Batches of ``Prepare`` operations to evaluate or stage.
 
-        They are never evaluated together with ordinary commands, whose effects could invalidate
-        theirs. Evaluations of the two kinds alternate.
+        They alternate with ordinary commands, whose effects could invalidate theirs.
         """
 
     @property
@@ -90,12 +84,7 @@ class Evaluator:
         """Evaluate the operations for one log entry, or until the evaluation is suspended."""
 
     def finish(self) -> tuple[list[Batch], int]:
-        """End the evaluation that ``start`` began.
-
-        Returns:
-            The batches with which the next log entry must start, and the number of client
-            operations whose effects they contain.
-        """
+        """Return the batches that must start the next log entry, and their operation count."""
         return [], 0
 
     def blocked_by(self, holders: set[bytes]) -> list[Batch]:
@@ -109,11 +98,7 @@ class Evaluator:
         """End the batches that have waited too long. Called every half heartbeat."""
 
     def cancel(self, outcome: ProposalOutcome | None = None) -> None:
-        """Discard the current command evaluation, unless its effects have already been proposed.
-
-        Args:
-            outcome: The outcome with which its batches end. If it is None, they are retried.
-        """
+        """Discard an unproposed evaluation. Its batches end with ``outcome``, or are retried."""
 
     def reject(self, outcome: ProposalOutcome) -> None:
         """End all waiting batches, because this replica cannot propose their effects.

@@ -32,10 +32,7 @@ class IdleTimes:
         self._keys: dict[bytes, tuple[float, int]] = {}
         """The monotonic time of each key's last use and the key's version, oldest first."""
         self._inherited = cache.table.version
-        """The group's version counter when sampling began.
-
-        Keys with a version up to this one were written earlier, so their idle time is unknown.
-        """
+        """Keys up to this version predate the sampling, so their idle time is unknown."""
         self._started_at = now
         self._version, self._creations = cache.table.version, cache.table.creations
         self._active_at = now
@@ -74,10 +71,7 @@ class IdleTimes:
                     del keys[key]
 
     def _is_unused(self, key: bytes) -> bool:
-        """Return whether ``key`` is unchanged since it was sampled.
-
-        If not, update or remove its sample.
-        """
+        """Return whether ``key`` is unchanged. If not, update or remove its sample."""
         entry = self._cache.table.find(key)
         if entry is not None and entry.version == self._keys[key][1]:
             return True
@@ -102,10 +96,9 @@ class IdleTimes:
         return math.inf
 
     def quantiles(self, now: float) -> tuple[float, ...]:
-        """Return ``QUANTILES`` evenly spaced quantiles of the keys' idle times, longest first.
+        """Return idle times, longest first, or an empty tuple if no key has been sampled.
 
-        At least ``(i + 1) / QUANTILES`` of the keys have been idle for the number of seconds at
-        index ``i``. The result is empty if no key has been sampled.
+        At least ``(i + 1) / QUANTILES`` of the keys have been idle for the time at index ``i``.
         """
         self.update(now)
         self._check_all()

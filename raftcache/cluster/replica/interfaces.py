@@ -39,17 +39,11 @@ class ReplicaOptions(NamedTuple):
     """This node's values of the replicated settings. See ``ReplicaHost.agreed_settings``."""
     raft: RaftOptions
     touch_interval_s: float
-    """Delay after which key reads are replicated in a log entry of their own.
-
-    Replicas need the reads to update their LRU/LFU eviction order. The reads are normally included
-    in the log entry of the next write.
-    """
+    """Delay after which touches get their own log entry if no write has carried them."""
     max_in_flight: int
     """Maximum number of log entries that are proposed but not yet applied."""
     large_bytes: int = MAX_SHARED_BATCH_BYTES
-    """Size of a write batch's keys and values, in bytes, above which the batch is queued separately
-    from small batches.
-    """
+    """A larger write batch is queued separately from small batches."""
     table_type: type[AnyTable] = DEFAULT_TABLE
     """The implementation of the key table; the one in the C extension if it is available."""
     max_response_bytes: int = 32 * 1024 * 1024
@@ -59,34 +53,22 @@ class ReplicaOptions(NamedTuple):
     work: WorkLimits = WorkLimits()
     """Limits on the evaluation of one command, transaction or script."""
     max_idle_log_bytes: int = 8 * 1024 * 1024
-    """Log size above which an idle leader appends empty entries.
-
-    A log always keeps its last two entries, so large ones can be trimmed only after further
-    appends.
-    """
+    """Above this size, an idle leader appends empty entries, as a log keeps its last two."""
 
 
 class EpochSource(Protocol):
-    """A replica's source of cluster time (the Unix time that all nodes share).
-
-    Keys expire by the group clock, a replicated monotonic clock that counts milliseconds since the
-    group was created. The replica needs the cluster time to convert between that clock and Unix
-    time.
-    """
+    """A replica's source of cluster time."""
 
     def now_us(self) -> int:
-        """Return the cluster time (the Unix time that all nodes share) in microseconds."""
+        """Return the cluster time."""
         ...
 
     def epoch_ms(self, now_ms: int, logged_ms: int) -> int:
-        """Return the group's epoch: the Unix time in milliseconds at which its group clock read 0.
-
-        The group clock is the replicated monotonic clock by which the group's keys expire. The
-        result is 0 if this node does not know the cluster time yet.
+        """Return the cluster time at which the group clock read 0, or 0 if it is unknown.
 
         Args:
             now_ms: The current reading of the group clock.
-            logged_ms: The clock epoch recorded in the group's log, or 0 if the log has none.
+            logged_ms: The earlier result that is recorded in the group's log, or 0.
         """
         ...
 
@@ -103,45 +85,25 @@ class ReplicaHost(Protocol):
     holders: NearHolders
 
     @property
-    def clock(self) -> EpochSource:
-        """The source of cluster time (the Unix time that all nodes share)."""
-        ...
+    def clock(self) -> EpochSource: ...
 
     @property
-    def budgets(self) -> BudgetSource:
-        """The source of the groups' current memory budgets."""
-        ...
+    def budgets(self) -> BudgetSource: ...
 
     def on_group_change(self, group: int) -> None:
-        """Handle a possible change in the leader of ``group`` or in whether that leader can serve
-        requests.
-        """
+        """Handle a possible change of the leader of ``group`` or of its readiness."""
         ...
 
     def cluster_metadata(self, settings: Configure) -> tuple[str, bytes]:
-        """Return the cluster ID and the encoded membership list to write to the log of group 0 (the
-        metadata group).
-
-        Either value is empty if it is not available yet.
-
-        Args:
-            settings: The current settings of group 0.
-        """
+        """Return the cluster ID and encoded membership list for group 0, empty if unknown."""
         ...
 
     def agreed_settings(self, current: Configure) -> Configure:
-        """Return the cluster-wide settings that a group should use, given its ``current`` settings.
-
-        The values are those that a majority of the members has (see ``control.agreement``). Fields
-        that are derived from the membership list, such as the memory budget, are not set.
-        """
+        """Return the cluster-wide settings to use. Derived fields such as budgets are unset."""
         ...
 
     def on_unsupported_release(self, error: ReleaseError) -> None:
-        """Handle a group whose cluster version is too new for this release of raftcache.
-
-        The cluster version identifies the peer protocol and log format in use.
-        """
+        """Handle a group whose cluster version is too new for this release."""
         ...
 
 

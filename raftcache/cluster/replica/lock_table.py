@@ -26,28 +26,14 @@ from raftcache.raft.proposals import ProposalOutcome
 from raftcache.runtime.effects import Runtime
 
 MAX_WAIT_S: Final = 2.5
-"""Maximum time that a batch waits for locked keys.
-
-The batch then ends as ``NOT_APPLIED``, and the node that submitted it retries until the request's
-deadline.
-"""
+"""After this wait, a batch ends as ``NOT_APPLIED`` and its sender retries."""
 LARGE_BATCH_OPERATIONS: Final = 64
-"""Minimum number of operations in a batch that waits as a whole, instead of being split, when only
-some of its keys are locked.
-
-Locks are normally released within two rounds of replication. If they are still held at the next
-timer call, the batch is split like a smaller one.
-"""
+"""A partly locked batch of this size waits as a whole until the next timer call."""
 _WHOLE_KEYSPACE_OPS: Final = (Count, RandomKey, Scan)
 
 
 class LockTable:
-    """The locks and lock waiters of one group.
-
-    Args:
-        machine: Returns the current state machine, which a snapshot may replace.
-        resubmit: Called with a batch that no longer has to wait.
-    """
+    """The locks of one group. ``resubmit`` receives each batch that no longer has to wait."""
 
     def __init__(
         self, runtime: Runtime, machine: Callable[[], Machine], resubmit: Callable[[Batch], None]
@@ -56,9 +42,7 @@ class LockTable:
         self._machine = machine
         self._resubmit = resubmit
         self.proposed: dict[bytes, dict[Lockable, bytes]] = {}
-        """The locks that each cross-group transaction will take once its proposed ``Prepare`` is
-        applied, in the format of ``Participant.locks``.
-        """
+        """The locks of each unapplied ``Prepare``, in the format of ``Participant.locks``."""
         self.waiting: list[tuple[Batch, set[bytes]]] = []
         """The batches that wait for keys, each with the IDs of the transactions that block it."""
         self._unsplit: set[Batch] = set()
@@ -70,12 +54,7 @@ class LockTable:
         return {*self.proposed, *(txn for txn, each in prepared if not each.committed)}
 
     def without_locked(self, batch: Batch) -> Batch | None:
-        """Return ``batch`` without its operations on locked keys.
-
-        The omitted operations get the status ``LOCKED``, which makes the router resubmit them. If
-        all operations are blocked, the batch instead waits in this lock table, and None is
-        returned.
-        """
+        """Return ``batch`` without its blocked operations, or None if it waits here."""
         locks = self._machine().participant.locks
         if not batch.ops or not (self.proposed or locks):
             return batch
@@ -90,11 +69,7 @@ class LockTable:
         remaining = iter(sorted(suspects))
         holders: set[bytes] = set()
         ahead: dict[Lockable, set[bytes]] = {}
-        """Keys that an earlier operation of this batch is waiting for or will lock.
-
-        Each key maps to the transactions that hold or will hold it. Later operations
-        on the key must wait for them too, which preserves the order of operations.
-        """
+        """Keys that earlier operations wait for or will lock, with their holders."""
         while (index := next(remaining, None)) is not None:
             op = batch.ops[index]
             keys = locks_of(op)
@@ -133,9 +108,7 @@ class LockTable:
         return None
 
     def admit(self, batches: Iterable[Batch]) -> list[Batch]:
-        """Return the parts of ``batches`` that can be proposed now, and record the locks that they
-        will take.
-        """
+        """Return the parts of ``batches`` that can be proposed now, and record their locks."""
         admitted: list[Batch] = []
         for batch in batches:
             unlocked = self.without_locked(batch)
@@ -149,19 +122,14 @@ class LockTable:
         return admitted
 
     def entry_ended(self, ops: Iterable[Any]) -> None:
-        """Update the locks once a proposed log entry with ``ops`` has been applied or has
-        failed.
-        """
+        """Update the locks once a proposed entry has been applied or has failed."""
         for op in ops:
             if type(op) is Prepare:
                 self.proposed.pop(op.txn, None)
         self.release()
 
     def release(self, *, split: bool = False) -> None:
-        """Resubmit the waiting batches whose keys are no longer locked by transactions.
-
-        If ``split`` is set, also resubmit the batches that have operations on other keys.
-        """
+        """Resubmit the unblocked batches and, with ``split``, the partly blocked ones."""
         if not self.waiting:
             return
         held, waiting, self.waiting = self._holders(), self.waiting, []
@@ -173,12 +141,7 @@ class LockTable:
                 self.waiting.append((batch, holders))
 
     def expire_waiters(self, *, force: bool = False) -> None:
-        """Fail the batches that have waited ``MAX_WAIT_S`` for locked keys, with the outcome
-        ``NOT_APPLIED``.
-
-        If ``force`` is set, fail all waiting batches. Otherwise, first resubmit the batches that
-        have waited as a whole, so that they are split.
-        """
+        """Split the partly blocked batches and fail overdue ones, or fail all with ``force``."""
         if self._unsplit and not force:
             self.release(split=True)
         self._unsplit.clear()
@@ -192,11 +155,9 @@ class LockTable:
 
 
 def _extend_to_pipelines(batch: Batch, blocked: set[int]) -> None:
-    """Add to ``blocked`` the indexes of the operations that must wait together with a blocked one.
+    """Add the later operations of each blocked pipeline to ``blocked``, to keep their order.
 
-    The later operations of the same pipeline wait, to preserve their order. A blocked ``Get`` also
-    blocks the ``Get`` operations directly before it, because they may belong to one command such as
-    ``MGET``.
+    A blocked ``Get`` also blocks the ones directly before it, which may belong to one ``MGET``.
     """
     bounds = [0, *accumulate(batch.pipeline_lengths())]
     stop = 0

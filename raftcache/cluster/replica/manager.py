@@ -40,11 +40,7 @@ class ReplicaOwner(ReplicaHost, Protocol):
     """The voting replicas that serve clients, by group."""
 
     def make_replica(self, group: int) -> Replica:
-        """Create a replica from the log on this node, or with an empty log.
-
-        Raises:
-            OSError: The log cannot be opened or created.
-        """
+        """Create a replica from the local log or an empty one. May raise ``OSError``."""
         ...
 
     def delete_replica(self, group: int) -> None:
@@ -60,11 +56,7 @@ class ReplicaManager:
         self.make_evaluator: Callable[[Replica], Evaluator] = lambda replica: Evaluator()
         """Creates the evaluator of each replica. It must be set before the first ``add``."""
         self.peer_epochs: Mapping[str, Sequence[int]] = {}
-        """For each connected peer, the epoch of each group as known to that peer.
-
-        A group's epoch is the Raft term of its last forced recovery, or 0. ``Node`` sets this to
-        ``Reports.epochs``.
-        """
+        """``Node`` sets this to ``Reports.epochs``."""
         self._topology = owner.topology
         self.replicas: dict[int, Replica] = {}
         """All replicas by group: voters, learners, and those awaiting deletion."""
@@ -72,30 +64,19 @@ class ReplicaManager:
         """Deleted replicas whose memory is still being freed."""
 
     def add(self, group: int) -> None:
-        """Create the replica of ``group``.
-
-        Raises:
-            OSError: The log cannot be opened or created.
-            CorruptJournalError: The log is damaged.
-        """
+        """Create the replica of ``group``. May raise ``OSError`` or ``CorruptDataError``."""
         replica = self.replicas[group] = self._owner.make_replica(group)
         replica.evaluator = self.make_evaluator(replica)
         self.update(group)
 
     @property
     def voters(self) -> dict[int, Replica]:
-        """The local replicas that are Raft voters and serve clients, plus any replicas that have
-        stopped after an error, ordered by group.
-        """
+        """The serving and the stopped replicas, ordered by group."""
         replicas = sorted(self.replicas.items())
         return {group: x for group, x in replicas if x.serves or x.raft.fail_stop.stop}
 
     def _try_add(self, group: int) -> None:
-        """Create the replica of ``group``, logging any I/O error instead of raising it.
-
-        No retry is scheduled, because the message or report that triggered the attempt will arrive
-        again.
-        """
+        """Create a replica or log the I/O error. The triggering message will arrive again."""
         try:
             self.add(group)
         except OSError as error:
@@ -105,11 +86,7 @@ class ReplicaManager:
             _log.info("created replica", group=group)
 
     def update(self, group: int) -> None:
-        """Update the replica of ``group`` from the latest known Raft configuration.
-
-        The replica serves client requests only if it is a voter and has not stopped applying
-        entries.
-        """
+        """Apply the latest known configuration. Only a running voter serves clients."""
         replica, topology = self.replicas[group], self._topology
         configurations = replica.raft.log.configurations
         topology.on_committed(group, configurations.committed)
@@ -138,9 +115,7 @@ class ReplicaManager:
 
     @handles(NodeEvent.TIMER)
     def on_timer(self) -> None:
-        """Run the replicas' timers and free the memory of deleted ones. Called every half
-        heartbeat.
-        """
+        """Run the replicas' timers and free deleted ones. Called every half heartbeat."""
         for group, replica in self.replicas.items():
             self.update(group)
             replica.on_timer()
@@ -163,11 +138,7 @@ class ReplicaManager:
         replica.raft.fail_stop.propose_skip(index, keep_partial=keep_partial, force=force)
 
     def enforce_epochs(self) -> None:
-        """Delete the replicas whose data predates a forced recovery of their group.
-
-        The remaining replicas of a recovered group are set to ignore peers that have not yet
-        learned of the recovery.
-        """
+        """Delete the replicas from older epochs, and fence peers that have an older epoch."""
         for group, known in enumerate(self._topology.configurations):
             if not known.epoch or (replica := self.replicas.get(group)) is None:
                 continue
@@ -180,20 +151,14 @@ class ReplicaManager:
                 self.update(group)
 
     def add_missing(self) -> None:
-        """Create a replica for each group that lists this node as a voter but has no local replica,
-        for example after data loss.
-        """
+        """Create the missing replicas of groups that list this node as a voter."""
         for group, known in enumerate(self._topology.configurations):
             missing = group not in self.replicas and known.version > 0
             if missing and self._topology.node in known.voters:
                 self._try_add(group)
 
     def on_absent_group(self, node: str, message: wire.GroupMessage) -> None:
-        """Handle a Raft message from ``node`` for a group without a local replica.
-
-        Raises:
-            WireError: The group does not exist.
-        """
+        """Handle a message for a group without a local replica. May raise ``WireError``."""
         if not 0 <= message.group < self._topology.groups:
             raise wire.WireError(f"unknown group {message.group}")
         if isinstance(message, wire.RecoveryRequest):
@@ -204,9 +169,7 @@ class ReplicaManager:
             self._try_add(message.group)
 
     def on_leader_report(self, leader: str, report: GroupReport) -> None:
-        """Delete the local replica if the status report of ``leader`` shows that this node was
-        removed from the group.
-        """
+        """Delete the local replica if the report shows that this node was removed."""
         replica, node = self.replicas.get(report.id), self._topology.node
         assigned = (
             report.learner,

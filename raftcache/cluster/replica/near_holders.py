@@ -30,9 +30,7 @@ REVOCATION_BYTES: Final = 200
 """Estimated memory of one queued near cache revocation, excluding its keys."""
 
 Revocation = tuple[int, list[bytes] | None]
-"""A request to a near cache client to drop keys: the number with which the client acknowledges it,
-and the keys (None for all keys).
-"""
+"""The number with which a holder acknowledges, and the keys to drop (None for all)."""
 
 
 class _Leases(Protocol):
@@ -66,19 +64,13 @@ class Holder:
         self._waiter: asyncio.Future[None] | None = None
         self._number = 0
         self._unacknowledged: dict[int, tuple[str, RevocationAck, int]] = {}
-        """The unacknowledged revocations by number.
-
-        Each has the node of the leader that sent it, the acknowledgment to send to that node, and
-        its size in bytes.
-        """
+        """The leader, acknowledgment and size in bytes of each revocation, by number."""
         self.bytes = 0
         """Estimated memory of this client's unacknowledged near cache revocations, in bytes."""
 
     @property
     def overflowed(self) -> bool:
-        """Whether the client has too many unacknowledged near cache revocations and must be
-        disconnected.
-        """
+        """Whether the holder has acknowledged too little and must be disconnected."""
         return self.bytes > MAX_UNACKNOWLEDGED_BYTES
 
     def revoke(self, leader: str, message: RevokeCopies) -> None:
@@ -103,10 +95,7 @@ class Holder:
         return unsent
 
     def acknowledge(self, number: int) -> bool:
-        """Forward the client's acknowledgment of a revocation to the leader that sent it.
-
-        Return False if no such revocation is pending.
-        """
+        """Forward an acknowledgment to its leader. Return False if it is not pending."""
         if number not in self._unacknowledged or (self._unsent and number >= self._unsent[0][0]):
             return False
         leader, ack, size = self._unacknowledged.pop(number)
@@ -124,12 +113,7 @@ class Holder:
 
 
 class NearHolders:
-    """A node's near cache clients.
-
-    Args:
-        replicas: The local replicas, by group.
-        prefixes: This node's ``near_cache_prefixes``. The groups use the replicated setting.
-    """
+    """A node's holders. ``prefixes`` is the local setting, not the groups' replicated one."""
 
     def __init__(
         self,
@@ -155,11 +139,7 @@ class NearHolders:
         return sum(holder.bytes for holder in self.connected.values())
 
     def open(self) -> Holder:
-        """Register a new client. The caller must close the result.
-
-        Raises:
-            TooManyHoldersError: The node has reached ``max_near_cache_holders``.
-        """
+        """Register a holder that the caller must close, or raise ``TooManyHoldersError``."""
         if len(self.connected) >= self.limits.max_near_cache_holders:
             self.counters.limited += 1
             raise TooManyHoldersError
@@ -168,9 +148,6 @@ class NearHolders:
         return holder
 
     def is_reachable(self, node: str) -> bool:
-        """Return whether revocations can reach the near cache clients that are connected to
-        ``node``.
-        """
         return node == self._node or self._peers.connected(node)
 
     def send(self, node: str, message: RevokeCopies | RevocationAck) -> None:
@@ -187,7 +164,6 @@ class NearHolders:
 
     @handles(RevokeCopies, RevocationAck, ReleaseLeases)
     def on_message(self, node: str, message: RevokeCopies | RevocationAck | ReleaseLeases) -> None:
-        """Handle a message from ``node``."""
         if isinstance(message, RevokeCopies):
             for holder in filter(None, map(self.connected.get, message.holders)):
                 holder.revoke(node, message)

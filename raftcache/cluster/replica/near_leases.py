@@ -40,41 +40,20 @@ from raftcache.runtime.callbacks import for_each
 from raftcache.runtime.tick import DISPATCH
 
 IDLE_LEASES: Final = 120
-"""Time for which the leader keeps its record of a near cache client after the client's lease has
-expired, as a multiple of the lease duration.
-"""
+"""Lease durations for which an expired session is kept."""
 ACK_LEASES: Final = 2
-"""Time within which a near cache client must acknowledge a revocation, as a multiple of the lease
-duration.
-
-After that, the leader discards its record of the client.
-"""
+"""Lease durations after which a session with an unacknowledged revocation is dropped."""
 MAX_WAIT_S: Final = 0.25
-"""Maximum time for which a batch waits for near cache leases to be revoked or to expire. The batch
-then ends as ``LOCKED``, and the router resubmits it.
-
-Without a reply, the node that forwarded the batch would consider the leader unresponsive.
-"""
+"""After this wait, a batch ends as ``LOCKED``, so that the leader does not seem unresponsive."""
 RESERVED_S: Final = 2.0
-"""Time for which a delayed write keeps its keys out of near caches while the leader waits for the
-write to be retried.
-"""
+"""Time for which a delayed write keeps its keys out of near caches until it is retried."""
 MAX_COOLDOWN_S: Final = 0.1
-"""Maximum time for which keys stay out of near caches after a delayed write to them has been
-proposed.
-
-Other writes that waited for the same keys proceed in that time.
-"""
+"""Maximum time without grants after a delayed write, in which other waiting writes proceed."""
 MAX_REVOKED_BYTES: Final = 64 * 1024
-"""Total size of the keys in one revocation above which the client must drop all keys of the group
-from its near cache instead.
-"""
+"""A larger revocation drops all of the holder's keys of the group instead."""
 COPY_BYTES: Final = 100
 SESSION_BYTES: Final = 1000
-"""Estimated memory of the leader's record of one near cache client.
-
-Each cached key adds ``COPY_BYTES`` and its length.
-"""
+"""Estimated memory of a session. Each key adds ``COPY_BYTES`` and its length."""
 
 _CACHEABLE: Final = (Status.OK, Status.NOT_FOUND)
 _LOCKED: Final = Result(Status.LOCKED)
@@ -121,36 +100,24 @@ class _LeaseSession:
         self.keys: set[bytes | None] = set()
         """The keys that the client may have in its near cache, and that have not been revoked."""
         self.revoked: set[bytes | None] = set()
-        """The keys revoked from the client's near cache, until the client acknowledges the
-        revocation.
-        """
+        """The keys of the unacknowledged revocations."""
         self.revocations: dict[int, tuple[Keys, float]] = {}
-        """The unacknowledged revocations by ID, oldest first, each with its keys and the time at
-        which it was sent.
-        """
+        """The keys and send time of each unacknowledged revocation, oldest first."""
         self.bytes = 0
         self.retired = False
-        """Whether the client may cache no further keys, so that this record can be freed once its
-        lease has expired.
-        """
+        """Whether grants have stopped, so that the session can be freed when it expires."""
         self.delays_write = False
         """Whether a write has had to wait for this client to drop a key from its near cache."""
 
     def blocks(self, keys: Keys, now: float) -> bool:
-        """Return whether the client may still read a revoked key among ``keys`` from its near
-        cache.
-        """
+        """Return whether the holder may still read a revoked key among ``keys``."""
         if now >= self.until:
             return False
         return bool(self.revoked) if ALL_KEYS in keys else not self.revoked.isdisjoint(keys)
 
 
 class _DelayedWrite:
-    """The writes to one set of keys that are waiting for clients to drop the keys from their near
-    caches.
-
-    Clients may not cache these keys meanwhile, so that readers cannot starve the writes.
-    """
+    """The waiting writes to a set of keys. Grants stop, so that readers cannot starve them."""
 
     __slots__ = ("expires_at", "keys", "name", "sessions", "since", "unwritten")
 
@@ -165,12 +132,7 @@ class _DelayedWrite:
 
 
 class NearLeases:
-    """The near cache leases of one group, which only the leader tracks.
-
-    Args:
-        resubmit: Called with a batch that no longer has to wait.
-        max_drift: Maximum fraction by which a client's clock may be slower than a node's.
-    """
+    """The near cache leases of one group, which only the leader tracks."""
 
     def __init__(
         self,
@@ -192,20 +154,15 @@ class NearLeases:
         self.prefixes: tuple[bytes, ...] = ()
         self._lease_s = 0.0
         self.sessions: dict[str, _LeaseSession] = {}
-        """The leader's record of each near cache client, by client ID."""
         self.bytes = 0
         """Estimated memory of ``sessions``."""
         self._delayed: dict[Keys, _DelayedWrite] = {}
         self._delayed_by_name: dict[object, _DelayedWrite] = {}
         self._delayed_by_key: dict[bytes | None, dict[_DelayedWrite, None]] = {}
         self._waiting: list[tuple[Batch, float, list[_DelayedWrite]]] = []
-        """The batches that wait as a whole for near cache leases to end, each with the start time
-        of the wait and its delayed writes.
-        """
+        """The batches that wait as a whole, each with its start time and delayed writes."""
         self._in_flight: deque[tuple[int, Keys]] = deque()
-        """The log index and the near-cacheable keys of each write that is proposed but not yet
-        applied.
-        """
+        """The log index and cacheable keys of each unapplied write."""
         self._next_sweep_at = 0.0
 
     def update(self) -> None:
@@ -240,12 +197,7 @@ class NearLeases:
     # -- grants
 
     def grant(self, ops: Iterable[Any], results: Results, now_ms: int) -> Results:
-        """Add a lease to the result of each ``AcquireLease`` operation whose key the client may
-        cache.
-
-        Args:
-            now_ms: The reading of the group clock at which the keys were read.
-        """
+        """Add leases to the cacheable results, which were read at group clock ``now_ms``."""
         self.update()
         if not self._replica.raft.leader_ready:
             return results
@@ -291,11 +243,7 @@ class NearLeases:
             in_flight.popleft()
 
     def _session_for(self, op: AcquireLease) -> _LeaseSession | None:
-        """Record that the client of ``op`` may cache its key, and return the client's lease
-        session.
-
-        Return None if the key cannot be granted, for example because a limit has been reached.
-        """
+        """Add the key to the holder's session and return that, or None if it is denied."""
         session, limits, key = self.sessions.get(op.holder), self._holders.limits, op.key
         if not self._holders.is_reachable(op.node):
             return None
@@ -325,12 +273,9 @@ class NearLeases:
     # -- writes
 
     def admit(self, batches: Iterable[Batch]) -> list[Batch]:
-        """Return the parts of ``batches`` that may be proposed now.
+        """Return the parts of ``batches`` that may be proposed, and revoke for the others.
 
-        Revoke the near cache copies that delay the other parts.
-
-        A pipeline waits as a whole, which keeps its order. If the batch has other pipelines, the
-        delayed operations end as ``LOCKED`` and the router resubmits them.
+        A pipeline waits as a whole, which keeps its order.
         """
         self.update()
         admitted = (self._admit(batch) for batch in batches)
@@ -377,10 +322,7 @@ class NearLeases:
         return written
 
     def on_propose(self, batches: Iterable[CommandBatch]) -> None:
-        """Record the keys that the next log entry writes.
-
-        Clients may not cache them until the entry has been applied.
-        """
+        """Block grants of the keys that the next log entry writes, until it is applied."""
         self.update()
         keys = frozenset(key for ops in batches for x in self._written(ops).values() for key in x)
         if not keys:
@@ -426,10 +368,7 @@ class NearLeases:
     # -- revocations
 
     def _revoke(self, keys: Keys, now: float) -> _DelayedWrite | None:
-        """Revoke ``keys`` from all near caches, and return the record of the write that must wait.
-
-        Return None if a write to the keys may be proposed immediately.
-        """
+        """Revoke ``keys`` and return the delayed write, or None if it need not wait."""
         everything, blocking = ALL_KEYS in keys, []
         messages: dict[tuple[str, Keys], RevokeCopies] = {}
         for session in self.sessions.values():
@@ -458,11 +397,10 @@ class NearLeases:
         return write
 
     def _take_copies(self, session: _LeaseSession, keys: Keys) -> tuple[Keys, Keys]:
-        """Remove ``keys`` from the record of what a client has cached.
+        """Remove ``keys`` from a session. Return those removed and those to name to the holder.
 
-        Return the removed keys, and the keys to name in the revocation message, which can be
-        ``ALL_KEYS``. The removed keys are always listed individually, so that a client cannot delay
-        writes to keys that it was never granted.
+        The former are never ``ALL_KEYS``, so a holder cannot delay writes to keys that it never
+        had.
         """
         held = keys.intersection(session.keys)
         size = sum(COPY_BYTES + len(key or b"") for key in held)
@@ -490,7 +428,6 @@ class NearLeases:
         return write
 
     def on_ack(self, ack: RevocationAck) -> None:
-        """Record that a near cache client has acknowledged a revocation."""
         mark("near cache revocation acknowledged")
         session = self.sessions.get(ack.holder)
         if session is not None and ack.id in session.revocations:
@@ -533,11 +470,7 @@ class NearLeases:
     # -- maintenance
 
     def on_timer(self) -> None:
-        """Resume the writes that were blocked by now-expired near cache leases, and discard unused
-        lease sessions.
-
-        Called every half heartbeat.
-        """
+        """Resume unblocked writes and drop unused sessions. Called every half heartbeat."""
         self.update()
         self._forget_applied()
         if self._waiting:
@@ -562,12 +495,7 @@ class NearLeases:
                         del self._delayed_by_key[key]
 
     def _sweep(self, now: float) -> None:
-        """Discard the expired near cache lease sessions that are idle, unresponsive or not
-        renewable.
-
-        If the limit on memory or on clients has been reached, discard sessions after a much shorter
-        idle time. If memory usage is still at the limit, stop renewing the largest session.
-        """
+        """Drop unneeded expired sessions, and retire the largest if memory is still short."""
         limits, lease_s = self._holders.limits, self._lease_s
         full = (
             self.bytes >= limits.max_near_cache_memory

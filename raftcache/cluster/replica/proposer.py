@@ -45,31 +45,18 @@ from raftcache.runtime.callbacks import for_each
 from raftcache.runtime.tick import PROPOSE
 
 MAX_ENTRY_WORK: Final = 16 * 1024 * 1024
-"""Maximum estimated cost of applying one log entry; about 20 ms.
+"""Maximum estimated cost of a log entry, about 20 ms (see ``cache.engine.cost``).
 
-The unit is the cost of copying one byte (see ``cache.engine.cost``). A single operation may exceed
-the limit. If the estimate is too low, the state machine postpones the remaining operations of the
-entry (see ``MAX_APPLIED_WORK``).
+One operation may exceed it. ``MAX_APPLIED_WORK`` covers estimates that are too low.
 """
 MAX_ENTRY_BYTES: Final = 4 * 1024 * 1024
 """Maximum bytes of keys and values in one log entry. A single larger batch is not split."""
 MIXED_ENTRY_FACTOR: Final = 16
-"""Size limit for a log entry while small writes are waiting, as a multiple of
-``ReplicaOptions.large_bytes``.
-
-It bounds the time for which large writes delay small ones. The default of 1 MB takes a few
-milliseconds to replicate.
-"""
+"""Entry size limit while small writes wait, as a multiple of ``ReplicaOptions.large_bytes``."""
 CLUSTER_TIME_TIMEOUT_S: Final = 1.0
-"""Maximum time that a new leader waits for its node to synchronize with the cluster-wide Unix time.
-
-The leader needs that time to compute expiration times. After the timeout, it uses the clock offset
-in the log (``Cache.epoch_ms``) instead.
-"""
+"""Time that a new leader waits for the cluster time before it uses ``Cache.epoch_ms``."""
 PAUSE_POLL_S: Final = 0.01
-"""Interval at which the leader retries logging a chunk of a large command's effects (``Stage``)
-while a backup has paused proposals.
-"""
+"""Interval at which a ``Stage`` is retried while a backup has paused proposals."""
 
 _OK: Final = Result(Status.OK)
 
@@ -89,11 +76,8 @@ class Proposer:
         self._recency, self._settings_writer = recency, settings_writer
         self._small: list[Batch] = []
         self._large: list[Batch] = []
-        """Large write batches waiting for a log entry. Small batches wait in ``_small``."""
         self._large_next = False
-        """Whether the next log entry is filled from the queue of large batches. Entries of small
-        and large batches alternate.
-        """
+        """Entries of small and large batches alternate."""
         self._plain_next = False
         """Whether the next log entry is reserved for writes that the leader need not evaluate."""
         limits = BatchLimits(options.max_in_flight, small_in_flight=1)
@@ -102,28 +86,18 @@ class Proposer:
         self.pauses = 0
         """Number of backups that have paused this replica's proposals and not yet resumed them."""
         self._epoch_ms = 0
-        """Unix time in milliseconds at which the group clock read 0, or 0 if unknown.
-
-        The group clock is the replicated monotonic clock by which the group's keys expire. Log
-        entries carry this offset so that replicas can convert expiration times to and from Unix
-        time.
-        """
+        """Cluster time at which the group clock read 0, or 0 if unknown."""
         self._evaluation_epoch_ms = 0
-        """The offset between the group clock and Unix time (``_epoch_ms``) when the latest
-        evaluation started.
+        """``_epoch_ms`` when the latest evaluation started.
 
-        The evaluation's log entry carries this offset, so that the state machine's Unix time is
-        never earlier than the time that the commands saw.
+        Its entry carries this, so the state machine's time is never earlier than the commands saw.
         """
         self._raised_term = -1
-        """The last term in which this leader raised the group's key version counter.
+        """The last term in which this leader raised the version counter to the cluster time.
 
-        Once per term, the leader raises the counter to at least the cluster time (the Unix time
-        that all nodes share) in microseconds. This prevents the reuse of versions from log entries
-        that the group has lost.
+        This prevents the reuse of versions from log entries that the group has lost.
         """
         self._leader_since = 0.0
-        """Monotonic time at which this node last became the leader."""
 
     # -- the path of a write
 
@@ -182,13 +156,7 @@ class Proposer:
         return self._in_flight.may_dispatch(operations + evaluated, alone=alone)
 
     def _admit_next(self, evaluated: int = 0) -> list[Batch]:
-        """Dequeue and return the batches for the next log entry.
-
-        Batches that need a larger memory budget and operations on locked keys are left to wait.
-
-        Args:
-            evaluated: Number of leading batches whose memory an evaluation has already checked.
-        """
+        """Dequeue the next entry's batches. The first ``evaluated`` have had a memory check."""
         self._plain_next = False
         batches, growth = self._next_entry()
         if len(batches) > evaluated and not self._has_memory(batches, growth):
@@ -197,12 +165,10 @@ class Proposer:
         return self._admit(batches)
 
     def _propose(self, batches: Sequence[Batch], extra: int = 0, epoch_ms: int = 0) -> None:
-        """Propose one log entry that contains ``batches``, a timestamp for key expiration, and the
-        recently read keys for LRU/LFU eviction.
+        """Propose one log entry with ``batches``, a timestamp and the pending touches.
 
         Args:
-            extra: Number of client operations that the entry stands for in addition to its own
-                operations. One ``Effects`` can replace many operations.
+            extra: Additional client operations to count, because one ``Effects`` replaces many.
             epoch_ms: The entry's ``LogCommand.epoch_ms``, or 0 for the current value.
         """
         replica = self._replica
@@ -240,9 +206,7 @@ class Proposer:
         outcome: ProposalOutcome,
         results: list[Results] | None,
     ) -> None:
-        """Complete ``batches`` when the proposal of their log entry ends: applied, not applied, or
-        with an unknown outcome.
-        """
+        """Complete ``batches`` with the outcome of their log entry."""
         replica = self._replica
         metrics = replica.metrics
         if results is not None:
@@ -277,9 +241,7 @@ class Proposer:
     def _next_entry(self) -> tuple[list[Batch], int]:
         """Dequeue the batches for the next log entry, and estimate the memory that they need.
 
-        An entry with large values is slow to replicate and delays all later writes. Small and large
-        batches therefore share an entry only up to ``MIXED_ENTRY_FACTOR``. Beyond that, entries of
-        small and large batches alternate, and the same limit applies to the large ones.
+        Large values delay all later writes, so beyond ``MIXED_ENTRY_FACTOR`` the queues alternate.
         """
         small, large = self._small, self._large
         if large:
@@ -294,14 +256,7 @@ class Proposer:
         return self._dequeue(small, 0 if buggify("entry of one batch") else MAX_ENTRY_BYTES)
 
     def _dequeue(self, waiting: list[Batch], max_bytes: int) -> tuple[list[Batch], int]:
-        """Dequeue the first batch from ``waiting`` and as many more as fit into the same log entry.
-
-        If the estimated cost of the first batch alone exceeds ``MAX_ENTRY_WORK``, only its leading
-        operations are taken.
-
-        Returns:
-            The batches, and an estimate of the bytes by which they increase memory usage.
-        """
+        """Dequeue what fits into one entry, even part of a batch, and estimate its memory."""
         first = waiting[0].ops
         if len(waiting) == 1 and not first.heavy and ENTRY_WORK * first.changes <= MAX_ENTRY_WORK:
             batch = waiting.pop()
@@ -337,11 +292,9 @@ class Proposer:
             queue.insert(0, batch)
 
     def _requeue_postponed(self, completed: list[tuple[Batch, Results]]) -> None:
-        """Requeue the batches of a log entry that the state machine did not start to execute.
+        """Move the batches that the state machine skipped from ``completed`` to the queue.
 
-        The state machine skips the rest of an entry once the entry has exceeded its cost limit. The
-        skipped batches move from ``completed`` to the front of the queue, so that they do not wait
-        behind the expensive batch again.
+        They go to its front, so that they do not wait behind the expensive batch again.
         """
         first = completed[0][0].ops
         self._plain_next |= bool(first) and _is_evaluated(first[0])
@@ -359,10 +312,7 @@ class Proposer:
         for_each(waiting, lambda batch: batch.end_attempt(outcome))
 
     def expire_queued(self) -> None:
-        """Drop the write batches that have timed out while they waited for a large command.
-
-        They no longer count toward the router's queue limits, so they would accumulate.
-        """
+        """Drop timed-out batches, which the router's queue limits no longer count."""
         now = self._runtime.now()
         for queue in (self._small, self._large, self._replica.evaluator.prepares):
             if abandoned := [batch for batch in queue if batch.is_abandoned(now)]:
@@ -372,9 +322,7 @@ class Proposer:
                 for_each(abandoned, lambda batch: batch.end_attempt(ProposalOutcome.NOT_APPLIED))
 
     def decline_votes(self) -> None:
-        """Reject the queued two-phase commit ``Prepare`` batches as ``BUSY``, so that their
-        transactions do not wait for a large command.
-        """
+        """Reject queued ``Prepare`` batches as ``BUSY`` (see ``can_be_declined``)."""
         for queue in (self._small, self._large, self._replica.evaluator.prepares):
             for batch in [x for x in queue if x.ops and all(map(can_be_declined, x.ops))]:
                 mark("busy leader declines to vote on a transaction")
@@ -384,9 +332,7 @@ class Proposer:
     # -- admission
 
     def _has_memory(self, batches: Sequence[Batch], growth: int) -> bool:
-        """Return whether ``batches``, which add ``growth`` bytes, can be proposed without waiting
-        for a larger memory budget.
-        """
+        """Return whether ``growth`` bytes can be added without waiting for a larger budget."""
         demand = self._replica.demand
         if growth <= demand.credit:
             return not demand.holding and demand.admit(growth)
@@ -406,11 +352,7 @@ class Proposer:
         return batches
 
     def _drop_abandoned(self, batches: list[Batch]) -> list[Batch]:
-        """Drop the batches that have already been answered or have timed out, and return the rest.
-
-        Each dropped batch gets the outcome ``NOT_APPLIED``. A write must not take effect after its
-        client has given up or has been informed that the write was not applied.
-        """
+        """Fail the abandoned batches, which must not take effect, and return the rest."""
         now = self._runtime.now()
         abandoned = [batch for batch in batches if batch.is_abandoned(now)]
         if not abandoned:
@@ -419,12 +361,7 @@ class Proposer:
         return [batch for batch in batches if batch not in abandoned]
 
     def _reject_oversized(self, batches: Sequence[Batch]) -> bool:
-        """If any batch exceeds ``max_frame`` when encoded, reject the oversized batches and propose
-        the rest.
-
-        Returns:
-            Whether any batch was rejected. If False, nothing was proposed either.
-        """
+        """Reject oversized batches and propose the rest, or return False if all of them fit."""
         oversized = [x for x in batches if len(x.ops.encode()) > self._options.max_frame]
         if not oversized:
             return False
@@ -490,10 +427,7 @@ class Proposer:
         self.schedule()
 
     def propose_stage(self, stage: Stage, finish: Callable[[bool], None]) -> None:
-        """Propose a log entry that holds one chunk of a large command's effects.
-
-        ``finish`` is called with whether the group has stored the chunk.
-        """
+        """Propose one chunk of large effects. ``finish`` receives whether it was stored."""
         replica = self._replica
         if self.pauses or replica.raft.throttled:
             self._runtime.call_later(
@@ -533,11 +467,7 @@ class Proposer:
                 self._propose(())
 
     def _continue_eviction(self) -> None:
-        """Propose an empty log entry, which evicts more keys, if the group exceeds its memory
-        budget.
-
-        Each entry evicts a bounded number of keys, and another group may be waiting for the memory.
-        """
+        """Propose an empty entry if over budget, as each evicts a bounded number of keys."""
         idle = self._is_idle and not self._replica.evaluator.started
         if idle and self.may_lead and self._replica.machine.cache.over_budget():
             self._propose(())
@@ -555,14 +485,7 @@ class Proposer:
         self._leader_since = self._runtime.now()
 
     def update_epoch(self) -> int:
-        """Recompute and return the Unix time in milliseconds at which the group clock read 0, or 0
-        if it is not yet known.
-
-        This offset converts the group clock (the group's replicated monotonic clock, by which keys
-        expire) to the Unix time that all nodes share. It is cached in ``_epoch_ms``, because
-        computing it for every log entry would be too slow. Once it is known, proposals that were
-        waiting for it resume.
-        """
+        """Recompute and return ``_epoch_ms``, which is too slow to do for every entry."""
         known = self._epoch_ms > 0
         logged_ms = self._replica.machine.cache.epoch_ms
         self._epoch_ms = self._host.clock.epoch_ms(self._replica.clock.now_ms(), logged_ms)
@@ -572,43 +495,26 @@ class Proposer:
 
     @property
     def epoch_ms(self) -> int:
-        """The cluster time (the Unix time that all nodes share) at which the group clock read 0, in
-        milliseconds.
-
-        The group clock is the replicated monotonic clock by which keys expire. Adding this offset
-        converts its readings to Unix time. ``Cache.epoch_ms`` will have this value after this
-        leader's next log entry.
-        """
+        """The value that ``Cache.epoch_ms`` will have after this leader's next entry."""
         logged_ms, known_ms = self._replica.machine.cache.epoch_ms, self._epoch_ms
         return known_ms if known_ms and abs(known_ms - logged_ms) > EPOCH_SLACK_MS else logged_ms
 
     @property
     def _must_use_logged_epoch(self) -> bool:
-        """Whether a new leader has waited too long for the cluster time (the Unix time that all
-        nodes share) and must proceed without it.
-
-        Keys expire by the group clock, a replicated monotonic clock that counts from the group's
-        creation, so the leader needs that clock's offset from Unix time. After
-        ``CLUSTER_TIME_TIMEOUT_S``, the leader falls back to the offset in the log
-        (``Cache.epoch_ms``), which omits any time for which the whole cluster was down.
-        """
+        """Whether a new leader must fall back to ``Cache.epoch_ms``, which omits downtime."""
         waited_s = self._runtime.now() - self._leader_since
         return self._replica.machine.cache.epoch_ms > 0 and waited_s > CLUSTER_TIME_TIMEOUT_S
 
     def on_peer_connected(self) -> None:
-        """Guard against the reuse of key versions after a peer connects.
+        """After a forced recovery, raise the key version counter again.
 
-        If the group has had a forced recovery, the peer may have been excluded from it, and may
-        have assigned higher key versions under a separate leader. To skip past those versions, the
-        next write raises the key version counter to at least the current Unix time in microseconds.
-        Normally, a leader does this only once per term.
+        The peer may have been excluded, and have assigned higher versions under a separate leader.
         """
         if self._replica.raft.log.configurations.latest.epoch:
             self._raised_term = -1
 
 
 def _is_evaluated(op: object) -> bool:
-    """Return whether ``op`` is an ``Effects`` operation, or a ``Prepare`` that contains one."""
     return type(op.part if type(op) is Prepare else op) is Effects
 
 
@@ -619,15 +525,9 @@ def _must_not_evict(op: Op) -> bool:
 
 
 def _count_fitting(ops: CommandBatch, work: WorkEstimator, remaining_work: int) -> tuple[int, int]:
-    """Determine how many of ``ops`` fit into a log entry without exceeding ``MAX_ENTRY_WORK``.
+    """Return the new ``remaining_work`` and the number of leading ``ops`` that fit.
 
     The first operation of a log entry always fits.
-
-    Args:
-        remaining_work: The estimated cost that may still be added to the entry.
-
-    Returns:
-        The new ``remaining_work``, and the number of leading operations that fit.
     """
     if not ops.heavy and ENTRY_WORK * ops.changes <= remaining_work:
         return remaining_work - ENTRY_WORK * ops.changes, len(ops)

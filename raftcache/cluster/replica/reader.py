@@ -28,11 +28,7 @@ from raftcache.raft.proposals import ProposalOutcome
 from raftcache.runtime.buggify import buggify, mark
 
 MAX_TICK_READ_WORK: Final = 4 * 1024 * 1024
-"""Maximum CPU cost of the reads that a replica serves in one event-loop iteration.
-
-The unit is the cost of copying one byte. Beyond this limit, expensive read batches wait for a later
-iteration.
-"""
+"""Cost of the reads per tick beyond which expensive batches wait for a later tick."""
 
 _STORAGE_FULL: Final = Result(Status.STORAGE_FULL)
 
@@ -47,9 +43,7 @@ class Reader:
         self._runtime, self._topology, self._peers = host.runtime, host.topology, host.peers
         self.scans = Scans(host.runtime, lambda: replica.machine, host.topology.slots)
         self._read_work = 0
-        """CPU cost of the read batches served so far in this event-loop iteration. The unit is the
-        cost of copying one byte.
-        """
+        """Cost of the reads served so far in this tick."""
         self._held_reads: list[Callable[[], None]] = []
 
     def submit(self, batch: Batch) -> None:
@@ -128,13 +122,7 @@ class Reader:
     def _on_time_committed(
         self, batch: Batch, now_ms: int, _tick: Batch, outcome: ProposalOutcome, _results: Results
     ) -> None:
-        """Serve reads that were waiting for a log entry with the timestamp ``now_ms`` to be
-        applied.
-
-        A read may report a key as expired only after the log has committed a timestamp at or past
-        the key's expiration time. If the entry was rejected because the disks are full, reads of
-        expired keys fail with ``STORAGE_FULL``.
-        """
+        """Serve the reads of expired keys once the log has the timestamp ``now_ms``."""
         replica = self._replica
         if outcome is ProposalOutcome.APPLIED:
             self.serve(batch, now_ms)
@@ -165,11 +153,7 @@ class Reader:
             self.serve(batch, now_ms)
 
     def _count_read_work(self) -> None:
-        """Add the CPU cost of the last read batch to the total for this event-loop iteration.
-
-        Once the total reaches ``MAX_TICK_READ_WORK``, expensive reads wait for a later iteration so
-        that they do not block the event loop.
-        """
+        """Count the last read batch toward ``MAX_TICK_READ_WORK``."""
         if work := self._replica.machine.read_meter.work:
             if not self._read_work:
                 self._runtime.call_soon(self._reset_read_work)
@@ -181,9 +165,7 @@ class Reader:
     # -- eviction order
 
     def _recency_tracker(self) -> Recency | None:
-        """Return the tracker that records key reads for the eviction order, or None if reads do not
-        affect that order.
-        """
+        """Return the tracker of touches, or None if reads do not affect the eviction order."""
         if not self._replica.machine.uses_recency:
             return None
         self._recency.age(self._replica.machine.cache.table)
@@ -199,10 +181,7 @@ class Reader:
                 self._recency.record(table, key)
 
     def send_touches(self) -> None:
-        """Send the keys that were read on this follower to the leader, as LRU/LFU access updates.
-
-        The updates only improve eviction, so they are dropped if there is no leader.
-        """
+        """Send this follower's touches to the leader, or drop them if there is none."""
         leader = self._topology.leaders[self._replica.id]
         for keys in self._recency.messages():
             connected = leader is not None and self._peers.connected(leader)

@@ -49,21 +49,11 @@ from raftcache.runtime.cluster_version import (
 APPLY_STEP_S: Final = 0.005
 """Time per event-loop iteration that is spent on applying a large log entry."""
 MAX_REPORTED_KEYS: Final = 32_768
-"""Maximum number of changed keys that one log entry reports to listeners individually.
-
-A larger entry is reported as a gap, because processing its keys would block the event loop.
-"""
+"""An entry that changes more keys is reported as a gap, so as not to block the event loop."""
 RESIZE_S_PER_KEY: Final = 3e-7
-"""Time per key for which the event loop blocks while Python resizes a dict.
-
-This is twice the value measured on an idle machine (0.4 s for 2.8 million keys).
-"""
+"""Time for which resizing a dict blocks the event loop: twice the measured value."""
 FREED_PER_TIMER: Final = 4096
-"""Number of deleted cache entries whose memory is freed on each timer call, which takes at most 1
-ms.
-
-Writes also free such memory, but there may be no write after a ``FLUSHALL``.
-"""
+"""Deleted entries freed per timer call (1 ms), because no write may follow a ``FLUSHALL``."""
 
 _OK: Final = Result(Status.OK)
 _UNAVAILABLE: Final = Result(Status.UNAVAILABLE)
@@ -82,11 +72,7 @@ class ChangeListener(Protocol):
         ...
 
     def on_gap(self, replica: Replica) -> None:
-        """Handle the possibility that any key has changed without being reported to ``on_changes``.
-
-        This is called when a snapshot replaces the replica's state, or when a log entry's changes
-        could not be delivered, for example because ``on_changes`` raised an exception.
-        """
+        """Handle unreported changes to any key, as after a snapshot or a listener's error."""
         ...
 
 
@@ -100,13 +86,9 @@ class Replica:
         self._known_settings = self.machine.settings
         self.metrics = host.group_metrics[group]
         self.serves = False
-        """Whether client requests are routed to this replica. Only a voter that has not stopped
-        receives requests.
-        """
+        """Whether client requests are routed to this replica."""
         self.target_voters: tuple[str, ...] | None = None
-        """The voters to which this leader should reconfigure the group, or None if no replica is
-        moving. Set by ``control.controller``.
-        """
+        """The voters that the controller has ordered, or None if no replica is moving."""
         self._host = host
         self.runtime = runtime = host.runtime
         self.topology = host.topology
@@ -120,15 +102,10 @@ class Replica:
         self._steps_since = 0.0
         """Monotonic time at which this replica began to apply the current large log entry."""
         self._advanced: tuple[AnyTable, list[Results]] | None = None
-        """The key table from before a large log entry, and the entry's results.
-
-        ``advance`` sets this when it has finished, and ``apply`` uses it.
-        """
+        """The earlier key table and the results, passed from ``advance`` to ``apply``."""
         self._listeners: dict[ChangeListener, None] = {}
         self.delayed: set[Batch] = set()
-        """The batches that wait for keys that a large transaction has locked. Their timeouts are
-        extended.
-        """
+        """The batches whose timeouts are extended for a large transaction's locks."""
         self._recency = Recency(runtime.now, options.touch_interval_s, host.touches)
         self._settings_writer = SettingsWriter(self, host)
         self.proposer = Proposer(self, host, self._recency, self._settings_writer)
@@ -147,11 +124,7 @@ class Replica:
     # -- batches
 
     def submit(self, batch: Batch) -> None:
-        """Execute ``batch`` on this replica.
-
-        If the batch must run on the leader and this replica is not the leader, the outcome is
-        ``NOT_APPLIED``.
-        """
+        """Execute ``batch``. If it needs the leader, a follower ends it as ``NOT_APPLIED``."""
         if self.raft.closed or self.raft.fail_stop.stop is not None:
             batch.end_attempt(ProposalOutcome.NOT_APPLIED)
         elif batch.kind is BatchKind.WRITE:
@@ -197,16 +170,11 @@ class Replica:
 
     @property
     def locked(self) -> bool:
-        """Whether any key is locked by a cross-group transaction, or will be once a proposed
-        ``Prepare`` is applied.
-        """
+        """Whether any key is locked, or will be by a proposed ``Prepare``."""
         return bool(self.machine.participant.locks or self.locks.proposed)
 
     def isolated(self, callback: Callable[..., None], *args: object) -> None:
-        """Run a client-facing callback without letting its exceptions reach the Raft group.
-
-        Such an error leaves the replicated state intact, but the group would terminate the process.
-        """
+        """Keep a client-facing error from reaching Raft, which would terminate the process."""
         try:
             callback(*args)
         except Exception as error:
@@ -217,12 +185,7 @@ class Replica:
     def apply(
         self, index: int, data: bytes | memoryview, decoded: list[CommandBatch] | None
     ) -> list[Results]:
-        """Apply the log entry at ``index``.
-
-        Args:
-            decoded: The entry's batches if this node proposed it. Results are returned only in that
-                case.
-        """
+        """Apply an entry. Results are returned only to its proposer, which has ``decoded``."""
         machine = self.machine
         if machine.settings.cluster_version > CLUSTER_VERSION:
             self._reject_cluster_version()
@@ -250,17 +213,10 @@ class Replica:
 
     @property
     def needs_steps(self) -> bool:
-        """Whether the next log entry must be applied over several event-loop iterations, with
-        ``advance``.
-        """
         return self.applying or self.machine.needs_steps
 
     def advance(self, data: bytes | memoryview, decoded: list[CommandBatch] | None) -> bool:
-        """Apply the next step of an expensive log entry, and return whether ``apply`` can now
-        complete it.
-
-        Reads wait until then, because the state is between two entries.
-        """
+        """See ``StateMachine.advance``. Reads wait until the entry is complete."""
         if self.machine.settings.cluster_version > CLUSTER_VERSION:
             return True
         if self._steps is None:
@@ -297,7 +253,6 @@ class Replica:
         self._listeners[listener] = None
 
     def unlisten(self, listener: ChangeListener) -> None:
-        """Unregister ``listener`` if it is registered."""
         self._listeners.pop(listener, None)
         if not self._listeners:
             self.machine.cache.table.changed = None
@@ -319,9 +274,7 @@ class Replica:
             listener.on_gap(self)
 
     def _reject_cluster_version(self) -> None:
-        """Stop the node because it does not support the group's cluster version and would
-        diverge.
-        """
+        """Stop the node, which would diverge under the group's cluster version."""
         needed = releases_of(self.machine.settings.cluster_version)
         self.close()
         self._host.on_unsupported_release(
@@ -329,15 +282,12 @@ class Replica:
         )
 
     def snapshot(self) -> Iterator[bytes]:
-        """Return the chunks of a snapshot of the current state."""
         return iter(self.machine.snapshot())
 
     def longest_apply_s(self) -> float:
-        """Return an upper bound on the time to apply one log entry, in seconds."""
         return 0.0 if self.machine.native else RESIZE_S_PER_KEY * len(self.machine.cache)
 
     def snapshot_reader(self) -> SnapshotRestorer:
-        """Return a reader for a snapshot that arrives in chunks."""
         return SnapshotRestorer(self.options.table_type)
 
     def install(self, restored: Machine) -> None:
@@ -376,9 +326,6 @@ class Replica:
             )
 
     def on_leadership(self) -> None:
-        """Handle a possible change in the group's leader or in whether that leader can serve
-        requests.
-        """
         self.reader.scans.closed = self.raft.closed or self.raft.fail_stop.stop is not None
         self.isolated(self._on_leadership)
 
@@ -398,17 +345,12 @@ class Replica:
         self._check_transfers()
 
     def _publish_leader(self) -> None:
-        """Record the group's leader in ``Topology``.
-
-        If the group has been without a working leader for longer than an election takes, record
-        None instead of the last known leader.
-        """
+        """Record the leader in ``Topology``, or None if no leader is expected."""
         if self.serves:
             leader = None if self.raft.no_leader_expected else self.raft.leader
             self.topology.set_leader(self.id, leader)
 
     def set_serving(self, serves: bool) -> None:
-        """Set whether client requests are routed to this replica."""
         self.serves, self.target_voters = serves, None
         self._publish_leader()
         if not serves and self.topology.leaders[self.id] == self.topology.node:
@@ -447,12 +389,7 @@ class Replica:
             self._recency.clear()
 
     def _run_leader_duties(self) -> None:
-        """Propose the log entries that the leader issues without a client request.
-
-        These entries carry changed settings, Raft membership changes or LRU/LFU access updates. The
-        leader also proposes an entry when a key is due to expire, because the state machine's time
-        advances only with log entry timestamps.
-        """
+        """Propose settings, membership changes, touches and timestamps for expiration."""
         if self.update_settings():
             return
         if self.machine.settings.revision == self.topology.member_list.revision:
@@ -460,11 +397,7 @@ class Replica:
         self.proposer.propose_maintenance()
 
     def _is_reserved(self) -> bool:
-        """Return whether the node that is about to receive a new replica has reserved memory for
-        it.
-
-        The result is also true if ``target_voters`` adds no node.
-        """
+        """Return whether any node that ``target_voters`` adds has reserved memory."""
         grant, settings = self._host.budgets.grant(self.id), self.machine.settings
         current = grant is not None and grant.revision == settings.budget_revision
         incoming = grant.incoming if grant is not None and current else ""
@@ -479,10 +412,7 @@ class Replica:
             self.demand.recheck()
 
     def update_settings(self) -> bool:
-        """On the leader, schedule a log entry with new settings if the group's are outdated.
-
-        Return whether they were outdated.
-        """
+        """On the leader, schedule an update of outdated settings. Return whether one is due."""
         if not (self.proposer.may_lead and self._settings_writer.check()):
             return False
         if self._settings_writer.due:
@@ -490,10 +420,7 @@ class Replica:
         return True
 
     def _update_raft_metrics(self) -> None:
-        """Copy the Raft group's counters into ``metrics``.
-
-        The Raft layer keeps its own counters so that it does not depend on the metrics code.
-        """
+        """Copy the counters of the Raft layer, which does not depend on the metrics code."""
         metrics, raft = self.metrics, self.raft
         metrics.read_rounds = raft.reads.rounds
         metrics.elections = raft.election.campaigns
@@ -513,8 +440,5 @@ class Replica:
         self.locks.expire_waiters(force=True)
 
     def discard(self) -> None:
-        """Replace the state machine with an empty one. The replica must be closed or stopped.
-
-        ``Cache.reclaim`` frees the memory of the old state machine incrementally.
-        """
+        """Empty a closed or stopped replica. ``Cache.reclaim`` frees the memory gradually."""
         self.install(Machine(table_type=self.options.table_type))

@@ -31,44 +31,28 @@ from raftcache.runtime.effects import Runtime
 
 LOW: Final = 3 / 8
 HIGH: Final = 7 / 8
-"""Low and high watermarks of the memory reserve, as fractions of its size.
-
-Between the two, writes are throttled so that usage grows only as fast as snapshots progress.
-"""
+"""Between these fractions of the reserve, usage may grow only as fast as snapshots progress."""
 LARGE_LOG: Final = 1 / 16
-"""Size of a Raft log, as a fraction of the memory reserve, above which it is assumed to be
-retaining entries for a lagging replica.
-"""
+"""A log above this fraction of the reserve is assumed to serve a lagging replica."""
 MIN_PROGRESS_BYTES_PER_S: Final = 1024 * 1024
-"""Minimum progress of snapshots, backups and lagging replicas, in bytes per second.
+"""Slower snapshots, backups and replicas count as stalled, and do not throttle writes.
 
-Below this rate they count as stalled, and writes are not throttled to let them finish. A full
-reserve still delays writes for a snapshot to the local disk, and for deleted data to be freed.
+A full reserve still delays writes for a local snapshot, and for deleted data to be freed.
 """
 MAX_DELAY_S: Final = 0.4
 """Maximum time for which writes are delayed continuously, unless the memory reserve is full."""
 BACKOFF_S: Final = 10.0
-"""Time for which write throttling is suspended after it has failed to keep memory usage within the
-reserve.
-"""
+"""Time without throttling after it has failed to keep usage within the reserve."""
 WARNING_INTERVAL_S: Final = 60.0
 """Minimum time between two warnings about a slow snapshot to the local disk."""
 MAX_FREE_STEPS: Final = 32
-"""Maximum number of steps in which deleted data is freed per call of ``on_timer``.
-
-Each step frees ``FREED_PER_TIMER`` entries.
-"""
+"""Maximum number of steps, of ``FREED_PER_TIMER`` entries each, per ``on_timer``."""
 
 _log = structlog.get_logger()
 
 
 class MemoryReserve:
-    """The limit on a node's memory for Raft logs, snapshots in progress and deleted data.
-
-    Args:
-        replicas: All replicas on the node, by group.
-        deleted: The deleted replicas whose memory is still being freed.
-    """
+    """The limit on a node's memory for Raft logs, snapshots in progress and deleted data."""
 
     def __init__(
         self,
@@ -83,29 +67,19 @@ class MemoryReserve:
         self._capacity = capacity_bytes(settings.max_memory)
         self._retention = settings.log_retention
         self.allocated_bytes: Callable[[], int] | None = None
-        """Returns the memory of all stored data in the process. If None, as when the process
-        has several nodes, only the logs are limited.
-        """
+        """Returns the memory of the process's stored data. If None, only logs are limited."""
         self.abort_backups: Callable[[], None] = lambda: None
         self._overhead = 0
-        """Allocated bytes in excess of the groups' accounted memory usage.
-
-        It is measured only while no snapshots or deleted data are in memory.
-        """
+        """Allocated but unaccounted bytes, measured while nothing is retained."""
         self._allowed = 0.0
         """Usage of the memory reserve, in bytes, above which writes are delayed."""
         self._rate = 0.0
-        """Rate at which snapshots, backups and lagging replicas progress, in bytes per second,
-        averaged over about 1 second.
-        """
+        """Progress of snapshots, backups and lagging replicas, in bytes per second."""
         self._checked_at = self._released_at = self._resume_at = self._warn_at = runtime.now()
 
     @handles(NodeEvent.TIMER)
     def on_timer(self) -> None:
-        """Keep the usage of the memory reserve within its limit.
-
-        Call every half heartbeat interval.
-        """
+        """Keep the reserve within its limit. Call every half heartbeat interval."""
         replicas, now = [*self._replicas.values()], self._runtime.now()
         retained = self._free_deleted(replicas)
         if buggify("retained memory overestimated") and any(map(_retains, replicas)):
@@ -128,9 +102,7 @@ class MemoryReserve:
         self._request_snapshot(replicas)
 
     def _free_deleted(self, replicas: list[Replica]) -> int:
-        """Free deleted data if it is using up the memory reserve, and return the bytes still
-        retained.
-        """
+        """Free deleted data that uses up the reserve, and return the bytes still retained."""
         if self.allocated_bytes is None:
             return 0
         machines = [replica.machine for replica in (*replicas, *self._deleted)]
@@ -151,11 +123,7 @@ class MemoryReserve:
 
     @staticmethod
     def _trim(replicas: list[Replica], target: int, trim: log_trimming.Trim) -> int:
-        """Trim the largest Raft logs until all logs together use ``target`` bytes, and return their
-        total size.
-
-        Trimming only the largest logs causes fewer snapshots than trimming all logs evenly.
-        """
+        """Trim the largest logs first, which causes fewer snapshots. Return the total size."""
         total = sum(replica.raft.log.memory for replica in replicas)
         if total > target:
             for replica in sorted(replicas, key=lambda each: -each.raft.log.memory):
@@ -168,12 +136,7 @@ class MemoryReserve:
         return total
 
     def _throttle(self, replicas: list[Replica], used: int, retained: int, now: float) -> None:
-        """Decide which groups must delay writes.
-
-        Args:
-            used: Usage of the reserve, in bytes.
-            retained: The part of ``used`` that is not in the Raft logs.
-        """
+        """Decide which groups delay writes. ``retained`` is ``used`` without the logs."""
         low, large = LOW * self.limit, LARGE_LOG * self.limit
         streamed = trimmed = 0
         for replica in replicas:

@@ -25,47 +25,27 @@ INDEX_IDLE_TIMEOUT_S: Final = 60.0
 MAX_COUNT: Final = 10_000
 """Approximate maximum number of keys that one ``Scan`` examines."""
 MAX_EXTRA_PAGE_KEYS: Final = 500
-"""Maximum number of keys in each follow-up fetch from the key index.
-
-A ``SCAN`` fetches again if too many of the fetched keys belong to other Redis databases. The limit
-keeps a single fetch from blocking the event loop for long.
-"""
+"""Keys per follow-up fetch, which is needed if many belong to other databases."""
 KEYS_PER_TIME_CHECK: Final = 8
-"""Number of keys that ``SCAN`` matches against its pattern between checks of the event-loop time
-budget.
-
-A fixed number of keys per iteration would not work, because long keys and patterns can be 100 times
-slower to match than short ones.
-"""
+"""Time is checked because long keys and patterns can be 100 times slower to match."""
 
 
 class Scans:
-    """The handler of ``Scan`` operations, which iterate over one replica's keys.
-
-    Args:
-        machine: Returns the current state machine. Installing a snapshot may replace the state
-            machine.
-    """
+    """The handler of one replica's ``Scan`` operations."""
 
     def __init__(self, runtime: Runtime, machine: Callable[[], Machine], slots: SlotMap) -> None:
         self._runtime = runtime
         self._slots = slots
         self._machine = machine
         self.closed = False
-        """Whether the replica is closed or has stopped applying log entries.
-
-        Its keys may then be gone, so a scan in progress ends as ``NOT_APPLIED``.
-        """
+        """Whether the replica's keys may be gone, so that scans end as ``NOT_APPLIED``."""
         self._used_at = 0.0
         self._expiry: Cancellable | None = None
         self._waiting: list[Batch] = []
         self._next: list[Batch] = []
 
     def serve(self, batch: Batch) -> None:
-        """Serve a batch that holds one ``Scan`` operation.
-
-        The key index is updated first, so that it includes every key that exists now.
-        """
+        """Serve one ``Scan``, after updating the index with every key that exists now."""
         self._next.append(batch)
         if not self._waiting:
             self._begin()
@@ -77,10 +57,7 @@ class Scans:
             self._expiry.cancel()
 
     def _begin(self) -> None:
-        """Start updating the key index for the queued ``SCAN`` batches.
-
-        Batches that arrive in the meantime wait for the next update.
-        """
+        """Update the index for the queued batches. Later ones wait for the next update."""
         self._waiting, self._next = self._next, []
         self._build()
 
@@ -123,12 +100,7 @@ class Scans:
         matches: Callable[[bytes], bool],
         keys: list[bytes],
     ) -> None:
-        """Append the keys in ``found`` that pass the scan's pattern and type filters to ``keys``,
-        then complete ``batch``.
-
-        If the time budget of this event-loop iteration runs out, the work continues in a later
-        iteration.
-        """
+        """Filter ``found`` into ``keys`` and complete ``batch``, over several ticks if needed."""
         cache, tick = self._machine().cache, self._runtime.tick
         op = batch.ops[0]
         assert isinstance(op, Scan)
@@ -165,12 +137,8 @@ class Scans:
 class _Walk:
     """Iterator over the keys that one ``Scan`` examines.
 
-    The keys of all Redis databases share one index. The iterator yields keys of any database, but
-    only those of the scanned database count toward ``COUNT``. Otherwise, scanning a small database
-    would take as many calls as scanning all databases.
-
-    Args:
-        is_current: Returns whether ``index`` is still the replica's key index.
+    All databases share one index, but only keys of the scanned one count toward ``COUNT``.
+    Otherwise, scanning a small database would take as many calls as scanning all databases.
     """
 
     def __init__(self, index: KeyIndex, op: Scan, is_current: Callable[[], bool]) -> None:

@@ -42,25 +42,13 @@ MIN_COPY_BYTES: Final = 4096
 """Minimum size at which a result value counts toward ``max_memory_clients``."""
 LARGE_RESULT_BYTES: Final = 16 * 1024
 LARGE_BATCH_BYTES: Final = 4 * 1024 * 1024
-"""Total result size above which the results of a batch count toward ``max_memory_clients``.
-
-The results also count if their average size exceeds ``LARGE_RESULT_BYTES``.
-"""
+"""A batch's results count if they exceed this in total, or ``LARGE_RESULT_BYTES`` on average."""
 MIN_WAITING_BYTES: Final = 256 * 1024
-"""Minimum size of a batch's results at which the batch may be delayed until memory is available
-under ``max_memory_clients``.
-"""
+"""Smaller results never wait for memory."""
 STALL_S: Final = 0.5
-"""Maximum time without progress while reads wait for client memory (``max_memory_clients``).
-
-After this time, the node disconnects slow clients and resumes one waiting read.
-"""
+"""Time without progress after which slow clients are disconnected and one read resumes."""
 MAX_AGE_S: Final = 30.0
-"""Maximum time for which a large value in a command's result counts toward ``max_memory_clients``.
-
-A value normally counts until its last reference is dropped. That may never happen if a command has
-stored the value in the cache.
-"""
+"""Maximum time for which a copy counts, because a command may have stored it in the cache."""
 
 
 class _Waiter(NamedTuple):
@@ -70,58 +58,36 @@ class _Waiter(NamedTuple):
 
 
 class ClientMemory:
-    """Tracker of the memory that a node uses for clients, apart from connection buffers.
-
-    It counts large results that have not been sent yet, and shared state such as the ``SCAN``
-    index. ``limit`` is ``max_memory_clients`` in bytes.
-    """
+    """Tracker of shared state and copies. ``limit`` is ``max_memory_clients``."""
 
     def __init__(self, now: Callable[[], float], limit: int) -> None:
         self._now, self.limit = now, limit
         self.sources: list[Callable[[], int]] = []
-        """Callbacks that each return the size in bytes of some state kept for clients, such as the
-        ``SCAN`` index.
-        """
+        """Callbacks that each return the size in bytes of some shared state."""
         self.recent_state_bytes = 0
-        """Cached value of ``state_bytes``, refreshed by ``on_timer``. It is used to compute how
-        much memory remains for client connections.
-        """
+        """``state_bytes`` as of the last ``on_timer``."""
         self.has_slow_clients: Callable[[], bool] = lambda: False
         """Callback that returns whether any client has unread replies."""
         self.evict_slow_clients: Callable[[], None] = lambda: None
         self.has_unsent_replies: Callable[[], bool] = lambda: False
-        """Callback that returns whether replies to requests forwarded by other nodes are still
-        waiting to be sent.
-        """
+        """Callback that returns whether replies to other nodes are waiting to be sent."""
         self._copies: dict[int, tuple[bytes, float]] = {}
-        """The large result values that count toward ``max_memory_clients``, by ``id(value)``.
-
-        Each entry holds the value and the monotonic time at which it was first counted.
-        """
+        """Each copy and the time at which it was first counted, by ``id(value)``."""
         self._copied_bytes = 0
         self._waiting: deque[_Waiter] = deque()
         self._reserved: dict[Batch, int] = {}
-        """Batches that waited for memory and are now being retried, each with the bytes reserved
-        for its results.
-        """
+        """The bytes reserved for each batch that is being retried."""
         self._favored: ClientRequest | None = None
-        """The one request that may exceed ``max_memory_clients``, so that partially completed
-        requests cannot deadlock.
-        """
+        """The one request that may exceed the limit."""
         self._progress_at = 0.0
 
     @property
     def state_bytes(self) -> int:
-        """Total bytes of the state that clients share, such as the ``SCAN`` index, as reported by
-        ``sources``.
-        """
         return sum(source() for source in self.sources)
 
     @property
     def copied_bytes(self) -> int:
-        """Total size in bytes of the large values that this node holds outside the cache until they
-        have been sent to clients.
-        """
+        """Total size of the copies that are still referenced."""
         now = self._now()
         for key, entry in [*self._copies.items()]:
             # The two references are the entry and the argument of getrefcount.
@@ -131,25 +97,16 @@ class ClientMemory:
         return self._copied_bytes
 
     def track(self, copies: Iterable[bytes]) -> None:
-        """Count the large values in ``copies`` toward ``max_memory_clients`` until they are no
-        longer referenced.
-
-        ``copies`` are result values that do not share their memory with the local cache.
-        """
+        """Count the large values in ``copies`` until they are no longer referenced."""
         for value in copies:
             if len(value) >= MIN_COPY_BYTES and id(value) not in self._copies:
                 self._copies[id(value)] = value, self._now()
                 self._copied_bytes += len(value)
 
     def admit(self, batch: Batch, results: Results, retry: Callable[[Batch], object]) -> bool:
-        """Count the large values in the results of ``batch`` toward ``max_memory_clients``, or
-        postpone the batch if they do not fit.
+        """Count the copies in ``results``, or postpone a read batch and return False.
 
-        Only read batches can be postponed.
-
-        Returns:
-            False if the batch was postponed. The caller must then discard the results, and
-            ``retry`` is called once memory is available.
+        The caller must then discard the results. ``retry`` is called once memory is available.
         """
         size, reserved = results.size, self._reserved.pop(batch, None) is not None
         if size <= LARGE_BATCH_BYTES and size <= LARGE_RESULT_BYTES * len(results):
@@ -162,13 +119,7 @@ class ClientMemory:
         return True
 
     def postpone(self, batch: Batch, size: int, retry: Callable[[Batch], object]) -> bool:
-        """Queue ``batch`` if ``max_memory_clients`` leaves no room for its ``size`` bytes of
-        results.
-
-        Returns:
-            True if the batch was queued. ``retry`` is then called later, unless the batch is
-            abandoned.
-        """
+        """Queue ``batch`` for ``retry`` and return True if its results must wait for memory."""
         requests = [request for request, _, _ in batch.parts]
         if size < MIN_WAITING_BYTES or self._favored in requests:
             return False
@@ -189,17 +140,11 @@ class ClientMemory:
 
     @property
     def _draining(self) -> bool:
-        """Whether replies are still being sent to clients or peers, so that waiting is likely to
-        free memory.
-        """
+        """Whether replies are still being sent, so that waiting is likely to free memory."""
         return self.has_slow_clients() or self.has_unsent_replies()
 
     def on_timer(self) -> None:
-        """Subtract freed results from the client memory usage, and resume batches that are waiting
-        for memory.
-
-        Called twice per heartbeat interval.
-        """
+        """Resume the batches that wait for memory. Called every half heartbeat."""
         now, self.recent_state_bytes = self._now(), self.state_bytes
         self._reserved = {x: size for x, size in self._reserved.items() if not x.is_abandoned(now)}
         self._waiting = deque(each for each in self._waiting if not each.batch.is_abandoned(now))
@@ -224,9 +169,7 @@ class ClientMemory:
 
 
 def _copies(ops: Iterable[object], results: Iterable[Result], forwarded: bool) -> Iterator[bytes]:
-    """Yield the values in ``results`` that take additional memory because they are not shared with
-    the local cache.
-    """
+    """Yield the values in ``results`` that are not shared with the local cache."""
     for op, result in zip(ops, results, strict=False):
         if type(op) is Atomic:
             yield from _copies(op.ops, result.parts, forwarded)

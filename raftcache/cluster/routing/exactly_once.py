@@ -17,11 +17,7 @@ from raftcache.runtime.buggify import mark
 from raftcache.runtime.effects import Runtime
 
 RETRY_TIMEOUT_S: Final = 30.0
-"""Maximum time for which a write with an unknown outcome is retried.
-
-The time is also capped at half of ``idempotency_key_ttl``, so that the stored result outlasts the
-retries.
-"""
+"""Also capped at half of ``idempotency_key_ttl``, so that the session outlasts the retries."""
 RETRY_INTERVAL_S: Final = 0.05
 MAX_RETRY_INTERVAL_S: Final = 0.4
 """Maximum delay between retries. The delay starts at ``RETRY_INTERVAL_S`` and doubles each time."""
@@ -29,13 +25,7 @@ MAX_IDLE_SESSIONS: Final = 1024
 
 
 class ExactlyOnce:
-    """A node's pool of idempotency sessions, used to retry writes without applying them twice.
-
-    A session is an ID under which a group stores the result of a write.
-
-    Args:
-        attempt: Called as ``attempt(op, finish)`` to submit an operation with the default timeout.
-    """
+    """A node's pool of sessions. ``attempt`` submits an operation with the default timeout."""
 
     def __init__(
         self,
@@ -47,12 +37,7 @@ class ExactlyOnce:
         self._retry_timeout_s = min(RETRY_TIMEOUT_S, idempotency_key_ttl_s / 2)
         self._attempt = attempt
         self._idle: list[tuple[bytes, int]] = []
-        """Idempotency sessions that are free for reuse, as (session ID, last sequence number)
-        pairs.
-
-        A group stores the result of a write under the session ID, so that a retry is not applied
-        twice.
-        """
+        """Free sessions, as (session ID, last sequence number)."""
 
     def wrap(self, op: Simple | Atomic) -> Idempotent:
         """Return ``op`` with an idempotency session that no other write is using."""

@@ -50,23 +50,12 @@ from raftcache.runtime.buggify import buggify, mark
 from raftcache.runtime.effects import Runtime
 
 REPLY_TIMEOUT_S: Final = 0.4
-"""Time after which the reply to a forwarded batch is overdue.
-
-Requests then avoid the unresponsive node if another node can serve them. The value is about the
-time that a group needs to replace a partitioned leader.
-"""
+"""Time after which a reply is overdue: about the time to replace a partitioned leader."""
 MAX_CHUNK_BYTES: Final = 4 * 1024 * 1024
-"""Maximum bytes of values in one reply message for a forwarded batch.
-
-Larger results are sent in several messages, but a single value is never split.
-"""
+"""Maximum bytes of values per reply message. A single value is never split."""
 FRAGMENT_BYTES: Final = 1024 * 1024
-"""Size of the fragments of a large message."""
 _MIN_FRAGMENTS: Final = 10
-"""Size above which a message is sent in fragments, as a multiple of ``FRAGMENT_BYTES``.
-
-Any single string value of the default maximum size stays below it.
-"""
+"""Messages up to this many ``FRAGMENT_BYTES``, such as any default-size string, stay whole."""
 NOTICE_INTERVAL_S: Final = REPLY_TIMEOUT_S / 4
 """Interval between the ``InProgress`` notices that keep forwarded batches from timing out."""
 
@@ -74,9 +63,7 @@ _TOO_LARGE: Final = Result(Status.RESPONSE_TOO_LARGE)
 _SLOW_KINDS: Final = frozenset(
     (BatchKind.STALE_READ, BatchKind.TRANSFER, BatchKind.SCAN, BatchKind.SEQUENCE)
 )
-"""Kinds of batches that may take long to execute. A late reply to one of them does not mark the
-remote node as unresponsive.
-"""
+"""Kinds of batches whose late replies do not mark a node as unresponsive."""
 
 
 class _Fragments:
@@ -90,7 +77,6 @@ class _Fragments:
         """The data of a ``ForwardReply``. Joining it at the end would block the event loop."""
 
     def add(self, fragment: Fragment) -> None:
-        """Append the next fragment."""
         self.count += 1
         self.size += len(fragment.data)
         if fragment.reply_to:
@@ -100,14 +86,7 @@ class _Fragments:
 
 
 class Forwarder:
-    """Forwarding of batches between nodes.
-
-    This class sends batches to leaders on other nodes, and executes the batches that other nodes
-    forward to this one.
-
-    Args:
-        replicas: The local replicas, by group.
-    """
+    """Sender and receiver of forwarded batches."""
 
     def __init__(
         self,
@@ -131,9 +110,7 @@ class Forwarder:
         self._max_buffered_bytes = min(limits.max_queued_bytes, MAX_FRAME_BYTES // 3)
         self._max_frame, self._timeout_s = limits.max_frame, limits.default_timeout
         self._serving: dict[Batch, tuple[str, int, int]] = {}
-        """The unfinished batches that other nodes have forwarded, each with its sender, the
-        sender's incarnation (process start ID) and the ``Forward.id``.
-        """
+        """The sender, its incarnation and the ``Forward.id`` of each batch being executed."""
         self._noticed_at = 0.0
         self._fragments: dict[str, _Fragments] = {}
         """The fragments received so far of each node's next large message."""
@@ -142,32 +119,19 @@ class Forwarder:
         self._sent: dict[int, Batch] = {}
         """Batches awaiting a reply, by ``Forward.id``."""
         self._deposed_at: dict[int, float] = {}
-        """Monotonic time at which the recipient of each overdue batch was found to have lost
-        leadership, by ``Forward.id``.
-        """
+        """When each overdue batch's recipient was found to be deposed, by ``Forward.id``."""
         self._last_id = 0
         self._buffered_bytes = 0
         """Bytes of values in partially received replies."""
         self._queued_chunks: dict[str, deque[Iterator[Forward | ForwardReply | Fragment]]] = {}
-        """The unsent messages of each large request or reply, by destination node.
-
-        Each message is encoded only when sent, because encoding copies the values.
-        """
+        """Unsent large messages by node, encoded lazily because encoding copies the values."""
         self._sending: set[str] = set()
-        """Nodes to which the next chunk of a large reply will be sent in the next event-loop
-        iteration.
-        """
+        """Nodes for which ``_send_next_chunk`` is scheduled."""
 
     # -- sending to the leader
 
     def send(self, node: str, batch: Batch) -> bool:
-        """Forward ``batch`` to ``node``.
-
-        A batch that exceeds ``max_frame`` is not sent, and ends as ``TOO_LARGE``.
-
-        Returns:
-            False if ``node`` is not connected.
-        """
+        """Forward ``batch`` or end it as ``TOO_LARGE``. Return False if disconnected."""
         fragments: Iterator[bytes] | None = None
         if batch.size >= FRAGMENT_BYTES and packing.has_chunks(batch.ops[len(batch.ops) - 1]):
             *others, last = batch.ops
@@ -234,11 +198,7 @@ class Forwarder:
             self.on_in_progress(node, InProgress([message.reply_to]))
 
     def _reassemble(self, node: str, count: int) -> _Fragments:
-        """Return the last ``count`` fragments from ``node``.
-
-        Raises:
-            WireError: A different number of fragments has arrived.
-        """
+        """Return the ``count`` fragments from ``node``, or raise ``WireError``."""
         fragments = self._fragments.pop(node, _Fragments())
         if fragments.count != count:
             raise WireError(f"received {fragments.count} of {count} fragments from {node!r}")
@@ -257,11 +217,7 @@ class Forwarder:
                 batch.extend(now + self._timeout_s)
 
     def on_reply(self, node: str, message: ForwardReply) -> None:
-        """Process a reply, or a chunk of one, from ``node``.
-
-        Raises:
-            WireError: The reply is malformed or does not match the batch.
-        """
+        """Process a reply or a chunk of one. Raises ``WireError`` if it is invalid."""
         if message.fragments:
             message.results = self._reassemble(node, message.fragments).reply.getvalue()
         batch = self._sent.get(message.id)
@@ -304,17 +260,13 @@ class Forwarder:
             batch.partial += [_TOO_LARGE] * (len(batch.ops) - len(batch.partial))
 
     def _remove_pending(self, message_id: int) -> None:
-        """Stop waiting for the reply to the given message."""
         self._buffered_bytes -= total_value_bytes(self._sent.pop(message_id).partial)
         self._deposed_at.pop(message_id, None)
 
     def on_timer(self) -> None:
-        """Stop waiting for overdue replies to forwarded batches. Called every half heartbeat.
+        """End overdue batches as ``UNKNOWN``. Called every half heartbeat.
 
-        An unresponsive node may be partitioned, and its groups may have new leaders, long before
-        its connection closes. An idempotent batch therefore ends as ``UNKNOWN`` if another node can
-        serve its group, and the router retries it. Any other batch ends as ``UNKNOWN`` once its
-        reply is presumed lost (see ``_is_reply_lost``).
+        A partitioned node's groups may have new leaders long before its connection closes.
         """
         if self._serving:
             self._send_notices()
@@ -363,11 +315,7 @@ class Forwarder:
         return batch.kind is not BatchKind.SEQUENCE and deposed_s >= timeout_s
 
     def on_down(self, node: str) -> None:
-        """Handle the disconnection of ``node``.
-
-        Batches that were forwarded to it get the outcome ``UNKNOWN``, and replies queued for it are
-        dropped.
-        """
+        """End the batches sent to ``node`` as ``UNKNOWN``, and drop the replies to it."""
         self._queued_chunks.pop(node, None)
         self._fragments.pop(node, None)
         for message_id, batch in list(self._sent.items()):
@@ -378,9 +326,7 @@ class Forwarder:
     # -- serving other nodes
 
     def on_forward(self, node: str, message: Forward) -> None:
-        """Execute a batch that ``node`` forwarded. If this node is not the leader, reply with a
-        leader hint.
-        """
+        """Execute a forwarded batch, or reply with a leader hint."""
         chunks = self._reassemble(node, message.fragments).request if message.fragments else ()
         if not message.ops:
             message.ops, chunks = b"".join(chunks), ()
@@ -414,16 +360,12 @@ class Forwarder:
         self._execute(batch)
 
     def is_in_progress(self, batch: Batch) -> bool:
-        """Return whether the locally executed ``batch`` is waiting for a large command to
-        finish.
-        """
+        """Return whether the local ``batch`` is waiting for a large command to finish."""
         replica = self._replicas.get(batch.group)
         return batch.working or (replica is not None and (replica.busy or batch in replica.delayed))
 
     def _send_notices(self) -> None:
-        """Extend the deadlines of forwarded batches that are delayed by a large command, and notify
-        their senders.
-        """
+        """Extend the batches that a large command delays, and notify their senders."""
         now = self._runtime.now()
         if now - self._noticed_at < NOTICE_INTERVAL_S:
             return
@@ -504,11 +446,7 @@ class Forwarder:
             self._send_next_chunk(node)
 
     def _send_next_chunk(self, node: str) -> None:
-        """Send the next queued part of a large request or reply to ``node``.
-
-        This repeats once per event-loop iteration until the queue is empty or the connection's send
-        buffer is full.
-        """
+        """Send one queued message per tick, until none is left or ``node`` is congested."""
         chunks = self._queued_chunks.get(node)
         if not chunks or self._peers.congested(node):
             self._sending.discard(node)
@@ -528,9 +466,6 @@ class Forwarder:
 
 
 def _only_reads(op: object) -> bool:
-    """Return whether ``op`` is read-only. A transaction, or a group's part of one (``Prepare``), is
-    read-only if all its operations are.
-    """
     if type(op) is Prepare:
         return _only_reads(op.part)
     if type(op) is Atomic:
@@ -585,7 +520,6 @@ def _numbered(fragments: Iterator[bytes], reply_to: int) -> Iterator[Fragment]:
 
 
 def _split_into_chunks(results: Sequence[Result], max_bytes: int) -> Iterator[list[Result]]:
-    """Split ``results`` into chunks of bounded size."""
     chunk: list[Result] = []
     size = 0
     for result in results:

@@ -17,27 +17,15 @@ from raftcache.runtime.buggify import buggify
 from raftcache.runtime.effects import Runtime
 
 AVOID_S: Final = 1.0
-"""Seconds for which requests avoid an unresponsive node, if another target exists. The node may
-still be the leader and merely be slow.
-"""
+"""Time for which requests avoid an unresponsive node, which may merely be a slow leader."""
 MAX_UNREACHABLE_CHECKS: Final = 60
-"""Number of periodic checks, one every half heartbeat interval, after which an unreachable group is
-assumed to have no leader.
-
-A group is unreachable while this node has no connection to any of its replicas.
-"""
+"""Half heartbeats without a connection to any replica after which no leader is expected."""
 NO_LEADER_HINT_TTL_S: Final = 0.5
-"""Seconds for which this node trusts a peer's report that a group has no leader and is unlikely to
-elect one soon.
-"""
+"""Time for which a peer's ``no_leader_expected`` is trusted."""
 
 
 class LeaderHints:
-    """Selection of the target node for each group's requests, normally the group's leader.
-
-    Args:
-        replicas: The local replicas, by group.
-    """
+    """Selection of the target node for each group's requests, normally its leader."""
 
     def __init__(
         self,
@@ -53,16 +41,9 @@ class LeaderHints:
         self._unresponsive: dict[str, float] = {}
         """Nodes that did not reply in time, each with the time until which it is avoided."""
         self._no_leader_reports: dict[tuple[int, str], float] = {}
-        """Reports from other nodes that a group has no leader and is unlikely to elect one soon.
-
-        Maps (group, reporting node) to the time at which the report expires.
-        """
+        """Expiration time of each ``no_leader_expected`` report, by (group, node)."""
         self._unreachable: Counter[int] = Counter()
-        """How long each group has been unreachable, in units of half a heartbeat interval.
-
-        A group is unreachable if this node is connected to none of its replicas. Only groups
-        without a local replica are tracked.
-        """
+        """Half heartbeats for which each remote group has had no connected replica."""
 
     def select_node(self, group: int) -> str | None:
         """Return the node to send operations on ``group`` to, or None if no leader is reachable.
@@ -115,36 +96,23 @@ class LeaderHints:
         return all((group, node) in self._no_leader_reports for node in connected)
 
     def on_not_applied(self, group: int) -> None:
-        """Forget the cached leader of ``group`` after a batch sent to it was not applied or its
-        outcome is unknown.
-
-        Do nothing if this node has a replica of the group, because the replica tracks the leader.
-        """
+        """Forget the leader after a failed attempt, unless a local replica tracks it."""
         if group not in self._replicas:
             self._topology.set_leader(group, None)
 
     def on_rejection(self, node: str, group: int, leader: str, no_leader_expected: bool) -> None:
-        """Record that ``node`` rejected a request because it does not lead ``group``.
-
-        Args:
-            leader: Leader hint from the rejection; empty if unknown.
-            no_leader_expected: Whether ``node`` reported that the group has no leader and is
-                unlikely to elect one soon.
-        """
+        """Record the hints in a rejection from ``node``. ``leader`` is empty if unknown."""
         if group not in self._replicas and self._peers.connected(leader):
             self._topology.set_leader(group, leader)
         if no_leader_expected:
             self._no_leader_reports[group, node] = self._runtime.now() + NO_LEADER_HINT_TTL_S
 
     def on_leader_report(self, node: str, group: int, term: int) -> None:
-        """Record that ``node`` has reported itself as the leader of ``group`` in ``term``."""
         if group not in self._replicas:
             self._topology.on_leader_report(group, node, term)
 
     def on_unresponsive(self, nodes: set[str]) -> None:
-        """Record that ``nodes`` have not replied in time, so that request routing prefers other
-        nodes for ``AVOID_S``.
-        """
+        """Avoid ``nodes`` for ``AVOID_S``."""
         self._unresponsive.update(dict.fromkeys(nodes, self._runtime.now() + AVOID_S))
 
     def on_contact(self, node: str) -> None:
@@ -152,9 +120,7 @@ class LeaderHints:
         self._unresponsive.pop(node, None)
 
     def has_alternative_to(self, node: str, group: int) -> bool:
-        """Return whether a request for ``group`` that timed out on ``node`` can be sent to another
-        node.
-        """
+        """Return whether a request that timed out on ``node`` can go to another node."""
         if group in self._replicas:
             return self.is_deposed(node, group)
         return not self._is_responsive(node) and any(
@@ -173,11 +139,7 @@ class LeaderHints:
                 self._topology.set_leader(group, None)
 
     def on_timer(self) -> None:
-        """Expire temporary routing hints, and count how long each group has been unreachable.
-
-        The hints mark unresponsive nodes and groups that a peer reported as leaderless. This method
-        is called twice per heartbeat interval.
-        """
+        """Expire hints and count unreachable groups. Called every half heartbeat."""
         if self._unresponsive or self._no_leader_reports:
             now = self._runtime.now()
             self._unresponsive = {

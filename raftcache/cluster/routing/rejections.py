@@ -34,25 +34,17 @@ def _needed_bytes(op: Op | None) -> int | None:
 
 
 class MemoryRejections:
-    """A node's counter of the writes that are rejected for lack of memory
-    (``GroupMetrics.rejected_writes``).
-
-    Args:
-        metrics: The counters of every group, by group.
-    """
+    """A node's counter of ``GroupMetrics.rejected_writes``."""
 
     def __init__(self, metrics: Mapping[int, GroupMetrics]) -> None:
         self._metrics = metrics
         self.would_fit: Callable[[int, int | None], bool] = lambda _group, _size: False
-        """A function that returns whether a group could store a write if the other groups were
-        empty (``Budgets.would_fit``).
-        """
+        """See ``Budgets.would_fit``."""
 
     def record_batch(self, batch: Batch, results: Sequence[Result]) -> list[Result]:
-        """Count the out-of-memory errors in the ``results`` of ``batch``, and return the results
-        with the group recorded in each error.
+        """Name the group in each memory error, and count the errors.
 
-        The votes of a two-phase commit are not counted, because they are not final.
+        Two-phase commit votes are not counted, because they are not final.
         """
         if isinstance(batch.ops[0], TwoPhaseCommit):
             return [with_group(x, batch.group) if x.status in MEMORY_ERRORS else x for x in results]
@@ -60,12 +52,9 @@ class MemoryRejections:
         return [self.record(x, group, op) for x, op in zip(results, batch.ops, strict=True)]
 
     def record(self, result: Result, group: int | None = None, op: Op | None = None) -> Result:
-        """Count ``result`` if it is an out-of-memory error that no node has counted yet, and return
-        the result to send to the client.
+        """Count an uncounted memory error, and return the result for the client.
 
-        Args:
-            group: The group that produced the result, unless the result already names it.
-            op: The operation that produced the result, if it is known.
+        ``group`` is needed unless the result already names it.
         """
         if result.status not in MEMORY_ERRORS or result.number:
             return result
@@ -78,8 +67,6 @@ class MemoryRejections:
         return replace(result, number=1)
 
     def deliver(self, finish: FinishCallback, results: Sequence[Result]) -> None:
-        """Record the result of a transaction that this node has coordinated, and pass it to
-        ``finish``.
-        """
+        """Record a coordinated transaction's result, and pass it to ``finish``."""
         result = self.record(results[0])
         finish(results if result is results[0] else (result,))

@@ -89,14 +89,11 @@ from raftcache.runtime.tick import DISPATCH
 
 _READ_TYPES: Final = frozenset(Read.__args__)
 _TWO_PHASE_COMMIT: Final = frozenset(TwoPhaseCommit.__args__)
-"""The steps of a cross-group transaction. They are accepted even if the request queue is full,
-because the requests in the queue may be waiting for them.
-"""
+"""These are accepted even if the queue is full, because its requests may be waiting for them."""
 _IDEMPOTENT_OPS: Final = _TWO_PHASE_COMMIT | {Idempotent}
-"""The write operations that are safe to execute twice.
+"""Writes that are safe to execute twice.
 
-A batch that mixes them with reads is not safe to retry, because a repeated read would see the
-effect of later writes in the same batch.
+A batch that also has reads is not, because a repeated read would see the batch's later writes.
 """
 
 # Module-level aliases: looking up an enum member is about 10 times slower.
@@ -112,12 +109,7 @@ _CHANGED: Final = Result(Status.PRECONDITION_FAILED)
 
 
 class Router:
-    """The request router of a node.
-
-    Args:
-        replicas: The local replicas, by group.
-        metrics: The counters of every group, by group.
-    """
+    """The request router of a node."""
 
     def __init__(
         self,
@@ -136,12 +128,7 @@ class Router:
         self.leaders = LeaderHints(runtime, peers, topology, replicas)
         self.rejections = MemoryRejections(metrics)
         self._linger = Linger(runtime, self._schedule)
-        """A short delay before batches are forwarded to other nodes, so that more operations can
-        join them.
-
-        The delay starts with each reply from a peer, because the clients that receive the reply
-        will soon send new requests that should share a batch.
-        """
+        """Delays forwarding after each reply, to collect the same clients' next requests."""
         self.memory = ClientMemory(runtime.now, limits.max_memory_clients)
         self.forwarder = Forwarder(
             runtime, peers, topology, replicas, self.leaders, limits, self.memory
@@ -153,19 +140,15 @@ class Router:
         self.bytes = 0
         """Bytes of keys and values in the operations in progress."""
         self._open: dict[tuple[int, BatchKind, bool, float | None, object], Batch] = {}
-        """Batches not yet dispatched, which further requests in this event-loop iteration may join.
+        """Undispatched batches, by (group, kind, idempotent, staleness bound, class of step).
 
-        The dictionary key is (group, kind, idempotent, staleness bound, class of step). The last
-        element separates the steps of two-phase commit for two reasons. A step that releases locks
-        must not share a batch with a step that waits for locks. A busy leader can reject only whole
-        batches.
+        A two-phase commit step that releases locks must not share a batch with one that waits for
+        locks, and a busy leader can reject only whole batches.
         """
         self.outstanding: dict[Batch, None] = {}
         """All batches whose requests are awaiting results."""
         self._steps: dict[Batch, float] = {}
-        """The outstanding batches of two-phase commit steps that do not wait for locks, each with
-        the monotonic time of its creation.
-        """
+        """Creation time of each outstanding batch of steps that do not wait for locks."""
         self._parked: dict[int, list[Batch]] = {}
         """Batches waiting for their group to have a leader."""
 
@@ -180,12 +163,7 @@ class Router:
         max_staleness: float | None = None,
         read_kind: BatchKind = BatchKind.READ,
     ) -> None:
-        """Submit the operations of a request. See ``Service.submit``.
-
-        Args:
-            read_kind: The ``BatchKind`` to use for a group if all of the request's operations on
-                that group are reads.
-        """
+        """See ``Service.submit``. ``read_kind`` applies to groups that are only read."""
         if deadline <= self._runtime.now():
             # The request expired before it got here, and the client may have given up.
             finish([_UNAVAILABLE] * len(ops))
@@ -221,11 +199,7 @@ class Router:
         finish: FinishCallback,
         kind: BatchKind,
     ) -> None:
-        """Submit a batch from the fast path (request handling in C). See ``Service.submit_batch``.
-
-        The fast path has already collected the operations of a whole event-loop iteration, so the
-        batch is dispatched immediately, without waiting for more operations.
-        """
+        """See ``Service.submit_batch``. The batch already covers a tick, so it goes at once."""
         count, size = len(ops), ops.size
         if self._full(count, size):
             finish([_UNAVAILABLE] * count)
@@ -248,11 +222,7 @@ class Router:
     def sequence(
         self, ops: Sequence[Read | Write], deadline: float, finish: FinishCallback
     ) -> None:
-        """Send a client's cross-group transactions to the sequencer. See ``Service.sequence``.
-
-        The request gets a batch of its own, so that it never waits for another client's
-        transaction.
-        """
+        """See ``Service.sequence``. A separate batch avoids waiting for other clients."""
         count, size = len(ops), sum(map(size_of, ops))
         if size > self.limits.max_frame:
             finish([ENCODED_TOO_LARGE] * count)
@@ -274,10 +244,7 @@ class Router:
             batch.extensible_until = batch.deadline + self.limits.max_command_time
 
     def _full(self, count: int, size: int) -> bool:
-        """Return whether ``count`` more operations of ``size`` bytes would exceed the queue limits.
-
-        A request is always accepted if the queue is empty.
-        """
+        """Return whether a request would exceed the queue limits. An empty queue takes any."""
         limits = self.limits
         return bool(self.outstanding) and (
             self.operations + count > limits.max_queued_operations
@@ -287,9 +254,7 @@ class Router:
     def _indexes_by_group(
         self, keys: Sequence[bytes | None], request: ClientRequest
     ) -> Mapping[int, Sequence[int]]:
-        """Return the indexes of the operations of each group. Keyless operations complete as
-        ``INVALID``.
-        """
+        """Group the operations' indexes. Keyless operations complete as ``INVALID``."""
         if len(keys) == 1 and keys[0] is not None:
             return {self._topology.slots.group_of(keys[0]): (0,)}
         keyed: Sequence[int] = range(len(keys))
@@ -315,10 +280,7 @@ class Router:
         read_kind: BatchKind,
         max_staleness: float | None,
     ) -> None:
-        """Add a request's operations for one group to a batch.
-
-        They all go into the same batch, so that reads see the preceding writes.
-        """
+        """Add a request's operations to one batch, so that reads see the preceding writes."""
         types = set(map(type, ops))
         only_reads = types <= _READ_TYPES
         idempotent = only_reads or types <= _IDEMPOTENT_OPS
@@ -363,10 +325,7 @@ class Router:
         deadline: float,
         finish: FinishCallback,
     ) -> None:
-        """Request that the leader of ``group`` transfer leadership to ``target``.
-
-        If ``target`` is empty, any node may become the leader.
-        """
+        """Request a leadership transfer to ``target``, or to any node if it is empty."""
         batch = Batch(group, BatchKind.TRANSFER, self._attempt_ended, deadline, target=target)
         # A batch has one result per operation, so add a dummy read to carry the result.
         batch.add(ClientRequest(1, deadline, finish), (0,), (Get(b""),), 0)
@@ -381,23 +340,14 @@ class Router:
             self._runtime.tick.schedule(DISPATCH, self._dispatch_open)
 
     def _dispatch_open(self) -> None:
-        """Dispatch the batches that have been collecting operations.
-
-        After a reply from a peer, forwarding pauses briefly so that more operations can join a
-        batch (see ``raft.batching.Linger``). During that pause, only batches for local replicas are
-        dispatched. ``_schedule`` is called when the pause ends.
-        """
+        """Dispatch the open batches, or only the local ones while lingering."""
         lingering = self._linger.active
         for batch_key in list(self._open):
             if not lingering or self._replica_for(self._open[batch_key]) is not None:
                 self._dispatch(self._open.pop(batch_key))
 
     def _replica_for(self, batch: Batch) -> Replica | None:
-        """Return the local replica if it can serve ``batch``, or None otherwise.
-
-        A leader can serve any batch. A follower can serve only reads, and only if it is
-        sufficiently up to date.
-        """
+        """Return the local replica if it can serve ``batch``."""
         replica = self._replicas.get(batch.group)
         if replica is None or self._topology.leaders[batch.group] == self._node:
             return replica
@@ -408,9 +358,7 @@ class Router:
         return None if batch.needs_leader or not replica.raft.nearly_caught_up else replica
 
     def _dispatch(self, batch: Batch) -> None:
-        """Submit the batch to the local replica, forward it to the leader, or queue it until the
-        group has a leader.
-        """
+        """Submit the batch to the local replica, forward it or park it."""
         if batch.finished:
             return
         if batch.kind is _SEQUENCE:
@@ -434,9 +382,8 @@ class Router:
             self._metrics[batch.group].forwarded += len(batch.ops)
 
     def _park(self, batch: Batch) -> None:
-        """Queue the batch until its group has a leader.
+        """Queue the batch until its group has a leader, or fail it if none is expected.
 
-        Fail the batch instead if the group is leaderless and unlikely to elect a leader soon.
         Cross-group transactions do not wait for group 0, but go to this node's own sequencer.
         """
         if batch.kind is _SEQUENCE:
@@ -492,12 +439,9 @@ class Router:
             self._park(batch)
 
     def _note_progress(self, batch: Batch, results: list[Result]) -> None:
-        """Extend the deadline of a partially executed batch, whose replica has postponed the
-        remaining operations.
+        """Extend the deadline of a batch whose expensive operations were postponed.
 
-        Do nothing if all postponed operations are cheap (of a type in ``LIGHT``). Otherwise, also
-        fail the postponed operations of any request that has buffered too many bytes of replies, by
-        replacing their entries in ``results`` with errors.
+        A request that has buffered too many replies gets errors in ``results`` instead.
         """
         ops = [*batch.ops]
         if all(type(op) in LIGHT or x != POSTPONED for op, x in zip(ops, results, strict=True)):
@@ -522,11 +466,7 @@ class Router:
                     results[index] = _UNKNOWN if batch.maybe_applied else PIPELINE_FULL
 
     def _resume_across_groups(self, batch: Batch, span: range) -> None:
-        """Retry an operation that needs keys of another group at the sequencer, and then resubmit
-        the rest of its pipeline.
-
-        ``span`` is the range of these operations in ``batch``.
-        """
+        """Send the first operation in ``span`` to the sequencer, then resubmit the rest."""
         owners = [(request, i) for request, indexes, _ in batch.parts for i in indexes]
         request, indexes = owners[span[0]][0], [owners[position][1] for position in span]
         ops: list[Any] = [batch.ops[position] for position in span]
@@ -556,7 +496,6 @@ class Router:
         self._finish_all(batch, _UNKNOWN if maybe_applied else _UNAVAILABLE)
 
     def _finish_all(self, batch: Batch, result: Result) -> None:
-        """Complete every operation of the batch with ``result``."""
         if not batch.finished:
             self._finish(batch, [result] * len(batch.ops))
 
@@ -570,11 +509,7 @@ class Router:
         self._call_guarded(lambda: batch.deliver(results))
 
     def _call_guarded(self, deliver: Callable[[], None]) -> None:
-        """Deliver results, isolating errors in front-end callbacks.
-
-        Such an error must affect neither the peer that sent the results nor other requests, so it
-        is re-raised on the event loop.
-        """
+        """Deliver results, keeping a front end's error from affecting peers or other requests."""
         try:
             deliver()
         except Exception as error:
@@ -587,16 +522,7 @@ class Router:
         retry: Sequence[bool],
         crossing: Sequence[range] = (),
     ) -> None:
-        """Resubmit the operations flagged in ``retry`` as a new batch, and complete the remaining
-        operations.
-
-        For example, an operation is resubmitted if a transaction had locked its key (see
-        ``replica.lock_table``).
-
-        Args:
-            crossing: Ranges of operations that turned out to need keys of other groups. They are
-                resubmitted as cross-group transactions.
-        """
+        """Resubmit the operations in ``retry`` or ``crossing``, and complete the others."""
         rest = Batch(
             batch.group, batch.kind, self._attempt_ended, batch.deadline, batch.max_staleness_s
         )
@@ -642,21 +568,17 @@ class Router:
 
     @handles(Forward)
     def on_forward(self, node: str, message: Forward) -> None:
-        """Handle a batch that ``node`` forwarded to the local replica."""
         self.leaders.on_contact(node)
         self.forwarder.on_forward(node, message)
 
     @handles(ForwardReply)
     def on_reply(self, node: str, message: ForwardReply) -> None:
-        """Handle a reply, or a chunk of one, from ``node``."""
         self.leaders.on_contact(node)
         self._linger.begin()
         self.forwarder.on_reply(node, message)
 
     def on_change(self, group: int) -> None:
-        """Retry the batches that are waiting for a leader of ``group``, because the leader may have
-        changed.
-        """
+        """Retry the parked batches of ``group``, because its leader may have changed."""
         for batch in self._parked.pop(group, ()):
             disconnected = () if batch.finished else batch.disconnected_flags()
             if any(disconnected):
@@ -668,14 +590,11 @@ class Router:
 
     @handles(NodeEvent.PEER_DOWN)
     def on_down(self, node: str) -> None:
-        """Handle the disconnection of ``node``."""
         self.leaders.on_down(node)
         self.forwarder.on_down(node)
 
     def awaited_groups(self, min_age_s: float = 0.0) -> set[int]:
-        """Return the groups that have not replied to a two-phase commit request from this node for
-        at least ``min_age_s`` seconds.
-        """
+        """Return the groups with a two-phase commit step unanswered for ``min_age_s``."""
         latest = self._runtime.now() - min_age_s
         return {batch.group for batch, created in self._steps.items() if created <= latest}
 
@@ -685,18 +604,12 @@ class Router:
         return not leading and self.leaders.select_node(group) is None
 
     def deadline_of(self, finish: FinishCallback) -> float:
-        """Return the current deadline of the request with the callback ``finish``, including any
-        extension, or 0 if the request has ended.
-        """
+        """Return the current deadline of the request with this callback, or 0 if it has ended."""
         requests = (request for batch in self.outstanding for request, _, _ in batch.parts)
         return next((each.deadline for each in requests if each.finish == finish), 0.0)
 
     def note_disconnect(self, finish: FinishCallback) -> None:
-        """Record that the client of the request with the callback ``finish`` has disconnected.
-
-        Operations of that request that are still waiting for a leader are not applied, because the
-        client may have retried them on another node.
-        """
+        """Cancel a request's parked operations, as its client may have retried elsewhere."""
         for batches in self._parked.values():
             for batch in batches:
                 for request, _, _ in batch.parts:
@@ -704,11 +617,7 @@ class Router:
 
     @handles(NodeEvent.TIMER)
     def on_timer(self) -> None:
-        """Fail the batches that are past their deadline, and retry those that are waiting for a
-        leader.
-
-        Called every half heartbeat.
-        """
+        """Fail overdue batches and retry parked ones. Called every half heartbeat."""
         now = self._runtime.now()
         self.leaders.on_timer()
         self.forwarder.on_timer()
@@ -742,11 +651,7 @@ def _depends_on_leader(batch: Batch) -> bool:
 
 
 def _find_crossing(batch: Batch, results: Sequence[Result]) -> list[range]:
-    """Return the ranges of operations in ``batch`` that were not applied because a key of another
-    group was needed (``CROSS_GROUP``).
-
-    Each range extends to the end of its pipeline.
-    """
+    """Return the range of ``CROSS_GROUP`` results at the end of each pipeline."""
     crossing = []
     lengths = batch.pipelines if batch.kind in PIPELINED_KINDS else ()
     for stop, length in zip(accumulate(lengths), lengths, strict=True):

@@ -57,80 +57,42 @@ from raftcache.runtime.buggify import buggify, mark
 from raftcache.runtime.effects import Runtime
 
 LIFETIME_MS: Final = 10_000
-"""Time from the start of a two-phase commit to its voting deadline. A group that has not voted by
-then votes no.
-"""
+"""Time until the voting deadline. A group that has not voted by then votes no."""
 ATTEMPT_TIMEOUT_S: Final = 8.0
-"""Timeout of one two-phase commit attempt.
-
-A group may discard its record of a finished transaction after the voting deadline
-(``LIFETIME_MS``). This timeout is shorter, so that the groups can still be queried for their votes
-when an attempt times out.
-"""
+"""Shorter than ``LIFETIME_MS``, so that the votes can still be queried after a timeout."""
 LOCK_RETRY_DELAY_S: Final = 0.01
 """Delay before retrying a transaction whose keys are still locked after it waited for them."""
 READ_ATTEMPTS: Final = 4
-"""Maximum number of lock-free attempts at a multi-group read before it falls back to two-phase
-commit.
-"""
+"""Lock-free attempts at a multi-group read before it falls back to two-phase commit."""
 STEP_TIMEOUT_S: Final = 5.0
-"""Time to wait for the groups to apply a commit or abort decision, or to report their votes during
-transaction recovery.
-"""
+"""Time to wait for the groups to apply a decision or to report their votes."""
 RECOVERY_RETRY_S: Final = 1.0
 """Delay between attempts to complete a transaction while a group is unavailable."""
 RECOVER_MS: Final = 1000
-"""Age of a prepared transaction at which the group's leader assumes that the coordinator has failed
-and completes the transaction itself.
-"""
+"""Age of a prepared transaction at which a leader presumes its coordinator failed."""
 RECOVER_SLICE_MS: Final = 100
-"""Timeout for a prepared transaction, in milliseconds per two-phase commit vote.
-
-A transaction has one vote per participating group, or several if it is large. Its timeout is this
-value times the number of votes, but at least ``RECOVER_MS``. After the timeout, a group's leader
-assumes that the coordinator has failed and completes the transaction itself.
-"""
+"""The recovery age per slice of a large transaction. ``RECOVER_MS`` remains the minimum."""
 SLICE_S: Final = 0.1
-"""Extra timeout, in seconds, for each additional part of a large transaction.
-
-A transaction with many keys is split into several parts per group. Every part beyond a group's
-first adds this time.
-"""
+"""Extra timeout for each slice beyond a group's first."""
 STAGED_BYTES_PER_S: Final = 1024 * 1024
 """Assumed rate at which a group logs a large transaction, used to extend the timeout."""
 KEYS_PER_S: Final = 4096
 """Assumed rate at which a large transaction's keys are processed, used to extend the timeout."""
 MAX_EXTRA_LIFETIMES: Final = 10.5
-"""Maximum extension of a large transaction's timeout, as a multiple of ``LIFETIME_MS``.
-
-The total must stay below ``participant.MAX_AHEAD_MS``.
-"""
+"""Maximum extension, in ``LIFETIME_MS``. The total must stay below ``MAX_AHEAD_MS``."""
 TXN_BYTES: Final = 16
 
 INDETERMINATE: Final = frozenset((Status.UNKNOWN, Status.RESPONSE_TOO_LARGE))
 """Result statuses of a ``Prepare`` that leave open whether the group voted yes."""
 _NOT_A_REJECTION: Final = INDETERMINATE | {Status.OK, Status.CREATED, Status.ABORTED}
-"""Result statuses of a ``Prepare`` after which the transaction may still commit or be retried.
-
-Any other status rejects the transaction permanently.
-"""
+"""Statuses of a ``Prepare`` after which the transaction may still commit or be retried."""
 
 TransactionVoters = tuple[tuple[int, int], ...]
-"""The participants of a transaction (``Prepare.groups``), as one (group, ``until_ms``) pair per
-two-phase commit vote.
-
-A group appears more than once if its operations are split into several ``Prepare`` requests, each
-with its own vote. ``until_ms`` is the voting deadline on the group's replicated monotonic clock, in
-milliseconds since the group was created.
-"""
+"""``Prepare.groups``: each slice's group and voting deadline, in group clock milliseconds."""
 
 
 class Transactions:
-    """The cross-group transactions that a node coordinates or recovers.
-
-    Args:
-        replicas: The local replicas, by group.
-    """
+    """The cross-group transactions that a node coordinates or recovers."""
 
     def __init__(
         self, runtime: Runtime, slots: SlotMap, replicas: Mapping[int, Replica], router: Router
@@ -140,31 +102,18 @@ class Transactions:
         self.router = router
         self._replicas = replicas
         self._clocks: dict[int, tuple[int, float]] = {}
-        """The last group clock reading from each group's leader, with the local monotonic time at
-        which it was received.
+        """The last group clock reading from each leader, with its local arrival time.
 
-        A group clock is a Raft group's replicated monotonic clock. Two-phase commit voting
-        deadlines are measured on it, so this node needs the readings to set deadlines for groups
-        without a local replica. An unknown reading counts as 0: the group then votes no and reports
-        its clock for the next attempt.
+        An unknown reading counts as 0. The group then votes no and reports its clock for the retry.
         """
         self.declined_at: dict[int, float] = {}
-        """The monotonic time at which each group last rejected a two-phase commit vote because it
-        was busy with a large command.
-        """
+        """When each group last declined to vote because of a large command."""
         self._versions: dict[int, int] = {}
-        """The latest value of each group's key version counter, as reported in a reply. See
-        ``note_version``.
-        """
+        """The last reported key version counter of each group."""
         self.coordinated: set[bytes] = set()
-        """IDs of the transactions that this node is currently coordinating or recovering.
-
-        ``_recover_overdue`` does not start a recovery for these transactions.
-        """
+        """Transactions that this node is working on, which ``_recover_overdue`` skips."""
         self._committed: dict[int, list[bytes]] = {}
-        """IDs of the votes that each group may now discard, because all participants have applied
-        the transaction's commit.
-        """
+        """Votes that each group may discard, because all participants have applied them."""
 
     def begin(
         self,
@@ -187,12 +136,7 @@ class Transactions:
     # -- group clocks and versions
 
     def voters(self, groups: Sequence[int], extra_s: float = 0.0) -> TransactionVoters:
-        """Return a (group, voting deadline) pair for each of ``groups``, for a transaction that
-        starts now.
-
-        Each deadline is in milliseconds on that Raft group's replicated monotonic clock.
-        ``extra_s`` is the result of ``extra_time_s``.
-        """
+        """Return the voters for a transaction that starts now (see ``extra_time_s``)."""
         lifetime_ms = LIFETIME_MS + int(extra_s * 1000)
         return tuple((group, self._now_ms(group) + lifetime_ms) for group in groups)
 
@@ -203,11 +147,7 @@ class Transactions:
         return max(local, time_ms + int((now - at) * 1000))
 
     def note_votes(self, voters: TransactionVoters, votes: Sequence[Result]) -> None:
-        """Record the groups that declined to vote, and the clock readings of those that voted no.
-
-        The voting deadlines of later transactions are computed from these readings of the group
-        clocks.
-        """
+        """Record the groups that declined, and the clock readings of those that voted no."""
         for (group, _), vote in zip(voters, votes, strict=False):
             if vote.status is not Status.ABORTED:
                 continue
@@ -223,11 +163,7 @@ class Transactions:
         return max(local, self._versions.get(group, 0))
 
     def note_version(self, group: int, version: int) -> None:
-        """Record the latest key version that ``group`` has reported; 0 is ignored.
-
-        A lower version replaces a higher one, because the higher one may come from log entries that
-        the group has since lost.
-        """
+        """Record a nonzero version, even a lower one, as the group may have lost entries."""
         if version:
             self._versions[group] = version
 
@@ -241,10 +177,9 @@ class Transactions:
         commit: bool,
         then: Callable[[], None] = lambda: None,
     ) -> None:
-        """Send the commit or abort decision of a transaction to all its groups.
+        """Send the decision to all groups, and call ``then`` when all reply or time out.
 
-        Once all groups have acknowledged a commit, they may discard their records of the two-phase
-        commit votes. ``then`` is called when every group has replied or timed out.
+        The groups may discard their votes only after all of them have acknowledged a commit.
         """
         mark("transaction decided")
         if buggify("coordinator leaves transaction decision to recovery"):
@@ -274,10 +209,7 @@ class Transactions:
     def recover(
         self, txn: bytes, voters: TransactionVoters, then: Callable[[], None] = lambda: None
     ) -> None:
-        """Query the votes on a transaction and commit or abort it accordingly.
-
-        ``then`` is called when this attempt has ended, whether or not it succeeded.
-        """
+        """Query the votes and decide accordingly. ``then`` is called even on failure."""
         mark("transaction recovery started")
         self._run_step(QueryVote, txn, voters, partial(self._on_votes_queried, txn, voters, then))
 
@@ -308,13 +240,7 @@ class Transactions:
         voters: TransactionVoters,
         finish: FinishCallback,
     ) -> None:
-        """Send one two-phase commit step to all participants of transaction ``txn``.
-
-        Args:
-            step: Builds the operation to send. It is called with the vote ID and voting deadline of
-                each item in ``voters``.
-            finish: Receives the results of the operations.
-        """
+        """Send ``step(vote ID, voting deadline)`` to every participant."""
         self.coordinated.add(txn)
         steps = [
             (group, step(vote_id, until_ms)) for group, vote_id, until_ms in votes_of(txn, voters)
@@ -326,12 +252,7 @@ class Transactions:
 
     @handles(NodeEvent.TIMER)
     def on_timer(self) -> None:
-        """Recover abandoned transactions, and discard the records of completed ones.
-
-        A prepared transaction is abandoned if its coordinator has apparently failed. A group's
-        record of its yes vote is no longer needed once all groups have applied the commit. Must be
-        called every half heartbeat interval.
-        """
+        """Recover abandoned transactions and forget applied ones. Call every half heartbeat."""
         for replica in self._replicas.values():
             replica.note_large_transactions(_large_transactions(replica))
             if replica.raft.leader_ready:
@@ -359,10 +280,7 @@ class Transactions:
 
 
 class Coordinator:
-    """The coordinator of one client transaction.
-
-    The transaction is retried until it commits, is permanently rejected or reaches its deadline.
-    """
+    """The coordinator of one transaction, which retries until a final result or the deadline."""
 
     hold_ms = 0
     """Extra time in milliseconds before a leader may recover the transaction (``Prepare.hold_ms``).
@@ -381,10 +299,7 @@ class Coordinator:
         self._deadline = deadline
         self._deliver, self._on_end = finish, on_end
         self._pending = 1
-        """Number of outstanding steps before ``on_end`` is called.
-
-        Delivering the result is one step, and so is each commit or abort decision in flight.
-        """
+        """Steps left before ``on_end``: the result, and each decision in flight."""
         atomic = op.op if isinstance(op, Idempotent) else op
         assert isinstance(atomic, Atomic)
         self._atomic = atomic
@@ -443,10 +358,8 @@ class Coordinator:
     def _read(self, attempt: int = 1) -> None:
         """Read the keys from all groups in parallel, without locks.
 
-        Each group assigns key versions from an increasing counter. This node first records the
-        highest version that it knows for each group. If no key turns out to have a higher version,
-        all of the values were current at that instant, so the read is linearizable. Otherwise the
-        read is retried, and falls back to two-phase commit after ``READ_ATTEMPTS`` attempts.
+        This node first records the highest version that it knows for each group. If no key has a
+        higher version, all values were current at that instant, so the read is linearizable.
         """
         owner = self._owner
         # Sample all versions before sending any read: this is the linearization point.
@@ -488,22 +401,14 @@ class Coordinator:
         self._finish(RenewedResults([Result(status, parts=parts)], self._deadline))
 
     def _on_sequenced(self, results: Sequence[Result]) -> None:
-        """Deliver the result of a read-only transaction that the sequencer executed.
-
-        An unknown outcome is reported as ``UNAVAILABLE``, because a read is safe to retry.
-        """
+        """Deliver a read's result. A retry is safe, so ``UNKNOWN`` becomes ``UNAVAILABLE``."""
         unknown = results[0].status is Status.UNKNOWN
         self._finish((Result(Status.UNAVAILABLE),) if unknown else results)
 
     # -- two-phase commit
 
     def _prepare(self, *, sequential: bool) -> None:
-        """Start the voting phase of two-phase commit by sending ``Prepare`` to the participating
-        groups.
-
-        If ``sequential`` is set, each request is sent only after the previous one has received a
-        yes vote. Otherwise, all are sent in parallel.
-        """
+        """Request all votes in parallel or, if ``sequential``, each after the previous yes."""
         owner, txn = self._owner, self._owner.runtime.random.randbytes(TXN_BYTES)
         groups = [each.group for each in self._slices]
         voters = owner.voters(groups, self._extra_s)
@@ -543,11 +448,7 @@ class Coordinator:
     def _on_votes(
         self, txn: bytes, voters: TransactionVoters, sequential: bool, votes: Sequence[Result]
     ) -> None:
-        """Commit, abort or retry the transaction according to ``votes``.
-
-        If ``sequential`` is set, the groups voted one at a time and voting stopped at the first
-        rejection, so ``votes`` may be shorter than ``voters``.
-        """
+        """Commit, abort or retry. Sequential ``votes`` end at the first rejection."""
         mark("votes on a transaction received")
         owner = self._owner
         if buggify("vote reply lost"):
@@ -563,9 +464,7 @@ class Coordinator:
         self._conclude(votes, commit, sequential)
 
     def _conclude(self, votes: Sequence[Result], commit: bool, sequential: bool) -> None:
-        """Deliver the transaction's result or retry the transaction, depending on the groups'
-        votes.
-        """
+        """Deliver the result or retry, depending on the votes."""
         owner, statuses = self._owner, {vote.status for vote in votes}
         reason = next((vote for vote in votes if vote.status not in _NOT_A_REJECTION), None)
         # If this session already committed in one group, the others have since discarded it.
@@ -605,9 +504,7 @@ class Coordinator:
         return tuple(results)
 
     def _merge(self, steps: Iterator[None], results: list[Result]) -> None:
-        """Run ``steps`` over several event-loop iterations, and deliver the ``results`` that it
-        fills in.
-        """
+        """Run ``steps`` over several ticks, and deliver the ``results`` that it fills in."""
         tick = self._owner.runtime.tick
         for _ in steps:
             if tick.exhausted:
@@ -621,16 +518,10 @@ class Coordinator:
 
 
 class Round:
-    """One phase of a transaction: submits an operation for each part (``Slice``) and collects the
-    results.
+    """One phase of a transaction, with one (group, operation) request per slice.
 
-    Each group has a queue of operations. The queues run in parallel, and the operations of a queue
-    run in order. After a failure, the rest of that queue is skipped.
-
-    Args:
-        requests: The (group, operation) pairs.
-        finish: Receives the results of the submitted operations, in order, as ``RenewedResults``.
-        sequential: Run all operations one at a time, in a single queue.
+    Each group has a queue, or all share one if ``sequential``. Queues run in parallel, and stop at
+    their first failure. ``finish`` receives the submitted operations' results, in order.
     """
 
     def __init__(
@@ -647,21 +538,14 @@ class Round:
         self._deadline = deadline
         self._finish = finish
         self._queues: dict[int, list[int]] = defaultdict(list)
-        """For each group, a stack of the indexes in ``_requests`` that have not been submitted yet.
-
-        The next request is at the end. If ``sequential`` is set, all groups share the stack at key
-        0.
-        """
+        """Stacks of the unsubmitted indexes in ``_requests``, by group or all at key 0."""
         for index in reversed(range(len(requests))):
             self._queues[0 if sequential else requests[index][0]].append(index)
         self._results: dict[int, Result] = {}
         self._sequential, self._reply_bytes = sequential, 0
 
     def begin(self) -> None:
-        """Start this phase of the transaction by submitting each group's first operation.
-
-        If ``sequential`` was set, all groups share one queue, so only one operation is submitted.
-        """
+        """Submit the first operation of each queue."""
         for queue in [*self._queues]:
             self._submit_next(queue)
 
@@ -688,8 +572,7 @@ class Round:
 
 
 def _large_transactions(replica: Replica) -> set[bytes]:
-    """Return the vote IDs of the prepared transactions that have extra time left (see
-    ``extra_time_s``).
+    """Return the vote IDs of the prepared transactions that have extra time left.
 
     A margin of ``RECOVER_MS`` allows for errors in the coordinator's estimate of the group clock.
     """
@@ -704,11 +587,9 @@ def _large_transactions(replica: Replica) -> set[bytes]:
 
 
 def outcome_of(voters: TransactionVoters, votes: Sequence[Result]) -> bool | None:
-    """Return whether a transaction has committed, given the replies to its ``Prepare`` requests.
+    """Return whether a transaction has committed, or None if only ``recover`` can find out.
 
-    Returns:
-        None if no group voted no, but a reply is missing. ``Transactions.recover`` must then read
-        the votes from the logs. A request that was never sent counts as a no vote.
+    A request that was never sent counts as a no vote.
     """
     statuses = {vote.status for vote in votes}
     commit = statuses == {Status.OK}
@@ -719,15 +600,12 @@ def outcome_of(voters: TransactionVoters, votes: Sequence[Result]) -> bool | Non
 
 
 def extra_time_s(groups: Sequence[int], size: int = 0, keys: int = 0) -> float:
-    """Return the extra timeout, in seconds, for a large transaction.
-
-    Such a transaction is split into several parts per group. Each additional part of a group adds
-    ``SLICE_S``.
+    """Return the extra timeout for a large transaction.
 
     Args:
-        groups: The group of each part.
-        size: Size in bytes of the largest part, which its group may have to log in stages.
-        keys: Number of keys in all parts.
+        groups: The group of each slice.
+        size: Bytes in the largest slice.
+        keys: Number of keys in all slices.
     """
     extra_s = SLICE_S * (len(groups) - len(set(groups)))
     extra_s += size // STAGED_BYTES_PER_S + keys // KEYS_PER_S
@@ -735,11 +613,7 @@ def extra_time_s(groups: Sequence[int], size: int = 0, keys: int = 0) -> float:
 
 
 def votes_of(txn: bytes, voters: TransactionVoters) -> list[tuple[int, bytes, int]]:
-    """Return the (group, vote ID, voting deadline) of each vote on a transaction.
-
-    A group's first vote has the transaction ID as its vote ID. If the group votes on further parts
-    of the transaction, their vote IDs have a sequence number appended.
-    """
+    """Return the (group, vote ID, voting deadline) of each vote on a transaction."""
     seen: Counter[int] = Counter()
     votes: list[tuple[int, bytes, int]] = []
     for group, until_ms in voters:
@@ -750,11 +624,7 @@ def votes_of(txn: bytes, voters: TransactionVoters) -> list[tuple[int, bytes, in
 
 
 def combine_atomic(ops: Sequence[Read | Write], max_response_bytes: int = 0) -> Atomic | Idempotent:
-    """Combine ``ops`` into one atomic operation.
-
-    If any of the operations is an ``Idempotent``, so is the result. It uses the idempotency session
-    ID and sequence number of the first such operation.
-    """
+    """Combine ``ops`` atomically, under the session of the first ``Idempotent``, if any."""
     plain: list[Simple] = []
     session: tuple[bytes, int] | None = None
     for op in ops:
@@ -768,17 +638,11 @@ def combine_atomic(ops: Sequence[Read | Write], max_response_bytes: int = 0) -> 
 
 
 def split_result(result: Result, count: int) -> Sequence[Result]:
-    """Return one result for each of the ``count`` operations of an ``Atomic``.
-
-    Normally these are ``result.parts``. If ``result`` has no per-operation results, for example
-    after a timeout, every operation gets ``result`` itself.
-    """
+    """Return the ``count`` results of an ``Atomic``, repeating ``result`` if it has no parts."""
     return result.parts if len(result.parts) == count else [result] * count
 
 
 def cause_of(result: Result) -> Result:
-    """Return the result of the operation that made an ``Atomic`` fail, or ``result`` itself if no
-    single operation did.
-    """
+    """Return the result of the operation that made an ``Atomic`` fail, or else ``result``."""
     failed = (part for part in result.parts if part.status is result.status)
     return result if result.status is Status.OK else next(failed, result)

@@ -48,26 +48,16 @@ _TRANSIENT: Final = frozenset((Status.OK, Status.ABORTED, Status.UNAVAILABLE, St
 
 
 class Member:
-    """A transaction that is waiting for the sequencer, or is being executed by it.
-
-    Args:
-        op: The transaction: an ``Atomic``, an ``Idempotent``, or any other single operation.
-        sole: Whether the transaction is the only one of its pipeline.
-    """
+    """A transaction at the sequencer. ``sole`` means that it is the only one of its batch."""
 
     __slots__ = ("conflicts", "evaluated", "keys", "may_wait", "op", "parts")
 
     def __init__(self, op: Any, slots: SlotMap, sole: bool = False) -> None:
         self.op = op
         self.conflicts = 0
-        """Number of transient aborts of the epochs (shared two-phase commits) that included this
-        transaction.
-        """
+        """Number of aborted epochs that included this transaction."""
         self.parts: Sequence[Simple] | None
-        """The transaction's operations, split so that each uses keys of only one group.
-
-        This is None if the transaction cannot share an epoch (a two-phase commit) with others.
-        """
+        """The single-group operations, or None if the transaction cannot join an epoch."""
         self.keys: Sequence[Any]
         """The keys that the transaction locks, and its idempotency session if it has one."""
         self.evaluated = False
@@ -75,11 +65,7 @@ class Member:
         group can depend on keys in another (see ``evaluator``).
         """
         self.may_wait = False
-        """Whether the transaction may have to wait for clients to drop a written key from their
-        near caches.
-
-        Such a transaction runs alone, so that it does not delay others.
-        """
+        """Whether it may wait for near cache leases, and therefore runs alone."""
         kind = type(op)
         if kind is SetMany and not op.only_new:
             self.parts, self.keys = [*starmap(Set, op.items)], [key for key, _ in op.items]
@@ -114,10 +100,7 @@ class Member:
 
 
 def _parts_of(op: Any, slots: SlotMap) -> list[Simple] | None:
-    """Split the transaction ``op`` into single-group operations.
-
-    Return None if it cannot share an epoch (a two-phase commit) with other transactions.
-    """
+    """Split ``op`` into single-group operations, or return None if it cannot join an epoch."""
     if type(op) is Atomic and (op.watched or not (op.independent or all(map(_succeeds, op.ops)))):
         return None
     parts: list[Simple] = []
@@ -145,9 +128,7 @@ def _succeeds(op: Simple) -> bool:
 
 
 class Epoch(Coordinator):
-    """The coordinator of an epoch (a two-phase commit that several transactions share).
-
-    It makes one attempt, and never waits for locks.
+    """The coordinator of an epoch. It makes one attempt, and never waits for locks.
 
     Args:
         finish: Receives one result. If it is ``OK``, its ``parts`` are the results of ``members``.

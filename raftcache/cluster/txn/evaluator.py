@@ -22,19 +22,11 @@ from raftcache.cluster.slots import SlotMap
 from raftcache.cluster.txn.slices import SINGLE_KEY
 
 Renew = Callable[[float], float]
-"""A function that extends the timeout of running operations and returns the new deadline.
-
-If the clients allow it, the timeout restarts and grows by the given number of seconds.
-"""
+"""Restarts the timeout with extra seconds, if the clients allow it. Returns the deadline."""
 
 
 def needs_all_groups(op: Any, slots: SlotMap) -> bool:
-    """Return whether ``op`` must be evaluated on a view of all groups, instead of being split by
-    group.
-
-    This is the case if ``op`` has a script, or a command whose keys span groups or are only known
-    at run time.
-    """
+    """Return whether ``op`` has a script, or a command with cross-group or undeclared keys."""
     op = op.op if type(op) is Idempotent else op
     # The failure of ``MSETNX`` in one group aborts a transaction, unless that is independent.
     independent = type(op) is Atomic and op.independent

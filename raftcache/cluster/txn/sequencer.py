@@ -41,57 +41,29 @@ from raftcache.runtime.tick import DISPATCH
 
 EPOCH_KEYS: Final = 2048
 EPOCH_BYTES: Final = 1024 * 1024
-"""Size of keys and values, in bytes, at which an epoch (a batch of transactions that commit
-together) is full.
-
-An epoch is also full at ``EPOCH_KEYS`` keys. The remaining transactions wait for the next epoch.
-"""
+"""An epoch is full at this size, or at ``EPOCH_KEYS`` keys."""
 EPOCH_TIMEOUT_S: Final = 0.05
-"""Time after which the sequencer starts the next epoch (batch of transactions), even if a group has
-not acknowledged the previous one.
-"""
+"""Time after which the next epoch starts even if a group has not acknowledged the last one."""
 SMALL_EPOCH_KEYS: Final = 128
-"""Maximum number of keys in an epoch (a batch of transactions) that may overlap with the next one.
+"""Maximum size of an epoch that may overlap with the next one.
 
-After a larger epoch, it is faster to wait, because that epoch's clients can then join the next one
-(see ``_may_start_epoch``).
+After a larger epoch, it is faster to wait, so that its clients can join the next one.
 """
 STALL_S: Final = 0.25
-"""Time after which a group that has not answered a step of a two-phase commit counts as stalled.
-
-A group that has declined to vote counts as stalled for this time in any case.
-"""
+"""A group counts as stalled after this time without a reply, or for this time if it declines."""
 MAX_CONFLICTS: Final = 3
-"""Number of aborted epochs after which a transaction gets a two-phase commit of its own, in which
-it can wait for locks.
-"""
+"""Aborted epochs after which a transaction runs alone, so that it can wait for locks."""
 MAX_QUEUE_S: Final = 1.0
-"""Time after which the sequencer starts a transaction on its own, although its keys are still in
-use.
-
-It then waits for the locks at the groups' leaders, where later transactions cannot overtake it.
-"""
+"""Time after which a transaction waits at the leaders instead, where none can overtake it."""
 MAX_SHARED_WAIT_S: Final = 0.25
-"""Maximum time for which a pipeline waits for locked keys while it delays other clients in the same
-batch.
-
-The pipeline then ends as ``LOCKED``, and the router resubmits it in a batch of its own. The same
-happens at once if the pipeline must run alone or wait for a leaderless, stalled or busy group to
-become available.
-"""
+"""Time after which a pipeline that delays others in its batch is resubmitted on its own."""
 MAX_DEADLINE_SPREAD_S: Final = 0.5
-"""Maximum difference between the deadlines of a transaction and of the first transaction in the
-same two-phase commit.
+"""Maximum difference from the first deadline in a commit.
 
-A commit may start until the latest of its deadlines. This limit keeps a transaction from being
-applied long after its client has timed out.
+A commit may start until its latest deadline, but not long after any client has timed out.
 """
 EXPIRY_MARGIN_S: Final = 0.1
-"""Time before its deadline at which a queued transaction fails, capped at 10% of its timeout.
-
-The client's node thus learns in time that the transaction was not applied. At the deadline, it
-would have to report an unknown outcome.
-"""
+"""A queued transaction fails this early, so that it is reported as not applied, not unknown."""
 
 _UNAVAILABLE: Final = Result(Status.UNAVAILABLE)
 TIMEOUTS: Final = (Status.UNAVAILABLE, Status.UNKNOWN)
@@ -101,32 +73,23 @@ _UNKNOWN: Final = Result(Status.UNKNOWN)
 
 
 def reached_deadline(results: Sequence[Result], remaining_s: float, timeout_s: float) -> bool:
-    """Return whether a request has used up its timeout of ``timeout_s``.
-
-    The request ended with ``results``, ``remaining_s`` before its deadline. ``UNAVAILABLE`` and
-    ``UNKNOWN`` also count shortly before the deadline (see ``near_deadline``).
-    """
+    """Return whether a request that ended ``remaining_s`` before its deadline timed out."""
     return remaining_s <= DEADLINE_TOLERANCE_S or (
         near_deadline(remaining_s, timeout_s) and any(each.status in TIMEOUTS for each in results)
     )
 
 
 def near_deadline(remaining_s: float, timeout_s: float) -> bool:
-    """Return whether a failure ``remaining_s`` before the deadline counts as a timeout, for a
-    request with a timeout of ``timeout_s``.
-    """
+    """Return whether a failure ``remaining_s`` before the deadline counts as a timeout."""
     return remaining_s <= DEADLINE_TOLERANCE_S + _expiry_margin_s(timeout_s)
 
 
 def _expiry_margin_s(timeout_s: float) -> float:
-    """Return how many seconds before its deadline a transaction with this timeout can fail."""
     return min(EXPIRY_MARGIN_S, timeout_s / 10)
 
 
 def suits_sequencer(op: Atomic) -> bool:
-    """Return whether a cross-group transaction should go to the sequencer, which accepts only small
-    write transactions.
-    """
+    """Return whether ``op`` is a small write transaction."""
     return (
         not has_more_keys(op.ops, EPOCH_KEYS)
         and size_of(op) <= SLICE_BYTES
@@ -144,10 +107,7 @@ class _Submission:
         self.batch, self.remaining = batch, len(batch.ops)
         self.results, self.reply_bytes = [_UNAVAILABLE] * self.remaining, 0
         self.shared = len(batch.pipelines) > 1
-        """Whether the batch contains the pipelines of several clients.
-
-        They all get their results at the same time.
-        """
+        """Whether the batch has several clients, which all get their results together."""
         self.expires_at = batch.deadline - _expiry_margin_s(batch.deadline - now)
 
     @property
@@ -156,9 +116,7 @@ class _Submission:
         return self.batch.extensible_until > 0
 
     def extend(self, deadline: float) -> None:
-        """Extend the deadline while a large command runs, up to the limit that the client
-        allows.
-        """
+        """Extend the deadline during a large command, as far as the client allows."""
         self.batch.working = True
         self.batch.extend(deadline)
         self.expires_at = max(self.expires_at, self.batch.deadline - EXPIRY_MARGIN_S)
@@ -198,10 +156,7 @@ class _Commit:
 
     @property
     def deadline(self) -> float:
-        """The latest deadline of the commit's transactions.
-
-        If an earlier deadline passes, that client's node reports an unknown outcome.
-        """
+        """The latest deadline. A client whose deadline passes earlier gets ``UNKNOWN``."""
         return max(each.submission.expires_at for each in self.pipelines)
 
 
@@ -220,9 +175,7 @@ class Sequencer:
         self._locked: dict[Lockable, _Commit] = {}
         """For each key, the most recent two-phase commit in progress that may have locked it."""
         self._epoch: tuple[_Commit, Cancellable] | None = None
-        """The running epoch (batch of transactions) and the timer that limits how long it delays
-        the next epoch, or None.
-        """
+        """The running epoch and the timer that limits how long it delays the next one."""
 
     @property
     def busy(self) -> bool:
@@ -230,11 +183,10 @@ class Sequencer:
         return bool(self._pipelines or self._running)
 
     def atomically(self, op: Atomic | Idempotent, deadline: float, finish: FinishCallback) -> None:
-        """Apply ``op`` atomically. See ``Service.atomically``.
+        """See ``Service.atomically``.
 
-        A transaction that must be evaluated over all groups always goes to the sequencer. This node
-        coordinates any other transaction itself if it involves only one group, is large, or only
-        reads.
+        This node coordinates a single-group, large or read-only transaction itself, unless it must
+        be evaluated over all groups.
         """
         atomic = op.op if isinstance(op, Idempotent) else op
         assert isinstance(atomic, Atomic)
@@ -287,9 +239,7 @@ class Sequencer:
             self._runtime.tick.schedule(DISPATCH, self._start_waiting)
 
     def _start_waiting(self) -> None:
-        """Start the next epoch (batch of transactions) if it is due, and any transactions that are
-        ready to commit separately.
-        """
+        """Start the next epoch if it is due, and any transactions that commit separately."""
         self._pipelines = [each for each in self._pipelines if each.members]
         now, collecting = self._runtime.now(), self._may_start_epoch()
         if not collecting and buggify("next epoch starts early"):
@@ -392,9 +342,7 @@ class Sequencer:
             self._add(commit, pipeline)
 
     def _is_free(self, member: Member, *ignored: _Commit) -> bool:
-        """Return whether no commit in progress, other than those in ``ignored``, uses a key of the
-        transaction ``member``.
-        """
+        """Return whether no commit other than those in ``ignored`` uses a key of ``member``."""
         return {None, *ignored}.issuperset(map(self._locked.get, member.keys))
 
     def _add(self, commit: _Commit, pipeline: _Pipeline) -> None:
@@ -506,10 +454,7 @@ class Sequencer:
         self._transactions.begin(op, commit.deadline, finish, partial(self._on_unlocked, commit))
 
     def _on_results(self, commit: _Commit, results: Sequence[Result]) -> None:
-        """Record the results of the transactions in ``commit``.
-
-        Transactions without a result wait again.
-        """
+        """Record the results of ``commit``. Transactions without a result wait again."""
         start = 0
         if not results or results[0].status is not Status.UNKNOWN:
             commit.decided_at = self._runtime.now()
@@ -521,9 +466,7 @@ class Sequencer:
         self._schedule()
 
     def _complete(self, pipeline: _Pipeline, results: Sequence[Result]) -> None:
-        """Record the results of a pipeline's next transactions, and end its batch once all results
-        are known.
-        """
+        """Record a pipeline's next results, and end its batch once all are known."""
         submission, count = pipeline.submission, len(results)
         submission.results[pipeline.index : pipeline.index + count] = results
         submission.remaining -= count

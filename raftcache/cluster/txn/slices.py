@@ -34,37 +34,21 @@ from raftcache.config.limits import MAX_ATOMIC_OPERATIONS
 
 SLICE_KEYS: Final = 1024
 SLICE_BYTES: Final = 1024 * 1024
-"""Target size of one part of a large transaction, in bytes of keys and values.
-
-A new part starts once the current one has this many bytes or ``SLICE_KEYS`` keys.
-"""
+"""A slice is full at this size, or at ``SLICE_KEYS`` keys."""
 KEYS_PER_STEP: Final = 4096
-"""Number of keys that ``split_into_slices`` assigns to groups before it yields to the event
-loop.
-"""
+"""Number of keys that ``split_into_slices`` assigns before it yields."""
 _BUCKETS: Final = 256
-"""Number of hash buckets into which a group's keys are divided when a large transaction is split.
-
-Each part of the transaction covers consecutive buckets, and the parts are locked one after another.
-All transactions therefore lock keys in the same order, which prevents deadlock.
-"""
+"""Hash buckets per group. Slices lock them in order, which prevents deadlock."""
 
 SINGLE_KEY: Final = LIGHT | {Append, Execute, Export, Frequency, Inspect}
 """The types of the operations that use exactly one key."""
 
 _REPLACEABLE: Final = (Status.OK, Status.CREATED, Status.ABORTED)
-"""Statuses that ``merge_results`` may overwrite.
-
-One operation can span several parts of a transaction, each with its own result. A later result
-replaces an earlier one that has one of these statuses, so the first failure is kept.
-"""
+"""Statuses that a later slice's result overwrites, so that the first failure is kept."""
 
 
 class Slice:
-    """One group's part of a cross-group transaction.
-
-    The group executes it and votes on it as a unit in two-phase commit.
-    """
+    """A part of a transaction that one group executes and votes on as a unit."""
 
     __slots__ = ("group", "indexes", "ops", "watched")
 
@@ -72,10 +56,7 @@ class Slice:
         self.group = group
         self.ops: list[Simple] = []
         self.indexes = array("I")
-        """For each operation in ``ops``, its index in the whole transaction.
-
-        Unlike a list, an array has no elements for the garbage collector to visit.
-        """
+        """Each operation's index in the transaction. The garbage collector skips an array."""
         self.watched: list[tuple[bytes, int]] = []
 
     def all_keys(self) -> tuple[bytes, ...]:
@@ -83,9 +64,6 @@ class Slice:
         return (*(op.key for op in self.ops), *(key for key, _ in self.watched))
 
     def extend(self, other: Slice) -> None:
-        """Append the operations and watched keys of ``other``, another part of the same
-        transaction.
-        """
         self.indexes += other.indexes
         self.ops += other.ops
         self.watched += other.watched
@@ -94,14 +72,9 @@ class Slice:
 def split_into_slices(
     op: Atomic, group_of: Callable[[bytes], int], *, long: bool
 ) -> Generator[None, None, list[Slice]]:
-    """Split a transaction into ``Slice`` objects, each of which gets one two-phase commit vote.
+    """Return the slices in locking order, yielding periodically so that other work can run.
 
-    The generator yields periodically so that other work can run, and returns the slices in locking
-    order.
-
-    Args:
-        long: Whether to allow several slices per group, so that a large transaction does not block
-            replicas for long.
+    ``long`` allows several slices per group.
     """
     buckets: dict[int, Slice] = _Buckets()
 
@@ -148,10 +121,7 @@ def split_into_slices(
 def split_by_group(
     ops: Sequence[Simple], groups_of: Callable[[Sequence[bytes]], list[int]]
 ) -> list[Slice]:
-    """Split a transaction into one slice per group, in group order.
-
-    Each of ``ops`` must involve only one group.
-    """
+    """Split single-group operations into one slice per group, in group order."""
     indexes: dict[int, list[int]] = defaultdict(list)
     for index, group in enumerate(groups_of([op.key for op in ops])):
         indexes[group].append(index)
@@ -169,35 +139,21 @@ class _Buckets(dict[int, Slice]):
 
 
 def is_long(op: Atomic) -> bool:
-    """Return whether the transaction ``op`` should be split into several parts per group.
-
-    It must have more than ``MAX_ATOMIC_OPERATIONS`` keys and satisfy ``can_be_split``.
-    """
+    """Return whether ``op`` should have several slices per group."""
     return has_more_keys(op.ops, MAX_ATOMIC_OPERATIONS) and can_be_split(op.ops, op.independent)
 
 
 def has_more_keys(ops: Sequence[Simple], limit: int) -> bool:
-    """Return whether ``ops`` have more than ``limit`` keys.
-
-    The running time is proportional to ``limit``.
-    """
+    """Return whether ``ops`` have more than ``limit`` keys, in O(``limit``) time."""
     return len(ops) > limit or count_keys(ops) > limit
 
 
 def count_keys(ops: Sequence[Simple]) -> int:
-    """Return the total number of keys in ``ops``."""
     return sum(len(op.items) if type(op) is SetMany else 1 for op in ops)
 
 
 def can_be_split(ops: Sequence[Simple], independent: bool) -> bool:
-    """Return whether the ``ops`` on one group may be split into several two-phase commit votes.
-
-    Large transactions are split so that they do not block a replica for long. Splitting requires
-    that the outcome for each key does not depend on any other key.
-
-    Args:
-        independent: The value of ``Atomic.independent``.
-    """
+    """Return whether ``ops`` may be sliced: no key's outcome may depend on another key."""
     return SINGLE_KEY.issuperset(map(type, ops)) or not any(
         op.only_new and independent if type(op) is SetMany else len(keys_used(op)) > 1
         for op in ops
@@ -208,16 +164,10 @@ def can_be_split(ops: Sequence[Simple], independent: bool) -> bool:
 def merge_results(
     op: Atomic, slices: Sequence[Slice], replies: Sequence[Result], results: list[Result]
 ) -> Iterator[None]:
-    """Merge the replies for the parts of a transaction into one result per operation.
+    """Fill the empty ``results`` with one result per operation, yielding after each slice.
 
-    If the transaction was rejected, only the parts that rejected it contribute results, and all
-    other operations are ``ABORTED``. An operation that spans several parts gets its first failing
-    result. The generator yields after each part, so that other work can run.
-
-    Args:
-        slices: The parts into which ``op`` was split.
-        replies: The reply for each part, in the same order.
-        results: An empty list, which receives the results.
+    After a rejection, only the rejecting slices contribute, and other operations are ``ABORTED``.
+    An operation that spans several slices gets its first failing result.
     """
     results += [Result(Status.ABORTED)] * len(op.ops)
     done = all(reply.status <= Status.CREATED for reply in replies)

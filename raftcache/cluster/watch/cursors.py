@@ -48,10 +48,7 @@ def _digest(data: bytes) -> bytes:
 
 
 def context_of(cluster_id: str, *scope: object) -> bytes:
-    """Return a digest of the cluster ID and of what is watched.
-
-    A cursor is valid only with the same digest.
-    """
+    """Return a cursor's context: a digest of the cluster ID and of what is watched."""
     return _digest(_encode((cluster_id, *scope)))
 
 
@@ -61,28 +58,19 @@ def encode_positions(positions: Sequence[LogPosition]) -> bytes:
 
 
 def encode_cursor(context: bytes, body: bytes) -> str:
-    """Return the cursor string for ``body``, the encoded log positions, with a checksum that binds
-    it to ``context``.
-    """
+    """Return the cursor for ``body``, with a checksum that binds it to ``context``."""
     return urlsafe_b64encode(_digest(context + body) + body).rstrip(b"=").decode()
 
 
 def parse_cursor(text: str) -> bytes:
-    """Decode the base64url text of a watch cursor into the bytes that ``decode_cursor`` takes.
-
-    Raises:
-        MalformedCursorError: ``text`` cannot be a cursor of any stream.
-    """
+    """Return the input for ``decode_cursor``, or raise ``MalformedCursorError``."""
     if not _SYNTAX.fullmatch(text) or len(text) % 4 == 1:
         raise MalformedCursorError
     return urlsafe_b64decode(text + "==")
 
 
 def decode_cursor(context: bytes, data: bytes, groups: int) -> Cursor | None:
-    """Decode a watch cursor.
-
-    Return None if it was issued for a different ``context`` or number of groups.
-    """
+    """Decode a cursor, or return None if it has another context or number of groups."""
     checksum, body = data[:_DIGEST_BYTES], data[_DIGEST_BYTES:]
     if checksum != _digest(context + body):
         return None

@@ -20,9 +20,7 @@ from raftcache.cache.keyspace.notifications import Event
 from raftcache.cluster.messages import ChangeRecord, LogPosition
 
 RECORD_BYTES: Final = 200
-"""Memory overhead of one log entry's record in the change history, in addition to its encoded keys
-and versions.
-"""
+"""Memory of a record, in addition to its encoded keys and versions."""
 
 Versions = dict[bytes, int]
 """The keys that one log entry changed, each with its new version, or 0 if it was removed."""
@@ -55,9 +53,7 @@ class ChangeHistory:
         self._records: list[ChangeRecord] = []
 
     def position_at(self, index: int) -> LogPosition | None:
-        """Return the log position of the entry at ``index``, or None if the entry is outside the
-        history.
-        """
+        """Return the position at ``index``, or None if it is outside the history."""
         if not self.start.index <= index <= self.end.index:
             return None
         count = bisect_right(self._records, index, key=_INDEX)
@@ -70,8 +66,7 @@ class ChangeHistory:
     def append(self, record: ChangeRecord) -> None:
         """Extend the history to ``record``.
 
-        Any entries between ``end`` and ``record`` must be of the term of ``end``, and must not have
-        changed any key or the version counter.
+        Skipped entries must have the term of ``end``, and change no key or version counter.
         """
         is_new = record.term != self.end.term or record.last_version != self.end.last_version
         if record.has_changes or is_new:

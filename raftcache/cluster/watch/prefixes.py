@@ -19,15 +19,10 @@ class PrefixIndex(Generic[_Member]):
         return len(self._sorted)
 
     def __getitem__(self, prefix: bytes) -> dict[_Member, None]:
-        """Return the items added under exactly ``prefix``, as the keys of a dict in insertion
-        order.
-
-        The dict is empty if there are none.
-        """
+        """Return the members under exactly ``prefix``, in insertion order."""
         return self._members.get(prefix, {})
 
     def add(self, prefix: bytes, member: _Member) -> None:
-        """Register ``member``, such as a subscription pattern, under ``prefix``."""
         if prefix not in self._members:
             self._members[prefix] = {}
             insort(self._sorted, prefix)

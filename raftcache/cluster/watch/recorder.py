@@ -62,14 +62,9 @@ ANNOUNCE_INTERVAL_S: Final = 1.0
 PEER_TIMEOUT_S: Final = 2.0
 """Time after which another node's list of watched groups, or its request for changes, expires."""
 SOURCE_TIMEOUT_S: Final = 1.0
-"""Time after which a node switches to another source for a change history, if its copy is still out
-of date.
-"""
+"""Time after which a node whose copy is still out of date tries another source."""
 PAGE_BYTES: Final = 256 * 1024
-"""Approximate size of the changes in one reply to another node.
-
-A reply has at least one record, however large.
-"""
+"""Approximate size of a page. It has at least one record, however large."""
 BACKLOG_BYTES: Final = 16 * 1024 * 1024
 """Memory for the changes that other nodes' feeds copy, divided equally among all groups."""
 
@@ -112,9 +107,7 @@ class _Reader:
     requested_at: float
     answered: bool = False
     fresh_at: float = -math.inf
-    """Send time of the reader's latest confirmed request. A request is confirmed once the local
-    replica is known to be up to date.
-    """
+    """Send time of the latest request for which the replica was confirmed to be current."""
 
 
 @dataclass(slots=True, eq=False)
@@ -132,9 +125,7 @@ class _Recording:
     remote_until: float = -math.inf
     """Time until which the local replica records the change history for watchers on other nodes."""
     replica: Replica | None = None
-    """The local replica from which changes are recorded, or None while they are copied from another
-    node.
-    """
+    """The local source of the changes, or None while they are copied from another node."""
     in_step: bool = False
     """Whether ``replica`` has reached the end of the history, so that it reports all changes."""
     collects_events: bool = False
@@ -144,14 +135,9 @@ class _Recording:
     source: str = ""
     source_deadline: float = math.inf
     attempts: int = 0
-    """Number of timeouts while copying the history from other nodes.
-
-    It selects the next node to try.
-    """
+    """Number of timeouts while copying, which selects the next node to try."""
     behind_since: float = math.inf
-    """Time since which the change history has lagged behind the local replica, or infinity if it
-    does not lag.
-    """
+    """Time since which the history has lagged behind the local replica, or infinity."""
     confirmed_at: float = -math.inf
     """Time of the last check that the change history is up to date."""
     watching_nodes: dict[str, tuple[float, Interest]] = field(default_factory=dict)
@@ -217,9 +203,7 @@ class Recorder:
     # -- local watchers
 
     def acquire(self, groups: Iterable[int]) -> None:
-        """Register a watcher of ``groups``, so that their change histories are recorded and kept up
-        to date.
-        """
+        """Register a watcher of ``groups``, so that their histories are kept up to date."""
         for group in groups:
             recording = self._recording(group)
             if not recording.watchers:
@@ -244,10 +228,7 @@ class Recorder:
         return self._recordings[group].fresh_at
 
     def history(self, group: int) -> ChangeHistory:
-        """Return the change history of a watched group.
-
-        It must have been confirmed to be up to date at least once.
-        """
+        """Return a watched group's history, which must have been confirmed at least once."""
         history = self._recordings[group].history
         assert history is not None
         return history
@@ -262,9 +243,7 @@ class Recorder:
         return self._recordings[group]
 
     def on_timer(self) -> None:
-        """Start and stop recording change histories as needed, confirm that they are up to date,
-        and report the watched groups to other nodes.
-        """
+        """Start, stop and confirm recordings, and report the watched groups to other nodes."""
         if not self._recordings:
             return
         now = self._now()
@@ -333,10 +312,7 @@ class Recorder:
     def _append(
         self, recording: _Recording, record: ChangeRecord, versions: Versions | None = None
     ) -> None:
-        """Append ``record`` to a change history.
-
-        ``versions`` is its decoded content, if already available.
-        """
+        """Append ``record``. ``versions`` is its decoded content, if already available."""
         assert recording.history is not None
         recording.history.append(record)
         if recording.watchers and (record.versions or record.cleared):
@@ -427,11 +403,9 @@ class Recorder:
         return True
 
     def _advance(self, recording: _Recording, replica: Replica, index: int) -> bool:
-        """Extend a change history up to ``index`` over no-op and configuration entries.
+        """Extend a history up to ``index`` over no-op and configuration entries.
 
-        Returns:
-            False if the history cannot reach ``index`` in this way, belongs to a different log, or
-            would cross a forced recovery or the bootstrap of the group.
+        Return False if that fails, the log differs, or a forced recovery or bootstrap intervenes.
         """
         history, log = recording.history, replica.raft.log
         if history is None:
@@ -479,17 +453,11 @@ class Recorder:
         self._trim(recording)
 
     def on_gap(self, replica: Replica) -> None:
-        """Stop recording from ``replica``, which has skipped changes, until they have been copied
-        from another node.
-        """
+        """Stop recording from ``replica`` until the gap has been copied from another node."""
         self._detach(self._recordings[replica.id])
 
     def _synchronize(self, recording: _Recording, replica: Replica, fresh: bool) -> bool:
-        """Return whether a change history is up to date, given the result ``fresh`` of a ReadIndex
-        check on ``replica``.
-
-        Restart the history if it contains entries that the group has lost.
-        """
+        """Return whether a history is up to date, given the ReadIndex result ``fresh``."""
         if not fresh or recording.replica is not replica:
             return False
         self._choose_source(recording)
@@ -514,9 +482,7 @@ class Recorder:
         return [*filter(self._peers.connected, dict.fromkeys(nodes))]
 
     def _select_peer(self, recording: _Recording) -> None:
-        """Choose the node from which to copy a change history: the leader, unless it has failed to
-        respond.
-        """
+        """Choose the node to copy from: the leader, unless it has failed to respond."""
         nodes, now = self._connected_replicas(recording.group), self._now()
         if recording.source in nodes and now > recording.source_deadline:
             recording.attempts += 1
@@ -576,10 +542,7 @@ class Recorder:
 
     @handles(HistoryRequest)
     def on_request(self, node: str, request: HistoryRequest) -> None:
-        """Handle a request from ``node`` for the next page of a change history.
-
-        The reply is sent as soon as there is anything to report.
-        """
+        """Handle a request for a page, replying as soon as there is anything to report."""
         if request.group not in self._replicas:
             return
         reported = node in self._recording(request.group).watching_nodes
@@ -614,12 +577,10 @@ class Recorder:
     def _send_page(
         self, recording: _Recording, node: str, confirmed: HistoryRequest | None = None
     ) -> None:
-        """Reply to the pending history request of ``node``, if there are new changes or the history
-        has just been confirmed to be up to date.
+        """Reply to ``node`` if there are new changes or its request was just ``confirmed``.
 
-        Args:
-            confirmed: The request for which the replica has just been confirmed to be up to date.
-                Only then is it certain that a position outside the history will never be in it.
+        Only a confirmation makes it certain that a position outside the history will never be in
+        it.
         """
         reader, history = recording.readers[node], self.history(recording.group)
         after = start = reader.request.after

@@ -42,10 +42,7 @@ from raftcache.runtime.callbacks import set_result_if_pending
 from raftcache.runtime.counters import WatchCounters
 
 PROGRESS_INTERVAL_S: Final = 1.0
-"""Interval between the ``progress`` events of a watch stream.
-
-The event is omitted if the node has not confirmed within this time that it is up to date.
-"""
+"""Interval between ``progress`` events. Each requires a confirmation within this time."""
 MIN_STALE_S: Final = 2.0
 STALE_ELECTION_TIMEOUTS: Final = 6
 """A stream ends once one of its groups has not been confirmed to be up to date for this many
@@ -57,18 +54,13 @@ EVENT_BYTES: Final = 200
 CHANGE_BYTES: Final = 120
 """Memory overhead of a queued event and of each of its changes, excluding the cursor and keys."""
 MAX_EXTRA_MATCHES: Final = 16_384
-"""Limit on the work of matching one log entry's keys against the watched prefixes.
+"""Prefix matches per log entry, beyond one per key, after which watchers get a ``resync``.
 
-It is the number of matches allowed beyond one per key. If an entry has more, the affected watchers
-get a ``resync`` event instead of its changes. Without the limit, many nested prefixes would block
-the event loop for seconds.
+Many nested prefixes would otherwise block the event loop for seconds.
 """
 WAKEUPS_PER_TICK: Final = 64
 WAKEUP_BUDGET_S: Final = 0.002
-"""Limits on the watchers that run in one event-loop iteration: their number and their total time.
-
-Without the limits, a change to a key with thousands of watchers would delay Raft's heartbeats.
-"""
+"""Limits on the watchers per tick, because thousands of them would delay Raft's heartbeats."""
 
 
 class ResyncReason(enum.StrEnum):
@@ -140,9 +132,7 @@ class _Topic:
     """Sequence number of the oldest event in ``queue``."""
     queued_bytes: int = 0
     gap: ResyncReason = ResyncReason.SLOW
-    """The reason to report in the ``resync`` event of a watcher that has missed discarded
-    events.
-    """
+    """The reason to report to a watcher that has missed discarded events."""
 
     @property
     def end(self) -> int:
@@ -189,40 +179,27 @@ class Watcher:
         """Sequence number of the watcher's next event in the shared queue of its topic."""
         self._resync: ResyncReason | None = None
         self._positions: list[LogPosition] = []
-        """The log position in each group up to which past changes have been replayed to the
-        watcher.
-        """
+        """The position in each group up to which changes have been replayed."""
         self._replay: list[tuple[int, LogPosition]] = []
-        """The groups whose past changes have yet to be replayed, each with the log position at
-        which to stop.
-        """
+        """The groups that remain to be replayed, each with the position at which to stop."""
         self._progress_due = self._interrupted = False
         self._checked_at = self.opened_at
         self._wakeup: asyncio.Future[None] | None = None
 
     @property
     def started(self) -> bool:
-        """Whether the stream has started.
-
-        It starts once this node is confirmed to be up to date on all watched groups.
-        """
+        """Whether this node has been confirmed to be up to date on all watched groups."""
         return self._topic is not None
 
     def start(self, topic: _Topic) -> None:
-        """Subscribe to ``topic``.
-
-        Prepare to replay the changes since the cursor, or to send a ``resync`` event if that is not
-        possible.
-        """
+        """Subscribe to ``topic``, and prepare a replay from the cursor or a ``resync``."""
         self._topic, self._next = topic, topic.end
         topic.watchers += 1
         cursor, self._cursor = self._cursor, None
         self._resync = ResyncReason.START if cursor is None else self._resume(topic, cursor)
 
     def _resume(self, topic: _Topic, data: bytes) -> ResyncReason | None:
-        """Prepare to replay the changes since ``cursor``, or return why the watcher must
-        resynchronize instead.
-        """
+        """Prepare to replay from the cursor ``data``, or return the reason for a ``resync``."""
         cursor = decode_cursor(topic.context, data, len(self.groups))
         if cursor is None:
             return ResyncReason.INVALID_CURSOR
@@ -282,9 +259,7 @@ class Watcher:
         self._owner.schedule(self)
 
     def poll(self) -> None:
-        """Wake the watcher if it has events, and end its stream if this node has been out of date
-        for too long.
-        """
+        """Wake the watcher if it has events, and end it if this node is too stale."""
         owner = self._owner
         if self._checked_at < owner.checked_at and not self.ended:
             self._checked_at = owner.checked_at
@@ -388,9 +363,7 @@ class Watches:
         """Memory used by the queued events of all watch streams, in bytes."""
         self._watchers: dict[Watcher, None] = {}
         self._starting: dict[int, dict[Watcher, None]] = {}
-        """The watchers whose streams have not started, indexed by the group whose history they are
-        waiting for.
-        """
+        """The watchers that have not started, by the group that they wait for."""
         self._topics: dict[tuple[bytes, bool, bytes], _Topic] = {}
         self._prefixes: PrefixIndex[_Topic] = PrefixIndex()
         self._scheduled: OrderedDict[Watcher, None] = OrderedDict()
@@ -470,10 +443,7 @@ class Watches:
         return watcher
 
     def remove(self, watcher: Watcher, topic: _Topic | None) -> None:
-        """Unregister a closed watcher.
-
-        ``topic`` is its subscription, or None if its stream never started.
-        """
+        """Unregister a closed watcher. ``topic`` is None if it never started."""
         del self._watchers[watcher]
         self._scheduled.pop(watcher, None)
         self.counters.watchers["stream" if watcher.is_stream else "read"] -= 1
@@ -531,11 +501,7 @@ class Watches:
             self._queue(topic, WatchEvent("change", cursor, changes))
 
     def _match_prefixes(self, versions: Versions) -> dict[_Topic, list[tuple[bytes, int]]]:
-        """Match changed keys against the watched prefixes, and return the changes for each prefix.
-
-        If there are too many matches (see ``MAX_EXTRA_MATCHES``), the affected watchers get a
-        ``resync`` event instead.
-        """
+        """Return the changes by prefix topic, or resynchronize if there are too many matches."""
         prefixes, remaining = self._prefixes, len(versions) + MAX_EXTRA_MATCHES
         matched: dict[_Topic, list[tuple[bytes, int]]] = {}
         for key, version in versions.items():
@@ -565,10 +531,9 @@ class Watches:
                 self._resync(topic, reason)
 
     def _resync(self, topic: _Topic, reason: ResyncReason) -> None:
-        """Discard the queued events of ``topic``, so that each of its watchers gets a ``resync``
-        event.
+        """Discard the queue, so that each watcher gets a ``resync`` event.
 
-        Queuing a ``resync`` event instead would take one cursor per topic and group for a flush.
+        Queuing that event instead would take one cursor per topic and group for a flush.
         """
         self.queued_bytes -= topic.queued_bytes
         topic.first, topic.queued_bytes, topic.gap = topic.end + 1, 0, reason
@@ -600,12 +565,7 @@ class Watches:
             self._poll_soon()
 
     def trim(self, topic: _Topic) -> None:
-        """Discard the events that all watchers of ``topic`` have taken, and the oldest events
-        beyond its limit.
-
-        The limit is ``max_watch_buffer``. While all topics together use more than 12.5% of
-        ``max_memory_clients``, it is at most an equal share of that amount.
-        """
+        """Discard the events that all watchers have taken, and the oldest beyond the limit."""
         limit, total = self._settings.max_watch_buffer, self._settings.max_memory_clients // 8
         if self.queued_bytes > total:
             limit = min(limit, total // len(self._topics))
@@ -628,9 +588,7 @@ class Watches:
 
     @handles(NodeEvent.TIMER)
     def on_timer(self) -> None:
-        """Maintain the change histories, and periodically make all watchers check that this node is
-        up to date.
-        """
+        """Maintain the histories, and periodically make all watchers check for staleness."""
         self.recorder.on_timer()
         if self._watchers and self.now() - self.checked_at >= PROGRESS_INTERVAL_S:
             self.checked_at = self.now()
@@ -657,10 +615,7 @@ class Watches:
             self._poll_soon()
 
     def budget_exhausted(self) -> bool:
-        """Return whether the watchers woken in this event-loop iteration have used up their time.
-
-        The first watcher always runs.
-        """
+        """Return whether this tick's watchers have used up their time. The first always runs."""
         if self._budget_ends is None:
             self._budget_ends = self.now() + WAKEUP_BUDGET_S
             return False
