@@ -26,11 +26,7 @@ class FrontEnds:
     def __init__(
         self, service: Service, settings: Settings, metrics: Metrics, *, native: bool
     ) -> None:
-        """Create the servers without binding any address.
-
-        Args:
-            native: Whether to use the C fast path for common commands, if it is available.
-        """
+        """Create the servers without binding any address. ``native`` enables the fast path."""
         self._settings = settings
         access = Access(settings.password, metrics.auth_failures)
         access.attach(service, from_log=settings.users_file is None)

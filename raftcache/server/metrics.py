@@ -307,12 +307,7 @@ class Metrics(Collector):
     def __init__(
         self, status: Callable[[], ClusterStatus], groups: Mapping[int, GroupMetrics]
     ) -> None:
-        """Create the collector and its registry.
-
-        Args:
-            status: Returns the current cluster status; called on each scrape.
-            groups: Counters by group. The caller may add groups later.
-        """
+        """``status`` is called on each scrape. The caller may add to ``groups`` later."""
         self._status = status
         self._groups = groups
         self.front_ends: list[FrontEndCounters] = []
@@ -321,17 +316,10 @@ class Metrics(Collector):
         self.near_cache = NearCacheCounters()
         self.sequencer = SequencerCounters()
         self.auth_failures = {"http": 0, "resp": 0, "memcached": 0}
-        """Failed authentication attempts by protocol."""
         self.audit_counts: Mapping[tuple[str, str, str], int] = {}
-        """Number of audit events, by event type, protocol and denial reason (see
-        ``Audit.counts``).
-        """
+        """See ``Audit.counts``."""
         self.certificates: dict[str, Callable[[], float]] = {}
-        """For each TLS file setting, a function that returns when the file's contents expire.
-
-        The result is the earliest expiration time of any certificate or revocation list in the
-        file, as a Unix time.
-        """
+        """For each TLS file setting, returns the earliest expiration in it as a Unix time."""
         self.clients: Callable[[], int] = lambda: 0
         """Returns the number of connected clients across all protocols."""
         self._registry = CollectorRegistry()
@@ -340,12 +328,7 @@ class Metrics(Collector):
         self._registry.register(self)
 
     def traffic_summary(self) -> tuple[list[int], int]:
-        """Return a summary of client traffic across all protocols.
-
-        Returns:
-            The number of requests since startup in each latency bucket of ``SECONDS``, and the
-            number of connected clients.
-        """
+        """Return the request count per bucket of ``SECONDS``, and the number of clients."""
         histograms = [*self.resp.seconds.values()]
         for front_end in self.front_ends:
             histograms += (
@@ -366,11 +349,7 @@ class Metrics(Collector):
         return generate_latest(self._registry), CONTENT_TYPE_LATEST
 
     def describe(self) -> Iterable[Metric]:
-        """Return an empty list of metric descriptions.
-
-        Without this method, the registry could call ``collect`` when the collector is registered,
-        which is before the node has a status to report.
-        """
+        """Keep the registry from calling ``collect`` before the node has a status."""
         return ()
 
     def collect(self) -> Iterable[Metric]:

@@ -17,13 +17,9 @@ if TYPE_CHECKING:
 
 
 def permissions_for_keys(command: str, keys: Iterable[bytes]) -> list[RequiredPermissions]:
-    """Return the permissions required to run the single-key ``command`` on each of ``keys``.
+    """Return the permissions to run the single-key ``command`` on each of the stored ``keys``.
 
-    Each key gets its own requirement, as if it were a separate command, because different ACL
-    selectors of the user may allow different keys.
-
-    Args:
-        keys: Keys in their stored form, including the prefix that identifies their database.
+    Each key gets its own requirement, because different selectors may allow different keys.
     """
     mode = KEY_MODES[command]
     return [
@@ -35,10 +31,7 @@ def permissions_for_keys(command: str, keys: Iterable[bytes]) -> list[RequiredPe
 def check_permissions(
     connection: ClientConnection, required: Iterable[RequiredPermissions]
 ) -> Denial | None:
-    """Return the first permission that the connection's user lacks, or None if all are granted.
-
-    A denial is recorded in the audit log.
-    """
+    """Return the first missing permission, if any, and record it in the audit log."""
     user = connection.user
     assert user is not None
     denial = next(filter(None, map(user.denial, required)), None)

@@ -11,34 +11,19 @@ from typing import Final
 from raftcache.cache.ops import Result
 
 STALE: Final = 0xFFFF_0000
-"""Bit mask that marks a value as stale, which means outdated but still served.
-
-When a memcached client marks a value as stale, all of these bits are set in the value's flags. The
-low 16 bits keep the flags that the client stored.
-"""
+"""Marks a value as outdated but still served. The low 16 bits keep the client's flags."""
 PLACEHOLDER: Final = 0xFFFF_FFFF
-"""Flags that mark a value as an empty placeholder.
-
-On a miss, memcached's ``mg`` command with the ``N`` flag stores a placeholder. It remains until a
-client has computed and stored the real value.
-"""
+"""Marks the empty value that memcached's ``mg`` stores on a miss if it has the ``N`` flag."""
 MAX_FLAGS: Final = STALE - 1
-"""Largest memcached flags value that a client may store. Higher values are reserved for the
-``STALE`` and ``PLACEHOLDER`` markers.
-"""
+"""Largest flags value that a client may store."""
 
 
 def is_stale(flags: int) -> bool:
-    """Return whether a value's ``flags`` mark it as stale, which means outdated but still
-    served.
-    """
     return STALE <= flags < PLACEHOLDER
 
 
 def flags_of(result: Result) -> int:
-    """Return the flags that the client stored with a value, without the ``STALE`` or
-    ``PLACEHOLDER`` marker.
-    """
+    """Return the flags that the client stored, without any marker."""
     if result.flags == PLACEHOLDER:
         return 0
     return result.flags - STALE if is_stale(result.flags) else result.flags

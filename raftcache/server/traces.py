@@ -23,21 +23,13 @@ from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapProp
 from raftcache import __version__
 
 SLOW_SPANS_PER_S: Final = 10
-"""Rate limit for slow-command spans. On an overloaded node every command is slow, and a span for
-each would add to the load.
-"""
+"""On an overloaded node every command is slow, and a span for each would add to the load."""
 EXPORT_TIMEOUT_S: Final = 2.0
 """Timeout for sending spans to the collector. It limits how long an export can delay shutdown."""
 
 
 class Traces:
-    """Span exporter of one node.
-
-    Args:
-        endpoint: Base URL of the collector.
-        node: Node ID, reported as ``service.instance.id``.
-        wall: Returns the cluster time (the Unix time that all nodes share), in seconds.
-    """
+    """A node's span exporter. ``endpoint`` is a base URL, and ``wall`` the cluster time."""
 
     def __init__(self, endpoint: str, node: str, wall: Callable[[], float]) -> None:
         self._wall = wall
@@ -55,11 +47,7 @@ class Traces:
         self._second, self._slow_spans = 0, 0
 
     def request(self, parent: str, method: str, route: str, status: int, seconds: float) -> None:
-        """Record a span for an HTTP request that has just completed, if its trace is sampled.
-
-        Args:
-            parent: Value of the request's ``traceparent`` header.
-        """
+        """Record a request that has just completed, if its ``traceparent`` is sampled."""
         context = TraceContextTextMapPropagator().extract({"traceparent": parent})
         if trace.get_current_span(context).get_span_context().trace_flags.sampled:
             attributes: dict[str, str | int] = {
@@ -70,12 +58,7 @@ class Traces:
             self._span(f"{method} {route}", attributes, seconds, context, failed=status >= 500)
 
     def slow_command(self, name: str, commands: int, client: str, seconds: float) -> None:
-        """Record a span for a slow pipeline that has just completed.
-
-        Args:
-            name: Name of the first command.
-            commands: Number of commands in the pipeline.
-        """
+        """Record a slow pipeline that has just completed. ``name`` is its first command."""
         if (second := int(self._wall())) != self._second:
             self._second, self._slow_spans = second, 0
         self._slow_spans += 1

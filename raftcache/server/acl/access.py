@@ -26,8 +26,6 @@ if TYPE_CHECKING:
 
 
 class LoginFailure(enum.Enum):
-    """Reason for a failed authentication attempt."""
-
     INVALID_CREDENTIALS = enum.auto()
     """The user does not exist or is disabled, or the password is incorrect."""
     BUSY = enum.auto()
@@ -57,22 +55,16 @@ class Access(AuthThrottle):
         to keys and channels.
         """
         self.check_lease: Callable[[], float] = lambda: math.inf
-        """Callback that checks the ACL lease and returns its expiration time on the monotonic
-        clock.
+        """Returns when the ACL lease expires on the monotonic clock.
 
-        The node trusts its copy of the user table only while the lease is valid. If the lease has
-        expired, the callback sets ``current`` to False.
+        If the lease has already expired, it also clears ``current``.
         """
         self.listeners: list[Callable[[], None]] = []
         """Callbacks to run when ``users`` or ``current`` changes."""
         self.configured: Sequence[bytes] = ()
-        """SHA-256 digests of the passwords that the node's settings define for the user
-        ``default``.
-        """
+        """Digests of the passwords that the settings define for ``default``."""
         self.reload: Callable[[], Awaitable[None]] | None = None
-        """Reloads ``users_file`` and raises ``ValueError`` if it is invalid; None if no file is
-        configured.
-        """
+        """Reloads ``users_file`` or raises ``ValueError``. None if there is no such file."""
         self._defined: Mapping[bytes, User] = {}
         self._by_certificate: dict[bytes, User] = {}
         self._store: UserStore | None = None
@@ -115,14 +107,7 @@ class Access(AuthThrottle):
         return self.requires_auth and default.enabled and default.no_password
 
     def attach(self, service: Service, *, from_log: bool) -> None:
-        """Connect this authenticator to the running node.
-
-        From now on, passwords are hashed in the worker threads of ``service``.
-
-        Args:
-            from_log: Whether to also load the users from the Raft log, and reload them whenever
-                they change.
-        """
+        """Hash passwords in the node's threads and, if ``from_log``, follow its user table."""
         self._verifier.in_thread = service.runtime.in_thread
         if from_log:
             self._store = service.users
@@ -155,25 +140,17 @@ class Access(AuthThrottle):
 
     @property
     def requires_auth(self) -> bool:
-        """Whether clients must authenticate."""
         default = self.users[DEFAULT]
         return not (default.enabled and default.no_password)
 
     @property
     def has_logins(self) -> bool:
-        """Whether authentication is in use: it is required, or users other than ``default``
-        exist.
-        """
         return self.requires_auth or len(self.users) > 1
 
     # -- authentication
 
     def implicit_user(self, certificate_names: Iterable[str] = ()) -> User | None:
-        """Return the user of a client that has sent no password, or None if it must authenticate.
-
-        This is the user that matches a name in the client certificate, or else ``default`` if that
-        user requires no password.
-        """
+        """Return the user of a client that has sent no password, or None if it needs one."""
         for name in certificate_names:
             if (user := self._by_certificate.get(name.encode())) is not None:
                 return user
@@ -200,10 +177,8 @@ class Access(AuthThrottle):
     def ignores(self, authorization: bytes) -> bool:
         """Return whether to treat a request as if it had no ``Authorization`` header.
 
-        If the cluster has no passwords and only the user ``default``, the header is ignored,
-        because it may be meant for a proxy. The exception is a header that names another user while
-        the user table is up to date: that user may have been deleted, so the credentials are still
-        checked.
+        On a cluster without logins, the header may be meant for a proxy. It is still checked if it
+        names another user and the user table is current, because that user may have been deleted.
         """
         if self.has_logins:
             return False

@@ -30,34 +30,23 @@ MAX_ENTRIES: Final = 128
 """Maximum length of ``ACL LOG``, equivalent to Redis's ``acllog-max-len``."""
 GROUPED_ENTRIES: Final = 10
 GROUPED_S: Final = 60.0
-"""Time window in which repeated events share one ``ACL LOG`` entry, as in Redis.
-
-A new event is compared with the latest ``GROUPED_ENTRIES`` entries. If it matches an entry that was
-updated within this window, that entry's count is incremented.
-"""
+"""A repeat within this time is merged into one of the last ``GROUPED_ENTRIES``, as in Redis."""
 MAX_NAME_BYTES: Final = 256
-"""Length at which names, such as key names, are truncated."""
 _PLACEHOLDER_FIELDS: Final = (
     "age=0 idle=0 db=0 sub=0 psub=0 multi=-1 qbuf=0 qbuf-free=0 argv-mem=0 obl=0 oll=0 omem=0"
     " tot-mem=0"
 )
-"""Dummy fields for the ``client-info`` line that ``ACL LOG`` shows for HTTP and memcached clients.
-Redis client libraries parse this line, and some fail on a missing or unknown field.
-"""
+"""Pads the ``client-info`` of other protocols, because Redis clients fail on a missing field."""
 
 Name = str | bytes
 
 
 @dataclass(slots=True)
 class AclLogEntry:
-    """An entry of ``ACL LOG``."""
-
     reason: str
     """``auth``, ``command``, ``key``, ``channel`` or ``database``."""
     context: str
-    """Where the command was issued: ``toplevel`` (directly), ``multi`` (in a transaction) or
-    ``lua`` (in a script).
-    """
+    """``toplevel``, ``multi`` or ``lua``."""
     object: bytes
     username: bytes
     entry_id: int = 0
@@ -65,24 +54,15 @@ class AclLogEntry:
     client_info: str = ""
     created: float = 0.0
     updated: float = 0.0
-    """Time of the event's latest occurrence, in Unix seconds on the clock that all nodes share.
-
-    ``created`` is the time of the first occurrence.
-    """
+    """Cluster time of the latest occurrence, in seconds."""
 
     @property
     def group_key(self) -> tuple[Name, ...]:
-        """The fields by which repeated events are merged into one ``ACL LOG`` entry."""
         return self.reason, self.context, self.object, self.username
 
 
 class Audit:
-    """Audit event recorder of one node.
-
-    Args:
-        per_s: Maximum sustained number of audit log lines per second. The limit applies separately
-            to each combination of event type and user.
-    """
+    """A node's audit recorder. ``per_s`` limits the lines per second for each event and user."""
 
     def __init__(self, service: Service, per_s: int = 1) -> None:
         self._service = service
@@ -121,23 +101,14 @@ class Audit:
         context: str = "toplevel",
         info: str = "",
     ) -> None:
-        """Record that a request was denied for lack of permission.
-
-        Args:
-            reason: ``command``, ``key``, ``channel`` or ``database``.
-            resource: Name of the command, key, channel or database.
-        """
+        """Record that access to ``resource`` was denied. ``reason`` is in ``user.REASONS``."""
         self._add_to_acl_log(
             AclLogEntry(reason, context, _truncate(resource), _truncate(user)), connection, info
         )
         self._record("denial", connection, user, reason=reason, object=resource, context=context)
 
     def change(self, connection: ClientInfo, user: Name, action: str, **fields: Name) -> None:
-        """Record an administrative action, such as a change to users or to the cluster, or a
-        backup.
-
-        Actions that access all keys count as administrative even if they change nothing.
-        """
+        """Record an administrative action, which includes reading all keys for a backup."""
         self._record("change", connection, user, action=action, **fields)
 
     def join(self, node: str, host: str) -> None:

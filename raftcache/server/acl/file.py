@@ -1,8 +1,4 @@
-"""Loading of ACL users from the file that the ``users_file`` setting names.
-
-The file has the format of Redis's ``aclfile``. A node with such a file uses it instead of the user
-table in the Raft log.
-"""
+"""Loading of ``users_file``, a Redis ``aclfile`` that replaces the replicated user table."""
 
 from __future__ import annotations
 

@@ -24,28 +24,19 @@ so different parameters need a prefix other than ``scrypt:`` (see ``HASH``).
 """
 MAX_WAITING: Final = 1024
 MAX_WAITING_PER_SOURCE: Final = 256
-"""Maximum number of queued login attempts from one client address for one user.
-
-Attempts are queued while they wait for an scrypt hash. ``MAX_WAITING`` limits their total number.
-"""
+"""Limits the queued attempts of one client address for one user."""
 FAILURE_PAUSE_S: Final = 0.1
-"""Pause after hashing an incorrect password.
-
-A hash takes about 50 ms, so the pause limits brute-force attempts to 33% of one CPU.
-"""
+"""Pause after a wrong password, which limits brute-force attempts to 33% of one CPU."""
 
 InThread = Callable[[Callable[[], Any]], asyncio.Future[Any]]
 
 
 def digest_of(password: bytes) -> bytes:
-    """Return the hexadecimal SHA-256 digest of a password."""
     return hashlib.sha256(password).hexdigest().encode()
 
 
 def salt_of(hashed: bytes) -> bytes:
-    """Return the hexadecimal salt of a stored scrypt hash, or empty bytes for a plain SHA-256
-    digest.
-    """
+    """Return the hexadecimal salt of a slow hash, or empty bytes for a digest."""
     return hashed.split(b":")[1] if b":" in hashed else b""
 
 
@@ -63,16 +54,11 @@ def matching_hashes(
 
 
 class AuthAttempt(NamedTuple):
-    """A login attempt that is queued for verification.
-
-    ``digest`` is the SHA-256 digest of the client's password, and ``hashes`` are the user's stored
-    password hashes.
-    """
+    """A queued comparison of a client's password digest with the user's stored hashes."""
 
     digest: bytes
     hashes: Sequence[bytes]
     is_connected: Callable[[], bool]
-    """Returns whether the client is still connected."""
     done: Callable[[], None]
 
 
@@ -87,18 +73,14 @@ class PasswordVerifier:
     def __init__(self, in_thread: InThread) -> None:
         self.in_thread = in_thread
         self._digests: dict[bytes, bytes] = {}
-        """Cache of verified passwords. Maps a stored scrypt hash to the password's SHA-256
-        digest.
-        """
+        """Digests of the verified passwords, by slow hash."""
         self._queues: dict[Hashable, deque[AuthAttempt]] = {}
         """Pending attempts by source (client address and user), in round-robin order."""
         self._waiting = 0
         self._busy = False
 
     def check_cached(self, digest: bytes, hashes: Iterable[bytes]) -> bool | None:
-        """Return whether the password matches one of ``hashes``, or None if an scrypt hash must be
-        computed first.
-        """
+        """Return whether the password matches, or None if a slow hash must be computed first."""
         known = [self._digests.get(each, each) for each in hashes]
         if any(hmac.compare_digest(each, digest) for each in known):
             return True
@@ -111,11 +93,7 @@ class PasswordVerifier:
     def add(self, source: Hashable, attempt: AuthAttempt) -> bool:
         """Queue an attempt for hashing, or return False if the queue is full.
 
-        ``attempt.done`` is called when the attempt has been processed. If the password was correct,
-        ``check_cached`` then returns True for it.
-
-        Args:
-            source: The client's address and user, which select the queue.
+        When ``attempt.done`` is called, ``check_cached`` returns True if the password was correct.
         """
         queued = len(self._queues.get(source, ()))
         if queued >= MAX_WAITING_PER_SOURCE or (queued and self._waiting >= MAX_WAITING):

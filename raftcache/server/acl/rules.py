@@ -21,7 +21,6 @@ from raftcache.server.acl.passwords import HASH, digest_of, matching_hashes, sal
 from raftcache.server.acl.user import READ, WRITE, Selector, User
 
 MAX_PASSWORDS: Final = 16
-"""Maximum number of passwords per user."""
 MAX_NAME_BYTES: Final = 256
 MAX_USER_BYTES: Final = 8 * 1024
 """Maximum size of one user's rules, as formatted by ``ACL LIST``."""
@@ -67,9 +66,6 @@ class PasswordHasher:
         self._slow = cache(slow_hash)
 
     def matching(self, digest: bytes, user: User) -> list[bytes]:
-        """Return the password hashes of ``user`` that match a password, given the password's
-        SHA-256 ``digest``.
-        """
         return matching_hashes(digest, user.passwords, self._slow)
 
     def new(self, digest: bytes, user: User) -> bytes:
@@ -85,7 +81,6 @@ class PasswordHasher:
 
 
 def check_name(name: bytes) -> None:
-    """Raise ``RuleError`` if ``name`` is not a valid user name."""
     if _BLANK.search(name):
         raise RuleError("Usernames can't contain spaces or null characters")
     if not 0 < len(name) <= MAX_NAME_BYTES:
@@ -93,11 +88,7 @@ def check_name(name: bytes) -> None:
 
 
 def with_rules(user: User, rules: Iterable[bytes], hasher: PasswordHasher | None = None) -> User:
-    """Return a copy of ``user`` with ``rules`` applied.
-
-    Raises:
-        RuleError: A rule is invalid.
-    """
+    """Return a copy of ``user`` with ``rules`` applied, or raise ``RuleError``."""
     hasher = hasher or PasswordHasher()
     for rule in _merge_selectors(rules):
         try:
@@ -113,7 +104,7 @@ def with_rules(user: User, rules: Iterable[bytes], hasher: PasswordHasher | None
 
 
 def _redact(rule: bytes) -> bytes:
-    """Return ``rule`` for use in an error message, with any password inside a selector redacted."""
+    """Redact any password inside a selector."""
     return re.sub(rb"([ (][<>])[^ )]+", rb"\1...", rule[:256])
 
 
@@ -241,10 +232,7 @@ def _parse_databases(text: bytes) -> frozenset[int]:
 
 
 def _with_command_rule(selector: Selector, rule: str) -> tuple[str, ...]:
-    """Append ``rule`` to the selector's command rules and return the new rules.
-
-    Earlier rules are dropped if ``rule`` overrides them.
-    """
+    """Return the selector's command rules plus ``rule``, without those that it overrides."""
     name = rule[1:]
     if name == "@all":
         return (rule,)
@@ -269,12 +257,10 @@ def _with_command_rule(selector: Selector, rule: str) -> tuple[str, ...]:
 
 
 def format_keys(selector: Selector) -> bytes:
-    """Format the selector's key rules."""
     return b" ".join(_KEY_RULE_PREFIXES[modes] + pattern for pattern, modes in selector.keys)
 
 
 def format_channels(selector: Selector) -> bytes:
-    """Format the selector's channel rules."""
     return b" ".join(b"&" + pattern for pattern in selector.channels)
 
 
@@ -287,7 +273,6 @@ def format_databases(selector: Selector) -> bytes:
 
 
 def format_commands(selector: Selector) -> bytes:
-    """Format the selector's command rules."""
     return " ".join(selector.commands).encode("latin-1")
 
 
@@ -327,14 +312,7 @@ def split_description(line: bytes) -> list[bytes]:
 def parse_file(
     text: bytes, path: str, split: Callable[[bytes], list[bytes]] = bytes.split
 ) -> dict[bytes, User]:
-    """Parse a file in the format of Redis's ``aclfile`` and return its users by name.
-
-    Args:
-        split: Splits a line into arguments.
-
-    Raises:
-        RuleError: A line is invalid. The message includes ``path`` and the line number.
-    """
+    """Parse a Redis ``aclfile``, or raise ``RuleError`` with the path and line number."""
     users: dict[bytes, User] = {}
     for number, line in enumerate(text.splitlines(), 1):
         args = split(line)
@@ -365,11 +343,7 @@ def pack(user: User) -> bytes:
 
 @lru_cache(maxsize=4096)
 def unpack(packed: bytes) -> User:
-    """Deserialize a user that ``pack`` has serialized.
-
-    Results are cached, so the same bytes yield the same ``User`` object. This avoids recompiling
-    the key and channel patterns of a user that has not changed.
-    """
+    """Deserialize a user. The cache avoids recompiling the patterns of unchanged users."""
     return _decode(packed)
 
 
@@ -379,6 +353,5 @@ def pack_all(users: Mapping[bytes, User]) -> bytes:
 
 
 def unpack_all(value: bytes) -> dict[bytes, User]:
-    """Deserialize the output of ``pack_all``. An empty value yields no users."""
     users = (unpack(bytes(each)) for each in (_decode_all(value) if value else ()))
     return {user.name: user for user in users}

@@ -19,16 +19,10 @@ import structlog
 FREE_ATTEMPTS: Final = 10
 ATTEMPT_INTERVAL_S: Final = 1.0
 MAX_DELAY_S: Final = 5.0
-"""Maximum delay of the reply to a failed authentication attempt, regardless of the number of
-failures.
-"""
 REPORT_INTERVAL_S: Final = 60.0
 """Minimum interval between log events about failed logins from one client address."""
 MAX_SOURCES: Final = 1000
-"""Maximum number of client addresses whose failed logins are counted separately.
-
-All further addresses share one counter.
-"""
+"""Client addresses beyond this number share one failure counter."""
 _OTHER_SOURCES: Final = "other addresses"
 _log: Final = structlog.get_logger()
 
@@ -40,37 +34,22 @@ class _Source:
 
     def __init__(self) -> None:
         self.count = 0
-        """Number of failed attempts from this address that have not been logged yet."""
+        """Failed attempts that have not been logged yet."""
         self.reply_at = self.reported_at = float("-inf")
-        """Monotonic times of the latest scheduled reply to a failed attempt (``reply_at``) and of
-        the last log message about this address's failures (``reported_at``).
-
-        Replies to failed attempts are delayed, so ``reply_at`` may be in the future.
-        """
+        """Monotonic times of the latest scheduled reply and of the last log event."""
 
 
 class AuthThrottle:
-    """A throttle that delays the replies to failed authentication attempts on one node.
-
-    Args:
-        failure_counts: Counters of failed attempts by protocol, updated in place.
-    """
+    """A node's throttle. It updates ``failure_counts``, which is keyed by protocol, in place."""
 
     def __init__(self, failure_counts: dict[str, int] | None = None) -> None:
         self._failure_counts = {} if failure_counts is None else failure_counts
         self._sources: dict[str, _Source] = {}
         self._user_reply_at: dict[bytes, float] = {}
-        """Scheduled time of the latest delayed reply for each user name, on the monotonic clock.
-
-        It is used to throttle failed attempts against one user across all client addresses.
-        """
+        """Monotonic time of the latest scheduled reply, by user name."""
 
     def record_failure(self, front_end: str, host: str, now: float, user: bytes = b"") -> float:
-        """Record a failed attempt from ``host`` and return the seconds by which to delay the reply.
-
-        Args:
-            user: Name of the targeted user; empty if no such user exists.
-        """
+        """Return the seconds by which to delay the reply. ``user`` is empty if it is unknown."""
         self._failure_counts[front_end] = self._failure_counts.get(front_end, 0) + 1
         name = network_of(host)
         if name not in self._sources and len(self._sources) >= MAX_SOURCES:
@@ -88,11 +67,7 @@ class AuthThrottle:
         return max(0.0, reply_at - now)
 
     def sweep(self, now: float) -> None:
-        """Log the number of recent authentication failures per client address, and stop tracking
-        addresses without recent failures.
-
-        Call this every few seconds. Each address is checked once per ``REPORT_INTERVAL_S``.
-        """
+        """Log recent failures and forget idle addresses. Call this every few seconds."""
         self._user_reply_at = {
             x: reply_at
             for x, reply_at in self._user_reply_at.items()
@@ -112,11 +87,7 @@ class AuthThrottle:
 
 
 def _next_reply_time(reply_at: float, now: float) -> float:
-    """Return the time at which to reply to a failed login attempt, on the monotonic clock.
-
-    Args:
-        reply_at: The reply time of the previous failed attempt for the same address or user.
-    """
+    """Return when to reply to a failed attempt, given the time of the previous reply."""
     return min(
         max(reply_at, now - FREE_ATTEMPTS * ATTEMPT_INTERVAL_S) + ATTEMPT_INTERVAL_S,
         now + MAX_DELAY_S,
@@ -124,9 +95,7 @@ def _next_reply_time(reply_at: float, now: float) -> float:
 
 
 def network_of(host: str) -> str:
-    """Return ``host``, or for an IPv6 address its /64 network, which one attacker typically
-    controls.
-    """
+    """Return ``host``, or for IPv6 its /64 network, which one attacker typically controls."""
     if ":" not in host:
         return host
     try:

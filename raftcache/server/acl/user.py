@@ -43,23 +43,13 @@ class RequiredPermissions(NamedTuple):
     command: str
     """A command name from ``acl.categories``, or empty to skip the command check."""
     keys: Sequence[tuple[int, Sequence[bytes]]] = ()
-    """The keys that the request accesses, as (access mode, key names) pairs.
-
-    The names do not include the prefix that identifies the database in a stored key.
-    """
+    """(access mode, key names) pairs. The names have no database prefix."""
     databases: Sequence[int] = ()
     channels: Sequence[bytes] = ()
     patterns: Sequence[bytes] = ()
-    """Channel patterns that the request subscribes to.
-
-    Unless the user may access all channels, each pattern must appear literally in the user's
-    channel rules.
-    """
+    """Channel patterns. Without ``allchannels``, each must appear literally in the rules."""
     all_keys: int | None = None
-    """The access mode (``READ`` or ``WRITE``) that the request needs on all keys.
-
-    This is set for requests that can affect any key, such as a flush, and is None otherwise.
-    """
+    """The access mode required on all keys, for requests such as a flush."""
     argument: bytes = b""
     """The command's first argument, for rules such as ``+select|1``."""
     key_prefixes: Sequence[tuple[int, bytes]] = ()
@@ -74,11 +64,7 @@ class Denial(NamedTuple):
 
 
 def closest_denial(denials: Iterable[Denial]) -> Denial:
-    """Choose which denial to report when all ACL selectors of a user have denied a request.
-
-    Each selector checks permissions in the order of ``REASONS``. The result is the denial from the
-    selector that passed the most checks.
-    """
+    """Return the denial of the selector that passed the most checks."""
     return max(denials, key=lambda denial: REASONS.index(denial.reason))
 
 
@@ -99,9 +85,7 @@ class Selector:
     """Allowed databases; None allows all."""
 
     def denial(self, required: RequiredPermissions) -> Denial | None:
-        """Return the first missing permission, or None if the selector grants all of
-        ``required``.
-        """
+        """Return the first missing permission, if any."""
         if self.databases is not None:
             for database in required.databases:
                 if database not in self.databases:
@@ -124,9 +108,7 @@ class Selector:
         return None
 
     def allows(self, command: str, argument: bytes = b"") -> bool:
-        """Return whether the rules allow ``command``, either in general or with this first
-        argument.
-        """
+        """Return whether ``command`` is allowed, in general or with this first argument."""
         allowed = self._allowed.get(command)
         if allowed is None:
             allowed = self._allowed[command] = self._decide(command)
@@ -145,23 +127,16 @@ class Selector:
         return filterfalse(self._key_matchers[ANY], keys) if applies else keys
 
     def has_all_keys(self, mode: int) -> bool:
-        """Return whether every key may be accessed in ``mode``."""
         return b"*" in self._patterns(mode)
 
     @cached_property
     def readable(self) -> tuple[bytes, ...]:
-        """The prefixes of the ``prefix*`` key patterns that grant read access.
-
-        Patterns of other forms are not included, so additional keys may be readable.
-        """
+        """Prefixes of the readable ``prefix*`` patterns. Other keys may be readable too."""
         return self._prefixes(READ)
 
     @cached_property
     def writable(self) -> tuple[bytes, ...]:
-        """The prefixes of the ``prefix*`` key patterns that grant both read and write access.
-
-        Patterns of other forms are not included, so additional keys may be writable.
-        """
+        """Like ``readable``, for the patterns that grant both read and write access."""
         return self._prefixes(READ | WRITE)
 
     def _prefixes(self, mode: int) -> tuple[bytes, ...]:
@@ -180,9 +155,7 @@ class Selector:
 
     @cached_property
     def _prefix_matchers(self) -> list[Callable[[bytes], object]]:
-        """For each access mode, a function that tests whether one of the user's key patterns
-        matches all keys that start with a given prefix.
-        """
+        """For each access mode, a test of whether one pattern covers all keys with a prefix."""
         modes = (ANY, READ, WRITE, READ | WRITE)
         return [_matcher(filter(ends_with_star, self._patterns(mode))) for mode in modes]
 
@@ -200,18 +173,13 @@ class User:
 
     name: bytes
     enabled: bool = False
-    """Whether clients may authenticate. As in Redis, disabling a user does not affect existing
-    connections.
-    """
+    """Whether clients may authenticate. As in Redis, existing connections are unaffected."""
     no_password: bool = False
     """Whether any password is accepted (``nopass``)."""
     passwords: tuple[bytes, ...] = ()
     """Hashes of the user's passwords, in the formats that the ``passwords`` module describes."""
     configured: bool = False
-    """Whether the passwords in the node's settings are accepted in addition to ``passwords``.
-
-    This can be true only for the user ``default``.
-    """
+    """Whether the passwords in the settings are also accepted. Only ``default`` can set this."""
     certificates: tuple[bytes, ...] = ()
     """Client certificate names that authenticate as this user."""
     selectors: tuple[Selector, ...] = (Selector(),)
@@ -231,11 +199,7 @@ class User:
         return any(selector.allows(name) for selector in self.selectors for name in names)
 
     def denial(self, required: RequiredPermissions) -> Denial | None:
-        """Return the missing permission, or None if any ACL selector grants all of ``required``.
-
-        If several selectors deny the request, the reported permission comes from the selector that
-        passed the most checks.
-        """
+        """Return the missing permission, or None if any selector grants all of ``required``."""
         denials = []
         for selector in self.selectors:
             if (denial := selector.denial(required)) is None:
@@ -244,13 +208,10 @@ class User:
         return closest_denial(denials)
 
     def can_see(self, key: bytes, database: int) -> bool:
-        """Return whether the user may see the name of ``key``, which requires any permission on
-        it.
-        """
+        """Return whether the user has any permission on ``key``, and so may see its name."""
         return self.unrestricted or bool(self.visible_keys([key], database))
 
     def visible_keys(self, keys: list[bytes], database: int) -> list[bytes]:
-        """Return the members of ``keys`` whose names the user may see."""
         hidden: Iterable[bytes] = () if self.unrestricted else keys
         for selector in self.selectors:
             hidden = selector.hidden_keys(hidden, database)

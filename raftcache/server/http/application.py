@@ -22,11 +22,7 @@ from raftcache.server.http.transport.protocol import on_response_prepare
 
 
 def create_application(endpoints: Iterable[Endpoint] = ENDPOINTS) -> web.Application:
-    """Build the application that serves ``endpoints``.
-
-    The application has no state of its own, so the nodes of one process can share it. Handlers find
-    their node with ``request.server_of``.
-    """
+    """Build the application. It is stateless, so the nodes of one process can share it."""
     application = web.Application(middlewares=MIDDLEWARES)
     application.on_response_prepare.append(on_response_prepare)
     routes = application[ROUTES] = {}

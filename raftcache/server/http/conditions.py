@@ -57,9 +57,7 @@ EXISTS: Final = Condition(Match.EXISTS)
 ABSENT: Final = Condition(Match.ABSENT)
 
 MAX_TAGS: Final = 256
-"""Maximum number of entity tags per header, which bounds parsing time. The header size limit alone
-would allow about 10,000.
-"""
+"""Bounds the parsing time. The header size limit alone would allow about 10,000 tags."""
 
 Token = Annotated[int, Meta(ge=1, le=INT64_MAX)]
 """A fencing token or the token of a refresh lease."""
@@ -69,16 +67,9 @@ Tags = str | tuple[int, ...]
 
 
 def parse_tags(text: str, *, strong: bool) -> Tags:
-    """Parse an ``If-Match`` or ``If-None-Match`` header value into key versions, or ``ANY`` for
-    ``*``.
+    """Parse a conditional header, omitting weak tags if ``strong`` is set.
 
     Empty list elements are allowed (RFC 9110 section 5.6.1.2), but an empty list is not.
-
-    Args:
-        strong: Whether to omit weak entity tags, as ``If-Match`` requires.
-
-    Raises:
-        ProblemError: The value is malformed or has too many entity tags.
     """
     text = text.strip(" \t")
     if text == ANY:
@@ -120,7 +111,6 @@ def _tags(headers: CIMultiDictProxy[str], name: str, *, strong: bool) -> Tags | 
 
 
 def write_condition(headers: CIMultiDictProxy[str]) -> Condition | None:
-    """Return the write condition that ``headers`` express, or None if there is none."""
     if "If-Match" not in headers and "If-None-Match" not in headers:
         return None
     if_match = _tags(headers, "If-Match", strong=True)
@@ -145,21 +135,16 @@ def write_condition(headers: CIMultiDictProxy[str]) -> Condition | None:
 
 
 def foreign_tag(headers: CIMultiDictProxy[str]) -> str | None:
-    """Return the first ``If-Match`` entity tag that this API cannot have issued, or None.
+    """Return the first ``If-Match`` tag that is weak or not a version, or None.
 
-    Such a tag is weak or is not a version number. It never matches, and typically results from a
-    proxy that rewrites ETags.
+    Such a tag typically comes from a proxy that rewrites ETags.
     """
     tags = _TAG.finditer(", ".join(headers.getall("If-Match", ())))
     return next((tag[0] for tag in tags if tag[1] or not _VERSION.fullmatch(tag[2])), None)
 
 
 def read_status(headers: CIMultiDictProxy[str], version: int) -> int:
-    """Return the HTTP status of a conditional read: 200, 304 or 412 (RFC 9110 section 13.2.2).
-
-    Args:
-        version: The key's current version.
-    """
+    """Return the status of a conditional read: 200, 304 or 412 (RFC 9110 section 13.2.2)."""
     if_match = _tags(headers, "If-Match", strong=True)
     if isinstance(if_match, tuple) and version not in if_match:
         return 412

@@ -29,17 +29,11 @@ _DATA_PATHS: Final = tuple(
 CACHE_CONTROL: Final[Json] = {"Cache-Control": {"schema": {"type": "string"}}}
 """OpenAPI description of the ``Cache-Control`` header, for ``Content.headers``."""
 AUTHORIZED_BY_HANDLER: Final = ""
-"""Value of ``Endpoint.acl_command`` for endpoints whose handler authorizes each command in the
-body.
-"""
+"""The ``acl_command`` of an endpoint whose handler checks the permissions itself."""
 
 
 class Content(NamedTuple):
-    """Description of a request or response body.
-
-    ``body_type`` is a Python type for a JSON body, a media type string for any other body, or None
-    for an empty body.
-    """
+    """A body. ``body_type`` is a Python type for JSON, a media type, or None for no body."""
 
     body_type: Any = None
     description: str = ""
@@ -63,38 +57,23 @@ class Endpoint:
     path: str
     handler: Handler
     acl_command: str | None
-    """The Redis command whose ACL permission this endpoint requires.
-
-    If the path contains ``{key}``, the user also needs permission on that key. None means that the
-    endpoint requires no authentication.
-    """
+    """The ACL command that is required, also on any ``{key}``. None skips authentication."""
     responses: Mapping[int, Content]
     """Non-error responses, by status code. Errors are listed in ``problems``."""
     problems: Sequence[ProblemType] = ()
-    """Errors (RFC 9457 problem types) that this endpoint can return, in addition to those common to
-    all endpoints.
-    """
+    """Possible errors in addition to ``REQUEST_PROBLEMS``."""
     request_headers: Sequence[Json] = ()
     """Supported request headers, as OpenAPI parameter objects."""
     body: Content | None = None
     all_keys: int | None = None
-    """The permission (``READ`` or ``WRITE``) that this endpoint requires on all keys.
-
-    This is set for endpoints that access the whole keyspace, such as backups, and is None
-    otherwise.
-    """
+    """The access mode required on all keys, for endpoints such as backups."""
     any_database: bool = False
-    """Whether the request can select any database, so that the handler must check the permission
-    itself.
+    """Whether the request can select any database, so the handler must check the permission.
 
     Other endpoints without a ``{key}`` require permission on database 0.
     """
     audited: bool = False
-    """Whether requests are written to the audit log. This is set for endpoints that change the
-    cluster, delete or restore all keys, or start a backup.
-
-    The handler of such an endpoint is not cancelled if the client disconnects.
-    """
+    """Whether requests are written to the audit log, and so are never canceled."""
     query: type[Query] = field(init=False)
 
     def __post_init__(self) -> None:
@@ -109,15 +88,10 @@ class Endpoint:
 
     @property
     def requires_auth(self) -> bool:
-        """Whether requests are subject to authentication."""
         return self.acl_command is not None
 
     def required_permissions(self, key: Callable[[], bytes]) -> RequiredPermissions:
-        """Return the permissions that a request requires.
-
-        Args:
-            key: Returns the key in the path; only called if the path has one.
-        """
+        """Return the required permissions. ``key`` is called only if the path has a key."""
         assert self.acl_command is not None
         if "{key}" in self.path:
             return permissions_for_keys(self.acl_command, (key(),))[0]
@@ -140,11 +114,7 @@ class Endpoint:
 
     @property
     def needs_current_users(self) -> bool:
-        """Whether requests are rejected while the node's copy of the ACL users may be outdated.
-
-        This is true for endpoints that access stored data. The other endpoints remain available,
-        because operators need them to repair a cluster.
-        """
+        """Whether a current user table is required. Endpoints for repairs work without one."""
         return self.accesses_data or self.path.startswith(("/v1/backups", "/v1/restore"))
 
 

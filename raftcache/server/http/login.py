@@ -27,11 +27,7 @@ _AUTH_HINT: Final = (
 
 
 async def authenticate(request: web.Request) -> None:
-    """Authenticate ``request`` and set the user of its connection.
-
-    Raises:
-        ProblemError: Authentication failed or is currently not possible.
-    """
+    """Set the user of the request's connection, or raise ``ProblemError``."""
     connection, context = connection_of(request), server_of(request).context
     access = context.access
     authorization = request.headers.get("Authorization", "").encode("utf-8", "surrogateescape")
@@ -77,16 +73,9 @@ async def _verify_credentials(request: web.Request, authorization: bytes) -> Use
 
 
 async def wait_for_user_table(request: web.Request, accesses_data: bool, deadline: float) -> None:
-    """Wait until the node's user table is known to be up to date, or the wait times out.
+    """Wait until the user table is current (see ``Access.wait_until_current``).
 
-    Args:
-        accesses_data: Whether the request accesses stored data. Other requests may proceed with an
-            outdated table.
-        deadline: Time at which the request times out, on the monotonic clock.
-
-    Raises:
-        ProblemError: ``accesses_data`` is set, and either the table is still out of date or the
-            client has disconnected.
+    If ``accesses_data`` is set, raise ``ProblemError`` after a timeout or a disconnection.
     """
     access, ready = server_of(request).context.access, asyncio.Event()
     if access.wait_until_current(accesses_data, deadline, ready.set):

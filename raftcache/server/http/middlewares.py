@@ -20,11 +20,8 @@ from raftcache.server.http.transport.protocol import handler_of
 from raftcache.server.net.connection import DisconnectReason
 
 ROUTES: Final = web.AppKey("routes", dict[web.AbstractRoute, Endpoint])
-"""The endpoint of each route of the application."""
 CLIENT_CLOSED_REQUEST: Final = 499
-"""Status code in metrics and traces for a request whose connection was lost before the response
-began. nginx uses the same code.
-"""
+"""Status recorded if the connection is lost before the response begins, as in nginx."""
 
 _ADMITTED: Final = web.RequestKey("admitted", Endpoint)
 """The endpoint of a request that has passed access control."""
@@ -59,11 +56,7 @@ def _record(request: web.Request, status: int, started: float) -> None:
 
 @web.middleware
 async def render_problems(request: web.Request, handler: Handler) -> web.StreamResponse:
-    """Turn exceptions into problem documents.
-
-    If a streamed response has already begun, the connection is closed instead, so that the client
-    can detect that the response is incomplete.
-    """
+    """Turn exceptions into problem documents, or disconnect if the response has begun."""
     try:
         return await handler(request)
     except ProblemError as problem:
@@ -100,7 +93,6 @@ def _problem_for(error: web.HTTPClientError) -> ProblemError:
 
 @web.middleware
 async def identify_endpoint(request: web.Request, handler: Handler) -> web.StreamResponse:
-    """Store the declaration of the matched route in ``request[ENDPOINT]``."""
     split_target(request.raw_path)  # rejects a fragment, which the router ignores
     match = request.match_info
     if (error := match.http_exception) is not None:
@@ -136,11 +128,7 @@ async def control_access(request: web.Request, handler: Handler) -> web.StreamRe
 
 
 def _deadline(request: web.Request) -> float:
-    """Return the request's deadline on the monotonic clock.
-
-    If the query string is malformed, the default timeout is used. The error is reported later, when
-    the query is parsed for the handler.
-    """
+    """Return the deadline. A malformed query gets the default and is reported later."""
     with suppress(ProblemError):
         query = parse_query(split_target(request.raw_path)[1], request[ENDPOINT].query)
         if isinstance(query, TimeoutQuery):

@@ -78,10 +78,7 @@ _SCHEMES: Final = {
     },
 }
 _EXCLUSIVE_FIELDS: Final = (("key", "key_base64"), ("value", "value_base64"))
-"""Pairs of mutually exclusive fields of a batch operation.
-
-An operation that takes a key or a value must set exactly one field of the corresponding pair.
-"""
+"""Pairs of fields of which a batch operation must set exactly one."""
 
 
 @lru_cache(maxsize=8)
@@ -131,7 +128,6 @@ def build_document(limits: Limits, has_auth: bool = False) -> Json:
 
 
 def _operation(endpoint: Endpoint, schemas: Json, limits: Limits, has_auth: bool) -> Json:
-    """Build the OpenAPI operation object for ``endpoint``."""
     limit_values = {name: getattr(limits, name) for name in Limits.model_fields}
     summary, _, description = (inspect.getdoc(endpoint.handler) or "").partition("\n\n")
     summary = summary.rstrip(".")
@@ -182,7 +178,6 @@ def _content(content: Content, schemas: Json, description: str) -> Json:
 
 
 def _head_operation(operation: Json) -> Json:
-    """Derive the ``HEAD`` operation from a ``GET`` operation."""
     responses = {
         status: {name: part for name, part in response.items() if name != "content"}
         for status, response in operation["responses"].items()
@@ -209,9 +204,6 @@ def _problems(kinds: Iterable[ProblemType]) -> Json:
 
 
 def _path_parameters(path: str, limits: Limits) -> list[Json]:
-    """Build the OpenAPI parameter objects for the placeholder in ``path``, such as ``{key}``, if it
-    has one.
-    """
     parameters: dict[str, tuple[str, Json]] = {
         "{key}": (
             "The key: arbitrary bytes, percent-encoded. A slash may be sent as `/` or `%2F`, and"
@@ -264,9 +256,7 @@ def _query_parameters(endpoint: Endpoint) -> list[Json]:
 
 
 def _refine(schemas: Json, components: Json, limits: Limits) -> None:
-    """Add the constraints that the types cannot express: batch limits and mutually exclusive
-    fields.
-    """
+    """Add the constraints that types cannot express: limits and mutually exclusive fields."""
     for name, schema in components.items():
         schema["additionalProperties"] = False
         if name.endswith("Operation"):

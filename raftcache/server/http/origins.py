@@ -33,9 +33,7 @@ _MAX_CACHED_HOSTS: Final = 1000
 class AllowedHosts:
     """The host names that a node accepts.
 
-    Args:
-        allowed: Additional names. ``.example.com`` matches ``example.com`` and its subdomains, and
-            ``*`` matches any name.
+    In ``allowed``, ``.example.com`` matches that domain and its subdomains, and ``*`` any name.
     """
 
     def __init__(self, allowed: Iterable[str] = ()) -> None:
@@ -46,7 +44,6 @@ class AllowedHosts:
         self.known: set[bytes] = set()
         """Cache of accepted ``Host`` values. Most requests use one of a few."""
         self.certificate_names: Sequence[str] = ()
-        """The names in the node's certificate."""
 
     def allows(self, value: bytes) -> bool:
         """Return whether the node accepts this ``Host`` header value."""

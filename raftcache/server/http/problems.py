@@ -21,9 +21,7 @@ from raftcache.cache.ops import Result, Status
 TYPE_PREFIX: Final = "urn:raftcache:problem:"
 
 RETRY_AFTER_S: Final = 1
-"""Value of ``Retry-After``. An election takes well under 1 second, so a new leader is expected by
-then.
-"""
+"""An election takes well under 1 second, so a new leader is expected by then."""
 
 
 class ProblemType(enum.Enum):
@@ -206,7 +204,6 @@ class ProblemError(Exception):
             self.detail = f"The operation was not applied: {reason}."
 
     def response(self) -> web.Response:
-        """Build the ``application/problem+json`` response."""
         kind = self.kind
         document = ProblemDocument(
             kind.type,
@@ -226,15 +223,11 @@ class ProblemError(Exception):
 
 
 def bad_request(detail: str) -> ProblemError:
-    """Return a 400 problem."""
     return ProblemError(ProblemType.BAD_REQUEST, detail)
 
 
 def malformed(detail: str, kind: ProblemType = ProblemType.BAD_REQUEST) -> ProblemError:
-    """Return a problem for unparsable input.
-
-    The connection is closed, because the start of the next request is unknown.
-    """
+    """Return a problem that closes the connection, because the next request cannot be found."""
     return ProblemError(kind, detail, close=True)
 
 
@@ -317,7 +310,6 @@ _FAILURES: Final[dict[Status, tuple[ProblemType, str]]] = {
 
 
 def problem_for_result(result: Result, headers: Mapping[str, str] = {}) -> ProblemError:
-    """Return the problem for a failed operation, with ``headers`` added to the response."""
     kind, detail = _FAILURES[result.status]
     if result.status in MEMORY_ERRORS:
         detail = describe_memory_error(result)

@@ -85,9 +85,7 @@ def parse_query(raw: str, kind: type[QueryT]) -> QueryT:
 
 @functools.cache
 def _default_query(kind: type[Query]) -> Any:
-    """Return an instance of the query type ``kind`` with all defaults, or None if a parameter is
-    required.
-    """
+    """Return the query with all defaults, or None if a parameter is required."""
     return None if any(each.required for each in msgspec.structs.fields(kind)) else kind()
 
 
@@ -117,9 +115,7 @@ def schema_of(kind: type) -> dict[str, Any]:
 
 
 def split_target(target: str) -> tuple[str, str]:
-    """Split an origin-form or absolute-form target (RFC 9112 section 3.2) into raw path and
-    query.
-    """
+    """Return the raw path and query of a request target (RFC 9112 section 3.2)."""
     if "#" in target:
         raise bad_request(
             "The request target contains '#'. Encode it as %23 if it is part of the key."
@@ -150,7 +146,6 @@ def parse_key(raw: str, limits: Limits) -> bytes:
 
 
 def check_key(key: bytes, limits: Limits) -> None:
-    """Raise ``ProblemError`` if ``key`` is empty or too long."""
     if not key:
         raise bad_request("The key must not be empty.")
     if len(key) > limits.max_key_bytes:
@@ -161,11 +156,7 @@ def check_key(key: bytes, limits: Limits) -> None:
 
 
 def check_ttl(ttl_ms: int, *, zero_hint: str) -> int:
-    """Return ``ttl_ms``, or raise ``ProblemError`` unless it is between 1 and ``MAX_TTL_MS``.
-
-    Args:
-        zero_hint: Advice appended to the error message for a TTL of 0.
-    """
+    """Validate and return ``ttl_ms``. ``zero_hint`` is the remedy in the error for 0."""
     if ttl_ms <= 0:
         raise bad_request(f"The TTL must be at least 1ms; {zero_hint}.")
     if ttl_ms > MAX_TTL_MS:

@@ -35,12 +35,10 @@ _SEQUENCE: Final = re.compile(r"0|[1-9][0-9]{0,18}")
 
 
 def connection_of(request: web.Request) -> HttpConnection:
-    """Return the client connection on which ``request`` arrived."""
     return handler_of(request).connection
 
 
 def server_of(request: web.Request) -> HttpServer:
-    """Return the HTTP server of the node that received ``request``."""
     return handler_of(request).connection.server
 
 
@@ -69,9 +67,7 @@ def require(request: web.Request, *required: RequiredPermissions) -> None:
 
 
 def require_on_keys(request: web.Request, command: str, keys: Iterable[bytes]) -> None:
-    """Raise ``ProblemError`` unless the user may run the Redis ``command`` on each of
-    ``keys``.
-    """
+    """Raise ``ProblemError`` unless the user may run ``command`` on each of ``keys``."""
     if not user_of(request).unrestricted:
         require(request, *permissions_for_keys(command, keys))
 
@@ -82,10 +78,9 @@ def key_of(request: web.Request) -> bytes:
 
 
 def session_of(request: web.Request) -> bytes | None:
-    """Return the request's idempotency key, or None if it has no ``Idempotency-Key`` header.
+    """Return the request's idempotency key, scoped to its user, or None.
 
-    The header value may be quoted (draft-ietf-httpapi-idempotency-key). The result has the
-    quotes removed and is made unique per user by ``scope_to_user``.
+    The header value may be quoted (draft-ietf-httpapi-idempotency-key).
     """
     values = request.headers.getall("Idempotency-Key", None)
     if values is None:
@@ -104,11 +99,6 @@ def session_of(request: web.Request) -> bytes | None:
 
 
 def sequence_of(request: web.Request) -> int:
-    """Return the number in the ``Idempotency-Sequence`` header, or 0 if the header is absent.
-
-    Raises:
-        ProblemError: The header is repeated or is not a valid number.
-    """
     text = ",".join(request.headers.getall("Idempotency-Sequence", ("0",)))
     if not _SEQUENCE.fullmatch(text) or int(text) > INT64_MAX:
         raise bad_request(
@@ -119,11 +109,7 @@ def sequence_of(request: web.Request) -> int:
 
 
 def session_scope(user: User) -> bytes:
-    """Return the prefix that keeps the idempotency keys of ``user`` apart from those of others.
-
-    It consists of the user's name and unique number (``User.identity``), and is empty for the user
-    ``default``.
-    """
+    """Return the prefix that separates the user's idempotency keys from those of others."""
     return b"" if user.name == DEFAULT else b"%b %d " % (user.name, user.identity)
 
 
@@ -154,10 +140,7 @@ def deadline_of(request: web.Request, query: TimeoutQuery) -> float:
 
 
 async def execute(request: web.Request, operation: Read | Write, deadline: float) -> Result:
-    """Submit ``operation`` and return its result.
-
-    The operation is dropped if the client disconnects while no leader is known.
-    """
+    """Execute ``operation``. It is dropped if the client disconnects while no leader is known."""
     connection = connection_of(request)
     service = connection.server.service
     future: asyncio.Future[Result] = asyncio.get_running_loop().create_future()
@@ -179,14 +162,10 @@ async def execute(request: web.Request, operation: Read | Write, deadline: float
 async def read_body(
     request: web.Request, limit: int, too_large: ProblemType, query: TimeoutQuery
 ) -> bytes:
-    """Read and return a body of at most ``limit`` bytes.
+    """Return a body of at most ``limit`` bytes, or raise ``ProblemError``.
 
     Use this instead of ``request.read()``. The connection passes a large body to aiohttp, and sends
     100 Continue, only when this function requests it.
-
-    Raises:
-        ProblemError: The body exceeds the limit (with type ``too_large``), is malformed or
-            timed out.
     """
     length = int(request.headers.get("Content-Length", "0"))
     if length > limit:
@@ -205,7 +184,7 @@ async def read_body(
         body = stream.read_nowait()
     else:
         body = await _receive_body(stream, limit, too_large, timeout_s)
-    # again: the permission may have been revoked while the body was in transit
+    # The permission may have been revoked while the body was in transit.
     authorize(request)
     return body
 
@@ -240,10 +219,9 @@ def _size_error(kind: ProblemType, limit: int) -> ProblemError:
 
 
 def reject_content_codings(request: web.Request) -> None:
-    """Reject ``Content-Encoding`` (RFC 9110 section 15.5.16) and ``Content-Range`` (section
-    14.5).
+    """Reject ``Content-Encoding`` and ``Content-Range`` (RFC 9110 sections 15.5.16 and 14.5).
 
-    Values are stored exactly as received and without headers, so the encoding would be lost.
+    Values are stored without headers, so the encoding would be lost.
     """
     if request.headers.get("Content-Encoding", "identity").lower() != "identity":
         raise ProblemError(

@@ -11,30 +11,18 @@ import msgspec
 from aiohttp import web
 
 JSON_HEADERS: Final = {"Content-Type": "application/json", "Cache-Control": "no-store"}
-"""Headers of a JSON response."""
 SHARED_BODY: Final = web.ResponseKey("shared_body", bool)
-"""Flag of a response whose body is the cache's own value object rather than a copy.
-
-A large body of this kind is sent without copying it. It counts toward ``max_memory_clients`` only
-if the client is slow to read it.
-"""
+"""Marks a body that is the cache's own value, so that a large one is sent without a copy."""
 
 _encode: Final = msgspec.json.Encoder().encode
 
 
 def json_response(payload: object, headers: Mapping[str, str] = {}) -> web.Response:
-    """Return a 200 response with ``payload`` encoded as JSON."""
     return web.Response(headers=JSON_HEADERS | dict(headers), body=_encode(payload))
 
 
 def encode_response(response: web.Response, date: str) -> bytes:
-    """Encode a response without an aiohttp request object (RFC 9112).
-
-    This is the case on the fast path, and for errors that concern the whole connection.
-
-    Args:
-        date: Value of the ``Date`` header.
-    """
+    """Encode a response that has no aiohttp request, as on the fast path (RFC 9112)."""
     body = response.body or b""
     assert isinstance(body, bytes)
     lines = [f"HTTP/1.1 {response.status} {response.reason}", f"Date: {date}"]
@@ -48,5 +36,4 @@ def encode_response(response: web.Response, date: str) -> bytes:
 
 @functools.lru_cache(1)
 def format_date(second: int) -> str:
-    """Format a Unix time as the value of a ``Date`` header."""
     return formatdate(second, usegmt=True)

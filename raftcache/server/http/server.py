@@ -21,13 +21,9 @@ from raftcache.server.net.limits import SHED_DIVISOR
 from raftcache.server.net.listener import Server
 
 IDLE_GRACE_S: Final = 1.0
-"""Grace period for idle connections at shutdown.
-
-During this time, a connection may send one more request, whose response has ``Connection: close``.
-"""
+"""Time at shutdown during which an idle connection may send one more request."""
 METRICS_CACHE_S: Final = 1.0
-"""How long a rendered ``/metrics`` page is reused. Rendering blocks the event loop for tens of
-milliseconds."""
+"""Rendering ``/metrics`` blocks the event loop for tens of milliseconds."""
 
 _shared_application: Final = cache(create_application)
 
@@ -45,11 +41,7 @@ class HttpServer(Server[HttpConnection]):
         self.service, self.limits = context.service, context.limits
         self.counters = counters
         self.encode_lock = asyncio.Lock()
-        """Lock that allows only one batch response to be encoded at a time.
-
-        A response does not count toward ``max_memory_clients`` while it is being encoded, so this
-        lock is what bounds that memory.
-        """
+        """Bounds the memory of responses being encoded, which no client is charged for."""
         self.application = _shared_application()
         """The aiohttp application. It can be replaced until the first request."""
         self.draining = False
@@ -75,7 +67,6 @@ class HttpServer(Server[HttpConnection]):
         return create_web_server(self.application)
 
     def date(self) -> str:
-        """Return the current value of the ``Date`` header."""
         return format_date(int(self.service.wall()))
 
     @property
@@ -83,12 +74,7 @@ class HttpServer(Server[HttpConnection]):
         return min(self.limits.client_header_timeout, self.limits.keepalive_timeout)
 
     async def drain(self, timeout_s: float) -> None:
-        """Stop accepting connections, finish in-flight requests with ``Connection: close``, and
-        close.
-
-        Long polls and streams are ended at once. Requests that are still in flight after
-        ``timeout_s`` are aborted.
-        """
+        """Finish in-flight requests with ``Connection: close``. End long polls and streams."""
         self.stop()
         self.draining, deadline = True, self.service.now() + timeout_s
         for connection in self.connections:

@@ -1,8 +1,4 @@
-"""Error messages for invalid query parameters and JSON bodies.
-
-msgspec reports Python type names and JSON paths. The messages built here name the parameter or
-field and its expected form instead.
-"""
+"""Validation errors that name a field and its form, instead of msgspec's types and paths."""
 
 from __future__ import annotations
 
@@ -32,12 +28,7 @@ _MAX_QUOTED: Final = 40
 
 
 def describe_parameter_error(name: str, kind: Any, text: str, error: Exception) -> str:
-    """Explain why ``text`` is not a valid value of the query parameter ``name``.
-
-    Args:
-        kind: The parameter's type annotation.
-        error: The exception from converting ``text`` to ``kind``.
-    """
+    """Explain why ``text`` is not valid for the query parameter ``name`` of type ``kind``."""
     form = _expected_form(types.type_info(kind))
     if form is None:
         return f"The query parameter {name!r} is invalid: {error}."
@@ -45,9 +36,7 @@ def describe_parameter_error(name: str, kind: Any, text: str, error: Exception) 
 
 
 def _expected_form(kind: types.Type) -> str | None:
-    """Describe the valid values of a type, such as ``true or false``, or return None for other
-    types.
-    """
+    """Describe the valid values of a type, or return None for an unsupported type."""
     match kind:
         case types.Metadata(type=inner) | types.UnionType(types=(inner, types.NoneType())):
             return _expected_form(inner)
@@ -71,11 +60,7 @@ def _expected_form(kind: types.Type) -> str | None:
 
 
 def describe_json_error(error: Exception, body: bytes, item: str) -> str:
-    """Explain an error from decoding a JSON body, as a clause without a final period.
-
-    Args:
-        item: The noun for an element of the body's list, such as ``operation``.
-    """
+    """Explain a decoding error in a clause. ``item`` is the noun for a list element."""
     if not isinstance(error, msgspec.ValidationError):
         # msgspec reports truncation if fewer than 6 bytes follow a high surrogate.
         if isinstance(error, msgspec.DecodeError) and (

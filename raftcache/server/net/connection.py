@@ -39,22 +39,16 @@ if TYPE_CHECKING:
     from raftcache.server.net.listener import Server
 
 MAX_BACKLOG_BYTES: Final = 1024 * 1024
-"""Limit on the input that is buffered while earlier requests are in flight.
-
-Above this many bytes, reading from the socket is paused.
-"""
+"""Input that may be buffered behind in-flight requests before reading pauses."""
 STALL_TIMEOUT_S: Final = 60.0
 """Time after which a client that reads none of its pending replies is disconnected."""
 LINGER_S: Final = 30.0
 LINGER_IDLE_S: Final = 5.0
-"""Idle timeout for a connection that stays open after its final error message.
+"""After a final error, input is discarded until the client is idle this long, or for ``LINGER_S``.
 
-Closing immediately would reset the connection, and the client could lose the message (RFC 9112
-section 9.6). The node therefore keeps discarding input until the client has been idle for this
-long, or for at most ``LINGER_S``.
+Closing at once would reset the connection and could lose the error (RFC 9112 section 9.6).
 """
 MESSAGE_OVERHEAD_BYTES: Final = 48
-"""Memory overhead per queued message."""
 
 _log: Final[Any] = structlog.get_logger("raftcache.server")
 
@@ -70,15 +64,10 @@ class DisconnectReason(enum.Enum):
 
 
 class ClientConnection(Client):
-    """A client connection of any protocol.
-
-    This is an ``asyncio.Protocol``; ``data_received`` is inherited from ``Client``.
-    """
+    """An ``asyncio.Protocol`` for one client. ``data_received`` comes from ``Client``."""
 
     fastpath_commands: tuple[str, ...] = ()
-    """For each fast-path command of this protocol, the name of the Redis command whose ACL rules
-    apply to it.
-    """
+    """The ACL command name of each fast-path command of this protocol."""
 
     def __init__(self, server: Server[Any]) -> None:
         self.server = server
@@ -100,34 +89,19 @@ class ClientConnection(Client):
         self._user_confirmed = False
         """Whether ``user`` is known to come from an up-to-date copy of the cluster's user table."""
         self.reserved = False
-        """Whether the client holds one of the extra connection slots beyond ``max_clients``.
-
-        These slots allow only administrative requests (see ``limits.ConnectionLimiter``).
-        """
+        """Whether the client holds a reserved slot (see ``ConnectionLimiter``)."""
         self.has_sent_request = False
-        """Whether the client has sent a request."""
         self.busy = False
         """Whether requests are in flight."""
         self.pending_finish: FinishCallback | None = None
-        """Completion callback of the in-flight operations, or None.
-
-        The callback also identifies these operations. If the client disconnects, it is passed to
-        ``Service.note_disconnect``, so that operations that are still waiting for a leader can be
-        dropped.
-        """
+        """The callback that identifies in-flight operations to ``Service.note_disconnect``."""
         self.input_stopped = False
-        """Whether further input is ignored, because the client has closed its side or is being
-        disconnected.
-        """
+        """Whether further input is ignored, because either side is closing the connection."""
         self.arrival = ArrivalTracker()
         self.last_active_at = 0.0
-        """Time at which the client was last observed sending or reading data, on the monotonic
-        clock.
-        """
+        """Monotonic time at which the client last sent or read data."""
         self._lingering_since: float | None = None
-        """Time at which ``linger`` half-closed the connection, on the monotonic clock; None if it
-        has not.
-        """
+        """Monotonic time at which ``linger`` half-closed the connection."""
         self._resume_scheduled = False
         """Whether ``_process`` is scheduled for a later event-loop iteration."""
         self._pushed: list[bytes] = []
@@ -136,28 +110,17 @@ class ClientConnection(Client):
         """Unwritten messages from ``send_message``, or None if there are none."""
         self._message_bytes = 0
         self.memory_bytes = 0
-        """The connection's memory use in bytes, as last reported to ``ClientMemoryBudget``.
-
-        Amounts below ``ACCOUNTING_BYTES`` are reported as 0.
-        """
+        """The memory use last reported to ``ClientMemoryBudget``."""
         self._uncounted = 0
         """Bytes of input and push messages that were added since memory use was last reported."""
         self._unsent = 0
         """Size of the transport's write buffer in bytes when ``check_timeouts`` last ran."""
         self._read_at = 0.0
-        """Monotonic time of the last observed change in the write buffer's size, used to detect a
-        client that has stopped reading.
-        """
+        """Monotonic time of the last observed change in the write buffer's size."""
         self._unread = False
-        """Whether the client has not read its pending replies for about 1 second or more.
-
-        Replies reference cache values without copying them. While this flag is set, those values
-        count toward the client's memory use.
-        """
+        """Whether the cache values in unread replies count as the client's memory."""
         self._reading_stopped = False
-        """Whether reading from the socket is paused because the total memory use of all clients
-        exceeds half of ``max_memory_clients``.
-        """
+        """Whether ``ClientMemoryBudget`` has paused reading."""
         self._paused = False
 
     # -- protocol interface
@@ -167,22 +130,11 @@ class ClientConnection(Client):
         raise NotImplementedError
 
     def begin(self) -> None:
-        """Start executing the next fully received requests in the input buffer.
-
-        If any are started, an implementation must set ``busy``, which stays set until ``reply`` is
-        called.
-        """
+        """Start the next complete requests, if any, and set ``busy``."""
         raise NotImplementedError
 
     def resubmit(self, replies: list[Any]) -> None:
-        """Resubmit operations that were postponed to limit the size of a pipeline's replies.
-
-        This is called once the earlier replies have been written. An implementation must set
-        ``busy``, which stays set until ``reply`` is called.
-
-        Args:
-            replies: The queued replies that are waiting for the results of those operations.
-        """
+        """Resubmit the operations of ``LazyReply.unfinished`` replies, and set ``busy``."""
         raise NotImplementedError
 
     @property
@@ -221,7 +173,6 @@ class ClientConnection(Client):
         self.update_fastpath()
 
     def set_transport(self, transport: asyncio.Transport) -> None:
-        """Write to ``transport`` from now on."""
         self.transport = transport
         self.write, self.writelines = transport.write, self._write_chunks
 
@@ -236,7 +187,6 @@ class ClientConnection(Client):
         self.update_fastpath()
 
     def reject_plaintext(self) -> None:
-        """Report to a plaintext client that the port requires TLS, and close."""
         self.close_with(self.disconnect_message(DisconnectReason.TLS_REQUIRED))
 
     def connection_lost(self, exc: Exception | None) -> None:
@@ -251,25 +201,18 @@ class ClientConnection(Client):
         self.server.unregister(self)
 
     def eof_received(self) -> bool:
-        """Handle a half-close, keeping the connection open until the pending replies are
-        written.
-        """
+        """Keep a half-closed connection open until the pending replies are written."""
         self.on_client_eof()
         self.close()
         return True
 
     def on_client_eof(self) -> None:
-        """Record that the client will send no more input.
-
-        Operations that are still waiting for a leader are dropped, because the client has probably
-        given up or is retrying.
-        """
+        """Drop operations that are waiting for a leader, since the client has likely given up."""
         self.disconnected = True
         if self.pending_finish is not None:
             self.server.context.service.note_disconnect(self.pending_finish)
 
     def pause_writing(self) -> None:
-        """Apply backpressure because the transport's write buffer is full."""
         self._writer.writable = self.fastpath_eligible = False
         self._memory.record_reading(self, False)
         self._pause_or_resume()
@@ -278,7 +221,6 @@ class ClientConnection(Client):
         )  # deferred: a write is in progress
 
     def resume_writing(self) -> None:
-        """Resume processing after the transport's write buffer has drained."""
         self._writer.resume()
         self._unread = False
         self._memory.record_reading(self, True)
@@ -294,41 +236,23 @@ class ClientConnection(Client):
         return self.user is not None
 
     def log_in(self, user: User | None) -> None:
-        """Set the connection's ACL user, or make the connection unauthenticated if ``user`` is
-        None.
-
-        This disables the fast path until ``update_fastpath`` passes it the new user's permissions.
-        """
+        """Set the user, and disable the fast path until the next ``update_fastpath``."""
         self.user, self._logged_in, self._user_confirmed = user, True, self.access.current
         self.fastpath_eligible = False
 
     def log_out(self) -> None:
-        """Revert the connection to its implicit user, which requires no login.
-
-        This is the user that matches the client certificate, or else ``default`` if that user needs
-        no password. If there is no such user, the client becomes unauthenticated.
-        """
+        """Revert to ``Access.implicit_user``."""
         self.log_in(self.access.implicit_user(self.certificate_names))
         self._logged_in = False
 
     def record_auth_failure(self, name: bytes, info: str = "") -> float:
-        """Record a failed attempt to authenticate as ``name``, and return the reply delay in
-        seconds.
-
-        Args:
-            info: The client's ``CLIENT LIST`` line, for ``ACL LOG``.
-        """
+        """Return the reply delay in seconds. ``info`` is the client's ``CLIENT LIST`` line."""
         name = name if name in self.access.users else b""  # could be a password or a value
         self.server.context.audit.auth_failure(self, name, info)
         return self.access.record_failure(self.front_end, self.host, self.now(), name)
 
     def check_lease(self) -> None:
-        """Check whether the ACL lease has expired, and pass the lease's expiration time to the fast
-        path.
-
-        The ACL lease is the period during which this node may assume that its copy of the ACL user
-        table is current.
-        """
+        """Check the ACL lease, and pass its expiration time to the fast path."""
         valid_until = self.access.check_lease()
         if self.fastpath is not None:
             self.fastpath.lease_until = valid_until
@@ -384,11 +308,10 @@ class ClientConnection(Client):
 
     @property
     def backlog_full(self) -> bool:
-        """Whether reading should pause because too much input is waiting to be processed.
+        """Whether reading should pause because too much input is waiting.
 
-        The limit is ``MAX_BACKLOG_BYTES``, and it applies while earlier requests are in flight. It
-        does not apply while the client is not reading its replies. Such a client may write its
-        whole pipeline before it reads, as redis-py does, so pausing would deadlock.
+        A client that is not reading its replies is exempt. It may write its whole pipeline before
+        it reads, as redis-py does, so pausing would deadlock.
         """
         backlog = self.backlog + len(self.unparsed or b"")
         blocked = self.busy or self.pending_operations or self._resume_scheduled
@@ -407,20 +330,14 @@ class ClientConnection(Client):
     # -- scheduling
 
     def resume_processing(self) -> None:
-        """Write pending replies or start the next requests.
-
-        If this event-loop iteration has used up its time budget, the work is deferred to a later
-        one.
-        """
+        """Write pending replies or start the next requests, once a tick has time left."""
         if self._tick.exhausted:
             self.resume_later()
         elif not self._resume_scheduled:
             self._process()
 
     def resume_later(self) -> None:
-        """Continue processing in a later event-loop iteration, after other clients have been
-        served.
-        """
+        """Continue in a later tick, after other clients have been served."""
         if not self._resume_scheduled:
             self._resume_scheduled = True
             self.arrival.record(self.now())
@@ -456,11 +373,7 @@ class ClientConnection(Client):
             self._pause_or_resume()
 
     def _on_idle(self) -> None:
-        """Handle a connection that has no complete request left to process.
-
-        If input has stopped, close the connection unless it is lingering (see ``LINGER_IDLE_S``).
-        Otherwise, update its memory accounting and enable the fast path if possible.
-        """
+        """Handle a connection that has no complete request left."""
         if self.input_stopped:
             if self.transport is not None and (self._lingering_since is None or self.disconnected):
                 self.transport.close()
@@ -489,11 +402,7 @@ class ClientConnection(Client):
             self.fastpath_eligible = in_database and self.restrict_fastpath(selector)
 
     def restrict_fastpath(self, selector: Selector) -> bool:
-        """Disable the fast path for commands that the ACL ``selector`` does not allow.
-
-        Returns:
-            False if the protocol has no fast-path commands.
-        """
+        """Apply the command rules of ``selector``. Return False if there is no fast path."""
         self.denied = bytes(not selector.allows(name) for name in self.fastpath_commands)
         return bool(self.fastpath_commands)
 
@@ -521,21 +430,12 @@ class ClientConnection(Client):
             self.resume_processing()
 
     def _may_push(self) -> bool:
-        """Return whether the connection is still open, so that a push message may be sent.
-
-        This node trusts its copy of the ACL user table only for a limited time (the ACL lease). If
-        the lease has expired, this call first disconnects all subscribers, because their
-        permissions may have been revoked.
-        """
+        """Return whether the connection is open after the ACL lease check, which may close it."""
         self.access.check_lease()
         return self.transport is not None and not self.transport.is_closing()
 
     def send_message(self, message: bytes) -> None:
-        """Queue an out-of-band message, to be sent without waiting for in-flight requests.
-
-        The message is written before the connection starts any further request. It counts toward
-        the connection's memory use until the client has read it.
-        """
+        """Queue a message that may overtake in-flight replies and precedes any new request."""
         if self.input_stopped:
             return
         if self._messages is None:
@@ -552,13 +452,7 @@ class ClientConnection(Client):
             self._process()
 
     def _write_messages(self) -> bool:
-        """Write the next chunk of queued out-of-band messages, about ``CHUNK_BYTES`` in size.
-
-        Nothing is written while replies are queued.
-
-        Returns:
-            True if no messages remain and the transport is still writable.
-        """
+        """Write a chunk of messages. Return True if none remain and the socket is writable."""
         messages, writer = self._messages, self._writer
         if messages is None or writer or not writer.writable or not self._may_push():
             return False
@@ -579,20 +473,11 @@ class ClientConnection(Client):
 
     @property
     def keeps_up(self) -> bool:
-        """Whether the client keeps up with its output.
-
-        This is true if the transport's write buffer is not full and no push messages are queued
-        behind in-flight requests.
-        """
+        """Whether the write buffer has space and no push messages are waiting."""
         return self._writer.writable and not self._pushed
 
     def _write_chunks(self, chunks: list[Any]) -> None:
-        """Write replies from the fast path.
-
-        Args:
-            chunks: The output, in order. Items at even indexes are encoded reply bytes. Each item
-                at an odd index is either a large cache value or a ``LazyReply``.
-        """
+        """Write fast-path replies. Odd indexes hold a large value or a ``LazyReply``."""
         lazy_indexes = [
             index for index in range(1, len(chunks), 2) if type(chunks[index]) is not bytes
         ]
@@ -610,9 +495,7 @@ class ClientConnection(Client):
         self.resume_processing()
 
     def _write(self, transport: asyncio.Transport) -> None:
-        """Write pending replies. On an error, abort the connection so that the client does not wait
-        forever.
-        """
+        """Write pending replies. Abort on an error, so that the client does not wait forever."""
         try:
             self._writer.write(transport, self._tick)
         except Exception:
@@ -634,10 +517,7 @@ class ClientConnection(Client):
             self._memory.update(self, size)
 
     def throttle_reading(self, paused: bool) -> None:
-        """Pause or resume reading from the client.
-
-        ``ClientMemoryBudget`` calls this to limit the memory that clients use.
-        """
+        """Pause or resume reading on behalf of ``ClientMemoryBudget``."""
         self.arrival.set_paused(paused, self.now())
         self._reading_stopped = paused and not self.input_stopped
         if paused and self.unparsed and not self.pending_operations:
@@ -645,12 +525,7 @@ class ClientConnection(Client):
         self._pause_or_resume()
 
     def account_unread(self) -> None:
-        """Start counting the cache values that unread replies reference toward the client's memory
-        use.
-
-        Called when the client is slow to read its replies. The values are counted until the
-        transport's write buffer has drained.
-        """
+        """Count the cache values in unread replies until the write buffer has drained."""
         self._unread = True
         self.account_memory()
 
@@ -667,11 +542,7 @@ class ClientConnection(Client):
             self.close_with(self.disconnect_message(DisconnectReason.MEMORY_LIMIT))
 
     def claim_regular_slot(self) -> bool:
-        """Try to give the client a regular connection slot, and return whether it now has one.
-
-        A client that connected when the node was at ``max_clients`` holds a slot that is reserved
-        for administration. It needs a regular slot to access data.
-        """
+        """Try to leave a reserved slot, and return whether the client has a regular one."""
         if self.reserved:
             self.reserved = not self.server.context.clients.promote(self)
         return not self.reserved
@@ -699,11 +570,7 @@ class ClientConnection(Client):
         return self.server.idle_timeout_s
 
     def check_timeouts(self) -> None:
-        """Close the connection if one of its timeouts has expired.
-
-        There are timeouts for an idle client, for a client that does not read its replies, and for
-        a connection that ``linger`` has half-closed.
-        """
+        """Close the connection if it has been idle, stalled or lingering for too long."""
         now, unsent, lingering_since = self.now(), self.unsent, self._lingering_since
         self.sync_activity()
         if unsent != self._unsent:
@@ -725,9 +592,7 @@ class ClientConnection(Client):
         self.discard_input()
 
     def close_with(self, message: bytes) -> None:
-        """Send a final error ``message``, then close once the client has had a chance to read
-        it.
-        """
+        """Send a final error, then close once the client has had a chance to read it."""
         if self.transport is not None:
             self.transport.write(message)
             self.linger()
@@ -748,12 +613,7 @@ class ClientConnection(Client):
             self._lingering_since = self.now()
 
     def reject_over_limit(self) -> None:
-        """Send a "too many clients" error and close the connection.
-
-        Unlike ``close_with``, this does not wait for the client to read the error, because that
-        would keep a connection slot occupied. If earlier output is still unsent, the connection is
-        aborted.
-        """
+        """Send a "too many clients" error and close at once, since lingering occupies a slot."""
         transport = self.transport
         if transport is None:
             return
@@ -791,12 +651,10 @@ class ClientConnection(Client):
 
     @property
     def address(self) -> str:
-        """The remote address and port."""
         return self._format_address("peername")
 
     @property
     def local_address(self) -> str:
-        """The local address and port."""
         return self._format_address("sockname")
 
     def _format_address(self, name: str) -> str:

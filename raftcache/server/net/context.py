@@ -19,8 +19,6 @@ if TYPE_CHECKING:
 
 @dataclass(slots=True)
 class ServerContext:
-    """The node's service and the objects that its listeners share."""
-
     service: Service
     limits: Limits
     clients: ConnectionLimiter = field(default_factory=ConnectionLimiter)

@@ -29,9 +29,5 @@ def rejection_reason(data: bytes | bytearray, offset: int = 0) -> str:
 
 
 def is_http(args: list[bytes]) -> bool:
-    """Return whether the command ``args`` is actually an HTTP request line.
-
-    A web page can choose the HTTP method of a request that it makes a browser send. The line can
-    therefore start with a valid command name, as in ``SET /key HTTP/1.1``.
-    """
+    """Detect an HTTP request line. A web page can choose the method, such as ``SET``."""
     return len(args) == 3 and args[2][:7] == b"HTTP/1." and args[1][:1] == b"/"

@@ -38,38 +38,23 @@ _BATCH_KINDS: Final = (
     BatchKind.EVALUATE,
     BatchKind.SEQUENCE,
 )
-"""The kinds of batches that the fast path builds per group, in the order of
-``native/protocol/fastpath.h``.
-"""
+"""The kinds of batches per group, in the order of ``native/protocol/fastpath.h``."""
 RETRY_WITHIN_S: Final = 0.05
-"""Time limit for retrying a cross-group read in the fast path.
-
-Such a read can fail because of a conflicting write. If it fails within this time, the fast path
-retries it with a new, full timeout. Otherwise Python retries it (see
-``native/protocol/snapshot_read.h``).
+"""The fast path retries a cross-group read that fails within this time, with a full timeout. Python
+retries later failures (see ``native/protocol/snapshot_read.h``).
 """
 
 Deferred = tuple[bytes, LazyReply, bytes]
-"""A reply with a part that is rendered later, as (prefix bytes, ``LazyReply``, suffix bytes).
-
-The C extension passes the ``LazyReply`` to ``Client.writelines`` as a separate chunk, as it does
-for a large value.
-"""
+"""A ``LazyReply`` with the bytes that precede and follow it."""
 
 
 class PythonClient:
-    """Pure Python substitute for the C extension's ``Client``.
-
-    It has no fast path and passes all input to ``receive``.
-    """
+    """Pure Python substitute for the C extension's ``Client``, without a fast path."""
 
     fastpath: core.FastPath | None = None
     protocol = REDIS
     received_commands = False
-    """Whether the fast path has recently handled a command of this client.
-
-    The fast path sets this flag, and ``ClientConnection.sync_activity`` clears it.
-    """
+    """Set when the fast path handles a command, and cleared by ``sync_activity``."""
     last_command = 0
     """The last fast-path command, as an index into ``native.REDIS_COMMANDS``."""
     write: Callable[[bytes], None] | None = None
@@ -77,91 +62,55 @@ class PythonClient:
     writelines: Callable[[list[bytes]], None] | None = None
     """Writes replies as a list of chunks, without copying large values."""
     fastpath_eligible = False
-    """Whether the fast path may handle this client's input.
-
-    This is False while Python is handling a request of the client.
-    """
+    """Whether the fast path may handle input. False while Python handles a request."""
     readable: tuple[bytes, ...] | None = None
     writable: tuple[bytes, ...] | None = None
-    """Prefixes of the keys that the ACL user may both read and write.
+    """Prefixes of the keys that the user may read, and of those that it may also write.
 
-    ``readable`` holds the prefixes of the keys that the user may read; if it is None, the user may
-    access all keys. Commands on keys that match no prefix fall back to Python, which checks the
-    permissions.
+    Other keys fall back to Python. If ``readable`` is None, all keys are allowed.
     """
     denied: bytes | None = None
-    """Flags for the fast-path commands that the user may not run, or None if there are none.
-
-    Byte *i* stands for element *i* of ``ClientConnection.fastpath_commands``.
-    """
+    """One flag for each of ``fastpath_commands``. None allows all commands."""
     authorization: bytes | None = None
-    """The last HTTP ``Authorization`` header value that the Python code accepted on this
-    connection.
-
-    It is empty if the accepted request had no such header. The fast path handles a request only if
-    its header has exactly this value. If the value is None, the fast path handles no requests.
-    """
+    """The last accepted ``Authorization`` value, empty if absent. None disables the fast path."""
     session_scope: bytes | None = None
-    """The prefix that makes the HTTP idempotency keys of the connection's user unique.
-
-    If it is None, the fast path handles no requests with an idempotency key.
-    """
+    """The user's prefix for idempotency keys. If None, Python handles requests with one."""
     resp3 = False
     cluster_aware = False
     """Whether the client routes commands to the leaders itself."""
     database = 0
     """Number of the database that a Redis client has chosen with ``SELECT``."""
     python_has_input = False
-    """Whether Python has input to process once the in-flight fast-path operations complete.
-
-    If this is set, the fast path calls ``resume_processing`` after writing their replies.
-    """
+    """Whether the fast path must call ``resume_processing`` when its operations complete."""
     disconnected = False
-    """Whether the client has closed its side of the connection. Its commands that are still waiting
-    for a leader are then dropped.
-    """
+    """Whether the client has closed its side of the connection."""
     pending_operations = 0
     """Number of fast-path operations in flight."""
     unparsed: bytes | None = None
-    """Input that the fast path has buffered but not yet parsed.
-
-    This is either a partial command, or input that arrived while earlier operations were in flight.
-    """
+    """Input buffered by the fast path: a partial command, or commands that must wait."""
 
     def data_received(self, data: bytes) -> None:
-        """Handle input from the transport."""
         self.receive(data)
 
     def release_input(self) -> None:
-        """Pass the input that the fast path has buffered to ``receive``.
-
-        This is called before closing the connection or checking its timeouts. The pure Python
-        implementation does nothing, because it never buffers input.
-        """
+        """Pass the input that the fast path has buffered to ``receive``."""
 
     def receive(self, data: bytes) -> None:
         """Handle input that the fast path declined."""
         raise NotImplementedError
 
     def check_lease(self) -> None:
-        """Check whether this node may still trust its copy of the user table.
-
-        The table is trusted until the ACL lease expires, at ``lease_until``. After that time, the
-        fast path calls this method before it handles any input.
-        """
+        """Check the ACL lease. After ``lease_until``, this precedes all fast-path input."""
         raise NotImplementedError
 
     def account_unparsed(self) -> None:
-        """Update flow control and memory accounting after the amount of input buffered by the fast
-        path (``unparsed``) has changed.
-        """
+        """Update flow control and memory accounting after ``unparsed`` has changed."""
         raise NotImplementedError
 
     def record_arrival(self, since: float) -> None:
-        """Record that the buffered commands arrived at ``since``, on the monotonic clock.
+        """Record that the buffered commands arrived at ``since``.
 
-        Their timeout is measured from that time. The fast path calls this when earlier commands in
-        the pipeline have timed out, so that the buffered commands do not get a new, full timeout.
+        This keeps their timeout from restarting after earlier commands have timed out.
         """
         raise NotImplementedError
 
@@ -184,11 +133,7 @@ class FastPath:
     """
 
     def __init__(self, context: ServerContext, max_key_bytes: int | None = None) -> None:
-        """Create the C fast path.
-
-        Args:
-            max_key_bytes: The protocol's own key size limit, if it has one.
-        """
+        """``max_key_bytes`` is the protocol's own limit, if it has one."""
         service, limits, slots = context.service, context.limits, context.service.topology.slots
         self._service = service
         self._timeout_s = limits.default_timeout
@@ -212,18 +157,12 @@ class FastPath:
             self._on_leader_change(group)
 
     def _on_leader_change(self, group: int) -> None:
-        """Report to the C extension whether this node leads ``group``.
-
-        The fast path serves cluster-aware Redis clients only for groups that this node leads.
-        """
+        """Update the groups for which the fast path serves cluster-aware clients."""
         topology = self._service.topology
         self.native.led_groups[group] = topology.leaders[group] == topology.node
 
     def _submit(self, group: int, ops: CommandBatch, callers: core.Callers, kind: int) -> None:
-        """Submit the operations for ``group`` that clients sent in one event-loop iteration.
-
-        ``kind`` is an index into ``_BATCH_KINDS``.
-        """
+        """Submit one tick's operations for ``group``. ``kind`` indexes ``_BATCH_KINDS``."""
         service = self._service
         now = service.now()
         finish = partial(self._finish, callers, now)
@@ -241,29 +180,15 @@ class FastPath:
             self.count(kind, count, seconds)
 
     def before_replies(self, callers: core.Callers) -> None:
-        """Prepare for writing the replies to a batch. This does nothing unless a subclass overrides
-        it.
-
-        Args:
-            callers: The clients that have operations in the batch.
-        """
+        """Prepare for writing the replies to a batch. Subclasses may override this."""
 
     def count(self, kind: int, count: int, seconds: float) -> None:
-        """Record ``count`` completed commands in the metrics.
+        """Record ``count`` commands that each took ``seconds``.
 
-        Args:
-            kind: The counter to update. This is normally an index into the protocol's list of
-                fast-path commands. Values past the end of that list identify outcome counters, such
-                as the number of Redis errors of one type.
-            seconds: Latency of each command.
+        ``kind`` identifies a fast-path command or an outcome, as the protocol defines it.
         """
         raise NotImplementedError
 
     def render_reply(self, client: Any, text: bytes, results: list[Result]) -> bytes | Deferred:
-        """Build a reply that the C extension cannot render itself, such as an error.
-
-        Args:
-            text: The request as it was received.
-            results: The results of the request's operations.
-        """
+        """Build a reply to the request ``text`` that the C extension cannot render itself."""
         raise NotImplementedError

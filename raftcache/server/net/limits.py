@@ -31,49 +31,25 @@ if TYPE_CHECKING:
     from raftcache.server.net.connection import ClientConnection
 
 RESERVED_SLOTS: Final = 32
-"""Connection slots beyond ``max_clients`` for administrators, like PostgreSQL's
-``reserved_connections``.
-"""
+"""Slots beyond ``max_clients`` for administrators, like PostgreSQL's ``reserved_connections``."""
 RESERVED_TICKS: Final = 4
-"""Time limit for a client that connects beyond ``max_clients``, in ``TICK_S`` intervals.
-
-The client is disconnected unless it authenticates and sends a request within this time.
-"""
+"""``TICK_S`` intervals within which a client in a reserved slot must become established."""
 SHED_DIVISOR: Final = 32
-"""Determines how many clients are disconnected at a time to free connection slots.
-
-The candidates are idle or unauthenticated clients. The node disconnects 1 / ``SHED_DIVISOR`` of
-them, and at least one.
-"""
+"""To free slots, 1 / ``SHED_DIVISOR`` of the candidates are disconnected, and at least one."""
 ACCOUNTING_BYTES: Final = 8 * 1024
-"""Granularity of client memory accounting, in bytes.
-
-Reporting after every request would be too slow, so a connection reports its memory use only after
-receiving this many bytes. A connection that uses less than this counts as using no memory.
-"""
+"""Granularity of memory accounting, which is too slow per request. Smaller amounts count as 0."""
 SMALL_BYTES: Final = 64 * 1024
-"""Per-client memory usage above which the node may pause reading from the client when
-connections use more than half of the memory available to them under ``max_memory_clients``.
-"""
+"""A client that uses no more than this is never paused."""
 LARGE_REQUESTS: Final = 16
-"""Number of large requests that are assumed to fit in ``max_memory_clients``.
-
-When client memory is short, the node pauses reading from clients. It then resumes one client for
-every ``max_memory_clients / LARGE_REQUESTS`` bytes that are available. By default, that is 8 MB,
-the maximum value size.
-"""
+"""Number of large requests assumed to fit in the budget. By default, that allows 8 MB each."""
 TICK_S: Final = 0.5
 UNREAD_TICKS: Final = 2
-"""Delay before the values in unread replies count as client memory, in ``TICK_S`` intervals.
+"""``TICK_S`` intervals after which the values in unread replies count as client memory.
 
-A reply references a cached value without copying it, so at first it needs no extra memory. If the
-key is later overwritten or removed, only the reply keeps the value in memory.
+A reply shares its value with the cache, but retains it after the key is overwritten or removed.
 """
 MIN_READ_BYTES_PER_S: Final = 1024 * 1024
-"""Rate below which a client that is slow to read its replies counts as stalled.
-
-Stalled clients are disconnected when other clients' requests are waiting for memory to be freed.
-"""
+"""Slower readers count as stalled, and are disconnected when other requests wait for memory."""
 REPORT_INTERVAL_S: Final = 60.0
 """Minimum interval, per listener, between log events about protocol errors."""
 EVICTION_MESSAGE: Final = (
@@ -85,77 +61,44 @@ _log: Final = structlog.get_logger()
 
 
 class ClientMemoryBudget:
-    """The limit (``max_bytes``) on the total memory of all clients, enforced by pausing or
-    disconnecting clients.
-    """
+    """Enforces ``max_memory_clients`` by pausing or disconnecting clients."""
 
     def __init__(self, max_bytes: int = 128 * 1024 * 1024) -> None:
         self.max_bytes = max_bytes
         self._connection_bytes = 0
-        """Bytes used by connections."""
         self._shared: ClientMemory | None = None
         self.evicted = 0
         """Number of clients disconnected to enforce the limit on client memory."""
         self._tight = False
-        """Whether connections use more than half of the memory that they may use together
-        (``_limit``).
-
-        Above that threshold, reading from clients with large requests is paused.
-        """
+        """Whether connections use more than half of ``_limit``."""
         self._holders: dict[ClientConnection, None] = {}
         """Clients whose reported memory use is not 0."""
         self._paused: dict[ClientConnection, None] = {}
         """Clients whose reading is paused, in the order in which they will be resumed."""
         self._favored: dict[ClientConnection, None] = {}
-        """The few clients whose large requests the node keeps reading when memory is short.
-
-        Reading is paused for all other large requests. Exempting these clients lets their requests
-        complete and free memory.
-        """
+        """Clients that are exempt from pausing, so that their large requests can complete."""
         self._min_favored = 1
-        """Number of clients whose large requests the node keeps reading even if no memory is free.
+        """Number of clients to favor even if no memory is free.
 
-        The number doubles whenever these clients (``_favored``) stop sending, so that they cannot
-        block the paused clients for long. It returns to 1 when no client is paused.
+        It doubles while they send nothing, so that they cannot block the paused clients for long.
         """
         self._progress = 0
-        """Sum of the absolute changes in memory use of the ``_favored`` clients during the current
-        ``TICK_S`` interval, in bytes.
-
-        The node keeps reading large requests from these clients when memory is short. A sum below
-        ``SMALL_BYTES`` indicates that they have stopped sending.
-        """
+        """Bytes by which the favored clients' memory has changed in this ``TICK_S`` interval."""
         self._unread: dict[ClientConnection, int] = {}
-        """Clients that have stopped reading their replies.
-
-        Each client maps to the number of ``TICK_S`` intervals that have passed since it stopped.
-        """
+        """For each client, the ``TICK_S`` intervals since it stopped reading its replies."""
         self._slow: dict[ClientConnection, tuple[float, int]] = {}
-        """Clients whose write buffer is full.
-
-        Each client maps to a pair: the time at which the buffer filled, on the monotonic clock, and
-        the buffer's size in bytes at that time.
-        """
+        """For each client with a full write buffer, when it filled and its size at that time."""
         self._timer: asyncio.TimerHandle | None = None
 
     def attach(self, shared: ClientMemory) -> None:
-        """Include the memory that ``shared`` tracks in this budget.
-
-        That memory is used for clients but belongs to no single connection. An example is the index
-        for ``SCAN``.
-        """
+        """Include the memory that belongs to no single connection in this budget."""
         self._shared = shared
         shared.has_slow_clients = lambda: bool(self._slow)
         shared.evict_slow_clients = self._evict_slow
 
     @property
     def used_bytes(self) -> int:
-        """Total bytes of memory that the node uses for clients.
-
-        This is the memory of all connections, plus the shared state and large in-flight results
-        that ``ClientMemory`` tracks. A value in an unread reply may be counted twice: by its
-        connection and by ``ClientMemory``.
-        """
+        """All client memory. A value in an unread reply may be counted twice."""
         shared = self._shared
         return self._connection_bytes + (
             0 if shared is None else shared.state_bytes + shared.copied_bytes
@@ -163,21 +106,12 @@ class ClientMemoryBudget:
 
     @property
     def _limit(self) -> int:
-        """Memory limit for all connections together, in bytes.
-
-        Data that serves clients but belongs to no single connection, such as the ``SCAN`` index,
-        also counts toward ``max_bytes``. The limit is what remains, but at least half of
-        ``max_bytes``.
-        """
+        """The bytes that remain for connections after deducting the shared state."""
         state_bytes = 0 if self._shared is None else self._shared.recent_state_bytes
         return self.max_bytes - min(state_bytes, self.max_bytes // 2)
 
     def _evict_slow(self) -> None:
-        """Free memory by disconnecting clients that read their replies too slowly.
-
-        Clients are disconnected in descending order of memory use, until the total for clients with
-        a full write buffer is below half of ``max_bytes``.
-        """
+        """Disconnect the largest stalled clients until slow ones use under half the budget."""
         for client in [*self._slow]:
             client.account_unread()
         total = sum(client.memory_bytes for client in self._slow)
@@ -221,8 +155,7 @@ class ClientMemoryBudget:
             self._pause_large([client] if self._tight else list(self._holders))
         self._tight = self._connection_bytes > limit // 2
         while self._connection_bytes > limit:
-            # Evict unauthenticated clients first, or many small ones could force out legitimate
-            # clients.
+            # Evict unauthenticated clients first, or many small ones could displace the others.
             self._evict(
                 max(
                     self._holders,
@@ -239,11 +172,7 @@ class ClientMemoryBudget:
                 client.throttle_reading(True)
 
     def _resume(self) -> None:
-        """Resume reading from as many paused clients as the memory budget allows.
-
-        Even if no memory is free, the node keeps reading from at least one client with a large
-        request, so that some request can complete.
-        """
+        """Resume as many paused clients as the budget or ``_min_favored`` allows."""
         capacity = (self._limit // 2 - self._connection_bytes) // (self.max_bytes // LARGE_REQUESTS)
         while self._paused and len(self._favored) < max(capacity, self._min_favored):
             client = next(iter(self._paused))
@@ -253,11 +182,7 @@ class ClientMemoryBudget:
         self._schedule_tick()
 
     def record_reading(self, client: ClientConnection, keeps_up: bool) -> None:
-        """Record whether ``client`` is reading its replies fast enough.
-
-        Args:
-            keeps_up: True if the client's write buffer has drained, False if it has become full.
-        """
+        """Record that the client's write buffer has drained (``keeps_up``) or filled."""
         if keeps_up:
             self._unread.pop(client, None)
             self._slow.pop(client, None)
@@ -322,17 +247,9 @@ class ConnectionLimiter:
         self._login_ticks = math.ceil(login_timeout_s / TICK_S) or math.inf
         self._regular: dict[ClientConnection, None] = {}
         self._unestablished: dict[ClientConnection, _Arrival] = {}
-        """Clients that are not yet known to have authenticated and sent a request, in order of
-        arrival.
-
-        They are the first to be disconnected when a connection slot is needed. Clients in the
-        reserved slots beyond ``max_clients`` are listed in ``_reserved`` instead.
-        """
+        """Clients in regular slots that are not known to be established, in order of arrival."""
         self._reserved: dict[ClientConnection, _Arrival] = {}
-        """Clients that connected while the node was at ``max_clients``, in order of arrival.
-
-        They occupy the extra connection slots that are reserved for administration.
-        """
+        """Clients in reserved slots, in order of arrival."""
         self._ticks = 0
         """Number of ``TICK_S`` intervals since the first listener was started."""
         self._timer: asyncio.TimerHandle | None = None
@@ -345,12 +262,7 @@ class ConnectionLimiter:
         return len(self._regular)
 
     def acquire(self, client: ClientConnection) -> bool:
-        """Assign a connection slot to a new client.
-
-        Returns:
-            True for a regular slot. False if the node is at ``max_clients`` and the client got a
-            slot that is reserved for administration.
-        """
+        """Assign a slot to a new client, and return whether it is a regular one."""
         arrival = _Arrival(network_of(client.host), self._ticks)
         if self.count < self.max_clients:
             self._regular[client] = None
@@ -362,11 +274,7 @@ class ConnectionLimiter:
         return False
 
     def promote(self, client: ClientConnection) -> bool:
-        """Move a client from a connection slot reserved for administration to a regular slot.
-
-        Returns:
-            False if no regular slot is free and none can be freed.
-        """
+        """Move a client to a regular slot, or return False if none can be freed."""
         if self.count >= self.max_clients:
             self._free_slots()
         if self.count >= self.max_clients:
@@ -399,16 +307,11 @@ class ConnectionLimiter:
         client.reject_over_limit()
 
     def start(self) -> None:
-        """Start the timer that enforces the time limits for new clients.
-
-        The timer disconnects clients that do not authenticate in time. It also disconnects clients
-        that connected beyond ``max_clients`` and send no request in time.
-        """
+        """Start the timer that enforces the time limits for new clients."""
         if self._timer is None:
             self._timer = asyncio.get_running_loop().call_later(TICK_S, self._tick)
 
     def stop(self) -> None:
-        """Stop the timer."""
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
@@ -426,13 +329,7 @@ class ConnectionLimiter:
                 self._reject(client)
 
     def log_protocol_error(self, port: str, reason: str, client: str, now: float) -> None:
-        """Log that a connection is being closed for a protocol error.
-
-        At most one event per minute is logged for each protocol.
-
-        Args:
-            port: Name of the protocol, such as ``http``.
-        """
+        """Log a protocol error, subject to a rate limit. ``port`` is the protocol's name."""
         if now >= self._reported.get(port, float("-inf")) + REPORT_INTERVAL_S:
             self._reported[port] = now
             _log.warning(
@@ -448,11 +345,7 @@ def _is_established(client: ClientConnection) -> bool:
 
 
 def _eviction_order(clients: Mapping[ClientConnection, _Arrival]) -> list[ClientConnection]:
-    """Return ``clients`` in the order in which to disconnect them.
-
-    Clients that have not authenticated or have sent no request come first. They are ordered by how
-    many such clients share their source network, highest count first.
-    """
+    """Sort unestablished clients first, starting with the network that has the most of them."""
     unestablished = Counter(
         arrival.network for each, arrival in clients.items() if not _is_established(each)
     )

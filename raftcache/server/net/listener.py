@@ -1,8 +1,4 @@
-"""Base class of the protocol servers.
-
-A server listens on TCP, TLS and Unix sockets, tracks its connections, closes idle and stalled ones,
-and drains them at shutdown.
-"""
+"""Base class of the protocol servers, which listen on TCP, TLS and Unix sockets."""
 
 from __future__ import annotations
 
@@ -37,7 +33,6 @@ class Server(Generic[C]):
         self.connections: dict[C, None] = traffic.connections
         """Open connections, oldest first. The dictionary serves as an ordered set."""
         self.fastpath: core.FastPath | None = None
-        """The C fast path of this server, if it has one."""
         context.access.listeners.append(self._on_users_changed)
         self._empty = asyncio.Event()
         self._listeners: list[asyncio.Server] = []
@@ -46,9 +41,6 @@ class Server(Generic[C]):
         self._sweeper: asyncio.TimerHandle | None = None
 
     def use_fastpath(self, fastpath: core.FastPath) -> None:
-        """Use ``fastpath`` for common commands, and include its byte counts in the traffic
-        statistics.
-        """
         self.fastpath = self.traffic.fastpath = fastpath
 
     def connection(self) -> C:
@@ -56,9 +48,7 @@ class Server(Generic[C]):
         raise NotImplementedError
 
     async def start(self, host: str, port: int, tls: TlsManager | None = None) -> int:
-        """Listen on an additional TCP address and return the bound port, which is useful if
-        ``port`` is 0.
-        """
+        """Listen on an additional TCP address and return the bound port."""
         # ``Client`` implements ``asyncio.Protocol`` without inheriting from it.
         protocol: Any = self.connection if tls is None else lambda: tls.wrap(self.connection())
         loop = asyncio.get_running_loop()
@@ -86,20 +76,13 @@ class Server(Generic[C]):
             self._sweep()
 
     def admit(self, connection: C) -> bool:
-        """Register a new connection and assign it a connection slot.
-
-        Returns:
-            False if the node is at ``max_clients``. The connection may then only be used for
-            administration (see ``ConnectionLimiter``).
-        """
+        """Register a new connection, and return whether it got a regular slot."""
         _enable_keepalive(connection.transport, self.context.tcp_keepalive_s)
         self.connections[connection] = None
         return self.context.clients.acquire(connection)
 
     def unregister(self, connection: C) -> None:
-        """Unregister a connection that is closed or closing, and stop counting it toward
-        ``max_clients``.
-        """
+        """Release the slot of a connection that is closed or closing."""
         self.connections.pop(connection, None)
         self.context.clients.release(connection)
         if not self.connections:
@@ -137,9 +120,7 @@ class Server(Generic[C]):
                 os.unlink(self._paths.pop())
 
     async def drain(self, timeout_s: float) -> None:
-        """Stop accepting connections, finish in-flight requests within ``timeout_s``, then
-        close.
-        """
+        """Stop listening, finish in-flight requests within ``timeout_s``, then close."""
         self.stop()
         for connection in list(self.connections):
             connection.close()
@@ -147,7 +128,6 @@ class Server(Generic[C]):
         self.close()
 
     async def wait_until_empty(self, timeout_s: float) -> None:
-        """Wait up to ``timeout_s`` for all connections to close."""
         if self.connections:
             self._empty.clear()
             with contextlib.suppress(TimeoutError):
@@ -162,10 +142,7 @@ class Server(Generic[C]):
 
 
 def _bind_unix_socket(path: str, mode: int) -> socket.socket:
-    """Bind a Unix socket, replacing a stale one left by a killed process.
-
-    The permissions are set before any client can connect.
-    """
+    """Bind a Unix socket, replacing a stale one. The mode is set before clients can connect."""
     sock = socket.socket(socket.AF_UNIX)
     try:
         if os.path.exists(path) and stat.S_ISSOCK(os.stat(path).st_mode):
@@ -182,9 +159,7 @@ def _bind_unix_socket(path: str, mode: int) -> socket.socket:
 
 
 def _enable_keepalive(transport: Any, idle_s: float) -> None:
-    """Enable TCP keepalive, as Redis does, with probes after ``idle_s`` seconds. 0 leaves it
-    off.
-    """
+    """Enable TCP keepalive as Redis does, unless ``idle_s`` is 0."""
     sock = transport.get_extra_info("socket")
     if not idle_s or sock is None or sock.family not in (socket.AF_INET, socket.AF_INET6):
         return

@@ -18,25 +18,16 @@ from raftcache.runtime.tick import Tick
 CHUNK_BYTES: Final = 256 * 1024
 """Replies are joined and written in chunks of about this size."""
 TICK_BYTES: Final = 2 * 1024 * 1024
-"""Bytes written to one client per event-loop iteration. Writing stops after the chunk that reaches
-this limit.
-"""
+"""Approximate limit on the bytes written to one client per tick."""
 ZERO_COPY_BYTES: Final = 64 * 1024
 """Cache values larger than this are written without copying."""
 
 Rendered = bytes | tuple[bytes, ...] | list[bytes]
-"""An encoded reply: either one buffer, or a sequence of chunks.
-
-In a sequence, the chunks at even indexes are protocol bytes. The chunks at odd indexes are cache
-values, which are kept separate to avoid copying them.
-"""
+"""An encoded reply. In a sequence, odd indexes hold cache values, which are not copied."""
 
 
 def join_chunks(chunks: Iterable[bytes]) -> Rendered:
-    """Concatenate ``chunks`` into an encoded reply.
-
-    Chunks larger than ``ZERO_COPY_BYTES`` stay separate, so that they are not copied.
-    """
+    """Concatenate ``chunks``, keeping those above ``ZERO_COPY_BYTES`` separate."""
     result: list[bytes] = []
     small: list[bytes] = []
     for chunk in chunks:
@@ -82,20 +73,15 @@ class ReplyWriter:
         self.writable = True
         """Whether the transport accepts more data."""
         self._uncopied = 0
-        """Number of bytes in the transport's write buffer that are zero-copy references to cached
-        values.
-        """
+        """Bytes in the transport's write buffer that are shared with the cache."""
 
     def __len__(self) -> int:
-        """Return the number of queued replies."""
         return len(self._queue)
 
     def add(self, replies: Iterable[Rendered | LazyReply]) -> None:
-        """Queue replies for ``write``."""
         self._queue.extend(replies)
 
     def clear(self) -> None:
-        """Discard all queued replies."""
         self._queue.clear()
 
     def resume(self) -> None:
@@ -103,11 +89,7 @@ class ReplyWriter:
         self.writable, self._uncopied = True, 0
 
     def write(self, transport: asyncio.Transport, tick: Tick) -> None:
-        """Write queued replies, up to about ``TICK_BYTES``.
-
-        Writing stops early if the transport's buffer is full, if the event-loop iteration has used
-        up its time budget, or at a reply that still lacks results (``LazyReply.unfinished``).
-        """
+        """Write replies until one is unfinished, or the buffer or the tick is exhausted."""
         queue, remaining = self._queue, TICK_BYTES
         chunks: list[bytes] = []
         size = uncopied = 0
@@ -141,12 +123,7 @@ class ReplyWriter:
             self._send(transport, chunks, size, uncopied)
 
     def unfinished(self) -> list[LazyReply]:
-        """Return the replies at the head of the queue whose operations must be resubmitted.
-
-        These operations were postponed to limit the size of a pipeline's replies (see
-        ``LazyReply.unfinished``). The list stops before the first reply that is ready to be
-        written.
-        """
+        """Return the unfinished replies at the head of the queue."""
         found: list[LazyReply] = []
         for reply in self._queue:
             if not isinstance(reply, (bytes, tuple, list)) and reply.unfinished:
@@ -166,15 +143,7 @@ class ReplyWriter:
             transport.write(b"".join(chunks))
 
     def memory_bytes(self, transport: asyncio.Transport, unread: bool) -> int:
-        """Return the number of bytes of pending output that count toward the client's memory use.
-
-        Normally, only the transport's write buffer counts, excluding values that it references
-        without having copied them.
-
-        Args:
-            unread: Whether the client has stopped reading its replies. If so, the whole write
-                buffer counts, as do the queued replies and the cache values that they reference.
-        """
+        """Return the size of the copied output, or of all pending output if ``unread``."""
         unsent = transport.get_write_buffer_size()
         if not unread:
             return max(0, unsent - self._uncopied)

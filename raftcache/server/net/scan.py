@@ -23,47 +23,23 @@ _MAX_POSITION: Final = 1 << HASH_BITS
 
 
 class VisibleScan:
-    """Builder of one page of scan results from one group, filtered by the user's permissions.
+    """One page of a group's keys, filtered by the user's permissions.
 
-    Keys are scanned in the order of their hashes, so a scan position is a hash value.
-
-    Args:
-        user: The user whose permissions determine which keys are visible.
-        database: The database that is scanned.
-        start: The position at which the page starts.
-        limit: The number of keys after which the page ends; at least 1.
-        spans: Approximate maximum number of ``Scan`` operations per page, even if the page is not
-            full. The limit is enforced on the position, as ``spans`` times the expected advance of
-            one ``Scan``.
+    The page ends after ``limit`` keys (at least 1), or when the position has advanced by ``spans``
+    times the expected advance of one ``Scan``.
     """
 
     def __init__(self, user: User, database: int, start: int, limit: int, spans: int) -> None:
         self._user, self._database = user, database
         self._limit, self._spans = limit, spans
         self._end = 0
-        """The scan position (a key hash) at which the page ends, exclusive.
-
-        It is 0 until the first ``Scan`` result has been added.
-        """
+        """The exclusive end position of the page, or 0 before the first result."""
         self.names: list[bytes] = []
         self.position = start
-        """The cursor for the next ``Scan``, or 0 if the whole group has been scanned.
-
-        Cursors are key hashes. Do not return the cursor to the client until ``add`` has returned
-        True, because it could reveal the hash of a key that the user may not access.
-        """
+        """The next cursor, or 0 at the end. Do not reveal it before ``add`` returns True."""
 
     def add(self, result: Result) -> bool:
-        """Add the keys from a ``Scan`` result to the page, and advance ``position``.
-
-        Keys that the user's ACL rules do not allow are omitted.
-
-        Args:
-            result: The result of a ``Scan`` that used ``position`` as its cursor.
-
-        Returns:
-            Whether the page is complete.
-        """
+        """Add the result of a ``Scan`` at ``position``. Return whether the page is complete."""
         following = result.number or _MAX_POSITION + 1
         if self._user.unrestricted:
             self._end = following

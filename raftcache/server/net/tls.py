@@ -32,9 +32,7 @@ if TYPE_CHECKING:
     from raftcache.server.net.connection import ClientConnection
 
 SLICE_BYTES: Final = 2 * tls.RECORD_BYTES
-"""Maximum bytes passed to OpenSSL at a time. OpenSSL's per-connection buffers grow to the largest
-size passed and never shrink.
-"""
+"""Limits each call to OpenSSL, whose buffers grow to the largest size passed and never shrink."""
 
 _MODES: Final = {"no": ssl.CERT_NONE, "optional": ssl.CERT_OPTIONAL, "yes": ssl.CERT_REQUIRED}
 _log: Final = structlog.get_logger()
@@ -82,11 +80,7 @@ def _load(
 class TlsManager:
     """TLS state shared by all listeners of a node.
 
-    Args:
-        on_files: Called with the loaded files, initially and after each reload.
-
-    Raises:
-        UnusableFileError: A file cannot be read or is invalid.
+    ``on_files`` is called after each load. The first load may raise ``UnusableFileError``.
     """
 
     def __init__(
@@ -122,11 +116,7 @@ class TlsManager:
         return TlsTransport(self, connection)
 
     def begin_handshake(self, client: TlsTransport) -> None:
-        """Register a new handshake.
-
-        If ``max_tls_handshakes`` handshakes are already in progress, one of them is aborted first.
-        It is the oldest one from the client network that has the most handshakes.
-        """
+        """Register a handshake. At the limit, abort the oldest one of the busiest network."""
         if self._count >= self.settings.max_tls_handshakes:
             busiest = max(self._handshakes.values(), key=len)
             oldest = next(iter(busiest))
@@ -144,11 +134,7 @@ class TlsManager:
                 del self._handshakes[client.network]
 
     def defer(self, step: Callable[[], None]) -> None:
-        """Schedule ``step``, which continues a TLS handshake, for a later event-loop iteration.
-
-        All pending handshake steps run from a single deferred callback. Together they therefore get
-        no more event-loop time than one client.
-        """
+        """Defer a handshake step. Together, all steps get no more time than one client."""
         if not self._steps:
             self.runtime.tick.defer(self._run_steps)
         self._steps.append(step)
@@ -167,9 +153,7 @@ class TlsManager:
 class TlsTransport(asyncio.Transport, asyncio.Protocol):
     """TLS layer that acts as the socket's protocol and as the transport of ``connection``.
 
-    ``connection`` is registered before the handshake, so a client that stalls during the handshake
-    counts toward ``max_clients``. When that limit is reached, such clients are among the first to
-    be disconnected (see ``limits.ConnectionLimiter``).
+    ``connection`` is registered first, so a stalled handshake counts as an unestablished client.
     """
 
     _socket: asyncio.Transport
@@ -182,24 +166,17 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         self.network = ""
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
         self._files: TlsFiles | None = None
-        """The certificates and TLS settings that were loaded when the handshake started.
-
-        This is None before the handshake starts.
-        """
+        """The files that were loaded when the handshake started, or None before that."""
         self._handshake_started = self._open = self._failed = self._eof_received = False
         self._timer: Cancellable | None = None
         self._unsent: deque[memoryview] = deque()
-        """Plaintext waiting for socket buffer space. Large values stay shared with the cache until
-        then.
-        """
+        """Plaintext that is waiting for socket buffer space, still shared with the cache."""
         self._unsent_bytes = 0
         self._full = False
         """Whether the socket's write buffer is full."""
         self._writing_paused = False
         self._shutdown: Callable[[], None] | None = None
-        """Callback that closes or half-closes the socket. It is called once all buffered data has
-        been sent.
-        """
+        """Closes or half-closes the socket once all buffered data has been sent."""
         self._closing = False
 
     # -- handshake
@@ -224,7 +201,6 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
             self._timer = None
 
     def _on_handshake_data(self, data: bytes) -> None:
-        """Handle input that arrives before the handshake is complete."""
         if self._failed or self._closing:
             return
         if not self._handshake_started and data[0] != TLS_HANDSHAKE_BYTE:
@@ -239,11 +215,7 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
             self._step(data)
 
     def _switch_to_plaintext(self, data: bytes) -> None:
-        """Remove this TLS layer because the client has sent plaintext.
-
-        The connection then uses the socket directly. It rejects the client if ``tls_only`` is set,
-        and otherwise processes ``data`` as ordinary input.
-        """
+        """Remove the TLS layer for a plaintext client, and reject it if ``tls_only`` is set."""
         connection: Any = self._connection
         self._end_handshake()
         self._socket.set_protocol(connection)

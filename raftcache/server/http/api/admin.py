@@ -63,8 +63,6 @@ class Bootstrapped(msgspec.Struct):
 
 
 class RecoveryQuery(Query, frozen=True, kw_only=True):
-    """Query parameters of ``force_recovery``."""
-
     without: Annotated[
         str, Meta(description="Comma-separated IDs of members that are permanently lost.")
     ] = ""
@@ -80,8 +78,6 @@ class RecoveryQuery(Query, frozen=True, kw_only=True):
 
 
 class RemoveQuery(TimeoutQuery, frozen=True):
-    """Query parameters of ``remove_members``."""
-
     allow_under_replication: Annotated[
         bool,
         Meta(
@@ -99,8 +95,6 @@ class RemoveQuery(TimeoutQuery, frozen=True):
 
 
 class SkipQuery(Query, frozen=True):
-    """Query parameters of ``skip_entry``."""
-
     index: Annotated[
         int,
         Meta(
@@ -126,8 +120,6 @@ class SkipQuery(Query, frozen=True):
 
 
 class ReadyQuery(Query, frozen=True):
-    """Query parameters of ``ready``."""
-
     replicated: Annotated[
         bool,
         Meta(
@@ -138,8 +130,6 @@ class ReadyQuery(Query, frozen=True):
 
 
 class TransferQuery(TimeoutQuery, frozen=True):
-    """Query parameters of ``transfer``."""
-
     to: Annotated[
         str,
         Meta(

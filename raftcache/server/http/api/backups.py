@@ -63,10 +63,7 @@ from raftcache.server.http.validation import describe_json_error
 
 PAGE_TYPE: Final = "application/vnd.msgpack"
 _MAX_USERS_BYTES: Final = 4 * users.MAX_BYTES
-"""Maximum size of the request body that restores ACL users.
-
-The body contains the users as base64-encoded ACL rules, so it is larger than the stored user table.
-"""
+"""The body holds base64-encoded ACL rules, so it is larger than the stored user table."""
 _RESTORE_COMMANDS: Final = (
     "flushall",
     "acl|setuser",
@@ -143,8 +140,6 @@ class Backup(msgspec.Struct):
 
 
 class PageQuery(TimeoutQuery, frozen=True, kw_only=True):
-    """Query parameters of ``backup_page``."""
-
     group: Annotated[
         int, Meta(ge=0, lt=MAX_GROUPS, description="ID of the Raft group whose snapshot to read.")
     ]
@@ -224,8 +219,6 @@ class RestoreTarget(msgspec.Struct):
 
 
 class RestoreQuery(TimeoutQuery, frozen=True, kw_only=True):
-    """Query parameters of ``restore``."""
-
     session: Annotated[
         str,
         Meta(
@@ -253,8 +246,6 @@ class RestoreQuery(TimeoutQuery, frozen=True, kw_only=True):
 
 
 class VersionQuery(TimeoutQuery, frozen=True, kw_only=True):
-    """Query parameters of ``restore_version``."""
-
     version: Annotated[
         int,
         Meta(
@@ -267,8 +258,6 @@ class VersionQuery(TimeoutQuery, frozen=True, kw_only=True):
 
 
 class UsersQuery(TimeoutQuery, frozen=True):
-    """Query parameters of ``restore_users``."""
-
     replace: Annotated[
         bool, Meta(description="Delete all ACL users that are not in the backup, except `default`.")
     ] = False
@@ -586,13 +575,7 @@ async def _store_page(
 
 
 def _within_limits(records: Sequence[Record], limits: Limits, now_ms: int) -> Iterator[Record]:
-    """Yield the backup records whose keys and values are within the size limits.
-
-    A record that exceeds a limit is skipped if it has expired by ``now_ms``.
-
-    Raises:
-        ProblemError: An unexpired record exceeds a limit.
-    """
+    """Yield the records within the size limits. An oversized one is an error unless expired."""
     for record in records:
         key, value = len(name_of(record.key)), longest_value(record)
         if key <= limits.max_key_bytes and value <= limits.max_value_bytes:
@@ -674,16 +657,10 @@ async def restore_users(request: web.Request, query: UsersQuery) -> web.Response
 def _merge_users(
     access: Access, body: bytes, delete_others: bool, identity: int, before: bytes
 ) -> bytes:
-    """Merge users from a backup into the user table, and return the new serialized table.
+    """Merge the users in ``body`` into the serialized table ``before`` and return the result.
 
-    The user ``default`` is left unchanged if restoring it would turn authentication off.
-
-    Args:
-        body: The users from the backup, as a JSON list of ``SavedUser``.
-        delete_others: Whether to drop the users that are not in ``body``, except ``default``.
-        identity: The ``User.identity`` to assign to new users. Existing users keep their identity,
-            so that their clients stay authenticated.
-        before: The current user table, serialized.
+    ``default`` is left unchanged if restoring it would turn authentication off. New users get
+    ``identity``. Existing users keep theirs, so that their clients stay authenticated.
     """
     old = rules.unpack_all(before)
     new = {name: user for name, user in old.items() if name == DEFAULT or not delete_others}
@@ -704,11 +681,7 @@ def _merge_users(
 async def _submit_to_groups(
     request: web.Request, ops_by_group: Mapping[int, Sequence[Read | Write]], deadline: float
 ) -> list[Result]:
-    """Submit operations to several groups and return all results.
-
-    Raises:
-        ProblemError: An operation failed.
-    """
+    """Return the results of all operations, or raise ``ProblemError`` if one failed."""
     service, futures = server_of(request).service, []
     for group, ops in ops_by_group.items():
         future: asyncio.Future[Sequence[Result]] = service.runtime.future()

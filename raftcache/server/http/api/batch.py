@@ -1,10 +1,7 @@
 """``POST /v1/batch``: multiple operations in one request, with results in the same order.
 
-A request with a malformed operation is rejected before anything is applied. Otherwise each
-operation gets its own result, with the status code of the equivalent single request.
-
-For speed, decoding, validation and encoding are left to msgspec. Python code handles each operation
-only once on input and once on output.
+For speed, msgspec decodes, validates and encodes. Python code handles each operation only once on
+input and once on output.
 """
 
 from __future__ import annotations
@@ -58,11 +55,9 @@ from raftcache.server.net.limits import SMALL_BYTES
 from raftcache.server.recaching import flags_of
 
 CHUNK_OPERATIONS: Final = 1024
-"""Number of operations of a batch that are converted or submitted before yielding to the event
-loop.
-"""
+"""Operations that are processed before yielding to the event loop."""
 TRANSACTION_PERMISSIONS: Final = (RequiredPermissions("multi"), RequiredPermissions("exec"))
-"""Permissions required for an atomic batch, which is authorized like ``MULTI`` and ``EXEC``."""
+"""An atomic batch is authorized like ``MULTI`` and ``EXEC``."""
 SMALL_TEXT_BYTES: Final = 1024
 _CONTROL_CHARACTERS: Final = bytes({*range(32)} - {*b"\b\f\n\r\t"})
 
@@ -139,10 +134,7 @@ _STATUS_NAMES_AND_CODES: Final = {
 
 
 _RETRYABLE: Final = NOT_APPLIED | {Status.UNKNOWN}
-"""Statuses of operations that were not applied or whose outcome is unknown.
-
-After such a status, a client that sent an idempotency key is expected to resend the whole batch.
-"""
+"""Statuses after which a client with an idempotency key resends the whole batch."""
 
 
 class BatchQuery(TimeoutQuery, frozen=True):
@@ -253,9 +245,7 @@ def _require_permissions(
 
 
 async def _chunks(count: int, tick: Tick) -> AsyncIterator[slice]:
-    """Yield index ranges that split ``count`` operations into chunks. Other requests run between
-    the chunks.
-    """
+    """Split ``count`` operations into chunks, and let other requests run between them."""
     for start in range(0, count, CHUNK_OPERATIONS):
         if start:
             await tick.pause()
@@ -263,10 +253,9 @@ async def _chunks(count: int, tick: Tick) -> AsyncIterator[slice]:
 
 
 def require_json(request: web.Request) -> None:
-    """Reject a request whose content type is not ``application/json``.
+    """Require ``application/json``, to prevent cross-site request forgery.
 
-    This prevents cross-site request forgery. A web page needs a CORS preflight to send JSON to
-    another origin, but can send some other content types, or none, without one (see ``origins``).
+    A web page can send some other content types without a CORS preflight (see ``origins``).
     """
     media_type = request.headers.get("Content-Type", "").partition(";")[0].strip().lower()
     if media_type != "application/json":
@@ -302,18 +291,15 @@ def _render(
 
 
 def _fill_entry(output: BatchResult, result: Result, binary: bool) -> None:
-    """Copy the value, TTL and flags of ``result`` into ``output``."""
     output.value, output.value_base64 = text_or_binary(result.value or b"", binary)
     output.ttl_ms = result.ttl_ms
     output.flags = flags_of(result)
 
 
 def text_or_binary(value: bytes, binary: bool) -> tuple[str, None] | tuple[None, bytes]:
-    """Return the ``value`` and ``value_base64`` fields for a stored value.
+    """Return the fields ``value`` and ``value_base64``.
 
-    The value is returned as base64 if ``binary`` is set, if the value is not valid UTF-8, or if it
-    is long and has many control characters (6 bytes each in JSON). Otherwise it is returned as
-    text.
+    A long value with many control characters uses base64, because each takes 6 bytes in JSON.
     """
     if len(value) > SMALL_TEXT_BYTES:
         printable = len(value.translate(None, _CONTROL_CHARACTERS))

@@ -28,11 +28,9 @@ _SCRIPT: Final = _read_asset("script.js")
 PAGE: Final = (
     _read_asset("page.html").replace("{style}", _STYLE).replace("{script}", _SCRIPT).encode("utf-8")
 )
-"""The complete page, with inline style and script."""
 
 POLICY: Final = (
     "default-src 'none'; connect-src 'self'; img-src data:;"
     f" style-src {hash_source(_STYLE.encode())}; script-src {hash_source(_SCRIPT.encode())};"
     " base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
 )
-"""The ``Content-Security-Policy`` of the page."""

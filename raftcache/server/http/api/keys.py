@@ -87,7 +87,6 @@ _IDEMPOTENCY_SEQUENCE: Final[Json] = {
     "schema": {"type": "integer", "minimum": 0, "maximum": INT64_MAX, "default": 0},
 }
 IDEMPOTENCY_HEADERS: Final = (_IDEMPOTENCY_KEY, _IDEMPOTENCY_SEQUENCE)
-"""OpenAPI parameter objects for the headers that make a write safe to retry."""
 ETAG: Final[Json] = {
     "ETag": {
         "description": "The key's version in quotes. Versions only increase and are never reused.",
@@ -172,8 +171,6 @@ class ExpireResponse(msgspec.Struct):
 
 
 class ReadQuery(TimeoutQuery, frozen=True):
-    """Query parameters of ``get``."""
-
     consistency: Annotated[
         Literal["linearizable", "lease", "stale"],
         Meta(
@@ -218,8 +215,6 @@ class ReadQuery(TimeoutQuery, frozen=True):
 
 
 class WriteQuery(TimeoutQuery, frozen=True):
-    """Query parameters of every write to a key."""
-
     fencing_token: Annotated[
         Token | None,
         Meta(
@@ -230,8 +225,6 @@ class WriteQuery(TimeoutQuery, frozen=True):
 
 
 class PutQuery(WriteQuery, frozen=True):
-    """Query parameters of ``put``."""
-
     ttl: Annotated[
         Duration | None,
         Meta(description="Time to live, at least 1 ms. By default, the key does not expire."),
@@ -258,8 +251,6 @@ class PutQuery(WriteQuery, frozen=True):
 
 
 class IncrQuery(WriteQuery, frozen=True):
-    """Query parameters of ``incr``."""
-
     by: Annotated[
         int,
         Meta(
@@ -279,8 +270,6 @@ class IncrQuery(WriteQuery, frozen=True):
 
 
 class ExpireQuery(WriteQuery, frozen=True, kw_only=True):
-    """Query parameters of ``expire``."""
-
     ttl: Annotated[
         Duration,
         Meta(
@@ -468,12 +457,7 @@ async def expire(request: web.Request, query: ExpireQuery) -> web.Response:
 
 
 def _condition(request: web.Request, query: WriteQuery) -> Condition | None:
-    """Return the condition of a write, or None if it is unconditional.
-
-    Raises:
-        ProblemError: A conditional header is malformed, or a token is combined with another
-            condition.
-    """
+    """Return the write's condition, from either its conditional headers or one token."""
     condition = write_condition(request.headers)
     recache_token = query.recache_token if isinstance(query, PutQuery) else None
     tokens = (Match.FENCING_TOKEN, query.fencing_token), (Match.REFRESH_LEASE, recache_token)
@@ -492,11 +476,7 @@ def _condition(request: web.Request, query: WriteQuery) -> Condition | None:
 async def _write(
     request: web.Request, query: TimeoutQuery, operation: Set | Delete | Incr | Expire
 ) -> Result:
-    """Apply a write, at most once per ``Idempotency-Key``, and return its result.
-
-    Raises:
-        ProblemError: The write failed.
-    """
+    """Apply a write at most once per idempotency key, or raise ``ProblemError``."""
     session = session_of(request)
     result = await execute(
         request,
@@ -522,10 +502,7 @@ async def _write(
 def _precondition_failed(
     request: web.Request, version: int, headers: Mapping[str, str] = {}
 ) -> ProblemError:
-    """Return the 412 error for a key whose current version is ``version``.
-
-    If ``If-Match`` contains an entity tag that can never match, the message explains why.
-    """
+    """Return the 412 error, with an explanation if an ``If-Match`` tag can never match."""
     tag = foreign_tag(request.headers)
     if tag is None:
         return problem_for_result(Result(Status.PRECONDITION_FAILED, version), headers)
@@ -542,11 +519,7 @@ def _precondition_failed(
 
 
 def _needs_recaching(result: Result, early_ms: int) -> bool:
-    """Return whether a client should recompute the value that was read.
-
-    This is the case if the key is missing, was invalidated by a memcached client but is still
-    served, or expires within ``early_ms``.
-    """
+    """Return whether the key is missing, is marked stale or expires within ``early_ms``."""
     if result.status is Status.NOT_FOUND:
         return True
     return result.status is Status.OK and (0 <= result.ttl_ms < early_ms or is_stale(result.flags))

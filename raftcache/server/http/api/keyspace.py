@@ -45,11 +45,7 @@ MAX_LIMIT: Final = 1000
 STEP: Final = 5000
 """Number of keys examined per scan operation."""
 SEARCH_TIME_FRACTION: Final = 0.5
-"""Fraction of the request's timeout after which a listing stops searching for more keys.
-
-If few keys match the prefix, the page then contains fewer keys than requested. Its cursor continues
-the listing.
-"""
+"""Fraction of the timeout after which a listing returns a short page with a cursor."""
 _UNSUPPORTED_HEADERS: Final = (
     "If-Match",
     "If-None-Match",
@@ -58,14 +54,10 @@ _UNSUPPORTED_HEADERS: Final = (
     "Idempotency-Key",
     "Idempotency-Sequence",
 )
-"""Conditional and idempotency headers, which are rejected because a deletion by prefix cannot honor
-them.
-"""
+"""Headers that a deletion by prefix cannot honor."""
 
 
 class ListQuery(BatchQuery, frozen=True):
-    """Query parameters of ``list_``."""
-
     prefix: Annotated[
         str,
         Meta(
@@ -95,8 +87,6 @@ class ListQuery(BatchQuery, frozen=True):
 
 
 class DeleteQuery(TimeoutQuery, frozen=True, kw_only=True):
-    """Query parameters of ``delete_prefix``."""
-
     prefix: Annotated[
         str,
         Meta(
@@ -250,13 +240,7 @@ class _ValueReader:
         """The scan position of the first key whose value did not fit, or 0 if there is none."""
 
     async def read(self, keys: list[bytes]) -> list[bytes]:
-        """Read ``keys``, which are in scan order, and return those that belong in the page.
-
-        Keys that no longer exist, or that the user may not read, are omitted.
-
-        Raises:
-            ProblemError: A read failed.
-        """
+        """Read ``keys`` in scan order. Return those that exist, are permitted and fit."""
         server, user = server_of(self._request), user_of(self._request)
         if not user.unrestricted:
             required = zip(keys, permissions_for_keys("get", keys), strict=True)
@@ -283,7 +267,6 @@ class _ValueReader:
 
 
 def _entry(key: bytes, result: Result, *, binary: bool) -> KeyEntry:
-    """Build the entry of a listing from the result of reading ``key``."""
     entry = KeyEntry(version=result.version)
     try:
         entry.key = key.decode()

@@ -1,5 +1,4 @@
-"""``/v1/leases``: the WebSocket of a client with a near cache, and the ``holder`` parameter of a
-read.
+"""``/v1/leases``: the WebSocket of a near cache, and the ``holder`` parameter of a read.
 
 ``cluster.replica.near_leases`` describes the protocol, and docs/reference/near-cache-protocol.md
 specifies the messages.
@@ -25,9 +24,8 @@ from raftcache.server.http.query import Query
 from raftcache.server.http.request import connection_of, execute, long_lived, server_of, user_of
 
 PING_INTERVAL_S: Final = 4.0
-"""Time without input after which the node sends a ping. The client must reply in half that time."""
+"""Idle time after which the node sends a ping. The client must reply in half that time."""
 MAX_MESSAGE_BYTES: Final = 256
-"""Maximum size of a message from the client."""
 LEASE: Final = "Raftcache-Lease"
 LEASE_HEADER: Final[Json] = {
     LEASE: {
@@ -156,11 +154,7 @@ async def _receive(
 async def read_with_lease(
     request: web.Request, key: bytes, holder: str, deadline: float
 ) -> tuple[Result, dict[str, str]]:
-    """Read ``key`` at the leader. Return the result, and the response headers with any near cache
-    lease.
-
-    A user without the ``lease`` permission for the key gets a plain read.
-    """
+    """Read ``key`` with a lease if the user may hold one. Return the result and the headers."""
     user = user_of(request)
     required = RequiredPermissions("lease", ((READ, (name_of(key),)),), (database_of(key),))
     if not user.unrestricted and user.denial(required) is not None:

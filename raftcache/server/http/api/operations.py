@@ -62,11 +62,7 @@ Duration = Annotated[
         extra_json_schema={"pattern": DURATION_PATTERN, "examples": ["30s"]},
     ),
 ]
-"""A duration string, such as ``30s``.
-
-The pattern appears only in the JSON schema. Validation is left to ``parse_duration_ms``, which
-gives clearer error messages.
-"""
+"""The pattern is only for the schema, because ``parse_duration_ms`` gives clearer errors."""
 
 
 class _TooManyError(ValueError):
@@ -74,11 +70,7 @@ class _TooManyError(ValueError):
 
 
 class _DecodeBudget:
-    """Counts down the number of operations that may still be decoded from a batch.
-
-    This enforces the batch size limit during decoding. A 32 MB body can hold a million operations,
-    which would otherwise all be allocated before the limit is checked.
-    """
+    """Enforces the batch limit during decoding, since 32 MB can hold a million operations."""
 
     remaining = 0
 
@@ -116,8 +108,6 @@ class _Operation(
 
 
 class _Conditional(_Operation, frozen=True):
-    """Base class of operations that may have conditions."""
-
     if_version: (
         Annotated[
             Version,
@@ -269,14 +259,7 @@ def parse(body: bytes, limit: int) -> tuple[list[Operation], bool]:
 
 
 def convert(operations: Sequence[Operation], limits: Limits, first: int = 0) -> list[Item]:
-    """Convert ``operations`` to ``cache.ops`` objects.
-
-    Args:
-        first: Index of the first operation within the batch, for error messages.
-
-    Raises:
-        ProblemError: An operation is invalid. The message includes its index.
-    """
+    """Convert to ``cache.ops`` objects. Errors number the operations starting at ``first``."""
     converted: list[Item] = []
     try:
         for operation in operations:
@@ -290,7 +273,6 @@ def convert(operations: Sequence[Operation], limits: Limits, first: int = 0) -> 
 
 
 def _text_or_base64(text: str | UnsetType, binary: bytes | UnsetType, name: str) -> bytes:
-    """Return the bytes of a field that is given either as text or as base64."""
     if binary is UNSET:
         if text is not UNSET:
             return text.encode()
@@ -397,8 +379,7 @@ _CONVERT: Final[dict[type, Callable[[Any, Limits], Item]]] = {
 def make_idempotent(ops: Sequence[Item], session: bytes, seq: int = 0) -> list[Item]:
     """Wrap each write so that it is applied at most once.
 
-    A write is identified by the request's ``Idempotency-Key`` and its index in the batch, separated
-    by a NUL byte, which cannot occur in such a key. All writes get the sequence number ``seq``.
+    Its session is the idempotency key, a NUL byte (which no such key contains) and its index.
     """
     return [
         Idempotent(b"%b\0%d" % (session, index), seq, op)

@@ -59,8 +59,6 @@ _encode: Final = msgspec.json.Encoder().encode
 
 
 class WatchQuery(TimeoutQuery, frozen=True):
-    """Query parameters of ``watch``."""
-
     key: Annotated[
         str | None,
         Meta(description="The key to watch. Exactly one of `key` and `prefix` is required."),

@@ -38,21 +38,14 @@ _DISCONNECT_PROBLEMS: Final = {
     DisconnectReason.TLS_REQUIRED: (ProblemType.BAD_REQUEST, f"{NEEDS_TLS}: use https://."),
 }
 _TIMEOUT_STATUSES: Final = (503, 504)
-"""HTTP status codes that may indicate that a request timed out.
-
-Normally, a response restarts the timeouts of the requests pipelined after it. A response with one
-of these codes does not, because those requests have waited equally long.
-"""
+"""Statuses that may indicate a timeout, and so do not restart that of pipelined requests."""
 
 
 def disconnect_problem(reason: DisconnectReason) -> ProblemError:
-    """Return the problem to send before closing a connection for ``reason``."""
     return ProblemError(*_DISCONNECT_PROBLEMS[reason], close=True)
 
 
 class HttpConnection(ClientConnection):
-    """An HTTP client connection."""
-
     server: HttpServer
     fastpath_commands = tuple(str(each.acl_command) for each in fastpath.ENDPOINTS)
 
@@ -65,15 +58,9 @@ class HttpConnection(ClientConnection):
         self._input = b""
         """Received bytes that have not been parsed."""
         self._handler: SingleRequestHandler | None = None
-        """aiohttp's protocol object for the current request, or None between requests.
-
-        It is kept until the request has been fully received and the response has been queued.
-        """
+        """The current request's handler, until the body is read and the response is queued."""
         self._idle_handler: SingleRequestHandler | None = None
-        """aiohttp's protocol object from the previous request, which is reused for the next one.
-
-        ``check_timeouts`` releases it, so that an idle connection keeps no task or parser.
-        """
+        """The previous handler, kept for reuse until ``check_timeouts`` releases it."""
         self._request_started = 0.0
         """Time at which the first byte of the current request arrived, on the monotonic clock."""
         self.on_disconnect: Callable[[], None] | None = None
@@ -81,7 +68,6 @@ class HttpConnection(ClientConnection):
         self._last_address = "unknown"
         """The client's address, saved when the connection is lost."""
         self._close_after_request = False
-        """Whether the connection closes after the current request."""
 
     # -- authentication
 
@@ -176,9 +162,6 @@ class HttpConnection(ClientConnection):
             self._reject(incomplete_request())
 
     def _take_handler(self) -> SingleRequestHandler:
-        """Return an aiohttp protocol object for a new request, reusing the previous one if
-        possible.
-        """
         handler, self._idle_handler = self._idle_handler, None
         if handler is None or handler.detached:
             return SingleRequestHandler(self)
@@ -186,10 +169,7 @@ class HttpConnection(ClientConnection):
         return handler
 
     def _release_handler(self, handler: SingleRequestHandler) -> None:
-        """Keep ``handler`` for the next request if it is reusable, or close it.
-
-        Its request must have ended.
-        """
+        """Keep ``handler`` for reuse, or close it. Its request must have ended."""
         self._handler = None
         if handler.reusable and not self._close_after_request:
             self._idle_handler = handler
@@ -282,10 +262,7 @@ class HttpConnection(ClientConnection):
         return near_deadline(handler.received_at + timeout_s - ended_at, timeout_s)
 
     def write_through(self, data: bytes) -> None:
-        """Write a part of a streamed response directly to the socket.
-
-        Earlier responses must already have been written.
-        """
+        """Write part of a stream to the socket. Earlier responses must have been written."""
         assert self.transport is not None
         self.server.traffic.sent_bytes += len(data)
         self.transport.write(data)
@@ -315,9 +292,7 @@ class HttpConnection(ClientConnection):
             self.reply(())
 
     def request_body(self, *, send_continue: bool) -> None:
-        """Start reading the body of the current request, after sending 100 Continue if
-        ``send_continue`` is set.
-        """
+        """Start reading the body of the current request."""
         if self._handler is None:
             return  # the connection was closed meanwhile
         self._handler.accepts_input = True
@@ -326,11 +301,7 @@ class HttpConnection(ClientConnection):
         self.continue_parsing()
 
     def _reject(self, problem: ProblemError) -> None:
-        """Stop parsing input and report ``problem`` to the client.
-
-        This is called if the input is malformed, too large or incomplete. If the current request
-        has already received its response, the connection is only closed.
-        """
+        """Stop parsing, and report ``problem`` unless the response has already been sent."""
         handler, self._input = self._handler, b""
         if self.busy and handler is not None:
             self._close_after_request = True
@@ -347,11 +318,7 @@ class HttpConnection(ClientConnection):
         return self._encode_problem(disconnect_problem(reason))
 
     def _encode_problem(self, problem: ProblemError) -> bytes:
-        """Encode a connection-level error response, and count it in the metrics.
-
-        Such a response comes from no request handler. It reports unparsable headers or the reason
-        for a disconnect.
-        """
+        """Encode a connection-level error response, and count it in the metrics."""
         response = problem.response()
         self.server.counters.observe("other", response.status, 0.0)
         return encode_response(response, self.server.date())

@@ -29,9 +29,7 @@ _STATUSES: Final = (200, 201, 204, 304, 404, 412)
 
 
 def _problem_document(status: Status) -> bytes | None:
-    """Return the response body for a failure that the C extension renders, or None for any other
-    failure.
-    """
+    """Return the response body if the C extension renders this failure, or None."""
     if status not in (Status.NOT_FOUND, Status.PRECONDITION_FAILED):
         return None
     body = problem_for_result(Result(status)).response().body

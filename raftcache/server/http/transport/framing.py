@@ -21,11 +21,7 @@ MAX_FIELDS_BYTES: Final = 32_768
 """Maximum total size of the request headers."""
 
 _MAX_LENGTH_DIGITS: Final = 19
-"""Maximum number of digits in ``Content-Length``.
-
-aiohttp's parser treats a length of 2**64 - 1 as a request without a body, and accepts more leading
-zeros than ``int`` does.
-"""
+"""aiohttp reads a length of 2**64 - 1 as no body, and accepts more digits than ``int`` does."""
 
 _REQUEST: Final = re.compile(rb"[\w!#$%&'*+.^`|~-]+ [/*h]")
 _HOST: Final = re.compile(r"(\[[0-9A-Fa-f:.]+\]|[\w.~!$&'()*+,;=-]*)(?::[0-9]{0,5})?", re.ASCII)
@@ -34,9 +30,7 @@ _HOST: Final = re.compile(r"(\[[0-9A-Fa-f:.]+\]|[\w.~!$&'()*+,;=-]*)(?::[0-9]{0,
 def problem_for_error(
     error: BaseException, data: bytes, max_line_bytes: int, *, in_body: bool
 ) -> ProblemError:
-    """Return the ``ProblemError`` for an error that aiohttp's parser raised for the input
-    ``data``.
-    """
+    """Translate an error that aiohttp's parser raised for ``data``."""
     assert isinstance(error, HttpProcessingError)
     reason = cross_protocol.rejection_reason(data) or error.message.partition("\n")[0]
     if in_body:
@@ -56,9 +50,6 @@ def problem_for_error(
 
 
 def incomplete_request() -> ProblemError:
-    """Return the ``ProblemError`` for a request that ends before its headers or body are
-    complete.
-    """
     return malformed(
         "The connection was closed before the request was complete. Nothing was applied."
     )
@@ -72,7 +63,6 @@ def _unknown_coding() -> ProblemError:
 
 
 def too_many_fields() -> ProblemError:
-    """Return the ``ProblemError`` for headers that exceed a limit."""
     return malformed(
         f"The request exceeds the limit of {MAX_FIELDS} headers or {MAX_FIELDS_BYTES} header"
         " bytes.",
@@ -81,9 +71,6 @@ def too_many_fields() -> ProblemError:
 
 
 def too_much_framing() -> ProblemError:
-    """Return the ``ProblemError`` for a chunked body whose chunk extension or trailer is too
-    long.
-    """
     return malformed(
         f"A chunk extension or the trailer section exceeds {MAX_FIELDS_BYTES} bytes. Nothing was"
         " applied.",

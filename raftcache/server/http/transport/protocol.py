@@ -33,18 +33,11 @@ if TYPE_CHECKING:
     from raftcache.server.http.transport.connection import HttpConnection
 
 CHUNK_BYTES: Final = 16_384
-"""Maximum number of bytes of headers, of a chunked body or of WebSocket frames that one ``feed``
-call parses.
-
-This bounds the time per call, because a body may consist of thousands of tiny chunks.
-"""
+"""Bounds the time of one ``feed`` call, because a body may have thousands of tiny chunks."""
 SMALL_REQUEST_BYTES: Final = 4096
 """Request size up to which the body is parsed with the headers, and the handler is reused."""
 _ROUTED_SEGMENTS: Final = 8
-"""Maximum number of path segments that aiohttp's router sees.
-
-Further slashes are escaped. No route has more segments.
-"""
+"""Path segments that aiohttp's router sees. No route may have more."""
 _END: Final = b"\r\n\r\n"
 """Terminates both the header section and a chunked body."""
 
@@ -67,11 +60,7 @@ def _create_request(
     writer: AbstractStreamWriter,
     task: asyncio.Task[None],
 ) -> web.Request:
-    """Create the request that the application receives.
-
-    The ``Expect`` header is removed. Otherwise aiohttp would send 100 Continue before the request
-    has been authenticated and validated.
-    """
+    """Create the request without ``Expect``, so that 100 Continue waits for authentication."""
     target = message.path
     if "%" in target or target[0] != "/" or target.count("/") > _ROUTED_SEGMENTS:
         message = message._replace(url=_routing_url(target))
@@ -97,15 +86,11 @@ def _routing_url(target: str) -> URL:
 
 
 def handler_of(request: web.BaseRequest) -> SingleRequestHandler:
-    """Return the aiohttp protocol object that serves ``request``."""
     return request.protocol  # type: ignore[return-value]  # ``cast`` would add a call
 
 
 async def on_response_prepare(request: web.Request, response: web.StreamResponse) -> None:
-    """Finalize the headers of ``response``. This is a handler for aiohttp's signal of that name.
-
-    ``Date`` comes from the node's clock, and the headers are ordered as on the fast path.
-    """
+    """Set ``Date`` from the node's clock, and order the headers as on the fast path."""
     handler, headers = handler_of(request), response.headers
     handler.status = response.status
     del headers["Server"], headers["Date"]
@@ -136,8 +121,7 @@ class SingleRequestHandler(web.RequestHandler):
             loop=self._event_loop,
             tcp_keepalive=False,
             access_log=None,  # type: ignore[arg-type]
-            # Each key byte takes up to 3 characters when percent-encoded; the rest is for the
-            # query.
+            # A percent-encoded key byte takes up to 3 characters. The rest is for the query.
             max_line_size=3 * server.limits.max_key_bytes + 8190,
             max_headers=framing.MAX_FIELDS,
             max_field_size=framing.MAX_FIELDS_BYTES,
@@ -181,24 +165,13 @@ class SingleRequestHandler(web.RequestHandler):
         self.wait: asyncio.Timeout | None = None
         """The timeout of the current long poll or stream, if any (see ``request.long_lived``)."""
         self.waited_s = 0.0
-        """Time that the request has spent waiting in a long poll or stream, which is excluded from
-        its latency.
-        """
+        """Time spent in a long poll or stream, which is excluded from the latency."""
         self._remaining: int | None = None
-        """Number of body bytes still expected, according to ``Content-Length``.
-
-        This is None while the headers or a chunked body are being parsed, because they end with
-        ``_END`` instead.
-        """
+        """Body bytes still expected. None during the headers or a chunked body."""
         self._framing_bytes = 0
-        """Number of bytes of a chunked body that the parser has consumed since it last produced
-        body data.
-        """
+        """Bytes of a chunked body consumed since the parser last produced data."""
         self._output: list[bytes] | None = None
-        """The chunks of a response that is not streamed. The connection queues them as one reply.
-
-        This is None while output is written directly to the socket.
-        """
+        """The chunks of a buffered response. None while output goes directly to the socket."""
         self._headers_sent = self._finished = self._buffered = False
 
     @property
@@ -327,9 +300,7 @@ class SingleRequestHandler(web.RequestHandler):
     # -- output
 
     def write(self, data: bytes) -> None:
-        """Buffer the response data that aiohttp has written, or send it directly if the response is
-        streamed.
-        """
+        """Buffer aiohttp's output, or send it directly if the response is streamed."""
         assert self.head is not None
         if self._finished:
             return  # the connection may be serving the next request
