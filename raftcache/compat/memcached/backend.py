@@ -20,15 +20,10 @@ class MemcachedBackend:
         self.context, self.service, self.limits = context, context.service, context.limits
         self.counters = MemcachedCounters(self.service.now(), metrics)
         self._flush_timers: list[asyncio.TimerHandle] = []
-        """Timer for the delayed flush that ``schedule_flush`` has set up. Holds at most one
-        element.
-        """
+        """Holds at most one timer."""
 
     def schedule_flush(self, delay_s: float | None) -> None:
-        """Delete all keys after ``delay_s`` seconds, replacing any scheduled flush.
-
-        If ``delay_s`` is None, the scheduled flush is canceled and no new flush is scheduled.
-        """
+        """Replace any scheduled flush with one after ``delay_s``, or cancel it if None."""
         while self._flush_timers:
             self._flush_timers.pop().cancel()
         if delay_s is not None:
@@ -44,13 +39,9 @@ class MemcachedBackend:
         received_at: float,
         finish: FinishCallback,
     ) -> None:
-        """Submit cache operations, and call ``finish`` with their results.
+        """Submit ``ops`` with a timeout that starts at ``received_at``.
 
-        Args:
-            ops: The operations. A ``Clear`` operation must be submitted alone, and is sent to every
-                group.
-            received_at: Arrival time of the commands on the monotonic clock, from which the timeout
-                is measured.
+        A ``Clear`` must be submitted alone, and is sent to every group.
         """
         deadline = received_at + self.limits.default_timeout
         if not isinstance(ops[0], Clear):

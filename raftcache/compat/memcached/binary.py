@@ -97,7 +97,6 @@ def reply(
 
 
 def status_reply(frame: Frame, status: int) -> Reply:
-    """Build an error reply with ``status`` and its standard message."""
     return reply(frame, _TEXTS[status], status)
 
 
@@ -115,15 +114,11 @@ def error_reply(frame: Frame, error: str) -> Reply:
 
 
 def is_sasl(frame: Frame | None) -> bool:
-    """Return whether ``frame`` is a SASL request."""
     return frame is not None and frame.opcode in (_LIST_MECHANISMS, _AUTHENTICATE)
 
 
 def credentials(command: MemcachedCommand, frame: Frame) -> tuple[bytes, bytes] | None:
-    """Return the user name and password of a SASL ``PLAIN`` request (RFC 4616).
-
-    Return None if the request is malformed or of another kind.
-    """
+    """Return the user name and password of a valid SASL ``PLAIN`` request (RFC 4616)."""
     parts = command.value.split(b"\0")
     if frame.opcode != _AUTHENTICATE or frame.key != b"PLAIN" or len(parts) != 3:
         return None
@@ -140,7 +135,6 @@ def auth_reply(frame: Frame, authenticated: bool) -> Reply:
 
 
 def run(backend: MemcachedBackend, command: MemcachedCommand) -> Steps:
-    """Dispatch a binary request to its handler."""
     frame = command.frame
     assert frame is not None
     handler = _COMMANDS.get(command.args[0])

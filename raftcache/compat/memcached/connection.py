@@ -50,20 +50,15 @@ from raftcache.server.net.output_buffer import Rendered, join_chunks
 
 COMMANDS: Final = text.COMMANDS | meta.COMMANDS
 ADMIN_COMMANDS: Final = ([b"stats"], [b"version"])
-"""Commands that a client may still run when the node has reached ``max_clients``.
-
-Such a client holds one of the extra connection slots that are reserved for administration.
-"""
+"""Commands that are allowed in a reserved connection slot."""
 MAX_BATCH_COMMANDS: Final = 1024
 MAX_BATCH_BYTES: Final = 1024 * 1024
-"""Size in bytes at which a batch accepts no more commands (see also ``MAX_BATCH_COMMANDS``)."""
 DISCONNECT_MESSAGES: Final = {
     DisconnectReason.TOO_MANY_CLIENTS: b"ERROR Too many open connections\r\n",
     DisconnectReason.MEMORY_LIMIT: f"SERVER_ERROR {EVICTION_MESSAGE}\r\n".encode(),
     DisconnectReason.TLS_REQUIRED: f"CLIENT_ERROR {NEEDS_TLS}\r\n".encode(),
 }
 ARG_OVERHEAD_BYTES: Final = 56
-"""Memory overhead per command argument."""
 _KEYLESS_COMMANDS: Final = (*ADMIN_COMMANDS, [b"mn"], [b"verbosity"], [b"quit"])
 _UNAUTHENTICATED: Final = b"CLIENT_ERROR unauthenticated\r\n"
 _AUTH_FAILED: Final = b"CLIENT_ERROR authentication failure\r\n"
@@ -73,21 +68,14 @@ _log: Any = structlog.get_logger("raftcache.compat.memcached")
 
 
 def acl_commands(args: Sequence[bytes]) -> list[str]:
-    """Return the Redis commands that a user's ACL must allow in order to run the memcached command
-    ``args`` (text or binary).
-    """
+    """Return the Redis commands as which a text or binary command is authorized."""
     spec = COMMANDS.get(args[0])
     names = "" if spec is None else spec.acl_commands
     return (names if isinstance(names, str) else names(args)).split()
 
 
 class Call:
-    """One memcached command in progress, with its pending cache operations and its reply.
-
-    Args:
-        client: The connection that sent the command. The command is checked against the permissions
-            of that connection's user. None skips the checks.
-    """
+    """A command in progress. If ``client`` is given, its user's permissions are checked."""
 
     def __init__(
         self,
@@ -100,23 +88,15 @@ class Call:
         self.size = len(command.value) + sum(map(len, args)) + ARG_OVERHEAD_BYTES * len(args)
         self._counters, self._service = backend.counters, backend.context.service
         self.exclusive = False
-        """Whether this command must run alone (see ``operations.EXCLUSIVE``).
-
-        No other command of the connection may be in flight at the same time.
-        """
+        """Whether this command must run alone (see ``operations.EXCLUSIVE``)."""
         self.ops: Operations = ()
         """The operations to submit next."""
         self.reply: Reply | None = None
         self.code = 200
-        """Status code for metrics: 403 if denied, 400 for any other client error, 500 for a server
-        error.
-        """
+        """HTTP-style status code for metrics."""
         self._noreply = False
         self._frame = command.frame
         self.cas = self.name == b"cas" or (command.frame is not None and command.frame.cas > 0)
-        """Whether the command is a compare-and-swap: a text ``cas``, or a binary request with a CAS
-        token.
-        """
         if command.frame is not None:
             self._steps, args = binary.run(backend, command), [*args, command.frame.key]
         else:
@@ -134,13 +114,7 @@ class Call:
         self.advance(None)
 
     def advance(self, results: Sequence[Result] | None) -> None:
-        """Run the command until it needs more cache operations or finishes.
-
-        In the first case, the operations are stored in ``ops``. In the second, ``reply`` is set.
-
-        Args:
-            results: The results of the previous ``ops``, or None to start the command.
-        """
+        """Run the command until it sets ``ops`` or ``reply``. Pass None on the first call."""
         try:
             self.ops = self._steps.send(results)  # type: ignore[arg-type]  # None starts it
             while self.exclusive and not self.ops:
@@ -155,22 +129,13 @@ class Call:
             self._fail("SERVER_ERROR internal error; see the node's log for details")
 
     def on_results(self, results: Sequence[Result]) -> None:
-        """Count the hits and misses in ``results``, and resume the command that was waiting for
-        them.
-        """
         self._counters.count_keys(self.name, self.cas, self.ops, results)
         self.advance(results)
 
     def overtakes(self, probed_keys: dict[bytes, bool]) -> bool:
-        """Return whether this command could overtake an earlier command on the same key.
+        """Return whether this command could run between a ``Probe`` and its next step.
 
-        Some commands first read a key and then, depending on the result, submit a second operation
-        (see ``operations.Probe``). If this command joined the same batch, it would run between that
-        read and the second operation.
-
-        Args:
-            probed_keys: The keys that such commands in the batch read. Each key maps to whether the
-                second operation may store a value.
+        ``probed_keys`` maps the key of each probe in the batch to its ``may_store``.
         """
         for op in self.ops:
             may_store = probed_keys.get(key_of(op))
@@ -180,19 +145,14 @@ class Call:
 
     @property
     def unfinished(self) -> bool:
-        """Always False, because a memcached reply is complete by the time it is queued.
-
-        This property is part of the ``output_buffer.LazyReply`` protocol.
-        """
+        """Always False, because a reply is complete when it is queued (see ``LazyReply``)."""
         return False
 
     def render(self) -> Rendered:
-        """Return the encoded reply, ready to be written (see ``output_buffer.LazyReply``)."""
         return join_chunks(self.reply or ())
 
     @property
     def weight(self) -> int:
-        """Size of the reply in bytes."""
         return sum(map(len, self.reply or ()))
 
     def _fail(self, error: str) -> None:
@@ -210,11 +170,7 @@ class Call:
 def _with_permission_checks(
     steps: Steps, permissions: PermissionChecker, args: list[bytes]
 ) -> Steps:
-    """Wrap a command's generator with ACL checks.
-
-    Whenever the command yields cache operations, the user's permissions on their keys are checked
-    before the operations are submitted.
-    """
+    """Check the permissions on the keys of each step before it is submitted."""
     permissions.check_command(accesses_data=args[:1] not in _KEYLESS_COMMANDS)
     try:
         ops = next(steps)
@@ -230,8 +186,6 @@ def _with_permission_checks(
 
 
 class MemcachedConnection(ClientConnection):
-    """A memcached client connection."""
-
     fastpath_commands = tuple(
         "".join(acl_commands([name.encode()])) for name, _ in core.MEMCACHED_COMMANDS
     )
@@ -241,15 +195,9 @@ class MemcachedConnection(ClientConnection):
         self.protocol, self._backend, self._counters = MEMCACHED, backend, backend.counters
         self._parser = MemcachedParser(MAX_UNAUTHENTICATED_BYTES, MAX_UNAUTHENTICATED_BYTES)
         self._deferred: MemcachedCommand | None = None
-        """A parsed command that cannot start yet.
-
-        It waits until the current batch has finished, or until this node's user table is up to
-        date.
-        """
+        """A command that is waiting for the current batch or for the user table."""
         self._calls: list[Call] = []
-        """The commands currently being executed for this client, which were submitted as one
-        batch.
-        """
+        """The current batch."""
         self._next: Call | None = None
         """A command that could not join the current batch and will start the next batch."""
         self._started = 0.0
@@ -297,10 +245,9 @@ class MemcachedConnection(ClientConnection):
             self._submit()
 
     def _login(self, command: MemcachedCommand) -> None:
-        """Handle a login attempt: a SASL request, or any command from an unauthenticated client.
+        """Handle a SASL request, or any command from an unauthenticated client.
 
-        In the text protocol, a client authenticates with a ``set`` whose value is the user name and
-        password. Until then, all other commands get an error reply.
+        A text client authenticates with a ``set`` whose value is the user name and password.
         """
         frame, self.busy = command.frame, True
         if frame is not None:
@@ -336,11 +283,7 @@ class MemcachedConnection(ClientConnection):
         asyncio.get_running_loop().call_later(wait_s, self.reply, (b"".join(reply),))
 
     def _defer_for_acls(self, accesses_data: bool) -> bool:
-        """Make the connection wait until this node's user table is up to date.
-
-        Returns:
-            True if the connection is now waiting, in which case the next command must not start.
-        """
+        """Return True if the connection must now wait for a current user table."""
         timeout_s = self._backend.limits.default_timeout
 
         def on_ready() -> None:
@@ -400,11 +343,7 @@ class MemcachedConnection(ClientConnection):
                 probed_keys[key_of(call.ops[0])] = call.ops.may_store
 
     def _may_begin(self, command: MemcachedCommand) -> bool:
-        """Return whether ``command`` can be added to the current batch.
-
-        On False, the caller must not process the command further: it was either handled as a login
-        attempt or stored in ``_deferred`` to run later.
-        """
+        """Return False if ``command`` was deferred or handled as a login attempt."""
         access = self.access
         is_login = not self.authenticated or binary.is_sasl(command.frame)
         if access.current and not is_login:
@@ -418,9 +357,7 @@ class MemcachedConnection(ClientConnection):
         return not is_login
 
     def _submit(self) -> None:
-        """Submit the batch's next operations, or queue the replies if all commands have
-        finished.
-        """
+        """Submit the batch's next operations, or queue the replies if there are none."""
         if self.transport is None:
             return
         waiting = [call for call in self._calls if call.reply is None]
@@ -440,11 +377,6 @@ class MemcachedConnection(ClientConnection):
         self.reply(calls)
 
     def _on_results(self, waiting: Sequence[Call], results: Sequence[Result]) -> None:
-        """Process ``results`` now, or defer them if this event-loop iteration has run too long.
-
-        Results for many clients arrive together, so other clients may already have used up the
-        iteration's time budget.
-        """
         self.pending_finish = None
         if self._tick.exhausted:
             self._tick.defer(partial(self._process_results, waiting, results))
@@ -452,10 +384,7 @@ class MemcachedConnection(ClientConnection):
             self._process_results(waiting, results)
 
     def _process_results(self, waiting: Sequence[Call], results: Sequence[Result]) -> None:
-        """Pass each command in ``waiting`` the results of its operations, and continue the batch.
-
-        On an exception, the connection is aborted so that the client does not wait forever.
-        """
+        """Continue the batch. Abort on an error, so that the client does not wait forever."""
         try:
             offset = 0
             for call in waiting:

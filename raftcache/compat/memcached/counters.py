@@ -30,18 +30,10 @@ class MemcachedCounters(Traffic):
         self.calls: Counter[str] = Counter()
         """Number of commands by name."""
         self.lookups: Counter[tuple[type[Any] | str, bool]] = Counter()
-        """Number of key lookups, keyed by (kind of command, whether it was a hit).
-
-        The kinds follow the names in the ``stats`` output, such as ``incr``, ``touch`` and ``cas``.
-        """
+        """Key lookups by (kind as named in ``stats``, whether it was a hit)."""
 
     def observe(self, name: str, code: int, seconds: float, count: int = 1) -> None:
-        """Record ``count`` completed commands named ``name``, for both ``stats`` and ``/metrics``.
-
-        Args:
-            code: HTTP-style status code, which is used as a metric label.
-            seconds: Latency of each command.
-        """
+        """Record ``count`` commands that each took ``seconds``, for ``stats`` and metrics."""
         self._metrics.observe(name, code, seconds, count)
         self.calls[name] += count
 
@@ -53,13 +45,7 @@ class MemcachedCounters(Traffic):
         results: Sequence[Result],
         count: int = 1,
     ) -> None:
-        """Update the hit and miss counters from the operations and results of a command.
-
-        Args:
-            verb: The command name.
-            cas: Whether the command is conditional on a version.
-            count: Number of commands to count, all with the same operations and results.
-        """
+        """Count the hits and misses of ``count`` commands with these operations and results."""
         if verb in _READ_COMMANDS and ops and type(ops[0]) is Get:  # the most common case
             missing = [result.value for result in results].count(None)
             self.get_misses += missing * count

@@ -14,20 +14,14 @@ from raftcache.server.net.context import ServerContext
 from raftcache.server.net.fastpath import FastPath
 
 _OPERATIONS: Final = (Get(b""), Set(b"", b""), Delete(b""), Incr(b""), Expire(b"", 0))
-"""One dummy operation of each type, indexed by the type's msgspec tag.
-
-``MemcachedCounters.count_keys`` needs operation objects, but the fast path reports only how many
-commands it handled. These dummies are passed instead of the real operations.
-"""
+"""Dummy operations by msgspec tag, because the fast path reports only counts."""
 _RESULTS: Final = (
     (Result(Status.OK, 1, b""),),
     (Result(Status.CREATED, 1),),
     (Result(Status.NOT_FOUND),),
     (Result(Status.PRECONDITION_FAILED, 1),),
 )
-"""A dummy result for each outcome that the fast path counts. These stand in for the real results in
-``MemcachedCounters.count_keys``.
-"""
+"""A dummy result for each outcome that the fast path counts."""
 
 
 class MemcachedFastPath(FastPath):

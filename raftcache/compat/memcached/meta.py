@@ -61,20 +61,13 @@ MAX_OPAQUE_BYTES: Final = 31
 FLAG_LETTERS: Final = b"bkOqvtscfuhlNTRFCMJDIE"
 _UNSUPPORTED: Final = {b"mg": b"hlIE", b"ms": b"NE", b"md": b"E", b"ma": b"IE"}
 _STALE_LEASE_MS: Final = 60_000
-"""Duration of the refresh lease for a value that has no TTL and was invalidated with ``md I``.
-
-A refresh lease gives one client the exclusive right to recompute the value.
-"""
+"""Duration of the refresh lease for a stale value without a TTL."""
 _BAD_TOKEN: Final = "CLIENT_ERROR bad token in command line format"
 _STATUS_CODES: Final = {STORED: b"HD", NOT_STORED: b"NS", EXISTS: b"EX", NOT_FOUND: b"NF"}
 
 
 class MetaRequest:
-    """The parsed key and flags of a meta command.
-
-    Args:
-        start: Index of the first flag in ``args``.
-    """
+    """The key of a meta command and its flags, which begin at index ``start``."""
 
     def __init__(self, args: list[bytes], start: int = 2) -> None:
         verb, self._raw_key = args[:2]
@@ -110,10 +103,7 @@ class MetaRequest:
         return None if arg is None else parse(arg, self._bad_token)
 
     def mode(self, verb: str, modes: bytes) -> bytes:
-        """Return the argument of the ``M`` (mode) flag.
-
-        ``modes`` lists the valid mode letters, with the default first.
-        """
+        """Return the argument of ``M``. ``modes`` lists the valid letters, default first."""
         mode = self._flags.get(b"M", modes[:1])
         if len(mode) != 1:
             raise MemcachedError("CLIENT_ERROR incorrect length for M token")
@@ -122,13 +112,7 @@ class MetaRequest:
         return mode
 
     def reply(self, status: bytes, data_flags: bytes = b"", entry: Result | None = None) -> bytes:
-        """Build a reply line without its terminator.
-
-        Args:
-            data_flags: The flag letters that this command can return, such as ``t`` for the TTL.
-                Those that the client requested are included, with their values taken from
-                ``entry``.
-        """
+        """Build an unterminated reply line with the requested ``data_flags`` of ``entry``."""
         line = [status]
         for letter, argument in self._flags.items():
             if letter == b"O":
@@ -140,9 +124,7 @@ class MetaRequest:
         return b" ".join(line)
 
     def hit_reply(self, entry: Result, data_flags: bytes, suffix: bytes = b"") -> Reply:
-        """Build the reply for a hit, with the value if it was requested and ``suffix`` after the
-        flags.
-        """
+        """Build the reply for a hit, with ``suffix`` after the flags."""
         value = entry.value or b""
         if b"v" not in self._flags:
             return (self.reply(b"HD", data_flags, entry), suffix, b"\r\n")

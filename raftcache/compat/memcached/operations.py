@@ -40,18 +40,10 @@ Reply = Sequence[bytes]
 Operations = Sequence[Read | Write]
 Steps = Generator[Operations, Sequence[Result], Reply]
 SubSteps = Generator[Operations, Sequence[Result], Result]
-"""A helper generator that a command handler delegates to with ``yield from``.
-
-Like ``Steps``, it yields cache operations and receives their results, but it returns a ``Result``
-instead of a reply.
-"""
+"""Steps that a handler delegates to with ``yield from``."""
 
 EXCLUSIVE: Final[Operations] = ()
-"""Marker with which a command requests to run alone on its connection.
-
-A command that may need several rounds of cache operations yields this marker first. No other
-command of the connection then runs until that command has finished.
-"""
+"""A command that may need several steps yields this first, to run alone on its connection."""
 MAX_KEY_BYTES: Final = 250
 BAD_LINE: Final = "CLIENT_ERROR bad command line format"
 NOT_A_NUMBER: Final = "CLIENT_ERROR cannot increment or decrement non-numeric value"
@@ -86,13 +78,10 @@ class MemcachedError(Exception):
 
 
 class Probe(list[Read | Write]):
-    """The initial read of a multi-step command, whose result determines the remaining operations.
+    """The batched first read of a multi-step command.
 
-    The read is batched with other commands. To preserve the command order, later commands on the
-    connection that modify the same key wait until this command has finished.
-
-    Args:
-        may_store: Whether this command may store a value. If so, later reads of the key also wait.
+    To preserve the order, the connection's later writes to the key wait for the command. If it
+    ``may_store`` a value, later reads wait too.
     """
 
     def __init__(self, op: Read | Write, may_store: bool) -> None:
@@ -101,9 +90,6 @@ class Probe(list[Read | Write]):
 
 
 def key_of(op: Any) -> bytes:
-    """Return the key that ``op`` accesses. For an ``Atomic``, return the key of its first
-    operation.
-    """
     name: bytes = (op.ops[0] if type(op) is Atomic else op).key
     return name
 
@@ -113,9 +99,7 @@ class Expiry(NamedTuple):
 
     ttl_ms: int = 0
     at_ms: int = 0
-    """Absolute expiration time in Unix milliseconds on the clock that all nodes share, or 0 if not
-    set.
-    """
+    """Absolute expiration in cluster time."""
 
 
 def checked(result: Result) -> Result:
@@ -129,19 +113,15 @@ def checked(result: Result) -> Result:
 
 
 def parse_number(arg: bytes, error: str, minimum: int = 0, maximum: int = 2**64 - 1) -> int:
-    """Parse a decimal integer, or raise ``MemcachedError(error)`` if it is invalid or out of
-    range.
-    """
     if len(arg) <= 20 and arg.removeprefix(b"-").isdigit() and minimum <= int(arg) <= maximum:
         return int(arg)
     raise MemcachedError(error)
 
 
 def parse_expiry(arg: bytes, error: str = BAD_LINE) -> Expiry:
-    """Parse an ``exptime``.
+    """Parse an ``exptime``: seconds up to 30 days, or else a Unix time.
 
-    Values up to 30 days are seconds from now, and larger ones are Unix times. 0 never expires, and
-    a negative value expires immediately.
+    0 never expires, and a negative value expires immediately.
     """
     seconds = parse_number(arg, error, -(2**63), 2**40)
     if seconds < 0:
@@ -150,22 +130,14 @@ def parse_expiry(arg: bytes, error: str = BAD_LINE) -> Expiry:
 
 
 def validate_key(arg: bytes) -> bytes:
-    """Return ``arg`` if it is a valid key, or raise ``MemcachedError``.
-
-    A key must be 1 to ``MAX_KEY_BYTES`` bytes long. It must not start with the internal prefix that
-    marks keys of Redis databases other than 0 (see ``cache.databases``).
-    """
+    """Return ``arg`` unless it is empty, is too long or has a database prefix."""
     if not 0 < len(arg) <= MAX_KEY_BYTES or database_of(arg):
         raise MemcachedError(BAD_LINE)
     return arg
 
 
 def read_operation(name: bytes, expiration: Expiry | None = None) -> Read | Write:
-    """Return an operation that reads the key ``name``.
-
-    If ``expiration`` is given, the operation also updates the key's expiration. Use ``read_entry``
-    to extract the cache entry from the operation's result.
-    """
+    """Return a read that also sets any ``expiration``. Pass its result to ``read_entry``."""
     if expiration is None:
         return Get(name)
     touch = Expire(name, expiration.ttl_ms, at_ms=expiration.at_ms)
@@ -175,10 +147,7 @@ def read_operation(name: bytes, expiration: Expiry | None = None) -> Read | Writ
 
 
 def read_entry(result: Result) -> Result:
-    """Extract the cache entry from the result of ``read_operation``.
-
-    If the operation also changed the key's expiration, the entry has the new TTL and version.
-    """
+    """Return the entry from ``read_operation``, with any new TTL and version."""
     if not checked(result).parts:
         return result
     entry, touched = map(checked, result.parts)
@@ -204,16 +173,10 @@ def store(
     cas: int | None,
     max_bytes: int,
 ) -> Generator[Operations, Sequence[Result], tuple[bytes, Result]]:
-    """Store a value under the key ``name``.
+    """Store a value, and return the text protocol's outcome and the result.
 
-    Args:
-        mode: A mode letter of the ``ms`` command: set (S), add (E), replace (R), append (A) or
-            prepend (P).
-        cas: The version that the key must have, or None for any version.
-        max_bytes: Size limit of the value after an append or prepend.
-
-    Returns:
-        The text protocol reply, such as ``STORED``, and the result of the cache operation.
+    ``mode`` is set (S), add (E), replace (R), append (A) or prepend (P), as in ``ms``.
+    ``max_bytes`` limits the result of an append or prepend.
     """
     if mode == b"A":
         required = Condition(Match.EXISTS) if cas is None else Condition(Match.VERSION_IN, (cas,))
@@ -238,10 +201,7 @@ def store(
 
 
 def discard(name: bytes) -> Generator[Operations, Sequence[Result], None]:
-    """Delete a key after a write to it was rejected because the value is too large.
-
-    As in memcached, this keeps readers from getting the old value that the client meant to replace.
-    """
+    """Delete a key whose new value was too large, as memcached does, to hide the old one."""
     (result,) = yield (Delete(name),)
     checked(result)
 
@@ -249,13 +209,7 @@ def discard(name: bytes) -> Generator[Operations, Sequence[Result], None]:
 def increment(
     name: bytes, delta: int, cas: int | None = None, expiration: Expiry | None = None
 ) -> SubSteps:
-    """Add ``delta`` to an existing counter. A decrement stops at 0.
-
-    If ``expiration`` is given, the counter's expiration is also updated.
-
-    Returns:
-        The result, whose ``value`` is the new number in decimal.
-    """
+    """Add ``delta`` to an existing counter, stopping at 0. The result has the new value."""
     if delta > INT64_MAX:
         checked(Result(Status.OVERFLOW))
     exists = Condition(Match.EXISTS) if cas is None else Condition(Match.VERSION_IN, (cas,))
@@ -287,10 +241,6 @@ def increment_or_create(
     cas: int | None = None,
     expiration: Expiry | None = None,
 ) -> SubSteps:
-    """Increment a counter like ``increment``, but create the counter if it does not exist.
-
-    A new counter gets the value ``initial`` and the expiration ``initial_expiration``.
-    """
     yield EXCLUSIVE
     while True:
         entry = yield from increment(name, delta, cas, expiration)
@@ -310,20 +260,13 @@ def _decrement(value: bytes, delta: int) -> bytes:
 
 
 def mark_stale(name: bytes, cas: int | None, expiration: Expiry | None) -> SubSteps:
-    """Mark an existing value as stale (outdated but still served), and set its ``expiration`` if
-    one is given.
-
-    Like a deletion, this ends the refresh lease on the key even if the key is missing.
-    """
+    """Mark a value as stale. Like a deletion, this ends the refresh lease of a missing key."""
     return _read_modify_write(
         name, lambda value: value, INT64_MAX, cas, expiration, stale_flags, invalidates=cas is None
     )
 
 
 def stale_flags(flags: int) -> int:
-    """Return a value's ``flags`` with the bits set that mark it as stale (outdated but still
-    served).
-    """
     if flags == PLACEHOLDER:
         return STALE
     if flags < STALE and flags >= PLACEHOLDER - STALE:
@@ -345,12 +288,8 @@ def _read_modify_write(
 ) -> SubSteps:
     """Update an existing value with compare-and-set, retrying after concurrent changes.
 
-    Args:
-        change: Maps the old value to the new value, which must not exceed ``max_bytes``.
-        cas: The version that the key must have, or None for any version.
-        expiration: The new expiration, or None to keep the TTL.
-        change_flags: Maps the old flags to the new flags.
-        invalidates: Whether to end the key's refresh lease if the key is missing.
+    Without ``expiration``, the TTL is kept. ``invalidates`` ends the refresh lease of a missing
+    key.
     """
     yield EXCLUSIVE
     while True:

@@ -39,10 +39,7 @@ VERBS: Final = (
 
 
 class ProtocolError(Exception):
-    """A parse error after which the start of the next command cannot be determined.
-
-    The connection must be closed.
-    """
+    """A parse error after which the connection must be closed."""
 
 
 class Frame(NamedTuple):
@@ -61,14 +58,9 @@ class MemcachedCommand(NamedTuple):
     args: list[bytes]
     value: bytes = b""
     error: str = ""
-    """The error reply if the command's value is too large or not properly terminated; empty
-    otherwise.
-    """
+    """The error reply if the value is too large or not properly terminated."""
     frame: Frame | None = None
-    """The fields of a binary protocol request, or None for a text command.
-
-    For a binary request, ``args`` contains only the command name.
-    """
+    """Set for a binary request, whose ``args`` contain only the command name."""
 
 
 class MemcachedParser:
@@ -92,11 +84,9 @@ class MemcachedParser:
 
     @property
     def mid_request(self) -> bool:
-        """Whether a command has been partially received."""
         return bool(self._data or self._to_discard) or self._pending_args is not None
 
     def feed(self, data: bytes) -> None:
-        """Append received bytes to the buffer."""
         if self._to_discard:
             dropped = min(self._to_discard, len(data))
             self._to_discard -= dropped

@@ -23,25 +23,14 @@ from raftcache.server.permissions import check_permissions, permissions_for_keys
 
 
 class PermissionChecker:
-    """Permission checks for one memcached command.
-
-    The ``check_*`` methods raise ``MemcachedError`` if access is denied.
-
-    Args:
-        commands: The equivalent Redis commands, which the user must be allowed to run.
-    """
+    """Checks one command as the equivalent Redis ``commands``, or raises ``MemcachedError``."""
 
     def __init__(self, connection: ClientConnection, commands: list[str]) -> None:
         assert connection.user is not None
         self._connection, self._commands, self._user = connection, commands, connection.user
 
     def check_command(self, accesses_data: bool) -> None:
-        """Check that the user may run the command. Call this before the command starts.
-
-        Args:
-            accesses_data: Whether the command uses keys. Such a command is also rejected while this
-                node's copy of the ACL user table may be stale.
-        """
+        """Check the command before it starts. Data access requires a current user table."""
         if accesses_data and not self._connection.access.current:
             raise MemcachedError(UNAVAILABLE)
         flush = RequiredPermissions("flushall", databases=ALL_DATABASES, all_keys=WRITE)
@@ -60,11 +49,7 @@ class PermissionChecker:
             )
 
     def withholds_lease(self, ops: Operations) -> bool:
-        """Return whether ``ops`` request a refresh lease that the user is not permitted to take.
-
-        A refresh lease designates one client to recompute a key's value, so taking the lease
-        requires write permission on the key.
-        """
+        """Return whether ``ops`` request a refresh lease on a key that the user may not write."""
         if not ops or not isinstance(lease := ops[0], TakeRefreshLease):
             return False
         return any(map(self._user.denial, permissions_for_keys("set", (lease.key,))))

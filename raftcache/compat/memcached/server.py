@@ -11,8 +11,6 @@ from raftcache.server.net.listener import Server
 
 
 class MemcachedServer(Server[MemcachedConnection]):
-    """The memcached server of one node."""
-
     def __init__(self, context: ServerContext, metrics: FrontEndCounters) -> None:
         self.backend = MemcachedBackend(context, metrics)
         super().__init__(context, self.backend.counters)

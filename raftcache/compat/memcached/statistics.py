@@ -126,4 +126,3 @@ STATISTICS: Final[dict[bytes, Callable[[MemcachedBackend], Statistics]]] = {
     b"extstore": lambda backend: {},
     b"conns": _connections,
 }
-"""Maps each argument of the ``stats`` command to the function that returns its statistics."""

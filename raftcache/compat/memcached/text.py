@@ -69,10 +69,7 @@ def _get(backend: MemcachedBackend, command: MemcachedCommand) -> Steps:
 
 
 def _store(backend: MemcachedBackend, command: MemcachedCommand) -> Steps:
-    """Handle ``set key flags exptime bytes`` and the other storage commands.
-
-    ``cas`` takes the expected CAS token as an additional argument.
-    """
+    """Handle ``set key flags exptime bytes`` and the other storage commands."""
     verb, name, flags, exptime, size, *rest = command.args
     name, expiration = validate_key(name), parse_expiry(exptime)
     parse_number(size, BAD_LINE)
@@ -124,10 +121,7 @@ def _flush_all(backend: MemcachedBackend, command: MemcachedCommand) -> Steps:
 def flush(
     backend: MemcachedBackend, expiration: Expiry
 ) -> Generator[Operations, Sequence[Result], None]:
-    """Delete all keys, either now or at the time given by ``expiration``.
-
-    A delayed flush is triggered by a timer on this node.
-    """
+    """Delete all keys, now or from a timer on this node."""
     yield EXCLUSIVE
     delay_s = (
         expiration.at_ms / 1000 - backend.service.wall()
@@ -143,9 +137,7 @@ def flush(
 
 
 def _static_reply(backend: MemcachedBackend, command: MemcachedCommand) -> Steps:
-    """Handle ``version``, ``mn`` (which ends a pipeline of quiet commands) and ``verbosity`` (a
-    no-op).
-    """
+    """Handle ``version``, ``mn`` and ``verbosity``, which has no effect."""
     if command.args[0] == b"verbosity":
         parse_number(command.args[1], BAD_LINE)
     return (_STATIC_REPLIES[command.args[0]],)
@@ -174,19 +166,11 @@ def _stats_acl_commands(args: Sequence[bytes]) -> str:
 
 
 class MemcachedCommandSpec(NamedTuple):
-    """A command's handler, ACL commands and arity.
-
-    ``min_args`` and ``max_args`` include the command name. If ``max_args`` is set, the last
-    argument may be ``noreply``.
-    """
+    """A text command. The arity includes its name, and ``max_args`` enables ``noreply``."""
 
     run: Callable[[MemcachedBackend, MemcachedCommand], Steps]
     acl_commands: str | Callable[[Sequence[bytes]], str]
-    """The equivalent Redis commands, separated by spaces, or a function that derives them.
-
-    The function receives the command's arguments. The user must be allowed to run these Redis
-    commands on every key that the command accesses.
-    """
+    """The equivalent Redis commands, separated by spaces, or a function that derives them."""
     min_args: int = 1
     max_args: int | None = None
 

@@ -15,39 +15,25 @@ from raftcache.cluster.messages import SentinelNames, broadcast, payload
 from raftcache.raft.transport.peers import Peers
 
 MAX_NAMES: Final = 64
-"""Maximum number of Sentinel service names that a node stores.
+"""Maximum number of stored service names.
 
-Beyond the limit, the node selects the ACL user with the most names, and then that user's connection
-with the most names. It evicts that connection's least recently requested name.
+Beyond it, the user with the most names loses one, from its connection that added the most.
 """
 
 
 class ServiceNames:
-    """The service names that Redis Sentinel clients have looked up on this node or its peers, most
-    recently requested last.
-    """
+    """The service names that clients of any node have looked up, most recent last."""
 
     def __init__(self, peers: Peers) -> None:
         self._peers = peers
         self._names: dict[tuple[str, bytes], str] = {}
-        """Maps each (service name, ACL user) pair to the ID of the connection that first looked up
-        the name as that user.
-
-        Above ``MAX_NAMES`` pairs, one is dropped from the user with the most names, and from the
-        connection that added the most of them.
-        """
+        """The connection that first looked up each (service name, user) pair."""
 
     def __iter__(self) -> Iterator[str]:
         return iter(dict.fromkeys(name for name, _ in self._names))
 
     def add(self, name: str, user: bytes, client: str) -> None:
-        """Record that ``user`` looked up the Sentinel service ``name``.
-
-        The first lookup of each name by each user is broadcast to the other nodes.
-
-        Args:
-            client: Cluster-wide unique ID of the client's connection.
-        """
+        """Record a lookup and broadcast it if new. ``client`` must be unique in the cluster."""
         if (name, user) not in self._names:
             broadcast(self._peers, SentinelNames([(name, user, client)]))
         self._store(name, user, self._names.pop((name, user), client))
@@ -67,6 +53,5 @@ class ServiceNames:
 
     @handles(SentinelNames)
     def on_update(self, node: str, message: SentinelNames) -> None:
-        """Store the Redis Sentinel service names that a peer's clients have looked up."""
         for name, user, client in message.names:
             self._store(name, user, client)

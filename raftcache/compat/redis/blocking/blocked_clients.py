@@ -35,9 +35,7 @@ from raftcache.runtime.effects import Runtime
 from raftcache.runtime.tick import DISPATCH
 
 MAX_BYTES_PER_TICK: Final = 256 * 1024
-"""Approximate maximum size of one ``WaitUpdate`` message, in bytes. Further blocked clients go into
-the next message.
-"""
+"""Approximate maximum size of one ``WaitUpdate``."""
 MAX_WAITS_PER_TICK: Final = 256
 """Maximum number of blocked clients reported to a group's leader per event-loop iteration."""
 
@@ -48,17 +46,12 @@ class Waiter:
     def __init__(self, wait_id: int, groups: Sequence[int], wake: Callable[[], None]) -> None:
         self.id, self.groups, self.wake = wait_id, groups, wake
         self.delegate: str | None = None
-        """The leader that is authorized to pop an element on behalf of the client, or None."""
+        """The leader to which the pop is delegated."""
         self.paused = False
-        """Whether the client was woken or interrupted, and must not rejoin the wait queues until
-        ``resume`` is called.
-        """
+        """Whether the client stays out of the wait queues until ``resume`` is called."""
         self.result: Result | None = None
         """The result of the client's command, once a leader has executed it."""
         self.in_doubt = False
-        """Whether the outcome of the client's pop is unknown: a leader may have executed it, or may
-        still do so.
-        """
 
 
 class _GroupWaits:
@@ -67,15 +60,9 @@ class _GroupWaits:
     def __init__(self) -> None:
         self.waits: dict[int, Wait] = {}
         self.leader: str | None = None
-        """The leader with which these blocked clients are registered, or None if they must be
-        registered again.
-
-        Clients whose registration is not up to date on this leader are listed in ``unsent``.
-        """
+        """The leader with which the waits are registered. None requires a new registration."""
         self.unsent: dict[int, None] = {}
-        """IDs of the blocked clients whose state has yet to be sent to the group's leader. An ID is
-        added when a client blocks, blocks again after a wakeup, or stops waiting.
-        """
+        """IDs of the waits whose latest change has not been sent to the leader."""
 
 
 class BlockedClients:
@@ -97,9 +84,7 @@ class BlockedClients:
         self._last_id = 0
         self._waiters: dict[int, Waiter] = {}
         self._recalled: dict[Waiter, float] = {}
-        """The clients whose pops are being canceled, each with the time at which the cancellation
-        was sent to the leader, earliest first.
-        """
+        """When the cancellation of each delegated pop was sent, earliest first."""
         self._groups: dict[int, _GroupWaits] = {}
         self._queues: dict[int, WaitQueues] = {}
         topology.listen(self._on_leader)
@@ -123,20 +108,15 @@ class BlockedClients:
         ops: Mapping[int, Idempotent | Query],
         wake: Callable[[], None],
     ) -> Waiter:
-        """Register a blocked client with the leaders of its keys' groups.
+        """Register a blocked client. The caller must later call ``resume`` or ``end``.
 
         Args:
-            awaited: The conditions that the client is waiting for; any one suffices.
+            awaited: The conditions, of which any one suffices.
             count: Number of elements that the client would consume.
-            since: Cluster time (the Unix time that all nodes share) at which the client blocked.
-            ops: The operation that the leader of each group executes for the client, if any. An
-                ``Idempotent`` is allowed only if all keys are in one group.
-            wake: Called when the client was served, its pop is in doubt, or data may be available.
-                Also called when one of the groups has no leader and is unlikely to elect one soon,
-                so that the client's retry returns an error.
-
-        Returns:
-            The client's state, which the caller must later pass to ``resume`` or ``end``.
+            since: Cluster time at which the client blocked.
+            ops: What each group's leader executes. An ``Idempotent`` requires a single group.
+            wake: Called when the client was served, its pop is in doubt, data may be available, or
+                a group is unlikely to have a leader soon.
         """
         # Start at a random ID, because results for this node's previous process may still arrive.
         self._last_id = wait_id = (self._last_id or self._runtime.random.getrandbits(62)) + 1
@@ -151,18 +131,14 @@ class BlockedClients:
         return waiter
 
     def resume(self, waiter: Waiter) -> None:
-        """Block a client again, at its original queue position, after it was woken but found no
-        data.
-        """
+        """Block a woken client again, at its original queue position."""
         waiter.paused = False
         for group in waiter.groups:
             self._groups[group].unsent[waiter.id] = None
         self._schedule()
 
     def interrupt(self, waiter: Waiter) -> None:
-        """Wake a blocked client early, as soon as the leader has canceled its pop or the pop's
-        outcome is unknown.
-        """
+        """Wake a client early, once its pop has been released or is in doubt."""
         waiter.paused = True
         if waiter.delegate is None:
             waiter.wake()
@@ -184,11 +160,7 @@ class BlockedClients:
     # -- updates to leaders
 
     def _recall(self, waiters: Iterable[Waiter]) -> None:
-        """Request that the leaders cancel the pending pops of the blocked clients ``waiters``.
-
-        The requests are sent immediately, so that they precede any push that this node forwards
-        later.
-        """
+        """Cancel delegated pops at once, ahead of any push that this node forwards later."""
         updates: dict[tuple[str, int], list[int]] = {}
         for waiter in waiters:
             if waiter.delegate is not None and waiter not in self._recalled:
@@ -248,10 +220,7 @@ class BlockedClients:
 
     @handles(Wakeup)
     def on_wakeup(self, node: str, wakeup: Wakeup) -> None:
-        """Wake the blocked clients listed in ``wakeup``, or register them again.
-
-        If ``node`` reports that it does not lead the group, the clients are registered again later.
-        """
+        """Wake the clients listed in ``wakeup``, or register them again."""
         state = self._groups.get(wakeup.group)
         if wakeup.rejected and state is not None and state.leader == node:
             state.leader = None
@@ -276,12 +245,7 @@ class BlockedClients:
         self._wake(woken)
 
     def _take_back(self, node: str, wait_id: int) -> Waiter | None:
-        """Record that the leader on ``node`` will no longer pop an element for the blocked client
-        ``wait_id``.
-
-        Returns:
-            The client, or None if the report is obsolete.
-        """
+        """End the delegation to ``node``. Return None if its report is obsolete."""
         waiter = self._waiters.get(wait_id)
         if waiter is None or waiter.in_doubt or waiter.delegate not in (None, node):
             return None
@@ -295,9 +259,7 @@ class BlockedClients:
         for_each(waiters, lambda waiter: waiter.wake())
 
     def _doubt(self, waiters: Sequence[Waiter]) -> None:
-        """Mark the pops of ``waiters`` as having an unknown outcome, because their leaders have not
-        replied.
-        """
+        """Mark the pops as in doubt, because their leaders have not replied."""
         for waiter in waiters:
             mark("leader of a blocked client did not reply")
             waiter.delegate, waiter.in_doubt = None, True
@@ -308,10 +270,7 @@ class BlockedClients:
 
     @handles(WaitUpdate)
     def on_wait_update(self, node: str, update: WaitUpdate) -> None:
-        """Apply ``node``'s report of its blocked clients to the group's wait queues.
-
-        Reject the report if this node is not the group's leader.
-        """
+        """Apply ``update`` to the wait queues, or reject it unless this node is the leader."""
         group, replica = update.group, self._replicas.get(update.group)
         if group in self._queues and self._queues[group].outdated:
             self._queues.pop(group).close()
@@ -340,12 +299,7 @@ class BlockedClients:
 
     @handles(NodeEvent.PEER_DOWN)
     def on_down(self, node: str) -> None:
-        """Remove the blocked clients of the disconnected peer ``node`` from this node's wait
-        queues.
-
-        If this node's own blocked clients were waiting in that peer's queues, they are later
-        registered with their group's leader again.
-        """
+        """Drop the waits of a disconnected peer, and this node's registrations with it."""
         for queues in [*self._queues.values()]:
             queues.remove_node(node)
         for state in self._groups.values():
@@ -355,11 +309,7 @@ class BlockedClients:
 
     @handles(NodeEvent.TIMER)
     def on_timer(self) -> None:
-        """Drop the wait queues that are empty or whose group this node no longer leads, and retry
-        registering blocked clients with their leaders.
-
-        Called every half heartbeat.
-        """
+        """Drop unneeded wait queues and retry registrations. Called every half heartbeat."""
         for group, queues in [*self._queues.items()]:
             queues.on_timer()
             drop = queues.outdated or not queues or buggify("wait queues dropped")

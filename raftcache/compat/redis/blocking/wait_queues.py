@@ -42,45 +42,25 @@ from raftcache.runtime.effects import Runtime
 from raftcache.runtime.tick import DISPATCH
 
 GRACE_S: Final = 0.5
-"""Time that a woken client has to finish or to block again.
-
-If the client's node reports neither within this time, the leader removes the client from its
-queues, which ends the client's reservation.
-"""
+"""Time that a woken client has to finish or block again before it loses its reservation."""
 MAX_SILENCE_S: Final = 0.3
-"""Time without a message from a node after which the leader no longer pops elements for that node's
-clients, because the elements would be lost if the node has failed.
-"""
+"""Nothing is popped for a node that is silent this long, because the elements could be lost."""
 MAX_SERVED_BYTES: Final = 4 * 1024 * 1024
-"""Limit on the total size of the replies to blocked clients in one round of command evaluation.
-
-The remaining clients are woken to retry their commands themselves, as is a reading client whose
-reply alone exceeds this size.
-"""
+"""Limits the replies to blocked clients per evaluation. The others are woken to retry."""
 MAX_SERVED_ELEMENTS: Final = 4096
-"""Maximum number of elements that the leader pops on behalf of a blocked client.
-
-A client that would receive more is woken to retry the command itself, because only then can the
-reply be sent in fragments.
-"""
+"""A client that would pop more is woken instead, so that its reply can be sent in fragments."""
 MAX_KEYS_PER_TICK: Final = 256
-"""Maximum number of keys whose queues are checked for clients to wake per event-loop tick."""
 
 WAIT_BYTES: Final = 600
 AWAITED_BYTES: Final = 700
-"""Estimated bytes of memory per key that a client is blocked on, excluding the key itself.
-
-Each blocked client also takes a fixed ``WAIT_BYTES``.
-"""
+"""Estimated memory per awaited key, excluding the key itself."""
 
 Client = tuple[str, int]
 """A blocked client, identified by the ID of its node and its ``Wait.id`` on that node."""
 
 
 def memory_of(awaited: Iterable[WaitCondition]) -> int:
-    """Return the memory, in bytes, that a leader uses for a client that is blocked on these
-    keys.
-    """
+    """Return the bytes that a leader uses for one blocked client."""
     return WAIT_BYTES + sum(
         AWAITED_BYTES + len(each.key) + len(each.group or b"") for each in awaited
     )
@@ -95,27 +75,16 @@ class _Queued:
         self.client: Client = node, wait.id
         self.wait = wait
         self.op = wait.op
-        """The operation that the leader executes for the client, or None if the leader only wakes
-        the client.
-        """
+        """The operation to execute for the client, or None to only wake it."""
         self.delegated = type(wait.op) is Idempotent
-        """Whether the client's node has authorized this leader to pop for the client, and so must
-        be notified of the outcome.
-        """
+        """Whether the pop is delegated, so that the client's node must learn its outcome."""
         self.withdrawn = False
-        """Whether the client has stopped waiting while the log entry with its operation is in
-        flight.
-        """
+        """Whether the client stopped waiting while its log entry was in flight."""
         self.bytes = memory_of(wait.awaited) + (0 if wait.op is None else size_of(wait.op))
 
 
 class WaitQueues:
-    """The queues of the clients that are blocked on a group's keys, kept on the group's leader.
-
-    Args:
-        send: Called as ``send(node, wakeup)`` to deliver a wakeup.
-        is_alive: Returns whether a node has sent a message within ``MAX_SILENCE_S``.
-    """
+    """A leader's wait queues. ``is_alive`` tests a node against ``MAX_SILENCE_S``."""
 
     def __init__(
         self,
@@ -131,38 +100,20 @@ class WaitQueues:
         self._queues: dict[bytes, dict[WaitCondition, list[tuple[float, Client]]]] = {}
         """Sorted lists of (wait start time, client), by key and by awaited condition."""
         self._evaluated: dict[Client, _Queued] = {}
-        """The blocked clients whose commands have been evaluated, but whose log entry is not
-        applied yet.
-        """
+        """Clients whose commands are evaluated but not yet applied."""
         self._woken: dict[Client, float] = {}
         """The time at which each woken client was woken, earliest first."""
         self._ready: dict[bytes, None] = {}
-        """Keys that may have elements for a blocked client.
-
-        The leader serves their clients before it evaluates further commands.
-
-        The next evaluation serves these keys first.
-        """
+        """Keys that may have elements for a client. The next evaluation serves them first."""
         self._changed: dict[bytes, None] = {}
         """The keys in ``_ready`` whose stored values have not been checked for elements yet."""
         self._locked: dict[bytes, None] = {}
-        """The keys in ``_ready`` that a transaction has locked.
-
-        They are checked again after the next log entry.
-        """
+        """Ready keys that a transaction has locked, to check after the next log entry."""
         self._requested = False
-        """Whether a round of command evaluation to serve blocked clients is pending or in
-        progress.
-        """
+        """Whether an evaluation to serve blocked clients is pending or in progress."""
         self._outbox: dict[str, Wakeup] = {}
-        """Unsent ``Wakeup`` messages by node.
-
-        The one for this node is sent last, because handling it may modify the queues.
-        """
+        """Unsent messages by node. Delivering the one for this node may modify the queues."""
         self.bytes_by_node: Counter[str] = Counter()
-        """Memory used for blocked clients, in bytes, by the node that the clients are connected
-        to.
-        """
         replica.listen(self)
         assert isinstance(replica.evaluator, CommandEvaluator)
         self._evaluator = replica.evaluator
@@ -178,9 +129,7 @@ class WaitQueues:
         return not (replica.serves and replica.raft.is_leader) or replica.raft.closed
 
     def close(self) -> None:
-        """Stop serving blocked clients, and notify their nodes to register them again with the next
-        leader.
-        """
+        """Stop serving, and notify the clients' nodes to register with the next leader."""
         self._replica.unlisten(self)
         self._evaluator.waiters = None
         for client in [*self._queued, *self._evaluated]:
@@ -189,9 +138,6 @@ class WaitQueues:
         self._flush()
 
     def _message_to(self, client: Client) -> Wakeup:
-        """Return the unsent ``Wakeup`` message for the node of ``client``, creating it if
-        necessary.
-        """
         if client[0] not in self._outbox:
             self._outbox[client[0]] = Wakeup(self._replica.id)
         return self._outbox[client[0]]
@@ -203,7 +149,6 @@ class WaitQueues:
     # -- registration
 
     def on_wait_update(self, node: str, update: WaitUpdate) -> None:
-        """Add and remove the blocked clients that ``node`` reports in ``update``."""
         if update.reset:
             self._withdraw_node(node)
         for wait_id in update.ended:
@@ -224,10 +169,7 @@ class WaitQueues:
             self._withdraw(client)
 
     def _withdraw(self, client: Client) -> None:
-        """Remove a blocked client from the queues.
-
-        If the leader has already evaluated the client's command, only mark the client as withdrawn.
-        """
+        """Remove a client, or mark it as withdrawn if its command is already evaluated."""
         if client in self._evaluated:
             mark("blocked client withdrawn before its log entry is applied")
             self._evaluated[client].withdrawn = True
@@ -261,13 +203,10 @@ class WaitQueues:
         return queued
 
     def on_timer(self) -> None:
-        """Remove clients from the wait queues if they have neither finished nor blocked again
-        within ``GRACE_S`` of being woken.
+        """Remove woken clients after ``GRACE_S``. Called every half heartbeat.
 
-        If such a client's node is silent, its other clients are woken and removed as well. They
-        return to their positions when the node registers them again.
-
-        Called every half heartbeat.
+        If such a client's node is silent, its other clients are woken and removed too. They regain
+        their positions when the node registers them again.
         """
         cutoff = self._runtime.now() - GRACE_S
         while self._woken:
@@ -286,9 +225,6 @@ class WaitQueues:
     # -- key changes
 
     def on_changes(self, replica: Replica, index: int, keys: list[bytes], cleared: bool) -> None:
-        """Schedule a check of the wait queues of the changed ``keys``, or of all keys if
-        ``cleared``.
-        """
         self._mark_changed(self._queues if cleared else keys)
         if self._locked:
             self._changed |= self._locked
@@ -300,9 +236,7 @@ class WaitQueues:
         self._mark_changed(self._queues)
 
     def _mark_changed(self, keys: Iterable[bytes]) -> None:
-        """Schedule a check of the wait queues of ``keys``, for blocked clients that can now
-        proceed.
-        """
+        """Schedule a check of the wait queues of ``keys``."""
         for key in keys:
             if key in self._queues:
                 self._changed[key] = self._ready[key] = None
@@ -310,9 +244,7 @@ class WaitQueues:
             self._runtime.tick.schedule(DISPATCH, self._check_changed)
 
     def _check_changed(self) -> None:
-        """Check the changed keys for elements, and either wake their blocked clients or schedule
-        the clients' commands on the leader.
-        """
+        """Wake the clients of the changed keys, or schedule an evaluation to serve them."""
         replica, servable = self._replica, False
         for key in [*islice(self._changed, MAX_KEYS_PER_TICK)]:
             del self._changed[key]
@@ -351,16 +283,12 @@ class WaitQueues:
         return None if entry is None else entry.value
 
     def _first_clients(self, key: bytes) -> list[_Queued]:
-        """Return the longest-waiting clients of ``key``, limited by the number of stored
-        elements.
-        """
+        """Return the longest-waiting clients for which ``key`` has elements."""
         value, queues = self._value(key), self._queues.get(key, {})
         return [x for each in queues for x in self._head(each, available(value, each))]
 
     def _head(self, condition: WaitCondition, elements: int) -> Iterator[_Queued]:
-        """Yield the clients that wait for ``condition``, in order, until their combined demand
-        reaches the number of available ``elements``.
-        """
+        """Yield the first clients of a queue until their demand reaches ``elements``."""
         for _, client in self._queues.get(condition.key, {}).get(condition, ()):
             if elements <= 0:
                 break
@@ -368,9 +296,7 @@ class WaitQueues:
             elements -= queued.wait.count
 
     def _is_claimed(self, key: bytes, value: object) -> bool:
-        """Return whether the blocked clients of ``key`` will consume all available elements of
-        ``value``.
-        """
+        """Return whether blocked clients will consume all available elements of ``value``."""
         for condition in self._queues.get(key, ()):
             elements = available(value, condition)
             if 0 < elements <= sum(x.wait.count for x in self._head(condition, elements)):
@@ -390,9 +316,7 @@ class WaitQueues:
         return isinstance(key, bytes) and self._is_claimed(key, self._value(key))
 
     def awaits(self, ops: CommandBatch) -> bool:
-        """Return whether ``ops`` use a key that a blocked client waits for, and can be evaluated at
-        the leader.
-        """
+        """Return whether ``ops`` use an awaited key and can be evaluated at the leader."""
         used = False
         for op in ops:
             if type(op) not in OPERATIONS and type(op) not in (Atomic, Idempotent):
@@ -403,14 +327,11 @@ class WaitQueues:
         return used
 
     def attach(self, overlay: Overlay) -> _Serving:
-        """Return the object that serves blocked clients during the evaluation on ``overlay``."""
         return _Serving(self, overlay)
 
 
 class _Serving:
-    """The state for serving blocked clients while the leader evaluates the commands of one log
-    entry.
-    """
+    """Serves blocked clients during the evaluation of one log entry."""
 
     def __init__(self, queues: WaitQueues, overlay: Overlay) -> None:
         self._queues, self._overlay = queues, overlay
@@ -425,11 +346,7 @@ class _Serving:
         return len(self._served)
 
     def admit(self, op: Any) -> None:
-        """Check that ``op`` neither removes nor reads elements that are reserved for woken clients.
-
-        Raises:
-            KeyLockedError: The operation must wait until the reservation ends.
-        """
+        """Raise ``KeyLockedError`` if ``op`` could remove or read reserved elements."""
         if not self._reserved or type(op) is Idempotent:  # as the attempt of a woken client is
             return
         for part in op.ops if type(op) is Atomic else (op,):
@@ -465,10 +382,7 @@ class _Serving:
         return None if entry is None else entry.value
 
     def _serve_head(self, condition: WaitCondition) -> bool:
-        """Evaluate the command of the first client that waits for ``condition`` and can be served.
-
-        Return False if there is no such client.
-        """
+        """Evaluate the command of the first servable client. Return False if there is none."""
         queues = self._queues
         elements = available(self._value(condition.key), condition)
         for queued in queues._head(condition, elements):
@@ -516,10 +430,7 @@ class _Serving:
             queues._message_to(client).released.append(queued.wait.id)
 
     def end(self, outcome: ProposalOutcome) -> None:
-        """Send the blocked clients' results to their nodes if the log entry was applied.
-
-        Otherwise, the clients wait again, or their nodes must determine the outcome.
-        """
+        """Report the outcome to the clients' nodes, or requeue the clients if not applied."""
         queues, served, self._served = self._queues, self._served, []
         if served and buggify("outcome for blocked clients reported as unknown"):
             outcome = ProposalOutcome.UNKNOWN

@@ -21,11 +21,7 @@ EXPIRIES: Final = {
     b"EXAT": (1000, True),
     b"PXAT": (1, True),
 }
-"""Maps each expiration option to a pair that describes its argument.
-
-The pair holds the argument's unit in milliseconds, and whether the argument is a Unix time rather
-than a TTL.
-"""
+"""For each option, its unit in milliseconds and whether it is a Unix time."""
 
 
 def integer_argument(text: bytes, message: str = NOT_INTEGER) -> int:
@@ -45,11 +41,7 @@ def double_argument(text: bytes, message: str = NOT_FLOAT) -> float:
 
 
 def options(args: Sequence[bytes]) -> Iterator[tuple[bytes, bytes]]:
-    """Yield (option, value) pairs, with the option in uppercase.
-
-    A missing value raises a syntax error only when it is reached, so earlier errors are reported
-    first, as in Redis.
-    """
+    """Yield (uppercase option, value) pairs lazily, so that errors come in Redis's order."""
     rest = iter(args)
     for option in rest:
         value = next(rest, None)
@@ -59,15 +51,11 @@ def options(args: Sequence[bytes]) -> Iterator[tuple[bytes, bytes]]:
 
 
 def check_flush(args: Sequence[bytes], message: str = SYNTAX) -> None:
-    """Raise ``RedisError`` unless the options of a flush command are empty, ``ASYNC`` or
-    ``SYNC``.
-    """
     if args and (len(args) > 1 or args[0].upper() not in (b"ASYNC", b"SYNC")):
         raise RedisError(message)
 
 
 def database_argument(text: bytes) -> int:
-    """Parse and validate a database number."""
     number = integer_argument(text)
     if not -(2**31) <= number < 2**31:
         raise RedisError("ERR value is out of range, value must between -2147483648 and 2147483647")
@@ -79,11 +67,7 @@ def database_argument(text: bytes) -> int:
 def parse_expiry_option(
     option: bytes, text: bytes, command: str, wall: float = 0.0
 ) -> tuple[int, int]:
-    """Parse an ``EX``, ``PX``, ``EXAT`` or ``PXAT`` option with value ``text`` into ``(ttl_ms,
-    at_ms)``.
-
-    See ``expiry`` for the other parameters and the result.
-    """
+    """Parse an option of ``EXPIRIES`` into ``(ttl_ms, at_ms)`` (see ``expiry``)."""
     factor, absolute = EXPIRIES[option]
     number = integer_argument(text)
     if number <= 0:
@@ -92,17 +76,9 @@ def parse_expiry_option(
 
 
 def expiry(milliseconds: int, absolute: bool, command: str, wall: float) -> tuple[int, int]:
-    """Convert a client's expiration argument to ``(ttl_ms, at_ms)``, one of which is 0.
+    """Convert a TTL or an ``absolute`` Unix time to ``(ttl_ms, at_ms)``, one of which is 0.
 
-    A TTL that is not positive becomes a Unix time in the distant past.
-
-    Args:
-        absolute: Whether ``milliseconds`` is a Unix time instead of a TTL.
-        command: The command name, for the error message.
-        wall: The current Unix time in seconds.
-
-    Raises:
-        RedisError: The expiration time does not fit in 64 bits.
+    A TTL that is not positive becomes a time in the distant past. ``wall`` is in seconds.
     """
     if not -(2**63) <= milliseconds < 2**63 - (0 if absolute else int(wall * 1000)):
         raise RedisError(f"ERR invalid expire time in '{command}' command")

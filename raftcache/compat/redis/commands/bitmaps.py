@@ -36,7 +36,6 @@ MAX_BITS: Final = 2**32
 MAX_BITFIELD_ARGS: Final = 256
 """Maximum number of ``BITFIELD`` arguments. Each operation takes 2 to 6."""
 _FIELD_STEPS: Final = 8
-"""CPU cost of reading or modifying one ``BITFIELD`` integer, in work steps of about 1 us each."""
 _INVALID_OFFSET: Final = "ERR bit offset is not an integer or out of range"
 _INVALID_BIT: Final = "ERR bit is not an integer or out of range"
 _INVALID_TYPE: Final = (
@@ -102,13 +101,7 @@ def setbit(value: bytes | None, args: Args, field: BitFieldOp) -> Reply | String
 def _change_fields(
     value: bytes, args: Args, fields: Sequence[BitFieldOp]
 ) -> tuple[list[int | None], Edit | None]:
-    """Apply ``fields`` in order to a copy of the bytes that they address.
-
-    The string is first padded with zeros to cover all modified integers.
-
-    Returns:
-        The reply to each subcommand, and the edit of the string, or None if it is unchanged.
-    """
+    """Apply ``fields`` in order. Return their replies and the edit, or None if unchanged."""
     needed = (max((x.offset + x.size for x in fields if x.action), default=0) + 7) // 8
     if needed > args.max_value_bytes:
         raise LimitError(TOO_LONG)
@@ -178,9 +171,6 @@ def _bitfield_key_flags(args: Sequence[bytes]) -> str | None:
     summary="Reads and modifies integers of any width within a string.",
 )
 def bitfield(value: bytes | None, args: Args, fields: Sequence[BitFieldOp]) -> Reply | StringUpdate:
-    """Execute ``BITFIELD key [GET type offset | [OVERFLOW WRAP | SAT | FAIL] SET | INCRBY type
-    offset number] ...``.
-    """
     numbers, edit = _change_fields(value or b"", args, fields)
     return numbers if edit is None else StringUpdate(numbers, edit)
 
@@ -230,15 +220,9 @@ class _Range:
 
 
 _CHUNK_BYTES: Final = 4096
-"""Number of bytes processed at a time.
-
-Values are split into chunks because operations on larger Python integers cost more per byte.
-"""
+"""Operations on larger Python integers cost more per byte."""
 _UNIFORM_CHUNKS: Final = (b"\xff" * _CHUNK_BYTES, bytes(_CHUNK_BYTES))
-"""A chunk of all 1 bits and a chunk of all 0 bits.
-
-A search for the bit value ``b`` skips any chunk that equals ``_UNIFORM_CHUNKS[b]``.
-"""
+"""Indexed by a bit value, the chunk that a search for that value can skip."""
 
 
 def count_in_python(value: bytes, begin: int, end: int) -> int:
@@ -263,9 +247,7 @@ def count_bits(value: bytes, first: int, stop: int) -> int:
 
 
 def find_bit(value: bytes, bit: int, first: int, stop: int) -> int:
-    """Return the offset of the first bit equal to ``bit`` in the bit range [``first``, ``stop``),
-    or -1 if there is none.
-    """
+    """Return the offset of the first ``bit`` in ``range(first, stop)``, or -1."""
     end = (stop + 7) // 8
     for begin in range(first // 8, end, _CHUNK_BYTES):
         chunk = value[begin : min(begin + _CHUNK_BYTES, end)]

@@ -42,7 +42,6 @@ def timeout_ms(text: bytes) -> int:
 
 
 def _replace_args(args: Args, argv: Sequence[bytes]) -> Args:
-    """Replace the contents of ``args`` with ``argv`` and return ``args``."""
     args[:] = argv
     return args
 
@@ -176,11 +175,9 @@ MOVE_CONFLICT: Final = (
     summary="Fails unless a list or set holds an element.",
 )
 def expect(keys: Keys, args: Args) -> Reply:
-    """Raise ``RedisError`` unless a list or set holds the expected element.
+    """Execute ``EXPECT key LEFT | RIGHT | MEMBER element``.
 
-    The arguments are ``key LEFT | RIGHT | MEMBER element``. ``LEFT`` and ``RIGHT`` check that end
-    of a list, and ``MEMBER`` checks membership in a set. A move between groups uses this command to
-    abort its transaction if the element is no longer in the source key.
+    It aborts a cross-group move if the element is no longer in the source key.
     """
     name, where, element = args
     if where == b"MEMBER":
@@ -198,15 +195,13 @@ def expect(keys: Keys, args: Args) -> Reply:
 
 
 def has_wrong_type(value: object, condition: WaitCondition) -> bool:
-    """Return whether ``value`` exists and has a different type than the client is waiting for."""
     return value is not None and getattr(value, "number", 0) != condition.kind
 
 
 def available(value: object, condition: WaitCondition) -> int:
-    """Return the number of elements in ``value`` that satisfy the wait condition.
+    """Count the available elements.
 
-    If the consumer group no longer exists, return 1 so that the consumer wakes up and gets an
-    error.
+    A missing consumer group counts as 1, so that its clients wake up and get an error.
     """
     if not isinstance(value, Collection) or has_wrong_type(value, condition):
         return int(condition.group is not None)

@@ -13,21 +13,16 @@ from raftcache.cache.types.meter import charge
 from raftcache.config.limits import MAX_VALUE_BYTES
 
 ELEMENT_STEPS: Final = 5
-"""CPU cost of processing one collection element, in work steps of about 1 us each."""
+"""Work steps for processing one collection element."""
 TEMPORARY_BYTES: Final = 32
-"""Bytes that count toward ``max_work_bytes`` for each element of a command's intermediate result,
-in addition to the element's contents.
-"""
+"""Overhead per element of an intermediate result, counted toward ``max_work_bytes``."""
 WRONG_TYPE: Final = "WRONGTYPE Operation against a key holding the wrong kind of value"
 
 _Collection = TypeVar("_Collection", bound=Collection)
 
 
 class SplitMix64:
-    """A deterministic random number generator that yields the same sequence on every replica.
-
-    The algorithm is SplitMix64 (Steele et al., OOPSLA 2014).
-    """
+    """Random numbers that are identical on every replica (Steele et al., OOPSLA 2014)."""
 
     def __init__(self, seed: int) -> None:
         self._state = seed
@@ -41,9 +36,7 @@ class SplitMix64:
 
 
 class Expiry(NamedTuple):
-    """The new expiration of a key. If ``ttl_ms`` and ``at_ms`` are both 0, the key does not
-    expire.
-    """
+    """The new expiration of a key. If both times are 0, the key does not expire."""
 
     ttl_ms: int = 0
     at_ms: int = 0
@@ -84,22 +77,13 @@ class Args(list[bytes]):
         return self._random
 
     def pairs(self, start: int = 0) -> Iterator[tuple[bytes, bytes]]:
-        """Return the arguments from index ``start`` as pairs.
-
-        Raises:
-            RedisError: The number of arguments is odd.
-        """
+        """Return the arguments from ``start`` as pairs, or raise ``RedisError`` if odd."""
         if (len(self) - start) % 2:
             raise RedisError(f"ERR wrong number of arguments for '{self.name}' command")
         return zip(self[start::2], self[start + 1 :: 2], strict=True)
 
     def spend(self, elements: int) -> None:
-        """Count an intermediate result of ``elements`` elements toward the command's limits, before
-        it is built.
-
-        Raises:
-            LimitError: The command exceeds ``max_work_steps`` or ``max_work_bytes``.
-        """
+        """Charge for an intermediate result before it is built, or raise ``LimitError``."""
         charge(ELEMENT_STEPS * elements, TEMPORARY_BYTES * elements if elements > 1 else 0)
 
     def notify(self, event: str, name: bytes | None = None) -> None:
@@ -108,11 +92,7 @@ class Args(list[bytes]):
 
 
 def require_type(value: Value | None, kind: type[_Collection]) -> _Collection:
-    """Return ``value`` as a collection of type ``kind``, or an empty one if it is None.
-
-    Raises:
-        RedisError: The value has a different type.
-    """
+    """Return ``value``, or an empty collection for None. Another type is a ``RedisError``."""
     if value is None:
         return kind()
     if type(value) is not kind:
@@ -123,10 +103,8 @@ def require_type(value: Value | None, kind: type[_Collection]) -> _Collection:
 class Keys:
     """The keys of a multi-key command, addressed by the names that the client uses.
 
-    Args:
-        live: Looks up a key that includes its database prefix. Returns the entry, or None if the
-            key is missing or expired.
-        stored: Maps each name to the key with its database prefix.
+    ``stored`` maps each name to its stored key, for which ``live`` returns the unexpired entry.
+    Access with the wrong type raises ``RedisError``.
     """
 
     def __init__(self, live: Callable[[bytes], Entry | None], stored: dict[bytes, bytes]) -> None:
@@ -134,9 +112,7 @@ class Keys:
         self._copies: dict[bytes, Collection] = {}
         self._new: dict[bytes, tuple[Value | None, bool]] = {}
         self.expiries: dict[bytes, Expiry] = {}
-        """The expiration times that the command has set with ``expire``, by key with its database
-        prefix.
-        """
+        """The expirations set with ``expire``, by stored key."""
 
     def get(self, name: bytes) -> Value | None:
         """Return a key's value, or None if the key is missing. The value must not be modified."""
@@ -148,10 +124,7 @@ class Keys:
         return None if entry is None else entry.value
 
     def lookup(self, name: bytes) -> Value | None:
-        """Return the value of any key in the command's database, or None if the key is missing.
-
-        The command must declare ``reads_other_keys``. The value must not be modified.
-        """
+        """Like ``get``, for any key of the database. Requires ``reads_other_keys``."""
         if name in self._stored:
             return self.get(name)
         database = database_of(next(iter(self._stored.values())))
@@ -160,22 +133,14 @@ class Keys:
         return None if entry is None else entry.value
 
     def string(self, name: bytes, message: str = WRONG_TYPE) -> bytes:
-        """Return a key's string, which is empty if the key is missing.
-
-        Raises:
-            RedisError: The key holds a different type. ``message`` is the error text.
-        """
+        """Return a key's string, which is empty if the key is missing."""
         value = self.get(name)
         if value is not None and type(value) is not bytes:
             raise RedisError(message)
         return value or b""
 
     def read(self, name: bytes, kind: type[_Collection]) -> _Collection:
-        """Return a key's collection for reading, or an empty one if the key is missing.
-
-        Raises:
-            RedisError: The key holds a different type.
-        """
+        """Return a key's collection for reading, or an empty one if the key is missing."""
         return require_type(self.get(name), kind)
 
     def change(self, name: bytes, kind: type[_Collection]) -> _Collection:
@@ -191,10 +156,7 @@ class Keys:
         self._new[name] = None if is_empty else value, keep_expiry
 
     def expire(self, name: bytes, expiry: Expiry) -> None:
-        """Set the expiration time of a key that the command has written with ``store``.
-
-        It must be in the future.
-        """
+        """Set a future expiration time for a key that was written with ``store``."""
         self.expiries[self._stored[name]] = expiry
 
     def changes(self) -> Iterator[tuple[bytes, Value | None, bool]]:

@@ -1,7 +1,6 @@
 """Geospatial commands (https://redis.io/docs/latest/commands/?group=geo).
 
-A geospatial index is a sorted set whose scores encode coordinates (see
-``compat.redis.commands.encodings.geohash``).
+An index is a sorted set whose scores encode coordinates (see ``encodings.geohash``).
 """
 
 from __future__ import annotations
@@ -35,15 +34,11 @@ command = partial(CommandSpec, "geo")
 
 _METERS_PER_UNIT: Final = {b"m": 1.0, b"km": 1000.0, b"ft": 0.3048, b"mi": 1609.34}
 _POSITION_STEPS: Final = 8
-"""CPU cost of converting coordinates to or from a geohash score or text, in work steps of about 1
-us each.
-"""
+"""Cost of converting coordinates to or from a score or text."""
 _SEARCH_STEPS: Final = 200
 """Fixed cost of selecting the geohash cells for a search, in work steps of about 1 us each."""
 _DISTANCE_STEPS: Final = 20
-"""Additional work steps (about 1 us each) needed to test whether a member lies in the search area.
-A box search computes three distances per member.
-"""
+"""Cost of testing one member. A box search computes three distances."""
 
 
 def _parse_position(longitude: bytes, latitude: bytes) -> Position:
@@ -95,10 +90,7 @@ command(
 
 
 def _positions_of(zset: SortedSet, members: Sequence[bytes]) -> Iterator[Position | None]:
-    """Return a lazy iterator over the members' coordinates, with None for a missing member.
-
-    Although decoding is lazy, its whole cost is charged up front to the command's CPU limit.
-    """
+    """Decode the coordinates lazily, but charge the whole cost up front."""
     charge(_POSITION_STEPS * len(members), 0)
     return (_position_of(zset, member) for member in members)
 
@@ -114,7 +106,6 @@ def geopos(zset: SortedSet, args: Args) -> Reply:
 
 @command("geohash", -2, "readonly", SortedSet, summary="Returns the geohashes of members.")
 def standard_hashes(zset: SortedSet, args: Args) -> Reply:
-    """Execute ``GEOHASH``: return the standard geohash string of each member."""
     positions = _positions_of(zset, args)
     return Array(
         len(args), (geohash.standard_hash(position) if position else None for position in positions)
@@ -168,10 +159,7 @@ _CONFLICTING_OPTIONS: Final = {
 def _options(
     argv: Sequence[bytes], extra: dict[bytes, int]
 ) -> Iterator[tuple[bytes, Sequence[bytes]]]:
-    """Yield each option in uppercase, with its arguments.
-
-    Parsing is lazy, so a syntax error is raised only after all preceding options have been yielded.
-    """
+    """Yield each uppercase option with its arguments. A syntax error is raised when reached."""
     rest = iter(argv)
     for option in map(bytes.upper, rest):
         count = extra.get(option, _OPERANDS.get(option))
@@ -182,9 +170,7 @@ def _options(
 
 
 class _Search:
-    """A ``GEOSEARCH`` or ``GEORADIUS`` query on ``zset``. Options are applied one at a time to
-    report errors in the same order as Redis.
-    """
+    """A search whose options are applied one at a time, to report errors in Redis's order."""
 
     def __init__(self, zset: SortedSet) -> None:
         self.zset = zset
@@ -197,7 +183,6 @@ class _Search:
         self.stores_distances = False
 
     def apply_option(self, option: bytes, operands: Sequence[bytes]) -> None:
-        """Validate and apply one option."""
         if _CONFLICTING_OPTIONS.get(option) in self.options:
             raise RedisError(SYNTAX)
         self.options.add(option)
@@ -276,7 +261,6 @@ class _Search:
                     yield _Match(member, score, meters)
 
     def reply(self, args: Args) -> Reply:
-        """Run the geospatial query and return its reply."""
         found = self.run(args)
         return Array(len(found), map(self._format_match, found))
 
@@ -291,10 +275,6 @@ class _Search:
         return fields if len(fields) > 1 else found.member
 
     def reply_or_store(self, keys: Keys, args: Args, event: str) -> Reply:
-        """Run the geospatial query and return the command's reply.
-
-        If the command has a destination key, the matches are stored there.
-        """
         if self.destination is None:
             return self.reply(args)
         scored = (
@@ -305,9 +285,7 @@ class _Search:
 
 
 def _parse_radius_search(zset: SortedSet, argv: Sequence[bytes], name: str) -> _Search:
-    """Parse ``longitude latitude radius unit [option ...]``, or the form with a member as the
-    center.
-    """
+    """Parse ``longitude latitude | member``, followed by ``radius unit [option ...]``."""
     search = _Search(zset)
     by_member = "member" in name
     center = 1 if by_member else 2
@@ -320,10 +298,7 @@ def _parse_radius_search(zset: SortedSet, argv: Sequence[bytes], name: str) -> _
 
 
 def _radius_keys(first_option: int, argv: Sequence[bytes]) -> list[bytes]:
-    """Return the keys of a ``GEORADIUS`` call: the source and, if there is one, the destination.
-
-    If ``STORE`` or ``STOREDIST`` appears more than once, the last destination applies.
-    """
+    """Return the source of a ``GEORADIUS`` and its last destination, if any."""
     destination: Sequence[bytes] = ()
     with suppress(RedisError):  # the handler reports errors in the correct order
         for option, operands in _options(argv[first_option:], _STORES):

@@ -18,11 +18,7 @@ from raftcache.compat.redis.commands.spec import CommandSpec
 command = partial(CommandSpec, "hyperloglog")
 
 _RESULT_STEPS: Final = 1000
-"""Fixed cost of producing a ``PFCOUNT`` or ``PFMERGE`` result, in work steps of about 1 us each.
-
-It covers estimating the cardinality of the union or encoding the union, and applies even if the
-union is empty.
-"""
+"""Fixed cost of estimating or encoding a union, even an empty one."""
 
 
 def _read(keys: Keys, name: bytes) -> bytes | None:
@@ -72,9 +68,7 @@ def _read_all(keys: Keys, args: Args) -> list[bytes]:
     summary="Estimates the number of distinct elements in HyperLogLogs.",
 )
 def pfcount(keys: Keys, args: Args) -> int:
-    """Execute ``PFCOUNT``. Unlike in Redis, it is read-only and does not cache the count in the
-    value.
-    """
+    """Unlike in Redis, this is read-only and does not cache the count in the value."""
     return hyperloglog.count(hyperloglog.union(_read_all(keys, args)))
 
 

@@ -62,14 +62,11 @@ def _found(result: Result) -> bool:
 
 
 def render_found_count(results: Sequence[Result]) -> bytes:
-    """Return the number of operations that found their key, as an integer reply."""
     return integer(sum(_found(result) for result in results))
 
 
 def sum_replies(replies: Sequence[bytes]) -> bytes:
-    """Sum the integer replies of a multi-key command, such as ``DEL``, that was run in chunks of
-    keys.
-    """
+    """Sum the integer replies of a command that was run in chunks of keys."""
     return integer(sum(int(reply[1:-2]) for reply in replies))
 
 
@@ -94,10 +91,7 @@ def sum_replies(replies: Sequence[bytes]) -> bytes:
     summary="Records an access to keys and counts those that exist.",
 )
 def exists(caller: Caller, args: list[bytes]) -> OpsPlan:
-    """Handle ``EXISTS`` and ``TOUCH``. A key that is named twice counts twice.
-
-    ``TOUCH`` needs no extra work, because any read counts as an access for eviction.
-    """
+    """``TOUCH`` needs no extra work, because any read counts as an access for eviction."""
     return OpsPlan(tuple(map(partial(inspect, caller), args[1:])), render_found_count)
 
 
@@ -153,13 +147,7 @@ command(
 def _expire_handler(
     factor: int, absolute: bool, name: str
 ) -> Callable[[Caller, list[bytes]], OpsPlan]:
-    """Return the handler for a command of the ``EXPIRE`` family.
-
-    Args:
-        factor: Milliseconds per unit of the command's argument.
-        absolute: Whether the argument is a Unix time.
-        name: The command name, for error messages.
-    """
+    """Return a handler of the ``EXPIRE`` family, whose unit is ``factor`` milliseconds."""
 
     def handler(caller: Caller, args: list[bytes]) -> OpsPlan:
         flags, number = _parse_expire_flags(args[3:]), integer_argument(args[2])

@@ -22,14 +22,10 @@ from raftcache.compat.redis.commands.arguments import SYNTAX, integer_argument
 from raftcache.compat.redis.commands.spec import MAX_OPTIONS, TWO_KEYS, CommandSpec
 
 MAX_CELLS: Final = 128 * 1024 * 1024
-"""Maximum number of cells in the dynamic programming table of ``LCS``.
-
-The limit matches Redis, where the table of 4-byte cells must fit in ``proto-max-bulk-len``.
-"""
+"""Matches Redis, where the table of 4-byte cells must fit in ``proto-max-bulk-len``."""
 MAX_BYTES: Final = 65_536
 """Maximum string length. Preprocessing time is proportional to it."""
 _CELLS_PER_STEP: Final = 1024
-"""Number of table cells that are computed in one work step (about 1 us)."""
 _NOT_STRINGS: Final = "ERR The specified keys must contain string values"
 _DIGITS: Final = [bytes(48 + (byte >> bit & 1) for byte in range(256)) for bit in range(8)]
 """For each bit position, a translation table from a byte to the ASCII digit of that bit."""
@@ -81,7 +77,6 @@ def lcs(keys: Keys, args: Args) -> Reply:
 
 
 def _check_lengths(first: int, second: int) -> None:
-    """Raise ``RedisError`` if strings of these lengths are too long for ``LCS``."""
     if (first + 1) * (second + 1) > MAX_CELLS:
         raise RedisError(_TOO_LARGE)
     if max(first, second) > MAX_BYTES:
@@ -96,11 +91,7 @@ def _describe(match: LcsMatch, with_size: bool) -> Reply:
 
 
 class LcsTable:
-    """The dynamic programming table for the longest common subsequence of two strings.
-
-    It has one row per prefix of ``first``. Each row is an integer with one bit per byte of
-    ``second``.
-    """
+    """The dynamic programming table, with one row per prefix of ``first``."""
 
     def __init__(self, first: bytes, second: bytes) -> None:
         self._first = first
@@ -138,11 +129,7 @@ class LcsTable:
 
 
 def _position_masks(text: bytes, alphabet: Iterable[int]) -> dict[int, int]:
-    """Return, for each byte in ``alphabet``, a bitmask of its positions in ``text``.
-
-    There can be 256 distinct bytes, so the masks are combined from the 8 bit planes of ``text``
-    instead of scanning once per byte.
-    """
+    """Return the bitmask of each byte's positions, from 8 bit planes instead of 256 scans."""
     mask, reversed_text = (1 << len(text)) - 1, b"0" + text[::-1]
     ones = [int(reversed_text.translate(digits), 2) & mask for digits in _DIGITS]
     planes = [(each ^ mask, each) for each in ones]

@@ -27,9 +27,7 @@ SEARCH_CHUNK: Final = 4096
 def _search(
     elements: List, element: bytes, args: Args, reverse: bool, limit: int = 0
 ) -> Iterator[int]:
-    """Yield the 0-based positions at which ``element`` occurs, comparing at most ``limit``
-    elements (0 for all).
-    """
+    """Yield the positions of ``element``, comparing at most ``limit`` (0 for all)."""
     length = len(elements)
     searched = min(limit or length, length)
     for offset in range(0, searched, SEARCH_CHUNK):
@@ -61,9 +59,6 @@ def _parse_signed(text: bytes) -> int:
 
 
 def is_left(arg: bytes) -> bool:
-    """Return True for ``LEFT`` and False for ``RIGHT``. Raise ``RedisError`` for any other
-    argument.
-    """
     if arg.upper() not in (b"LEFT", b"RIGHT"):
         raise RedisError(SYNTAX)
     return arg.upper() == b"LEFT"
@@ -91,7 +86,6 @@ _push_command = partial(command, key_flags="RW insert")
     summary="Appends elements to a list if the list exists.",
 )
 def push(elements: List, args: Args) -> int:
-    """Execute ``LPUSH`` or ``RPUSH``. ``LPUSHX`` and ``RPUSHX`` do not create a missing list."""
     if args.found or not args.name.endswith("x"):
         left = args.name.startswith("l")
         for element in args:
@@ -118,7 +112,6 @@ _pop_command = partial(command, parse=_parse_pop, options="count", key_flags="RW
     "rpop", -2, "write fast", List, summary="Removes and returns the last elements of a list."
 )
 def pop(elements: List, args: Args, count: int | None) -> Reply:
-    """Execute ``LPOP`` or ``RPOP``."""
     if not args.found:
         return None if count is None else NULL_ARRAY
     if count == 0:
@@ -163,7 +156,6 @@ def parse_mpop(argv: Sequence[bytes]) -> ListPopArgs:
     summary="Pops elements from the first non-empty list.",
 )
 def lmpop(keys: Keys, args: Args) -> Reply:
-    """Pop from the first non-empty list."""
     names, left, limit = parse_mpop(args)
     for name in names:
         if length := len(keys.read(name, List)):
@@ -321,8 +313,6 @@ def lrem(elements: List, args: Args, count: int) -> int:
 
 
 class _LposOptions(NamedTuple):
-    """The options of ``LPOS``."""
-
     rank: int = 1
     matches: int | None = None
     maxlen: int = 0

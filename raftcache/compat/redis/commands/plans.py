@@ -32,14 +32,9 @@ class Caller(Protocol):
         """Return a seed for the random numbers of one command."""
 
     def admit(self, name: str, cluster_version: int, keys: Sequence[bytes], reads: bool) -> None:
-        """Check that this node may run the command ``name`` on ``keys``.
+        """Raise ``RedisError`` if the command must be rejected or redirected.
 
-        Args:
-            cluster_version: The cluster version that the command requires, or 0.
-            reads: Whether the command is read-only.
-
-        Raises:
-            RedisError: The command is rejected or redirected.
+        ``cluster_version`` is the version that it requires, and ``reads`` means read-only.
         """
 
 
@@ -48,16 +43,10 @@ Render = Callable[[Sequence[Result]], Rendered]
 
 
 class OpsPlan:
-    """The plan of a simple command: the operations to submit, and a function that builds the reply
-    from their results.
+    """The operations of a simple command, which are batched within a pipeline, and their renderer.
 
-    Most commands have such a plan. The operations of consecutive commands in a pipeline are
-    submitted together.
-
-    Args:
-        confined: Whether the command may use keys that it does not declare. It is then submitted
-            only together with commands for the same group. Otherwise, it could be reordered with
-            another command of the pipeline that uses one of those keys.
+    A ``confined`` command may use undeclared keys. To preserve the order, it is batched only with
+    commands for the same group.
     """
 
     __slots__ = ("confined", "ops", "render")
@@ -74,19 +63,12 @@ class OpsPlan:
         return join_chunks(self.render(results))
 
     def with_results(self, results: Sequence[Result]) -> OpsPlan:
-        """Return a plan that submits no operations and builds its reply from the given ``results``.
-
-        This postpones encoding the reply until the client is ready to receive it.
-        """
+        """Return a plan without operations that renders ``results`` when the client is ready."""
         return OpsPlan((), lambda _: self.render(results))
 
 
 def render_call(results: Sequence[Result]) -> Rendered:
-    """Return the reply that the state machine has already encoded in ``results[0]``.
-
-    Raises:
-        RedisError: The command failed.
-    """
+    """Return the already encoded reply in ``results[0]``, or raise ``RedisError``."""
     result = checked(results[0])
     reply = result.value or b""
     if result.status is Status.PRECONDITION_FAILED:
@@ -95,11 +77,7 @@ def render_call(results: Sequence[Result]) -> Rendered:
 
 
 def stored_key(database: int, key: bytes) -> bytes:
-    """Return ``key`` with the prefix of ``database`` (see ``cache.databases``).
-
-    Raises:
-        RedisError: A key in database 0 starts with the prefix of another database.
-    """
+    """Add the database prefix. In database 0, a key with such a prefix is an error."""
     if database:
         return PREFIXES[database] + key
     if other := database_of(key):
@@ -108,7 +86,6 @@ def stored_key(database: int, key: bytes) -> bytes:
 
 
 def check_value(caller: Caller, value: bytes) -> bytes:
-    """Return ``value`` unchanged, or raise ``LimitError`` if it exceeds ``max_value_bytes``."""
     limit = caller.limits.max_value_bytes
     if len(value) > limit:
         raise LimitError(f"ERR value of {len(value)} bytes exceeds max_value_bytes ({limit})")
@@ -116,10 +93,8 @@ def check_value(caller: Caller, value: bytes) -> bytes:
 
 
 def inspect(caller: Caller, key: bytes) -> Get | Inspect:
-    """Return the read operation for a command that needs only the metadata of ``key``, such as
-    ``TTL``.
+    """Return the operation that reads a key's metadata.
 
-    In a transaction, this is ``Inspect``, because the value that ``Get`` returns would count toward
-    the reply size limit. Outside a transaction, it is ``Get``, which is faster.
+    ``Get`` is faster than ``Inspect``, but its value counts toward a transaction's reply limit.
     """
     return Inspect(key) if caller.in_transaction else Get(key)

@@ -17,25 +17,20 @@ ZERO: Final = b":0\r\n"
 ONE: Final = b":1\r\n"
 
 Rendered = bytes | tuple[bytes, ...]
-"""An encoded reply. If it contains large values, it is a tuple of chunks with those values at the
-odd indexes, so that they can be written without copying.
-"""
+"""An encoded reply. In a tuple, odd indexes hold large values, which are not copied."""
 ZERO_COPY_BYTES: Final = 64 * 1024
 """Size above which a value is sent without copying."""
 
 
 def simple(text: str) -> bytes:
-    """Encode a simple string."""
     return b"+%s\r\n" % text.encode()
 
 
 def integer(number: int) -> bytes:
-    """Encode an integer."""
     return b":%d\r\n" % number
 
 
 def bulk(value: bytes) -> bytes:
-    """Encode a bulk string."""
     return b"$%d\r\n%b\r\n" % (len(value), value)
 
 
@@ -49,7 +44,6 @@ def value_or_null(value: bytes | None, resp3: bool) -> Rendered:
 
 
 def join_chunks(reply: Rendered) -> bytes:
-    """Join the chunks of a reply into a single byte string."""
     return reply if isinstance(reply, bytes) else b"".join(reply)
 
 
@@ -60,11 +54,7 @@ def array(parts: Iterable[bytes]) -> bytes:
 
 
 def array_of(parts: Iterable[Rendered]) -> Rendered:
-    """Encode an array from already encoded replies.
-
-    Large values in ``parts`` remain separate buffers in the result (see ``Rendered``), so they are
-    not copied.
-    """
+    """Encode an array of encoded replies without copying their large values."""
     parts = list(parts)
     chunks: list[bytes] = []
     buffered = [b"*%d\r\n" % len(parts)]
@@ -112,19 +102,12 @@ ERRORS: Final = {
 
 
 def checked_any_type(result: Result) -> Result:
-    """Return the ``result`` of a ``Get``, or raise ``RedisError`` for any error except
-    ``WRONG_TYPE``.
-    """
+    """Like ``checked``, but accept ``WRONG_TYPE``."""
     return result if result.status is Status.WRONG_TYPE else checked(result)
 
 
 def checked(result: Result, **texts: str) -> Result:
-    """Return ``result``, or raise ``RedisError`` if its status is an error.
-
-    Args:
-        **texts: Error texts that replace the defaults, by status name. If a text ends with
-            ``OUT_OF_MEMORY``, the group, the cause and the remedy are appended.
-    """
+    """Return ``result`` or raise ``RedisError``. ``texts`` replaces errors by status name."""
     status = result.status
     if status in ERRORS:
         text = texts.get(status.name, ERRORS[status])

@@ -71,16 +71,11 @@ NULL_ARRAY: Final = _Null.ARRAY
 """The null array, which RESP2 distinguishes from the null bulk string."""
 
 Reply = bytes | int | float | str | _Null | Sequence[Any] | Mapping[Any, Any] | None
-"""A bulk string, integer, double, simple string, null, array or map, or an instance of one of the
-reply classes in this module.
-"""
+"""A Python value or a reply class of this module. A ``str`` is a simple string."""
 
 
 def format_double(number: float) -> bytes:
-    """Format a double as Redis 7.2 does (``d2string``, ``fpconv_dtoa``).
-
-    Integers have no decimal point. Other numbers use the shortest representation that round-trips.
-    """
+    """Format a double as Redis 7.2 does (``d2string``, ``fpconv_dtoa``)."""
     if isinf(number):
         return b"inf" if number > 0 else b"-inf"
     if not number:
@@ -117,10 +112,7 @@ def _encode_scalar(reply: Any, resp3: bool) -> bytes | None:
 
 
 def _open(reply: Any, resp3: bool) -> tuple[bytes, Iterable[Any] | None]:
-    """Encode the outermost level of ``reply``.
-
-    Return the header and the elements of an aggregate, or the whole encoding and None for a scalar.
-    """
+    """Return an aggregate's header and elements, or a scalar's encoding and None."""
     kind = type(reply)
     if kind not in _LAZY and (text := _encode_scalar(reply, resp3)) is not None:
         return text, None
@@ -138,7 +130,6 @@ def _open(reply: Any, resp3: bool) -> tuple[bytes, Iterable[Any] | None]:
 
 
 def encode_chunks_in_python(reply: Reply, resp3: bool) -> Iterator[bytes]:
-    """Encode a reply incrementally, yielding chunks."""
     stack: list[Iterator[Any]] = [iter((reply,))]
     parts, size = list[bytes](), 0
     while stack:

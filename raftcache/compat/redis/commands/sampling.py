@@ -16,18 +16,11 @@ from raftcache.compat.redis.commands.arguments import SYNTAX, integer_argument
 
 DEFAULT_COUNT: Final = 10
 _MATCHED_BYTES: Final = 2
-"""Number of bytes of glob matching that count as one work step.
-
-This applies only to patterns that contain ``?`` or ``[``.
-"""
+"""Bytes matched per work step, for a pattern with ``?`` or ``[``."""
 MAX_MATCHED_BYTES: Final = 160_000
-"""Maximum size of the members that one scan call matches against a pattern with ``?`` or ``[``.
-
-The limit exists because matching cannot be interrupted. A page exceeds it only if it has a very
-long member.
-"""
+"""Limits the input to a pattern with ``?`` or ``[``, because matching cannot be interrupted."""
 _COMPILE_STEPS: Final = 16
-"""Work steps (about 1 us each) needed to compile one byte of a glob pattern."""
+"""Cost of compiling one byte of a glob pattern."""
 _ONLY_IN: Final = {b"NOVALUES": "hscan", b"NOSCORES": "zscan"}
 
 
@@ -42,9 +35,7 @@ class ScanOptions(NamedTuple):
 
 
 def cursor_argument(text: bytes) -> int:
-    """Parse a cursor like C's ``strtoul``: an empty string is 0, and negative numbers wrap
-    around.
-    """
+    """Parse a cursor like ``strtoul``: an empty string is 0, and negative numbers wrap."""
     number = int(text or b"0") if re.fullmatch(rb"([+-]?[0-9]{1,20})?", text) else 2**64
     if abs(number) >= 2**64:
         raise RedisError("ERR invalid cursor")
@@ -85,8 +76,7 @@ def filter_matching(found: list[Element], pattern: bytes, args: Args) -> list[El
                 " bytes at once; use only * in the pattern"
             )
         charge(size // _MATCHED_BYTES, 0)
-    # Compilation counts toward the work limit even if the pattern is cached, because caches differ
-    # between replicas.
+    # A cached pattern is charged too, because caches differ between replicas.
     stars = pattern.count(b"*")
     charge(_COMPILE_STEPS * len(pattern) + sum(1 + min(stars, len(x)) for x, _ in found), 0)
     matches = glob(pattern).matches
@@ -94,18 +84,11 @@ def filter_matching(found: list[Element], pattern: bytes, args: Args) -> list[El
 
 
 MAX_REPEATED: Final = 1024 * 1024
-"""Maximum number of members that a command such as ``SRANDMEMBER`` returns for a negative count.
-
-A negative count allows repeated members, so the size of the collection does not limit the reply.
-"""
+"""Limits a negative count, which repeats members and so is not bounded by the collection."""
 
 
 def parse_random_count(args: Sequence[bytes], option: bytes = b"") -> tuple[int | None, bool]:
-    """Parse ``[count [option]]``.
-
-    Returns:
-        The count (None if omitted), and whether ``option`` was given.
-    """
+    """Parse ``[count [option]]`` into the count, if any, and whether ``option`` was given."""
     if not args:
         return None, False
     count = integer_argument(args[0])
@@ -121,11 +104,7 @@ def parse_random_count(args: Sequence[bytes], option: bytes = b"") -> tuple[int 
 
 
 def random_ranks(length: int, count: int, args: Args) -> tuple[int, Iterator[int]]:
-    """Return the size of a random sample of ``range(length)`` and a lazy iterator over it.
-
-    A positive ``count`` selects up to ``count`` distinct ranks. A negative one selects ``-count``
-    ranks that may repeat.
-    """
+    """Return the size of a random sample and its ranks. A negative ``count`` allows repeats."""
     below = args.random.below
     if count >= length or not length:
         return length, iter(range(length))

@@ -197,7 +197,6 @@ def smove(keys: Keys, args: Args) -> int:
 
 
 def _intersect(sets: list[Set]) -> Iterator[bytes]:
-    """Yield the members of the intersection of ``sets``."""
     smallest, *others = sorted(sets, key=len)
     for member in smallest:
         if all(member in other for other in others):
@@ -234,7 +233,6 @@ _store_command = partial(
 @_read_command("sunion", summary="Returns the union of sets.")
 @_read_command("sdiff", summary="Returns the difference of sets.")
 def combine(keys: Keys, args: Args) -> Reply:
-    """Execute ``SINTER``, ``SUNION`` or ``SDIFF``."""
     result = _combine_sets(keys, args, args)
     return Members(len(result), result)
 
@@ -245,7 +243,6 @@ def combine(keys: Keys, args: Args) -> Reply:
 @_store_command("sunionstore", summary="Stores the union of sets.")
 @_store_command("sdiffstore", summary="Stores the difference of sets.")
 def combine_and_store(keys: Keys, args: Args) -> int:
-    """Execute ``SINTERSTORE``, ``SUNIONSTORE`` or ``SDIFFSTORE``."""
     result = _combine_sets(keys, args[1:], args)
     keys.store(args[0], result or None)
     if result:

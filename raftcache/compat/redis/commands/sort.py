@@ -31,18 +31,14 @@ from raftcache.compat.redis.commands.spec import CommandSpec
 command = partial(CommandSpec, "generic")
 
 LOOKUP_STEPS: Final = 10
-"""Work steps (about 1 us each) needed to read one key for a ``BY`` or ``GET`` pattern."""
+"""Cost of reading one key for a pattern."""
 
 Lookup = Callable[[bytes, bytes], bytes | None]
-"""A function of (key, field) that returns the key's string, or the hash field if ``field`` is not
-empty. It returns None if the value is missing.
-"""
+"""Returns a key's string or, if the second argument is not empty, that hash field."""
 
 
 @dataclass
 class SortOptions:
-    """The parsed options of a ``SORT`` call."""
-
     descending: bool = False
     alpha: bool = False
     offset: int = 0
@@ -150,9 +146,7 @@ def _parse_score(text: bytes | None) -> float:
 
 
 def _resolve_pattern(pattern: bytes, member: bytes, args: Args, lookup: Lookup) -> bytes | None:
-    """Substitute ``member`` for the first ``*`` in ``pattern`` and return the value that this
-    refers to.
-    """
+    """Return the value that ``pattern`` refers to, with ``member`` for its first ``*``."""
     if pattern == b"#":
         return member
     before, star, after = pattern.partition(b"*")

@@ -39,21 +39,13 @@ MAX_OPTIONS: Final = 32
 MAX_ELEMENT_ARGS: Final = 4 * 1024 * 1024
 """Limit on the number of arguments of a command that takes a list of elements, such as ``HSET``."""
 MAX_NAMES: Final = 1024
-"""Maximum number of arguments of a command that takes a list of names, such as ``SUBSCRIBE`` or
-``SCRIPT EXISTS``.
-"""
+"""Maximum number of arguments of a command that takes names, such as ``SUBSCRIBE``."""
 MAX_KEYS: Final = MAX_TRANSACTION_KEYS
-"""Maximum number of keys for a command that can be split into independent chunks of keys, such as
-``MGET`` or ``DEL``.
-"""
+"""Maximum number of keys for a command that can run in chunks, such as ``MGET``."""
 MAX_ATOMIC_KEYS: Final = MAX_ATOMIC_OPERATIONS
 """Maximum number of keys for a command that processes all of its keys atomically."""
 MAX_OPTION_BYTES: Final = MAX_PATTERN_BYTES
-"""Base limit on the total size of a command's options (the arguments other than keys and values).
-
-The full limit adds ``NAME_BYTES`` per option. That leaves room for one long glob pattern, or for
-any number of short options.
-"""
+"""Limits the size of a command's options, together with ``NAME_BYTES`` per option."""
 NAME_BYTES: Final = 16
 NO_INDEX: Final = 2**31
 """Value of ``CommandSpec.values`` and ``secret_at`` if the command has no such argument."""
@@ -82,9 +74,7 @@ _CATEGORY_OF_GROUP: Final = {
 """ACL categories whose names differ from those of their command groups."""
 
 FindKeys = Callable[[Sequence[bytes]], Sequence[bytes]]
-"""A function that extracts the keys from the arguments after the command name. It may raise
-``RedisError``.
-"""
+"""Extracts the keys from the arguments after the name, or raises ``RedisError``."""
 
 _Function = TypeVar("_Function", bound=Callable[..., Any])
 
@@ -95,144 +85,83 @@ def _no_handler(*_: object) -> Any:
 
 @dataclass(slots=True, eq=False)
 class CommandSpec:
-    """The declaration of a Redis command, and a decorator that registers the command's handler.
-
-    The docstring of ``compat.redis.commands`` describes the handlers.
-    """
+    """A command's declaration, which decorates its handler (see ``compat.redis.commands``)."""
 
     group: str
     """The command group, as in the Redis documentation."""
     name: str
     arity: int
-    """Number of arguments, including the command name. A negative value is a minimum: -3 means 3 or
-    more.
-    """
+    """Number of arguments, including the name. A negative value is a minimum."""
     flags: str
     """Space-separated Redis command flags, as reported by ``COMMAND INFO``."""
     kind: type[Any] | None = None
-    """The type of the data that the handler operates on: ``bytes``, a ``Collection`` or ``Keys``.
-
-    None means that the handler accesses no data itself, but returns a plan.
-    """
+    """``bytes``, a ``Collection`` or ``Keys``. None means that the handler returns a plan."""
     _: KW_ONLY
     summary: str
     """A one-sentence description for ``COMMAND DOCS`` and the command reference."""
     handler: Callable[..., Any] = _no_handler
     keys_at: tuple[int, int, int] = NO_KEYS
-    """Index of the first key, index of the last key, and the step between keys.
-
-    A negative last index counts from the end. The first index is 0 if the command has no keys.
-    For a command on one string or collection, the default is ``ONE_KEY``.
-    """
+    """The first key, last key and step, as in ``COMMAND INFO``."""
     numkeys_at: int = 0
     """Index of the ``numkeys`` argument that precedes the keys, or 0 if there is none."""
     max_args: int = 0
-    """Maximum number of arguments, excluding the command name.
-
-    This limit applies only to commands that take a variable number of arguments. It defaults to
-    ``MAX_ELEMENT_ARGS`` for a command on collections or ``Keys``, and otherwise to ``MAX_OPTIONS``.
-    """
+    """Limit for a variadic command, excluding the name. The default depends on ``kind``."""
     values: int = NO_INDEX
-    """Index of the first argument that can hold user data, such as the value of ``SET``.
-
-    From this index on, arguments may be large. Earlier arguments are keys, options, numbers, names
-    or patterns, which must be short. For a command on collections or ``Keys``, the default is the
-    first argument that the handler receives.
-    """
+    """Index of the first argument that can hold user data. Earlier ones must be short."""
     serialized: bool = False
-    """Whether the command takes a whole serialized value as one argument, as ``RESTORE`` does.
-
-    ``max_value_bytes`` does not apply to that argument. The handler checks the decoded elements.
-    """
+    """Whether an argument is a serialized value, whose size only the handler checks."""
     secret_at: int = NO_INDEX
-    """Index of the first argument that may be a password. ``MONITOR`` and ``SLOWLOG`` redact it and
-    all later arguments.
-    """
+    """Index from which ``MONITOR`` and ``SLOWLOG`` redact the arguments."""
     join: Callable[[Sequence[bytes]], bytes] | None = None
-    """Function that merges the partial replies when a command with many keys is run in chunks.
-
-    It is set only for commands whose arguments are all keys, such as ``MGET``.
-    """
+    """Merges the replies of a command that runs in chunks. All its arguments must be keys."""
     edits: bool = False
-    """Whether the command computes a key's new value from its old value, as ``APPEND`` does.
-
-    Such commands are expensive for large values or long numbers, so a batch may contain only a
-    limited number of them.
-    """
+    """Whether it derives a value from the old one. A batch limits such expensive commands."""
     queued: bool = True
     """Whether the command is queued after ``MULTI`` instead of running immediately."""
     subcommands: Mapping[str, int] = field(default_factory=dict)
     """The arity of each subcommand, counting both the command and the subcommand name."""
     key_flags: str = ""
-    """Redis key flags (``COMMAND GETKEYSANDFLAGS``) for the first key and, after a comma, for the
-    other keys.
+    """Redis's key flags for the first key and, after a comma, for the others.
 
     If empty, the keys are read-only for a read command and read-write otherwise.
     """
     options: str = ""
     """The supported options, for the command reference in the documentation."""
     cluster_version: int = 0
-    """Minimum cluster version (of the peer protocol and log format) that the command requires, or 0
-    for no requirement.
-
-    If it is nonzero, a node that has just started delays the command until the node has learned the
-    cluster version from the membership list. See ``runtime.cluster_version``.
-    """
+    """Minimum cluster version. If set, a starting node waits until it knows the version."""
     find_keys: FindKeys | None = None
     """Function that extracts the keys if ``kind`` is ``Keys``. By default, it uses ``keys_at``."""
     reads_other_keys: Callable[[Sequence[bytes]], bool] | None = None
-    """Function that returns whether a call reads undeclared keys, given the arguments after the
-    command name (see ``Keys.lookup``). It may raise ``RedisError``.
+    """Tests the arguments for reads of undeclared keys, or raises ``RedisError``.
 
     Such a call requires permission to read all keys, and is evaluated like a write.
     """
     parse: Callable[[Args], Any] | None = None
-    """Function that validates the arguments before the key's type is checked. Its return value is
-    passed to the handler as the third parameter.
-    """
+    """Validates the arguments before the type check. Returns the handler's third argument."""
     random: bool = False
     """Whether the handler uses ``Args.random``."""
     admin: str = ""
-    """Space-separated names of the subcommands that are in the ``@admin`` ACL category.
-
-    If that applies to all subcommands, put ``admin`` in ``flags`` instead.
-    """
+    """Space-separated ``@admin`` subcommands. For all of them, use the ``admin`` flag."""
     channels: slice | None = None
     """The slice of the arguments that are channel names."""
 
     acl: str = ""
-    """ACL categories to add (``+name``) or remove (``-name``), separated by spaces.
-
-    The categories are otherwise derived from ``group`` and ``flags``.
-    """
+    """Changes (``+name -name``) to the ACL categories implied by ``group`` and ``flags``."""
     subcommand_acl: Mapping[str, str] = field(default_factory=dict)
-    """Changes to the ACL categories of individual subcommands, in the format of ``acl``. They
-    override ``acl`` for those subcommands.
-    """
+    """Overrides ``acl`` for individual subcommands."""
     key_flags_for: Callable[[Sequence[bytes]], str | None] | None = None
-    """Function that returns the key flags if the arguments change them, as ``SET ... GET`` does,
-    and otherwise None.
-    """
+    """Returns the key flags if the arguments change them, as in ``SET ... GET``."""
     reveals: bool | Callable[[Sequence[bytes]], bool] = False
-    """Whether the command both reads and modifies its first key, although ``key_flags`` declares
-    only one of the two.
-
-    The command then requires read and write permission.
-
-    If this depends on the arguments, the value is a function of them.
-    """
+    """Whether the first key needs both read and write permission, despite ``key_flags``."""
     any_key: Mapping[str, Literal["write", "any"]] = field(default_factory=dict)
-    """The permission that the user must have on all keys, by subcommand name. The name ``""``
-    stands for the command itself.
+    """The permission required on all keys, by subcommand (empty for the command itself).
 
-    This applies to commands that have no key arguments but can access any key. Redis allows them
-    regardless of the user's key patterns.
+    Redis allows these commands regardless of the user's key patterns.
     """
     current_acls: bool | str = False
-    """Whether a connection or server command requires this node's ACLs to be up to date.
+    """Whether a connection or server command requires a current user table, as all others do.
 
-    A string limits the requirement to the listed subcommands, separated by spaces. Commands of
-    other categories always require up-to-date ACLs.
+    A string limits this to the listed subcommands.
     """
     while_subscribed: bool = False
     """Whether a RESP2 client may run the command while it has subscriptions."""
@@ -241,11 +170,7 @@ class CommandSpec:
     over_http: bool = False
     """Whether the HTTP API accepts the command although it is a connection or server command."""
     cross_group: Literal["", "pop", "move", "smove", "streams"] = ""
-    """The implementation to use if the command blocks or its keys are in several groups, or empty
-    if it needs none.
-
-    See ``compat.redis.server.commands.keyspace.cross_group``.
-    """
+    """The implementation in ``keyspace.cross_group`` for blocking or cross-group calls."""
     internal: bool = False
     """Whether only the server submits the command. Clients cannot call it."""
     writes: bool = field(init=False)
@@ -271,11 +196,7 @@ class CommandSpec:
             self.keys_at = ONE_KEY
 
     def __call__(self, handler: _Function) -> _Function:
-        """Register the command with ``handler``, and return ``handler``.
-
-        Raises:
-            ValueError: A command with this name is already registered.
-        """
+        """Register the command with ``handler``, and return ``handler``."""
         spec = replace(self, handler=handler)
         if COMMANDS_BY_NAME.setdefault(spec.name, spec) is not spec:
             raise ValueError(f"the command {spec.name} is already declared")
@@ -285,11 +206,7 @@ class CommandSpec:
 
     @property
     def is_cheap(self) -> bool:
-        """Whether the command is exempt from the limit on the number of slow commands, such as
-        ``INFO``, in a transaction.
-
-        A command is exempt if it has key arguments or the ``fast`` flag.
-        """
+        """Whether the command is exempt from a transaction's limit on slow commands."""
         return bool(self.keys_at[0] or self.numkeys_at or self.kind) or "fast" in self.flags
 
     @property
@@ -340,19 +257,11 @@ class CommandSpec:
             raise RedisError(f"ERR wrong number of arguments for '{name}' command")
 
     def check(self, caller: Caller, args: list[bytes]) -> None:
-        """Check argument limits, the cluster version and, for a cluster-aware client, the routing.
-
-        Raises:
-            RedisError: The command is rejected or redirected.
-        """
+        """Raise ``RedisError`` if a limit, the cluster version or routing forbids the call."""
         caller.admit(self.name, self.cluster_version, self.check_lengths(caller, args), self.reads)
 
     def check_lengths(self, caller: Caller, args: list[bytes]) -> list[bytes]:
-        """Check the sizes of all options, keys and channel names, and return the keys.
-
-        Raises:
-            LimitError: An argument exceeds its limit.
-        """
+        """Return the keys, or raise ``LimitError`` if an option, key or channel is too long."""
         self.check_size(args)
         keys, limit = self.keys(args), caller.limits.max_key_bytes
         for key in keys:
@@ -366,10 +275,7 @@ class CommandSpec:
         return keys
 
     def check_size(self, args: list[bytes]) -> None:
-        """Raise ``LimitError`` if the command has too many arguments or its options are too long.
-
-        These limits keep a single command from blocking the event loop for a long time.
-        """
+        """Limit the arguments and options, so that one command cannot block the event loop."""
         if self.arity < 0 and len(args) > self.max_args + 1:
             raise LimitError(
                 f"ERR '{self.name}' takes at most {self.max_args} arguments, got {len(args) - 1};"
@@ -386,7 +292,6 @@ class CommandSpec:
             )
 
     def keys(self, args: list[bytes]) -> list[bytes]:
-        """Return the key arguments in ``args``."""
         first, last, step = self.keys_at
         if self.find_keys is not None:
             try:
@@ -402,13 +307,9 @@ class CommandSpec:
         return args[first : (last if last > 0 else len(args) + last) + 1 : step]
 
     def plan(self, caller: Caller, args: list[bytes]) -> Any:
-        """Return the command's reply to ``args``, or a plan: the work that produces the reply.
+        """Return a reply or a ``server.plans.Plan``, or raise ``RedisError``.
 
-        The result is an ``OpsPlan`` unless ``kind`` is None or the subcommand is ``HELP``. See
-        ``compat.redis.server.plans.Plan`` for the other possibilities.
-
-        Raises:
-            RedisError: The command fails with this error reply.
+        If ``kind`` is set, the result is an ``OpsPlan``, except for ``HELP``.
         """
         if self.subcommands and len(args) == 2 and args[1].upper() == b"HELP":
             return self._help()
@@ -429,11 +330,7 @@ class CommandSpec:
         return self.handler(caller, args)
 
     def operation(self, caller: Caller, args: list[bytes]) -> Execute | ExecuteMany | Query:
-        """Return the operation that runs the handler on the stored data. ``kind`` must be set.
-
-        Raises:
-            RedisError: A key or a value is invalid.
-        """
+        """Validate a call and return the operation that runs it. ``kind`` must be set."""
         arguments = args[1:]
         for name in arguments[:1] if self.find_keys is None else self.find_keys(arguments):
             stored_key(caller.database, name)
@@ -443,20 +340,15 @@ class CommandSpec:
         return operation_for(self, arguments, caller.database, caller.resp3, seed)
 
     def operation_type(self, argv: Sequence[bytes]) -> type[Execute | ExecuteMany | Query]:
-        """Return the type of the operation for a call with ``argv`` after the command name.
-
-        Raises:
-            RedisError: The arguments are invalid.
-        """
+        """Return the operation type for the arguments after the name."""
         if self.writes:
             return Execute if self.find_keys is None else ExecuteMany
         return ExecuteMany if self.reads_other_keys and self.reads_other_keys(argv) else Query
 
     def _plan_string_read(self, caller: Caller, args: list[bytes]) -> OpsPlan:
-        """Plan a ``Get`` whose value is passed to the handler on the client's node.
+        """Plan a ``Get`` whose value is passed to the handler on this node.
 
-        The handler runs only when the client is ready to receive, because the reply can be as large
-        as the value.
+        The reply can be large, so the handler runs only once the client is ready to receive.
         """
         key, rest, resp3 = stored_key(caller.database, args[1]), Args(args[2:]), caller.resp3
         rest.name = self.name
@@ -482,11 +374,7 @@ class CommandSpec:
 COMMANDS_BY_NAME: Final[dict[str, CommandSpec]] = {}
 """All commands, by lowercase name. Operations identify their command by this name."""
 TABLE: Final[dict[bytes, CommandSpec]] = {}
-"""The commands that clients can call, by uppercase name.
-
-The commands that need a connection or a node are added when ``compat.redis.server.dispatch`` is
-imported.
-"""
+"""Client commands by uppercase name. Importing ``server.dispatch`` completes the table."""
 
 
 def operation_for(
@@ -496,8 +384,7 @@ def operation_for(
     resp3: bool = True,
     seed: int = 0,
 ) -> Execute | ExecuteMany | Query:
-    """Build the operation for a call of ``spec``, given the arguments after the command
-    name.
+    """Build the operation for the arguments after the command name.
 
     Raises:
         RedisError: The keys cannot be determined from the arguments.

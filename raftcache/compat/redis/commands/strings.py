@@ -145,9 +145,7 @@ def getex(caller: Caller, args: list[bytes]) -> OpsPlan:
 
 
 def _null_or_error(message: str, resp3: bool) -> Render:
-    """Return a function that replies with null if the key is missing, and otherwise raises
-    ``RedisError(message)``.
-    """
+    """Return a renderer that replies with null for a missing key, and otherwise fails."""
 
     def render(results: Sequence[Result]) -> bytes:
         if checked(results[0]).value is None:
@@ -172,9 +170,6 @@ def _render_length(results: Sequence[Result]) -> bytes:
 @command("getrange", 4, "readonly", bytes, summary="Returns a substring of a string.")
 @command("substr", 4, "readonly", bytes, summary="Returns a substring of a string, like GETRANGE.")
 def getrange(value: bytes | None, args: Args) -> bytes:
-    """Return the substring from ``start`` to ``end``, inclusive. Negative offsets count from the
-    end.
-    """
     start, end = map(integer_argument, args)
     value = value or b""
     if start < 0 and end < 0 and start > end:
@@ -247,7 +242,6 @@ def _option_value(rest: Iterator[bytes]) -> bytes:
 
 
 def _render_ok(results: Sequence[Result]) -> bytes:
-    """Return ``OK``, or raise ``RedisError`` if the operation failed."""
     checked(results[0])
     return OK
 
@@ -502,11 +496,7 @@ _INTEGER_OPTIONS: Final = {
     summary="Increments an integer within bounds and sets its expiration.",
 )
 def increx(value: bytes | None, args: Args) -> Reply | StringUpdate:
-    """Increment a bounded counter with an expiration, as used for rate limiting (Redis 8.8).
-
-    Syntax: ``INCREX key [BYINT number] [LBOUND number] [UBOUND number] [SATURATE] [EX | PX | EXAT |
-    PXAT time | PERSIST] [ENX]``.
-    """
+    """Increment a bounded counter with an expiration, as used for rate limiting (Redis 8.8)."""
     options: dict[bytes, bytes] = {}
     rest = iter(args)
     for option in map(bytes.upper, rest):

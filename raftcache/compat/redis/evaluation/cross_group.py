@@ -67,22 +67,11 @@ from raftcache.compat.redis.evaluation.overlay import Overlay
 from raftcache.runtime.buggify import buggify, mark
 
 SHARED_S: Final = 0.02
-"""Time limit for evaluating several cross-group operations for one commit. It is checked between
-operations.
-
-The remaining operations are committed separately.
-"""
+"""Evaluation time after which the remaining operations are left to the next commit."""
 HOLD_FACTOR: Final = 2
-"""Extra time for which a retried cross-group evaluation may keep its keys locked, as a multiple of
-the previous attempt's duration.
-
-It is added to ``coordinator.RECOVER_MS``.
-"""
+"""A retry holds its locks beyond ``RECOVER_MS`` for this multiple of the last evaluation time."""
 
 RENEWALS_PER_TIMEOUT: Final = 8
-"""Number of times that a long cross-group evaluation restarts its timeout within one
-``default_timeout``.
-"""
 
 _UNAVAILABLE: Final = Result(Status.UNAVAILABLE)
 _UNKNOWN: Final = Result(Status.UNKNOWN)
@@ -153,9 +142,7 @@ class CrossGroupCommandEvaluator(CrossGroupEvaluator):
             fiber.cancel()
 
     def overlay(self, reader: KeyReader) -> ClusterOverlay:
-        """Return a new overlay of all groups at the current time, which reads keys through
-        ``reader``.
-        """
+        """Return a new overlay of all groups at the current time."""
         settings = Cache(Table)
         settings.limits = self.transactions.router.limits.work
         caches = [replica.machine.cache for replica in self.replicas.values()]
@@ -178,10 +165,9 @@ class _Evaluation:
         self._idempotent = first if type(first) is Idempotent else None
         self._ops: Sequence[Any] = ops if self._idempotent is None else (first.op,)
         self._near_prefixes = owner.near_prefixes if len(ops) > 1 else ()
-        """The near cache prefixes, if several operations are evaluated together.
+        """Near cache prefixes, which operations that are evaluated together must not write.
 
-        They must not write keys with these prefixes, because all of them would then wait for the
-        near cache leases to end.
+        All of the operations would otherwise wait for the leases to end.
         """
         self._keys = dict.fromkeys(key for op in self._ops for key in all_keys(op))
         """The keys that the operations declare, and any others that earlier attempts have used."""
@@ -189,17 +175,11 @@ class _Evaluation:
         self._evaluation_s = 0.0
         """Duration of the previous attempt's evaluation, in seconds."""
         self._pending = 1
-        """Number of outstanding steps before ``on_end`` is called.
-
-        Delivering the results is one step, and so is each commit or abort decision in flight.
-        """
+        """Steps left before ``on_end``: delivering the results, and each decision in flight."""
         self._on_end: Callable[[], None] = lambda: None
 
     def run(self) -> Sequence[Result]:
-        """Evaluate and commit operations from the start of the list, and return their results.
-
-        Conflicts are retried until the deadline.
-        """
+        """Evaluate and commit leading operations, retrying conflicts until the deadline."""
         self._ops = [self._unpack(op) if type(op) is Packed else op for op in self._ops]
         locking = buggify("cross-group evaluation locks its keys at once")
         while self._runtime.now() < self._deadline:
@@ -247,9 +227,7 @@ class _Evaluation:
 
     @contextmanager
     def _renewing(self, reader: KeyReader | None = None) -> Iterator[None]:
-        """Restart the timeout periodically while the block runs, unless a read by ``reader`` is
-        stalled.
-        """
+        """Restart the timeout periodically during the block, unless ``reader`` is stalled."""
         interval_s = self._transactions.router.limits.default_timeout / RENEWALS_PER_TIMEOUT
         self._renewal = self._runtime.call_later(interval_s, self._on_renewal, interval_s, reader)
         try:
@@ -270,10 +248,7 @@ class _Evaluation:
     # -- locks
 
     def _read_locked(self, reader: KeyReader) -> None:
-        """Lock the keys in ``_keys`` and pass their values to ``reader``.
-
-        If that fails, continue without locks.
-        """
+        """Try to lock ``_keys``, and pass their values to ``reader``."""
         ops = tuple(
             Inspect(key) if reader.has_replica(key) else Export(key)
             for key in checkpointed(self._keys)
@@ -325,11 +300,9 @@ class _Evaluation:
         return self._commit(parts, results, home)
 
     def _evaluate(self, reader: KeyReader) -> tuple[ClusterOverlay, Sequence[Result]]:
-        """Evaluate leading operations on a new overlay, and remove the remaining ones from the
-        list.
+        """Evaluate leading operations on a new overlay, and drop the rest from ``_ops``.
 
-        Raises:
-            ReadFailedError: The first operation needs a key that cannot be read.
+        ``ReadFailedError`` propagates only from the first operation.
         """
         overlay, results, size = self._owner.overlay(reader), list[Result](), 0
         overlay.unlock, started = self._unlock, self._runtime.now()
@@ -372,11 +345,7 @@ class _Evaluation:
     def _commit(
         self, parts: Sequence[tuple[int, Effects]], results: Sequence[Result], home: list[int]
     ) -> Sequence[Result] | None:
-        """Commit ``parts`` by two-phase commit, and return the results or None after a conflict.
-
-        Args:
-            home: The group that stores the idempotency session, if there is one.
-        """
+        """Commit ``parts``, or return None on a conflict. ``home`` is any session's group."""
         # The group of the session may report the evaluation's own failure instead of voting yes.
         # That vote must come last, because the failure is valid only if all others are yes.
         parts = sorted(parts, key=lambda each: each[0] in home)
@@ -448,13 +417,10 @@ class _LockingRead(Coordinator):
     """
 
     held: tuple[bytes, TransactionVoters] | None = None
-    """The ID of the read-only transaction and its participating groups, once it has locked its
-    keys.
-    """
+    """The transaction's ID and voters, once it has locked its keys."""
 
     @property
     def keys(self) -> set[bytes]:
-        """The keys that the transaction reads."""
         return {op.key for op in self._atomic.ops}
 
     def _execute(self) -> None:
@@ -469,7 +435,5 @@ class _LockingRead(Coordinator):
 
 
 def _without_versions(result: Result) -> Result:
-    """Return ``result`` without key versions and fencing tokens, which are provisional in a
-    cross-group evaluation.
-    """
+    """Clear the versions and fencing tokens, which are provisional in this evaluation."""
     return replace(result, version=0, token=0, parts=tuple(map(_without_versions, result.parts)))

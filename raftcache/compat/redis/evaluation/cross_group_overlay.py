@@ -29,18 +29,11 @@ from raftcache.compat.redis.evaluation.overlay import Overlay
 from raftcache.runtime.buggify import buggify
 
 UNCOMMITTED: Final = 2**55
-"""Base of the provisional key versions in a cross-group evaluation.
-
-No stored key reaches this version. Each group replaces the provisional versions with its own.
-"""
+"""Base of the provisional versions, which each group replaces. No stored key reaches it."""
 READ_KEYS: Final = 1024
 """Maximum number of keys that one request prefetches for a cross-group evaluation."""
 CATCH_UP_DELAYS_S: Final = (0.0, 0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1)
-"""Delays between checks of whether the local replica has caught up to the key version that the
-leader reported.
-
-After the last check, the value is fetched from the leader instead.
-"""
+"""Delays for the local replica to catch up, after which a value is fetched from the leader."""
 
 _FOUND: Final = (Status.OK, Status.WRONG_TYPE)
 
@@ -54,14 +47,9 @@ class ReadFailedError(Exception):
 
 
 class KeyReader:
-    """A reader that fetches and caches keys of any group for one evaluation.
+    """Fetches and caches keys of any group for one evaluation. It must be used in a fiber.
 
-    Its methods must be called in a fiber.
-
-    Args:
-        replicas: The local replicas, by group.
-        deadline: Returns the monotonic time at which reads fail. An ``ExtensibleDeadline`` is
-            extended while a large value is serialized and transferred.
+    If ``deadline`` returns an ``ExtensibleDeadline``, the transfer of a large value extends it.
     """
 
     def __init__(
@@ -74,10 +62,7 @@ class KeyReader:
         self._replicas, self._deadline = replicas, deadline
         self.group_of = transactions.slots.group_of
         self.found: dict[bytes, tuple[Result, Value | None]] = {}
-        """For each key, the result of a ``Get`` and the value.
-
-        The value is None if the key is missing.
-        """
+        """For each key, the result of a ``Get`` and the value, if the key exists."""
         self._in_flight: tuple[FinishCallback, float, float] | None = None
         """The callback, monotonic start time and original deadline of the read in flight."""
 
@@ -109,11 +94,7 @@ class KeyReader:
                 checkpoint()
 
     def get(self, key: bytes) -> tuple[Result, Value | None]:
-        """Return the ``Get`` result and the value of ``key``, reading the key if it is not cached.
-
-        Raises:
-            ReadFailedError: The key's group is unavailable, or the value is too large to transfer.
-        """
+        """Return the ``Get`` result and the value of ``key``, or raise ``ReadFailedError``."""
         if key in self.found:
             return self.found[key]
         if (local := self._read_local(key)) is not None:
@@ -131,9 +112,7 @@ class KeyReader:
         return self.found[key]
 
     def add(self, op: Any, result: Result) -> bool:
-        """Cache the result of a ``Get``, ``Inspect`` or ``Export``, and return whether the key's
-        value is now known.
-        """
+        """Cache the result of a read, and return whether the key's value is now known."""
         key, is_string = op.key, result.status is Status.OK
         if result.status is Status.NOT_FOUND:
             self.found[key] = result, None
@@ -173,9 +152,7 @@ class KeyReader:
         return None if key in replica.machine.participant.locks else _copy(replica, key)
 
     def _await_version(self, key: bytes, version: int) -> tuple[Result, Value | None] | None:
-        """Wait briefly for the local replica to have ``version`` of ``key`` or a later one, and
-        read the key.
-        """
+        """Read ``key`` locally, after waiting briefly for at least ``version``."""
         for delay_s in CATCH_UP_DELAYS_S:
             if delay_s:
                 sleep(self._runtime, delay_s)
@@ -194,11 +171,7 @@ def sleep(runtime: Any, seconds: float) -> None:
 
 
 def _copy(replica: Replica, key: bytes) -> tuple[Result, Value | None] | None:
-    """Read ``key`` from ``replica``.
-
-    Return None if the key has expired but its removal is not committed, or if the replica has
-    partly applied a log entry.
-    """
+    """Read ``key``. Return None during an apply, or if its expiration is not committed."""
     if replica.applying:
         return None
     cache = replica.machine.cache
@@ -211,13 +184,9 @@ def _copy(replica: Replica, key: bytes) -> tuple[Result, Value | None] | None:
 class ClusterOverlay(Overlay):
     """The keys of all groups, with uncommitted changes. It must be used in a fiber.
 
-    Each group expires keys by its own clock. The entries here expire by Unix time instead, so
-    absolute expiration times need no conversion and stay exact. Memory limits and idempotency
-    sessions are left to the groups, which check them when they vote.
-
-    Args:
-        settings: An empty cache with the node's limits.
-        now_ms: The current Unix time.
+    Entries expire by Unix time instead of a group clock, so absolute times stay exact. The groups
+    check memory limits and sessions when they vote. ``settings`` is an empty cache with the node's
+    limits.
     """
 
     all_groups = True
@@ -260,11 +229,7 @@ class ClusterOverlay(Overlay):
         return change if not new.date or new.date in self._dates else replace(change, ttl_ms=0)
 
     def parts(self, groups: Iterable[int] = ()) -> list[tuple[int, Effects]]:
-        """Split the effects by group, and return them as (group, effects) pairs in group order.
-
-        Large effects are split into several parts per group, each of which gets its own vote. Each
-        group in ``groups`` gets a part even if none of its keys was used.
-        """
+        """Split the effects into slices, in group order. Each of ``groups`` gets at least one."""
         whole, group_of = self.effects(list_reads=True), self._reader.group_of
         parts: dict[int, list[_Part]] = {group: [_Part()] for group in groups}
         part_of: dict[bytes, _Part] = {}

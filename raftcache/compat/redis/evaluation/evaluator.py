@@ -76,23 +76,14 @@ MAX_EVALUATION_S: Final = 0.02
 MAX_EVALUATION_WORK: Final = 8 * 1024 * 1024
 MAX_EVALUATION_BYTES: Final = 4 * 1024 * 1024
 MAX_EVALUATION_OPERATIONS: Final = 2048
-"""Number of operations after which the leader stops evaluating commands for one log entry.
+"""Limits of the evaluation for one log entry. The unit of work is the cost of copying a byte.
 
-It also stops after ``MAX_EVALUATION_S`` seconds, after ``MAX_EVALUATION_BYTES`` of effects, and
-after a CPU cost of ``MAX_EVALUATION_WORK``, whose unit is the cost of copying one byte. The limits
-are checked between time slices, and an operation that has started always completes.
+They are checked between time slices, and an operation that has started always completes.
 """
 SLICES_PER_EVALUATION: Final = 16
-"""Number of time slices in the evaluation of the commands for one log entry.
-
-Clients take turns, so that one client's pipeline cannot use up a whole log entry.
-"""
+"""Clients take turns in time slices, so that one pipeline cannot fill a whole log entry."""
 MAX_HOLD_S: Final = 0.1
-"""Maximum time for which the leader keeps the results of an unfinished pipeline.
-
-Returning them shows the client's node that the request is making progress, which restarts its
-timeout.
-"""
+"""The results of an unfinished pipeline are returned after this time, to restart its timeout."""
 MAX_HELD_BYTES: Final = 1024 * 1024
 """Maximum size of the results that the leader keeps for an unfinished batch."""
 
@@ -111,9 +102,7 @@ class EvaluatorHost(Protocol):
 
 
 class Serving(Protocol):
-    """An object that serves the clients of blocking commands such as ``BLPOP`` while the leader
-    evaluates the commands of one log entry.
-    """
+    """Serves blocked clients during the evaluation of one log entry."""
 
     def __len__(self) -> int:
         """Return the number of clients served so far."""
@@ -144,9 +133,7 @@ class Waiters(Protocol):
         ...
 
     def awaits(self, ops: CommandBatch) -> bool:
-        """Return whether ``ops`` use a key that a blocked client waits for, and can be evaluated at
-        the leader.
-        """
+        """Return whether ``ops`` use an awaited key and can be evaluated at the leader."""
         ...
 
 
@@ -174,20 +161,14 @@ class _Submission:
         self.unfinished = len(batch.pipelines)
         """Number of client pipelines in the batch that still have operations to apply."""
         self.pending = 0
-        """Number of pipelines whose latest results are not final, because their log entry is in
-        flight or their replies are being encoded.
-        """
+        """Number of pipelines whose log entry is in flight or whose replies are being encoded."""
         self.progress = False
         """Whether at least one operation of the batch has a final result."""
         self.since = now
-        """Monotonic time of the batch's first final result, or of its arrival if it has no result
-        yet.
-        """
+        """Monotonic time of the first final result or, until then, of the batch's arrival."""
         self.held_bytes = 0
         self.due = False
-        """Whether the results so far must be returned to the router once no pipeline is
-        ``pending``.
-        """
+        """Whether to return the results so far once no pipeline is ``pending``."""
         self.ended = False
 
 
@@ -199,9 +180,7 @@ class _Pipeline:
     def __init__(self, submission: _Submission, start: int, stop: int) -> None:
         self.submission, self.stop = submission, stop
         self.applied = self.evaluated = start
-        """Indexes of the pipeline's first operation that has not been applied (``applied``), and of
-        the first that has not been evaluated (``evaluated``).
-        """
+        """Indexes of the first operations that are not yet applied and evaluated."""
         self.lock: Lockable | None = None
         """The locked key or idempotency session for which the next operation is waiting, if any."""
         self.crosses = False
@@ -240,14 +219,9 @@ class _Evaluation:
         """Monotonic time at which the ``Stage`` log entry in flight was proposed, or None."""
         self.pipelines: dict[_Pipeline, None] = {}
         self.effects: Effects | None = None
-        """The changes that result from the evaluated commands.
-
-        None if there are no operations or an error occurred.
-        """
+        """None if there are no operations or an error occurred."""
         self.prepared: dict[Batch, list[Op]] = {}
-        """For each batch of two-phase commit ``Prepare`` operations, the evaluated operations to
-        log.
-        """
+        """The evaluated operations to log for each batch of ``Prepare`` operations."""
         self.serving: Serving | None = None
 
     def end_serving(self, outcome: ProposalOutcome) -> None:
@@ -270,17 +244,10 @@ class CommandEvaluator(Evaluator):
         self._runnable: deque[_Pipeline] = deque()
         self._prepares_next = False
         self._first_budgets: dict[bool, int] = {}
-        """The memory budget at the first evaluation of the operations that are waiting for memory.
-
-        The dictionary key is True for ``Prepare`` operations, and False for ordinary commands.
-        """
+        """The budget when operations began to wait for memory. The key is True for ``Prepare``."""
         self._evaluation: _Evaluation | None = None
         self._isolated = 0
-        """Number of upcoming evaluations that are limited to one command each.
-
-        This identifies the responsible command after the combined effects of several commands could
-        not be logged.
-        """
+        """Upcoming evaluations limited to one command, to find one that could not be logged."""
         self.waiters: Waiters | None = None
         """The clients that are blocked on the group's keys, or None if there are none."""
 
@@ -457,11 +424,9 @@ class CommandEvaluator(Evaluator):
         return False
 
     def _stage(self, evaluation: _Evaluation, effects: Effects) -> Effects:
-        """Log large ``effects`` in advance, as several ``Stage`` entries, and return the final
-        part.
+        """Log large ``effects`` in advance as ``Stage`` entries, and return the final part.
 
-        Small effects are returned unchanged. The returned effects must start the next log entry. If
-        the group has not stored every stage, they fail validation.
+        That part must start the next log entry. It fails validation unless every stage was stored.
         """
         if not staging.is_large(effects):
             return effects
@@ -482,13 +447,10 @@ class CommandEvaluator(Evaluator):
         wait(lambda finish: self._runtime.call_later(seconds, finish, None))
 
     def _run_slice(self, evaluation: _Evaluation, pipeline: _Pipeline, overlay: Overlay) -> bool:
-        """Evaluate the next operations of ``pipeline`` for one time slice.
+        """Evaluate ``pipeline`` for one time slice, and return whether it may continue.
 
-        A command such as ``MGET`` consists of several simple operations (the types in ``LIGHT``).
-        To keep it atomic, consecutive operations of those types always go into the same log entry.
-
-        Returns:
-            Whether this evaluation can take further operations of the pipeline.
+        Consecutive ``LIGHT`` operations share a log entry, to keep commands such as ``MGET``
+        atomic.
         """
         submission, serving, now = pipeline.submission, evaluation.serving, self._runtime.now
         assert overlay.deferred is not None
@@ -594,11 +556,9 @@ class CommandEvaluator(Evaluator):
             self.prepares.appendleft(batch)
 
     def _evaluate_prepare(self, overlay: Overlay, op: Prepare) -> Prepare:
-        """Evaluate the commands in a two-phase commit ``Prepare``, and return the operation to log.
+        """Return the evaluated ``Prepare`` to log.
 
-        If the evaluation fails, that operation is a no vote.
-
-        The vote is logged even then, because the group may already have voted on this transaction.
+        A failure is logged too, as a no vote, because the group may already have voted.
         """
         now_ms = overlay.cache.time_ms
         try:
@@ -684,9 +644,8 @@ class CommandEvaluator(Evaluator):
     ) -> None:
         """Handle the outcome of the log entry with the effects of ``pipelines``.
 
-        Args:
-            version: The group's version counter at the start of the evaluation.
-            served: Whether the effects include the commands of blocked clients.
+        ``version`` is the counter before the evaluation. ``served`` is set if it served blocked
+        clients.
         """
         if outcome is _APPLIED and results[0].status is Status.OK:
             if results[0].number:
@@ -708,9 +667,7 @@ class CommandEvaluator(Evaluator):
             self._discard(pipelines, outcome)
 
     def _accept(self, pipelines: Sequence[_Pipeline]) -> None:
-        """Finalize the results of ``pipelines`` after the log entry with their effects has been
-        applied.
-        """
+        """Finalize the results of ``pipelines`` once their effects have been applied."""
         ready = [each for each in pipelines if not each.long_replies]
         for pipeline in [each for each in pipelines if each.long_replies]:
             replies, pipeline.long_replies = pipeline.long_replies, ()
@@ -745,12 +702,7 @@ class CommandEvaluator(Evaluator):
     def _discard(
         self, pipelines: Sequence[_Pipeline], outcome: ProposalOutcome | None = None
     ) -> None:
-        """Drop the results of the evaluated operations of ``pipelines``.
-
-        Args:
-            outcome: The outcome with which their batches end. If it is None, the operations are
-                evaluated again.
-        """
+        """Drop the evaluated results. End the batches with ``outcome``, or retry if None."""
         for pipeline in pipelines:
             pipeline.evaluated, pipeline.long_replies = pipeline.applied, ()
             pipeline.lock, pipeline.crosses = None, False
@@ -759,12 +711,7 @@ class CommandEvaluator(Evaluator):
         self._settle(pipelines, self._runtime.now(), outcome or _NOT_APPLIED)
 
     def _isolate(self, pipelines: Sequence[_Pipeline], failure: Result) -> None:
-        """Handle an evaluation whose effects cannot be logged, by finding the command that is
-        responsible.
-
-        If there is only one command, its result is ``failure``. Otherwise, each command is
-        evaluated again for a log entry of its own.
-        """
+        """Give a single command the result ``failure``, or retry several one at a time."""
         used = [each for each in pipelines if each.evaluated > each.applied]
         ops = [op for x in used for op in x.submission.ops[x.applied : x.evaluated]]
         if len(used) != 1 or any(type(op) not in LIGHT for op in ops[1:]):
@@ -779,9 +726,7 @@ class CommandEvaluator(Evaluator):
     def _settle(
         self, pipelines: Sequence[_Pipeline], now: float, outcome: ProposalOutcome = _NOT_APPLIED
     ) -> None:
-        """Record that ``pipelines`` no longer await results, and complete the batches that are
-        ready.
-        """
+        """Record that ``pipelines`` are no longer pending, and end the batches that are due."""
         for pipeline in pipelines:
             pipeline.submission.pending -= 1
         submissions = {each.submission: None for each in pipelines}
@@ -793,12 +738,7 @@ class CommandEvaluator(Evaluator):
     def _end_if_due(self, submission: _Submission, now: float, outcome: ProposalOutcome) -> None:
         """Return a batch's results so far to the router, if they are final and due.
 
-        They are due once a client's pipeline is complete, the batch is abandoned or has waited too
-        long, or the results are too large.
-
-        Args:
-            outcome: The outcome to report if no operation was applied. ``UNKNOWN`` is reported
-                immediately in any case.
+        ``outcome`` is reported if nothing was applied. ``UNKNOWN`` is always reported, and at once.
         """
         batch, results = submission.batch, submission.results
         if submission.ended:

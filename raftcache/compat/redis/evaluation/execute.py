@@ -56,10 +56,7 @@ from raftcache.compat.redis.commands.replies import (
 )
 
 MAX_BYTES: Final = 2**30
-"""Maximum size in bytes of a value that a command may produce.
-
-This is the highest value that the ``max_value_bytes`` setting accepts.
-"""
+"""The highest value that the ``max_value_bytes`` setting accepts."""
 IMMEDIATE_STEPS = 16 * 1024
 IMMEDIATE_BYTES: Final = 16 * 1024 * 1024
 """CPU cost up to which a read is evaluated without yielding to the event loop, about 10 ms."""
@@ -67,9 +64,7 @@ HANDLER_BUGS: Final = (
     *(ArithmeticError, AssertionError, AttributeError, LookupError, TypeError, ValueError),
     struct.error,
 )
-"""Exceptions that indicate a bug in a command handler. They are caught so that one command cannot
-crash every replica.
-"""
+"""Exceptions that are caught so that a bug in one command cannot crash every replica."""
 _OK: Final = Status.OK  # looking up an enum member is about 10 times slower
 _ARGUMENTS_PER_STEP: Final = 4
 _KEY_STEPS: Final = 3
@@ -82,9 +77,7 @@ EntryLookup = Callable[[bytes], Entry | None]
 
 
 def _stored_keys(declaration: CommandSpec, op: Call) -> dict[bytes, bytes]:
-    """Map each key name in the arguments of a multi-key command to the key with its database
-    prefix.
-    """
+    """Map each key name of a multi-key command to its stored key."""
     assert declaration.find_keys is not None
     prefix = PREFIXES[database_of(op.key)]
     return {name: prefix + name for name in declaration.find_keys(op.args)}
@@ -101,9 +94,7 @@ def _keys(op: Call) -> Sequence[bytes]:
 
 
 def _reads_other_keys(op: Call) -> bool:
-    """Return whether the command may read keys besides its declared ones, as ``SORT`` with ``BY``
-    does.
-    """
+    """Return whether the command may read undeclared keys, as ``SORT`` with ``BY`` does."""
     declaration = COMMANDS_BY_NAME.get(op.name)
     if declaration is None or declaration.reads_other_keys is None:
         return False
@@ -134,15 +125,7 @@ def _repeats(op: Query) -> int | None:
 
 
 def _arguments(op: Call, found: bool, unix_ms: int) -> tuple[CommandSpec, Args]:
-    """Return the declaration of the Redis command that ``op`` invokes, and the handler's ``Args``.
-
-    Args:
-        found: Whether the command's first key exists.
-        unix_ms: The current Unix time.
-
-    Raises:
-        LookupError: ``op`` does not match any declared command.
-    """
+    """Return the command's declaration and ``Args``, or raise ``LookupError``."""
     declaration, argv = COMMANDS_BY_NAME[op.name], op.args
     if declaration.kind is None or type(op) is not declaration.operation_type(argv):
         raise LookupError(op.name)
@@ -155,15 +138,7 @@ def _arguments(op: Call, found: bool, unix_ms: int) -> tuple[CommandSpec, Args]:
 
 
 def _call(declaration: CommandSpec, args: Args, value: Any) -> tuple[Any, Any]:
-    """Call the command's handler.
-
-    Args:
-        value: The key's value, or a ``Keys`` object for a multi-key command.
-
-    Returns:
-        The handler's result and its ``value`` argument. A write to an existing collection operates
-        on a copy, so the second item is then that copy, with the handler's changes.
-    """
+    """Return the handler's result and ``value``. A write gets a copy of an existing collection."""
     if len(args) >= _ARGUMENTS_PER_STEP:
         charge(len(args) // _ARGUMENTS_PER_STEP, 0)
     parsed = () if declaration.parse is None else (declaration.parse(args),)
@@ -179,9 +154,6 @@ def _call(declaration: CommandSpec, args: Args, value: Any) -> tuple[Any, Any]:
 
 
 def _keys_of(declaration: CommandSpec, op: Call, live: EntryLookup) -> Keys:
-    """Return the ``Keys`` of a multi-key command, and count the key lookups toward the command's
-    CPU limit.
-    """
     stored = _stored_keys(declaration, op)
     charge(_KEY_STEPS * len(stored), 0)
     return Keys(live, stored)
@@ -198,7 +170,6 @@ def _events(op: Call, args: Args) -> list[Event]:
 
 
 def result_of_error(error: Exception) -> Result:
-    """Return the result of a command that raised ``error``."""
     if isinstance(error, RedisError):
         limit = isinstance(error, LimitError)
         status = Status.LIMIT_EXCEEDED if limit else Status.PRECONDITION_FAILED
@@ -243,9 +214,7 @@ def _execute(cache: Cache, op: Execute, entry: Entry | None, version: int) -> Ev
 def _change_collection(
     cache: Cache, key: bytes, entry: Entry | None, version: int, reply: bytes, value: Value
 ) -> Evaluated:
-    """Return the result and the new cache entry after a command has run on ``value``, a copy of the
-    key's collection.
-    """
+    """Return the result and the new entry, given the copy on which a command has run."""
     if not value.changed:
         return Result(_OK, 0 if entry is None else entry[1], reply), Effect.NONE
     if not value.exists:
@@ -324,15 +293,7 @@ def _execute_many(transaction: Transaction, op: ExecuteMany) -> Result:
 def query(
     cache: Cache, op: Query, live: EntryLookup, time_ms: int, sink: ReplySink | None
 ) -> Result:
-    """Evaluate a read-only command. The result's ``version`` is that of the command's first key.
-
-    Args:
-        live: Returns the entry of a key, or None if the key is missing or has expired.
-        time_ms: The time at which the command runs, in milliseconds on the group's replicated
-            monotonic clock, by which keys expire.
-        sink: Receives the reply and may defer its encoding. If None, the reply is encoded
-            immediately.
-    """
+    """Evaluate a read at the group clock time ``time_ms``. A ``sink`` may defer its encoding."""
     try:
         reply, args, version = _read(op, live, time_ms + cache.epoch_ms)
         if sink is not None:
@@ -343,9 +304,7 @@ def query(
 
 
 def _read(op: Query, live: EntryLookup, unix_ms: int) -> tuple[Reply, Args, int]:
-    """Evaluate a read-only command, and return the reply, the command's arguments and the version
-    of the first key.
-    """
+    """Return a read's reply, its arguments and the version of its first key."""
     entry = live(op.key)
     version, value = (0, None) if entry is None else (entry.version, entry.value)
     declaration, args = _arguments(op, entry is not None, unix_ms)
@@ -358,11 +317,7 @@ def _read(op: Query, live: EntryLookup, unix_ms: int) -> tuple[Reply, Args, int]
 def serve_query(
     cache: Cache, op: Query, live: EntryLookup, time_ms: int, sink: LongReplies, meter: Meter
 ) -> Result:
-    """Evaluate a read-only command, or defer it to later event-loop iterations if it is expensive.
-
-    Args:
-        meter: Counts the work that is done immediately.
-    """
+    """Evaluate a read, or defer it if it is expensive. ``meter`` counts the immediate work."""
     limits = cache.limits
     meter.allow(min(IMMEDIATE_STEPS, limits.steps), min(IMMEDIATE_BYTES, limits.size))
     try:
@@ -380,11 +335,9 @@ def serve_query(
 def deferred_query(
     cache: Cache, op: Query, live: EntryLookup, time_ms: int, sink: LongReplies
 ) -> Result:
-    """Capture the entries that a read needs, and evaluate the read in short steps while its reply
-    is encoded.
+    """Capture the entries that a read needs, and evaluate it in steps as its reply is encoded.
 
-    Captured values are never modified in place, so the reply reflects the state at the time of this
-    call, and writes continue in the meantime.
+    Captured values are never modified in place, so the reply reflects the state at this call.
     """
     entries = {key: live(key) for key in (op.key, *_keys(op))}
     unix_ms = time_ms + cache.epoch_ms

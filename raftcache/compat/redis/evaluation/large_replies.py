@@ -23,35 +23,23 @@ ENCODING_FACTOR: Final = 3
 EVALUATION_BYTES: Final = 64 * 1024
 """Estimated temporary memory that a read allocates in 1 ms of evaluation."""
 SMALL_BYTES: Final = 256 * 1024
-"""Encoded size up to which the replies of one batch of operations are exempt from
-``ReplyBuilder``'s memory limit.
-
-Large replies are encoded incrementally. Beyond this size, encoding may pause while the node's
-partially encoded replies together exceed that limit.
-"""
+"""Size up to which the replies of a batch are exempt from ``ReplyBuilder``'s memory limit."""
 
 
 class ReplyBuilder:
     """Incremental encoder of the large replies of all replicas on a node.
 
-    While the unfinished replies together exceed ``limit`` bytes, encoding pauses. The limit does
-    not apply to the oldest unfinished batch of requests, or to any batch whose replies so far total
-    at most ``SMALL_BYTES``.
+    Above ``limit`` bytes, encoding pauses except for the oldest batch and those within
+    ``SMALL_BYTES``.
     """
 
     def __init__(self, tick: Tick, limit: int) -> None:
         self._tick, self._limit = tick, limit
         self._sizes: dict[Iterator[int], int] = {}
-        """Number of bytes encoded so far by each unfinished call to ``write``, oldest first.
-
-        Each call encodes the replies to one batch of requests or one log entry. The key is the
-        call's ``_steps`` generator.
-        """
+        """Bytes encoded so far by each unfinished call to ``write``, oldest first."""
         self._paused: list[Callable[[], None]] = []
         self.held_bytes = 0
-        """Total bytes encoded so far for all batches and log entries whose replies are still being
-        encoded.
-        """
+        """The sum of ``_sizes``."""
 
     def write(
         self,
@@ -61,10 +49,7 @@ class ReplyBuilder:
     ) -> None:
         """Encode ``replies`` incrementally, and call ``finish`` with one result for each.
 
-        A reply larger than ``max_bytes`` is replaced with an error. A ``CollectionReply`` may
-        exceed that limit, up to ``ENCODING_FACTOR`` times the stored size of the collections that
-        it reads. A ``ReservedReply`` has no limit, because its transaction has already committed
-        and its size was accounted for before the commit.
+        A reply above ``max_bytes`` is an error, but see ``CollectionReply`` and ``ReservedReply``.
         """
         results: list[Result] = []
         steps = _steps(replies, max_bytes, results)
@@ -114,11 +99,7 @@ def _split(chunk: bytes) -> Sequence[bytes | memoryview]:
 def _steps(
     replies: Sequence[Iterator[bytes]], max_bytes: int, results: list[Result]
 ) -> Iterator[int]:
-    """Encode ``replies`` chunk by chunk, and append one ``Result`` per reply to ``results``.
-
-    Yields:
-        The size of each chunk in bytes, which gives the caller a chance to pause.
-    """
+    """Append one result per reply, yielding each chunk's size so that the caller can pause."""
     remaining = MAX_BATCH_REPLY_FACTOR * max_bytes
     for chunks in replies:
         buffer, limit = BytesIO(), min(max_bytes, remaining)

@@ -73,20 +73,13 @@ from raftcache.compat.redis.commands import COMMANDS_BY_NAME
 from raftcache.native import core
 
 MAX_LISTED_READS: Final = 4096
-"""Maximum number of unmodified keys that an ``Effects`` operation lists for validation.
-
-Beyond this number, validation requires that the whole group is unchanged (see ``Effects.entries``).
-"""
+"""With more unmodified keys than this, validation requires the whole group to be unchanged."""
 MIN_SHARED_BYTES: Final = 128
-"""Minimum length at which a string is logged by reference instead of being copied. This applies
-when a command changes only the key's name or expiration time.
-"""
+"""Length from which a string is logged by reference if only its key or expiration changes."""
 MAX_STORED_BYTES: Final = 8 * 1024 * 1024
-"""Maximum size of a reply that is stored for idempotent retries.
+"""Limits a reply that is stored for idempotent retries, because it must fit in one log entry.
 
-The limit is raised to twice the maximum value size if that is larger. It exists because the reply
-is part of a single log entry. If an operation has a larger reply, such as a ``BLMPOP`` of a million
-elements, a retry is not applied again but returns an error.
+The limit is at least twice the maximum value size. Beyond it, a retry returns an error.
 """
 _EDIT_BYTES: Final = 64
 """Overhead in bytes that is counted for each partial overwrite of a string."""
@@ -101,9 +94,7 @@ _NOT_STORED: Final = Result(
 _OUT_OF_MEMORY: Final = Result(Status.OUT_OF_MEMORY)
 
 _Edits = tuple[Any, Chunks, int]
-"""A linked list of partial string overwrites: (earlier overwrites or None, latest overwrite, total
-size in bytes).
-"""
+"""A linked list of string overwrites: (earlier ones or None, the latest, total bytes)."""
 
 
 class _Pending(msgspec.Struct, frozen=True, gc=False):
@@ -128,9 +119,7 @@ class Savepoint(msgspec.Struct):
     outer: Savepoint | None
     counters: tuple[int, ...]
     undo: dict[bytes, _Pending | None]
-    """The undo log: the previous state of each key that changed while this was the latest
-    savepoint.
-    """
+    """The previous state of each key that changed while this was the latest savepoint."""
 
 
 class _CacheView(Cache):
@@ -138,9 +127,6 @@ class _CacheView(Cache):
 
     time_ms = 0
     min_budget = 0
-    """The memory budget in bytes that the largest rejected write needs, or 0 if no write was
-    rejected for lack of memory.
-    """
 
     def __init__(self, cache: Cache, time_ms: int, epoch_ms: int, leases: Any) -> None:
         self.__dict__.update(cache.__dict__)
@@ -155,18 +141,13 @@ class _CacheView(Cache):
 
 
 class _Leases:
-    """A view of a group's refresh leases during an evaluation.
-
-    It records the leases that were checked or revoked.
-    """
+    """A view of a group's refresh leases, which records those checked or revoked."""
 
     def __init__(self, cache: Cache) -> None:
         self._stored = cache.refresh_leases
         self.seen: dict[bytes, int] = {}
-        """For each key whose refresh lease was checked, the lease's token, or 0 if it had no lease.
-        """
+        """The token of each checked lease, or 0 if the key had none."""
         self.revoked: set[bytes] = set()
-        """The keys whose refresh leases have been revoked during this evaluation."""
         self.any = bool(self._stored.table)
 
     def token(self, key: bytes, now_ms: int) -> int | None:
@@ -178,10 +159,10 @@ class Overlay(Transaction):
     """The state of a group at a given time, with changes that are not in the log yet.
 
     Args:
-        locks: The keys and idempotency sessions that cross-group transactions have locked.
-        time_ms: The time of the evaluation, on the group's replicated monotonic clock.
+        locks: The keys and sessions that cross-group transactions have locked.
+        time_ms: The time of the evaluation on the group clock.
         epoch_ms: The Unix time at which that clock read 0.
-        version: The group's version counter. New key versions start above this value.
+        version: The group's version counter, above which new versions start.
         owns: Returns whether a key belongs to the group.
     """
 
@@ -211,37 +192,21 @@ class Overlay(Transaction):
         self._base = self._version = self._operation_base = version
         self._stored_entries = len(cache.table)
         self.run_script: Callable[[Eval, Overlay], Result] = _reject_script
-        """A function that runs a script, whose commands call ``evaluate``.
-
-        It may raise ``LimitError``.
-        """
+        """Runs a script, whose commands call ``evaluate``. It may raise ``LimitError``."""
         self.unlock: Callable[[], None] = _do_nothing
-        """A function that releases the key locks of a cross-group evaluation.
-
-        It is called before a scan, which the locks would block.
-        """
+        """Releases the locks of a cross-group evaluation, which would block a scan."""
         self.deferred: LongReplies | None = LongReplies()
-        """The large read replies whose encoding is deferred to the caller.
-
-        The results contain placeholders for them. If this is None, all replies are encoded
-        immediately.
-        """
+        """The replies that the caller must encode. If None, all are encoded immediately."""
         self.changed: list[bytes] | None = None
         """An optional log of the written keys. A rollback does not remove keys from it."""
         self.long_replies = None
         self.events = []
         self.cost = 0
         self._stored: dict[bytes, Entry | None] = {}
-        """The read set: each key that was used, with its committed entry.
-
-        A rollback does not change it.
-        """
+        """The read set, with each key's committed entry. A rollback does not change it."""
         self._watched: list[tuple[bytes, int]] = []
         self._entries: dict[bytes, Entry | None] = {}
-        """The current entry of each used key.
-
-        After a partial overwrite or a rollback, ``live`` rebuilds the entry on demand.
-        """
+        """The current entries. ``live`` rebuilds them after an overwrite or a rollback."""
         self._pending: dict[bytes, _Pending] = {}
         """The changed keys, in order of last modification."""
         self._missed = {}
@@ -250,26 +215,17 @@ class Overlay(Transaction):
         self._savepoint: Savepoint | None = None
         self._running = self._needs_memory = self._any_needs_memory = False
         self._script: Savepoint | None = None
-        """The savepoint at the start of the running script.
-
-        None if no script is running, or if it is part of a transaction.
-        """
+        """The savepoint at the start of a running script, unless it is in a transaction."""
         self._moved: bytes | None = None
         self._hits = self._misses = self._key_bytes = 0
         self.written = 0
-        """Total size in bytes of the strings and partial overwrites that were written, including
-        those that were rolled back.
-        """
+        """Bytes of strings and partial overwrites written, including those rolled back."""
         self._total_cost = 0
         """Memory that all changed entries will use, in bytes."""
         self._pinned_bytes: int | None = None
-        """Memory of the group's non-evictable entries after the changes. It is tracked only once
-        the changes may exceed the memory budget.
-        """
+        """Non-evictable memory after the changes, tracked once they may exceed the budget."""
         self._native: tuple[Any, ...] | None = None
-        """The context that the C extension needs to evaluate operations on this overlay, or None if
-        only Python may evaluate them.
-        """
+        """The context for the C extension, or None if only Python may evaluate."""
         if type(cache.table) is not Table and not cache.notifies:  # C records no notifications
             leases, steps, size = cache.refresh_leases.table, cache.limits.steps, cache.limits.size
             test = None if self.all_groups else owns  # None makes C read keys through ``live``
@@ -287,16 +243,13 @@ class Overlay(Transaction):
 
     @property
     def min_budget(self) -> int:
-        """The memory budget in bytes that the largest rejected write needs, or 0 if no write was
-        rejected for lack of memory.
-        """
+        """The memory budget that the largest rejected write needs, or 0 if there was none."""
         return cast(_CacheView, self.cache).min_budget
 
     def growth(self, exact_above: int) -> int:
         """Return the bytes by which the changes increase memory usage. It may suspend the fiber.
 
-        The result is exact only if it exceeds ``exact_above``. A smaller result may be an
-        overestimate, which is cheaper to compute.
+        A result up to ``exact_above`` may be an overestimate, which is cheaper to compute.
         """
         growth, cost, stored = self._total_cost, self.cache.cost, self._stored
         for key in checkpointed(self._pending) if growth > exact_above else ():
@@ -310,10 +263,7 @@ class Overlay(Transaction):
         return len(self._stored)
 
     def count_elements(self) -> int:
-        """Return the number of keys used, plus the number of elements in their collections. A
-        changed collection counts with the larger of its old and new lengths. The call may suspend
-        the fiber.
-        """
+        """Count the used keys and their elements. This may suspend the fiber."""
         total = 0
         for key, stored in checkpointed(self._stored.items()):
             values = [each[0] for each in (stored, self._entries.get(key)) if each is not None]
@@ -327,9 +277,7 @@ class Overlay(Transaction):
         return self._savepoint
 
     def changed_keys(self) -> dict[bytes, tuple[bool, bool]]:
-        """Return, for each changed key, whether it existed before the evaluation and whether it
-        exists now.
-        """
+        """Return, for each changed key, whether it existed before and whether it exists now."""
         return {
             key: (self._stored[key] is not None, pending.entry is not None)
             for key, pending in self._pending.items()
@@ -338,12 +286,7 @@ class Overlay(Transaction):
     # -- reads
 
     def live(self, key: bytes) -> Entry | None:
-        """Return the current entry of ``key``, or None if the key is missing.
-
-        Raises:
-            KeyLockedError: A cross-group transaction has locked the key.
-            CrossGroupError: The key belongs to another group.
-        """
+        """Return the current entry of ``key``, if any. See ``evaluate`` for the exceptions."""
         entry: Entry | None = self._entries.get(key, _UNSEEN)
         if entry is not _UNSEEN:
             return entry
@@ -428,10 +371,7 @@ class Overlay(Transaction):
         return self._evaluate_atomically(op, self.deferred)
 
     def evaluate_checked(self, op: Any, check: Callable[[Iterable[bytes]], None]) -> Result:
-        """Evaluate ``op`` like ``evaluate``, and then call ``check`` with the keys that it changed.
-
-        If ``check`` raises ``KeyLockedError``, the operation is rolled back.
-        """
+        """Evaluate ``op``, but roll back if ``check`` raises ``KeyLockedError`` for its writes."""
         savepoint = self.savepoint()
         try:
             result = self.evaluate(op)
@@ -446,19 +386,12 @@ class Overlay(Transaction):
         return result
 
     def evaluate_part(self, op: Any, reply_bytes: int) -> Result:
-        """Evaluate this group's part of a cross-group transaction, as the overlay's first
-        operation.
-
-        ``reply_bytes`` is the part of the transaction's reply limit that is not available to this
-        group (``Prepare.reply_bytes``).
-        """
+        """Evaluate a slice as the overlay's first operation (see ``Prepare.reply_bytes``)."""
         self.cache.allow(self.cache.meter)
         return self._evaluate_atomically(op, None, reply_bytes)
 
     def _evaluate_one(self, op: Any, spec: OperationSpec) -> Result:
-        """Evaluate a single-key operation. It needs no savepoint, because its handler only computes
-        the change.
-        """
+        """Evaluate a single-key operation. Its handler changes nothing, so it needs no undo."""
         cache, key = self.cache, op.key
         entry = self.live(key)
         evaluated: Evaluated = spec.function(cache, op, entry, self._version + 1)
@@ -580,9 +513,7 @@ class Overlay(Transaction):
     # -- changes
 
     def _revoke_leases(self, keys: Iterable[bytes]) -> None:
-        """Revoke the refresh leases of the modified keys among ``keys``, for the rest of this
-        evaluation.
-        """
+        """Revoke the refresh leases of the modified ``keys`` for the rest of the evaluation."""
         for key in keys:
             pending = self._pending.get(key)
             if key in self._missed or (pending is not None and not pending.keeps_lease):
@@ -610,20 +541,14 @@ class Overlay(Transaction):
         return True
 
     def _own_cost(self, key: bytes) -> int:
-        """Return the memory usage of ``key`` if the running operation has written it, otherwise
-        0.
-        """
+        """Return the memory of ``key`` if the running operation has written it, otherwise 0."""
         pending = self._pending.get(key)
         if pending is None or pending.entry is None or pending.entry[1] <= self._operation_base:
             return 0
         return pending.cost
 
     def _shared_state(self, key: bytes, new: Entry, other: bytes, keeps_lease: bool) -> _Pending:
-        """Return the uncommitted state of ``key`` when it takes its value unchanged from the key
-        ``other``.
-
-        A long string is recorded as a reference, so that the log does not repeat it.
-        """
+        """Return the state of ``key`` with the value of ``other``, by reference if it is long."""
         cost, before = self.cache.cost(key, size_of(new)), self._pending.get(other)
         if type(new.value) is not bytes or len(new.value) < MIN_SHARED_BYTES:
             return _Pending(new, cost, None, None, keeps_lease)
@@ -633,10 +558,7 @@ class Overlay(Transaction):
         return _Pending(unedited, cost, before.source, before.edits, keeps_lease)
 
     def _edited_state(self, key: bytes, edit: Edit) -> _Pending:
-        """Return the uncommitted state of ``key`` after the partial overwrite ``edit``.
-
-        The string is copied only if its overwrites add up to its whole length.
-        """
+        """Return the state after ``edit``. The string is copied once edits reach its length."""
         before = self._pending.get(key) or _Pending(self._stored[key], 0, key)
         assert before.entry is not None
         value, _, deadline, flags, date, _ = before.entry
@@ -659,11 +581,7 @@ class Overlay(Transaction):
         entries[key] = Entry(entries[key].value, *metadata[1:])
 
     def _put(self, key: bytes, pending: _Pending, new: Entry | Edit | None) -> None:
-        """Set the uncommitted state of ``key`` to ``pending``, and record the old state for
-        rollback.
-
-        ``new`` is the write itself: a new entry, a partial overwrite, or None for a deletion.
-        """
+        """Set the state of ``key`` after the write ``new``, and record the old one for undo."""
         before, savepoint = self._pending.pop(key, None), self._savepoint
         self._pending[key] = pending
         if self.changed is not None:
@@ -686,9 +604,7 @@ class Overlay(Transaction):
     # -- memory
 
     def _refusal(self, op: Any, key: bytes, pending: _Pending) -> Result | None:
-        """Account for the memory of a single-key write and return None, or return an error result
-        if it does not fit.
-        """
+        """Account for the memory of a single-key write, or return an error result."""
         if self._running:
             cost = self.cost + pending.cost - self._own_cost(key)
             if cost > self.cost and not self._fits(key, cost):
@@ -702,9 +618,7 @@ class Overlay(Transaction):
         return None if self._admit(changes, limit, applied=False) else _OUT_OF_MEMORY
 
     def _is_memory_ample(self, cost: int) -> bool:
-        """Return whether all changes and ``cost`` more bytes fit the memory budget, even if none of
-        them is evictable.
-        """
+        """Return whether all changes and ``cost`` fit the budget, even if none is evictable."""
         table = self.cache.table
         if not (table.budget and self.cache.has_pinned):
             return True
@@ -712,9 +626,7 @@ class Overlay(Transaction):
         return self._pinned_bytes is None and used + cost <= table.budget
 
     def _fits(self, key: bytes, cost: int) -> bool:
-        """Return whether the memory budget lets the running operation write ``cost`` bytes in
-        total.
-        """
+        """Return whether the running operation may write ``cost`` bytes in total."""
         cache = self.cache
         reserve = cache.table.budget // RENAME_SLACK_DIVISOR
         return cache.fits(key, cost) or (
@@ -722,23 +634,17 @@ class Overlay(Transaction):
         )
 
     def _may_use_reserve(self) -> bool:
-        """Return whether the running script may exceed the memory budget slightly, as ``RENAME``
-        may.
+        """Return whether the running script may exceed the memory budget slightly.
 
-        This is allowed if the first key that the script changed has shrunk or was deleted, so that
-        consumers can drain a queue when memory is full. Redis likewise checks the memory only until
-        a script's first write.
+        It may if the first key that it changed has shrunk, so that consumers can drain a queue when
+        memory is full. Redis likewise checks the memory only until a script's first write.
         """
         for key, before in () if self._script is None else self._script.undo.items():
             return self._pending[key].cost < self._usage(key, before)[0]
         return False
 
     def _admit_changes(self, undo: dict[bytes, _Pending | None]) -> bool:
-        """Return whether the changes of a finished operation fit in memory.
-
-        Args:
-            undo: The state of each changed key before the operation.
-        """
+        """Return whether the changes of a finished operation fit in memory."""
         if self._is_memory_ample(0):
             return True
         budget = self.cache.table.budget
@@ -754,19 +660,11 @@ class Overlay(Transaction):
         *,
         applied: bool,
     ) -> bool:
-        """Return whether the changes of one operation fit in memory, and account for them if they
-        do.
+        """Account for (key, before, after) changes if they fit, as in ``Cache.has_capacity``.
 
-        The rule is the same as in ``Cache.has_capacity``.
-
-        Args:
-            changes: Each key with its state before and after the operation.
-            limit: The memory limit in bytes, or None if the operation is never rejected.
-            applied: Whether the overlay already contains the changes.
-
-        Raises:
-            KeyLockedError: The outcome depends on entries that have yet to be classified after a
-                change of the eviction policy.
+        A ``limit`` of None never rejects. ``applied`` means that the overlay contains the changes.
+        ``KeyLockedError`` is raised if the outcome depends on entries that are still unclassified
+        after a policy change.
         """
         table, usage = self.cache.table, self._usage
         before = after = pinned_before = pinned_after = 0
@@ -789,11 +687,7 @@ class Overlay(Transaction):
         return True
 
     def _usage(self, key: bytes, pending: _Pending | None) -> tuple[int, int]:
-        """Return the memory that ``key`` uses, and how much of it is not evictable.
-
-        Args:
-            pending: The key's state, or None for its stored entry.
-        """
+        """Return the total and non-evictable memory of ``pending``, or of the stored entry."""
         cache = self.cache
         entry = cache.table.find(key) if pending is None else pending.entry
         if entry is None:
@@ -861,10 +755,9 @@ class Overlay(Transaction):
     # -- conversion to effects
 
     def effects(self, *, list_reads: bool = False) -> Effects:
-        """Return the effects of the evaluated operations. The overlay must not be used afterward.
+        """Return the effects. The overlay must not be used afterward.
 
-        Args:
-            list_reads: Whether to list every key that was read, even beyond ``MAX_LISTED_READS``.
+        ``list_reads`` lifts the limit of ``MAX_LISTED_READS``.
         """
         cache, pending = self.cache, self._pending
         changes, in_c = [], self._native and not self.all_groups
@@ -929,9 +822,7 @@ class Overlay(Transaction):
         )  # fmt: skip
 
     def _can_refer(self, key: bytes, source: bytes) -> bool:
-        """Return whether the logged change of ``key`` may refer to the stored value of ``source``
-        instead of containing the value.
-        """
+        """Return whether the logged change of ``key`` may refer to the value of ``source``."""
         return True
 
 
@@ -945,12 +836,7 @@ core.set_overlay_types(
 
 
 def evaluate_prepare(overlay: Overlay, op: Prepare) -> Prepare:
-    """Evaluate the commands in a two-phase commit ``Prepare``, and return a ``Prepare`` with their
-    effects.
-
-    Raises:
-        KeyLockedError, CrossGroupError: See ``Overlay.evaluate``.
-    """
+    """Replace the commands of a ``Prepare`` with their effects (see ``Overlay.evaluate``)."""
     result = overlay.evaluate_part(op.part, op.reply_bytes)
     digest = b"" if op.session is None else fingerprint(op.part)
     return replace(op, part=overlay.effects(list_reads=True), evaluated=(result, digest))
@@ -992,9 +878,7 @@ def _do_nothing() -> None:
 
 
 def _free_gradually(table: dict[bytes, Any]) -> None:
-    """Remove most items of a large dictionary over several event-loop iterations, because freeing
-    them at once would block the loop.
-    """
+    """Shrink a large dictionary in steps, because freeing it at once would block the loop."""
     while len(table) > MAX_LISTED_READS:
         for _ in range(MAX_LISTED_READS):
             table.popitem()
@@ -1006,7 +890,6 @@ def _reject_script(op: Eval, overlay: Overlay) -> Result:
 
 
 def _merge(inner: Savepoint, outer: Savepoint) -> None:
-    """Merge the undo log of the savepoint ``inner`` into that of its predecessor ``outer``."""
     for key, before in checkpointed(inner.undo.items()):
         outer.undo.setdefault(key, before)
 

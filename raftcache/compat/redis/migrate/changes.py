@@ -23,11 +23,7 @@ from raftcache.compat.redis.migrate.servers import (
 )
 
 MAX_TRACKED_KEYS: Final = 2_000_000
-"""Maximum number of changed key names to keep in memory (about 300 MB).
-
-Beyond this limit, the names are dropped, and all keys are compared between source and target
-instead.
-"""
+"""Beyond this many changed keys (about 300 MB), the names are dropped in favor of a sweep."""
 PING_TIMEOUT_S: Final = 10.0
 """Time to wait for a reply to ``PING`` before reconnecting to a master."""
 
@@ -38,24 +34,15 @@ class ChangeTracker:
     def __init__(self, server: RedisServer) -> None:
         self._server = server
         self.names: dict[bytes, float] = {}
-        """Changed keys, oldest change first.
-
-        Each key maps to the time of its first change, on the monotonic clock.
-        """
+        """The monotonic time of each key's first change, oldest first."""
         self.missed_since: float | None = None
-        """Monotonic time since which changes may have been missed, or None if none were missed.
-
-        This is set when any key may have changed without an invalidation message, for example after
-        a flush or a disconnect.
-        """
+        """Monotonic time since which changes may have been missed, as after a disconnect."""
         self.tracking_error = ""
         """The server's error message if it rejected ``CLIENT TRACKING``, otherwise empty."""
         self._listeners: dict[RedisAddress, _Listener] = {}
 
     async def refresh(self) -> None:
-        """Subscribe to every master and receive invalidations for all writes acknowledged so
-        far.
-        """
+        """Subscribe to every master, and receive the invalidations for all earlier writes."""
         if self.tracking_error:
             return
         masters = self._server.masters
@@ -76,8 +63,7 @@ class ChangeTracker:
         try:
             (reply,) = await connection.execute([("HELLO", 3)])
             if not isinstance(reply, ReplyError):
-                # Invalidations may arrive with the reply. Like all earlier changes, they count as
-                # missed.
+                # Invalidations may arrive with the reply. They count as missed changes.
                 reply, *_ = await connection.execute([("CLIENT", "TRACKING", "ON", "BCAST")])
         except BaseException:
             connection.close()
@@ -90,14 +76,10 @@ class ChangeTracker:
 
     @property
     def listening(self) -> bool:
-        """Whether the tracker is subscribed to the invalidation messages of every master.
-
-        This reflects the state of the connections at the last ``refresh``.
-        """
+        """Whether every master was subscribed to at the last ``refresh``."""
         return self._listeners.keys() == set(self._server.masters)
 
     def add(self, names: list[bytes]) -> None:
-        """Record that the keys ``names`` have changed."""
         now = time.monotonic()
         for name in names:
             self.names.setdefault(name, now)
@@ -116,7 +98,6 @@ class ChangeTracker:
         return {name: since for name, since in names.items() if name not in exclude}
 
     def close(self) -> None:
-        """Close all tracking connections."""
         while self._listeners:
             self._listeners.popitem()[1].close()
 
@@ -143,11 +124,7 @@ class _Listener:
         self._replied.set()
 
     async def ping(self) -> bool:
-        """Send ``PING`` to the master and return whether it replied in time.
-
-        The reply follows any pending key invalidation messages, so those have been processed if
-        this returns True.
-        """
+        """Return whether the master replied, in which case all earlier invalidations arrived."""
         if self._task.done():
             return False
         self._replied.clear()

@@ -40,9 +40,7 @@ BATCH_BYTES: Final = 8 * 1024**2
 ASSUMED_VALUE_BYTES: Final = 32 * 1024
 """Assumed size of a value if ``MEMORY USAGE`` is not permitted."""
 MAX_FILL_RATIO: Final = 0.9
-"""Fraction of the target's memory that the migration may fill. It is below 1 because raftcache's
-groups do not fill evenly, so one group can start evicting early.
-"""
+"""Fraction of the target's memory to fill at most, since groups do not fill evenly."""
 KEY_OVERHEAD_BYTES: Final = 128
 """Estimated memory overhead per key, in addition to its name and value."""
 ELEMENT_COSTS: Final[dict[object, tuple[float, int]]] = {
@@ -53,30 +51,14 @@ ELEMENT_COSTS: Final[dict[object, tuple[float, int]]] = {
     "XADD": (1.125, 8),
     "XCLAIM": (2.25, 8),
 }
-"""Estimated memory of the elements that a command adds to a large collection, including indexes.
-
-Each item is a factor for the total length of the arguments, and an overhead in bytes per argument.
-"""
+"""For each command, a memory factor for its arguments' length and an overhead per argument."""
 POLL_INTERVAL_S: Final = 1.0
-"""Minimum interval between polls of the source.
-
-Polling detects the changes that ``CLIENT TRACKING`` does not report, such as changes to consumer
-groups and functions.
-"""
+"""Minimum interval between polls for changes that ``CLIENT TRACKING`` does not report."""
 COOLDOWN_FACTOR: Final = 2
-"""Factor that limits how often an expensive step is repeated.
-
-A step is repeated only after a pause of this many times its own duration. This applies to polling
-the source for unreported changes and to copying a large value.
-"""
+"""A poll or a large copy is repeated only after this multiple of its own duration."""
 FINAL_ROUNDS: Final = 6
 FINAL_ROUND_PAUSE_S: Final = 0.3
-"""Pause between the passes that recheck differing keys at the end of a migration.
-
-A key can differ merely because the invalidation message for its last change has not arrived yet.
-The ``FINAL_ROUNDS`` passes must therefore last longer in total than the maximum delay of such a
-message on a raftcache node.
-"""
+"""Together, the final rounds must outlast the maximum delay of an invalidation message."""
 MAX_SKEW_MS: Final = 1000
 
 T = TypeVar("T")
@@ -115,39 +97,27 @@ class MigrationProgress:
     changed: int = 0
     """Number of keys rewritten since the initial copy."""
     in_flight: dict[bytes, float] = field(default_factory=dict)
-    """Changed keys that are being copied.
-
-    Each key maps to the time of its first change, on the monotonic clock.
-    """
+    """The keys being copied, each with the monotonic time of its first change."""
     swept_from: float | None = None
-    """Start of the period in which changes on the source may have been missed, on the monotonic
-    clock.
-
-    None unless a full scan is in progress to find and copy those changes.
-    """
+    """During a sweep, the monotonic time since which changes may have been missed."""
 
 
 @dataclass(frozen=True, slots=True)
 class ComparisonResult:
-    """The result of comparing the source and the target."""
-
     keys: int
     different: dict[Key, str]
     skipped: dict[Key, str]
     written: int
-    """Number of keys that were copied again because they changed on the source during the
-    comparison.
-    """
+    """Number of keys that were copied again because they changed during the comparison."""
     source_still_changing: bool
 
 
 class Mirror:
-    """A synchronizer that copies a source server to a target, follows changes and verifies the
-    copy.
+    """Copies a source to a target, follows changes and verifies the copy.
 
     Args:
         only_database: The database to copy, or None for all databases.
-        notify: Callback that displays a message to the user.
+        notify: Displays a message to the user.
     """
 
     def __init__(
@@ -174,30 +144,17 @@ class Mirror:
         self._preserved: set[Key] = set()
         """Target-only keys that the migration must not delete (see ``preserve_target_keys``)."""
         self._streams: dict[Key, int] = {}
-        """A hash of each stream's last ID and consumer groups.
-
-        The hash is stored when the stream is read. Polling compares it with the current hash to
-        detect changes.
-        """
+        """Each stream's fingerprint when it was last read."""
         self._cooldowns: dict[bytes, float] = {}
-        """Large keys that were copied recently and are not copied again for a while.
-
-        Each key maps to the end of its waiting period, on the monotonic clock.
-        """
+        """The monotonic time until which each large key is not copied again."""
         self._written: set[Key] | None = None
-        """Keys written to the target during the current final pass, or None before the first one.
-
-        At the end of a migration, ``finish`` makes several passes to reconcile the keys that still
-        differ between the source and the target.
-        """
+        """Keys written in the current round of ``finish``, or None before the first one."""
         self._next_poll = 0.0
         self._round_started: float | None = None
         self._swaps: object = None
         self._restarts = source.restarts, target.restarts
         self._evicted: dict[str, int] = {}
-        """The ``evicted_keys`` counter of each target server when it was first read, by ``run_id``
-        from ``INFO``. Any increase aborts the migration.
-        """
+        """The initial ``evicted_keys`` of each target server, by ``run_id``."""
         self._skew_ms = abs(source.clock_ahead_ms - target.clock_ahead_ms)
         self._libraries_hidden = False
 
@@ -265,12 +222,7 @@ class Mirror:
                 self._preserved.update((database, name) for name in names)
 
     async def copy(self, *, empty: bool) -> None:
-        """Start tracking changes on the source and copy all of its keys to the target.
-
-        Args:
-            empty: Whether the target is known to be empty, so that its keys need not be compared
-                with the source's.
-        """
+        """Start change tracking and copy all keys. An ``empty`` target needs no comparison."""
         await self.changes.refresh()
         self._swaps = await self._count_swaps()
         if self.changes.tracking_error:
@@ -285,11 +237,7 @@ class Mirror:
         self.progress.is_copied = True
 
     async def catch_up(self, *, force: bool = False) -> None:
-        """Copy the keys that have changed on the source to the target.
-
-        Expensive steps, such as copying a large value again, may be postponed unless ``force`` is
-        true.
-        """
+        """Copy the changed keys. Without ``force``, expensive steps may be postponed."""
         changes, now = self.changes, time.monotonic()
         self._round_started, polling = now, force or now >= self._next_poll
         if polling:
@@ -350,12 +298,7 @@ class Mirror:
         return ComparisonResult(keys, await self._recheck(different), self.skipped, 0, False)
 
     def lag(self) -> tuple[int, float]:
-        """Return how far the target lags behind the source.
-
-        Returns:
-            The number of changed keys that have not been copied yet, and an upper bound on the lag
-            in seconds.
-        """
+        """Return the number of keys left to copy, and an upper bound on the lag in seconds."""
         pending = self.progress.in_flight, self.changes.names
         times = [next(iter(names.values()), None) for names in pending]
         times += self.changes.missed_since, self.progress.swept_from
@@ -435,7 +378,6 @@ class Mirror:
         return {key: difference for key, difference in different.items() if key not in self.skipped}
 
     async def _missing_on_source(self, database: int, names: list[bytes]) -> list[bytes]:
-        """Return the keys among ``names`` that do not exist on the source."""
         replies = await self.source.run(database, [(x, [("EXISTS", x)]) for x in names])
         return [name for name, (count,) in zip(names, replies, strict=True) if count == 0]
 
@@ -485,11 +427,7 @@ class Mirror:
         return different
 
     async def _repair(self, batches: AsyncIterator[KeyBatch], *, empty: bool = False) -> None:
-        """Make the target match the source for the keys in ``batches``.
-
-        Only keys that differ are written. If ``empty`` is true, the target is known to be empty, so
-        all keys are written without a comparison.
-        """
+        """Write the keys that differ on the target, or all keys if it is ``empty``."""
         async for batch in _prefetch(batches):
             started, database = time.monotonic(), batch.database
             different = None if empty else await self._compare_batch(batch)
@@ -532,11 +470,7 @@ class Mirror:
     async def _write(
         self, database: int, writes: dict[bytes, RedisValue | None], new_keys: Iterable[bytes]
     ) -> None:
-        """Apply ``writes`` to the target. A value of None deletes the key.
-
-        Args:
-            new_keys: Keys that do not exist on the target yet and need additional memory.
-        """
+        """Apply ``writes``, where None deletes a key. ``new_keys`` need additional memory."""
         if not writes:
             return
         jobs = [
@@ -566,7 +500,6 @@ class Mirror:
             self.skipped[database, name] = f"rejected by the target: {error}"
 
     def _record_write(self, key: Key) -> None:
-        """Record that ``key`` was written to the target, and update the progress counters."""
         self.skipped.pop(key, None)
         self.progress.changed += 1
         self.last_write = time.monotonic()
@@ -615,9 +548,7 @@ class Mirror:
         return [x["cmdstat_swapdb"].partition(",")[0] for x in stats if "cmdstat_swapdb" in x]
 
     async def _poll_streams(self) -> None:
-        """Poll the source for streams whose consumer groups have changed, and queue those streams
-        for copying. Change tracking does not report such changes.
-        """
+        """Queue the streams whose consumer groups changed, which tracking does not report."""
         for database, streams in _by_database(self._streams).items():
             async for names in _in_chunks([x for x in streams if x not in self.changes.names]):
                 found = await values.fingerprints(self.source, database, names)

@@ -93,9 +93,7 @@ def _exit_with_parent() -> None:
 
 
 def _is_ready(path: Path) -> bool:
-    """Return whether the Redis server at the Unix socket ``path`` accepts connections and has
-    finished loading the RDB file.
-    """
+    """Return whether the server at the Unix socket ``path`` has loaded the file."""
     with contextlib.suppress(OSError), socket.socket(socket.AF_UNIX) as probe:
         probe.connect(str(path))
         probe.sendall(b"DBSIZE\r\n")

@@ -26,7 +26,6 @@ CONNECT_TIMEOUT_S: Final = 5.0
 READ_TIMEOUT_S: Final = 20.0
 """Time to wait for more data while a reply is outstanding. The connection is then closed."""
 RETRY_INTERVAL_S: Final = 0.2
-"""Delay between retries."""
 SCAN_COUNT: Final = 1000
 SLOTS: Final = 16384
 DATABASES: Final = 16
@@ -85,12 +84,10 @@ def error_code(reply: object) -> str:
 
 
 def is_transient(reply: object) -> bool:
-    """Return whether ``reply`` is a transient error."""
     return error_code(reply) in _TRANSIENT_ERRORS
 
 
 def is_unknown_command(reply: object) -> bool:
-    """Return whether ``reply`` is an "unknown command" error."""
     return isinstance(reply, ReplyError) and "unknown command" in str(reply).lower()
 
 
@@ -112,11 +109,7 @@ class RedisConnection:
 
     @classmethod
     async def open(cls, address: RedisAddress, login: ServerCredentials) -> RedisConnection:
-        """Connect and authenticate.
-
-        Raises:
-            MigrationError: The credentials were rejected, or certificate verification failed.
-        """
+        """Connect and authenticate. Bad credentials or certificates raise ``MigrationError``."""
         try:
             async with asyncio.timeout(CONNECT_TIMEOUT_S):
                 if address.port:
@@ -161,10 +154,7 @@ class RedisConnection:
         self._writer.write(b"".join(map(_pack, commands)))
 
     async def receive(self, timeout_s: float | None = READ_TIMEOUT_S) -> list[Any]:
-        """Read from the socket once and return the complete replies, if any.
-
-        Error replies are returned as ``ReplyError`` objects.
-        """
+        """Read once and return the complete replies, with errors as ``ReplyError`` objects."""
         async with asyncio.timeout(timeout_s):
             data = await self._reader.read(_READ_BYTES)
         if not data:
@@ -231,9 +221,7 @@ class RedisServer:
         self.restarts = 0
         """Number of restarts detected. Always 0 for raftcache, which loses no data on restart."""
         self.retried_keys: set[bytes] = set()
-        """Keys whose commands were retried. The server may still apply an earlier attempt later, so
-        these keys must be checked again.
-        """
+        """Keys to check again, because the server may still apply an earlier attempt."""
         self._addresses = list(addresses)
         """Known node addresses. The one in use comes first."""
         self._notify = notify
@@ -242,24 +230,13 @@ class RedisServer:
         self._owners: list[RedisAddress] = []
         """The master of each slot of a Redis Cluster."""
         self.masters = self._addresses[:1]
-        """Addresses of the nodes that together serve all keys.
-
-        For a Redis Cluster, these are its masters. For any other server, the list holds only the
-        node currently in use.
-        """
+        """The masters of a Redis Cluster, or else the one node in use."""
         self._databases = 0
-        """Number of databases whose keys ``sizes`` counts with ``DBSIZE``.
-
-        The value 0 means that the key counts are taken from ``INFO`` instead.
-        """
+        """Number of databases that ``sizes`` counts with ``DBSIZE``, or 0 to use ``INFO``."""
         self._lock = asyncio.Lock()
 
     async def open(self, *, raftcache: bool) -> None:
-        """Connect and detect the server's product, topology and capabilities.
-
-        Args:
-            raftcache: Whether to assume that the server is raftcache if ``INFO`` is not permitted.
-        """
+        """Connect and inspect the server. ``raftcache`` is assumed if ``INFO`` is denied."""
         if len(self._addresses) > 1:
             self.retry_timeout_s = max(
                 self.retry_timeout_s, len(self._addresses) * CONNECT_TIMEOUT_S
@@ -303,14 +280,11 @@ class RedisServer:
         self._databases = max(1, self._databases)
 
     def close(self) -> None:
-        """Close all connections."""
         while self._connections:
             self._connections.popitem()[1].close()
 
     async def drop_connection(self, address: RedisAddress) -> None:
-        """Close the connection to a node that may be hung. Reconnecting detects an unresponsive
-        node sooner than waiting for a reply would.
-        """
+        """Disconnect from a node that may be hung, because reconnecting detects that sooner."""
         async with self._lock:
             if address in self._connections:
                 self._connections.pop(address).close()
@@ -336,12 +310,7 @@ class RedisServer:
             self._addresses += [each for each in listed if each not in self._addresses]
 
     async def find_masters(self, *, first: bool = False) -> None:
-        """Refresh the map from hash slots to masters, if the server is a Redis Cluster.
-
-        Args:
-            first: Whether to send ``CLUSTER SLOTS`` even though the server is not yet known to be a
-                cluster.
-        """
+        """Refresh a Redis Cluster's slot map. ``first`` also detects whether it is a cluster."""
         if first or self._owners:
             self._update_slots(await self.execute(("CLUSTER", "SLOTS")))
 
@@ -360,10 +329,7 @@ class RedisServer:
         self._owners, self.masters = owners, sorted(set(owners))
 
     async def replication_ids(self) -> set[str]:
-        """Return the replication IDs of all known nodes.
-
-        Only a master and its replicas, or the nodes of one cluster, share an ID.
-        """
+        """Return the IDs that only a master and its replicas, or one cluster's nodes, share."""
 
         async def replication_id(address: RedisAddress) -> str:
             with contextlib.suppress(OSError, MigrationError):
@@ -379,14 +345,7 @@ class RedisServer:
     # -- commands
 
     async def run(self, database: int, jobs: Sequence[Job]) -> list[list[Any]]:
-        """Execute sequences of commands in ``database``, and retry them after transient errors.
-
-        Args:
-            jobs: Pairs of a key and the commands for that key, which are retried together.
-
-        Returns:
-            The replies to each sequence.
-        """
+        """Return the replies to each job, retrying whole jobs after transient errors."""
         replies: list[list[Any]] = [[]] * len(jobs)
         pending: Sequence[int] = range(len(jobs))
         asking: dict[int, RedisAddress] = {}
@@ -432,17 +391,7 @@ class RedisServer:
     def _assign_jobs(
         self, jobs: Sequence[Job], indexes: Sequence[int], asking: dict[int, RedisAddress]
     ) -> dict[tuple[RedisAddress, bool], Sequence[int]]:
-        """Group command sequences by the node that serves their key.
-
-        Args:
-            jobs: Pairs of a key and the commands for that key.
-            indexes: The indexes in ``jobs`` of the sequences to group.
-            asking: The target of each ``ASK`` redirect, by index in ``jobs``.
-
-        Returns:
-            A mapping from ``(address, redirected)`` to indexes in ``jobs``. ``redirected`` is true
-            if the node is the target of an ``ASK`` redirect.
-        """
+        """Group the ``indexes`` of jobs by (node, whether it is the target of an ``ASK``)."""
         if not self._owners:
             return {(self._addresses[0], False): indexes}
         assignments: dict[RedisAddress, list[int]] = {}
@@ -461,15 +410,10 @@ class RedisServer:
         jobs: list[Sequence[Command]],
         asking: bool,
     ) -> tuple[list[list[Any]], dict[int, ReplyError]] | str:
-        """Send sequences of commands (``jobs``) to one node, without retrying.
+        """Send ``jobs`` to one node, after selecting ``database`` unless it is None.
 
-        Args:
-            database: The database to select, or None if the commands need none or select their own.
-            asking: Whether to precede each command with ``ASKING``.
-
-        Returns:
-            The replies to each sequence and the transient errors by sequence index, or an error
-            message if the connection failed.
+        Return their replies and their transient errors by index, or a message if the connection
+        failed.
         """
         commands = [command for job in jobs for command in job]
         try:
@@ -531,11 +475,10 @@ class RedisServer:
     async def _execute_on(
         self, database: int | None, commands: Sequence[Command], master: RedisAddress | None = None
     ) -> list[Any]:
-        """Execute ``commands`` on one node, with retries, and return the replies.
+        """Execute ``commands`` on one node, with retries.
 
-        In a Redis Cluster, ``master`` selects the node, and the result is an empty list if that
-        node is no longer a master. Without ``master``, or outside a Redis Cluster, any node is
-        used.
+        In a Redis Cluster, ``master`` selects the node. The result is empty if it is no longer a
+        master.
         """
         async with self._lock:
             retry = _RetryState(self, self._notify)
@@ -611,11 +554,7 @@ def _raise_on_error(server: RedisServer, reply: Any) -> Any:
 
 
 class _RetryState:
-    """The retry state of one request.
-
-    It enforces the retry timeout, and notifies the user when the request first fails and when the
-    server is available again.
-    """
+    """Enforces one request's retry timeout, and reports its first failure and its recovery."""
 
     def __init__(self, server: RedisServer, notify: Callable[[str], None]) -> None:
         self._server, self._notify = server, notify
@@ -623,11 +562,7 @@ class _RetryState:
         self._notified = False
 
     async def wait(self, failure: str) -> None:
-        """Wait before the next attempt, or raise ``UnreachableError`` after the retry timeout.
-
-        Args:
-            failure: The error message, or an empty string if the request was only redirected.
-        """
+        """Wait to retry, or raise ``UnreachableError``. ``failure`` is empty for a redirect."""
         first = self._since is None
         self._since = time.monotonic() if self._since is None else self._since
         if time.monotonic() - self._since >= self._server.retry_timeout_s and (

@@ -20,11 +20,7 @@ CHUNK_ELEMENTS: Final = 1000
 """Number of elements read per command."""
 CHUNK_ARGS: Final = 250
 CHUNK_BYTES: Final = 512 * 1024
-"""Limits on the size of one write command, in arguments (``CHUNK_ARGS``) and in bytes.
-
-A large collection is split across several commands when either limit is reached. ``CHUNK_ARGS`` is
-below 256, the maximum number of arguments that raftcache's fast path handles.
-"""
+"""Limits of one write command. The fast path handles at most 256 arguments."""
 EXPIRY_TOLERANCE_MS: Final = 2000
 """Tolerance for comparing expiration times if a server reports only the remaining TTL."""
 MISSING: Final = "is missing on the target"
@@ -58,8 +54,6 @@ FIELD_TTLS: Final = Unreadable(
 
 @dataclass(slots=True)
 class ConsumerGroupState:
-    """The state of one consumer group of a Redis stream."""
-
     last_delivered: bytes
     consumers: list[bytes]
     pending: dict[bytes, tuple[bytes, int]]
@@ -70,11 +64,7 @@ class ConsumerGroupState:
 
 @dataclass(slots=True)
 class Stream:
-    """The entries, consumer groups and metadata of a Redis stream.
-
-    Equality ignores ``added`` and ``max_deleted``, because Redis versions before 7 do not report
-    them.
-    """
+    """A stream. Equality ignores the counters that versions before Redis 7 do not report."""
 
     last_id: bytes
     groups: dict[bytes, ConsumerGroupState]
@@ -85,9 +75,7 @@ class Stream:
 
     @property
     def fingerprint(self) -> int:
-        """A hash of the stream's last ID and consumer groups, used to detect changes without
-        reading the entries.
-        """
+        """A hash of the last ID and the consumer groups, which excludes the entries."""
         return hash(repr(self))
 
 
@@ -105,11 +93,7 @@ def is_large(value: RedisValue | None) -> bool:
 async def read(
     server: RedisServer, database: int, keys: Sequence[bytes], kinds: Sequence[Any]
 ) -> list[ReadResult]:
-    """Read the values of ``keys``.
-
-    Args:
-        kinds: The expected ``TYPE`` of each key, or None if unknown.
-    """
+    """Read ``keys``, given the expected ``TYPE`` of each, or None where it is unknown."""
     readers = [_read_value(server, key, kind) for key, kind in zip(keys, kinds, strict=True)]
     return await _run_readers(server, database, keys, readers)
 
@@ -117,10 +101,7 @@ async def read(
 async def fingerprints(
     server: RedisServer, database: int, keys: Sequence[bytes]
 ) -> list[int | None]:
-    """Return a hash of each stream's last ID and consumer groups (see ``Stream.fingerprint``).
-
-    The result is None for a key that is not a stream.
-    """
+    """Return each key's ``Stream.fingerprint``, or None if the key is not a stream."""
 
     def fingerprint(key: bytes) -> ValueReader[int | None]:
         try:
@@ -134,11 +115,7 @@ async def fingerprints(
 async def _run_readers(
     server: RedisServer, database: int, keys: Sequence[bytes], readers: Sequence[ValueReader[T]]
 ) -> list[T]:
-    """Run ``readers``, generators that each yield the commands to read one key, and return their
-    results.
-
-    The next commands of all unfinished readers share one pipeline.
-    """
+    """Run one reader per key. The next commands of all readers share a pipeline."""
     results: list[Any] = [None] * len(keys)
     indexes: Sequence[int] = range(len(keys))
     replies: Sequence[Any] = [None] * len(keys)
@@ -193,10 +170,7 @@ def _read_value(server: RedisServer, key: bytes, kind: Any) -> ValueReader[ReadR
 
 
 def _read_chunk(command: Callable[[int], Command]) -> ValueReader[tuple[Any, int]]:
-    """Read one chunk, and return the reply and the number of elements requested.
-
-    The chunk size is reduced while the reply exceeds raftcache's ``max_response_bytes``.
-    """
+    """Return a chunk and its requested size, which shrinks to fit ``max_response_bytes``."""
     count = CHUNK_ELEMENTS
     while True:
         (reply,) = yield [command(count)]
@@ -279,10 +253,7 @@ def _parse_id(text: bytes) -> EntryId:
 
 
 def _read_by_id(command: Callable[[str, int], Command]) -> ValueReader[list[list[Any]]]:
-    """Read the complete result of ``XRANGE`` or ``XPENDING``, one chunk at a time.
-
-    ``command`` builds the command for one chunk from a start ID and a count.
-    """
+    """Read all of ``XRANGE`` or ``XPENDING``. ``command`` takes a start ID and a count."""
     rows: list[list[Any]] = []
     start = "-"
     while True:

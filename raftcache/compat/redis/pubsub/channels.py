@@ -45,45 +45,29 @@ from raftcache.runtime.buggify import buggify, mark
 from raftcache.runtime.effects import Runtime
 
 SLOW_NODE_TIMEOUT_S: Final = 0.25
-"""Time that a publish waits for further replies once a majority of the members has replied,
-measured from the start of the publish.
+"""Time after which a publish with a majority stops waiting, and the other nodes count as slow.
 
-A node that misses this timeout is considered slow, and publishers do not wait for it until it has
-caught up. The node still receives their messages, but its subscribers are not included in the
-receiver counts.
+A slow node still receives messages, but its subscribers are not counted until it has caught up.
 """
 MAX_LISTED_BYTES: Final = 512 * 1024
 """Maximum bytes of channel names in one node's reply."""
 WINDOW_BYTES: Final = 2 * 1024 * 1024
-"""Size of the Pub/Sub flow-control window for each receiving node, in bytes.
-
-Publishers on this node wait once this many bytes have been sent to a node but not yet delivered to
-its subscribers.
-"""
 YIELD_S_PER_BYTE: Final = 1e-6
-"""Seconds per message byte that are added to a waiting publisher's arrival time to determine its
-position in the queue.
-
-Publishers wait while the flow-control window (``WINDOW_BYTES``) is full. The penalty lets small
-messages overtake large ones, but only for a bounded time.
-"""
+"""Queueing penalty that lets small messages overtake large ones, but only for a bounded time."""
 MAX_REMOVED_SENDERS: Final = 64
-"""Maximum number of removed nodes for which the sequence number of their last Pub/Sub message is
-kept.
+"""Number of removed nodes whose last sequence number is kept.
 
-Nodes gossip these numbers to detect lost messages. If a node discarded a number while its peers
-still gossip it, the node would wrongly conclude that it had missed the removed node's messages.
+A node that discarded a number which its peers still gossip would wrongly detect a gap.
 """
 
 
 @dataclass(slots=True)
 class _Sender:
-    """The Pub/Sub sequence numbers of one publishing node since that node last started.
+    """The sequence numbers of one incarnation of a publishing node.
 
     Attributes:
-        incarnation: ID of the publishing node's current process start.
-        known: The highest sequence number that the publishing node is known to have sent.
-        received: The highest sequence number that this node has received or has counted as lost.
+        known: The highest number that it is known to have sent.
+        received: The highest number that this node has received or counted as lost.
     """
 
     incarnation: int
@@ -93,10 +77,7 @@ class _Sender:
 
 @dataclass(slots=True)
 class _Round:
-    """A publish or subscription query that was sent to all nodes and is awaiting their replies.
-
-    ``finish`` receives the replies, or None if no majority replied.
-    """
+    """A request to all nodes. ``finish`` receives the replies, or None without a majority."""
 
     started: float
     deadline: float
@@ -107,29 +88,19 @@ class _Round:
 
 @dataclass(slots=True)
 class _Window:
-    """The Pub/Sub flow-control window for one node, which tracks the unacknowledged message batches
-    sent to it.
-    """
+    """The flow-control window for one node."""
 
     sizes: dict[int, int] = field(default_factory=dict)
-    """Size in bytes of each unacknowledged batch of messages, by the ID of its
-    ``PublishRequest``.
-    """
+    """Size of each unacknowledged batch, by the ID of its ``PublishRequest``."""
     bytes: int = 0
 
 
 @dataclass(slots=True)
 class _SlowNode:
-    """A node whose replies to publishes and subscription queries are not awaited.
+    """A node whose replies are not awaited.
 
-    The node has caught up once it replies to the latest request. Under continuous traffic, a newer
-    request is always in flight, so one request at a time is timed as a probe. A timely reply to
-    that request also shows that the node has caught up.
-
-    Attributes:
-        latest: ID of the latest request that was sent to the node.
-        probe: ID of the request whose round trip is being measured, or 0.
-        probe_sent_at: Time on the monotonic clock at which that request was sent.
+    It has caught up once it replies to the ``latest`` request. Under continuous traffic, a newer
+    one is always in flight, so a timely reply to the request ``probe`` (0 for none) also suffices.
     """
 
     latest: int
@@ -137,7 +108,6 @@ class _SlowNode:
     probe_sent_at: float = 0.0
 
     def record_request(self, number: int, now: float) -> None:
-        """Record that the request with the ID ``number`` was sent."""
         self.latest = number
         if not self.probe:
             self.probe, self.probe_sent_at = number, now
@@ -152,11 +122,7 @@ class _SlowNode:
 
 
 class _Publisher(NamedTuple):
-    """A batch of Pub/Sub messages that is queued until no node has too many undelivered bytes
-    (``WINDOW_BYTES``).
-
-    Batches with the lowest ``order`` are sent first.
-    """
+    """A batch of messages that is waiting for flow control. The lowest ``order`` is sent first."""
 
     order: tuple[float, int]
     messages: Sequence[Publication]
@@ -177,26 +143,15 @@ class Channels:
         self._number = 0
         """Sequence number of this process's latest ``PublishRequest``."""
         self._senders: dict[str, _Sender] = {}
-        """The highest known and highest received message sequence numbers, by publishing node
-        (including this node).
-
-        A node's sequence numbers are reset when that node restarts.
-        """
+        """The sequence numbers of each publishing node, including this one."""
         self._updated_senders: dict[str, None] = {}
-        """Nodes from which Pub/Sub messages have arrived since this node's last gossip broadcast.
-
-        The next broadcast carries their latest sequence numbers, so that peers can detect missed
-        messages.
-        """
+        """Nodes from which messages have arrived since the last gossip."""
         self._round = 0
         self._rounds: dict[int, _Round] = {}
         self._slow_nodes: dict[str, _SlowNode] = {}
         self._windows: dict[str, _Window] = {}
         self._publishers: list[_Publisher] = []
-        """Heap of the Pub/Sub message batches that flow control has delayed.
-
-        Batches wait while any live node has ``WINDOW_BYTES`` or more of unacknowledged messages.
-        """
+        """Heap of the batches that flow control has delayed."""
         self._arrivals = 0
         self._sending = False
 
@@ -209,16 +164,13 @@ class Channels:
         finish: FinishCallback,
         abandoned: Callable[[], bool] = lambda: False,
     ) -> None:
-        """Publish ``messages``, which must fit into one peer protocol frame, to the subscribers on
-        all nodes.
+        """Publish ``messages``, which must fit in one peer frame, on all nodes.
 
-        ``finish`` receives one result per message, whose ``number`` is the count of receivers. On
-        failure, the status is ``UNAVAILABLE`` if the messages were not sent, and ``UNKNOWN`` if
-        some subscribers may have received them.
+        ``finish`` receives each message's receiver count in ``Result.number``, ``UNAVAILABLE`` if
+        it was not sent, or ``UNKNOWN`` if it may have been delivered.
 
-        The messages wait while a node has too many undelivered bytes (``WINDOW_BYTES``). This wait
-        extends ``deadline``, because they may come from a script whose writes are already
-        committed. Waiting messages are dropped once ``abandoned`` returns True.
+        Flow control extends ``deadline``, because the messages may come from a committed script.
+        Waiting messages are dropped once ``abandoned`` returns True.
         """
         now, size = self._now(), size_of(messages)
         self._arrivals += 1
@@ -277,10 +229,7 @@ class Channels:
     def count(
         self, topic: Topic, names: list[bytes], deadline: float, finish: FinishCallback
     ) -> None:
-        """Count the subscribers of each channel in ``names``, across all nodes.
-
-        ``finish`` receives one result per channel, with the count in ``Result.number``.
-        """
+        """Report each channel's subscribers on all nodes, as one ``Result.number`` each."""
 
         def on_replies(replies: list[SubscriptionsReply] | None) -> None:
             finish(_sum_counts(replies) if replies else [Result(Status.UNAVAILABLE)])
@@ -288,11 +237,7 @@ class Channels:
         self._query(SubscriptionsRequest(self._next_round(), topic, names), deadline, on_replies)
 
     def find(self, topic: Topic, pattern: bytes, deadline: float, finish: FinishCallback) -> None:
-        """List the channels that match ``pattern`` and have subscribers on any node.
-
-        ``finish`` receives a single result. Its value holds the channel names, encoded with
-        ``encode_keys``.
-        """
+        """Report the matching channels of all nodes, as one result in ``encode_keys`` format."""
 
         def on_replies(replies: list[SubscriptionsReply] | None) -> None:
             if replies is None:
@@ -319,11 +264,10 @@ class Channels:
         deadline: float,
         finish: Callable[[list[SubscriptionsReply] | None], None],
     ) -> None:
-        """Send ``request`` to all nodes, and call ``finish`` with their replies, or with None if no
-        majority replies by ``deadline``.
+        """Send ``request`` to all nodes.
 
-        Requests would accumulate for a slow node whose connection is congested, because clients do
-        not wait for its replies. Such a node is skipped unless a majority requires it.
+        Requests would accumulate for a slow, congested node, so it is skipped unless a majority
+        needs it.
         """
         connected = [*self._peers.connected_nodes]
         nodes = [x for x in connected if not (x in self._slow_nodes and self._peers.congested(x))]
@@ -339,11 +283,7 @@ class Channels:
         deadline: float,
         finish: Callable[[list[SubscriptionsReply] | None], None],
     ) -> None:
-        """Send ``message`` to ``nodes``, and call ``finish`` with their replies and that of the
-        local node.
-
-        ``finish`` receives None if no majority of the members replies by ``deadline``.
-        """
+        """Send ``message``. ``finish`` receives None if no majority replies by ``deadline``."""
         self._rounds[message.round] = _Round(self._now(), deadline, finish, [self._node, *nodes])
         encoded = payload(message)
         for node in nodes:
@@ -353,11 +293,7 @@ class Channels:
 
     @handles(SubscriptionsReply)
     def on_reply(self, node: str, reply: SubscriptionsReply) -> None:
-        """Record the reply of ``node`` to a pub/sub publish or subscription query.
-
-        The reply also acknowledges the request, which frees its bytes in the flow-control window
-        for ``node``.
-        """
+        """Record a reply, which also frees the request's bytes in the flow-control window."""
         slow = self._slow_nodes.get(node)
         if slow is not None and slow.record_reply(reply.round, self._now()):
             mark("slow Pub/Sub node caught up")
@@ -433,22 +369,14 @@ class Channels:
 
     @handles(LastPublished)
     def on_last_published(self, node: str, message: LastPublished) -> None:
-        """Merge the Pub/Sub sequence numbers that ``node`` gossiped, and check whether any message
-        published on ``node`` was missed.
-        """
+        """Merge gossiped sequence numbers, and check for a gap in the messages of ``node``."""
         for name, incarnation, number in message.senders:
             sender = None if name == self._node else self._record_sent(name, incarnation, number)
             if sender is not None and name == node:
                 self._declare_lost(sender, number)
 
     def _record_sent(self, node: str, incarnation: int, number: int) -> _Sender | None:
-        """Record that ``node`` has published the message with sequence ``number`` in the given
-        ``incarnation`` (the ID of one process start).
-
-        Returns:
-            The ``_Sender`` that tracks the node's messages, or None if a later incarnation of the
-            node is known.
-        """
+        """Record a sequence number. Return None if a later incarnation is known."""
         sender = self._senders.get(node)
         if sender is None or sender.incarnation < incarnation:
             if sender is not None:
@@ -460,9 +388,7 @@ class Channels:
         return sender
 
     def _declare_lost(self, sender: _Sender, number: int) -> None:
-        """Disconnect all local subscribers if this node has missed a Pub/Sub message from
-        ``sender`` with a sequence number up to ``number``.
-        """
+        """Disconnect all subscribers if a message up to ``number`` has not arrived."""
         if sender.received < number:
             mark("node missed Pub/Sub messages")
             sender.received = number
@@ -481,17 +407,13 @@ class Channels:
 
     @handles(NodeEvent.PEER_UP)
     def on_up(self, node: str) -> None:
-        """Send a newly connected peer the latest known Pub/Sub sequence number of every publishing
-        node, so that the peer can detect messages that it missed.
-        """
+        """Send a new peer all known sequence numbers, so that it can detect gaps."""
         if self._senders:
             self._peers.send(node, payload(self._last_published([*self._senders])))
 
     @handles(NodeEvent.PEER_DOWN)
     def on_down(self, node: str) -> None:
-        """Discard the Pub/Sub flow control state of a disconnected peer, and stop waiting for its
-        replies.
-        """
+        """Stop waiting for a disconnected peer."""
         self._slow_nodes.pop(node, None)
         self._windows.pop(node, None)
         for pending in self._rounds.values():
@@ -501,11 +423,7 @@ class Channels:
 
     @handles(NodeEvent.TIMER)
     def on_timer(self) -> None:
-        """Gossip sequence numbers, detect missed messages, and time out requests that await
-        replies.
-
-        Called every half heartbeat.
-        """
+        """Gossip, detect gaps and time out requests. Called every half heartbeat."""
         self._gossip()
         if not self._reaches_majority():
             self.subscriptions.disconnect_all()
@@ -524,11 +442,7 @@ class Channels:
         self._send_waiting()
 
     def _forget_removed(self) -> None:
-        """Discard the Pub/Sub sequence numbers of all but ``MAX_REMOVED_SENDERS`` former cluster
-        members.
-
-        The choice is deterministic, so that all nodes discard the numbers of the same members.
-        """
+        """Enforce ``MAX_REMOVED_SENDERS`` deterministically, so that all nodes agree."""
         present = {self._node, *self._topology.listed, *self._peers.connected_nodes}
         removed = [(x.incarnation, n) for n, x in self._senders.items() if n not in present]
         for _, node in sorted(removed)[:-MAX_REMOVED_SENDERS]:

@@ -22,17 +22,13 @@ from raftcache.runtime.buggify import mark
 from raftcache.runtime.tick import Tick
 
 MAX_NOTIFICATION_BYTES: Final = 32 * 1024 * 1024
-"""Maximum bytes of undelivered keyspace notifications. Writes cannot wait for subscribers, so
-beyond this limit the subscribers to notifications are disconnected.
-"""
+"""Writes cannot wait for subscribers, so a larger backlog of notifications disconnects them."""
 MESSAGE_BYTES: Final = 128
 """Memory per message, excluding its channel and data."""
 MIN_PATTERN_COST: Final = 64
 """Minimum bytes that a pattern counts toward ``max_user_pattern_bytes``."""
 STEP: Final = 32
-"""Number of subscribers, patterns or channels processed between checks of the time limit for one
-event-loop iteration.
-"""
+"""Subscribers, patterns or channels processed between checks of the tick's time budget."""
 
 
 class Delivery:
@@ -43,9 +39,7 @@ class Delivery:
     def __init__(self, message: Publication, pattern: bytes | None = None) -> None:
         self.message, self.pattern = message, pattern
         self.encoded: dict[bool, bytes] = {}
-        """Cache of the encoded message, shared by all subscribers. The key is True for RESP3 and
-        False for RESP2.
-        """
+        """The encoded message, shared by all subscribers. The key is True for RESP3."""
 
 
 class Subscriber(Protocol):
@@ -54,9 +48,7 @@ class Subscriber(Protocol):
     def on_message(self, delivery: Delivery) -> None: ...
 
     def disconnect(self) -> None:
-        """End the client's subscriptions and close its connection, because it may have missed a
-        message.
-        """
+        """Close the connection, because the client may have missed a message."""
         ...
 
 
@@ -68,11 +60,7 @@ def matches_keyspace_events(topic: Topic, name: bytes) -> bool:
 
 
 def pattern_cost(pattern: bytes) -> int:
-    """Return the bytes that ``pattern`` counts toward ``max_user_pattern_bytes``.
-
-    A literal pattern with an optional trailing ``*`` counts as 0, because the prefix index resolves
-    it without costly glob matching.
-    """
+    """Return the charge toward ``max_user_pattern_bytes``, which is 0 for a mere prefix."""
     if pattern.removesuffix(b"*") == literal_prefix(pattern):
         return 0
     return max(len(pattern), MIN_PATTERN_COST)
@@ -109,26 +97,20 @@ class Subscriptions:
 
     def __init__(self, tick: Tick) -> None:
         self.topics: dict[Topic, dict[bytes, dict[Subscriber, None]]] = {x: {} for x in Topic}
-        """For each kind of subscription (channel, pattern or shard channel), the subscribers of
-        each channel name or pattern.
-        """
+        """The subscribers, by kind of subscription and by channel or pattern."""
         self.keyspace_subscribers: dict[Subscriber, int] = {}
         """Number of subscriptions that can match keyspace notifications, by subscriber."""
         self._globs: dict[bytes, Glob] = {}
         self._patterns: PrefixIndex[bytes] = PrefixIndex()
         self._deliveries = _WorkQueue(tick, long=False)
         self._searches = _WorkQueue(tick, long=True)
-        """Queue of channel name searches for ``PUBSUB CHANNELS``. It is separate from the delivery
-        queue so that searches do not delay messages.
-        """
+        """Searches have their own queue, so that they do not delay messages."""
         self.queued_bytes = 0
         """Memory used by the messages awaiting delivery."""
         self._notification_bytes = 0
 
     def add(self, topic: Topic, name: bytes, subscriber: Subscriber) -> None:
-        """Subscribe ``subscriber`` to the channel or pattern ``name``. The subscription must not
-        already exist.
-        """
+        """Add a subscription, which must not already exist."""
         self.topics[topic].setdefault(name, {})[subscriber] = None
         if topic is Topic.PATTERN and name not in self._globs:
             self._globs[name] = Glob(name)
@@ -137,7 +119,6 @@ class Subscriptions:
             self.keyspace_subscribers[subscriber] = self.keyspace_subscribers.get(subscriber, 0) + 1
 
     def remove(self, topic: Topic, name: bytes, subscriber: Subscriber) -> None:
-        """Unsubscribe ``subscriber`` from ``name``."""
         subscribers = self.topics[topic][name]
         del subscribers[subscriber]
         if matches_keyspace_events(topic, name) and (
@@ -168,11 +149,7 @@ class Subscriptions:
     def _matching_subscribers(
         self, message: Publication
     ) -> Iterator[tuple[bytes | None, dict[Subscriber, None]]]:
-        """Yield ``(pattern, subscribers)`` for the subscriptions that match ``message``.
-
-        The pattern is None for direct subscribers of the channel. ``(None, {})`` is yielded about
-        every ``STEP`` patterns so that the caller can check its time budget.
-        """
+        """Yield (pattern or None, subscribers). Empty items let the caller check its budget."""
         topic = Topic.SHARD_CHANNEL if message.sharded else Topic.CHANNEL
         yield None, self.topics[topic].get(message.channel, {})
         if message.sharded:
@@ -194,20 +171,16 @@ class Subscriptions:
         done: Callable[[list[int]], object] | None = None,
         only: Container[object] | None = None,
     ) -> None:
-        """Queue ``messages`` for delivery after all earlier ones.
+        """Queue ``messages``, for ``only`` those subscribers if given.
 
-        Args:
-            done: Called with the number of receivers of each message.
-            only: If given, deliver only to these subscribers.
+        ``done`` receives the number of receivers of each message.
         """
         size = size_of(messages)
         self.queued_bytes += size
         self._deliveries.add(self._delivery_steps(messages, size, done, only))
 
     def notify(self, messages: Sequence[Publication]) -> None:
-        """Deliver keyspace notifications, or disconnect their subscribers if the backlog is too
-        large.
-        """
+        """Deliver keyspace notifications, or disconnect subscribers if the backlog is full."""
         if self._notification_bytes > MAX_NOTIFICATION_BYTES:
             for subscriber in [*self.keyspace_subscribers]:
                 subscriber.disconnect()
@@ -245,9 +218,7 @@ class Subscriptions:
             done(counts)
 
     def find(self, topic: Topic, pattern: bytes, done: Callable[[list[bytes]], object]) -> None:
-        """Call ``done`` with the subscribed channels or patterns of kind ``topic`` whose names
-        match the glob ``pattern``.
-        """
+        """Call ``done`` with the subscribed names that match the glob ``pattern``."""
 
         def search_steps() -> Iterator[None]:
             glob, names, found = Glob(pattern), [*self.topics[topic]], list[bytes]()

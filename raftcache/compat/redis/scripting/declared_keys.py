@@ -16,10 +16,7 @@ from raftcache.compat.redis.scripting.keyspace import KEYSPACE_COMMANDS
 
 MAX_CHECKED_BYTES: Final = 32 * 1024
 MAX_CHECKED_TOKENS: Final = 4096
-"""Maximum number of Lua tokens that are analyzed.
-
-A longer script, or one of more than ``MAX_CHECKED_BYTES``, is assumed to use undeclared keys.
-"""
+"""A script above either limit is assumed to use undeclared keys."""
 
 _TOKEN: Final = re.compile(
     rb"""(?:--)?\[(=*)\[.*?(?:\]\1\]|\Z)|(?:--|\A\#!)[^\n\r]*"""
@@ -59,9 +56,7 @@ class _Code:
         self._uses: dict[bytes, list[int]] = defaultdict(list)
         """The token indexes at which each identifier occurs, except as the name of a field."""
         self._values: dict[bytes, list[range]] = defaultdict(list)
-        """The expressions that are assigned to each variable or its elements. A range is empty if
-        the value is unknown.
-        """
+        """The expressions assigned to each variable. An empty range is an unknown value."""
         opened = []
         for index, token in enumerate(tokens):
             if token in _OPENING:
@@ -86,9 +81,7 @@ class _Code:
         """The Lua variables that hold one declared key."""
 
     def passes(self) -> bool:
-        """Return whether every ``redis.call`` and ``redis.pcall`` can be analyzed and uses only
-        declared keys.
-        """
+        """Return whether every ``redis.call`` and ``pcall`` provably uses declared keys."""
         tokens = self._tokens
         return _REFLECTION.isdisjoint(tokens) and all(
             tokens[index + 1] == b"."
@@ -118,9 +111,7 @@ class _Code:
         return all(self._is_element(key) or self._text(key) in self._keys for key in keys)
 
     def _add_assignment(self, operator: int) -> None:
-        """Record the Lua assignment or ``for`` loop whose ``=`` or ``in`` token has the index
-        ``operator``.
-        """
+        """Record the assignment or loop whose ``=`` or ``in`` is at index ``operator``."""
         tokens, index, targets = self._tokens, operator, list[tuple[bytes, bool]]()
         while index == operator or tokens[index] == b",":
             index = last = index - 1
@@ -136,10 +127,7 @@ class _Code:
             self._values[name].append(values[position] if known else range(0))
 
     def _list(self, start: int) -> list[range]:
-        """Return the comma-separated Lua expressions that begin at the token index ``start``.
-
-        The list ends early at the body of a function.
-        """
+        """Return the comma-separated expressions at ``start``, up to any function body."""
         tokens, expressions, index, complete = self._tokens, list[range](), start, False
         while True:
             token = tokens[index]
@@ -159,9 +147,7 @@ class _Code:
         return b"".join(self._tokens[expression.start : expression.stop])
 
     def _only_reads(self, index: int) -> bool:
-        """Return whether the Lua table at the token ``index`` is only indexed, measured or iterated
-        over there.
-        """
+        """Return whether the table at ``index`` is only indexed, measured or iterated over."""
         function, before, _, after = self._tokens[index - 2 : index + 2]
         return (
             after == b"["

@@ -41,9 +41,7 @@ from raftcache.server.acl.user import DEFAULT_USER, denial_message
 MAX_DENIALS: Final = 16
 """Maximum number of denials per script call that are recorded in ``ACL LOG``."""
 CALLS_PER_CHECKPOINT: Final = 32
-"""Number of commands after which a script checks its key limit, and lets the event loop run if the
-iteration's time budget is used up.
-"""
+"""Commands after which a script checks its limits and may yield to the event loop."""
 _UNKNOWN_COMMAND: Final = "ERR Unknown Redis command called from script"
 _WRONG_ARITY: Final = "ERR Wrong number of args calling Redis command from script"
 _NOT_ALLOWED: Final = "ERR This Redis command is not allowed from script"
@@ -71,12 +69,7 @@ class ScriptExecutor:
         self.max_payload_bytes = limits.max_payload_bytes
 
     def run(self, op: Eval, overlay: Overlay) -> Result:
-        """Run a script on ``overlay``, in a fiber, and return its result.
-
-        Raises:
-            LimitError: The script exceeded a limit. The overlay rolls it back.
-            KeyLockedError, CrossGroupError: See ``Overlay.evaluate``.
-        """
+        """Run a script in a fiber. After a ``LimitError``, the overlay rolls it back."""
         mark("script started")
         if not op.sha:
             commands = ScriptCommands(self, op, overlay, op.read_only)
@@ -136,13 +129,9 @@ class ScriptCommands:
         self._executor, self._op, self._overlay = executor, op, overlay
         self._read_only, self._savepoint = read_only, overlay.script_savepoint
         self._native = ENABLED and not (op.user or overlay.all_groups)
-        """Whether the C extension may run the script's commands.
-
-        It must not if permissions or the groups of keys have to be checked.
-        """
+        """Whether C may run the commands. It checks neither permissions nor groups."""
         self._last_key = overlay.keys_used + executor.max_keys
-        """The value of ``Overlay.keys_used`` above which the script has exceeded its limit on keys.
-        """
+        """The script's limit on ``Overlay.keys_used``."""
         self._declared = frozenset(op.keys) if overlay.all_groups else ()
         self._reset()
 
@@ -154,9 +143,7 @@ class ScriptCommands:
         self._calls = self._published = 0
         self._max_written = self._overlay.written + self._executor.max_memory
         self._crosses = False
-        """Whether the script has used an undeclared key of another group, or a command on the whole
-        keyspace.
-        """
+        """Whether the script has used the keyspace, or an undeclared key of another group."""
 
     @property
     def _backend(self) -> Backend:
@@ -175,11 +162,7 @@ class ScriptCommands:
         self._reset()
 
     def result(self, reply: bytes) -> Result:
-        """Return the result of the script, whose reply is ``reply``.
-
-        Raises:
-            LimitError: The script's effects or its reply exceed a limit.
-        """
+        """Return the result, or raise ``LimitError`` if the effects or reply are too large."""
         if len(reply) > self._executor.max_payload_bytes:
             raise LimitError((REPLY_TOO_LARGE.value or b"").decode())
         self._check_limits()
@@ -188,9 +171,7 @@ class ScriptCommands:
         return Result(_OK, 0, reply, -1, 0, learned, parts)
 
     def run_alone(self) -> bytes:
-        """Run the command in an ``Eval`` that has no script, such as ``KEYS`` inside ``MULTI``, and
-        return its reply.
-        """
+        """Run an ``Eval`` without a script, such as ``KEYS`` inside ``MULTI``."""
         try:
             return self.call(3 if self._op.resp3 else 2, [*self._op.args])
         except LimitError:
@@ -223,11 +204,7 @@ class ScriptCommands:
     def _call_in_python(
         self, version: int, args: list[bytes], results: Sequence[Result] | None
     ) -> bytes:
-        """Run a command, and return its reply.
-
-        Args:
-            results: The results of the command's operations, if they have been evaluated.
-        """
+        """Run a command, or only render it if its ``results`` are already known."""
         session = self._session
         session.resp3 = version == 3
         spec = self._check(args)
@@ -244,11 +221,7 @@ class ScriptCommands:
         return joined
 
     def _check(self, args: list[bytes]) -> CommandSpec:
-        """Return the command that ``args`` invokes, if the script may run it.
-
-        Raises:
-            RedisError: The command is unknown, invalid or not allowed.
-        """
+        """Return the invoked command, or raise ``RedisError`` if the script may not run it."""
         session, spec = self._session, TABLE.get(args[0].upper())
         if spec is None:
             raise RedisError(_UNKNOWN_COMMAND + unsupported_hint(args[0]))
@@ -277,9 +250,7 @@ class ScriptCommands:
         return spec
 
     def _require_cluster_version(self, spec: CommandSpec) -> None:
-        """Raise ``RedisError`` unless the cluster supports the command. A node that has just
-        started first waits until it knows the cluster version.
-        """
+        """Wait until the cluster version is known, and raise ``RedisError`` if it is too old."""
         for seconds in self._backend.wait_for_cluster_version():
             wait(partial(self._sleep, seconds), idle=True)
         self._backend.require_cluster_version(spec.cluster_version, spec.name)
@@ -297,7 +268,6 @@ class ScriptCommands:
         return integer(permissions.denial_of(session.user, spec, args, session.database) is None)
 
     def _run_keyless(self, spec: CommandSpec, args: list[bytes]) -> bytes:
-        """Run a command without keys."""
         if spec.name == "time":
             return self._time()
         try:
@@ -367,10 +337,7 @@ class ScriptCommands:
         return self._outcome
 
     def _check_time(self) -> bytes:
-        """Raise ``LimitError`` if the script has run for too long, and return ``OK`` otherwise.
-
-        The time is measured from the first check, so that a short script does not read the clock.
-        """
+        """Enforce the time limit. It starts at the first check, which short scripts never reach."""
         now, keys = self._backend.now(), self._overlay.keys_used
         if self._time_limit is None:
             count = partial(_count_elements, self._op, self._overlay)

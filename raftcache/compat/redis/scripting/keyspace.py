@@ -25,13 +25,10 @@ from raftcache.compat.redis.server.session import Session
 
 
 class KeyspaceView:
-    """All keys of the cluster, as seen by a script that runs on ``overlay``.
+    """All keys of the cluster, as seen by a script. It must be used in a fiber.
 
-    The methods must be called in a fiber. The overlay must span all groups. A single-group overlay
-    blocks the group's writes, and these reads could deadlock waiting for them.
-
-    Args:
-        check_limits: Raises ``LimitError`` if the script has written too much.
+    The overlay must span all groups. A single-group overlay blocks the group's writes, and these
+    reads could deadlock waiting for them.
     """
 
     def __init__(
@@ -41,11 +38,7 @@ class KeyspaceView:
         self._check_limits = check_limits
 
     def read(self, op: Read, groups: Sequence[int]) -> Sequence[Result]:
-        """Submit a read to each of ``groups``, and wait for the results.
-
-        Raises:
-            LimitError: A read failed. The script cannot catch this error.
-        """
+        """Read from each group. A failure raises ``LimitError``, which scripts cannot catch."""
         backend = self._backend
         results: Sequence[Result] = wait(
             partial(backend.submit_to_groups, op, groups, backend.deadline())
@@ -100,7 +93,6 @@ class KeyspaceView:
     # -- commands
 
     def keys(self, args: list[bytes]) -> bytes:
-        """Handle ``KEYS``."""
         return self._list(args[1])
 
     def scan(self, args: list[bytes]) -> bytes:
@@ -112,7 +104,6 @@ class KeyspaceView:
         )
 
     def dbsize(self, args: list[bytes]) -> bytes:
-        """Handle ``DBSIZE``."""
         database = self._session.database
         stored = sum(x.number for x in self.read(Count(database), range(self._backend.groups)))
         added = sum(exists - existed for _, existed, exists in self._changes(database))
@@ -128,11 +119,9 @@ class KeyspaceView:
         return bulk(name_of(keys[draw % len(keys)])) if keys else NULL[self._session.resp3]
 
     def flushdb(self, args: list[bytes]) -> bytes:
-        """Handle ``FLUSHDB``, by deleting each key."""
         return self._flush(args, (self._session.database,))
 
     def flushall(self, args: list[bytes]) -> bytes:
-        """Handle ``FLUSHALL``, by deleting each key."""
         return self._flush(args, range(DATABASES))
 
     def _flush(self, args: list[bytes], databases: Sequence[int]) -> bytes:
@@ -150,4 +139,3 @@ KEYSPACE_COMMANDS: Final[dict[str, Callable[[KeyspaceView, list[bytes]], bytes]]
     name: getattr(KeyspaceView, name)
     for name in ("keys", "scan", "dbsize", "randomkey", "flushdb", "flushall")
 }
-"""The implementation of each command on the whole keyspace, by name."""

@@ -63,20 +63,12 @@ CALL_STEPS: Final = 100
 """Number of steps that one ``redis.call`` counts toward ``max_script_steps``."""
 _CALLBACK_STEPS: Final = 20
 IN_PROCESS_MEMORY_BYTES: Final = 32 * 1024 * 1024
-"""Memory usage above which a script is restarted in a worker process. This bounds the pauses of
-Lua's garbage collector.
-"""
+"""A script that needs more is restarted in a worker, to bound garbage collection pauses."""
 _IN_PROCESS_STRING_BYTES: Final = 4 * 1024 * 1024
 _IN_PROCESS_ELEMENTS: Final = 2**18
-"""Size limits for the Lua strings and arrays that Python builds in the node's process.
-
-They repeat the watchdog's limits, which it cannot enforce while Python code runs.
-"""
+"""These repeat the watchdog's limits, which it cannot enforce while Python code runs."""
 _IN_PROCESS_RESERVED_BYTES: Final = 8 * 1024 * 1024
-"""Maximum memory that one Python callback of a script may hold in the node's process.
-
-The limit exists because freeing that memory cannot be interrupted.
-"""
+"""Limits the memory of one Python callback, because freeing it cannot be interrupted."""
 _CHUNK_VALUES: Final = libraries.IN_PROCESS_VALUES
 _POLL_STEPS: Final = 10_000
 _POLL_INTERVAL_S: Final = 0.002
@@ -95,30 +87,19 @@ _MIN_READ_BYTES: Final = 448
 """
 
 POLL, LOG, ACL_CHECK = -1, 0, 1
-"""Special values of the ``version`` argument of a ``CallNode``, which request a check or a log
-message instead of running a command.
-"""
+"""Values of a ``CallNode``'s ``version`` that request something other than a command."""
 
 CallNode = Callable[[int, list[bytes]], bytes]
-"""The callback through which a script calls the node.
+"""A script's callback to the node, which takes a ``version`` and a command and returns RESP.
 
-It takes a ``version`` and a command, and returns a RESP reply.
-
-If ``version`` is 2 or 3, it runs the command with that RESP version. With ``ACL_CHECK``, it checks
-whether the user may run the command. With ``POLL``, it checks the script's time limit. An exception
-aborts the script, unless ``Environment.error_reply`` converts it.
+Versions 2 and 3 run the command, ``ACL_CHECK`` checks its permissions, and ``POLL`` checks the time
+limit. An exception aborts the script, unless ``Environment.error_reply`` converts it.
 """
 
 QUERY, RESULT, LAST_RESULT = b"?", b"!", b"."
-"""Message types, which are the first byte of each message from a worker.
-
-The worker exits after ``LAST_RESULT``.
-"""
+"""The first byte of a worker's message. The worker exits after ``LAST_RESULT``."""
 REPLY, COMPILE_ERROR, LIMIT_ERROR, TOO_LARGE, ABORTED = b"R", b"C", b"L", b"T", b"A"
-"""Result types, which are the second byte of a result message.
-
-The first three types are followed by a RESP reply or an error text.
-"""
+"""The second byte of a result. The first three types precede a reply or an error text."""
 
 
 class ScriptCompileError(Exception):
@@ -138,10 +119,7 @@ class _CallbackError(Exception):
 
 
 _FAILURE: Final = _CallbackError()
-"""The placeholder exception that all Python callbacks raise into Lua when they fail.
-
-``sandbox.lua`` replaces it with the real error before a script can see it.
-"""
+"""What failed callbacks raise into Lua. ``sandbox.lua`` replaces it with the real error."""
 
 
 class ScriptLimits(NamedTuple):
@@ -162,21 +140,14 @@ class Environment(NamedTuple):
     """Returns the seed for a script that calls ``math.random``."""
     log: Callable[[int, bytes], object]
     error_reply: Callable[[BaseException], bytes | None]
-    """A function that converts the exception of a failed command to a RESP error, if scripts may
-    catch it.
-    """
+    """Converts a command's exception to a RESP error, if scripts may catch it."""
 
 
 class Interpreter:
-    """A sandboxed Lua state, which runs one script at a time.
+    """A sandboxed Lua state, which runs one script at a time and reports Redis ``version``.
 
-    Args:
-        version: The Redis version to report.
-        extension: The C extension, or None. It is required in the node's process.
-        in_process: Whether the interpreter runs in the node's process.
-
-    Raises:
-        OSError: The watchdog does not support this build of Lua.
+    ``in_process`` requires the C ``extension``, and raises ``OSError`` if the watchdog does not
+    support this build of Lua.
     """
 
     def __init__(
@@ -212,10 +183,7 @@ class Interpreter:
             with contextlib.suppress(OSError):
                 extension.LuaWatchdog.define_dispatch(*state)
         self.retired = False
-        """Whether this interpreter must be replaced before another script runs.
-
-        It is set only in a worker process.
-        """
+        """Whether a worker's interpreter must be replaced before another script runs."""
         self._compiled: dict[bytes, Any] = {}
         self._cached_bytes = 0
 
@@ -224,24 +192,15 @@ class Interpreter:
         self._abort: BaseException | None = None
         """The reason why the running script must stop, if any."""
         self._pending_error: bytes | dict[bytes, bytes] | None = None
-        """The Lua error of the Python callback that failed most recently.
-
-        ``_FAILURE`` is its placeholder.
-        """
+        """The real error behind the latest ``_FAILURE``."""
         self._needs_reset = False
-        """Whether the script has changed interpreter state that must be reset before the next
-        script.
-        """
+        """Whether the script has changed state that the next one must not see."""
         self._resp_version, self._resp3 = 2, False
-        """The RESP version that the script has selected for its commands, and whether the client
-        uses RESP3.
-        """
+        """The RESP version of the script's commands, and whether the client uses RESP3."""
         self._steps, self._poll_at_steps, self._poll_at = 0, _POLL_STEPS, 0.0
         self._report_at = 0.0
         self._reserved = self._retained = 0
-        """Bytes that Python holds on behalf of the script: until the current callback returns, and
-        until the script ends.
-        """
+        """Bytes that Python holds until the callback returns, and until the script ends."""
         self._reply: list[bytes] = []
         self._pushed: list[Any] = []
         self._pushed_bytes = 0
@@ -249,9 +208,7 @@ class Interpreter:
 
         self.null = lua.eval("newproxy()")  # a Python object would expose its metatable
         self._json = [libraries.Json(self)]
-        """The settings of ``cjson``, followed by those of each instance that ``cjson.new`` has
-        created.
-        """
+        """The settings of ``cjson``, followed by those of each ``cjson.new`` instance."""
         constants = {
             b"redis": self._table(_CONSTANTS | _version_constants(version)),
             b"cjson": self._table(libraries.JSON_CONSTANTS),
@@ -371,7 +328,6 @@ class Interpreter:
                 self._reset()
 
     def _reset(self) -> None:
-        """Reset the interpreter state that the previous script has changed."""
         self._needs_reset = False
         self._abort = self._pending_error = self._random = None
         self._resp_version, self._retained = 2, 0
@@ -433,9 +389,7 @@ class Interpreter:
             raise MemoryError
 
     def check_size(self, size: int, limit: int) -> None:
-        """Restart the script in a worker process if it runs in the node's process and ``size``
-        exceeds ``limit``.
-        """
+        """Move an in-process script to a worker if ``size`` exceeds ``limit``."""
         if size > limit and self._watchdog is not None:
             raise IsolationRequiredError
 
@@ -487,10 +441,7 @@ class Interpreter:
         return call
 
     def _push(self, position: int, *args: Any) -> None:
-        """Collect one chunk of a long argument list from Lua.
-
-        ``position`` is the 1-based index of its first argument.
-        """
+        """Collect a chunk of a long argument list, starting at the 1-based ``position``."""
         size = sum(len(arg) for arg in args if type(arg) is bytes)
         self._pushed_bytes = size if position == 1 else self._pushed_bytes + size
         self.reserve(self._pushed_bytes)
@@ -498,10 +449,7 @@ class Interpreter:
         self.spend(10 * len(args))
 
     def _on_hook(self, steps: int) -> None:
-        """Handle Lua's instruction count hook.
-
-        ``steps`` is the number of instructions that the watchdog has not counted itself.
-        """
+        """Handle Lua's count hook. ``steps`` excludes those that the watchdog has counted."""
         if self._call_node is None:
             return
         try:
@@ -526,9 +474,7 @@ class Interpreter:
             self._abort = self._memory_error() if in_lua else error
 
     def _caught(self, from_python: bool) -> Any:
-        """Return the real error of a failed Python callback if Lua has caught its placeholder,
-        ``_FAILURE``.
-        """
+        """Return the real error if Lua has caught ``_FAILURE``."""
         self._needs_reset = True
         if not from_python:
             return None
@@ -566,10 +512,6 @@ class Interpreter:
         """Implement ``redis.call``, ``redis.pcall`` and ``redis.acl_check_cmd``.
 
         In the node's process, ``native/compat/lua_bridge.h`` handles most calls of the first two.
-
-        Args:
-            raises: Whether an error reply raises a Lua error.
-            version: ``ACL_CHECK``, or None to run the command.
         """
         assert self._call_node is not None
         command = [*args]
@@ -594,9 +536,7 @@ class Interpreter:
         return reply
 
     def _to_lua(self, reply: bytes, offset: int) -> tuple[Any, int]:
-        """Convert the RESP value at ``offset`` to a Lua value, and return it with the offset after
-        it.
-        """
+        """Convert the RESP value at ``offset`` to Lua, and return it with the next offset."""
         end = reply.index(b"\r\n", offset)
         kind, head, offset = reply[offset : offset + 1], reply[offset + 1 : end], end + 2
         if head == b"-1" and kind in b"$*":
@@ -923,11 +863,7 @@ class Program:
         )
 
     def __call__(self, request: bytes, exchange: Callable[[bytes], bytes]) -> bytes:
-        """Run a request, and return the message with its result.
-
-        Args:
-            exchange: Sends a message to the node, and returns the node's next message.
-        """
+        """Return a request's result. ``exchange`` sends a message and returns the next one."""
         *arguments, self._seed = msgspec.msgpack.decode(request)
         self._exchange, interpreter = exchange, self.interpreter
         try:
@@ -959,10 +895,7 @@ class Program:
 
 
 def _system_calls() -> tuple[int, dict[str, int]] | None:
-    """Return the seccomp architecture ID and the numbers of the system calls that the worker needs.
-
-    Return None on an unsupported platform.
-    """
+    """Return the seccomp architecture and the needed system calls, or None if unsupported."""
     if sys.platform != "linux":
         return None
     names = "read write mmap mprotect munmap brk rt_sigreturn mremap madvise futex exit exit_group"
@@ -975,13 +908,10 @@ def _system_calls() -> tuple[int, dict[str, int]] | None:
 
 
 def install_sandbox() -> None:
-    """Install a seccomp filter, and arrange for this process to be killed when the node exits.
+    """Install a seccomp filter, and have this process killed when the node exits.
 
-    Only memory management, futexes, clocks, exit and I/O on open descriptors remain allowed. Any
-    other system call kills the process. This does nothing on an unsupported platform.
-
-    Raises:
-        OSError: The kernel rejected the request.
+    Only memory management, futexes, clocks, exit and I/O on open descriptors remain allowed. This
+    does nothing on an unsupported platform, and raises ``OSError`` if the kernel rejects it.
     """
     syscalls = _system_calls()
     if syscalls is None:
@@ -1024,12 +954,7 @@ def _exchange(message: bytes) -> bytes:
 
 
 def main(arguments: Sequence[str]) -> None:
-    """Run the Lua worker process, which executes the scripts that its node sends on file descriptor
-    0.
-
-    Args:
-        arguments: Command-line arguments, which are passed to ``Program``.
-    """
+    """Run the scripts that the node sends on file descriptor 0 (see ``Program``)."""
     program, warning = Program(arguments, real=True), ""
     address_space = _PYTHON_BYTES + 4 * program.limits.memory_bytes
     with contextlib.suppress(ValueError, OSError):  # not supported on all platforms

@@ -83,11 +83,7 @@ def functions(context: Context) -> dict[str, Callable[..., Any]]:
 
 
 def _read_table(context: Context, table: Any) -> tuple[list[Any], list[Any], int]:
-    """Read a Lua table without calling its metamethods.
-
-    Returns:
-        Its keys, its values, and its highest key if all keys are positive integers, or else -1.
-    """
+    """Return a table's raw keys, its values, and its highest index (-1 if not an array)."""
     keys, values, highest, size = [], [], 0, 0
     for key, value in table.items():
         keys.append(key)
@@ -108,9 +104,7 @@ def _read_table(context: Context, table: Any) -> tuple[list[Any], list[Any], int
 
 
 def _check_results(context: Context, values: Sequence[Any]) -> None:
-    """Restart the script in a worker process if a library function is about to return too many
-    strings.
-    """
+    """Move the script to a worker if a function is about to return too many strings."""
     if len(values) > IN_PROCESS_VALUES:
         context.check_size(sum(type(value) is bytes for value in values), IN_PROCESS_VALUES)
 
@@ -119,12 +113,7 @@ def _check_results(context: Context, values: Sequence[Any]) -> None:
 
 
 class LuaLibraryError(Exception):
-    """An error that a script can catch.
-
-    Attributes:
-        value: The error message, or the fields of an error table.
-        with_location: Whether to prefix the message with the script name and line number.
-    """
+    """An error that a script can catch. ``value`` is a message or the fields of a table."""
 
     def __init__(self, value: bytes | dict[bytes, bytes], *, with_location: bool = False) -> None:
         super().__init__()
@@ -191,7 +180,6 @@ def type_of(value: Any) -> str:
 
 
 def is_table(value: Any) -> bool:
-    """Return whether ``value`` is a Lua table."""
     return bool(lua51.lua_type(value) == "table")
 
 
@@ -209,17 +197,13 @@ _JSON_SETTINGS: Final[dict[str, tuple[tuple[Any, Any], ...]]] = {
     "encode_invalid_numbers": ((False, (*_SWITCH, b"null")),),
     "decode_invalid_numbers": ((True, _SWITCH),),
 }
-"""The configuration functions of ``cjson``, with the default and the allowed values of each
-argument.
-"""
+"""The default and the allowed values for each argument of a configuration function."""
 _JSON_DEFAULTS: Final = {
     name: tuple(default for default, _ in each) for name, each in _JSON_SETTINGS.items()
 }
 JSON_NAMES: Final = ("encode", "decode", *_JSON_SETTINGS)
 _IN_PROCESS_JSON_BYTES: Final = 256 * 1024
-"""Maximum size of a JSON text that ``cjson.decode`` parses in the node's process, because parsing
-cannot be interrupted.
-"""
+"""Limits ``cjson.decode`` in the node's process, because parsing cannot be interrupted."""
 _QUOTE_CHUNK_BYTES: Final = 8192
 _SPECIAL: Final = re.compile(rb'[\x00-\x1f"\\/\x7f]')
 _SHORT_ESCAPES: Final = {8: b"\\b", 9: b"\\t", 10: b"\\n", 12: b"\\f", 13: b"\\r"}
@@ -255,7 +239,6 @@ class Json:
         return tuple(values)
 
     def encode(self, args: Sequence[Any]) -> bytes:
-        """Implement ``cjson.encode``."""
         output = bytearray()
         self._encode(_single_argument("encode", args), output, 0)
         return bytes(output)
@@ -331,7 +314,6 @@ class Json:
         output += b'"'
 
     def decode(self, args: Sequence[Any]) -> Any:
-        """Implement ``cjson.decode``."""
         _single_argument("decode", args)
         data = string_argument("decode", args, 1)
         self._context.check_size(len(data), _IN_PROCESS_JSON_BYTES)
@@ -399,11 +381,10 @@ _SIZED: Final = (
     (0x90, 16, {0xDC: "H", 0xDD: "I"}),
     (0x80, 16, {0xDE: "H", 0xDF: "I"}),
 )
-"""The MessagePack header formats of strings, arrays and maps, in that order.
+"""The header formats of strings, arrays and maps, as ``(base, limit, formats)``.
 
-Each item is a tuple ``(base, limit, formats)``. A size below ``limit`` is encoded in one byte, as
-``base + size``. A larger size is encoded as a type byte followed by a size field, and ``formats``
-maps each such type byte to the ``struct`` format of that field.
+A size below ``limit`` is the byte ``base + size``. Otherwise, ``formats`` maps a type byte to the
+``struct`` format of the size.
 """
 _SIMPLE: Final = {0xC0: None, 0xC2: False, 0xC3: True}
 
@@ -453,11 +434,7 @@ def _pack_number(number: float) -> bytes:
 
 
 def _pack_shortest(number: float, formats: dict[int, str]) -> bytes:
-    """Encode ``number`` as MessagePack in the first of ``formats`` that represents it exactly, or
-    in the last one if none does.
-
-    ``formats`` maps MessagePack type bytes to ``struct`` format codes, shortest first.
-    """
+    """Encode ``number`` in the first of ``formats`` that is exact, or else in the last."""
     packed = b""
     for first, code in formats.items():
         try:
@@ -470,11 +447,9 @@ def _pack_shortest(number: float, formats: dict[int, str]) -> bytes:
 
 
 def _unpack(context: Context, data: bytes, limit: int, offset: int) -> tuple[Any, ...]:
-    """Decode the MessagePack values in ``data``, for ``cmsgpack.unpack`` and its variants.
+    """Implement ``cmsgpack.unpack`` and its variants.
 
-    Returns:
-        All values if ``limit`` and ``offset`` are both 0. Otherwise, the offset of the next value
-        (-1 at the end), followed by up to ``limit`` values.
+    With a ``limit`` or an ``offset``, the next offset (-1 at the end) precedes the values.
     """
     if offset < 0 or limit < 0:
         raise located_error(
@@ -532,11 +507,7 @@ def _unpack_value(context: Context, data: bytes, pos: int, depth: int) -> tuple[
 
 
 def _unpack_header(first: int, data: bytes, pos: int) -> tuple[int, int, int]:
-    """Parse a MessagePack header that starts with the type byte ``first``.
-
-    Returns:
-        The value's kind (an index into ``_SIZED``), its size, and the offset of its content.
-    """
+    """Return a value's kind (an index into ``_SIZED``), size and content offset."""
     for kind, (empty, sizes, longer) in enumerate(_SIZED):
         if empty <= first < empty + sizes:
             return kind, first - empty, pos
@@ -557,11 +528,7 @@ _MAX_INTEGER_BYTES: Final = 32
 def _fields(
     context: Context, name: str, args: Sequence[Any]
 ) -> Iterator[tuple[str, int, Any, int]]:
-    """Parse the format string in ``args[0]`` for the Lua function ``struct.<name>``.
-
-    Yields:
-        The format letter, size, byte order and alignment of each field.
-    """
+    """Yield the letter, size, byte order and alignment of each field of a format string."""
     order, max_alignment = "little", 1
     for found in _OPTION.finditer(string_argument(name, args, 1).partition(b"\0")[0]):
         context.spend(_VALUE_STEPS)
@@ -668,11 +635,7 @@ _BIT: Final[dict[str, tuple[int, Callable[..., int]]]] = {
     "rol": (2, lambda x, n: x << n % 32 | x >> -n % 32),
     "ror": (2, lambda x, n: x >> n % 32 | x << -n % 32),
 }
-"""The functions of Lua's ``bit`` library, by name.
-
-Each name maps to the argument count and an implementation on unsigned 32-bit integers. A count of 0
-means that the function combines any number of arguments in pairs.
-"""
+"""Each function's argument count (0 for any number) and its implementation on uint32."""
 
 
 def _bit(name: str, count: int, function: Callable[..., int], *args: Any) -> int:

@@ -23,25 +23,18 @@ from raftcache.compat.redis.server.session import Session
 from raftcache.server.acl import Denial
 
 MAY_HOLD_SCRIPTS: Final = frozenset((Eval, Atomic))
-"""The operation types that can contain scripts, whose results must be passed to
-``record_outcomes``.
-"""
+"""Operation types whose results must be passed to ``record_outcomes``."""
 
 
 class Outcome(msgspec.Struct, array_like=True, gc=False):
-    """The side effects of a script other than key changes, such as Pub/Sub messages and ACL
-    denials.
-    """
+    """The side effects of a script other than key changes."""
 
     messages: list[Publication] = []
     denials: list[Denial] = []
     flushed: list[int] = []
     """The databases that the script flushed, or -1 for ``FLUSHALL``."""
     replies: list[bytes] = []
-    """The reply to each ``PUBLISH`` in ``messages``.
-
-    The client's node fills this list as it publishes them.
-    """
+    """The reply to each of ``messages``, filled in as the client's node publishes them."""
 
     def to_parts(self) -> tuple[Result, ...]:
         """Encode these side effects as the ``parts`` of the script's result."""
@@ -52,11 +45,7 @@ _decode: Final = msgspec.msgpack.Decoder(Outcome).decode
 
 
 def record_outcomes(session: Session, ops: Sequence[Any], results: Sequence[Result]) -> None:
-    """Process the results of the applied scripts among ``ops``, including those in transactions.
-
-    The work that must complete before the client receives the replies is added to
-    ``session.script_outcomes``. The caller must then run ``complete_outcomes``.
-    """
+    """Record the outcomes of applied scripts. Run ``complete_outcomes`` before replying."""
     for op, result in zip(ops, results, strict=False):
         if not session.has_applied_script and type(op) is Eval:
             session.has_applied_script = result.status is Status.OK
@@ -83,13 +72,7 @@ def _record(session: Session, op: Eval, result: Result) -> None:
 
 
 def complete_outcomes(session: Session, count: int | None = None) -> Waiting[None]:
-    """Publish the Pub/Sub messages of the client's committed scripts, and complete their database
-    flushes.
-
-    Args:
-        count: The number of leading items of ``session.script_outcomes`` to process, or None for
-            all.
-    """
+    """Publish the messages and finish the flushes of the first ``count`` outcomes, or all."""
     backend, outcomes = session.backend, [each for _, each in session.script_outcomes[:count]]
     del session.script_outcomes[:count]
     # Only the keys of database 0 can have a refresh lease.

@@ -31,14 +31,7 @@ from raftcache.runtime.effects import Runtime
 from raftcache.runtime.subprocess_worker import Worker, WorkerError, WorkerTimeoutError
 
 ACL_CHECK: Final = lua.ACL_CHECK
-"""The value of ``version`` that makes ``ScriptHost.call`` check permissions, for
-``redis.acl_check_cmd``.
-"""
 POLL: Final = lua.POLL
-"""The value of ``version`` that makes ``ScriptHost.call`` check the time limit.
-
-A long script uses it about every 50 ms.
-"""
 MAX_INTERPRETERS: Final = 8
 """Maximum number of scripts that run concurrently in a node's process. Others use a worker."""
 MAX_WORKERS: Final = 8
@@ -49,10 +42,7 @@ MAX_ISOLATED_SCRIPTS: Final = 256
 """Maximum number of scripts that a node records as requiring a worker process."""
 _MAX_SKIPPED_RUNS: Final = 256
 _MIN_WORKER_TIMEOUT_S: Final = 1.0
-"""Minimum time after which an unresponsive worker is killed.
-
-``max_script_time`` applies instead if it is longer.
-"""
+"""An unresponsive worker is killed after this time, or ``max_script_time`` if that is longer."""
 _MESSAGE_OVERHEAD_BYTES: Final = 1024 * 1024
 """Extra bytes allowed in a message from a worker, beyond the values that it carries."""
 _LOG_LEVELS: Final = ("debug", "info", "info", "warning")
@@ -133,12 +123,10 @@ class LuaRunner:
         self._idle: list[lua.Interpreter] = []
         self._interpreters = 0
         self._isolated: dict[bytes, tuple[int, int]] = {}
-        """The scripts that recently had to move from the node's process to a worker, by name.
+        """For each script that needed a worker: the runs that still use one, and the next backoff.
 
-        Each value is a pair: the number of runs that still go directly to a worker, and the number
-        to use after the next failure. The second number doubles with each failure. One large run
-        therefore has little effect on later runs, and a script that always needs a worker is rarely
-        run twice.
+        The backoff doubles, so one large run has little effect, and a script that always needs a
+        worker is rarely run twice.
         """
         arguments = [*self._limits, max_bytes, REDIS_VERSION, core.__file__ if ENABLED else ""]
         self._workers = _WorkerPool(
@@ -225,9 +213,7 @@ class LuaRunner:
         return new
 
     def _skip_attempt(self, name: bytes) -> bool:
-        """Return whether this run of a script goes directly to a worker, because recent runs needed
-        one.
-        """
+        """Return whether this run goes directly to a worker, because recent runs needed one."""
         remaining, backoff = self._isolated[name]
         self._isolated[name] = max(0, remaining - 1), backoff
         return remaining > 0
@@ -316,11 +302,7 @@ class _Inbox:
             self._waiters.pop()(None)
 
     def take(self) -> bytes:
-        """Return the next message, suspending the current fiber until there is one.
-
-        Raises:
-            WorkerError: The worker has failed.
-        """
+        """Wait for the next message in the current fiber, or raise ``WorkerError``."""
         if not self._messages:
             wait(self._waiters.append)
         message = self._messages.popleft()
@@ -361,7 +343,6 @@ class _WorkerPool:
             raise
 
     def release(self, worker: Worker) -> None:
-        """Return a worker to the pool."""
         self._idle.append(worker)
         self._releases += 1
         if self._waiters:
@@ -377,11 +358,7 @@ class _WorkerPool:
             self._runtime.call_later(NEW_WORKER_DELAY_S, self._grow, self._releases)
 
     def _grow(self, releases: int) -> None:
-        """Start another worker if scripts are still waiting and no worker has become idle in the
-        meantime.
-
-        ``releases`` is the count of worker releases when the wait began.
-        """
+        """Start another worker if none has been released since the count was ``releases``."""
         self._timer_set = False
         if self._waiters and releases == self._releases:
             self._count += 1

@@ -24,9 +24,7 @@ from raftcache.runtime.buggify import mark
 from raftcache.runtime.effects import Cancellable, Runtime
 
 MAX_BYTES: Final = 768 * 1024
-"""Maximum total size of the scripts, which must fit in one message. Beyond it, the least recently
-used scripts are evicted.
-"""
+"""Maximum total size of the loaded scripts, which must fit in one message."""
 MAX_FETCHED_BYTES: Final = 2 * 1024 * 1024
 """Maximum total size of the cached script sources that were fetched from other nodes."""
 FETCH_TIMEOUT_S: Final = 1.0
@@ -36,7 +34,6 @@ FetchCallback = Callable[["Source | None"], None]
 
 
 def sha_of(source: bytes) -> bytes:
-    """Return the SHA-1 digest of ``source`` in hexadecimal."""
     return hashlib.sha1(source).hexdigest().encode()
 
 
@@ -51,13 +48,9 @@ class Source:
     def __init__(self, sha: bytes, code: bytes) -> None:
         self.sha, self.code = sha, code
         self.parsed: Any = None
-        """The script's code as prepared for the Lua interpreter, or None before its first run on
-        this node.
-        """
+        """The ``Script``, or None before its first run on this node."""
         self.declares_keys: bool | None = None
-        """Whether the script provably uses only its declared keys, or None if it has not been
-        analyzed yet.
-        """
+        """Whether the script provably uses only declared keys, or None before the analysis."""
         self.crossing = False
         """The value of ``Eval.crosses_groups`` for the next call."""
 
@@ -100,13 +93,9 @@ class ScriptStore:
         self._fetched = _SourceCache(MAX_FETCHED_BYTES)
         self._referenced: WeakValueDictionary[bytes, Source] = WeakValueDictionary()
         self._fetches: dict[tuple[str, bytes], tuple[Cancellable, list[FetchCallback]]] = {}
-        """The script sources that are being fetched, by node and digest, each with its timer and
-        its callbacks.
-        """
+        """The timer and the callbacks of each fetch in progress, by node and digest."""
         self.find: Callable[[bytes], Source | None] = self._loaded.find
-        """A function that returns the loaded script with a given SHA-1 digest, or None, and marks
-        the script as most recently used.
-        """
+        """Returns the loaded script with a digest, and marks it as most recently used."""
         if file is not None:
             self._merge(file.read())
 
@@ -167,10 +156,7 @@ class ScriptStore:
         return self._loaded.find(sha) or self._fetched.find(sha) or self._referenced.get(sha)
 
     def fetch(self, node: str, sha: bytes, finish: FetchCallback) -> None:
-        """Request a script's source code from ``node``, and pass it to ``finish``.
-
-        ``finish`` receives None if the node does not provide it within ``FETCH_TIMEOUT_S``.
-        """
+        """Pass a script from ``node`` to ``finish``, or None if it does not arrive in time."""
         mark("script source requested from a peer")
         if not self._peers.connected(node):
             finish(None)
@@ -184,7 +170,6 @@ class ScriptStore:
 
     @handles(ScriptRequest)
     def on_request(self, node: str, request: ScriptRequest) -> None:
-        """Reply to a request from ``node`` for the source code of a script."""
         source = self.available(request.sha)
         reply = ScriptReply(request.sha, None if source is None else source.code)
         self._peers.send(node, payload(reply))

@@ -83,18 +83,13 @@ def script_of(source: Source) -> Script:
 
 
 def check_size(backend: Backend, source: bytes) -> None:
-    """Raise ``LimitError`` if ``source`` exceeds ``max_script_bytes``."""
     limit = backend.limits.max_script_bytes
     if len(source) > limit:
         raise LimitError(f"ERR script of {len(source)} bytes exceeds max_script_bytes ({limit})")
 
 
 def compile_script(session: Session, script: Script) -> Waiting[bytes]:
-    """Compile a script on this node, and return the result of ``LuaRunner.compile``.
-
-    Raises:
-        RedisError: The source is invalid, or compiling it exceeded a limit.
-    """
+    """Return the result of ``LuaRunner.compile`` on this node, or raise ``RedisError``."""
     backend, isolated = session.backend, not session.user.unrestricted
 
     def run(finish: FinishCallback) -> None:
@@ -167,14 +162,7 @@ def plan_eval(
 
 
 def plan_cached_script(session: Session, args: list[bytes]) -> OpsPlan | None:
-    """Build the plan for the usual form of ``EVALSHA`` from a client on the fast path.
-
-    This is several times faster than ``dispatch.plan``, and has the same result.
-
-    Returns:
-        The plan, or None if the call is invalid, needs an ACL or routing check, spans groups, or is
-        the first call of the script on this node.
-    """
+    """Plan a common ``EVALSHA``, several times faster than ``dispatch.plan``, or return None."""
     backend, count = session.backend, _COUNTS.get(args[2], -1) if len(args) > 2 else -1
     if not 0 <= count <= len(args) - 3 or session.cluster_aware or not session.user.unrestricted:
         return None
@@ -192,9 +180,9 @@ def plan_cached_script(session: Session, args: list[bytes]) -> OpsPlan | None:
 
 
 def plan_keyspace_command(session: Session, args: list[bytes]) -> OpsPlan:
-    """Build the plan for a command such as ``KEYS`` inside ``MULTI``.
+    """Plan a command such as ``KEYS`` inside ``MULTI``.
 
-    The command is evaluated as if a script had called it, so that it sees the transaction's writes.
+    It is evaluated as if a script had called it, so that it sees the transaction's writes.
     """
     user = session.user
     op = Eval(
@@ -282,7 +270,6 @@ for _name, _summary in (
     summary="Manages the cache of Lua scripts.",
 )
 def script(session: Session, args: list[bytes]) -> Plan:
-    """Handle ``SCRIPT LOAD | EXISTS | FLUSH | KILL``."""
     name = args[1].upper()
     if name == b"LOAD":
         return PendingPlan(_script_load(session, args[2]))

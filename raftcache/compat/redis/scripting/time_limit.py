@@ -14,26 +14,18 @@ from raftcache.cache.errors import LimitError
 from raftcache.config.limits import Limits
 
 KEY_S: Final = 0.005
-"""Time that is not counted toward a script's limit when it first accesses a key, because the key
-may have to be read from another node.
-"""
+"""Allowance for the first access to a key, which may have to be read from another node."""
 ELEMENT_S: Final = 25e-6
 """Additional time that a script may run per argument, key and collection element."""
 CALL_S: Final = 100e-6
-"""Extra time that a script may run for each command that it calls.
-
-At most one command counts per argument, key and collection element.
-"""
+"""Allowance per command, for at most one command per argument, key and element."""
 
 
 class TimeLimit:
     """The limit on the elapsed time of one run of a script.
 
-    Args:
-        now: Monotonic time from which to count.
-        keys: Number of keys that have been accessed by then.
-        count_elements: Returns the number of the script's arguments, keys and elements. It is
-            called only when the time has run out, because it may be slow.
+    ``keys`` counts the keys accessed so far. ``count_elements`` may be slow, so it is called only
+    when the time has run out.
     """
 
     def __init__(
@@ -45,18 +37,10 @@ class TimeLimit:
         self._keys, self._elements, self._used_s = keys, 0, 0.0
 
     def check(self, now: float, keys: int = 0, calls: int = 0) -> None:
-        """Add the time since the previous check to the script's running time, and enforce the
-        limit.
+        """Add the time since the previous check, and raise ``LimitError`` if it has run out.
 
         One interval counts as at most half of the limit, so that a single long command or a pause
-        of the process does not end the script.
-
-        Args:
-            keys: Number of keys that have been accessed so far.
-            calls: Number of commands that the script has called so far.
-
-        Raises:
-            LimitError: The script has run for too long.
+        of the process does not end the script. ``keys`` and ``calls`` are running totals.
         """
         interval = min(now - self._checked, self._limit_s / 2)
         self._used_s += max(0.0, interval - KEY_S * (keys - self._keys))

@@ -93,11 +93,7 @@ from raftcache.server.net.listener import Server
 MAX_BATCH_OPERATIONS: Final = 4096
 """Number of operations at which a batch of pipelined commands is considered full."""
 MAX_BATCH_EDITS: Final = 16
-"""Maximum number of commands per batch that modify part of a value, such as ``APPEND``.
-
-These commands have the ``edits`` flag. They can be slow on large values, and all other clients
-of the group wait while the batch is applied.
-"""
+"""Limits the commands with ``CommandSpec.edits``, which can stall a group on large values."""
 REJECTIONS: Final = {
     DisconnectReason.TOO_MANY_CLIENTS: error(TOO_MANY_CLIENTS),
     DisconnectReason.MEMORY_LIMIT: error(f"ERR {EVICTION_MESSAGE}"),
@@ -110,19 +106,10 @@ _EVALSHA: Final = (b"EVALSHA", b"evalsha")
 TIMEOUT_ERRORS: Final = (b"-CLUSTERDOWN ", b"-UNCERTAIN ", b"-TRYAGAIN ")
 """The prefixes of the replies with which a command can time out."""
 _HTTP_MARKERS: Final = (b"POST", b"HOST:")
-"""Command names that reveal an HTTP request sent to the Redis port.
-
-Any web page can make a browser send such a request. The connection is therefore closed before the
-request body can be executed as Redis commands.
-"""
+"""Commands that reveal an HTTP request, whose body must not run (see ``cross_protocol``)."""
 
 PlannedCommand = tuple[list[str], OpsPlan, User | None, "Connection"]
-"""A command or transaction that is ready to execute, as ``(names, plan, user, connection)``.
-
-For a transaction, ``names`` lists the commands from ``MULTI`` to ``EXEC``. The plan holds the
-operations and builds the reply to the last command. ``user`` is the ACL user whose permissions were
-checked.
-"""
+"""The names of a command or a transaction's commands, its plan, its user and its connection."""
 
 _log: Any = structlog.get_logger("raftcache.compat.redis.server")
 
@@ -133,11 +120,7 @@ def _render_nothing(results: Sequence[Result]) -> bytes:
 
 
 def _publish_steps(session: Session, messages: Sequence[tuple[Publication, bool]]) -> Steps:
-    """Publish pipelined Pub/Sub messages, and return their concatenated replies.
-
-    Args:
-        messages: Pairs of a message and whether ``CLIENT REPLY`` suppresses its reply.
-    """
+    """Publish (message, muted) pairs, and return the replies that are not muted."""
     replies = yield from publish_messages(session, [message for message, _ in messages])
     return b"".join(x for x, (_, muted) in zip(replies, messages, strict=True) if not muted)
 
@@ -153,20 +136,14 @@ def _reply_steps(ops_plan: OpsPlan) -> Steps:
 
 @lru_cache(maxsize=256)
 def _fastpath_denied(rules: tuple[str, ...]) -> bytes:
-    """Return a flag for each of ``core.REDIS_COMMANDS``, which is set if the ACL ``rules`` deny the
-    command.
-    """
+    """Return a flag for each of ``core.REDIS_COMMANDS``, set if ``rules`` deny it."""
     allows = Selector(rules).allows
     return bytes(not allows(name) for name in core.REDIS_COMMANDS)
 
 
 @cache
 def _can_plan_early(command: CommandSpec) -> bool:
-    """Return whether ``command`` can be translated into operations speculatively, because
-    discarding them is harmless.
-
-    This holds for commands on keys, unless they can block or they change the connection's state.
-    """
+    """Return whether ``command`` can be planned speculatively, without side effects."""
     has_keys = command.keys_at[0] or command.numkeys_at or command.kind is not None
     stateless = "noscript" not in command.flags or command.group == "scripting"
     return bool(has_keys) and stateless and "blocking" not in command.flags
@@ -214,53 +191,31 @@ class PendingReply:
         )
         self.unfinished = False
         self.user: User | None = None
-        """The ACL user whose permissions were checked for the command.
-
-        If the command's operations must be resubmitted, the connection must still be authenticated
-        as this user.
-        """
+        """The authorized user, which must be unchanged when operations are resubmitted."""
 
     def wait_for_returned(self, user: User | None) -> None:
-        """Mark the command as ``unfinished`` if any of its operations must be resubmitted.
-
-        An operation must be resubmitted if its result is ``PIPELINE_FULL``: the operation was not
-        applied, because earlier replies in the pipeline were too large.
-
-        Args:
-            user: The user that was authorized to run the command.
-        """
+        """Set ``unfinished`` if any operation must be resubmitted."""
         self.unfinished, self.user = PIPELINE_FULL in self._results, user
 
     @property
     def returned(self) -> list[Read | Write]:
-        """The operations that must be resubmitted because their result is ``PIPELINE_FULL``.
-
-        They were not applied, because earlier replies in the pipeline were too large.
-        """
+        """The operations that were not applied because earlier replies were too large."""
         return [
             op for op, x in zip(self._plan.ops, self._results, strict=True) if x == PIPELINE_FULL
         ]
 
     def complete(self, results: Iterator[Result]) -> None:
-        """Store the results of resubmitted operations.
-
-        Each earlier ``PIPELINE_FULL`` result is replaced by the next item of ``results``.
-        """
+        """Replace each ``PIPELINE_FULL`` result with the next of ``results``."""
         self._results = [next(results) if x == PIPELINE_FULL else x for x in self._results]
         self.wait_for_returned(self.user)
 
     def record_messages(self, session: Session) -> None:
-        """If the command is a transaction that publishes Pub/Sub messages, queue them for
-        publication.
-        """
+        """Queue the Pub/Sub messages of a transaction, if it has any."""
         if type(self._plan) is PublishingPlan:
             self._plan.record(session, self._results)
 
     def render(self) -> Rendered:
-        """Encode the reply from the command's results.
-
-        An exception during encoding becomes an error reply, so that it cannot affect other clients.
-        """
+        """Encode the reply. An exception becomes an error reply, to protect other clients."""
         allowance = self._allowance
         if (
             allowance is not None
@@ -289,28 +244,17 @@ _SendReplies = Callable[[list[bytes | PendingReply]], None]
 
 
 class Connection(ClientConnection):
-    """The connection of one Redis client."""
-
     def __init__(self, server: Server[Connection], backend: Backend) -> None:
         super().__init__(server)
         self._backend = backend
         self._parser = Parser(backend.max_value_bytes, backend.max_command_bytes)
         self.session = Session(backend, self)
         self._continuation: Callable[[bytes], Plan] | None = None
-        """The callback that plans the second stage of the running command from the reply of its
-        first stage.
-
-        It is None unless the command has two stages (see ``ChainedPlan``).
-        """
+        """The second stage of the running ``ChainedPlan``, if any."""
         self._commands: list[list[bytes]] = []
         """Parsed commands that are queued behind the current batch."""
         self._first_plan: tuple[CommandSpec | None, Plan] | None = None
-        """The declaration and plan (the handler's result) of the first command in ``_commands``, or
-        None if its handler has not run yet.
-
-        They are saved when the handler has run but the command cannot join the current batch. A
-        handler must not run twice; the ``EXEC`` handler, for example, clears the transaction.
-        """
+        """The saved plan of ``_commands[0]``, because a handler must not run twice."""
         self._batch: list[list[bytes]] = []
         """The commands of the current batch."""
         self._counts: dict[str, int] = {}
@@ -322,14 +266,9 @@ class Connection(ClientConnection):
         self._expired = False
         """Whether the current batch timed out before it started."""
         self._maybe_applied = False
-        """Whether an earlier write of the current multi-step command may have been applied.
-
-        If so, a later failure of the command must be reported as outcome unknown.
-        """
+        """Whether an earlier step may have written, which makes a failure's outcome unknown."""
         self._replies: list[bytes | OpsPlan] = []
-        """One item per command of the current batch: the encoded reply if it is already known, and
-        otherwise the ``OpsPlan`` that builds the reply from the results.
-        """
+        """The reply or the plan of each command of the current batch."""
         self.allowance: ReplyAllowance | None = None
         self._muted = False
         """Whether ``CLIENT REPLY`` suppresses the reply to the most recently dispatched command."""
@@ -342,11 +281,7 @@ class Connection(ClientConnection):
         self.session.address = self.address
 
     def eof_received(self) -> bool:
-        """Handle end of input.
-
-        As in Redis, a client that is waiting for ``CLIENT PAUSE`` to end is disconnected
-        immediately, so that the commands it has abandoned are not executed later.
-        """
+        """As in Redis, disconnect a paused client, so that its abandoned commands never run."""
         pause, transport = self._backend.pause, self.transport
         if transport and pause is not None and pause.cancel_wait(self._resume_after_pause):
             transport.close()
@@ -370,12 +305,7 @@ class Connection(ClientConnection):
             self.session.blocked.on_closing()
 
     def on_users_changed(self) -> None:
-        """Enforce changed ACLs on this connection.
-
-        The client is disconnected if it may no longer receive its Pub/Sub messages, tracking
-        invalidations or ``MONITOR`` output. The permissions of a blocked command are also checked
-        again.
-        """
+        """Recheck a blocked command, and disconnect if push messages are no longer allowed."""
         super().on_users_changed()
         session, monitors = self.session, self._backend.monitors
         is_monitor = monitors is not None and session in monitors
@@ -398,11 +328,7 @@ class Connection(ClientConnection):
         self._parser.feed(data)
 
     def requeue(self, commands: list[list[bytes]], since: float) -> None:
-        """Requeue commands that the fast path accepted but did not reply to.
-
-        Args:
-            since: Monotonic clock time at which the commands arrived.
-        """
+        """Requeue unanswered fast-path commands that arrived at ``since``."""
         self._commands[:0], self.fastpath_eligible = commands, False
         self.arrival.record(since)
 
@@ -457,17 +383,10 @@ class Connection(ClientConnection):
     def plan(
         self, commands: list[list[bytes]]
     ) -> tuple[PlannedCommand, tuple[Read | Write, ...], bool] | None:
-        """Convert a command or a transaction to operations that can join a fast-path batch.
+        """Plan a command, or a whole transaction, that the fast path does not implement in C.
 
-        The fast path calls this for commands that are not implemented in C.
-
-        Args:
-            commands: The arguments of one command, or of each command from ``MULTI`` to ``EXEC``.
-
-        Returns:
-            The data needed to render the reply, the operations, and ``OpsPlan.confined``. None if
-            the commands must be handled entirely in Python, or if this event-loop iteration has
-            used up its time budget.
+        Return the data for the reply, the operations and ``OpsPlan.confined``, or None to leave the
+        commands entirely to Python.
         """
         session, first = self.session, commands[0]
         if first[0] in _EVALSHA and (cached := plan_cached_script(session, first)):
@@ -495,11 +414,7 @@ class Connection(ClientConnection):
         return None
 
     def _plan_exec(self, commands: list[list[bytes]]) -> Plan | None:
-        """Plan the commands from ``MULTI`` to ``EXEC``, and leave the session unchanged.
-
-        Returns:
-            The plan of ``EXEC``, or None if a command was rejected or the time budget is used up.
-        """
+        """Plan a transaction without changing the session, or return None to fall back."""
         session = self.session
         try:
             for index, args in enumerate(commands[:-1]):
@@ -546,10 +461,7 @@ class Connection(ClientConnection):
         messages: list[tuple[Publication, bool]] = []
         count = edits = 0
         groups: set[int] = set()
-        """The groups that ``ops`` use.
-
-        The set is maintained only after a command restricts the batch to one group.
-        """
+        """The groups of ``ops``, tracked only once a confined command has joined the batch."""
         read_only = session.read_only
         sequenced = False  # whether the batch has a cross-group write
         evaluates = False  # whether such a write has a command on a collection
@@ -649,11 +561,9 @@ class Connection(ClientConnection):
             self._finish(())
 
     def _joins_epoch(self, plan: OpsPlan) -> bool:
-        """Return whether a command can be sent to the sequencer together with the preceding
-        cross-group write.
+        """Return whether a command can go to the sequencer with the preceding write.
 
-        A command on a collection cannot, because the sequencer's epochs do not serve blocked
-        clients.
+        A command on a collection cannot, because transaction epochs do not serve blocked clients.
         """
         if len(plan.ops) != 1 or needs_evaluation(plan.ops[0]):
             return False
@@ -665,9 +575,7 @@ class Connection(ClientConnection):
         then: Callable[[Any], None],
         results: Sequence[Result] | None = None,
     ) -> None:
-        """Run the generator ``steps`` to completion, and call ``then`` with its return value or
-        with an error reply.
-        """
+        """Run ``steps``, and call ``then`` with its return value or with an error reply."""
         backend = self._backend
         try:
             step = steps.send(results)  # type: ignore[arg-type]  # ``None`` begins it
@@ -690,9 +598,7 @@ class Connection(ClientConnection):
         then(value)
 
     def _on_planned(self, command: CommandSpec | None, plan: Plan) -> None:
-        """Start a new batch with ``command``, now that its handler has asynchronously produced
-        ``plan``.
-        """
+        """Start a new batch with a command whose ``PendingPlan`` has completed."""
         self._first_plan = command, plan
         self._backend.call_soon(self._resume_after_pause)
 
@@ -705,11 +611,7 @@ class Connection(ClientConnection):
             pause.wait(self._resume_after_pause, self._deadline - self._started_at)
 
     def _defer_for_acls(self, args: list[bytes]) -> bool:
-        """Delay a command, if necessary, until this node's copy of the ACLs is up to date.
-
-        Returns:
-            True if the command is delayed. Processing then resumes through a callback.
-        """
+        """Return True if the command must now wait for a current user table."""
         command = TABLE.get(args[0].upper())
         if command is None or not permissions.requires_current_acls(command, args):
             return self.access.wait_until_current(False, self._deadline, self._resume_after_pause)
@@ -754,14 +656,9 @@ class Connection(ClientConnection):
             self._step(session, plan, None)
 
     def _step(self, session: Session, steps: Steps, results: Sequence[Result] | None) -> None:
-        """Resume the generator of a multi-step command, and start the work that it yields next.
+        """Send ``results`` to a multi-step command, and start the work that it yields next.
 
-        The command's timeout restarts after each step, unless that step or an earlier command of
-        the pipeline has timed out.
-
-        Args:
-            results: The results of the operations that the generator last yielded. This is None
-                when the generator starts, and empty after a delay.
+        The timeout restarts after each step, unless that step or an earlier command has timed out.
         """
         backend = self._backend
         if results and not self._expired:
@@ -850,11 +747,7 @@ class Connection(ClientConnection):
     # -- from results to replies
 
     def resubmit(self, replies: list[PendingReply]) -> None:
-        """Resubmit the operations of ``replies`` whose result is ``PIPELINE_FULL``.
-
-        These operations were not applied, because earlier replies in the pipeline were too large.
-        This method is called after the client has read those earlier replies.
-        """
+        """Resubmit the ``PIPELINE_FULL`` operations, now that the earlier replies are written."""
         backend, deadline = self._backend, self._backend.deadline()
         ops = [op for reply in replies for op in reply.returned]
 
@@ -943,9 +836,7 @@ class Connection(ClientConnection):
     def _reply_after_outcomes(
         self, replies: list[bytes | PendingReply], send: _SendReplies
     ) -> None:
-        """Publish the Pub/Sub messages of the client's committed scripts, and then send
-        ``replies``.
-        """
+        """Publish the messages of the client's committed scripts, then send ``replies``."""
         if self.session.script_outcomes:
             self.busy, self.pending_finish = True, None
             self._wait_for(complete_outcomes(self.session), lambda _: send(replies))
@@ -953,9 +844,7 @@ class Connection(ClientConnection):
             send(replies)
 
     def hold_replies(self) -> None:
-        """Delay the fast path's replies until the Pub/Sub messages from the client's scripts have
-        been published.
-        """
+        """Delay the fast path's replies until the scripts' messages have been published."""
         if not self.busy:
             self.busy, self.fastpath_eligible = True, False
             self._backend.call_soon(self._reply_after_outcomes, [], self.reply)

@@ -1,6 +1,4 @@
-"""Command dispatch: validates and authorizes a command, and returns its plan (its reply, or the
-work that produces it).
-"""
+"""Command dispatch: validates and authorizes a command, and returns its plan."""
 
 from __future__ import annotations
 
@@ -84,14 +82,9 @@ _log: Any = structlog.get_logger("raftcache.compat.redis.server")
 def plan(
     session: Session, args: list[bytes], allowed: bool = False
 ) -> tuple[CommandSpec | None, Plan]:
-    """Look up and validate a command, and build its plan (its reply, or the work that produces it).
+    """Return the command, or None if it is unknown, and its plan or error reply.
 
-    Args:
-        allowed: Whether the user's permissions have already been checked.
-
-    Returns:
-        The command, or None if it is unknown, and its plan. The plan of a rejected command is the
-        error reply.
+    ``allowed`` means that the user's permissions have already been checked.
     """
     command = TABLE.get(args[0]) or TABLE.get(args[0].upper())
     try:
@@ -118,8 +111,7 @@ def plan(
                 f"ERR Can't execute '{command.name}{subcommand}': only (P|S)SUBSCRIBE /"
                 " (P|S)UNSUBSCRIBE / PING / QUIT / RESET are allowed in this context"
             )
-        # A script cannot wait for the cluster version in the middle of a run, so it waits before it
-        # starts.
+        # A script cannot wait for the cluster version during a run, so it waits first.
         if (
             command.cluster_version or command.group == "scripting"
         ) and not session.backend.cluster_version:
@@ -150,12 +142,7 @@ def plan(
 
 
 def _plan_large(session: Session, command: CommandSpec, args: list[bytes]) -> Steps | None:
-    """Return a generator that runs a large command in chunks, or None if the command is small or
-    cannot be split.
-
-    Raises:
-        RedisError: The command is rejected or redirected.
-    """
+    """Validate a large command and return its steps, or None if it does not run in chunks."""
     has_keys = command.join is not None or command.keys_at == PAIRS
     if command.join is not None:
         is_large = len(args) > CHUNK_KEYS + 1
@@ -192,12 +179,7 @@ def _check_in_chunks(session: Session, command: CommandSpec, args: list[bytes]) 
 def _check_login(
     connection: ClientConnection, session: Session, command: CommandSpec, args: list[bytes]
 ) -> None:
-    """Check that the client is authenticated and that the node can authorize the command.
-
-    Raises:
-        RedisError: The client is not authenticated, or the command requires up-to-date ACLs and
-            this node's copy of the ACLs may be stale.
-    """
+    """Require authentication and, if the command needs one, a current user table."""
     if command.no_auth:
         return
     will_queue = session.queue is not None and command.queued  # ``EXEC`` checks the ACLs later
@@ -220,15 +202,7 @@ def _plan_after_acl_check(session: Session, command: CommandSpec, args: list[byt
 def _check_connection_slot(
     connection: ClientConnection, session: Session, command: CommandSpec, args: list[bytes]
 ) -> None:
-    """Enforce ``max_clients`` for a client in a connection slot that is reserved for
-    administrators.
-
-    A node admits a few clients beyond ``max_clients`` into such slots. They may run administrative
-    and connection commands. Any other command first moves the client to a regular slot.
-
-    Raises:
-        RedisError: No regular slot is free.
-    """
+    """Require a regular connection slot, except for administrative and connection commands."""
     is_admin = "admin" in command.categories(command.full_name(args))
     if command.group in ADMIN_GROUPS or (command.group == "connection" and is_admin):
         connection.has_sent_request = True
@@ -289,13 +263,7 @@ def _enqueue(session: Session, command: CommandSpec, args: list[bytes]) -> bytes
 
 
 def _run_in_chunks(session: Session, command: CommandSpec, args: list[bytes]) -> Steps:
-    """Run a read of many keys, such as ``MGET``, in chunks of ``CHUNK_KEYS`` keys.
-
-    Other clients are served between chunks. The first error stops the command and becomes its
-    reply.
-
-    The command is not atomic as a whole.
-    """
+    """Run a read such as ``MGET`` in chunks, not atomically. The first error is its reply."""
     assert command.join is not None
     name = args[0]
     starts = range(1, len(args), CHUNK_KEYS)

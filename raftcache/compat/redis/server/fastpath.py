@@ -25,18 +25,11 @@ from raftcache.native import core
 from raftcache.server.net.fastpath import Deferred, FastPath
 
 DEFERRED_BYTES: Final = 16 * 1024
-"""Value size above which a reply is rendered only when the client is ready to receive it.
-
-Rendering may copy or process the values, and a pipeline can contain 1,000 such replies.
-"""
+"""Larger replies are rendered lazily, because a pipeline could copy 1,000 values at once."""
 
 
 def _is_plain_call(command: CommandSpec) -> bool:
-    """Return whether the C extension can translate ``command`` into an operation.
-
-    The command must operate on one collection, and its operation must consist only of the name, key
-    and arguments.
-    """
+    """Return whether C can build the operation from only the name, key and arguments."""
     return (
         command.kind is not None
         and issubclass(command.kind, Collection)
@@ -101,11 +94,7 @@ class RedisFastPath(FastPath):
         return _defer_if_needed(pending) or join_chunks(pending.render())
 
     def _render(self, planned: PlannedCommand, results: list[Result]) -> Rendered | Deferred:
-        """Encode the reply to a command that ran in a fast-path batch but is not implemented in C.
-
-        Args:
-            planned: The data that ``Connection.plan`` returned for the command.
-        """
+        """Encode the reply to a command that ``Connection.plan`` added to a fast-path batch."""
         counters, (names, ops_plan, user, client) = self._backend.counters, planned
         for name in names:
             counters.observe(name, self.seconds)
@@ -126,11 +115,7 @@ class RedisFastPath(FastPath):
         return queued + reply if isinstance(reply, bytes) else (queued + reply[0], *reply[1:])
 
     def _fall_back_to_python(self, client: Connection, text: bytes) -> None:
-        """Pass the commands in ``text`` from the fast path back to the Python connection.
-
-        The fast path calls this when a command that reads keys from several groups has conflicted
-        with concurrent writes.
-        """
+        """Return the commands in ``text`` to Python after a cross-group read has conflicted."""
         client.requeue(self._parse(text), self.deadline - self._timeout_s)
 
     def _parse(self, data: bytes) -> list[list[bytes]]:

@@ -44,9 +44,7 @@ from raftcache.server.http.transport.protocol import handler_of
 from raftcache.server.http.validation import describe_json_error
 
 MAX_COMMAS: Final = 131_072
-"""Maximum number of commas in a request body. This bounds the number of JSON elements, and thus the
-time for which decoding blocks the event loop.
-"""
+"""Bounds the number of JSON elements, and thus how long decoding blocks the event loop."""
 _CHUNK_ELEMENTS: Final = 1024
 """Number of arguments or reply elements processed before yielding to other requests."""
 _PROBLEMS: Final = {
@@ -229,14 +227,7 @@ async def _encode_commands(calls: list[list[Argument]], atomic: bool, tick: Tick
 
 
 async def _open_transaction(reader: ReplyConverter, count: int, tick: Tick) -> None:
-    """Advance ``reader`` to the result of the first command in a transaction.
-
-    This skips the reply to ``MULTI``, ``count`` ``QUEUED`` replies, and the array header of the
-    ``EXEC`` reply.
-
-    Raises:
-        ProblemError: One of these replies is an error.
-    """
+    """Skip to the first result of ``EXEC``, or raise ``ProblemError`` for an earlier error."""
     for index in range(count + 2):
         reader.raise_if_error()
         reader.read_line()
@@ -274,9 +265,8 @@ class ReplyConverter:
     def raise_if_error(self, *, is_script: bool = False) -> None:
         """Raise ``ProblemError`` if the next reply is an error.
 
-        Args:
-            is_script: Whether the reply is from a script that was applied. Its error can have any
-                text, and does not undo its writes.
+        The error of an applied script can have any text, so ``is_script`` disables its
+        classification.
         """
         self._skip_pushes()
         if self._data.startswith(b"-", self._offset):
@@ -295,9 +285,7 @@ class ReplyConverter:
         self.found_timeout |= self._data.startswith(TIMEOUT_ERRORS, self._offset)
         parts = [] if failed else [b'{"result":']
         stack: list[list[int]] = [[1, 0, 0]]
-        """For each open array or map: its element count, the elements read, and whether it is a
-        map.
-        """
+        """For each open aggregate: its length, the elements read, and whether it is a map."""
         while stack:
             count, done, is_map = top = stack[-1]
             if done == count:

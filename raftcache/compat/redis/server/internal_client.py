@@ -20,11 +20,7 @@ _QUIT: Final = b"*1\r\n$4\r\nQUIT\r\n"
 
 
 def is_supported(name: bytes) -> bool:
-    """Return whether an in-process client may run the command ``name``.
-
-    Commands that manage a connection or a single node, such as ``SELECT`` and ``CONFIG``, are
-    excluded. Unknown commands are allowed, so that they produce Redis's unknown-command error.
-    """
+    """Return whether HTTP may run a command. Unknown ones pass, to get Redis's own error."""
     command = TABLE.get(name.upper())
     return command is None or command.group not in _EXCLUDED_GROUPS or command.over_http
 
@@ -35,12 +31,7 @@ def encode_request(args: Iterable[bytes]) -> bytes:
 
 
 class InternalClient(asyncio.Transport):
-    """An in-process RESP3 connection to ``server``, without a socket.
-
-    It runs commands on behalf of the HTTP connection ``client``, with that connection's user and
-    address. Once the replies total more than ``max_response_bytes``, further commands are rejected
-    and not applied.
-    """
+    """A RESP3 connection without a socket, with the user and address of the HTTP ``client``."""
 
     def __init__(self, server: RespServer, client: ClientConnection) -> None:
         address = client.transport and client.transport.get_extra_info("peername")
@@ -58,13 +49,7 @@ class InternalClient(asyncio.Transport):
         self.session.resp3 = True
 
     async def execute(self, requests: bytes, received_at: float) -> bytes:
-        """Run the encoded ``requests``, followed by ``QUIT``, and return all replies.
-
-        The replies are incomplete if the server closes the connection early.
-
-        Args:
-            received_at: Arrival time on the monotonic clock, from which the timeout is measured.
-        """
+        """Run ``requests`` and ``QUIT``. The replies are incomplete after an early disconnect."""
         try:
             self._connection.arrival.record(received_at)
             self._connection.receive(requests + _QUIT)

@@ -16,26 +16,17 @@ from raftcache.compat.redis.server.replies import ProtocolError, RedisError
 from raftcache.server.net import cross_protocol
 
 MAX_ARGUMENTS: Final = 8 * 1024 * 1024
-"""Maximum number of arguments that a request may declare. ``max_memory_clients`` limits their
-memory.
-"""
+"""Limits the declared number of arguments. ``max_memory_clients`` limits their memory."""
 MAX_LINE_BYTES: Final = 64 * 1024
 """Maximum length of an inline command or a length header."""
 MAX_REQUEST_BYTES: Final = 512 * 1024 * 1024
-"""Maximum total size of a command's arguments, as in Redis.
-
-A command below this size that exceeds the node's own limits is read, discarded and rejected, and
-the connection stays open.
-"""
+"""Redis's limit. Below it, an oversized command is rejected without closing the connection."""
 MAX_UNAUTHENTICATED_ARGUMENTS: Final = 10
 MAX_UNAUTHENTICATED_BYTES: Final = 16 * 1024
 """Maximum size of one argument from a client that has not authenticated yet."""
 MAX_BATCH_COMMANDS: Final = 4096
 MAX_BATCH_ARGUMENTS: Final = 12 * 1024
-"""Maximum numbers of commands and of arguments that one call of ``Parser.commands`` parses.
-
-These limits keep a long pipeline from stalling other clients.
-"""
+"""Limits of one call of ``Parser.commands``, so that a pipeline cannot stall other clients."""
 MAX_CHUNK_BYTES: Final = 1024 * 1024
 """Maximum number of bytes that ``Parser`` takes from its pending input at a time."""
 
@@ -66,19 +57,11 @@ class Parser:
         self._pending = bytearray()
         """Bytes received while ``_data`` still had unparsed input."""
         self._slow_until = 0
-        """Offset in ``_data`` up to which the slower general parser, ``_read``, must be used.
-
-        The optimized parser, ``_read_short``, has already stopped at input in this range that it
-        cannot handle.
-        """
+        """Offset in ``_data`` up to which ``_read_short`` has already been tried."""
         self._budget = 0
-        """Number of further arguments that the current ``commands`` call may parse before it
-        reaches ``MAX_BATCH_ARGUMENTS``.
-        """
+        """Arguments that the current call of ``commands`` may still parse."""
         self._error: RedisError | None = None
-        """A parse error that the next call of ``commands`` raises. It is delayed so that the valid
-        commands before it are returned first.
-        """
+        """A parse error that is delayed until the commands before it have been returned."""
 
         # State of the partially received command.
         self._arguments: list[bytes] = []
@@ -99,12 +82,10 @@ class Parser:
 
     @property
     def buffered_bytes(self) -> int:
-        """Number of bytes buffered in the parser."""
         return len(self._data) + len(self._pending) + self._partial_bytes()
 
     @property
     def mid_request(self) -> bool:
-        """Whether a command has been partially received."""
         return bool(self._data or self._missing)
 
     def _partial_bytes(self) -> int:
@@ -116,7 +97,6 @@ class Parser:
         return self._size - max(0, self._remaining - 2) + ARGUMENT_BYTES * len(self._arguments)
 
     def feed(self, data: bytes) -> None:
-        """Buffer received bytes."""
         if self.has_input:
             self._pending += data
         else:
@@ -126,10 +106,7 @@ class Parser:
     def commands(self, unauthenticated: bool = False) -> list[list[bytes]]:
         """Return the next batch of complete commands.
 
-        Args:
-            unauthenticated: Whether the client still has to authenticate. If so, at most one
-                command is returned, because a successful ``AUTH`` raises the limits for the next
-                one.
+        An ``unauthenticated`` client gets one at a time, because ``AUTH`` raises the limits.
 
         Raises:
             ProtocolError: The input is malformed, and the connection must be closed.
@@ -161,11 +138,7 @@ class Parser:
         return found
 
     def _refill(self) -> bool:
-        """Append a chunk of ``_pending`` to the unparsed tail of ``_data``.
-
-        Returns:
-            False if there is no pending input.
-        """
+        """Move a chunk of ``_pending`` to ``_data``, or return False if there is none."""
         rest = self._data[self._offset :]
         self._offset = self._slow_until = 0
         if not self._pending:
@@ -179,11 +152,9 @@ class Parser:
         return True
 
     def _read_short(self, found: list[list[bytes]]) -> None:
-        """Parse complete commands that have few arguments and no CRLF inside an argument.
+        """Parse leading commands that have few arguments and no CRLF inside an argument.
 
-        For pipelines of short ``SET`` commands, this takes about 20% of the time of the general
-        parser, ``_read``. One call examines up to ``_WINDOW_BYTES`` of input. It stops at the first
-        command of any other form, and ``_read`` parses the rest of those bytes.
+        For pipelines of short ``SET`` commands, this takes about 20% of the time of ``_read``.
         """
         data, start = self._data, self._offset
         if start or len(data) > _WINDOW_BYTES:
@@ -214,11 +185,7 @@ class Parser:
         self._offset = self._slow_until - remaining
 
     def _read(self, found: list[list[bytes]], unauthenticated: bool) -> bool:
-        """Parse one command and append it to ``found``.
-
-        Return False if the command is incomplete, or if this batch has reached
-        ``MAX_BATCH_ARGUMENTS``.
-        """
+        """Parse one command. Return False if it is incomplete or the budget is used up."""
         if not self._missing:
             self._budget -= 1
             data, offset = self._data, self._offset
@@ -247,11 +214,7 @@ class Parser:
         return True
 
     def _read_arguments(self, unauthenticated: bool) -> bool:
-        """Parse arguments of the current command, and return whether it is complete.
-
-        The loop is inlined for speed, because it handles all long commands and all arguments that
-        contain CRLF.
-        """
+        """Parse arguments in an inlined loop, and return whether the command is complete."""
         data, offset, missing, remaining = self._data, self._offset, self._missing, self._remaining
         postponed = missing - min(missing, self._budget)
         while missing > postponed:
@@ -352,11 +315,7 @@ _ESCAPES: Final = {b"n": b"\n", b"r": b"\r", b"t": b"\t", b"b": b"\b", b"a": b"\
 
 
 def split_inline(line: bytes) -> list[bytes]:
-    """Split an inline command into arguments, with the quoting rules of Redis's ``sdssplitargs``.
-
-    Raises:
-        ProtocolError: The quotes are unbalanced.
-    """
+    """Split an inline command with the quoting rules of Redis's ``sdssplitargs``."""
     if _PLAIN.fullmatch(line):
         return line.split()
     args: list[bytes] = []

@@ -28,19 +28,11 @@ _DATA_CATEGORIES: Final = frozenset({"keyspace", "read", "write"})
 """Command categories that require access to the client's database."""
 _ANY_KEY_MODES: Final = {"write": WRITE, "any": ANY}
 _KEYSPACE_CHANNELS: Final = (b"__keyspace@", b"__keyevent@")
-"""Channel prefixes of keyspace notifications.
-
-A message on such a channel can report a change to any key, so publishing one requires permission to
-write all keys.
-"""
+"""A message on these channels can report any change, so it needs write access to all keys."""
 
 
 def key_flags(command: CommandSpec, args: Sequence[bytes] = ()) -> str:
-    """Return a command's Redis key flags, such as ``RW access update``.
-
-    If ``args`` is given, the flags also reflect options that change how the key is accessed, such
-    as the ``GET`` option of ``SET``.
-    """
+    """Return a command's Redis key flags, which reflect the options in ``args`` if given."""
     if args and command.key_flags_for is not None and (flags := command.key_flags_for(args)):
         return flags
     return command.key_flags or ("RO access" if command.reads else _READ_WRITE_FLAGS)
@@ -56,10 +48,7 @@ def _modes(flags: str) -> Sequence[int]:
 def required_permissions(
     command: CommandSpec, args: list[bytes], database: int
 ) -> RequiredPermissions:
-    """Return the permissions required to run ``args`` in ``database``.
-
-    The caller must have validated the number of arguments.
-    """
+    """Return the permissions required for ``args``, whose arity must already be valid."""
     name, keys = command.full_name(args), command.keys(args)
     first, *others = _modes(key_flags(command, args))
     if command.reveals(args) if callable(command.reveals) else command.reveals:
@@ -140,13 +129,7 @@ def check(session: Session, command: CommandSpec, args: list[bytes]) -> None:
 
 
 def check_in_chunks(session: Session, command: CommandSpec, args: list[bytes]) -> Iterator[None]:
-    """Check the permissions for a command with many keys, yielding between chunks of keys.
-
-    The command must not be part of a transaction.
-
-    Raises:
-        RedisError: The client's user may not run the command.
-    """
+    """Like ``check``, but yield between chunks of keys. It cannot be used in a transaction."""
     command.check_lengths(session, args)
     yield None
     required, denials = required_permissions(command, args, session.database), []
@@ -179,12 +162,7 @@ def _deny(session: Session, command: CommandSpec, args: list[bytes], denial: Den
 
 
 def requires_current_acls(command: CommandSpec, args: list[bytes]) -> bool:
-    """Return whether a command may run only while this node's copy of the ACLs is up to date.
-
-    This is true for commands on keys, channels, scripts or users. It is false for commands that
-    concern only the connection or the node. ``Access.current`` indicates whether the copy is up to
-    date.
-    """
+    """Return whether a command requires a current user table (see ``Access.current``)."""
     if command.group in ("connection", "server", "sentinel", "cluster", "transactions"):
         required = command.current_acls
         if isinstance(required, str):

@@ -20,51 +20,32 @@ CHUNK_KEYS: Final = 512
 
 
 class InGroups(NamedTuple):
-    """A request to submit ``op``, which has no key, to each of ``groups``.
-
-    A multi-step command (see ``Steps``) yields this request, and receives one result per group.
-    """
+    """A step that submits the keyless ``op`` to each group and receives one result for each."""
 
     op: Read | Write
     groups: Sequence[int]
 
 
 class AcrossGroups(NamedTuple):
-    """A request to apply ``op`` atomically, although its keys may be in several groups.
-
-    A multi-step command (see ``Steps``) yields this request.
-    """
+    """A step that applies ``op`` atomically, although its keys may be in several groups."""
 
     op: Atomic | Packed
 
 
 class SequencedPlan(NamedTuple):
-    """A command whose only operation writes to keys of several groups.
-
-    The operation must go to the sequencer (``Service.sequence``). Later commands of the pipeline
-    can go with it.
-    """
+    """A single cross-group write for the sequencer, which later commands may accompany."""
 
     plan: OpsPlan
 
 
 class DeferredPlan(NamedTuple):
-    """A request to suspend a multi-step command until asynchronous work completes.
-
-    The command's generator (see ``Steps``) yields this request. ``begin`` starts the work. It
-    receives a deadline, and a callback that resumes the command with the results.
-    """
+    """A step that waits for ``begin``, which takes a deadline and a callback for the results."""
 
     begin: Callable[[float, FinishCallback], object]
 
 
 class RestartTimeout:
-    """A request to restart the timeout of a large command, which can take seconds to translate into
-    operations.
-
-    A multi-step command (see ``Steps``) yields this request. It has no effect once the command has
-    run for ``max_command_time``.
-    """
+    """A step that restarts the timeout after slow planning, within ``max_command_time``."""
 
 
 Steps = Generator[
@@ -72,48 +53,37 @@ Steps = Generator[
     Sequence[Result],
     "Plan",
 ]
-"""A generator that implements a multi-step command.
+"""A multi-step command, which yields steps, receives their results and returns a ``Plan``.
 
-The generator yields operations and receives their results. It may also yield a delay in seconds, or
-None to let other clients run. It returns the reply, or a ``Plan`` that describes the remaining
-work.
+A float is a delay in seconds, and None lets other clients run.
 """
 
 
 _T = TypeVar("_T")
 Waiting = Generator[DeferredPlan | None, Sequence[Result], _T]
-"""A generator that yields asynchronous work to wait for, or None to let other clients run.
-
-A multi-step command (``Steps``) can delegate to it with ``yield from``.
-"""
+"""Steps that only wait, for use with ``yield from``."""
 
 
 class PendingPlan(NamedTuple):
-    """A command that can be translated into operations only after some asynchronous work, such as
-    compiling a script.
+    """A plan that first needs asynchronous work, such as compiling a script.
 
-    The work must not change any key. Unlike with ``Steps``, the plan that ``steps`` returns can be
-    batched with the following commands, or be a part of a transaction.
+    The work must not change any key. Unlike ``Steps``, the result can join a batch or a
+    transaction.
     """
 
     steps: Waiting[Plan]
 
 
 class ChainedPlan(NamedTuple):
-    """A command that runs in two stages.
-
-    ``plan`` is the first stage. Its reply is passed to ``then``, which returns the plan of the
-    second stage.
-    """
+    """A two-stage command, in which ``then`` plans the second stage from the first reply."""
 
     plan: Plan
     then: Callable[[bytes], Plan]
 
 
 Plan = bytes | OpsPlan | SequencedPlan | Steps | PendingPlan | ChainedPlan | Publication
-"""The result of a command handler: an encoded reply, or a description of the work that produces
-one.
+"""The result of a command handler.
 
-``Steps`` and ``ChainedPlan`` run exclusively: no other command of the connection is in progress at
-the same time. A ``Publication`` is a Pub/Sub message, and is batched only with other messages.
+``Steps`` and ``ChainedPlan`` run alone on their connection. A ``Publication`` is batched only with
+other messages.
 """

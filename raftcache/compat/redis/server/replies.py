@@ -1,8 +1,6 @@
 """Reply encoding for RESP2 and RESP3 (https://redis.io/docs/reference/protocol-spec/).
 
-The two differ in nulls, maps and a few other types. Functions take a ``resp3`` flag where the
-encoding differs. The encoders that ``compat.redis.commands`` also needs are defined in
-``compat.redis.commands.rendering`` and exported here.
+The encoders that ``compat.redis.commands`` also needs are in its ``rendering`` module.
 """
 
 from __future__ import annotations
@@ -51,10 +49,7 @@ Reply = bytes | str | int | None | list["Reply"] | dict[str, "Reply"]
 
 
 class DelayedError(RedisError):
-    """An error whose reply is sent only after ``wait_s`` seconds.
-
-    Later replies on the same connection are delayed too.
-    """
+    """An error that delays its reply, and the connection's later ones, by ``wait_s``."""
 
     def __init__(self, text: str, wait_s: float) -> None:
         super().__init__(text)
@@ -84,10 +79,7 @@ def verbatim(text: bytes, resp3: bool) -> bytes:
 
 
 class Confirmations(bytes):
-    """Encoded confirmations of a command such as ``SUBSCRIBE``.
-
-    They are out-of-band messages, so ``CLIENT REPLY`` does not suppress them.
-    """
+    """Confirmations of a command such as ``SUBSCRIBE``, which ``CLIENT REPLY`` cannot mute."""
 
     __slots__ = ()
 
@@ -125,10 +117,7 @@ FAILURES: Final = tuple(
     error(ERRORS[each]) if each in ERRORS and each not in _COMMAND_SPECIFIC else None
     for each in Status
 )
-"""The encoded error reply for each result ``Status``, indexed by the status.
-
-An item is None if the status is not an error, or if the error text depends on the command.
-"""
+"""The error reply by ``Status``, or None if there is none or it depends on the command."""
 
 
 def exec_abort_error(reason: object) -> str:

@@ -27,10 +27,7 @@ QUEUED_COMMAND_BYTES: Final = 128
 """Memory overhead of a queued command, excluding its arguments."""
 
 QueuedCommand: TypeAlias = "tuple[CommandSpec, list[bytes]] | bytes"
-"""A command in a transaction with its arguments, or only the arguments as MessagePack.
-
-Long transactions use the second form, which needs a fraction of the memory.
-"""
+"""A command with its arguments or, to save memory, only the arguments as MessagePack."""
 
 
 def commands_in(queue: Iterable[QueuedCommand]) -> Iterator[tuple[CommandSpec, list[bytes]]]:
@@ -89,13 +86,10 @@ class Session:
         self.backend, self.limits = backend, backend.limits
         self._connection = None if connection is None else weakref.ref(connection)
         self.effective_user = DEFAULT_USER if connection is None else ANONYMOUS_USER
-        """The ACL user for commands that do not come from a connection, such as those that a script
-        calls. A session that outlives its connection has no permissions.
-        """
+        """The user if there is no connection: a script's user, or one without permissions."""
         self.in_transaction = False
         """Whether the command whose handler is running is part of a transaction."""
         self.client_id = 0
-        """The ID reported by ``CLIENT ID``."""
         self.address = ""
         self.created_at = backend.now()
         self.name = b""
@@ -132,15 +126,11 @@ class Session:
         self.queue: list[QueuedCommand] | None = None
         """The commands queued since ``MULTI``, or None outside a transaction."""
         self.queued_bytes = self.queued_keys = self.queued_server_commands = 0
-        """Running totals for the commands queued since ``MULTI``, which ``dispatch`` checks against
-        the transaction limits.
-        """
+        """Running totals that ``dispatch`` checks against the transaction limits."""
         self.queued_database = 0
         """The database that will be selected after the queued commands have run."""
         self.queued_user: User | None = None
-        """The client's user at the time of ``MULTI``. If the user has changed by ``EXEC``, the
-        queued commands are authorized again.
-        """
+        """The user at ``MULTI``. If it has changed, ``EXEC`` authorizes the commands again."""
         self.dirty = False
         """Whether a command was rejected while queuing, so that ``EXEC`` will fail."""
         self.watched: dict[bytes, int] = {}
@@ -153,10 +143,7 @@ class Session:
         """Whether the local replica may serve stale reads (``READONLY``)."""
         self.reply_off = False
         self.skip_next = False
-        """Whether the next reply is suppressed (``CLIENT REPLY SKIP``).
-
-        ``reply_off`` suppresses all replies (``CLIENT REPLY OFF``).
-        """
+        """Set by ``CLIENT REPLY SKIP``."""
         self.stop_push_messages()
 
     def stop_push_messages(self) -> None:
@@ -193,19 +180,13 @@ class Session:
         return self.effective_user if connection is None else connection.user or ANONYMOUS_USER
 
     def wall(self) -> float:
-        """Return the current Unix time in seconds."""
         return self.backend.service.wall()
 
     def random_int(self) -> int:
-        """Return a seed for the random numbers of one command."""
         return self.backend.service.random_int()
 
     def admit(self, name: str, cluster_version: int, keys: Sequence[bytes], reads: bool) -> None:
-        """Check the cluster version and, for a cluster-aware client, the routing of a command.
-
-        Raises:
-            RedisError: The command is rejected or redirected.
-        """
+        """Implement ``Caller.admit``."""
         backend = self.backend
         if cluster_version:
             backend.require_cluster_version(cluster_version, name)
@@ -242,11 +223,7 @@ class Session:
             setattr(self, name, value)
 
     def suppresses_reply(self, plan: Plan) -> bool:
-        """Return whether ``CLIENT REPLY`` suppresses the reply to the command whose handler
-        returned ``plan``.
-
-        A pending ``CLIENT REPLY SKIP`` applies to one command only, so this call clears it.
-        """
+        """Return whether ``CLIENT REPLY`` mutes this command, and clear a pending ``SKIP``."""
         muted = self.reply_off or self.skip_next
         # ``SKIP`` has no reply itself and applies to the next command.
         self.skip_next = self.skip_next and plan == b""
@@ -255,16 +232,8 @@ class Session:
     def groups(self, *, recently: bool = False) -> Sequence[int]:
         """Return the groups that a keyspace-wide command, such as ``DBSIZE``, covers.
 
-        Normally, these are all groups. However, some tools, such as ``redis-cli --cluster``, query
-        every node and sum the replies. For these tools, a node covers only the groups that it
-        leads, so that no key is counted twice.
-
-        A client is treated as such a tool if it has requested the cluster topology and has not set
-        a library name. Client libraries are excluded because they pool connections, and a reply
-        must not depend on which connection happened to request the topology.
-
-        Args:
-            recently: Also include groups that this node led within the last few minutes.
+        If the client ``aggregates_nodes``, these are only the groups that this node leads, so that
+        no key is counted twice. ``recently`` adds those that it led within the last few minutes.
         """
         if self.aggregates_nodes:
             return self.backend.service.balancer.advertised_groups(recently=recently)
@@ -272,8 +241,10 @@ class Session:
 
     @property
     def aggregates_nodes(self) -> bool:
-        """Whether the client appears to be a tool like ``redis-cli --cluster``, which sends
-        commands such as ``DBSIZE`` to every node and sums the replies (see ``groups``).
+        """Whether the client appears to query every node, as ``redis-cli --cluster`` does.
+
+        Client libraries are excluded because they pool connections, and a reply must not depend on
+        which connection happened to request the topology.
         """
         return self.cluster_aware and not self.library
 
@@ -285,32 +256,19 @@ class Session:
 
     @property
     def memory_bytes(self) -> int:
-        """Memory used by this client's state, excluding the arguments of the commands in
-        progress.
-        """
+        """Memory of the client's state, excluding the arguments of commands in progress."""
         size = self.transaction_bytes + self.working_bytes + len(self.name) + len(self.library)
         size += len(self.library_version) + (self.subscriber.bytes if self.subscriber else 0)
         return size + (self.tracker.memory_bytes if self.tracker else 0)
 
     def charge(self, size: int) -> None:
-        """Add ``size`` bytes to the client's memory usage until the current command completes.
-
-        This client is disconnected if the limit on client memory is exceeded and no other client
-        uses more.
-        """
+        """Charge ``size`` bytes until the command completes. This may evict the client."""
         self.working_bytes += size
         if self.connection is not None and self.working_bytes >= ACCOUNTING_BYTES:
             self.connection.account_memory()
 
     def retain(self, arguments: Sequence[bytes], overhead: int = ARGUMENT_BYTES) -> int:
-        """Add ``arguments`` to the client's memory usage until the transaction ends.
-
-        Args:
-            overhead: Memory overhead per argument, in bytes.
-
-        Returns:
-            The total length of the arguments in bytes, excluding the overhead.
-        """
+        """Charge for ``arguments`` until the transaction ends, and return their total length."""
         length = sum(map(len, arguments))
         self.transaction_bytes += length + overhead * len(arguments) + QUEUED_COMMAND_BYTES
         return length

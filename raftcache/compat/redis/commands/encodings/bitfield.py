@@ -1,7 +1,4 @@
-"""Arbitrary-width integers within a string (https://redis.io/docs/latest/commands/bitfield/).
-
-A ``BitFieldOp`` specifies the location of an integer and the action to perform on it.
-"""
+"""Arbitrary-width integers within a string (https://redis.io/docs/latest/commands/bitfield/)."""
 
 from __future__ import annotations
 
@@ -11,16 +8,12 @@ from typing import NamedTuple
 
 
 class BitFieldAction(enum.IntEnum):
-    """The action of a ``BITFIELD`` subcommand: read, set or increment an integer."""
-
     NONE = 0
     SET = 1
     ADD = 2
 
 
 class OverflowMode(enum.IntEnum):
-    """Overflow behavior of a ``BITFIELD`` subcommand (``BITFIELD ... OVERFLOW``)."""
-
     WRAP = 0
     """Store the low-order bits."""
     SATURATE = 1
@@ -30,11 +23,7 @@ class OverflowMode(enum.IntEnum):
 
 
 class BitFieldOp(NamedTuple):
-    """One ``BITFIELD`` subcommand, which addresses an integer of ``size`` bits within a value.
-
-    ``size`` is at most 64 for signed and 63 for unsigned integers. ``offset`` is the position of
-    the most significant bit. Bit 0 is the most significant bit of the first byte.
-    """
+    """A subcommand on the integer of ``size`` bits whose highest bit is at ``offset``."""
 
     offset: int
     size: int
@@ -61,11 +50,7 @@ def _integer(content: bytes | bytearray, op: BitFieldOp) -> int:
 
 
 def change_integer(window: Window, op: BitFieldOp) -> int | None:
-    """Apply the ``BITFIELD`` subcommand ``op`` to ``window``, a copy of part of a string.
-
-    Return the new integer for ``INCRBY``, the old one for ``GET`` and ``SET``, or None if
-    ``OVERFLOW FAIL`` prevents the change.
-    """
+    """Apply ``op``. Return the sum for ``INCRBY``, else the old integer, or None on failure."""
     begin, content = window
     first, end = op.offset // 8 - begin, (op.offset + op.size + 7) // 8 - begin
     old = _integer(content[first:end], op)
@@ -87,11 +72,7 @@ def change_integer(window: Window, op: BitFieldOp) -> int | None:
 
 
 def windows_of(value: bytes, ops: Sequence[BitFieldOp]) -> dict[int, Window]:
-    """Copy the byte ranges of ``value`` that ``ops`` address, and return them by operation index.
-
-    Operations on overlapping or adjacent bytes share one copy. Bytes beyond the end of ``value``
-    are zero.
-    """
+    """Copy the zero-padded bytes of each operation. Overlapping operations share a copy."""
     windows: dict[int, Window] = {}
     begin = covered = -1
     content = bytearray()

@@ -22,9 +22,7 @@ MAX_TEXT_BYTES: Final = 5 * 1024 - 1
 """Maximum length of a number (as in Redis's ``string2ld``)."""
 SIGNIFICAND_BITS: Final = 64
 MAX_EXPONENT: Final = 16384
-"""Exponent limit of a ``long double``. A sum whose magnitude reaches ``2**MAX_EXPONENT`` overflows
-to infinity.
-"""
+"""A ``long double`` whose magnitude reaches ``2**MAX_EXPONENT`` is infinite."""
 MIN_EXPONENT: Final = -16445
 """The smallest positive number is ``2**MIN_EXPONENT``."""
 NEGLIGIBLE_EXPONENT: Final = -200
@@ -38,10 +36,7 @@ sum to ``SIGNIFICAND_BITS`` bits discards the tiny operand.
 _EXACT: Final = Context(
     prec=6000, rounding=ROUND_HALF_EVEN, Emin=MIN_EMIN, Emax=MAX_EMAX, capitals=1, clamp=0, traps=[]
 )
-"""A ``decimal`` context with enough precision to add any two operands exactly.
-
-This relies on operands below ``_NEGLIGIBLE`` being treated as 0.
-"""
+"""Has enough precision to add any two operands that are not negligible."""
 _ZERO: Final = Decimal(0)
 _LAST_DECIMAL: Final = Decimal("1e-17")
 _NUMBER: Final = re.compile(rb"[+-]?(?:\d+\.?\d*|\.\d+)(?:[eE][+-]?\d+)?\Z")
@@ -66,11 +61,7 @@ def _cached_power(exponent: int) -> Decimal:
 
 @lru_cache(1024)
 def _power(exponent: int) -> Decimal:
-    """Return ``2**exponent``.
-
-    The exponent is split into a multiple of 256 and a remainder, so that only the powers for these
-    two parts need to be cached.
-    """
+    """Return ``2**exponent`` as a product of two powers, so that few need to be cached."""
     low = exponent % 256
     return _EXACT.multiply(_cached_power(exponent - low), _cached_power(low))
 
@@ -78,10 +69,7 @@ def _power(exponent: int) -> Decimal:
 _NEGLIGIBLE: Final = _power(NEGLIGIBLE_EXPONENT)
 _INFINITY: Final = _power(MAX_EXPONENT)
 _HALF_OF_SMALLEST: Final = _power(MIN_EXPONENT - 1)
-"""Half of the smallest positive ``long double``. Numbers up to this value underflow to 0.
-
-The constant is exact to 6,000 digits, which is more than any input can have.
-"""
+"""Numbers up to this underflow to 0. It is exact to more digits than any input has."""
 
 
 def _round(exact: Decimal) -> Decimal:
@@ -103,11 +91,7 @@ def _round(exact: Decimal) -> Decimal:
 
 
 def _parse(text: bytes) -> Decimal:
-    """Parse a number as Redis does.
-
-    Raises:
-        FloatError: The number is malformed, out of range or infinite.
-    """
+    """Parse a finite number as Redis does, or raise ``FloatError``."""
     if len(text) > MAX_TEXT_BYTES:
         raise FloatError(overflow=False)
     if _NUMBER.match(text) is not None:
@@ -156,11 +140,7 @@ def is_float(text: bytes) -> bool:
 
 
 def add_floats(text: bytes, by: bytes) -> bytes:
-    """Add two numbers given as text and return the sum as text.
-
-    Raises:
-        FloatError: An operand is invalid or the sum is infinite.
-    """
+    """Add two numbers given as text, or raise ``FloatError``."""
     total = _round(_EXACT.add(_parse(text), _parse(by)))
     formatted = (
         format(_EXACT.quantize(total, _LAST_DECIMAL), "f").encode().rstrip(b"0").rstrip(b".")
@@ -183,9 +163,7 @@ def parse_bound(text: bytes) -> float | None:
 
 
 def parse_double(text: bytes) -> float | None:
-    """Parse a double, such as a sorted set score. Return None if it is invalid, overflows or
-    underflows.
-    """
+    """Parse a double. Return None if it is invalid, overflows or underflows."""
     number = parse_bound(text) if text else None
     if number == 0:
         return None if text.lower().partition(b"e")[0].strip(b"+-.0") else number

@@ -47,16 +47,12 @@ def _gather(bits: int) -> int:
 
 
 def _cell(degrees: float, bound: float, steps: int) -> int:
-    """Return the index of the cell that contains ``degrees``, on an axis from ``-bound`` to
-    ``bound``.
-    """
+    """Return the index of the cell with ``degrees``, on an axis from ``-bound`` to ``bound``."""
     return int((degrees + bound) / (2 * bound) * (1 << steps))
 
 
 def _edge(cell: int, bound: float, steps: int) -> float:
-    """Return the lower bound, in degrees, of geohash cell ``cell`` on an axis that divides
-    ``-bound`` to ``bound`` into ``2**steps`` cells.
-    """
+    """Return the lower edge of ``cell`` in degrees."""
     return cell / (1 << steps) * (2 * bound) - bound
 
 
@@ -65,9 +61,7 @@ def _cell_center(cell: int, bound: float) -> float:
 
 
 def encode(position: Position, max_latitude: float = MAX_LATITUDE) -> int:
-    """Encode a (longitude, latitude) position as a 52-bit geohash, which serves as its sorted set
-    score.
-    """
+    """Return the score of a position."""
     column, row = _cell(position[0], MAX_LONGITUDE, STEPS), _cell(position[1], max_latitude, STEPS)
     return _spread(column) << 1 | _spread(row)
 
@@ -81,9 +75,7 @@ def decode(score: float) -> Position:
 
 
 def standard_hash(position: Position) -> bytes:
-    """Return the standard geohash, whose latitudes extend to the poles. The 11th character is
-    always 0.
-    """
+    """Return the standard geohash, whose latitudes extend to the poles."""
     bits = encode(position, 90.0)
     return bytes(_ALPHABET[bits >> shift & 31] for shift in range(47, 0, -5)) + b"0"
 
@@ -142,15 +134,11 @@ class Area(NamedTuple):
     center: Position
     half_width: float
     half_height: float
-    """Half the height of the box in meters. For a circle, this and ``half_width`` both equal the
-    radius.
-    """
+    """In meters. For a circle, this and ``half_width`` both equal the radius."""
     is_box: bool
 
     def distance_within(self, position: Position) -> float | None:
-        """Return the distance from the center in meters, or None if ``position`` is outside the
-        searched circle or box.
-        """
+        """Return the distance from the center in meters, or None if outside the area."""
         if not self.is_box:
             meters = distance(self.center, position)
             return meters if meters <= self.half_width else None
@@ -163,11 +151,9 @@ class Area(NamedTuple):
         return distance(self.center, position)
 
     def score_ranges(self) -> Iterator[tuple[int, int]]:
-        """Return the half-open score range of each geohash cell that the searched circle or box may
-        intersect.
+        """Return the half-open score range of each of up to 9 cells that the area may intersect.
 
-        The cells are the center's cell and up to 8 neighbors. They are selected and ordered as in
-        Redis, which determines the order of an unsorted reply.
+        The order is that of Redis, because it determines the order of an unsorted reply.
         """
         steps = self._steps()
         columns, rows = self._axes(steps)
@@ -183,9 +169,7 @@ class Area(NamedTuple):
         return ((cell << shift, cell + 1 << shift) for cell in dict.fromkeys(cells))
 
     def _steps(self) -> int:
-        """Return the number of bits per coordinate that makes a geohash cell about as large as the
-        searched circle or box.
-        """
+        """Return the bits per coordinate that make a cell about as large as the area."""
         width, height = self.half_width, self.half_height
         meters = sqrt(width * width + height * height) if self.is_box else width
         if not meters:
@@ -224,27 +208,19 @@ class _Axis(NamedTuple):
     steps: int
 
     def neighbor(self, side: int) -> int:
-        """Return the index of a cell on this axis, relative to the center of the search area.
-
-        ``side`` is 0 for the cell that contains the center, 1 for the next cell and -1 for the
-        previous one.
-        """
+        """Return the index of the cell at offset ``side`` from the center's cell."""
         cell = _cell(self.center, self.bound, self.steps)
         return (cell + side) % (1 << self.steps) if side else cell
 
     def covers(self) -> bool:
-        """Return whether the search area fits within the center cell and its two neighbors on this
-        axis.
-        """
+        """Return whether the area fits within the center's cell and its two neighbors."""
         return (
             _edge(self.neighbor(-1), self.bound, self.steps) <= self.center - self.reach
             and _edge(self.neighbor(1) + 1, self.bound, self.steps) >= self.center + self.reach
         )
 
     def reaches(self, side: int) -> bool:
-        """Return whether the search area may extend into the previous (``side`` -1) or next (1)
-        cell on this axis.
-        """
+        """Return whether the area may extend into the cell at offset ``side``."""
         if not side or self.steps < 2:
             return True
         edge = _edge(self.neighbor(0) + (side > 0), self.bound, self.steps)

@@ -27,9 +27,7 @@ from raftcache.cache.types.meter import charge
 INDEX_BITS: Final = 14
 REGISTERS: Final = 1 << INDEX_BITS
 MAX_SPARSE_BYTES: Final = 3000
-"""Size above which a value is converted to the dense encoding (the default of Redis's
-``hll-sparse-max-bytes``).
-"""
+"""The default of Redis's ``hll-sparse-max-bytes``."""
 
 _HEADER_BYTES: Final = 16
 _DENSE_BYTES: Final = _HEADER_BYTES + REGISTERS * 6 // 8
@@ -44,9 +42,6 @@ _EQUAL: Final = re.compile(rb"\0+|(.)\1{0,3}", re.DOTALL)
 _CORRUPTED: Final = "INVALIDOBJ Corrupted HLL object detected"
 _HASH_STEPS: Final = 4
 _MERGE_STEPS: Final = 1000
-"""CPU costs of adding one element to a HyperLogLog and of merging one HyperLogLog, in work steps of
-about 1 us each.
-"""
 
 EMPTY: Final = _SPARSE + _NO_COUNT + b"\x7f\xff"
 
@@ -59,9 +54,6 @@ def check(value: bytes) -> None:
 
 
 def decoding_steps(value: bytes) -> int:
-    """Return the cost of decoding the HyperLogLog ``value``, in steps of about 1 us. The cost is 0
-    for the dense encoding.
-    """
     return min(len(value), 2 * REGISTERS) // 4 if value.startswith(_SPARSE) else 0
 
 
@@ -128,11 +120,7 @@ def _murmur(data: bytes) -> int:
 
 
 def _index_and_rank(element: bytes) -> tuple[int, int]:
-    """Hash an element, and return its register index and its rank.
-
-    The low bits of the hash select the register. The rank is the 1-based position of the lowest set
-    bit among the other bits.
-    """
+    """Return an element's register, and the 1-based lowest set bit of the remaining hash."""
     rest, index = divmod(_murmur(element) | 1 << 64, REGISTERS)
     return index, (rest & -rest).bit_length()
 
@@ -189,10 +177,7 @@ def _rank_of(run: bytes) -> int:
 
 
 class _Lengths(dict[bytes, int]):
-    """A lazily filled map from an encoded run of the sparse format to its length in registers.
-
-    The map is bounded, because there are only 16,640 distinct runs.
-    """
+    """Cache of the number of registers in each encoded run. Only 16,640 runs exist."""
 
     def __missing__(self, run: bytes) -> int:
         bits = int.from_bytes(run, "big")
@@ -205,39 +190,27 @@ _RANKS: Final = [bytes([_rank_of(bytes([first]))]) for first in range(256)]
 
 
 class _Sparse:
-    """A HyperLogLog in Redis's sparse encoding, which stores runs of registers with equal values.
-
-    Runs are split and merged exactly as in Redis.
-    """
+    """A sparse HyperLogLog, whose runs are split and merged exactly as in Redis."""
 
     def __init__(self, value: bytes) -> None:
         if len(value) > _HEADER_BYTES + 2 * REGISTERS:
             raise RedisError(_CORRUPTED)
         self._runs: list[bytes] = _RUNS.findall(value, _HEADER_BYTES)
         self._starts = list(accumulate(map(_LENGTHS.__getitem__, self._runs), initial=0))
-        """The index of the first register of each run. An extra last item holds the register
-        count.
-        """
+        """The first register of each run, followed by the register count."""
         if self._starts[-1] != REGISTERS:
             raise RedisError(_CORRUPTED)
         self._bytes = len(value)
         self.changed = False
 
     def value(self) -> bytes:
-        """Return the HyperLogLog as a string in Redis's sparse encoding."""
         return _SPARSE + _NO_COUNT + b"".join(self._runs)
 
     def registers(self) -> bytes:
-        """Return the registers, one byte each."""
         return b"".join([_RANKS[run[0]] * _LENGTHS[run] for run in self._runs])
 
     def raise_to(self, index: int, rank: int) -> bool:
-        """Raise register ``index`` to at least ``rank``.
-
-        Returns:
-            False if the sparse encoding cannot hold the result, so that the dense encoding is
-            needed.
-        """
+        """Raise a register to at least ``rank``. Return False if the result must be dense."""
         at = bisect_right(self._starts, index) - 1
         old, start, stop = _rank_of(self._runs[at]), self._starts[at], self._starts[at + 1]
         if rank <= old:
@@ -256,10 +229,7 @@ class _Sparse:
         return True
 
     def _merge_runs(self, at: int) -> None:
-        """Merge adjacent runs that have the same nonzero register value.
-
-        At most 5 pairs of runs are examined, starting at index ``at``.
-        """
+        """Merge adjacent runs that have the same nonzero value, starting at ``at``."""
         runs, starts = self._runs, self._starts
         for _ in range(5):
             if at + 1 >= len(runs):

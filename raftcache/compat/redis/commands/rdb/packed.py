@@ -37,16 +37,14 @@ def _read_container(reader: PayloadReader, header_bytes: int) -> tuple[bytes, in
 
 
 def _back_length_bytes(size: int) -> int:
-    """Return the size of the back-length field that follows a listpack element of ``size`` bytes.
+    """Return the size of the back-length field after a listpack element of ``size`` bytes.
 
-    The field stores the element's size, so that a listpack can be traversed backward. For the sizes
-    in ``_AMBIGUOUS_SIZES``, it starts with a zero byte, which Valkey 9 and Redis 8.8 omit.
+    For ``_AMBIGUOUS_SIZES``, it starts with a zero byte, which Valkey 9 and Redis 8.8 omit.
     """
     return 1 if size < 128 else 2 if size < 2**14 - 1 else 3 if size < 2**21 - 1 else 4
 
 
 def read_listpack(reader: PayloadReader) -> list[bytes]:
-    """Read a listpack and return its elements."""
     (data, count), offset, elements = _read_container(reader, 6), 6, []
     for _ in range(count):
         first = data[offset]
@@ -79,7 +77,6 @@ def read_listpack(reader: PayloadReader) -> list[bytes]:
 
 
 def read_ziplist(reader: PayloadReader) -> list[bytes]:
-    """Read a ziplist and return its elements."""
     (data, count), offset, elements = _read_container(reader, 10), 10, []
     for _ in range(count):
         offset += 1 if data[offset] < 0xFE else 5  # skip the length of the previous entry
@@ -99,7 +96,6 @@ def read_ziplist(reader: PayloadReader) -> list[bytes]:
 
 
 def read_intset(reader: PayloadReader) -> list[bytes]:
-    """Read an intset and return its integers as decimal strings."""
     data = reader.string()
     size, count = int.from_bytes(data[:4], "little"), int.from_bytes(data[4:8], "little")
     require(size in (2, 4, 8) and len(data) == 8 + size * count)

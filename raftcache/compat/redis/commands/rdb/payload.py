@@ -15,11 +15,7 @@ FOOTER_BYTES: Final = 10
 STRING: Final = 0
 """The RDB type of a string."""
 STRING_VERSION: Final = 6
-"""The RDB version of Redis 2.6.
-
-A server rejects payloads newer than its own version, so each type is written with the oldest
-version that supports it.
-"""
+"""Redis 2.6. Servers reject newer payloads, so each type uses the oldest version possible."""
 BAD_FORMAT: Final = "ERR Bad data format"
 _CHECKED_BYTES: Final = 256 * 1024
 _INTEGERS: Final = (struct.Struct("<b"), struct.Struct("<h"), struct.Struct("<i"))
@@ -69,9 +65,7 @@ expand = core.expand if ENABLED else expand_in_python
 
 
 def _checksum(data: bytes, size: int, crc: int = 0) -> int:
-    """Return the CRC-64 of the first ``size`` bytes of ``data``, letting the event loop run between
-    chunks.
-    """
+    """Return the CRC-64 of ``data[:size]``, letting the event loop run between chunks."""
     for start in range(0, size, _CHECKED_BYTES):
         part = data[start : min(size, start + _CHECKED_BYTES)]
         charge(0, len(part))
@@ -83,10 +77,7 @@ def _checksum(data: bytes, size: int, crc: int = 0) -> int:
 
 
 def footer(version: int, *chunks: bytes) -> bytes:
-    """Return the footer for a payload that consists of ``chunks``.
-
-    The footer contains the RDB version and the checksum.
-    """
+    """Return the RDB version and the checksum that follow ``chunks``."""
     encoded_version, checksum = struct.pack("<H", version), 0
     for chunk in (*chunks, encoded_version):
         checksum = _checksum(chunk, len(chunk), checksum)
@@ -108,9 +99,7 @@ def string(text: bytes) -> bytes:
 
 
 def dump_string(value: bytes) -> tuple[bytes, bytes, bytes]:
-    """Return the ``DUMP`` payload of a string as header, body and footer, without copying the
-    body.
-    """
+    """Return a string's payload as header, body and footer, without copying the body."""
     number = parse_integer(value)
     for kind, codec in enumerate(_INTEGERS):
         if number is not None and -(1 << 8 * codec.size - 1) <= number < 1 << 8 * codec.size - 1:
@@ -156,8 +145,7 @@ def check_footer(dump: bytes) -> None:
 class PayloadReader:
     """A reader for an untrusted ``DUMP`` payload whose footer has been checked.
 
-    All methods raise ``RedisError`` if the payload is corrupt, or if it has a string of more than
-    ``max_bytes`` bytes. Decoding also counts toward ``max_work_bytes``.
+    Its methods raise ``RedisError`` for corruption, or for a string longer than ``max_bytes``.
     """
 
     def __init__(self, dump: bytes, max_bytes: int) -> None:
@@ -172,15 +160,7 @@ class PayloadReader:
         return self._offset >= self._end
 
     def charge(self, strings: int, size: int = 0) -> None:
-        """Count strings and bytes toward the payload's decoding limits, before they are decoded.
-
-        Args:
-            strings: Number of strings or numbers.
-            size: Decoded size in bytes.
-
-        Raises:
-            RedisError: A limit is exceeded.
-        """
+        """Count strings and their decoded ``size`` toward the limits, before decoding them."""
         if size > self._max_bytes:
             raise LimitError(
                 f"ERR value of {size} bytes exceeds max_value_bytes ({self._max_bytes})"
@@ -210,11 +190,7 @@ class PayloadReader:
         return int.from_bytes(self.take(4 if first == 0x80 else 8))
 
     def count(self, strings: int = 1) -> range:
-        """Read the number of items in a collection, and return a range of that length.
-
-        Args:
-            strings: Number of strings per item, which count toward the decoding limits.
-        """
+        """Read an item count, and charge for ``strings`` strings per item."""
         count = self.length()
         require(count <= self._end - self._offset)
         self.charge(count * strings)

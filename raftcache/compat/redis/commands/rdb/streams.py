@@ -40,20 +40,13 @@ from raftcache.compat.redis.commands.streams.common import check_name
 from raftcache.compat.redis.commands.streams.ids import MAX_PART
 
 OLDEST, WITH_COUNTS, WITH_ACTIVITY, WITH_PRODUCERS, WITH_RELEASED = 15, 19, 21, 26, 27
-"""The RDB type numbers of the stream encodings of Redis 5, 7.0, 7.2, 8.6 and 8.8.
-
-The last two encodings store producer deduplication state after the consumer groups. That state is
-ignored.
-"""
+"""The stream types of Redis 5, 7.0, 7.2, 8.6 and 8.8. Producer deduplication state is ignored."""
 VERSION: Final = 10
 """The RDB version that introduced ``WITH_COUNTS``, the stream encoding that raftcache writes."""
 _DELETED: Final = 1
 _SAME_FIELDS: Final = 2
 _PENDING_STRINGS: Final = 6
-"""Weight of each pending entry, consumer and consumer group in the payload's decoding limits.
-
-The limits count strings, and each of these objects counts as this many strings.
-"""
+"""A pending entry, consumer or consumer group is charged as this many strings."""
 
 StreamEntry = tuple[int, list[bytes]]
 """An entry ID, and the entry's alternating fields and values."""

@@ -46,7 +46,6 @@ _PLAIN_NODE: Final = 1
 
 
 def dump_collection(value: Collection) -> bytes:
-    """Return the ``DUMP`` payload of a collection."""
     rdb_type, version, body = _encode(value)
     head = bytes([rdb_type])
     return head + body + footer(version, head, body)
@@ -73,11 +72,7 @@ def _encode(value: Collection) -> tuple[int, int, bytes]:
 
 
 def read_collection(reader: PayloadReader) -> Collection:
-    """Read a collection from a payload.
-
-    Raises:
-        RedisError: The payload is corrupt or too large, or its type is not supported.
-    """
+    """Read a collection. A corrupt, oversized or unsupported one raises ``RedisError``."""
     valkey = reader.version >= VALKEY_VERSION
     if reader.format in (_VALKEY_FIELD_TTL_TYPES if valkey else _REDIS_FIELD_TTL_TYPES):
         raise RedisError(

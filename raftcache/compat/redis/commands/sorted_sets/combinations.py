@@ -39,8 +39,6 @@ _AGGREGATES: Final[dict[bytes, Aggregate]] = {
 
 
 class _Source(NamedTuple):
-    """An input key's value and its weight."""
-
     value: SortedSet | Set
     weight: float = 1.0
 
@@ -58,17 +56,12 @@ class _Source(NamedTuple):
 
 
 class _CombineArgs(NamedTuple):
-    """The parsed arguments of a sorted set union, intersection or difference, with the values of
-    the input keys.
-    """
-
     sources: list[_Source]
     aggregate: Aggregate
     with_scores: bool
     limit: int
 
     def sources_by_size(self) -> list[_Source]:
-        """Return the sources from smallest to largest."""
         return sorted(self.sources, key=lambda source: len(source.value))
 
 
@@ -125,7 +118,6 @@ def _union(request: _CombineArgs, args: Args) -> Iterator[Scored]:
 
 
 def _intersection(request: _CombineArgs, args: Args) -> Iterator[Scored]:
-    """Yield the members of the intersection with their aggregated scores."""
     smallest, *others = request.sources_by_size()
     if not request.limit:
         args.spend(len(smallest.value))
@@ -187,7 +179,6 @@ def _store_command(name: str, options: str, *, summary: str) -> CommandSpec:
 )
 @_read_command("zdiff", "WITHSCORES", summary="Returns the difference of sorted sets.")
 def combine(keys: Keys, args: Args) -> Reply:
-    """Execute ``ZUNION``, ``ZINTER`` or ``ZDIFF``."""
     request = _parse_request(keys, args.name, args)
     scored = sort_in_runs([*_COMBINE[args.name](request, args)], key=itemgetter(1, 0))
     return members_reply(len(scored), scored, request.with_scores)
@@ -199,7 +190,6 @@ def combine(keys: Keys, args: Args) -> Reply:
 )
 @_store_command("zdiffstore", "", summary="Stores the difference of sorted sets.")
 def combine_and_store(keys: Keys, args: Args) -> int:
-    """Execute ``ZUNIONSTORE``, ``ZINTERSTORE`` or ``ZDIFFSTORE``."""
     request = _parse_request(keys, args.name, args[1:])
     scored = _COMBINE[args.name.removesuffix("store")](request, args)
     return store(keys, args, args[0], scored, args.name)

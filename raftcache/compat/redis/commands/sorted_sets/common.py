@@ -17,15 +17,11 @@ command = partial(CommandSpec, "sorted-set")
 
 
 def members_reply(count: int, scored: Iterable[Scored], with_scores: bool) -> Reply:
-    """Build the reply for ``count`` members, with or without their scores."""
     return Pairs(count, scored) if with_scores else Array(count, (member for member, _ in scored))
 
 
 def store(keys: Keys, args: Args, name: bytes, scored: Iterable[Scored], event: str) -> int:
-    """Store ``scored`` as a sorted set under the key ``name``, and return the number of members.
-
-    If there are no members, the key is deleted.
-    """
+    """Store a sorted set, or delete the key if it is empty. Return its size."""
     zset = SortedSet.of(scored)
     keys.store(name, zset or None)
     if zset:

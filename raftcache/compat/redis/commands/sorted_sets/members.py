@@ -21,8 +21,6 @@ ADD_OPTIONS: Final = frozenset(b"NX XX GT LT CH INCR".split())
 
 
 class ZaddArgs(NamedTuple):
-    """The arguments of ``ZADD``."""
-
     options: frozenset[bytes]
     scored: list[Scored]
 
@@ -43,9 +41,7 @@ def _parse_zadd(args: Args) -> ZaddArgs:
 
 
 def _parse_zincrby(args: Args) -> ZaddArgs:
-    """Parse ``ZINCRBY``. Redis parses it like ``ZADD``, so a ``ZADD`` option is a syntax error
-    rather than an invalid number.
-    """
+    """Redis parses this like ``ZADD``, so a ``ZADD`` option is a syntax error."""
     if args[0].upper() in ADD_OPTIONS:
         raise RedisError(SYNTAX)
     return ZaddArgs(frozenset([b"INCR"]), [(args[1], double_argument(args[0]))])
@@ -186,12 +182,7 @@ def zrank(zset: SortedSet, args: Args, with_score: bool) -> Reply:
 def pop(
     zset: SortedSet, args: Args, count: int, highest: bool, name: bytes | None = None
 ) -> list[Scored]:
-    """Remove and return up to ``count`` members with the lowest or highest scores, in pop order.
-
-    Args:
-        highest: Whether to pop the highest scores instead of the lowest.
-        name: The key for the keyspace notification, if the command has multiple keys.
-    """
+    """Pop up to ``count`` members. ``name`` is the key for the keyspace notification."""
     count = min(count, len(zset))
     if not count:
         return []
@@ -236,7 +227,6 @@ _pop_command = partial(command, key_flags="RW access delete")
     summary="Removes and returns the members with the highest scores.",
 )
 def zpop(zset: SortedSet, args: Args, count: int) -> Reply:
-    """Execute ``ZPOPMIN`` or ``ZPOPMAX``."""
     popped = pop(zset, args, count, highest=args.name == "zpopmax")
     return popped[0] if popped and not args else Pairs(len(popped), popped)
 

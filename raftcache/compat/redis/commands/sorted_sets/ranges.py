@@ -17,11 +17,7 @@ from raftcache.compat.redis.commands.sorted_sets.common import command, store
 from raftcache.compat.redis.commands.spec import CommandSpec
 
 Range = Callable[[SortedSet], range]
-"""A parsed range argument: a function that returns the ranks of a sorted set's matching members, in
-ascending order.
-
-If no member matches, the ``start`` of the returned ``range`` is arbitrary.
-"""
+"""Returns the matching ranks in ascending order. An empty range has an arbitrary start."""
 RangeParser = Callable[[bytes, bytes], Range]
 """A function that parses the lower and upper bounds of a range."""
 
@@ -53,10 +49,6 @@ def by_lex(min_text: bytes, max_text: bytes, reverse: bool = False, offset: int 
 
     Redis specifies the result only if all scores are equal, but compares the members alone. The
     result here is the same if the members ascend with their scores, or if the sorted set is small.
-
-    Args:
-        reverse: Whether the range is read from its end.
-        offset: The number of members that ``LIMIT`` skips.
     """
     low, high = _lex_bound(min_text, after=b"("), _lex_bound(max_text, after=b"[")
 
@@ -75,13 +67,9 @@ def by_lex(min_text: bytes, max_text: bytes, reverse: bool = False, offset: int 
 
 
 def _lex_bound(text: bytes, after: bytes) -> bytes | None:
-    """Convert a bound of a lexicographical range to the first string that follows the boundary.
+    """Return the first string after a bound, or None for ``+``.
 
-    Return None for ``+``.
-
-    Args:
-        after: The prefix that places the bound just after the named member: ``(`` for a minimum and
-            ``[`` for a maximum. The other prefix places it just before the member.
+    The prefix ``after`` places the bound after the named member, and the other prefix before it.
     """
     if text in (b"-", b"+"):
         return b"" if text == b"-" else None
@@ -93,16 +81,10 @@ def _lex_bound(text: bytes, after: bytes) -> bytes | None:
 def _scan_members(
     members: list[bytes], low: bytes, high: bytes | None, reverse: bool, offset: int
 ) -> range:
-    """Return the ranks that Redis selects for a lexicographical range in a small sorted set. The
-    members need not be in lexicographical order.
+    """Emulate Redis's linear search for ``low <= member < high`` in a small sorted set.
 
-    Redis searches linearly, from the end if ``reverse`` is set. It starts at the first member that
-    satisfies the starting bound, skips ``offset`` members, and stops at the first member that
-    violates the other bound.
-
-    Args:
-        low: The inclusive minimum.
-        high: The exclusive maximum, or None.
+    Redis starts at the first member that satisfies the starting bound, skips ``offset`` members,
+    and stops at the first that violates the other bound. The members need not be in order.
     """
     above = [member >= low for member in members]
     below = [high is None or member < high for member in members]
@@ -126,9 +108,7 @@ class RangeQuery(NamedTuple):
     limit: slice
     """The ``LIMIT`` option as a slice of the range, in reply order."""
     mirrored: bool
-    """Whether the range is a reverse range by rank, in which rank 0 is the member with the highest
-    score.
-    """
+    """Whether rank 0 is the member with the highest score."""
 
     def ranks(self, zset: SortedSet) -> range:
         """Return the selected ranks in ascending order."""
@@ -314,7 +294,6 @@ _remove_command = partial(command, key_flags="RW delete")
     summary="Removes the members in a lexicographic range.",
 )
 def zremrange(zset: SortedSet, args: Args, within: Range) -> int:
-    """Execute ``ZREMRANGEBYRANK``, ``ZREMRANGEBYSCORE`` or ``ZREMRANGEBYLEX``."""
     ranks = within(zset)
     if ranks:
         zset.delete(ranks)

@@ -21,9 +21,7 @@ from raftcache.compat.redis.commands.streams.ids import format_id
 
 
 def entry_reply(key: bytes, stored: bytes) -> tuple[bytes, list[bytes]]:
-    """Decode an item of ``Stream.entries`` into its reply: the entry ID, and the list of fields and
-    values.
-    """
+    """Decode an item of ``Stream.entries`` into its reply."""
     fields = decode_fields(stored)
     charge(len(fields), 0)
     return format_id(unpack_id(key)), fields
@@ -37,7 +35,6 @@ def reply_for_id(stream: Stream, entry_id: int) -> Reply:
 
 
 def range_reply(stream: Stream, span: range, reverse: bool = False) -> Reply:
-    """Return the reply for the entries at the 0-based positions in ``span``."""
     if not span:
         return []
     entries = walk(stream.entries, span.start, span.stop, reverse)
@@ -47,12 +44,7 @@ def range_reply(stream: Stream, span: range, reverse: bool = False) -> Reply:
 def touch_consumer(
     group: ConsumerGroup, name: bytes, args: Args, key: bytes | None = None, active: bool = False
 ) -> None:
-    """Record a consumer's attempt to read or claim entries, creating the consumer if needed.
-
-    Args:
-        key: The key for the keyspace notification. Defaults to the command's first key.
-        active: Whether the consumer received any entries.
-    """
+    """Record an attempt to read or claim, which is ``active`` if it received entries."""
     consumer = group.consumer(name)
     if consumer is None:
         check_name(name, "consumer")

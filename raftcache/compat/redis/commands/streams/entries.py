@@ -46,7 +46,6 @@ class _Options:
 
     @property
     def trims(self) -> bool:
-        """Whether a trimming strategy was specified."""
         return self.maxlen is not None or self.minid is not None
 
 
@@ -157,12 +156,7 @@ def xadd(stream: Stream, args: Args, parsed: _Options) -> Reply:
     summary="Removes the oldest entries of a stream.",
 )
 def xtrim(stream: Stream, args: Args, parsed: _Options) -> int:
-    """Trim a stream and return the number of entries removed.
-
-    Redis stores a stream in nodes of several entries, and approximate trimming (``~``) removes only
-    whole nodes. To imitate that, the number of entries to remove is rounded down to a multiple of
-    the estimated node size, unless all entries are removed.
-    """
+    """Trim a stream. With ``~``, imitate Redis, which removes only whole stream nodes."""
     if parsed.maxlen is not None:
         count = max(0, len(stream) - parsed.maxlen)
     else:
@@ -200,11 +194,7 @@ _TOO_SMALL: Final = "ERR The ID specified in XSETID is smaller than"
 
 
 def _parse_header(args: Args) -> StreamHeader:
-    """Parse the arguments of ``XSETID`` into a stream header.
-
-    ``added`` is -1 if ``ENTRIESADDED`` is omitted, and ``max_deleted_id`` is 0 if ``MAXDELETEDID``
-    is omitted.
-    """
+    """Parse ``XSETID``. If omitted, ``added`` is -1 and ``max_deleted_id`` is 0."""
     header = StreamHeader(parse_id(args[0]), added=-1)
     for option, value in options(args[1:]):
         if option == b"ENTRIESADDED":

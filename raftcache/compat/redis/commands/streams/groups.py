@@ -34,13 +34,10 @@ from raftcache.compat.redis.commands.streams.reading import MAX_DELIVERED
 command = partial(CommandSpec, "stream")
 
 ATTEMPTS_FACTOR: Final = 10
-"""Number of pending entries that ``XAUTOCLAIM`` scans per entry that it may claim, up to
-``MAX_DELIVERED`` in total. The returned cursor resumes the scan.
-"""
+"""Pending entries that ``XAUTOCLAIM`` scans per entry that it may claim."""
 
 
 def subcommand_error(args: Args) -> RedisError:
-    """Return the error for an unknown subcommand or invalid subcommand arguments."""
     return RedisError(
         f"ERR unknown subcommand or wrong number of arguments for {quoted(args[0])}."
         f" Try {args.name.upper()} HELP."
@@ -179,7 +176,6 @@ class _Claim:
     just_id: bool = False
 
     def can_claim(self, pending: PendingEntry, now_ms: int) -> bool:
-        """Return whether a pending entry has been idle long enough to be claimed."""
         return self.min_idle_ms <= 0 or now_ms - pending.delivered_ms >= self.min_idle_ms
 
     def assign(self, group: ConsumerGroup, pending: PendingEntry) -> Reply:
@@ -197,11 +193,7 @@ def _parse_claim(args: Args) -> _Claim:
 
 
 def _claim_options(claim: _Claim, argv: list[bytes], now_ms: int) -> tuple[bool, int]:
-    """Parse the ``XCLAIM`` options into ``claim``.
-
-    Returns:
-        Whether ``FORCE`` was given, and the value of ``LASTID`` (0 if absent).
-    """
+    """Parse the options into ``claim``, and return ``FORCE`` and ``LASTID`` (0 if absent)."""
     force, last_id, rest = False, 0, iter(argv)
     for arg in rest:
         option = arg.upper()
@@ -237,9 +229,7 @@ def _claim_options(claim: _Claim, argv: list[bytes], now_ms: int) -> tuple[bool,
     summary="Transfers pending entries to another consumer.",
 )
 def xclaim(stream: Stream, args: Args) -> Reply:
-    """Execute ``XCLAIM``. Entries that were deleted from the stream are dropped from the pending
-    list.
-    """
+    """Claim pending entries, and drop those that were deleted from the stream."""
     group, claim = existing_group(stream, args.key, args[0]), _parse_claim(args)
     args.spend(len(args))
     ids = [*takewhile(lambda arg: id_or_none(arg) is not None, paced(args[3:]))]

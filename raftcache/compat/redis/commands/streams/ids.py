@@ -12,17 +12,12 @@ MAX_PART: Final = 2**64 - 1
 INVALID: Final = "ERR Invalid stream ID specified as stream command argument"
 
 _ID: Final = re.compile(rb"\s*\+?(\d+)(?:-\s*\+?(\d+))?")
-"""The ID syntax. Redis parses both parts with ``strtoull``, which allows leading spaces and a
-sign.
-"""
+"""Redis parses both parts with ``strtoull``, which allows leading spaces and a sign."""
 _MAX_ID_LENGTH: Final = 127
 
 
 def id_or_none(text: bytes, sequence: int = 0) -> int | None:
-    """Parse ``ms-sequence`` or ``ms``, or return None if ``text`` is not a valid ID.
-
-    ``sequence`` is the default for an omitted sequence number.
-    """
+    """Parse ``ms-sequence``, or ``ms`` with ``sequence`` as the default."""
     match = _ID.fullmatch(text) if len(text) <= _MAX_ID_LENGTH else None
     if match is None:
         return None
@@ -60,5 +55,4 @@ def parse_end(text: bytes) -> int:
 
 
 def format_id(entry_id: int) -> bytes:
-    """Format an ID as ``ms-sequence``."""
     return b"%d-%d" % (entry_id >> 64, entry_id & MAX_PART)

@@ -83,9 +83,7 @@ def xpending(stream: Stream, args: Args, selection: _PendingFilter | None) -> Re
 
 
 def _summary(group: ConsumerGroup, args: Args) -> Reply:
-    """Return the number of pending entries, their minimum and maximum IDs, and per-consumer
-    counts.
-    """
+    """Return the reply to the short form of ``XPENDING``."""
     span = group.span()
     if not span:
         return [0, None, None, NULL_ARRAY]
@@ -156,11 +154,7 @@ def _group_info(group: ConsumerGroup) -> Reply:
 
 
 def _counters(stream: Stream) -> dict[bytes, Reply]:
-    """Return the length, ID and radix tree fields of the ``XINFO STREAM`` reply.
-
-    raftcache does not store streams in a radix tree, so the ``radix-tree-*`` fields estimate what
-    Redis would report.
-    """
+    """Return the basic ``XINFO STREAM`` fields. The radix tree fields are estimates."""
     last_id, max_deleted_id, added = stream.read_header()
     nodes = -(-len(stream) // stream.node_entries)
     return {
@@ -214,11 +208,7 @@ def _full_consumer(group: ConsumerGroup, limit: int | None, consumer: Consumer) 
 def _all_pending(
     group: ConsumerGroup, consumer: bytes | None, limit: int | None
 ) -> dict[bytes, Reply]:
-    """Return the ``pel-count`` and ``pending`` fields of an ``XINFO STREAM FULL`` reply.
-
-    They describe the pending entries of ``consumer``. If ``consumer`` is None, they describe all
-    pending entries of the consumer group, and each entry names its consumer.
-    """
+    """Return the ``pel-count`` and ``pending`` fields of a consumer, or of the whole group."""
 
     def row(pending: PendingEntry) -> Reply:
         owner = [pending.consumer] if consumer is None else []

@@ -1,6 +1,4 @@
-"""``XREAD`` and ``XREADGROUP``. They accept ``BLOCK`` but return immediately, as they do in
-``MULTI``.
-"""
+"""``XREAD`` and ``XREADGROUP``. As in ``MULTI``, they accept ``BLOCK`` but do not block."""
 
 from __future__ import annotations
 
@@ -29,11 +27,7 @@ command = partial(CommandSpec, "stream")
 MAX_DELIVERED: Final = 1000
 MAX_DELIVERED_FIELDS: Final = 5000
 MAX_DELIVERED_BYTES: Final = 1024 * 1024
-"""Maximum number of new entries, fields and bytes that one ``XREADGROUP`` delivers.
-
-These limits apply regardless of ``COUNT``. They are divided among the requested streams, but each
-stream with new entries delivers at least one.
-"""
+"""Limits of one ``XREADGROUP``, shared by its streams. Each may deliver at least one entry."""
 
 
 class StreamReadArgs(NamedTuple):
@@ -134,11 +128,7 @@ def xread(keys: Keys, args: Args) -> Reply:
 
 
 def _history_start(text: bytes) -> int:
-    """Parse the ID argument of ``XREADGROUP``.
-
-    An explicit ID requests the consumer's pending entries after that ID. ``>`` requests new entries
-    and is returned as ``MAX_ID``.
-    """
+    """Parse the ID argument of ``XREADGROUP``. ``>`` (new entries) becomes ``MAX_ID``."""
     if text in (b"$", b"+"):
         raise RedisError(
             f"ERR The {text.decode()} ID is meaningless in the context of XREADGROUP: you want to"

@@ -22,11 +22,10 @@ from raftcache.compat.redis.server.session import Session
 
 
 class PublishingPlan(OpsPlan):
-    """The plan of a transaction that defers only ``PUBLISH`` commands until after its commit.
+    """The plan of a transaction that defers only ``PUBLISH`` commands.
 
-    Such a transaction shares a batch with the other commands of its pipeline. Its messages are
-    published together with those of scripts, after the batch is applied and before the replies are
-    sent.
+    It is batched with its pipeline. Its messages are published with those of scripts, before the
+    replies are sent.
     """
 
     __slots__ = ("_messages", "_placeholder", "_reply")
@@ -37,9 +36,7 @@ class PublishingPlan(OpsPlan):
         self._messages, self._placeholder = messages, placeholder
 
     def record(self, session: Session, results: Sequence[Result]) -> None:
-        """Add the Pub/Sub messages to ``session.script_outcomes`` if the transaction was
-        applied.
-        """
+        """Queue the messages in ``session.script_outcomes`` if the transaction was applied."""
         reply = self._reply
         try:
             parts = reply.plan.reply(results).split(self._placeholder)
@@ -57,10 +54,7 @@ class _ExecReply:
     def __init__(self, plan: OpsPlan) -> None:
         self.plan = plan
         self.parts: list[bytes] = []
-        """The ``EXEC`` reply, split at the positions of the ``PUBLISH`` replies.
-
-        It is empty unless the transaction was applied.
-        """
+        """The ``EXEC`` reply, split at the ``PUBLISH`` replies. Empty unless it was applied."""
         self.counts: list[bytes] = []
 
     def render(self, results: Sequence[Result]) -> Rendered:
@@ -70,19 +64,13 @@ class _ExecReply:
 
 
 class AfterCommit:
-    """The commands of one transaction that run after its commit, such as ``PUBLISH``.
-
-    Their replies are unknown until they have run, so the ``EXEC`` reply first holds a placeholder
-    for each.
-    """
+    """A transaction's deferred commands, for which ``EXEC`` first holds placeholder replies."""
 
     def __init__(self, session: Session) -> None:
         self._session = session
         self._items: list[Publication | Steps | Eval] = []
         self.placeholder = b""
-        """The temporary reply for a command that runs after the commit, or empty if there is no
-        such command.
-        """
+        """Empty until a command is postponed."""
 
     def postpone(self, plan: Publication | Steps) -> bytes:
         """Add a command that runs after the commit, and return the placeholder for its reply."""
@@ -91,15 +79,11 @@ class AfterCommit:
         return self.placeholder
 
     def add_script(self, op: Eval) -> None:
-        """Record the position of a script in the transaction, so that its Pub/Sub messages are
-        published in order.
-        """
+        """Record the position of a script, so that its messages are published in order."""
         self._items.append(op)
 
     def combine(self, plan: Plan) -> Plan:
-        """Return the plan of ``EXEC``: the transaction's own ``plan``, followed by the commands
-        that run after the commit.
-        """
+        """Return the plan of ``EXEC``: ``plan``, followed by the postponed commands."""
         if not self.placeholder:
             return plan
         session = self._session
@@ -110,10 +94,7 @@ class AfterCommit:
         return ChainedPlan(plan, self.run)
 
     def run(self, reply: bytes) -> Steps:
-        """Run the commands, and return the ``EXEC`` reply with their replies filled in.
-
-        If the transaction was not applied, ``reply`` has no placeholders and nothing runs.
-        """
+        """Run the commands and fill in their replies, unless the transaction was not applied."""
         *before, last = reply.split(self.placeholder)
         session, replies = self._session, list[bytes]()
         for kind, group in groupby(self._items if before else (), type):

@@ -155,12 +155,7 @@ def auth(session: Session, args: list[bytes]) -> Plan:
 def _log_in(
     session: Session, name: bytes, password: bytes, on_success: Callable[[], bytes]
 ) -> Plan:
-    """Authenticate the client as the user ``name``, and return the reply or the pending work that
-    produces it.
-
-    Args:
-        on_success: Called after a successful authentication to build the reply.
-    """
+    """Authenticate the client as ``name``. ``on_success`` builds the reply."""
     connection, context = session.connection, session.backend.context
     assert connection is not None, "scripts cannot authenticate"
     access = context.access
@@ -187,8 +182,7 @@ def _log_in(
 
         yield DeferredPlan(begin)
         session.blocked_s += connection.now() - started_at
-        # Check against the current users, because the password may have changed while it was being
-        # hashed.
+        # Check again, because the password may have changed while it was being hashed.
         failure = (
             outcomes[0]
             if isinstance(outcomes[0], LoginFailure)
@@ -290,7 +284,6 @@ def _checked_name(name: bytes) -> bytes:
     summary="Inspects and configures client connections.",
 )
 def client(session: Session, args: list[bytes]) -> Plan:
-    """Dispatch the ``CLIENT`` subcommands."""
     name = args[1].upper()
     if name == b"ID":
         return integer(session.client_id)
@@ -388,11 +381,7 @@ def _set_reply_mode(session: Session, mode: bytes) -> bytes:
     "wait", 3, "noscript", summary="Returns the number of replicas that acknowledge each write."
 )
 def wait(session: Session, args: list[bytes]) -> Plan:
-    """Handle ``WAIT``.
-
-    The command never blocks, because acknowledged writes are already stored on a majority of the
-    replicas.
-    """
+    """This never blocks, because acknowledged writes are already stored on a majority."""
     integer_argument(args[1])
     if integer_argument(args[2], "ERR timeout is not an integer or out of range") < 0:
         raise RedisError("ERR timeout is negative")
@@ -401,7 +390,6 @@ def wait(session: Session, args: list[bytes]) -> Plan:
 
 @_command("readonly", 1, CONNECTION, summary="Allows stale reads from the local replica.")
 def readonly(session: Session, args: list[bytes]) -> Plan:
-    """Handle ``READONLY``: allow local replicas to serve reads, within the maximum staleness."""
     session.read_only, session.cluster_aware = session.tracker is None, True
     return OK
 
@@ -491,10 +479,7 @@ def _by_type(name: bytes) -> ClientFilter:
 
 
 def _disconnect_matching(session: Session, filters: Iterable[ClientFilter]) -> int:
-    """Disconnect the clients that match all filters, and return how many there were.
-
-    If the calling client matches, it is disconnected only after it has received the reply.
-    """
+    """Disconnect and count the matching clients. If the caller matches, it gets its reply first."""
     matching = [
         each for each in session.backend.sessions() if all(predicate(each) for predicate in filters)
     ]

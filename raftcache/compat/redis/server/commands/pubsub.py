@@ -57,19 +57,14 @@ _command = partial(CommandSpec, "pubsub")
 MAX_SUBSCRIPTIONS: Final = 32_768
 """Maximum number of channels and patterns per client."""
 MAX_PATTERNS_PER_COMMAND: Final = 64
-"""Maximum number of patterns in one ``PSUBSCRIBE``.
-
-The limit bounds the time that the command spends compiling patterns.
-"""
+"""Bounds the time that one ``PSUBSCRIBE`` spends compiling patterns."""
 SUBSCRIPTION_BYTES: Final = {Topic.CHANNEL: 450, Topic.PATTERN: 900, Topic.SHARD_CHANNEL: 450}
 """Memory overhead of a subscription, excluding its name and its compiled pattern."""
 BATCH_BYTES: Final = 512 * 1024
 """Maximum size of a batch of messages. A larger message is sent in a batch of its own."""
 INVALIDATIONS: Final = b"__redis__:invalidate"
 RESERVED_CHANNELS: Final = EVENT_CHANNELS | {INVALIDATIONS}
-"""Channels on which clients may not publish: Sentinel events and ``CLIENT TRACKING``
-invalidations.
-"""
+"""Channels on which clients may not publish."""
 FEEDS_UNAVAILABLE: Final = "CLUSTERDOWN This node is not receiving the change feeds of all groups"
 _EVENT: Final = re.compile(rb"__key(space|event)@(\d{1,2})__:")
 _PREFIXES: Final = {Topic.CHANNEL: b"", Topic.PATTERN: b"p", Topic.SHARD_CHANNEL: b"s"}
@@ -81,10 +76,7 @@ _FAILURES: Final = {
 
 
 class PatternQuotas:
-    """Per-user accounting of pattern subscriptions against ``max_user_pattern_bytes``.
-
-    A pattern counts once per user, however many of that user's clients subscribe to it.
-    """
+    """Enforces ``max_user_pattern_bytes``, counting each pattern once per user."""
 
     def __init__(self, backend: Backend) -> None:
         self._limit = backend.limits.max_user_pattern_bytes
@@ -102,14 +94,12 @@ class PatternQuotas:
             )
 
     def add(self, user: bytes, pattern: bytes) -> None:
-        """Count a pattern subscription toward the quota of ``user``."""
         if cost := pattern_cost(pattern):
             self._subscriptions[user, pattern] += 1
             if self._subscriptions[user, pattern] == 1:
                 self._used[user] += cost
 
     def remove(self, user: bytes, pattern: bytes) -> None:
-        """Stop counting a pattern subscription toward the quota of ``user``."""
         if cost := pattern_cost(pattern):
             self._subscriptions[user, pattern] -= 1
             if not self._subscriptions[user, pattern]:
@@ -136,11 +126,7 @@ class Subscriber:
         return sum(map(len, self.names.values()))
 
     def count(self, topic: Topic) -> int:
-        """Return the number of subscriptions to report in a subscribe or unsubscribe confirmation.
-
-        If ``topic`` is a shard channel, only shard channels are counted. Otherwise, channels and
-        patterns are counted together.
-        """
+        """Return the count for a confirmation, in which shard channels are counted separately."""
         shards = len(self.names[Topic.SHARD_CHANNEL])
         return shards if topic is Topic.SHARD_CHANNEL else len(self) - shards
 
@@ -213,10 +199,7 @@ def _required_permissions(topic: Topic, name: bytes) -> RequiredPermissions:
 
 
 def _may_receive(user: User, message: Publication) -> bool:
-    """Return whether ``user`` may receive ``message``.
-
-    Unlike Redis, raftcache withholds keyspace notifications for keys that the user may not access.
-    """
+    """Unlike Redis, withhold keyspace notifications for keys that ``user`` may not access."""
     if (event := _EVENT.match(message.channel)) is None:
         return True
     key = message.channel[event.end() :] if event[1] == b"space" else message.data

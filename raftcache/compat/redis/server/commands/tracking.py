@@ -66,34 +66,21 @@ from raftcache.compat.redis.server.session import Session
 from raftcache.runtime.buggify import buggify
 
 MAX_TRACKED_BYTES: Final = 32 * 1024 * 1024
-"""Maximum memory for the keys tracked on a node, further capped at 25% of ``max_memory_clients``.
-
-When it is exceeded, the oldest keys are invalidated.
-"""
+"""Beyond this memory, or 25% of ``max_memory_clients``, the oldest keys are invalidated."""
 KEY_BYTES: Final = 350
 READER_BYTES: Final = 50
-"""Memory overheads of key tracking.
-
-``KEY_BYTES`` is counted for each tracked key, in addition to the length of its name.
-``READER_BYTES`` is counted for each client that tracks the key.
-"""
+"""Memory overheads per tracked key and per client that tracks it."""
 PREFIX_BYTES: Final = 400
 """Memory overhead per tracked prefix, excluding its length."""
 MAX_PREFIXES: Final = 256
 """Maximum number of prefixes per client."""
 MAX_OWN_CHANGES: Final = 1024
 MAX_OWN_VERSIONS: Final = 16
-"""Limits on the writes that are remembered for a ``NOLOOP`` client.
+"""Limits on the keys, and on the versions per key, that are remembered for ``NOLOOP``.
 
-``MAX_OWN_CHANGES`` limits the keys, and ``MAX_OWN_VERSIONS`` the versions per key. Each of the
-client's writes is remembered until its change notification arrives, so that the invalidation can be
-suppressed. Beyond these limits, the client receives invalidations for its own writes.
+Beyond them, a client receives invalidations for its own writes.
 """
 MAX_DEFERRAL_S: Final = 0.25
-"""Maximum time for which an invalidation is delayed.
-
-An invalidation is delayed while the client has a command in progress on the same key.
-"""
 _OPTIONS: Final = (b"BCAST", b"OPTIN", b"OPTOUT", b"NOLOOP")
 _ALWAYS_WRITING: Final = (Set, Incr, Append, Expire)
 """Operation types whose result contains the key's new version if the operation succeeded."""
@@ -129,7 +116,6 @@ class TrackingTable:
         self._feeds.key_listeners[self] = None
 
     def remove(self, tracker: Tracker) -> None:
-        """Unregister a tracking client and its prefixes."""
         del self.trackers[tracker.session.client_id]
         for prefix in tracker.prefixes:
             self.prefixes.remove(prefix, tracker)
@@ -181,14 +167,7 @@ class TrackingTable:
         self._broadcast(matched, versions)
 
     def _broadcast(self, matched: dict[bytes, list[bytes]], versions: Versions) -> None:
-        """Send invalidations to the ``BCAST`` clients whose prefixes match changed keys.
-
-        Permissions are checked once per user, so additional connections add no work for keys that
-        the user may not access.
-
-        Args:
-            matched: The changed keys, by tracked prefix.
-        """
+        """Invalidate the keys of each ``BCAST`` prefix, checking permissions once per user."""
         broadcast: dict[Tracker, list[bytes]] = {}
         for prefix, keys in matched.items():
             visible: dict[int, list[bytes]] = {}
@@ -221,66 +200,33 @@ class Tracker:
         self.prefixes: dict[bytes, None] = {}
         self.prefix_bytes = 0
         self.redirect: Session | None = None
-        """The ``REDIRECT`` target that receives this client's invalidations, or None if they are
-        not redirected.
-        """
         self.broken = False
-        """Whether an invalidation could not be sent to the ``REDIRECT`` target.
-
-        This happens if the target has disconnected or is authenticated as a different user.
-        """
+        """Whether the ``REDIRECT`` target was found disconnected or with a different user."""
         self.caching = False
-        """Whether ``CLIENT CACHING`` applies to the client's next command or transaction.
-
-        If so, its keys are tracked in ``OPTIN`` mode, and are not tracked in ``OPTOUT`` mode.
-        """
+        """Whether ``CLIENT CACHING`` applies to the next command or transaction."""
         self._queued: list[tuple[CommandSpec, list[bytes], bool]] = []
         """The commands of the open transaction, each with ``_tracks_reads`` when it was queued."""
         self._reading: dict[bytes, bool] = {}
-        """The keys being read by the client's current commands. Without ``NOLOOP``, the keys being
-        written are included.
-
-        Each key maps to True if it has changed since the command was submitted.
-        """
+        """Whether each key being read (or written, without ``NOLOOP``) has changed since."""
         self._untracked = False
-        """Whether the client's commands in progress flush a database, or use too many keys to track
-        individually.
-
-        If so, the client's whole cache is invalidated after the replies to those commands are sent.
-        """
+        """Whether all keys must be invalidated after the replies, as after a flush."""
         self._writing: dict[bytes, None] = {}
         """The keys being written by the client's current commands."""
         self._overwritten: dict[int, list[bytes]] = {}
-        """The written keys that the client may have cached, by the command's position in the
-        batch.
-        """
+        """The written keys that the client may have cached, by position in the batch."""
         self._observed: list[tuple[bytes, int]] = []
-        """Changes, as (key, version) pairs, that this ``NOLOOP`` client may have made itself.
-
-        A change is recorded here if its notification arrives while the client is writing the same
-        key. The results of the writes later show which of these changes were the client's own.
-        """
+        """Changes, as (key, version), that this ``NOLOOP`` client's pending write may have made."""
         self._own_versions: dict[bytes, list[int]] = {}
-        """The versions that this ``NOLOOP`` client has written, by key.
-
-        A version is kept until its change notification arrives, so that the invalidation can be
-        suppressed.
-        """
+        """Versions that this ``NOLOOP`` client wrote and whose notifications are pending."""
         self._max_own_key_bytes = 0
         """Length of the longest key ever stored in ``_own_versions``."""
         self._deferred: dict[bytes | None, None] = {}
-        """Changed keys whose invalidation is being delayed. None stands for all keys.
-
-        The delay ends when the client's commands in progress complete, or after ``MAX_DEFERRAL_S``.
-        """
+        """Keys whose invalidation is being delayed. None stands for all keys."""
         self._timer: asyncio.TimerHandle | None = None
 
     @property
     def memory_bytes(self) -> int:
-        """Memory used by this client's tracking state, in bytes.
-
-        The keys that the client has read are excluded, because ``TrackingTable`` accounts for them.
-        """
+        """The client's tracking memory, excluding what ``TrackingTable`` accounts for."""
         own_bytes = (KEY_BYTES + self._max_own_key_bytes) * len(self._own_versions)
         return self.prefix_bytes + own_bytes + KEY_BYTES * len(self._reading)
 
@@ -295,12 +241,7 @@ class Tracker:
     def before_command(
         self, command: CommandSpec | None, args: list[bytes], plan: Plan, position: int
     ) -> None:
-        """Record which keys a command reads or writes, before the command is executed.
-
-        Args:
-            command: The command's declaration, or None if the command is unknown.
-            position: The position of the command's reply among those of its batch.
-        """
+        """Record a command's keys before it runs. ``position`` is its reply's batch index."""
         if command is None:
             self.caching = False
             return
@@ -356,13 +297,10 @@ class Tracker:
             self._writing.update(dict.fromkeys(names))
 
     def after_commands(self, ops: Iterable[Any], results: Sequence[Result]) -> dict[int, bytes]:
-        """Send the invalidations that were delayed until the commands in progress completed.
+        """Send the delayed invalidations, which follow the replies.
 
-        The client receives them after the replies to those commands.
-
-        Returns:
-            The invalidations for the client's own writes, by reply position. The caller must send
-            each one after that reply.
+        Return those for the client's own writes by reply position. The caller must send each one
+        after that reply.
         """
         self._take_deferred()
         names = [name for name, changed in self._reading.items() if changed]
@@ -394,8 +332,7 @@ class Tracker:
     def is_own_write(self, key: bytes, version: int) -> bool:
         """Return whether to suppress the invalidation because this client made the change.
 
-        If the client's write is still in progress, the decision is deferred until its result is
-        known.
+        While its write is in progress, the decision is deferred until the result is known.
         """
         if name_of(key) in self._writing:
             self._observed.append((key, version))
@@ -409,11 +346,7 @@ class Tracker:
         return True
 
     def invalidate(self, names: Sequence[bytes]) -> None:
-        """Send an invalidation for the keys ``names``.
-
-        For a key that the client is currently reading or writing, the invalidation is delayed until
-        after the reply.
-        """
+        """Invalidate ``names``, but delay those that a command in progress uses."""
         immediate = []
         for name in names:
             if name in self._reading:
@@ -427,12 +360,7 @@ class Tracker:
             self._send(immediate)
 
     def _defer(self, name: bytes | None) -> None:
-        """Delay the invalidation of the key ``name`` until the client's commands in progress
-        complete.
-
-        Otherwise it could overtake the reply to a read of the key, and the client would cache a
-        stale value. After ``MAX_DEFERRAL_S``, a timer sends the invalidation anyway.
-        """
+        """Delay an invalidation so that it does not overtake a reply, up to ``MAX_DEFERRAL_S``."""
         self._deferred[name] = None
         if self._timer is None:
             self._timer = self.session.backend.call_later(MAX_DEFERRAL_S, self._send_deferred)
@@ -441,16 +369,13 @@ class Tracker:
         self._send(self._take_deferred())
 
     def _take_deferred(self) -> list[bytes] | None:
-        """Remove and return the keys whose invalidation messages were deferred, or None for all
-        keys, and cancel the flush timer.
-        """
+        """Cancel the timer and return the deferred keys, or None for all keys."""
         if self._timer is not None:
             self._timer.cancel()
         names, self._deferred, self._timer = self._deferred, {}, None
         return None if None in names else [name for name in names if name is not None]
 
     def invalidate_all(self) -> None:
-        """Invalidate all keys."""
         self._reading, self._own_versions = dict.fromkeys(self._reading, True), {}
         if self._untracked:
             self._defer(None)
@@ -484,9 +409,7 @@ def _invalidation(names: Sequence[bytes] | None) -> bytes:
 
 
 def _written_versions(ops: Iterable[Any], results: Sequence[Result]) -> Iterator[tuple[bytes, int]]:
-    """Yield ``(key, new version)`` for each key that ``ops`` changed. A deleted key has version
-    0.
-    """
+    """Yield (key, new version) for each changed key. A deleted key has version 0."""
     for op, result in zip(ops, results, strict=False):
         if result.status > Status.CREATED:
             continue
@@ -504,10 +427,7 @@ def _written_versions(ops: Iterable[Any], results: Sequence[Result]) -> Iterator
 
 
 def tracking(session: Session, args: list[bytes]) -> Plan:
-    """Handle ``CLIENT TRACKING``.
-
-    Syntax: ``ON | OFF [REDIRECT id] [PREFIX prefix ...] [BCAST] [OPTIN] [OPTOUT] [NOLOOP]``
-    """
+    """Handle ``CLIENT TRACKING ON | OFF [option ...]``."""
     options, prefixes, rest = set[bytes](), list[bytes](), iter(args[3:])
     redirect: Session | None = None
     for arg in rest:
@@ -533,12 +453,7 @@ def tracking(session: Session, args: list[bytes]) -> Plan:
 
 
 def _redirect_target(source: Session, client_id: int) -> Session:
-    """Return the session with the ID ``client_id``, for use as the target of ``REDIRECT``.
-
-    Raises:
-        RedisError: There is no such client, or it belongs to another user. Both cases have the same
-            error text, so that other users' connections are not revealed.
-    """
+    """Return the ``REDIRECT`` target, without revealing that another user's client exists."""
     for target in source.backend.sessions():
         if target.client_id == client_id and _may_redirect(source, target):
             return target

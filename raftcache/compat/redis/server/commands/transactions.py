@@ -95,11 +95,9 @@ CHUNK_ARGS: Final = 2048
 LARGE_BYTES: Final = 16 * 1024 * 1024
 """Total argument memory above which a write command or a transaction is executed in chunks."""
 MAX_COSTLY_OPERATIONS: Final = 32_768
-"""Limit on the expensive operations in a large transaction that is split into slices (see
-``cluster.txn.slices``).
+"""Limit on the operations that repeat a key or can have several, in a sliced transaction.
 
-An operation is expensive if it repeats a key or can have several keys. Above this limit, a slice
-could be too large, so the sequencer evaluates the transaction instead.
+Above it, a slice could be too large, so the sequencer evaluates the transaction instead.
 """
 WATCHED_KEY_BYTES: Final = 128
 """Memory overhead of a watched key and its version, excluding the length of the key."""
@@ -117,10 +115,7 @@ _DENIAL_SUFFIXES: Final = {
 _DENIED_COMMAND: Final = CommandSpec(
     "transactions", "", 2, "", summary="", handler=lambda _, args: error(args[1].decode())
 )
-"""A stand-in for a command that was queued by ``MULTI`` but fails the ACL check at ``EXEC``.
-
-Its only argument is the error with which it replies.
-"""
+"""Replaces a queued command that is denied at ``EXEC``. Its argument is the error."""
 
 
 @_command("multi", 1, f"{CONNECTION} allow_busy", queued=False, summary="Starts a transaction.")
@@ -210,12 +205,7 @@ def exec_(session: Session, args: list[bytes]) -> Plan:
 def _recheck_permissions(
     session: Session, queue: Commands, user: User, database: int
 ) -> Iterator[tuple[CommandSpec, list[bytes]]]:
-    """Check the permissions for the queued commands again, and yield each command with its
-    arguments.
-
-    This is needed if the client's user or its ACL rules have changed since ``MULTI``. As in Redis,
-    a command that is no longer allowed is replaced by an error.
-    """
+    """Yield the queued commands, replacing those no longer allowed by errors, as Redis does."""
     for command, args in queue:
         if (denial := permissions.denial_of(user, command, args, database)) is None:
             database = permissions.database_after(command, args, database)
@@ -244,20 +234,14 @@ def _plan_queue(
     watched: tuple[tuple[bytes, int], ...],
     applied: bool = False,
 ) -> Waiting[Plan]:
-    """Build the plan (the work to execute) of each command queued since ``MULTI``.
-
-    If planning takes long, yield to the event loop between commands. If the transaction has already
-    been ``applied``, the plan is only for its reply.
-    """
+    """Plan the queued commands. If they are already ``applied``, plan only the reply."""
     resp3, settings = session.resp3, session.settings
     tick, remaining = session.backend.tick, session.backend.max_command_bytes
     plans: list[bytes | OpsPlan] = []
     after = AfterCommit(session)
 
     def restore_settings() -> None:
-        """Undo changes to connection settings, for example by ``HELLO``, if the transaction is not
-        applied.
-        """
+        """Undo changes such as those of ``HELLO`` if the transaction is not applied."""
         session.settings = settings
 
     try:
@@ -295,14 +279,7 @@ def _plan_queue(
 
 
 def plan_for_reply(session: Session, calls: Sequence[tuple[CommandSpec, list[bytes]]]) -> Plan:
-    """Return a plan (a command handler's result) that builds the ``EXEC`` reply from a
-    transaction's results.
-
-    The fast path has already applied the transaction, so the plan is used only for its reply.
-
-    Args:
-        calls: The commands of the transaction, including ``MULTI`` and ``EXEC``.
-    """
+    """Plan the reply to the ``calls`` from ``MULTI`` to ``EXEC`` that the fast path applied."""
     steps = _plan_queue(session, calls[1:-1], (), applied=True)
     while True:
         try:
@@ -335,14 +312,9 @@ def _results_of(
     parts: Iterable[bytes | tuple[int, OpsPlan]],
     max_response_bytes: int,
 ) -> Sequence[Result] | None:
-    """Extract the result of each operation from the ``result`` of a transaction.
+    """Return each operation's result, or None if a watched key has changed.
 
-    Returns:
-        The results, or None if the transaction was not applied because a watched key has changed.
-
-    Raises:
-        LimitError: A limit aborted the transaction.
-        RedisError: The transaction failed for another reason.
+    A limit raises ``LimitError``, and any other failure ``RedisError``.
     """
     if result.status in LIMITS and result.parts:
         for start, ops_plan in (part for part in parts if not isinstance(part, bytes)):
@@ -360,7 +332,6 @@ def _results_of(
 
 
 def is_large(args: list[bytes]) -> bool:
-    """Return whether the arguments of a command use more than ``LARGE_BYTES`` of memory."""
     overhead = ARGUMENT_BYTES * len(args)
     return overhead > LARGE_BYTES or overhead + sum(map(len, args)) > LARGE_BYTES
 
@@ -404,9 +375,6 @@ class _LargeTransaction:
     """A transaction that is planned, submitted and rendered in chunks (see ``cluster.packing``).
 
     It keeps almost no objects per command, which would cost memory and garbage collection time.
-
-    Args:
-        independent: See ``Atomic.independent``.
     """
 
     def __init__(self, session: Session, *, independent: bool) -> None:
@@ -417,33 +385,22 @@ class _LargeTransaction:
         self.results: list[Result] = []
         """The result of each operation, once the transaction has been executed."""
         self._renders: list[bytes | Render] = []
-        """For each command or chunk of a command, its reply, or the function that builds the reply
-        from the results.
-        """
+        """The reply or the renderer of each command or chunk of a command."""
         self._counts: list[int] = []
         """For each command or chunk of a command, the number of its operations."""
         self._joins: dict[int, tuple[int, CommandSpec]] = {}
-        """The commands that were split into chunks, whose replies must be joined.
-
-        The dictionary key is the index of the last chunk in ``_renders``. The value is the number
-        of chunks and the command.
-        """
+        """(chunk count, command) for each split command, by the index of its last chunk."""
         self._scripts: dict[int, Eval] = {}
         """The transaction's script calls, without their keys and arguments, by operation index."""
         self._known_bytes = 0
-        """Total size of the replies that are already known, because their commands need no
-        operation.
-        """
+        """Total size of the replies of commands that need no operation."""
         self._unrouted: list[Simple] = []
         """The operations whose keys and groups have not been examined yet (see ``_route``)."""
         self._key: bytes | None = None
         self._groups: set[int] = set()
         self._keys = self._costly = 0
         self._crosses_groups = self._dependent = False
-        """Whether a script is known to use undeclared keys of other groups (``_crosses_groups``),
-        and whether the operations depend on each other, so that they cannot be split into slices
-        (``_dependent``).
-        """
+        """Whether a script is known to cross groups, and whether slicing is impossible."""
         self._evaluated = False
         """Whether the transaction contains a Redis command or script that a leader must evaluate.
         """
@@ -454,18 +411,13 @@ class _LargeTransaction:
         return self._packer.count
 
     def _paced(self, steps: Iterator[None]) -> Iterator[None]:
-        """Run ``steps``, and yield whenever the event-loop iteration has used up its time
-        budget.
-        """
+        """Run ``steps``, and yield whenever the tick is exhausted."""
         for _ in steps:
             if self._tick.exhausted:
                 yield None
 
     def add(self, command: CommandSpec, args: list[bytes]) -> Waiting[None]:
-        """Add the next command to the transaction.
-
-        Errors are handled as in ``_plan_queued_command``.
-        """
+        """Add the next command. Errors are handled as in ``_plan_queued_command``."""
         plans: list[OpsPlan] = []
         for chunk in _split_command(command, args):
             if self._tick.exhausted:
@@ -507,9 +459,7 @@ class _LargeTransaction:
             raise _too_large_error(self._session.backend)
 
     def _route(self) -> None:
-        """Examine the keys of the recently added operations, to determine whether the transaction
-        spans groups and can be split into slices.
-        """
+        """Determine from the new operations' keys how the transaction can be executed."""
         ops, self._unrouted = self._unrouted, []
         keys = [key for op in ops for key in keys_used(op)]
         if keys and self._key is None:
@@ -529,11 +479,7 @@ class _LargeTransaction:
     def execute(
         self, watched: tuple[tuple[bytes, int], ...]
     ) -> Generator[Any, Sequence[Result], Result]:
-        """Execute the transaction and store its ``results``.
-
-        Returns:
-            The result of the transaction. If it failed, ``parts`` holds at most the cause.
-        """
+        """Execute and set ``results``. The returned ``parts`` hold at most a failure's cause."""
         self._route()
         if not (self.count or watched):
             return Result(Status.OK)
@@ -604,10 +550,7 @@ class _LargeTransaction:
 
 
 def _split_command(command: CommandSpec, args: list[bytes]) -> Iterator[list[bytes]]:
-    """Yield the arguments of a command, in several chunks if there are many keys or elements.
-
-    Each chunk starts with the name, followed by the key for a command on one collection.
-    """
+    """Split a long command into chunks that each repeat its name and any collection's key."""
     on_collection = command.kind not in (None, bytes) and command.find_keys is None
     if len(args) <= CHUNK_ARGS or not (on_collection or command.join or command.keys_at == PAIRS):
         yield args
@@ -630,13 +573,7 @@ def _combine_plans(
     resp3: bool,
     restore_settings: Callable[[], None],
 ) -> Plan:
-    """Combine the plans (operations and reply builders) of the commands queued since ``MULTI`` into
-    one atomic plan for ``EXEC``.
-
-    Args:
-        restore_settings: Called to undo changes to connection settings if the transaction is not
-            applied.
-    """
+    """Combine ``plans`` into one atomic plan, which restores the settings if it fails."""
     ops: list[Simple] = []
     parts: list[bytes | tuple[int, OpsPlan]] = []
     for plan in plans:
@@ -670,15 +607,9 @@ def _combine_plans(
 def _plan_queued_command(
     session: Session, command: CommandSpec, arguments: list[bytes], after: AfterCommit
 ) -> bytes | OpsPlan | PendingPlan:
-    """Return the work to execute for one command of a transaction, or its reply if already known.
+    """Plan one command of a transaction, or postpone it with ``after``.
 
-    Any ``RedisError`` other than those below is returned as the command's error reply. A command
-    that must wait for the commit is added to ``after``.
-
-    Raises:
-        DelayedError: Authentication failed and the reply must be delayed. This aborts the
-            transaction.
-        LimitError: The command exceeds a limit. This also aborts the transaction.
+    ``LimitError`` and ``DelayedError`` abort the transaction. Other errors become the reply.
     """
     if command.name in KEYSPACE_COMMANDS:
         return plan_keyspace_command(session, arguments)
@@ -697,10 +628,7 @@ def _plan_queued_command(
 
 
 def _await_plan(pending: PendingPlan) -> Waiting[bytes | OpsPlan]:
-    """Finish planning a queued command that needs asynchronous work.
-
-    Errors are handled as in ``_plan_queued_command``.
-    """
+    """Finish planning a queued command. Only ``LimitError`` aborts the transaction."""
     try:
         plan = yield from pending.steps
     except LimitError:
@@ -712,11 +640,7 @@ def _await_plan(pending: PendingPlan) -> Waiting[bytes | OpsPlan]:
 
 
 def across_groups(session: Session, plan: Plan) -> Plan:
-    """Return a cross-group transaction for a command that must be atomic and has keys in several
-    groups.
-
-    For any other command, return ``plan`` (the command's work to execute) unchanged.
-    """
+    """Turn ``plan`` into a cross-group transaction if it must be atomic and spans groups."""
     if type(plan) is OpsPlan and len(plan.ops) == 1 and type(plan.ops[0]) in SINGLE_KEY:
         return plan
     if isinstance(plan, PendingPlan):
@@ -761,9 +685,7 @@ def _spans_groups(session: Session, ops_plan: OpsPlan) -> bool:
 
 
 def _has_cross_group_script(op: Simple | Atomic) -> bool:
-    """Return whether ``op`` is or contains a script whose last call used undeclared keys of other
-    groups.
-    """
+    """Return whether ``op`` has a script whose last call used other groups' undeclared keys."""
     ops = op.ops if isinstance(op, Atomic) else (op,)
     return any(type(each) is Eval and each.crosses_groups for each in ops)
 

@@ -317,10 +317,7 @@ def _load(session: Session) -> Steps:
 
 
 def _run_async(session: Session, work: Callable[[float], Awaitable[bytes]]) -> Steps:
-    """Run ``work(deadline)`` as a task, and return the reply that it produces.
-
-    An exception is converted to an error reply.
-    """
+    """Run ``work(deadline)`` as a task, and return its reply or an error reply."""
 
     async def run(deadline: float, finish: FinishCallback) -> None:
         try:

@@ -90,26 +90,15 @@ def cluster(session: Session, args: list[bytes]) -> Plan:
 
 
 class LayoutCache:
-    """Cache of topology replies, valid until the topology changes.
-
-    There are about 10,000 slot ranges, and every cluster-aware client requests them.
-    """
+    """Cache of topology replies, which list about 10,000 slot ranges."""
 
     def __init__(self, backend: Backend) -> None:
         self._backend = backend
         self._replies: dict[tuple[bytes, bool, bool], tuple[object, bytes]] = {}
-        """The cached replies, by subcommand, RESP3 flag and TLS flag.
-
-        Each reply is stored with the ``ClusterLayout.fingerprint`` from which it was built, in
-        order to detect topology changes.
-        """
+        """(layout fingerprint, reply) pairs, by subcommand, RESP3 flag and TLS flag."""
 
     def reply(self, name: bytes, resp3: bool, tls: bool) -> bytes:
-        """Return the reply to ``CLUSTER SLOTS``, ``SHARDS`` or ``NODES``.
-
-        Raises:
-            RedisError: This node knows no leader, so the client should try another node.
-        """
+        """Return the reply to a topology subcommand, or fail if no leader is known."""
         topology = ClusterLayout(self._backend, tls)
         if not topology.slots_with_leader:
             reason = self._backend.service.not_ready_reason() or "no group has a known leader"
@@ -148,11 +137,7 @@ def _info(status: ClusterStatus, slots_ok: int) -> str:
 
 
 class ClusterLayout:
-    """The cluster topology as presented to clients, excluding nodes without a RESP address.
-
-    Attributes:
-        fingerprint: A value that is equal for layouts that produce the same replies.
-    """
+    """The topology as clients see it. Layouts with equal fingerprints give equal replies."""
 
     def __init__(self, backend: Backend, tls: bool) -> None:
         self._tls = tls
@@ -162,11 +147,7 @@ class ClusterLayout:
             self._leader_first(self._advertised_leader(backend.service, group), nodes)
             for group, nodes in enumerate(backend.topology.placement)
         ]
-        """The nodes of each group, starting with the node that is reported to clients as the
-        leader.
-
-        A group's list is empty if its leader is unknown.
-        """
+        """Each group's nodes, advertised leader first. Empty if the leader is unknown."""
         connected = [(m.id, m.connected) for m in status.members]
         self.fingerprint = (self._nodes, connected, self._addresses)
 
@@ -181,7 +162,6 @@ class ClusterLayout:
 
     @property
     def slots_with_leader(self) -> int:
-        """Number of slots with a known leader."""
         slots = self._status.slot_ranges
         return sum(last + 1 - first for first, last, group in slots if self._nodes[group])
 

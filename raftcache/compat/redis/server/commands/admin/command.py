@@ -44,7 +44,6 @@ _command = partial(CommandSpec, "server")
     summary="Describes the supported commands.",
 )
 def command(session: Session, args: list[bytes]) -> Plan:
-    """Handle ``COMMAND [COUNT | LIST | INFO | DOCS | GETKEYS | GETKEYSANDFLAGS]``."""
     if len(args) == 1:
         return array(_describe_command(each, session.resp3) for each in TABLE)
     name, names = args[1].upper(), [arg.upper() for arg in args[2:]]
@@ -68,11 +67,7 @@ def command(session: Session, args: list[bytes]) -> Plan:
 
 
 def _list_names(args: list[bytes]) -> list[str]:
-    """Return the command and subcommand names, such as ``config|get``, for ``COMMAND LIST``.
-
-    Args:
-        args: Empty, or ``FILTERBY <MODULE name | ACLCAT category | PATTERN pattern>``.
-    """
+    """Return the names for ``COMMAND LIST [FILTERBY MODULE | ACLCAT | PATTERN value]``."""
     names = [name for each in TABLE.values() for name in each.names]
     if not args:
         return names

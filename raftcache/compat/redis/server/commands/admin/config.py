@@ -87,10 +87,7 @@ NO_EFFECT_SETTINGS: Final = {
     "latency-tracking-info-percentiles": "50 99 99.9",
     **dict(pair.split("=") for pair in _NO_EFFECT_DEFAULTS.split()),
 }
-"""Redis settings that have no effect in raftcache, with their Redis defaults.
-
-Applications read and set them at startup. ``CONFIG GET`` returns the value that was last set.
-"""
+"""Defaults of the Redis settings that are stored and reported, but have no effect."""
 IGNORED_SETTINGS: Final = frozenset(
     {"appendfsync", "appendonly", "latency-monitor-threshold", "save"}
 )
@@ -163,11 +160,7 @@ def _configuration(backend: Backend) -> dict[str, Reply]:
 # -- CONFIG SET
 
 ConfigChange = Callable[[], None] | list[ConfigOverride]
-"""A validated ``CONFIG SET`` change that has not been applied yet.
-
-For a node-local setting, this is a function that applies it. For a replicated setting, it is a list
-with one ``ConfigOverride`` operation per group.
-"""
+"""A validated change: a function that applies it locally, or one operation per group."""
 
 
 def _set(session: Session, args: Sequence[bytes]) -> Plan:
@@ -208,15 +201,7 @@ def _merge_overrides(first: ConfigOverride, other: ConfigOverride) -> ConfigOver
 def _apply_overrides(
     backend: Backend, overrides: Sequence[ConfigOverride], record_change: Callable[[], None]
 ) -> Steps:
-    """Replicate a ``CONFIG SET`` change through the log of every group.
-
-    The reply is delayed until this node has observed the new settings, so that ``CONFIG GET``
-    reflects them.
-
-    Args:
-        overrides: The operation to submit to each group, indexed by group.
-        record_change: Writes the change to the audit log.
-    """
+    """Submit each group's override, and wait until ``CONFIG GET`` on this node reflects it."""
     record_change()
     for override in dict.fromkeys(each for each in overrides if each != ConfigOverride()):
         groups = [group for group, candidate in enumerate(overrides) if candidate == override]
@@ -238,12 +223,7 @@ def _apply_overrides(
 
 
 def _prepare_change(backend: Backend, name: str, value: bytes) -> ConfigChange:
-    """Return the change that sets ``name`` to ``value``, without applying it.
-
-    Raises:
-        ValueError: The value is invalid, or the setting cannot be changed at runtime.
-        RedisError: The setting is unknown.
-    """
+    """Validate a change. An unknown name raises ``RedisError``, and the rest ``ValueError``."""
     if name in _CHANGES:
         return _CHANGES[name](backend, value)
     if name in STARTUP_SETTINGS:
@@ -289,10 +269,7 @@ def _parse_memory(value: bytes, minimum: int) -> int:
 
 
 def _max_memory(backend: Backend, value: bytes) -> ConfigChange:
-    """Convert a ``maxmemory`` value to the operation that sets the capacity of every node.
-
-    In Redis, 0 means unlimited. Here, it restores the capacities from the raftcache configuration.
-    """
+    """Set every node's capacity. Unlike in Redis, 0 restores the configured capacities."""
     limit = _parse_memory(value, 0) and _parse_memory(value, MIN_MEMORY_BYTES)
     return [ConfigOverride(limit), *[ConfigOverride()] * (backend.groups - 1)]
 

@@ -144,11 +144,7 @@ def _clients(session: Session) -> dict[str, object]:
 
 
 def _memory(backend: Backend, groups: Sequence[GroupStatus], policy: str) -> dict[str, object]:
-    """Return the ``Memory`` section.
-
-    ``used_memory`` is the size of the entries, which ``maxmemory`` limits. ``used_memory_rss``
-    covers the whole process.
-    """
+    """Return the ``Memory`` section, in which ``used_memory`` covers only the entries."""
     used = sum(group.bytes for group in groups)
     limit = backend.service.budgets.capacity(backend.service.name)
     sizes = {
@@ -241,12 +237,7 @@ def _acl_denials(backend: Backend) -> dict[str, int]:
 
 
 class Rates:
-    """Recent per-second rates of commands, received bytes and sent bytes, for ``INFO``.
-
-    The counters are sampled every few seconds by ``RespServer``, and whenever the rates are
-    requested. A rate is computed from the current counter and the latest sample that is at least
-    ``RATE_WINDOW_S`` old.
-    """
+    """Recent traffic rates for ``INFO``, from samples taken periodically and on request."""
 
     def __init__(self, backend: Backend) -> None:
         self._backend = backend
@@ -277,10 +268,7 @@ class Rates:
 
 
 def _command_stats(seconds: Histogram) -> str:
-    """Format a command's statistics for the ``Commandstats`` section of ``INFO``.
-
-    Latency is measured from the command's arrival to its reply, so it includes waiting time.
-    """
+    """Format a line of ``Commandstats``. Unlike in Redis, the times include waiting."""
     calls, microseconds = seconds.count, seconds.total * 1e6
     per_call = microseconds / calls if calls else 0.0
     return f"calls={calls},usec={microseconds:.0f},usec_per_call={per_call:.2f}"

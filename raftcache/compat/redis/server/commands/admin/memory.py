@@ -81,7 +81,6 @@ def _statistics(backend: Backend) -> Reply:
 
 
 def _doctor_report(backend: Backend) -> str:
-    """Return the report of ``MEMORY DOCTOR``."""
     memory = backend.service.status().memory
     if memory.alarm is not None:
         return memory.alarm

@@ -1,8 +1,4 @@
-"""``MONITOR``: streams the commands of a node's clients.
-
-While any client is monitoring, the fast path is disabled (see ``Session.fastpath_eligible``). When
-no client is monitoring, the feature has no performance cost.
-"""
+"""``MONITOR``: streams the commands of a node's clients, with the fast path disabled."""
 
 from __future__ import annotations
 
@@ -33,24 +29,17 @@ _ESCAPES: Final = {
 
 
 class Monitors:
-    """The clients in ``MONITOR`` mode.
-
-    If a client reads too slowly, some commands are dropped from its output. It then receives a line
-    that reports how many were dropped.
-    """
+    """The clients in ``MONITOR`` mode. A slow one receives a count of its dropped commands."""
 
     def __init__(self, backend: Backend) -> None:
         self._backend = backend
         self._missed: dict[Session, int] = {}
-        """Number of commands dropped from each ``MONITOR`` client's output since the last write to
-        that client.
-        """
+        """Commands dropped for each client since the last write to it."""
         self._lines: list[bytes] = []
         """Output lines collected during the current event-loop iteration."""
         backend.on_disconnect.append(self.remove)
 
     def add(self, session: Session) -> None:
-        """Start streaming commands to ``session``."""
         if session.connection is None or session.connection.transport is None:
             return  # the client disconnected during its transaction
         if len(self._missed) >= MAX_MONITORS:
@@ -60,7 +49,6 @@ class Monitors:
         self._backend.disable_fastpath()
 
     def remove(self, session: Session) -> None:
-        """Stop streaming commands to ``session``."""
         self._missed.pop(session, None)
         if not self._missed:
             self._backend.monitors = None
@@ -107,6 +95,5 @@ class Monitors:
     summary="Streams the commands that the node receives.",
 )
 def monitor(session: Session, args: list[bytes]) -> Plan:
-    """Handle ``MONITOR``: stream the commands of all other Redis clients of this node."""
     session.backend.shared(Monitors).add(session)
     return OK

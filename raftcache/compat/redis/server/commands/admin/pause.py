@@ -24,11 +24,7 @@ class Pause:
         self._waiting: dict[Callable[[], None], asyncio.TimerHandle] = {}
 
     def begin(self, seconds: float, *, writes: bool) -> None:
-        """Start a pause. If one is already active, it can only become longer or stricter.
-
-        Args:
-            writes: Pause only write commands, instead of all commands.
-        """
+        """Pause all commands or only ``writes``. An active pause is never shortened or relaxed."""
         now = self._backend.now()
         active = self._backend.pause is self
         self._writes_only = writes and (self._writes_only or not active)
@@ -38,9 +34,6 @@ class Pause:
         self._check_expiry()
 
     def _check_expiry(self) -> None:
-        """End the pause if it has expired, and otherwise schedule another check for its end
-        time.
-        """
         if self._timer is not None:
             self._timer.cancel()
         remaining_s = self._ends_at - self._backend.now()
@@ -58,10 +51,7 @@ class Pause:
             self._backend.call_soon(self._resume, resume)
 
     def delays(self, session: Session, args: list[bytes]) -> bool:
-        """Return whether the pause delays a command.
-
-        ``CLIENT`` commands are never delayed, so that ``CLIENT UNPAUSE`` can end the pause.
-        """
+        """Return whether a command must wait. ``CLIENT`` never does, to allow ``UNPAUSE``."""
         command = TABLE.get(args[0].upper())
         if command is None or command.name == "client":
             return False

@@ -78,24 +78,16 @@ class FailoverAnnouncer:
         self._backend = backend
         self._subscriptions = backend.redis.channels.subscriptions
         self._known: frozenset[str] = frozenset()
-        """The nodes that are monitored for failure.
-
-        A node is added when it is seen connected, and removed when its failure is announced.
-        """
+        """Nodes that were seen connected and whose failure has not been announced."""
         self._missed: frozenset[str] = frozenset()
-        """Monitored nodes that were disconnected at the previous check.
+        """Known nodes that were disconnected at the previous check.
 
-        The set is empty if the local node was not ready at that check, because the local node may
-        then have been the one that was partitioned.
+        It is empty if this node was not ready, because it may itself have been partitioned.
         """
         self._running = False
 
     def names(self) -> list[str]:
-        """Return the known Sentinel service names.
-
-        A node accepts any service name. However, some clients look for their service name in the
-        reply to ``SENTINEL MASTERS``, which lists these names.
-        """
+        """Return the known names, because some clients look for theirs in ``SENTINEL MASTERS``."""
         service = self._backend.service
         known = {DEFAULT_NAME: None, service.status().cluster: None}
         return [*known, *(name for name in self._backend.redis.names if name not in known)]
@@ -124,24 +116,14 @@ class FailoverAnnouncer:
             )
 
     def _on_quorum_check(self, failed: frozenset[str], results: Sequence[Result]) -> None:
-        """Announce the failure of the ``failed`` nodes, unless this node may itself be partitioned.
-
-        Args:
-            results: The result of one read in each group that this node hosts. If any read failed,
-                this node may be partitioned, so nothing is announced.
-        """
+        """Announce the failures, unless a failed read shows that this node may be partitioned."""
         if all(result.status is Status.OK for result in results):
             for tls in (False, True):
                 self._announce(failed & self._known, tls)
             self._known -= failed
 
     def _announce(self, failed: frozenset[str], tls: bool) -> None:
-        """Publish ``+switch-master`` for each ``failed`` node.
-
-        Args:
-            tls: If True, send events with TLS ports to the subscribers that use TLS. If False, send
-                events with plaintext ports to the other subscribers.
-        """
+        """Publish ``+switch-master`` to either the TLS or the plaintext subscribers."""
         found, addresses = master(self._backend, tls), self._backend.addresses(tls)
         if found is None:
             return
@@ -158,11 +140,7 @@ def _connected_nodes(backend: Backend) -> frozenset[str]:
 
 
 def master(backend: Backend, tls: bool) -> tuple[str, str, int] | None:
-    """Return the name, host and port of the node to report as the Sentinel master.
-
-    This is the local node if it is ready to serve clients, and otherwise any connected node. Return
-    None if no such node has a Redis address.
-    """
+    """Return the name, host and port of this node if it is ready, else of a connected one."""
     service, addresses = backend.service, backend.addresses(tls)
     if service.not_ready_reason() is None and service.name in addresses:
         return service.name, *addresses[service.name]
@@ -173,11 +151,9 @@ def master(backend: Backend, tls: bool) -> tuple[str, str, int] | None:
 
 
 def role(session: Session) -> tuple[str, str, int]:
-    """Return this node's Redis role, and the host and port of its master.
+    """Return this node's Redis role, and the host and port of its master, if any.
 
-    The role is ``master``, with an empty address, unless this node is partitioned. A partitioned
-    node reports itself as a ``slave`` of another node, so that clients and proxies send their
-    writes elsewhere.
+    A partitioned node reports ``slave``, so that clients and proxies write elsewhere.
     """
     if not session.backend.service.is_isolated():
         return "master", "", 0

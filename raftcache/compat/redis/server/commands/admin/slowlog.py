@@ -45,14 +45,7 @@ DEFAULT_COUNT: Final = 10
 
 
 class SlowLogEntry(NamedTuple):
-    """An entry of the slow log.
-
-    Attributes:
-        timestamp: Unix time at which the command completed, in seconds on the clock that all nodes
-            share.
-        address: The client's address.
-        name: The client's name.
-    """
+    """A slow command. ``timestamp`` is in cluster time, and ``name`` is the client's."""
 
     entry_id: int
     timestamp: int
@@ -78,13 +71,7 @@ class SlowLog:
         self.entries = deque(islice(self.entries, max_entries), maxlen=max_entries)
 
     def add(self, command: list[bytes], pipelined: int, seconds: float, session: Session) -> None:
-        """Log a pipeline if its duration reaches the threshold.
-
-        Args:
-            command: The first command of the pipeline.
-            pipelined: Number of commands that followed it.
-            seconds: Duration of the whole pipeline.
-        """
+        """Log a slow pipeline, which consists of ``command`` and ``pipelined`` others."""
         if seconds < self.slower_than_s:
             return
         if self._traces is not None and (name := command[0].upper()) in TABLE:
@@ -134,7 +121,6 @@ def summarize(command: list[bytes], max_bytes: int) -> list[bytes]:
     summary="Reads or resets the log of slow commands.",
 )
 def slowlog(session: Session, args: list[bytes]) -> Plan:
-    """Handle ``SLOWLOG GET [count] | LEN | RESET``."""
     log, name = session.backend.shared(SlowLog), args[1].upper()
     if name == b"GET" and len(args) <= 3:
         count = DEFAULT_COUNT

@@ -29,14 +29,10 @@ UNSUPPORTED_REASONS: Final = {
     }.items()
     for name in names.split()
 }
-"""The explanation for each unsupported Redis command."""
 
 
 def unsupported_hint(name: bytes) -> str:
-    """Return a suffix for the unknown-command error that explains why ``name`` is unsupported.
-
-    The suffix is empty if ``name`` is not in ``UNSUPPORTED_REASONS``.
-    """
+    """Return the explanation to append to an unknown-command error, which may be empty."""
     reason = UNSUPPORTED_REASONS.get(name[:128].decode(errors="replace").lower())
     return "" if reason is None else f": {reason}"
 
@@ -51,7 +47,6 @@ def unsupported_hint(name: bytes) -> str:
     summary="Lists the loaded modules, of which there are none.",
 )
 def module(session: Session, args: list[bytes]) -> Plan:
-    """Handle ``MODULE``. ``LIST`` returns an empty array, and other subcommands fail."""
     if args[1].upper() == b"LIST":
         return EMPTY
     raise RedisError("ERR raftcache does not support modules")

@@ -65,13 +65,9 @@ _AWAKE: Final = (Result(Status.OK),)
 
 
 def plan_standalone(session: Session, args: list[bytes], planned: Plan) -> Plan:
-    """Return the execution plan for a command that may block or span Raft groups, such as
-    ``BLPOP``.
+    """Plan a command that may block or span groups, outside a transaction or script.
 
-    This function is used only outside transactions and scripts.
-
-    Args:
-        planned: The plan to return if the command does not block and all its keys are in one group.
+    If it does neither, return ``planned``.
     """
     spec, arguments = COMMANDS_BY_NAME[args[0].lower().decode()], args[1:]
     attempt = CommandAttempt(session, spec, arguments)
@@ -86,11 +82,11 @@ def plan_standalone(session: Session, args: list[bytes], planned: Plan) -> Plan:
 
 
 class _BlockCondition(NamedTuple):
-    """The conditions under which a blocking command stops waiting.
+    """The condition on which a blocking command waits.
 
     Attributes:
         timeout_ms: The timeout, or 0 to wait indefinitely.
-        kind: The number of the data type that the command waits for, such as ``List.number``.
+        kind: The ``Collection.number`` of the awaited type.
         takes: Maximum number of elements that the command consumes.
     """
 
@@ -148,20 +144,12 @@ class BlockedCommand:
         self._unblocked: bytes | None = None
         """The reply requested by ``CLIENT UNBLOCK``, if any."""
         self._pop: FinishCallback | None = None
-        """The completion callback of the write that this command submitted last, or None.
-
-        If the client disconnects, the callback is passed to ``Service.note_disconnect`` to identify
-        the write. The write is then canceled if it is still waiting for a leader.
-        """
+        """The callback that identifies the latest write to ``Service.note_disconnect``."""
 
     # -- external events
 
     def unblock(self, *, with_error: bool) -> None:
-        """Unblock the client with an error or a timeout reply, for ``CLIENT UNBLOCK``.
-
-        If a pop or read is already in progress and finds elements, the client receives those
-        instead.
-        """
+        """Implement ``CLIENT UNBLOCK``. An attempt in progress still delivers its elements."""
         self._unblocked = _UNBLOCKED if with_error else NULL_ARRAY[self._session.resp3]
         self._interrupt()
 
@@ -193,10 +181,7 @@ class BlockedCommand:
     # -- steps
 
     def steps(self) -> Steps:
-        """Run the blocking command, and return its reply.
-
-        The command waits until it obtains elements, its timeout expires or the client is unblocked.
-        """
+        """Wait for elements, the timeout or ``CLIENT UNBLOCK``, and return the reply."""
         backend, since = self._backend, self._backend.service.wall()
         if self._condition.timeout_ms:
             self._expires_at = backend.now() + self._condition.timeout_ms / 1000
@@ -220,12 +205,9 @@ class BlockedCommand:
     def _wait(
         self, awaited: Sequence[WaitCondition], since: float
     ) -> Generator[DeferredPlan | None, Sequence[Result], bytes | None]:
-        """Join the wait queues of the command's keys, and stay in them until the command ends.
+        """Wait in the queues of the command's keys, and return the reply.
 
-        Returns:
-            The reply, or None if the client must join the queues again. That happens if an attempt
-            to pop found no element, because the next attempt needs a new idempotency sequence
-            number.
+        None means that a pop found nothing, so the client must rejoin with a new sequence number.
         """
         service, ops = self._backend.service, self._leader_ops()
         pop = next((op for op in ops.values() if isinstance(op, Idempotent)), None)
@@ -260,11 +242,9 @@ class BlockedCommand:
         return None if reply in NULL_REPLIES else reply
 
     def _leader_ops(self) -> Mapping[int, Idempotent | Query]:
-        """Return the operations that the groups' leaders may execute for the blocked client, by
-        group.
+        """Return the operation that each group's leader may execute for the client.
 
-        The result is empty for a pop on keys of several groups, because each leader could remove an
-        element.
+        A cross-group pop has none, because each leader could remove an element.
         """
         attempt, service = self._attempt(), self._backend.service
         groups = service.topology.slots.groups_of(attempt.keys)
@@ -284,14 +264,7 @@ class BlockedCommand:
         return {group: op for group, op in ops.items() if isinstance(op, Query)}
 
     def _on_wakeup(self) -> SubSteps[bytes | None]:
-        """Retry the blocked command after it has been woken.
-
-        There is no retry if the client has disconnected, has been unblocked or has lost its
-        permission.
-
-        Returns:
-            The reply, or None if the client must keep waiting.
-        """
+        """Retry the command unless it has ended. Return its reply, or None to keep waiting."""
         session, attempt = self._session, self._attempt()
         if self._closing:
             return self._abandon()
@@ -334,11 +307,10 @@ class BlockedCommand:
     # -- wait conditions
 
     def _read_first(self) -> SubSteps[bytes]:
-        """Make the first attempt of a blocking ``XREAD`` or ``XREADGROUP``, and return its reply.
+        """Make the first attempt of a stream read, and return its reply.
 
-        The special IDs ``$`` and ``+`` of ``XREAD`` refer to the end of a stream, which moves while
-        the client waits. They are therefore resolved to the stream's last ID just before this
-        attempt, and later attempts use the resolved IDs.
+        The IDs ``$`` and ``+`` move while the client waits, so they are resolved just before this
+        attempt, for use in later ones.
         """
         read = parse_read(self._spec.name, self._arguments)
         indexes = [i for i, text in enumerate(read.ids) if text in (b"$", b"+")]
@@ -401,9 +373,7 @@ class BlockedCommand:
 
 
 class _BlockedAttempt(CommandAttempt):
-    """One attempt to pop or claim elements for a blocked client, submitted with exactly-once
-    semantics.
-    """
+    """An attempt for a blocked client, which is submitted with exactly-once semantics."""
 
     def __init__(
         self,

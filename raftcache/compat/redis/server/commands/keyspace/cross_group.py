@@ -48,12 +48,7 @@ SubSteps = Generator[DeferredPlan, Sequence[Result], _T]
 
 
 class CommandAttempt:
-    """One attempt to run a command such as ``LMOVE`` without blocking. The keys may span groups.
-
-    Args:
-        spec: The command's declaration.
-        arguments: The arguments after the command name.
-    """
+    """One attempt to run a command such as ``LMOVE`` without blocking, on keys of any groups."""
 
     def __init__(self, session: Session, spec: CommandSpec, arguments: Sequence[bytes]) -> None:
         assert spec.find_keys is not None
@@ -64,13 +59,7 @@ class CommandAttempt:
         self._deadline = self._backend.deadline()
 
     def reply(self) -> SubSteps[bytes]:
-        """Run the command and return its reply.
-
-        The keys may be in one group or in several.
-
-        Raises:
-            RedisError: The command fails with this error reply.
-        """
+        """Run the command and return its reply, or raise ``RedisError``."""
         if self._backend.in_one_group(self.keys):
             return join_chunks(
                 render_call((yield from self._execute(self.make_op(*self._arguments))))
@@ -78,11 +67,7 @@ class CommandAttempt:
         return (yield from _CROSS_GROUP_METHODS[self._spec.cross_group](self))
 
     def start(self, steps: Steps) -> Steps:
-        """Run the command's ``steps``, with the timeout measured from the command's arrival.
-
-        Raises:
-            RedisError: The command timed out while it waited for earlier commands or a pause.
-        """
+        """Run ``steps`` with the timeout measured from the command's arrival."""
         if (connection := self._session.connection) is not None:
             self._deadline = self._backend.deadline(connection.arrival.since or None)
         if not self._before_deadline:
@@ -92,10 +77,7 @@ class CommandAttempt:
     # -- operations
 
     def make_op(self, *arguments: bytes, name: str = "") -> Simple:
-        """Return the operation for the command ``name`` with ``arguments``.
-
-        ``name`` defaults to the client's command.
-        """
+        """Return the operation for the command ``name``, by default the client's command."""
         spec = COMMANDS_BY_NAME[name] if name else self._spec
         return operation_for(spec, arguments, self._session.database, self._session.resp3)
 
@@ -104,10 +86,7 @@ class CommandAttempt:
         return self._wait(partial(self._backend.submit, ops))
 
     def _wait(self, submit: Callable[[float, FinishCallback], None]) -> SubSteps[Sequence[Result]]:
-        """Return the results of ``submit(deadline, finish)``.
-
-        If the deadline was extended for a large command, the later steps keep the extension.
-        """
+        """Return the results of ``submit``, and keep any deadline extension for later steps."""
         results = yield DeferredPlan(lambda _, finish: submit(self._deadline, finish))
         self._deadline = extended(self._deadline, final_deadline(results, self._deadline))
         return results
@@ -116,10 +95,7 @@ class CommandAttempt:
         return self._wait(lambda _, finish: self.submit(op, finish))
 
     def submit(self, op: Simple | Atomic, finish: FinishCallback) -> None:
-        """Submit the command's main operation, and pass its result to ``finish``.
-
-        Reads that are needed to build this operation use ``read`` or ``probe`` instead.
-        """
+        """Submit the command's main operation, as opposed to its preparatory reads."""
         if isinstance(op, Atomic):
             self._backend.service.atomically(op, self._deadline, finish)
         else:
@@ -128,13 +104,7 @@ class CommandAttempt:
     def _run_transaction(
         self, *ops: Simple, missing: Sequence[bytes] = ()
     ) -> SubSteps[list[bytes] | None]:
-        """Run ``ops`` as a transaction, provided that none of the keys in ``missing`` exists.
-
-        Returns:
-            The reply of each operation, or None if a precondition failed: a key in ``missing``
-                exists, or the source list or set no longer holds the element to move. ``ops`` can
-                check the latter with the internal ``expect`` command.
-        """
+        """Run ``ops`` atomically. Return None if a ``missing`` key exists or ``expect`` fails."""
         (result,) = yield from self._execute(
             Atomic(ops, watched=tuple((key, 0) for key in missing))
         )
@@ -148,11 +118,7 @@ class CommandAttempt:
         return None
 
     def probe(self, keys: Sequence[bytes]) -> SubSteps[list[Result]]:
-        """Read ``keys`` atomically to learn which exist and what types they have.
-
-        Returns:
-            The result of a ``Get`` for each key.
-        """
+        """Read ``keys`` atomically to learn which exist and what types they have."""
         reads = tuple(map(Get, keys))
         if self._backend.in_one_group(keys):
             return [*map(checked_any_type, (yield from self.read(reads)))]
@@ -166,9 +132,7 @@ class CommandAttempt:
     # -- cross-group commands
 
     def pop_first(self) -> SubSteps[bytes]:
-        """Run a multi-key pop, such as ``BLPOP`` or ``ZMPOP``, on the first of its keys that
-        exists.
-        """
+        """Run a multi-key pop, such as ``BLPOP``, on the first of its keys that exists."""
         arguments, count = self._arguments, len(self._names)
         # Number of arguments before the keys: the timeout, if any, and ``numkeys``.
         leading = 0 if self._spec.keys_at[0] else 1 + ("blocking" in self._spec.flags)
@@ -188,11 +152,7 @@ class CommandAttempt:
         raise RedisError(_CONFLICT)
 
     def move_element(self) -> SubSteps[bytes]:
-        """Run ``LMOVE`` or one of its variants.
-
-        If several clients try to move the same element, only one succeeds and the rest must retry.
-        To avoid these conflicts, a node runs only one move per source key at a time.
-        """
+        """Run ``LMOVE`` or one of its variants."""
         source, destination, *rest = self._arguments
         from_left, to_left = map(is_left, rest[:2]) if len(rest) >= 2 else (False, True)
         peek = self.make_op(source, b"0" if from_left else b"-1", name="lindex")
@@ -238,9 +198,7 @@ class CommandAttempt:
         return ONE if moved else ZERO
 
     def read_streams(self) -> SubSteps[bytes]:
-        """Run ``XREAD`` or ``XREADGROUP``. If the read finds no stream entries, nothing is appended
-        to the Raft log.
-        """
+        """Run ``XREAD`` or ``XREADGROUP``. An ``XREAD`` that finds nothing is not logged."""
         read = parse_read(self._spec.name, self._arguments)
         head = self._arguments[: -2 * len(read.keys)]
         ops = [self.make_op(*head, *pair) for pair in zip(read.keys, read.ids, strict=True)]
@@ -269,24 +227,19 @@ def _first_string(reply: bytes) -> bytes:
 
 
 class _MoveLocks:
-    """Per-key FIFO locks that serialize a node's cross-group ``LMOVE`` commands on the same source
-    list, so that they do not conflict and retry.
-    """
+    """FIFO locks that serialize a node's moves from one list, which would otherwise conflict."""
 
     def __init__(self, _backend: Backend) -> None:
         self._waiting: dict[bytes, deque[FinishCallback]] = {}
 
     def acquire(self, key: bytes, resume: FinishCallback) -> None:
-        """Lock the source list ``key`` of a cross-group ``LMOVE``, and call ``resume`` once the
-        lock is acquired.
-        """
+        """Call ``resume`` once the lock on ``key`` is acquired."""
         waiters = self._waiting.setdefault(key, deque())
         waiters.append(resume)
         if len(waiters) == 1:
             resume(())
 
     def release(self, key: bytes) -> None:
-        """Release the lock for ``key`` and resume the next waiter."""
         waiters = self._waiting[key]
         waiters.popleft()
         if waiters:

@@ -68,10 +68,7 @@ _command = partial(CommandSpec, "generic")
     summary="Deletes keys, like DEL.",
 )
 def delete(session: Session, args: list[bytes]) -> Plan:
-    """Handle ``DEL`` and ``UNLINK``.
-
-    Outside a transaction, ``transactions.standalone`` makes the deletions atomic.
-    """
+    """Outside a transaction, ``transactions.standalone`` makes the deletions atomic."""
     return OpsPlan(tuple(Delete(key) for key in args[1:]), render_found_count)
 
 
@@ -108,11 +105,7 @@ def flushall(session: Session, args: list[bytes]) -> Plan:
     summary="Deletes all keys in the database.",
 )
 def flushdb(session: Session, args: list[bytes]) -> Plan:
-    """Handle ``FLUSHDB``. Each group is flushed independently.
-
-    A group is flushed atomically if all its keys belong to the selected database. Otherwise, the
-    database's keys in that group are deleted one by one.
-    """
+    """Flush each group independently, key by key if it also holds other databases."""
     check_flush(args[1:])
     return _flush(session, session.database)
 

@@ -44,15 +44,10 @@ _command = partial(CommandSpec, "generic")
 POSITION_BITS: Final = 52
 GROUP_BITS: Final = 10
 LOCAL_GROUPS_FLAG: Final = 1 << (POSITION_BITS + GROUP_BITS)
-"""A flag bit in a ``SCAN`` cursor. If it is set, a node scans only the groups that it leads.
-
-The flag is bit 62 rather than bit 63, because some clients store cursors as signed 64-bit integers.
-"""
+"""Restricts a scan to the groups that a node leads. Bit 63 would overflow signed cursors."""
 DEFAULT_COUNT: Final = 10
 MAX_STEPS: Final = 10
-"""Maximum number of reads per ``SCAN`` call, even if few keys match. Each read examines up to
-``MAX_COUNT`` keys.
-"""
+"""Maximum number of reads per ``SCAN`` call, even if few keys match."""
 PAGE_SIZE: Final = 5_000
 """Number of keys that ``KEYS`` examines in one read of a group."""
 
@@ -65,7 +60,6 @@ PAGE_SIZE: Final = 5_000
     summary="Iterates over the keys in the database.",
 )
 def scan(session: Session, args: list[bytes]) -> Plan:
-    """Handle ``SCAN cursor [MATCH pattern] [COUNT count] [TYPE type]``."""
     cursor = cursor_argument(args[1])
     pattern, count, kind = scan_options(args[2:])
     backend = session.backend
@@ -113,15 +107,10 @@ def scan_options(args: list[bytes]) -> tuple[bytes | None, int, bytes | None]:
 def _scan(
     session: Session, op: Scan, groups: Sequence[int], local_flag: int, can_match: bool
 ) -> Steps:
-    """Scan ``groups``, starting at ``op.cursor``, until ``op.count`` keys are found.
+    """Scan ``groups`` from ``op.cursor`` until ``op.count`` keys are found.
 
-    This may take several reads, and each read restarts the command timeout. To bound the total
-    time, no further read starts once 25% of the timeout has elapsed since the command arrived.
-
-    Args:
-        local_flag: ``LOCAL_GROUPS_FLAG`` if that flag must be set in the returned cursor, otherwise
-            0.
-        can_match: False if the ``TYPE`` option is empty, in which case no key matches.
+    Each read restarts the timeout, so none starts once 25% of it has elapsed since the command
+    arrived. ``can_match`` is False for an empty ``TYPE``.
     """
     found: list[bytes] = []
     total = steps = cursor = 0
@@ -170,10 +159,7 @@ def _visible_page(
 
 
 def _visible_names(session: Session, page: Result) -> list[bytes]:
-    """Return the key names in ``page`` that the user may access.
-
-    Unlike raftcache, Redis returns all key names regardless of the user's permissions.
-    """
+    """Return the key names that the user may access. Redis would return all of them."""
     return session.user.visible_keys(
         [name_of(key) for key in decode_keys(page.value)], session.database
     )
@@ -254,12 +240,7 @@ def keys_in_slot(session: Session, slot: int, count: bytes) -> Plan:
 
 @_command("randomkey", 1, "readonly", any_key={"": "any"}, summary="Returns a random key.")
 def random_key(session: Session, args: list[bytes]) -> Steps:
-    """Handle ``RANDOMKEY``.
-
-    Groups are about equal in size, so a key is sampled from a random group. If that group is empty
-    or the key belongs to another database, the remaining groups are sampled in turn. If all samples
-    fail, the reply is the first key that a scan finds.
-    """
+    """Sample the groups in turn, starting at a random one, and fall back to a scan."""
     groups, resp3, database = session.groups(), session.resp3, session.database
     draw = session.backend.service.random_int()
     for attempt in range(len(groups)):
