@@ -34,8 +34,7 @@ else:
     def __getattr__(name: str) -> object:
         """Import the client on first use, so that a node does not load it.
 
-        The client exports only classes. The import system also calls this function for the names of
-        subpackages, which are lowercase.
+        The client exports only classes. Lowercase names are lookups of subpackages.
         """
         if name == "__all__" or name[:1].isupper():
             from raftcache import client

@@ -1,9 +1,4 @@
-"""A cache backend for Django: ``"BACKEND": "raftcache.django.Cache"``.
-
-``LOCATION`` contains the URLs, and ``OPTIONS`` the other arguments of ``Client``. The option
-``near`` may also be the number of keys of an LRU cache. Values are pickled, as in Django's own
-backends, except that integers are decimal text, so that the cluster can increment them.
-"""
+"""A cache backend for Django: ``"BACKEND": "raftcache.django.Cache"``."""
 
 from __future__ import annotations
 
@@ -58,10 +53,31 @@ def _create_client(identity: str, urls: str | list[str], near: Any, options: Any
 
 
 class Cache(BaseCache):  # type: ignore[misc]
-    """Django's cache API on a `Client`. The `async` methods do not use threads.
+    """Django's cache API (`BaseCache`) on a `Client`. The `async` methods do not use threads.
+
+    Values are pickled, as in Django's own backends, except that 64-bit integers are decimal text,
+    so that the cluster can increment them. A `timeout` is in seconds: None never expires, and 0 or
+    less expires the key at once. `version` is Django's key version, not raftcache's.
+
+    - `add` and `incr` are atomic. `incr` raises `ValueError` for a missing key.
+    - `set_many` is not atomic. If only some of the keys fail, it returns those keys.
+    - `clear` deletes the keys with this cache's `KEY_PREFIX`. With a custom `KEY_FUNCTION`, it
+      deletes all keys of the cluster.
+
+    Args:
+        location: `LOCATION`: base URLs, as a list or separated by commas or semicolons. If it is
+            empty, the defaults of `Client` apply.
+        params: The rest of the `CACHES` entry. `OPTIONS` holds the arguments of `Client`, where
+            `near` may also be a number of keys. `MAX_ENTRIES` and `CULL_FREQUENCY` are ignored.
 
     Attributes:
-        client: The client, for locks and other features. Its keys have no prefix.
+        client: The client, for locks and other features. Its keys have no prefix. Backends with the
+            same location and options share it within a process.
+
+    Raises:
+        NotApplied: A method failed and changed nothing. Errors are never reported as misses.
+        OutcomeUnknown: A write may have been applied.
+        PartiallyApplied: `delete_many` deleted only some of the keys.
     """
 
     def __init__(self, location: str | Iterable[str], params: Mapping[str, Any]) -> None:

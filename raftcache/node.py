@@ -84,9 +84,7 @@ from raftcache.server.metrics import Metrics
 from raftcache.storage.data_directory import DataDirectory, DirectoryIdentity
 
 RECENT_LOG_BYTES: Final = 1024 * 1024
-"""Bytes of fully replicated log that a node keeps in memory, across all groups. This is small
-enough to fit into the CPU cache.
-"""
+"""Fully replicated log kept in memory across all groups, small enough for the CPU cache."""
 
 _READ_KINDS: Final = {
     Consistency.LINEARIZABLE: BatchKind.READ,
@@ -97,9 +95,7 @@ _log = structlog.get_logger()
 
 
 class LayoutMismatchError(Exception):
-    """A node without data has a different ``groups`` or ``colocate_prefixes`` setting than the
-    cluster that it joins.
-    """
+    """A blank node's ``groups`` or ``colocate_prefixes`` differs from its cluster's."""
 
     def __init__(self, groups: int, colocate_prefixes: tuple[str, ...]) -> None:
         super().__init__(
@@ -130,9 +126,7 @@ class Node:
         self.on_incompatible: Callable[[ReleaseError | LayoutMismatchError], None] = lambda error: (
             None
         )
-        """Callback for when this node cannot join its cluster because its release, number of groups
-        or ``colocate_prefixes`` setting is incompatible with the cluster's.
-        """
+        """Called if this node's release or layout keeps it from joining its cluster."""
         self._credentials = NodeCredentials(runtime, settings, self._on_credentials)
         self.data = self._open_data()
         self.bootstrap_config = (
@@ -145,11 +139,7 @@ class Node:
         topology.set_ports(self.name, self._ports)
         self.peers = peers = self._make_peers()
         self.replicas: dict[int, Replica] = {}
-        """The local replicas that serve client requests, by group.
-
-        This excludes non-voters and replicas that have stopped applying entries.
-        ``replica_manager`` holds all local replicas.
-        """
+        """The replicas that serve clients, by group. ``replica_manager`` holds all replicas."""
         self.clock = ClusterClock(runtime, peers, self.replicas)
         self.wall = self.clock.now
         self.touches = TokenBucket(settings.touch_interval)
@@ -307,11 +297,7 @@ class Node:
         self.peers.tls = tls
 
     def _open_replicas(self) -> None:
-        """Open the replicas that are stored in the data directory.
-
-        A node that has no cluster ID yet also creates the replicas that the initial placement
-        assigns to it.
-        """
+        """Open the stored replicas and, on a blank node, those of the initial placement."""
         membership, topology = self.peers.membership, self.topology
         version = membership.member_list.cluster_version
         if (
@@ -377,11 +363,7 @@ class Node:
             raise
 
     async def start(self) -> None:
-        """Connect to the other nodes and start participating in the groups.
-
-        Raises:
-            OSError: The peer address cannot be bound.
-        """
+        """Connect to peers and start. Raises ``OSError`` if the peer address cannot be bound."""
         if self.name not in self.topology.listed:
             _log.info("not an initial member; joining the cluster", members=[*self.topology.listed])
         if self.bootstrap_config.colocate_prefixes != self.settings.colocate_prefixes:
@@ -420,9 +402,6 @@ class Node:
     # -- replica callbacks (``ReplicaHost``)
 
     def on_group_change(self, group: int) -> None:
-        """Handle a change in the leader of ``group`` or in whether that leader can serve
-        requests.
-        """
         self.replica_manager.update(group)
         if group in self.replicas:
             self.router.on_change(group)
@@ -437,11 +416,7 @@ class Node:
     # -- connections (``PeerEvents``)
 
     def on_message(self, node: str, message: Payload) -> None:
-        """Dispatch a non-Raft message from ``node``.
-
-        Raises:
-            WireError: The message is malformed.
-        """
+        """Dispatch a non-Raft message. Raises ``WireError`` if it is malformed."""
         if (reply := self.dispatcher.deliver(node, decode_payload(message.data))) is not None:
             self.peers.send(node, payload(reply))
 
@@ -473,7 +448,7 @@ class Node:
             _log.info("no longer a cluster member", reason=reason)
         options = self._replica_options().raft
         for replica in self.replica_manager.replicas.values():
-            # the number of groups sharing the log memory may have changed
+            # The number of groups that share the log memory may have changed.
             replica.raft.options = options
 
     def on_id_stored(self) -> None:
@@ -488,7 +463,6 @@ class Node:
         self.on_incompatible(error)
 
     def on_up(self, node: str) -> None:
-        """Notify all components of a new connection to ``node``."""
         _log.info("peer connected", peer=node)
         if node not in self.topology.listed:
             self.topology.on_join(node, self.peers.host_of(node))
@@ -499,40 +473,22 @@ class Node:
             replica.proposer.on_peer_connected()
 
     def on_down(self, node: str) -> None:
-        """Notify all components that ``node`` has disconnected."""
         _log.info("peer disconnected", peer=node)
         for replica in self.replica_manager.replicas.values():
             replica.raft.on_down(node)
         self.dispatcher.emit(NodeEvent.PEER_DOWN, node)
 
     def on_congested(self, node: str, congested: bool) -> None:
-        """Notify all components of whether the connection to ``node`` is congested (its send buffer
-        is full).
-        """
         for replica in self.replica_manager.replicas.values():
             replica.raft.on_congested(node, congested)
         self.dispatcher.emit(NodeEvent.CONGESTION, node, congested)
 
     def on_incarnation_acked(self) -> None:
-        """Allow the replicas to vote and to acknowledge log entries.
-
-        Called once the peers have recorded this node's new incarnation (the ID of one process
-        start). That record lets them detect if the node later returns with outdated data.
-        """
         for replica in self.replica_manager.replicas.values():
             replica.raft.on_durable()
 
     def on_lost_state(self) -> bool:
-        """Make all replicas recover their state from other replicas, because the data directory is
-        stale.
-
-        Either the directory predates votes and log entries that this node has acknowledged, or
-        another process has run under this node's ID.
-
-        Returns:
-            Whether all replicas have persisted that they are recovering, so that recovery resumes
-            after a restart.
-        """
+        """Start recovering all replicas, and return whether all have persisted that."""
         _log.error(
             "data directory is stale, possibly restored from a copy; recovering from other replicas"
         )
@@ -572,12 +528,7 @@ class Node:
         self.router.submit_batch(group, ops, callers, deadline, finish, kind)
 
     def _note_version(self, group: int, finish: FinishCallback, results: Sequence[Result]) -> None:
-        """Record the group's key version counter, as reported in the last of ``results``, then pass
-        ``results`` to ``finish``.
-
-        If the group has no local replica, ``known_versions`` can obtain the counter only from such
-        results.
-        """
+        """Record a remote group's version counter for ``known_versions``, then ``finish``."""
         self.transactions.note_version(group, results[len(results) - 1].version)
         finish(results)
 
@@ -603,9 +554,7 @@ class Node:
         self.router.note_disconnect(finish)
 
     def _future(self) -> tuple[asyncio.Future[Result], FinishCallback]:
-        """Return a future and a ``finish`` callback that resolves it, for a single-operation
-        request.
-        """
+        """Return a future for one result, and the callback that resolves it."""
         future: asyncio.Future[Result] = self.runtime.future()
 
         def finish(results: Sequence[Result]) -> None:

@@ -1,10 +1,4 @@
-"""Parsing and formatting of durations (``30s``, ``500ms``, ``1.5h``) and sizes (``256mb``,
-``64kib``).
-
-Settings, flags and query parameters all use these parsers. A number without a unit means seconds
-for a duration and bytes for a size. Arithmetic is exact: ``0.1s`` is 100 ms, never 99. Invalid
-input raises a ``ValueError`` whose message describes the expected format.
-"""
+"""Parsing and formatting of durations and sizes. Arithmetic is exact: ``0.1s`` is 100 ms."""
 
 from __future__ import annotations
 

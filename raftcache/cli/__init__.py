@@ -42,11 +42,7 @@ def _unwrap(text: str) -> str:
 
 
 def build(command: str | None) -> typer.Typer:
-    """Build the Typer application for an invocation of ``command``.
-
-    The flags of ``serve`` are registered only if ``command`` is ``serve``, because generating them
-    takes longer than most other commands take to run.
-    """
+    """Build the application, with the slow-to-generate flags of ``serve`` only for that command."""
     import typer
 
     from raftcache.cli import (
@@ -109,7 +105,6 @@ def build(command: str | None) -> typer.Typer:
 
 
 def main() -> None:
-    """Run the CLI with the arguments in ``sys.argv``."""
     if sys.argv[1:] in (["ready"], ["ready", "--alive"]):
         from raftcache.cli import ready
 

@@ -35,7 +35,6 @@ WaitOption = Annotated[
 
 
 def add_to(app: typer.Typer) -> None:
-    """Register the commands."""
     app.command("backup")(with_connection_options(backup))
     app.command("restore")(with_connection_options(restore))
     app.command("verify-backup")(verify_backup)

@@ -24,7 +24,6 @@ _ENVIRONMENT = {"resp": "RAFTCACHE_RESP", "http": "RAFTCACHE_URLS"}
 
 
 def add_to(app: typer.Typer) -> None:
-    """Register the command."""
     app.command("bench")(with_connection_options(bench))
 
 

@@ -15,7 +15,6 @@ RETRY_INTERVAL_S: Final = 0.2
 
 
 def add_to(app: typer.Typer) -> None:
-    """Register the command."""
     app.command("bootstrap")(with_connection_options(bootstrap))
 
 

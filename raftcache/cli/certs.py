@@ -20,7 +20,6 @@ _Days = Annotated[
 
 
 def add_to(app: typer.Typer) -> None:
-    """Register the commands."""
     certs = typer.Typer(help="Manage a private CA and TLS certificates.", no_args_is_help=True)
     for command in (init, node, client, revoke):
         certs.command()(command)

@@ -21,23 +21,15 @@ from raftcache.runtime.process import resident_bytes
 INTERVAL_S: Final = 0.025
 MIN_WASTE_BYTES: Final = 8 * 1024 * 1024
 WASTE_DIVISOR: Final = 32
-"""Threshold for reclaiming unused memory, as a divisor of ``max_memory``.
-
-The unused memory must also exceed ``MIN_WASTE_BYTES``.
-"""
+"""Unused memory is reclaimed above both ``max_memory / WASTE_DIVISOR`` and ``MIN_WASTE_BYTES``."""
 MIN_EFFORT: Final = 0.1
 MAX_EFFORT: Final = 0.5
-"""Lowest and highest fraction of time spent on defragmentation.
-
-The fraction grows with the unused memory.
-"""
+"""Bounds on the fraction of time spent on defragmentation, which grows with the unused memory."""
 MAX_STEP_S: Final = 0.02
 STEP_WORK: Final = 100_000
 """Number of hash table slots to defragment between two checks of the clock, about 0.5 ms."""
 RETRY_S: Final = 0.5
-"""Delay before the next defragmentation pass if snapshots prevented the last one from reclaiming
-enough memory.
-"""
+"""Delay after a pass that snapshots prevented from reclaiming enough memory."""
 RELEASED_SLABS: Final = 256
 """Maximum number of empty 64 KB slabs that one step returns to the operating system."""
 TRIM_EFFORT: Final = 0.05
@@ -59,12 +51,10 @@ class Defragmenter:
         self._timer: Cancellable | None = None
 
     def start(self) -> None:
-        """Start calling ``step`` periodically."""
         self._timer = self._runtime.call_later(INTERVAL_S, self.start)
         self.step()
 
     def stop(self) -> None:
-        """Stop background defragmentation."""
         if self._timer is not None:
             self._timer.cancel()
 

@@ -36,7 +36,6 @@ class StopSignal(BaseException):
 
 
 def add_to(app: typer.Typer) -> None:
-    """Register the command."""
     app.command("demo")(demo)
 
 
@@ -220,9 +219,7 @@ class ExitMonitor:
         self._reported: set[str] = set()
 
     def report(self) -> bool:
-        """Report nodes that have exited since the last call. Return whether any is still
-        running.
-        """
+        """Report the nodes that exited since the last call. Return whether any is running."""
         from raftcache.testing.local_cluster import serve_command
 
         for node in self._cluster.nodes:
@@ -280,7 +277,6 @@ def _run_command(cluster: LocalCluster, monitor: ExitMonitor, command: str) -> i
 def _print_banner(
     console: Console, cluster: LocalCluster, seconds: float, near_prefixes: str, *, brief: bool
 ) -> None:
-    """Print the node addresses and example commands."""
     from raftcache.cli.status import new_table
 
     location = "in memory only" if cluster.memory else f"in {cluster.directory}/NODE"
@@ -318,7 +314,6 @@ def _print_banner(
 
 
 def _cli_command() -> str:
-    """Return the shell command that runs this program."""
     import shutil
 
     return "raftcache" if shutil.which("raftcache") else shlex.join(_program())

@@ -34,18 +34,13 @@ restart. Otherwise, while cut off from the recovered nodes, {they} may serve sta
 writes that will be lost.
 """
 ELECTION_WAIT_S: Final = 5.0
-"""Maximum time to wait for elections to settle before the groups are examined.
-
-During this time, groups with a quorum can elect a leader, and leaders without a quorum step down.
-"""
+"""Time for groups with a quorum to elect a leader, and for leaders without one to step down."""
 
 
 class GroupRecovery(NamedTuple):
-    """The recovery plan for one group.
+    """The plan to recover ``group`` on ``node``.
 
-    ``node`` is the node on which ``group`` is recovered. ``replica`` is the status of that node's
-    replica, or None if the group must start empty. ``others`` lists the nodes that may have had
-    more recent data.
+    ``replica`` is None if the group must start empty. ``others`` may have had more recent data.
     """
 
     group: int
@@ -69,7 +64,6 @@ class GroupRecovery(NamedTuple):
 
 
 def add_to(app: typer.Typer) -> None:
-    """Register the command."""
     app.command("force-recovery")(with_connection_options(force_recovery))
 
 
@@ -140,13 +134,8 @@ def force_recovery(
 def _tokens_to_recover(url: str) -> str:
     """Return comma-separated recovery tokens for the node's groups that have lost their quorum.
 
-    A token identifies a group and the replica state to recover it from. All members are queried,
-    because one node cannot distinguish quorum loss from an election that is still pending after a
-    restart. A group is skipped if this node has lost its data and another node still has data.
-
-    Raises:
-        RejectedError: No group can be recovered on this node, or an unreachable majority may still
-            be running.
+    All members are queried, because one node cannot distinguish quorum loss from a pending
+    election. A group is skipped if this node has lost its data and another node has not.
     """
     queried, survivors = _collect_status(url, None)
     tokens, unreachable_voters, holders = [], [], []
@@ -236,14 +225,9 @@ def _recover_without(url: str, lost: Sequence[str], *, yes: bool) -> None:
 def _collect_status(
     url: str, lost: Sequence[str] | None
 ) -> tuple[ClusterView, dict[str, ClusterView]]:
-    """Wait for elections to settle, then fetch the cluster status from each node.
+    """Wait for elections to settle, then return the status from ``url`` and from each survivor.
 
-    Args:
-        lost: IDs of the nodes that are permanently lost. All other nodes must be reachable. If
-            None, any node may be unreachable.
-
-    Returns:
-        The status of the node at ``url``, and the status of each surviving node by ID.
+    Only the nodes in ``lost`` may be unreachable, or any node if it is None.
     """
     deadline = time.monotonic() + ELECTION_WAIT_S
     while True:
@@ -268,13 +252,7 @@ def _collect_status(
 def _surviving_statuses(
     url: str, queried: ClusterView, lost: Sequence[str]
 ) -> dict[str, ClusterView]:
-    """Return the status of each cluster member that is not in ``lost``.
-
-    Raises:
-        UnavailableError: A surviving member is unreachable. All of them are needed, because any of
-            them may have the most up-to-date replica.
-        RejectedError: A node in ``lost`` is still running or is not a member.
-    """
+    """Return the status of every member outside ``lost``, since any may have the latest replica."""
     members = [member["id"] for member in queried["members"]]
     for name in lost:
         if name not in members:
@@ -302,10 +280,7 @@ def _has_leader(survivors: Mapping[str, ClusterView], group: int) -> bool:
 
 
 def _reports_leader(survivors: Mapping[str, ClusterView], group: int) -> bool:
-    """Return whether any surviving replica of ``group`` is the leader or reports a known leader.
-
-    The report may be outdated if that leader has just failed.
-    """
+    """Return whether a survivor leads ``group`` or reports a leader, which may have just failed."""
     return _has_leader(survivors, group) or any(
         x["leader"] for x in _replicas(survivors, group).values()
     )
@@ -348,11 +323,7 @@ def plan_recovery(survivors: Mapping[str, ClusterView], lost: Sequence[str]) -> 
 
 
 def _remove(removal: Removal, before: ClusterView) -> None:
-    """Remove the lost nodes from the cluster.
-
-    The request is retried, because it is rejected until the leader of group 0 (the metadata group)
-    has learned that the recovered groups have leaders again.
-    """
+    """Remove the lost nodes, retrying until the controller has learned of the new leaders."""
     deadline = time.monotonic() + RETRY_TIMEOUT_S
     while True:
         try:

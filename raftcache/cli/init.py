@@ -43,7 +43,6 @@ class NodeSpec:
     ports: Mapping[str, int]
 
     def address(self, protocol: str) -> str:
-        """Return the node's ``host:port`` for ``protocol``."""
         host = f"[{self.host}]" if ":" in self.host else self.host
         return f"{host}:{self.ports[protocol]}"
 
@@ -54,12 +53,10 @@ class NodeSpec:
 
     @property
     def has_hostname(self) -> bool:
-        """Whether ``host`` is a host name rather than an IP address."""
         return ":" not in self.host and not re.fullmatch(r"[\d.]+", self.host)
 
     @property
     def is_local(self) -> bool:
-        """Whether ``host`` is a loopback address."""
         if self.has_hostname:
             return f".{self.host}".endswith(".localhost")
         return ipaddress.ip_address(self.host).is_loopback
@@ -67,10 +64,7 @@ class NodeSpec:
 
 @dataclass(frozen=True, slots=True)
 class ClusterLayout:
-    """The configuration of a new cluster, to be written to ``directory``.
-
-    ``names`` lists additional host names that clients use to reach the cluster.
-    """
+    """The configuration of a new cluster. ``names`` lists additional host names for clients."""
 
     directory: Path
     nodes: Sequence[NodeSpec]
@@ -84,14 +78,10 @@ class ClusterLayout:
         return self.nodes[0].is_local
 
     def config(self, node: NodeSpec) -> Path:
-        """Return the path of the configuration file for ``node``."""
         return self.directory / node.id / "node.toml"
 
     def settings(self, node: NodeSpec) -> dict[str, _Value]:
-        """Return all settings of ``node`` except ``members``.
-
-        File names are relative to the directory of the configuration file.
-        """
+        """Return all settings except ``members``, with paths relative to ``node.toml``."""
         from raftcache.cache.keyspace.eviction import DEFAULT_POLICY
 
         data = self.directory.absolute() / node.id / "data" if self.is_local else DATA_DIR
@@ -285,7 +275,6 @@ def _has_valid_host(node: NodeSpec) -> bool:
 
 
 def add_to(app: typer.Typer) -> None:
-    """Register the command."""
     app.command()(init)
 
 

@@ -46,7 +46,6 @@ memory (nothing was applied); 4 if the outcome is unknown.
 
 
 def add_to(app: typer.Typer) -> None:
-    """Register the commands."""
     for name, command, example in (
         ("get", get, "raftcache get greeting"),
         ("set", set_, "raftcache set session:ann 'signed in' --ttl 30m"),

@@ -29,29 +29,22 @@ from raftcache.runtime.process import cgroup_limit_bytes, resident_bytes
 from raftcache.server.frontends import FrontEnds
 
 DNS_TIMEOUT_S: Final = 60.0
-"""Maximum time that a starting node waits for its own host names to resolve."""
 ENABLE_EXTENSION_HINT: Final = (
     "unset RAFTCACHE_PURE_PYTHON; reinstall if it was set during installation"
 )
-"""The remedy that is logged when a node runs without the C extension."""
 
 _log = structlog.get_logger()
 
 
 class ResidentMemory:
-    """A monitor of the process's resident memory and of its upper bound, which
-    ``CONFIG SET maxmemory`` can change.
-    """
+    """A monitor of resident memory and its bound, which ``CONFIG SET maxmemory`` can change."""
 
     def __init__(self, settings: Settings, node: Node) -> None:
         self._settings, self._node = settings, node
         self._max_memory = settings.max_memory
 
     def measure(self) -> tuple[int, int]:
-        """Return the resident memory (0 if unknown) and its bound, in bytes.
-
-        Log a warning if the bound has risen above the memory limit of the cgroup.
-        """
+        """Return the resident bytes (0 if unknown) and their bound."""
         settings, before = self._settings, self._max_memory
         memory_limit = self._node.budgets.allocation.memory_limit
         self._max_memory = effective_max_memory(settings.max_memory, memory_limit)
@@ -69,13 +62,7 @@ class ResidentMemory:
 
 
 async def _wait_for_dns(settings: Settings, runtime: Runtime, stop: asyncio.Event) -> None:
-    """Wait until the node's own host names resolve or ``stop`` is set.
-
-    Kubernetes creates the DNS records only after the pod has started.
-
-    Raises:
-        OSError: A name still does not resolve after ``DNS_TIMEOUT_S``.
-    """
+    """Wait for the node's own DNS records, which Kubernetes creates after the pod has started."""
     deadline, logged_reason = runtime.now() + DNS_TIMEOUT_S, ""
     binds = (bind for protocol in PROTOCOLS for bind in settings.binds(protocol))
     for address in (settings.peer_listen, *((x.host, x.port) for x in binds if x.port)):

@@ -64,9 +64,7 @@ class _Settings:
         return members.get(node_id, f"{socket.gethostname()}:8000")
 
     def listener(self) -> tuple[str, bool]:
-        """Return the address to probe and whether it uses TLS. Plaintext listeners are
-        preferred.
-        """
+        """Return the address to probe, preferably a plaintext one, and whether it uses TLS."""
         binds = [part.strip() for part in self.get("http_bind").split(",") if part.strip()]
         for bind in binds:
             if bind.startswith("plain://"):
@@ -120,7 +118,6 @@ def check(alive: bool = False, config: str | None = None, replicated: bool = Fal
 
 
 def add_to(app: typer.Typer) -> None:
-    """Register the command."""
     import typer
 
     def ready(

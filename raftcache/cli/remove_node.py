@@ -20,10 +20,7 @@ from raftcache.tools import formatting, http_client
 from raftcache.tools.formatting import format_list, pluralize
 
 RETRY_TIMEOUT_S: Final = 30.0
-"""How long to retry a removal request that is neither accepted nor rejected.
-
-This can happen during an election, for example.
-"""
+"""How long to retry a request that is neither accepted nor rejected, as during an election."""
 LOG_INTERVAL_S: Final = 5.0
 """Interval between progress updates for one replica move if the output is not a terminal."""
 
@@ -33,7 +30,6 @@ class RejectedError(Exception):
 
 
 def add_to(app: typer.Typer) -> None:
-    """Register the command."""
     app.command("remove-node")(with_connection_options(remove_node))
 
 
@@ -113,17 +109,13 @@ def remove_node(
 
 
 def fail(reason: str, code: int, command: str = "remove-node") -> NoReturn:
-    """Print ``reason`` to standard error and exit with status ``code``."""
     for line in reason.splitlines():
         typer.echo(f"raftcache {command}: {line}", err=True)
     raise typer.Exit(code)
 
 
 def describe_handoff(view: ClusterView, name: str, leaving: Sequence[str]) -> str:
-    """Describe which nodes will receive the replicas of node ``name``.
-
-    Example: ``n2 hosts 5 groups; moving them to n1, n3 and n4.``
-    """
+    """Return a line such as ``n2 hosts 5 groups; moving them to n1, n3 and n4.``"""
     hosted = [each["replicas"] for each in view["placement"] if name in each["replicas"]]
     if not hosted:
         return f"{name} hosts no groups."
@@ -139,11 +131,7 @@ def describe_handoff(view: ClusterView, name: str, leaving: Sequence[str]) -> st
 
 
 class Removal:
-    """A request to remove the nodes in ``names`` from the cluster.
-
-    The request is sent to the nodes at ``urls``. If they are unreachable, it is sent to other
-    members, whose URLs ``fetch_status`` has discovered.
-    """
+    """A request to remove nodes, sent to ``urls`` or to members that ``fetch_status`` discovers."""
 
     def __init__(self, urls: Sequence[str], names: Sequence[str]) -> None:
         self._urls = [*urls]
@@ -160,16 +148,10 @@ class Removal:
         self._urls.append(self._urls.pop(0))
 
     def submit(self, before: ClusterView, *, allow_under_replication: bool, evict: bool) -> None:
-        """Submit the removal request and retry until the cluster accepts it.
+        """Submit the request, and retry until the cluster accepts it.
 
-        Args:
-            before: The cluster status from before the request. It is used to recognize that an
-                earlier attempt has already removed the nodes.
-
-        Raises:
-            RejectedError: The cluster rejected the request.
-            OutcomeUnknownError: The request was neither accepted nor rejected within
-                ``RETRY_TIMEOUT_S``, or was rejected after an attempt that may have succeeded.
+        ``before`` is the earlier status, used to recognize that a previous attempt has succeeded. A
+        rejection after an attempt that may have succeeded raises ``OutcomeUnknownError``.
         """
         query = f"allow_under_replication={allow_under_replication}&evict={evict}".lower()
         path = f"/v1/cluster/members/{quote(','.join(self.names), safe=',')}?{query}"
@@ -234,10 +216,7 @@ class Removal:
 
 
 class RemovalProgress:
-    """A progress indicator for node removal.
-
-    On a terminal, it updates one line in place. Otherwise, it prints a line periodically.
-    """
+    """A progress line, updated in place on a terminal and otherwise printed periodically."""
 
     def __init__(self) -> None:
         self._terminal = sys.stdout.isatty()
@@ -248,10 +227,8 @@ class RemovalProgress:
     def show(self, subject: int | str, line: str) -> None:
         """Display a progress line.
 
-        Args:
-            subject: What the line is about. For a replica move, this is the group ID, and a
-                terminal updates the line in place. For a blocked removal, this is a string that
-                identifies the cause, and the line is never overwritten.
+        ``subject`` is the ID of a moving group, whose line is updated in place, or a string that
+        identifies why the removal is blocked.
         """
         should_log = subject != self._subject or time.monotonic() >= self._shown_at + LOG_INTERVAL_S
         if line == self._line or not (should_log or self._terminal):
@@ -264,6 +241,5 @@ class RemovalProgress:
             typer.echo(line)
 
     def clear(self) -> None:
-        """Erase the progress line from the terminal."""
         if self._terminal:
             typer.echo("\r\x1b[K", nl=False)

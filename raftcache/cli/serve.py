@@ -27,18 +27,16 @@ secret and the password have no flags; use RAFTCACHE_SECRET and RAFTCACHE_PASSWO
 """
 
 GC_THRESHOLDS = (100_000, 2, 1500)
-"""Garbage collector thresholds.
+"""Python's defaults double the p99 latency under load.
 
-With Python's default thresholds, module imports use 10% more CPU time, and p99 latency under load
-doubles. The second value bounds the middle generation: with 8, collecting it during an ``MSET`` of
-a million keys took 120 ms.
+The second value bounds the middle generation: with 8, a collection during a large ``MSET`` took 120
+ms.
 """
 MALLOC_THRESHOLD_BYTES = 8 * 1024 * 1024
-"""Size above which glibc's ``malloc`` returns freed memory to the operating system.
+"""Size above which ``malloc`` returns freed memory to the operating system.
 
-By default, glibc retains freed allocations of up to 32 MB, which kept 200 MB allocated after a few
-24 MB responses. A lower threshold of 1 MB would double the CPU time of a 100 KB ``SET``, because
-the buffers of each batch would be mapped and zeroed again.
+glibc's default retained 200 MB after a few 24 MB responses. 1 MB would double the CPU time of a 100
+KB ``SET``, because the buffers of each batch would be mapped and zeroed again.
 """
 _M_TRIM_THRESHOLD = -1
 _M_MMAP_THRESHOLD = -3
@@ -46,11 +44,7 @@ ORPHAN_SHUTDOWN_TIMEOUT_S = 20.0
 
 
 def add_to(app: typer.Typer, *, with_flags: bool) -> None:
-    """Register the ``serve`` command.
-
-    Args:
-        with_flags: Whether to generate a command-line flag for each setting, which is slow.
-    """
+    """Register the command. ``with_flags`` generates a flag for each setting, which is slow."""
     parameters = [*_command_options(), *_setting_options()] if with_flags else []
 
     def serve(
@@ -198,11 +192,9 @@ def _check_memory_limit(settings: Settings) -> None:
 
 
 def _stop_when_stdin_closes() -> None:
-    """Shut down when standard input closes, which indicates that the parent process has exited.
+    """Shut down when the parent process exits, even by ``kill -9``.
 
-    Watching a pipe is portable, works even if the parent is killed with ``kill -9``, and allows a
-    graceful shutdown. If the shutdown takes too long, for example because the event loop is hung,
-    this process exits anyway.
+    If the shutdown takes too long, for example because the event loop hangs, exit anyway.
     """
     while os.read(0, 4096):
         pass

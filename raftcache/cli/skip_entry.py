@@ -19,9 +19,6 @@ from raftcache.cli.status import (
 from raftcache.tools import http_client
 
 RESUME_TIMEOUT_S: Final = 30.0
-"""Maximum time to wait for stopped replicas to resume applying log entries after an entry is
-skipped.
-"""
 WARNING: Final = """\
 Entry {index} of group {group} will be skipped on all replicas. It may contain writes from several
 clients. {effect}
@@ -33,7 +30,6 @@ PARTIAL: Final = (
 
 
 def add_to(app: typer.Typer) -> None:
-    """Register the command."""
     app.command("skip-entry")(with_connection_options(skip_entry))
 
 

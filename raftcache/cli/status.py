@@ -20,25 +20,17 @@ if TYPE_CHECKING:
 ClusterView = Mapping[str, Any]
 """A node's response to ``GET /v1/cluster``."""
 POLL_INTERVAL_S = 0.2
-"""Interval between status requests while waiting."""
 SETTLE_TIME_S = 0.4
 """How long the cluster must stay healthy before it is reported as healthy.
 
-A single check is not enough: right after a node joins, the cluster appears balanced because
-rebalancing has not started yet.
+Right after a node joins, the cluster appears balanced because rebalancing has not started.
 """
 RECHECK_S = 1.0
-"""How long to keep checking an unhealthy cluster before it is reported as unhealthy.
-
-A single check is not enough: during a leadership transfer, a group in a healthy cluster has no
-leader for a few milliseconds.
-"""
+"""How long to recheck an unhealthy cluster: a leadership transfer briefly leaves no leader."""
 MAX_CLOCK_SKEW_S = 1.0
-"""Clock skew above which a warning is shown."""
 
 
 def add_to(app: typer.Typer) -> None:
-    """Register the ``status`` command."""
     app.command("status")(with_connection_options(status))
 
 
@@ -95,9 +87,7 @@ def status(
 
 
 def fetch_cluster_status(urls: Sequence[str]) -> tuple[str, ClusterView]:
-    """Return the URL of the first node that responds, and its cluster status (``GET
-    /v1/cluster``).
-    """
+    """Return the URL and the cluster status of the first node that responds."""
     response = http_client.request(urls, "GET", "/v1/cluster", timeout_s=3)
     if response.status != 200:
         raise http_client.UnavailableError(f"{response.url}: {response.detail}")
@@ -105,12 +95,7 @@ def fetch_cluster_status(urls: Sequence[str]) -> tuple[str, ClusterView]:
 
 
 def is_healthy(queried: ClusterView, nodes: Mapping[str, ClusterView | None]) -> bool:
-    """Return whether the cluster is healthy.
-
-    Every group must have a leader and be fully replicated, and every node must be ready.
-    Rebalancing must not be blocked, no group may have a memory alarm, and no group's replicas may
-    have conflicting state digests (hashes of their data).
-    """
+    """Return whether the cluster is healthy, as ``status`` defines it, and has no conflict."""
     has_leaders = all(group["leader"] is not None for group in queried["placement"])
     if queried["under_replicated"]:
         return False
@@ -124,10 +109,7 @@ def is_healthy(queried: ClusterView, nodes: Mapping[str, ClusterView | None]) ->
 
 
 def memory_of(queried: ClusterView, nodes: Mapping[str, ClusterView | None]) -> ClusterView:
-    """Return the memory state of the groups from the node that reports the most problems.
-
-    Reports of rejected writes take a few seconds to reach the other nodes.
-    """
+    """Return the worst memory report, because reports of rejected writes take seconds to spread."""
     reports = [view["memory"] for view in (queried, *nodes.values()) if view is not None]
     worst = max(
         reports, key=lambda x: (bool(x["alarm"]), sum(g["rejected_writes"] for g in x["groups"]))
@@ -136,9 +118,7 @@ def memory_of(queried: ClusterView, nodes: Mapping[str, ClusterView | None]) -> 
 
 
 def groups_with(flag: str, nodes: Mapping[str, ClusterView | None]) -> list[int]:
-    """Return the IDs of the groups for which any replica has the Boolean ``GroupStatus`` field
-    ``flag`` set.
-    """
+    """Return the groups in which any replica has the ``GroupStatus`` field ``flag`` set."""
     groups = (group for view in nodes.values() if view is not None for group in view["groups"])
     return sorted({group["id"] for group in groups if group.get(flag)})
 
@@ -155,15 +135,9 @@ def is_changing(nodes: Mapping[str, ClusterView | None]) -> bool:
 def fetch_member_views(
     queried: ClusterView, url: str
 ) -> tuple[dict[str, ClusterView | None], dict[str, str]]:
-    """Query each member for its view of the cluster.
+    """Query each member that is listed in ``queried``, which was fetched from ``url``.
 
-    Args:
-        queried: One node's view of the cluster, which provides the list of members.
-        url: The URL from which ``queried`` was fetched.
-
-    Returns:
-        Two mappings by member ID. The first holds each member's view, or None if the member is
-        unreachable. The second holds the error message for each unreachable member.
+    Return the views (None if unreachable) and the error messages, both by member ID.
     """
     found: dict[str, ClusterView | None] = {}
     errors: dict[str, str] = {}
@@ -309,13 +283,9 @@ def placement_notes(queried: ClusterView) -> list[str]:
 
 
 def _effective_node_count(replicas: int, nodes: int) -> int:
-    """Return the smallest number of nodes that would provide the same capacity as ``nodes`` nodes.
+    """Return the smallest number of nodes that has the same capacity as ``nodes`` nodes.
 
-    Capacity is limited by the node that hosts the most replicas. Additional nodes therefore add
-    capacity only if they reduce the highest number of replicas per node.
-
-    Args:
-        replicas: Total number of replicas of all groups.
+    Capacity is limited by the node that hosts the most replicas.
     """
     return math.ceil(replicas / math.ceil(replicas / nodes)) if replicas and nodes else nodes
 
@@ -384,7 +354,6 @@ def members_table(
 
 
 def _format_resident(view: ClusterView) -> str:
-    """Format a node's resident memory and its bound."""
     size, bound = view["memory"]["resident_bytes"], view["memory"]["resident_bound_bytes"]
     return f"{format_bytes(size)} of {format_bytes(bound)}" if size else "-"
 
@@ -400,11 +369,7 @@ def _format_state(view: ClusterView | None) -> str:
 def groups_table(
     queried: ClusterView, nodes: Mapping[str, ClusterView | None], *, wide: bool
 ) -> Table:
-    """Build the table of groups.
-
-    A group's statistics come from its leader, or from another replica if the leader's are
-    unavailable.
-    """
+    """Build the table of groups, with each leader's statistics if they are available."""
     log_columns = ("term", "commit", "slots") if wide else ()
     removal_columns = (
         ("evicted", "rejected", "expired", "hit rate") if wide else ("evicted", "rejected")
@@ -450,7 +415,6 @@ def _format_evictions(group: ClusterView) -> str:
 
 
 def replica_of(view: ClusterView | None, group: int) -> ClusterView | None:
-    """Return the replica of ``group`` in a node's status, or None if there is none."""
     found = (each for each in view["groups"] if each["id"] == group) if view else iter(())
     return next(found, None)
 
@@ -464,7 +428,6 @@ def _format_lag(view: ClusterView | None, group: int, name: str) -> str:
 
 
 def format_bytes(count: float) -> str:
-    """Format a size in bytes with a binary unit."""
     for unit in ("B", "KiB", "MiB"):
         if count < 1024:
             return f"{count:.0f} {unit}" if unit == "B" else f"{count:.1f} {unit}"
@@ -473,5 +436,4 @@ def format_bytes(count: float) -> str:
 
 
 def format_percent(part: float, whole: float) -> str:
-    """Format ``part / whole`` as a percentage, or ``-`` if ``whole`` is 0."""
     return f"{100 * part / whole:.1f}%" if whole else "-"

@@ -1,16 +1,11 @@
 """Readiness and watchdog notifications for systemd (``Type=notify``, sd_notify(3)).
 
-The protocol is a single text datagram, which the systemd manual explicitly allows services to send
-without a library.
+Startup is complete when the node is ready, however long it takes to catch up, so a rolling restart
+can run ``systemctl restart`` on one node after another.
 
-Startup is complete when the node is ready, as reported by ``/readyz``, however long it takes to
-catch up. A rolling restart can therefore run ``systemctl restart`` on one node after another.
-
-However, the first of three nodes cannot become ready alone, and the operator may be waiting for it
-before starting the second. Startup is therefore also reported as complete if the node is stalled
-for ``STALL_TIMEOUT_S``. A node is stalled while one of its groups has no leader, or while its
-lowered ``max_memory`` setting awaits approval by a majority of the members or the operator.
-``systemctl status`` then shows the reason.
+The first of three nodes cannot become ready alone, and the operator may be waiting for it. Startup
+is therefore also reported as complete if the node stays *stalled*: one of its groups has no leader,
+or its lowered ``max_memory`` awaits approval. ``systemctl status`` shows the reason.
 """
 
 from __future__ import annotations
@@ -24,28 +19,15 @@ from typing import Final
 from raftcache.runtime.effects import Cancellable, Runtime
 
 STALL_TIMEOUT_S: Final = 5.0
-"""How long a starting node may be stalled before startup is reported as complete anyway.
-
-A node is stalled if it cannot become ready without operator action, such as starting other nodes.
-This timeout is much longer than it takes to connect to running nodes and elect leaders.
-"""
+"""Much longer than it takes to connect to running nodes and elect leaders."""
 STARTUP_INTERVAL_S: Final = 0.1
-"""Interval between readiness checks during startup."""
 WATCHDOG_INTERVAL_S: Final = 1.0
-"""Interval between readiness checks after startup. Each check also sends a watchdog keep-alive
-(``WatchdogSec``).
-"""
 MAX_STATUS_CHARS: Final = 1000
-"""Maximum length of the status text. systemd drops messages larger than 4,096 bytes."""
+"""systemd drops messages larger than 4,096 bytes."""
 
 
 class SystemdNotifier:
-    """A sender of node state notifications to systemd, inactive unless ``NOTIFY_SOCKET`` is set.
-
-    Args:
-        not_ready: Function that returns why the node is not ready, or None if it is ready.
-        is_progressing: Function that returns whether the node will become ready given time.
-    """
+    """A sender of notifications to systemd, inactive unless ``NOTIFY_SOCKET`` is set."""
 
     def __init__(
         self,
@@ -67,14 +49,11 @@ class SystemdNotifier:
             self._poll()
 
     def stopping(self) -> None:
-        """Report that shutdown has begun. ``TimeoutStopSec`` now applies instead of the
-        watchdog.
-        """
+        """Report the start of the shutdown. ``TimeoutStopSec`` now replaces the watchdog."""
         self.close()
         self._send("STOPPING=1", "STATUS=stopping")
 
     def close(self) -> None:
-        """Stop sending notifications."""
         if self._timer is not None:
             self._timer.cancel()
 

@@ -9,16 +9,11 @@ from raftcache.config.types import Duration, Size, setting
 
 MAX_GROUPS: Final = 1024
 MIN_DEFAULT_GROUPS: Final = 6
-"""Lower bound for the default number of groups.
-
-With this many groups and a replication factor of 3, every node that is added increases the
-cluster's capacity, up to a cluster size of 6 nodes.
-"""
+"""With a replication factor of 3, each added node increases the capacity, up to 6 nodes."""
 MAX_ATOMIC_OPERATIONS: Final = 4096
-"""Maximum number of operations that a replica applies without yielding to the event loop.
+"""Maximum number of operations that a replica applies without yielding, about 10 ms of work.
 
-That many operations take about 10 ms. A longer transaction is split into parts that are committed
-together with two-phase commit (see ``cluster.txn.slices``).
+A longer transaction is split into slices.
 """
 
 MAX_TRANSACTION_KEYS: Final = 1024 * 1024
@@ -28,7 +23,6 @@ FRAME_OVERHEAD_BYTES: Final = 1024 * 1024
 """Bytes of the ``max_frame`` limit that are reserved for a request's encoding overhead."""
 
 MAX_VALUE_BYTES: Final = 8 * 1024**2
-"""Default value of ``max_value_bytes``."""
 BASE_WORK_BYTES: Final = 256 * 1024 * 1024
 WORK_DATA_FACTOR: Final = 8
 """By default, ``max_work_bytes`` is ``BASE_WORK_BYTES`` plus this multiple of the group's data."""
@@ -147,18 +141,14 @@ class Limits(Tuning):
 
     @property
     def max_queued_bytes(self) -> int:
-        """Maximum bytes of keys and values in the operations in progress on one node.
-
-        This is half of ``max_memory_clients``. The other half is for incoming requests and outgoing
-        replies.
-        """
+        """Limit on keys and values in progress. The other half is for requests and replies."""
         return self.max_memory_clients // 2
 
     @property
     def max_command_bytes(self) -> int:
-        """Maximum total size of the arguments of a Redis command or transaction, in bytes.
+        """Maximum total size of the arguments of a Redis command or transaction.
 
-        This is half of ``max_memory_clients``, because each argument also has a memory overhead.
+        The other half of ``max_memory_clients`` allows for the overhead of each argument.
         """
         return self.max_memory_clients // 2
 
@@ -181,8 +171,5 @@ class Limits(Tuning):
 
 
 def default_groups(members: int) -> int:
-    """Return the default number of groups for a cluster with this many initial members.
-
-    It is a multiple of ``members``, so that all members lead the same number of groups.
-    """
+    """Return a multiple of ``members``, so that all members lead the same number of groups."""
     return -(-MIN_DEFAULT_GROUPS // members) * members

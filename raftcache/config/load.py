@@ -23,10 +23,7 @@ _SECRET_SETTINGS: Final[Mapping[str, str]] = {
     "secret": "a string of at least 16 characters",
     "password": "a non-empty string",
 }
-"""Settings whose values are never displayed.
-
-Each maps to a description of its valid values, for use in error messages.
-"""
+"""Settings whose values are never displayed, each with a description of its valid values."""
 
 
 _REDIS_NAMES: Final[Mapping[str, str]] = {
@@ -122,11 +119,9 @@ def validation_errors(values: Mapping[str, Any]) -> list[str]:
 
 
 def permission_warning(config: Path) -> str | None:
-    """Return a warning if other local users can read secrets in the file ``config``, otherwise
-    None.
+    """Return a warning if other local users can read secrets in ``config``.
 
-    The warning includes the command that fixes the permissions. A file owned by root may be
-    group-readable, as PostgreSQL allows for key files.
+    A file owned by root may be group-readable, as PostgreSQL allows for key files.
     """
     status = config.stat()
     mode, others = (0o640, 0o004) if status.st_uid == 0 else (0o600, 0o044)
@@ -170,11 +165,7 @@ def _problem(path: tuple[int | str, ...], code: str, value: object) -> str:
 
 
 def describe_expected(path: Sequence[int | str]) -> str:
-    """Describe the values that a setting accepts.
-
-    Args:
-        path: The setting's name as a one-element sequence, or ``("members", index, field)``.
-    """
+    """Describe the valid values at ``path``: ``(name,)`` or ``("members", index, field)``."""
     model: type[BaseModel] = Member if len(path) > 1 else Settings
     field = model.model_fields.get(str(path[-1]))
     if field is None or path == ("members",):

@@ -9,9 +9,7 @@ from __future__ import annotations
 from typing import Final
 
 MIN_RESERVE_BYTES: Final = 16 * 1024**2
-"""Minimum memory for Raft logs and snapshots, which is enough for a few of the largest regular log
-entries.
-"""
+"""Enough for a few of the largest regular log entries."""
 PROCESS_BYTES: Final = 100 * 1024**2
 """Memory that does not depend on the settings: the interpreter, code and I/O buffers."""
 _LIMIT_STEP_BYTES: Final = 128 * 1024**2
@@ -28,12 +26,7 @@ def capacity_bytes(max_memory: int) -> int:
 
 
 def effective_max_memory(max_memory: int, memory_limit: int) -> int:
-    """Return ``max_memory``, plus any amount by which ``CONFIG SET maxmemory`` has raised the
-    capacity for cache entries.
-
-    ``memory_limit`` is the value of that override. The memory for logs and snapshots does not grow
-    with it.
-    """
+    """Return ``max_memory``, plus the capacity added by ``CONFIG SET maxmemory memory_limit``."""
     return max_memory + max(0, memory_limit - capacity_bytes(max_memory))
 
 
@@ -47,10 +40,6 @@ def resident_bound(max_memory: int, max_memory_clients: int) -> int:
 
 
 def container_limit(max_memory: int, max_memory_clients: int) -> int:
-    """Return the recommended memory limit for a node's container or service.
-
-    This is ``resident_bound`` plus 25% for large commands, scripts and kernel memory such as socket
-    buffers, rounded up to a multiple of 128 MB.
-    """
+    """Return ``resident_bound`` plus 25% for large commands, scripts and kernel memory."""
     size = resident_bound(max_memory, max_memory_clients) * 5 // 4
     return -(-size // _LIMIT_STEP_BYTES) * _LIMIT_STEP_BYTES

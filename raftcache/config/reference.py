@@ -26,8 +26,6 @@ SECTIONS: Final = (
 
 
 class SettingDoc(NamedTuple):
-    """The documentation of one setting."""
-
     name: str
     section: str
     description: str

@@ -49,11 +49,7 @@ DEFAULT_COLOCATE_PREFIXES: Final = (
     "unacked",  # Celery's unacknowledged tasks
     "queue",  # Sidekiq's queues and the set of their names
 )
-"""Default of the ``colocate_prefixes`` setting, which stores related keys in one group.
-
-The patterns cover popular job queues, which use several keys together in scripts, transactions and
-blocking commands.
-"""
+"""Popular job queues, which use several keys in scripts, transactions and blocking commands."""
 
 
 class SettingsSchema(BaseSettings, Limits):

@@ -91,14 +91,11 @@ class Settings(SettingsSchema):
 
     @property
     def own_address(self) -> bool:
-        """Whether this node's addresses come from the ``address`` setting or the defaults, rather
-        than from an entry in ``members``.
-        """
+        """Whether this node's addresses come from ``address`` or the defaults, not ``members``."""
         return self.address is not None or self.node not in self.member_ids
 
     @property
     def member_ids(self) -> tuple[str, ...]:
-        """Ids of ``members``, in order."""
         return tuple(member.id for member in self.members)
 
     @property
@@ -121,13 +118,10 @@ class Settings(SettingsSchema):
         return [bind._replace(scheme=bind.scheme or default_scheme) for bind in configured]
 
     def advertised(self, scheme: str) -> dict[str, str]:
-        """Return, by protocol, the address at which clients can connect with ``scheme``.
+        """Return, by protocol, the address for clients that use ``scheme`` (``plain`` or ``tls``).
 
         An empty string stands for the protocol's address in ``me``, which all nodes already know.
         Additional listeners that only local clients can reach are omitted.
-
-        Args:
-            scheme: ``plain`` or ``tls``.
         """
         found: dict[str, str] = {}
         for protocol in PROTOCOLS:
@@ -153,7 +147,6 @@ class Settings(SettingsSchema):
 
     @property
     def has_password(self) -> bool:
-        """Whether ``password`` or ``password_file`` is set."""
         return self.password is not None or self.password_file is not None
 
     @property
@@ -251,11 +244,7 @@ def _member_problems(s: Settings) -> Iterator[str]:
 
 
 def _lacks_address(s: Settings) -> bool:
-    """Return whether the node needs an explicit ``address`` setting to join its cluster.
-
-    A node that is not in ``members`` advertises its host name by default. That default is
-    unsuitable if all members use loopback addresses.
-    """
+    """Return whether the node would advertise its host name to members that all use loopback."""
     local = not _non_loopback(member.peer for member in s.members)
     return local and s.address is None and s.node not in s.member_ids
 
@@ -333,6 +322,5 @@ def _peer_problems(s: Settings) -> Iterator[str]:
 
 
 def _non_loopback(addresses: Iterable[str | None]) -> list[str]:
-    """Return the ``addresses`` that are not loopback addresses."""
     present = [address for address in addresses if address is not None]
     return [each for each in present if not _LOOPBACK.fullmatch(split_address(each)[0])]

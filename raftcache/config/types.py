@@ -19,12 +19,7 @@ IDENTIFIER: Final = r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}"
 
 @dataclass(frozen=True, slots=True)
 class ValueSyntax:
-    """The syntax of a setting's value.
-
-    Attributes:
-        metavar: Placeholder shown in ``--help``.
-        expected: Noun phrase that follows "expected" in error messages.
-    """
+    """A placeholder for ``--help``, and the noun phrase that follows "expected" in errors."""
 
     metavar: str
     expected: str
@@ -38,11 +33,7 @@ def _address(value: object) -> object:
 
 
 def split_address(address: str) -> tuple[str, int]:
-    """Split ``host:port`` or ``[ipv6]:port`` into host and port.
-
-    Raises:
-        ValueError: ``address`` has neither form.
-    """
+    """Split ``host:port`` or ``[ipv6]:port``, or raise ``ValueError``."""
     match = re.fullmatch(r"(?:\[([0-9A-Fa-f:.]+)\]|(\w[\w.-]*)):([0-9]{1,5})", address)
     if match is None or not 1 <= int(match[3]) <= 65535:
         raise ValueError("invalid address")
@@ -52,10 +43,8 @@ def split_address(address: str) -> tuple[str, int]:
 class Bind(NamedTuple):
     """An address on which the node listens for clients.
 
-    Attributes:
-        scheme: ``plain``, ``tls`` or ``unix``. It is empty for a bare ``HOST:PORT``, which replaces
-            the listener on the node's advertised address.
-        host: Host name or IP address, or the socket path for ``unix``.
+    ``scheme`` is ``plain``, ``tls`` or ``unix``, for which ``host`` is the path. It is empty for a
+    bare ``HOST:PORT``, which replaces the listener on the node's advertised address.
     """
 
     scheme: str
@@ -69,16 +58,11 @@ class Bind(NamedTuple):
 
     @property
     def address(self) -> str:
-        """The address as ``host:port``."""
         return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
 
 
 def split_binds(text: str | None) -> list[Bind]:
-    """Parse a setting such as ``http_bind`` into listeners.
-
-    Raises:
-        ValueError: A listener is malformed.
-    """
+    """Parse a setting such as ``http_bind`` into listeners, or raise ``ValueError``."""
     return [_bind(part.strip()) for part in text.split(",")] if text else []
 
 
@@ -134,9 +118,7 @@ def _addresses(value: object) -> object:
 
 
 def _members(value: object) -> object:
-    """Parse members from a string such as ``n1=host:peer/host:http,n2=...``. Return any other
-    value, such as a TOML list, unchanged.
-    """
+    """Parse ``n1=host:peer/host:http,n2=...``. Return any other type of value unchanged."""
     if not isinstance(value, str):
         return value
     members = []
@@ -172,7 +154,6 @@ def _peer_names(value: object) -> tuple[str, ...]:
 
 
 def _names(value: object) -> object:
-    """Parse a list of host names."""
     names = tuple(name for part in _parts(value) if (name := _text(part).strip()))
     if not all(re.fullmatch(_HOST_NAME, name) for name in names):
         raise ValueError("invalid host name")
@@ -189,10 +170,7 @@ def _prefixes(value: object) -> tuple[str, ...]:
 
 
 def _patterns(value: object) -> tuple[str, ...]:
-    """Parse the patterns of the ``colocate_prefixes`` setting. An empty string means no patterns.
-
-    ``cache.keyspace.hash_slots.ColocationRules`` defines what they match.
-    """
+    """Parse ``colocate_prefixes``. ``ColocationRules`` defines what the patterns match."""
     patterns = () if value == "" else _prefixes(value)
     if not all(re.fullmatch(r"[^*\0]{2,}(\*[^*\0]+)*\*?", each) for each in patterns):
         raise ValueError("invalid pattern")
@@ -340,7 +318,6 @@ def setting(section: str, description: str, **options: Any) -> Any:
 
 
 def syntax_of(field: FieldInfo) -> ValueSyntax | None:
-    """Return the ``ValueSyntax`` in a field's annotation, or None if it has none."""
     return next((each for each in field.metadata if isinstance(each, ValueSyntax)), None)
 
 

@@ -154,7 +154,11 @@ class Cluster:
     # -- inspection
 
     def node(self, number: int) -> NodeAddresses:
-        """Return the addresses of node ``number``, bypassing the load balancer."""
+        """Return the addresses of a node, bypassing the load balancer.
+
+        Raises:
+            ValueError: ``number`` is not between 1 and the number of nodes.
+        """
         return self._addresses(*self._ports(number))
 
     @property
@@ -171,6 +175,9 @@ class Cluster:
 
         Returns:
             The number of the node that leads the most groups.
+
+        Raises:
+            TimeoutError: A group has no leader after 60 seconds, for example without a majority.
         """
         found: list[int] = []
 
@@ -184,9 +191,12 @@ class Cluster:
     # -- faults
 
     def kill(self, *numbers: int) -> None:
-        """Kill the given nodes with SIGKILL.
+        """Kill the given nodes with SIGKILL, and wait for them to exit.
 
         Their connections are closed, and their data remains on disk. Use ``start`` to restart them.
+
+        Raises:
+            TypeError: No node is specified.
         """
         self._terminate(numbers, signal.SIGKILL)
 
@@ -194,6 +204,10 @@ class Cluster:
         """Stop the given nodes gracefully with SIGTERM, and wait for them to exit.
 
         Use ``start`` to restart them, for example to simulate a rolling upgrade.
+
+        Raises:
+            TypeError: No node is specified.
+            subprocess.TimeoutExpired: A node is still running after 60 seconds.
         """
         self._terminate(numbers, signal.SIGTERM)
 
@@ -220,9 +234,13 @@ class Cluster:
     # -- recovery
 
     def start(self, *numbers: int) -> None:
-        """Restart the given nodes if they are not running.
+        """Restart the given nodes, with their data and addresses, if they are not running.
 
         Wait until they are ready or, if they cannot reach a majority, until they are listening.
+
+        Raises:
+            RuntimeError: A node failed to start. The message includes the end of its log.
+            TimeoutError: A node took more than 60 seconds.
         """
         for number in numbers:
             if self._process(number).exit_reason is not None:
@@ -237,13 +255,16 @@ class Cluster:
         self._route()
 
     def resume(self, *numbers: int) -> None:
-        """Resume the given paused nodes with SIGCONT."""
+        """Resume the given paused nodes with SIGCONT, without waiting for them to catch up."""
         self._signal(numbers, signal.SIGCONT)
         self._paused.difference_update(numbers)
         self._route()
 
     def heal(self) -> None:
-        """Remove any partition, resume and restart all nodes, and wait until they are ready."""
+        """Remove any partition, resume or start all nodes, and wait until they are ready.
+
+        The errors are those of ``start``.
+        """
         self._partitioned = set()
         self.resume(*self._paused)
         self.start(*self._numbers)
@@ -307,10 +328,7 @@ class Cluster:
         return response if response.status == 200 else None
 
     def _leaders(self) -> list[int]:
-        """Return the node number of each group's leader, as reported by the first available node.
-
-        The number is 0 for a group without a leader.
-        """
+        """Return the node number of each group's leader, or 0 for a group without one."""
         response = self._get((self._available_nodes() or [1])[0], "/v1/cluster")
         groups = [] if response is None else response.json["placement"]
         return [int((group["leader"] or "n0")[1:]) for group in groups]
@@ -318,9 +336,7 @@ class Cluster:
     # -- network
 
     def _available_nodes(self) -> list[int]:
-        """Return the running, unpaused nodes. During a partition, return only those on the side
-        that has the most such nodes.
-        """
+        """Return the running, unpaused nodes on the side of any partition that has the most."""
         running = [
             x for x in self._numbers if x not in self._paused and not self._process(x).exit_reason
         ]

@@ -20,15 +20,10 @@ _PR_SET_PDEATHSIG: Final = 1
 class ServerProcess(subprocess.Popen[bytes]):
     """A child process that appends its output to ``log`` and does not outlive this process.
 
-    The process has its own process group, so Ctrl-C reaches only the parent.
-
-    Args:
-        environment: All environment variables of the process.
-        directory: Working directory. Defaults to that of this process.
-        watches_stdin: Whether the command shuts down when its standard input closes. If so, that
-            input is a pipe from this process. Otherwise, the kernel kills the process when this one
-            exits (Linux only), and signals go to its whole process group, because the command may
-            be a wrapper such as ``nsenter``.
+    It has its own process group, so Ctrl-C reaches only the parent. If the command
+    ``watches_stdin``, it must shut down when that pipe closes. Otherwise, the kernel kills it when
+    this process exits (Linux only), and signals go to its whole process group, because the command
+    may be a wrapper such as ``nsenter``.
     """
 
     def __init__(

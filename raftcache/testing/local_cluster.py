@@ -1,9 +1,6 @@
 """A cluster of local node processes, used by ``raftcache demo``, tests and benchmarks.
 
-Each node is a separate ``raftcache serve`` process with its own configuration file, data directory
-and log. A node's standard input is a pipe from the parent process, and the node shuts down when the
-pipe closes, so it never outlives its parent. Each node has its own process group, so Ctrl-C reaches
-only the parent, which then stops the nodes gracefully.
+Each node is a ``ServerProcess`` with its own configuration file, data directory and log.
 """
 
 from __future__ import annotations
@@ -39,9 +36,7 @@ REDIS_PORT: Final = 6379
 MEMCACHED_PORT: Final = 11211
 START_TIMEOUT_S: Final = 60.0
 SECOND_SIGTERM_DELAY_S: Final = 1.0
-"""Time to wait for a graceful shutdown before sending a second SIGTERM, which makes a node stop
-immediately.
-"""
+"""Delay before a second SIGTERM, which ends a node's wait for its peers."""
 _POLL_INTERVAL_S: Final = 0.02
 _MANAGED_SETTINGS: Final = frozenset(
     {
@@ -65,10 +60,7 @@ _MANAGED_SETTINGS: Final = frozenset(
         "tls_crl_file",
     }
 )
-"""Settings that ``LocalCluster`` determines for each node.
-
-Their ``RAFTCACHE_*`` variables are removed from the environment that the nodes inherit.
-"""
+"""Settings that ``LocalCluster`` determines, so nodes do not inherit them from the environment."""
 _ADDRESS_FIELDS: Final = ("peer", "http", "resp", "memcached")
 
 
@@ -312,11 +304,7 @@ class LocalCluster:
         return self._preferred_ports(REDIS_PORT, count)
 
     def _preferred_ports(self, first: int, count: int) -> list[int]:
-        """Return ``count`` consecutive ports, starting at ``first``.
-
-        Arbitrary free ports are returned instead if any of those is in use, or if
-        ``ClusterSpec.port`` is 0.
-        """
+        """Return consecutive ports from ``first``, or any if one is in use or ``port`` is 0."""
         if self._spec.port == 0:
             return free_ports(count)
         try:
@@ -501,9 +489,7 @@ def not_ready_reason(url: str, context: ssl.SSLContext | None = None) -> str:
 
 
 def _get(url: str, path: str, context: ssl.SSLContext | None) -> http_client.HttpResponse | None:
-    """Send a GET request. Return the response if its status is 200, and None otherwise or if the
-    request fails.
-    """
+    """Return the response to a ``GET`` if its status is 200, and otherwise None."""
     try:
         response = http_client.request_node(url, "GET", path, timeout_s=2, context=context)
     except (http_client.UnavailableError, http_client.OutcomeUnknownError):
@@ -530,15 +516,7 @@ def _nodes_with_data(directory: Path) -> list[str]:
 
 
 def _resolve_count(name: str, requested: int | None, existing: dict[str, Any], default: int) -> int:
-    """Return the number of nodes or the number of groups to start.
-
-    Args:
-        name: ``"nodes"`` or ``"groups"``.
-        existing: The counts of the cluster that already exists in the data directory, by name.
-
-    Raises:
-        LocalClusterError: ``requested`` conflicts with the existing cluster.
-    """
+    """Return the number of ``"nodes"`` or ``"groups"``, which must match an existing cluster."""
     stored: int | None = existing.get(name)
     if requested is not None and stored is not None and requested != stored:
         raise LocalClusterError(

@@ -25,11 +25,12 @@ def pytest_configure(config: pytest.Config) -> None:
 def raftcache_cluster(
     request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[Cluster]:
-    """Provide a new three-node raftcache cluster for each test.
+    """Provide a new three-node ``Cluster`` for each test, ready for requests.
 
-    Connect with ``redis_url`` or ``http_url``. Inject faults with ``kill(1)``, ``pause(1)`` or
-    ``partition()``, and undo them with ``heal()``. Configure the cluster with a marker, for example
-    ``@pytest.mark.raftcache(nodes=5, max_memory="64mb")``.
+    Connect with ``redis_url``, ``http_url`` or ``memcached_address``. Inject faults with
+    ``kill(1)``, ``pause(1)`` or ``partition()``, and undo them with ``heal()``. Configure the
+    cluster with a marker, for example ``@pytest.mark.raftcache(nodes=5, max_memory="64mb")``. The
+    nodes are killed after the test, and their data and logs remain in ``directory``.
     """
     from raftcache.testing.cluster import Cluster
 

@@ -13,11 +13,7 @@ EPHEMERAL_RANGE_FILE: Final = Path("/proc/sys/net/ipv4/ip_local_port_range")
 MAX_RESERVED: Final = 256
 
 _reserved: Final[deque[socket.socket]] = deque()
-"""UDP sockets that reserve the recently allocated TCP ports.
-
-Each is bound to the same port number as its TCP port. ``free_ports`` skips a port if it cannot bind
-that UDP port.
-"""
+"""UDP sockets that reserve the TCP ports with the same numbers, across processes."""
 
 
 class PortsError(Exception):

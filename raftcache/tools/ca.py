@@ -41,9 +41,7 @@ class CaDirectory:
         return self.path / f"{name}.crt", self.path / f"{name}.key"
 
     def client_environment(self, name: str) -> dict[str, str]:
-        """Return the environment variables that make the CLI use the client certificate
-        ``name``.
-        """
+        """Return the environment variables that make the CLI use the certificate ``name``."""
         files = zip(("CA", "CERT", "KEY"), (self.ca, *self.files(name)), strict=True)
         return {f"RAFTCACHE_TLS_{kind}_FILE": str(file) for kind, file in files}
 
@@ -65,12 +63,9 @@ class CaDirectory:
     def issue(
         self, name: str, *, node: bool, hosts: Sequence[str] = (), days: int = CERT_DAYS
     ) -> tuple[Path, Path]:
-        """Issue a certificate and private key for ``name``, replacing any existing ones.
+        """Issue or replace the certificate and private key for ``name``, and return their paths.
 
         A node certificate is valid for ``name``, ``hosts`` and the loopback addresses.
-
-        Returns:
-            The paths of the certificate and the key.
         """
         from raftcache.runtime import certificates
 

@@ -23,10 +23,7 @@ def pluralize(count: int, noun: str) -> str:
 
 
 def describe_move(move: MoveStatus) -> str:
-    """Describe the progress of a replica move in full sentences.
-
-    Example: ``Copying group 2 from n1 to n4: 61 of 170 MB. 3 of 4 moves remaining, about 9 s.``
-    """
+    """Describe a move in sentences, such as ``Copying group 2 from n1 to n4: 61 of 170 MB.``"""
     if move["target"] is None:
         current = _describe_move_without_copy(move).replace("group", "Group", 1)
     else:
@@ -41,10 +38,7 @@ def describe_move(move: MoveStatus) -> str:
 
 
 def format_move_bar(move: MoveStatus) -> str:
-    """Format the progress of a replica move as a progress bar.
-
-    Example: ``group 5 to n4 [#######---------] 74 of 170 MB, 4 queued, about 12 s``
-    """
+    """Format a move as ``group 5 to n4 [#######---------] 74 of 170 MB, 4 queued, about 12 s``."""
     if move["target"] is None:
         current = _describe_move_without_copy(move)
     else:

@@ -1,10 +1,8 @@
 """Connection settings of the CLI, and the HTTP client of its administrative commands.
 
-These commands address individual nodes, unlike the key commands, which use ``raftcache.Client``.
-The client uses ``http.client`` because it imports about 10 times faster than aiohttp, and a shell
-command sends one request at a time. If a node is unreachable or returns 503, the request was not
-applied and the next node is tried. A write that was sent but received no response is never retried.
-Its outcome is reported as unknown.
+These commands address individual nodes. ``http.client`` imports about 10 times faster than aiohttp.
+If a node is unreachable or returns 503, the next node is tried. A write with an unknown outcome is
+never retried.
 
 Credentials and TLS options are read from environment variables. Command-line flags and the local
 node's configuration are copied into the environment first.
@@ -37,10 +35,7 @@ NO_CLUSTER_HINT: Final = (
     " local cluster with `raftcache demo`."
 )
 _NODE_TLS_FILES_VAR: Final = "RAFTCACHE_TLS_NODE_FILES"
-"""Name of the environment variable that lists the local node's certificate files.
-
-The CLI trusts these certificates in addition to the system CAs.
-"""
+"""Lists the local node's certificate files, which the CLI trusts in addition to the system CAs."""
 
 EXIT_FAILURE: Final = 1
 """Exit status for a failed operation, a missing key, or a precondition that was not met."""
@@ -62,16 +57,11 @@ class HttpResponse:
 
     @property
     def json(self) -> Any:
-        """The body, decoded as JSON."""
         return json.loads(self.body)
 
     @property
     def outcome_unknown(self) -> bool:
-        """Whether the request may have been applied although the response reports an error.
-
-        Only 503 and 507 guarantee that nothing was applied. Any other server error, including a
-        proxy's, may occur afterward.
-        """
+        """Whether the status is a server error that may occur after the request was applied."""
         return self.status >= 500 and self.status not in (503, 507)
 
     @property
@@ -102,9 +92,7 @@ def _getenv(name: str) -> str | None:
 
 
 def _read_env_file(variable: str) -> bytes | None:
-    """Return the contents of the file named by the environment variable ``RAFTCACHE_<variable>``,
-    or None if the variable is unset.
-    """
+    """Return the contents of the file named by ``RAFTCACHE_<variable>``, if that is set."""
     path = _getenv(variable)
     try:
         return None if path is None else Path(path).read_bytes()
@@ -118,11 +106,7 @@ def configured_user() -> str | None:
 
 
 def configured_password() -> str | None:
-    """Return the password for CLI commands, or None if there is none.
-
-    The CLI reads the same environment variables as a node. If the password file lists several
-    passwords, the first is used.
-    """
+    """Return ``RAFTCACHE_PASSWORD``, or the first password in ``RAFTCACHE_PASSWORD_FILE``."""
     if (password := _getenv("PASSWORD")) is not None:
         return password
     lines = (_read_env_file("PASSWORD_FILE") or b"").splitlines()
@@ -148,19 +132,12 @@ def auth_headers() -> dict[str, str]:
 
 
 def is_tls_configured() -> bool:
-    """Return whether a CA file or a client certificate is configured.
-
-    If so, addresses without a URL scheme use TLS.
-    """
+    """Return whether addresses without a URL scheme use TLS."""
     return any(map(_getenv, ("TLS_CA_FILE", "TLS_CERT_FILE")))
 
 
 def ssl_context() -> ssl.SSLContext:
-    """Return the TLS context for connections to nodes.
-
-    The context reflects the flags, the environment, and any node configuration that ``base_urls``
-    has loaded.
-    """
+    """Return the TLS context, including any node configuration that ``base_urls`` has loaded."""
     files = [_read_env_file(f"TLS_{name}_FILE") for name in ("CERT", "KEY", "CA", "CRL")]
     try:
         return _build_ssl_context(os.environ.get(_NODE_TLS_FILES_VAR, ""), *files)
@@ -184,11 +161,7 @@ def _build_ssl_context(
 
 
 def base_urls(addresses: Sequence[str] | None) -> list[str]:
-    """Return the base URLs of the nodes to contact.
-
-    The first available source is used: ``addresses`` (from ``--url``), the comma-separated
-    ``RAFTCACHE_URLS``, the local node's configuration, or ``DEFAULT_URL``.
-    """
+    """Return URLs from ``--url``, ``RAFTCACHE_URLS``, the node's configuration or the default."""
     from_environment = os.environ.get("RAFTCACHE_URLS", "").split(",")
     urls = list(addresses or ()) or [url.strip() for url in from_environment if url.strip()]
     return resolve_urls("http", urls, DEFAULT_URL.removeprefix("http://"))
@@ -242,11 +215,7 @@ def _read_settings(path: Path) -> dict[str, Any]:
 
 
 def _get_setting(settings: Mapping[str, Any], name: str) -> str:
-    """Return the node setting ``name`` as a string.
-
-    An environment variable takes precedence over ``settings``, the contents of the configuration
-    file. The file may also spell the setting as Redis does, such as ``tls-cert-file``.
-    """
+    """Return a setting from the environment, or else from the file, also under its Redis name."""
     redis_name = name.replace("_ca_", "_ca_cert_").replace("_", "-")
     value = _getenv(name.upper()) or settings.get(name) or settings.get(redis_name) or ""
     return ",".join(value) if isinstance(value, list) else str(value)
@@ -263,18 +232,12 @@ def _apply_tls_settings(settings: Mapping[str, Any]) -> None:
 
 
 def _split_addresses(text: str) -> dict[str, str]:
-    """Split an address of the form ``peer/http/resp`` by protocol.
-
-    This duplicates code in ``config``, which is too slow to import here.
-    """
+    """Split ``peer/http/resp`` as ``config`` does, which is too slow to import here."""
     return dict(zip(("peer", "http", "resp"), map(str.strip, text.split("/")), strict=False))
 
 
 def _member_urls(settings: Mapping[str, Any], protocol: str) -> list[str]:
-    """Return the member URLs from a node's configuration.
-
-    The node's own URL comes first, because the other ``members`` may have left the cluster.
-    """
+    """Return the member URLs, with the node's own first because the others may have left."""
     node_id = _get_setting(settings, "node") or socket.gethostname()
     if isinstance(members := settings.get("members", ()), str):
         pairs = (part.partition("=") for part in members.split(",") if part.strip())
@@ -336,13 +299,9 @@ class _UnixConnection(http.client.HTTPConnection):
 def connect(
     url: str, timeout_s: float, context: ssl.SSLContext | None = None
 ) -> http.client.HTTPConnection:
-    """Open a connection to the node at the base URL ``url``.
+    """Connect to the node at ``url``, or raise ``UnavailableError``.
 
-    With TLS 1.3, a node rejects a client certificate only after this function has returned. See
-    ``certificate_rejection_reason``.
-
-    Raises:
-        UnavailableError: The node is unreachable, or the TLS handshake failed.
+    With TLS 1.3, a client certificate is rejected only later: see ``certificate_rejection_reason``.
     """
     parts = urlsplit(url)
     connection: http.client.HTTPConnection

@@ -11,15 +11,11 @@ import typer
 from raftcache.cli.options import UrlsOption, with_connection_options
 
 EXIT_SOURCE_CHANGING: Final = 4
-"""Exit status if the source was still receiving writes, so the target may be missing the latest
-changes.
-"""
+"""The source was still receiving writes, so the target may be missing the latest changes."""
 
 
 @dataclass(frozen=True, slots=True)
 class MigrationOptions:
-    """Parsed options of ``import`` or ``export``."""
-
     is_import: bool
     """Whether raftcache is the target."""
     external: str
@@ -91,7 +87,6 @@ KeyFile = Annotated[Path | None, _file("--redis-key", "Private key for --redis-c
 
 
 def add_to(app: typer.Typer) -> None:
-    """Register the commands."""
     app.command("import")(with_connection_options(import_))
     app.command("export")(with_connection_options(export))
 

@@ -38,9 +38,7 @@ from raftcache.tools.formatting import pluralize
 
 REDIS_PORT: Final = 6379
 ROUND_INTERVAL_S: Final = 0.05
-"""Pause after copying the keys that have changed on the source, before checking for more
-changes.
-"""
+"""Pause between checks for changes on the source."""
 LOG_INTERVAL_S: Final = 5.0
 """Interval between progress lines if the output is not a terminal."""
 EXIT_INTERRUPTED: Final = 130
@@ -51,16 +49,12 @@ _RAFTCACHE_AUTH_HINT: Final = "set RAFTCACHE_PASSWORD, and --user for a non-defa
 
 
 class MigrationEndpoint(NamedTuple):
-    """The addresses and credentials of the source or the target."""
-
     addresses: list[RedisAddress]
     login: ServerCredentials
     database: int | None = None
 
 
 class RedisUrl(NamedTuple):
-    """A parsed Redis URL."""
-
     address: RedisAddress
     tls: bool
     user: str | None
@@ -186,10 +180,7 @@ def _cluster_endpoint(migration: MigrationOptions) -> MigrationEndpoint:
 
 
 def _redis_urls(migration: MigrationOptions) -> list[str]:
-    """Return the Redis URLs of the cluster members, as listed in the cluster status.
-
-    If the status was fetched over HTTPS, only TLS URLs are returned.
-    """
+    """Return the members' Redis URLs: only those with TLS if the status was fetched over HTTPS."""
     queried_url, status = fetch_cluster_status(http_client.base_urls(migration.urls))
     members = sorted(status["members"], key=lambda x: (not x["self"], not x["connected"]))
     scheme, port = (
@@ -302,13 +293,9 @@ async def _migrate(
 
 
 def _install_signal_handlers(display: Display, *, once: bool) -> asyncio.Event:
-    """Install signal handlers and return an event that is set when the migration should finish.
+    """Return an event that the first SIGINT or SIGTERM sets, or that is already set if ``once``.
 
-    The first SIGINT or SIGTERM sets the event. A signal that arrives when the event is already set
-    aborts the migration by canceling the calling task.
-
-    Args:
-        once: Whether to set the event immediately, so that the migration finishes after one copy.
+    A signal that arrives when the event is set cancels the calling task.
     """
     finishing, task = asyncio.Event(), asyncio.current_task()
     assert task is not None
@@ -365,10 +352,7 @@ def _format_count(keys: dict[Key, str], label: str) -> str:
 
 
 class Display:
-    """Message and progress output on standard error.
-
-    On a terminal, the progress line is updated in place.
-    """
+    """Messages and progress on standard error. A terminal's progress line is updated in place."""
 
     def __init__(self) -> None:
         self._terminal = sys.stderr.isatty()
@@ -379,7 +363,6 @@ class Display:
         print(text, file=sys.stderr, flush=True)
 
     def clear(self) -> None:
-        """Erase the progress line from the terminal."""
         if self._terminal:
             print("\r\x1b[K", end="", file=sys.stderr, flush=True)
 

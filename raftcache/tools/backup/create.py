@@ -1,8 +1,4 @@
-"""Backup creation.
-
-The cluster takes a point-in-time snapshot of each group (see ``cluster.backup.coordinator``). The
-snapshots are read in pages, which are encoded chunks of keys, and written to the file sequentially.
-"""
+"""Backup creation: writes the pages of each group's snapshot (``cluster.backup.coordinator``)."""
 
 from __future__ import annotations
 
@@ -25,25 +21,15 @@ from raftcache.tools.backup.progress import BackupProgress, format_size
 from raftcache.tools.formatting import pluralize
 
 MAX_ATTEMPTS: Final = 3
-"""Maximum number of backup attempts. The backup restarts if a node that holds one of its group
-snapshots fails.
-"""
+"""The backup restarts if a node that holds one of its snapshots fails."""
 HOLDER_TIMEOUT_S: Final = 3.0
-"""Retry timeout for reading a group's snapshot.
-
-If the node that holds the snapshot stays unreachable for this long, the backup attempt fails.
-"""
+"""Time for which the node that holds a snapshot may be unreachable before the attempt fails."""
 RENEWALS_PER_TIMEOUT: Final = 5
-"""Number of keepalive requests to send within the cluster's idle timeout for a backup.
-
-The cluster discards a backup's snapshots if it receives no keepalive request within that timeout.
-"""
+"""Keepalive requests per ``backup_timeout``, after which the cluster discards the snapshots."""
 
 
 class GroupLostError(BackupError):
-    """The snapshot of a group can no longer be read from the node that holds it, so the backup must
-    restart.
-    """
+    """A group's snapshot can no longer be read, so the backup must restart."""
 
 
 def create_backup(nodes: FailoverClient, target: str, progress: BackupProgress) -> str:
@@ -89,13 +75,9 @@ def _write_backup(nodes: FailoverClient, target: str, progress: BackupProgress) 
 
 @contextlib.contextmanager
 def freeze_groups(nodes: FailoverClient) -> Iterator[Mapping[str, Any]]:
-    """Take a point-in-time snapshot of every group, and keep the snapshots until the context exits.
+    """Snapshot every group, and yield the response to ``POST /v1/backups``.
 
-    A background thread sends keepalive requests, so the snapshots do not time out even if they are
-    read slowly.
-
-    Yields:
-        The response to ``POST /v1/backups``, which describes the snapshots.
+    A thread keeps the snapshots from timing out until the context exits.
     """
     backup = nodes.request_ok("POST", "/v1/backups").json
     path, finished = f"/v1/backups/{backup['id']}", threading.Event()
@@ -116,16 +98,7 @@ def freeze_groups(nodes: FailoverClient) -> Iterator[Mapping[str, Any]]:
 
 
 def read_pages(nodes: FailoverClient, backup: Mapping[str, Any]) -> Iterator[bytes]:
-    """Yield the contents of a backup's group snapshots as pages.
-
-    A page is an encoded chunk of keys (see ``cache.engine.records``).
-
-    Args:
-        backup: The response that ``freeze_groups`` yields.
-
-    Raises:
-        GroupLostError: The snapshot of a group can no longer be read.
-    """
+    """Yield the pages of the snapshots from ``freeze_groups``, or raise ``GroupLostError``."""
     with nodes.clone(min(HOLDER_TIMEOUT_S, nodes.retry_timeout_s)) as client:
         for group, holder in enumerate(backup["groups"]):
             for number in itertools.count():

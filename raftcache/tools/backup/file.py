@@ -28,11 +28,7 @@ HEADER, PAGE, TRAILER = range(1, 4)
 MAX_FRAME_BYTES: Final = 2**30 + 2**24
 """Upper bound on the frame size, sufficient for the largest value that any cluster accepts."""
 DEFAULT_MAX_FRAME_BYTES: Final = 64 * 1024 * 1024
-"""Default limit on the decompressed size of a frame.
-
-The limit guards against decompression bombs: 1 MB of a crafted file can expand to 1 GB. To read
-larger frames, the caller must pass a higher limit.
-"""
+"""Limits the decompressed size, to stop decompression bombs."""
 _CHUNK_BYTES: Final = 8 * 1024 * 1024
 """Maximum size of one read, which limits the allocation caused by a corrupt length field."""
 _COMPRESSION_LEVEL: Final = 1
@@ -43,11 +39,7 @@ _checksum: Final = struct.Struct(">I")
 
 
 class SavedUser(msgspec.Struct):
-    """An ACL user in a backup.
-
-    ``line`` is the user's entry in ``ACL LIST``. ``configured`` is true if the user's passwords
-    come from the node configuration.
-    """
+    """A line of ``ACL LIST``, and whether the passwords come from the node configuration."""
 
     line: bytes
     configured: bool = False
@@ -69,9 +61,7 @@ class BackupHeader(msgspec.Struct):
 
 
 class BackupTrailer(msgspec.Struct):
-    """The last frame of a backup file, which allows the reader to check that the file is
-    complete.
-    """
+    """The last frame, which shows that the file is complete."""
 
     keys: int
     sha256: bytes
@@ -79,10 +69,7 @@ class BackupTrailer(msgspec.Struct):
 
 
 class BackupWriter:
-    """A backup encoder that passes its output to ``write``.
-
-    The backup is complete only after ``end`` has been called.
-    """
+    """A backup encoder that passes its output to ``write``."""
 
     def __init__(self, write: Callable[[bytes], object], header: BackupHeader) -> None:
         self._write, self._digest = write, hashlib.sha256()
@@ -92,11 +79,7 @@ class BackupWriter:
         self._write_frame(HEADER, msgspec.msgpack.encode(header))
 
     def add(self, page: bytes) -> None:
-        """Append a page, which is an encoded chunk of keys.
-
-        Raises:
-            ValueError: The page is malformed.
-        """
+        """Append a page. Raise ``ValueError`` if it is malformed."""
         self.keys += sum(map(is_first, decode_page(page)))
         self._write_frame(PAGE, page)
 
@@ -144,12 +127,7 @@ class BackupReader:
         self.header: BackupHeader = self._decode(content, BackupHeader)
 
     def pages(self, max_page_bytes: int = 0) -> Iterator[tuple[bytes, list[Record]]]:
-        """Yield each page (an encoded chunk of keys) with its decoded records.
-
-        Args:
-            max_page_bytes: Maximum page size to accept. It is clamped to the range from
-                ``DEFAULT_MAX_FRAME_BYTES`` to ``MAX_FRAME_BYTES``.
-        """
+        """Yield each page with its records. ``max_page_bytes`` raises the default size limit."""
         limit = min(max(DEFAULT_MAX_FRAME_BYTES, max_page_bytes), MAX_FRAME_BYTES)
         while True:
             digest, (kind, content) = self._digest.digest(), self._read_frame(limit)

@@ -13,10 +13,7 @@ from raftcache.tools import http_client
 from raftcache.tools.backup.errors import BackupError
 
 TIMEOUT_S: Final = 8.0
-"""Time to wait for a response before a node is considered down.
-
-This exceeds the default request timeout of a node, which is 5 s.
-"""
+"""Exceeds the default request timeout of a node, which is 5 s."""
 MEMBER_CONNECT_TIMEOUT_S: Final = 1.0
 """Connect timeout for discovered members, which may be unreachable behind a load balancer."""
 MIN_BYTES_PER_S: Final = 1024 * 1024
@@ -30,8 +27,7 @@ _NOT_APPLIED_STATUSES: Final = (408, 503)
 class FailoverClient:
     """An HTTP client that fails over between ``urls`` and the members discovered from them.
 
-    Requests are retried for up to ``retry_timeout_s`` seconds. The client is not thread-safe. Use
-    ``clone`` to create one for each thread.
+    It is not thread-safe. Use ``clone`` for each thread.
     """
 
     def __init__(self, urls: Sequence[str], retry_timeout_s: float) -> None:
@@ -66,14 +62,9 @@ class FailoverClient:
         *,
         at_most_once: bool = False,
     ) -> http_client.HttpResponse:
-        """Send a request with retries and return the first response that is not retryable.
+        """Return the first response that is not retryable, or raise ``BackupError`` on timeout.
 
-        Args:
-            at_most_once: Whether to retry only attempts that were certainly not applied.
-
-        Raises:
-            BackupError: No node returned such a response within the retry timeout, or
-                ``at_most_once`` is set and the outcome is unknown.
+        With ``at_most_once``, an unknown outcome raises the error instead of being retried.
         """
         deadline, failures = time.monotonic() + self.retry_timeout_s, dict[str, str]()
         while True:
@@ -139,12 +130,9 @@ class FailoverClient:
         return self._send(url, method, path, body, content_type)
 
     def _discover_members(self, cluster_response: http_client.HttpResponse) -> str | None:
-        """Add the members listed in a ``GET /v1/cluster`` response to the candidate URLs.
+        """Add the listed members to the URLs, or return why the responding node is unusable.
 
-        Returns:
-            The reason why the responding node must not be used, or None if it is usable. The node
-            must be checked because, from the client's network, a member's address may lead to a
-            node of a different cluster.
+        In the client's network, a member's address may lead to a different cluster.
         """
         try:
             status = cluster_response.json
@@ -186,7 +174,6 @@ class FailoverClient:
 
 
 def check_response(response: http_client.HttpResponse) -> http_client.HttpResponse:
-    """Return ``response``, or raise ``BackupError`` if its status is not 2xx."""
     if response.status >= 300:
         raise BackupError(f"{response.url}: {response.detail}")
     return response

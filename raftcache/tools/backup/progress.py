@@ -18,11 +18,7 @@ def format_size(size: int) -> str:
 
 
 class BackupProgress:
-    """A progress indicator.
-
-    On a terminal, one line is updated in place. Otherwise, a line is printed at the start of each
-    step and periodically after that.
-    """
+    """A progress line, updated in place on a terminal and otherwise printed periodically."""
 
     def __init__(self, quiet: bool) -> None:
         self._quiet, self._terminal = quiet, sys.stderr.isatty()
@@ -50,7 +46,6 @@ class BackupProgress:
         self._write(f"{line}\n")
 
     def clear(self) -> None:
-        """Erase the progress line from the terminal."""
         self._step = ""
         if self._terminal:
             self._write("\r\x1b[K")

@@ -1,7 +1,7 @@
 """Backup verification and restore.
 
 A restore reads the backup twice. The first pass verifies the file and checks that the cluster has
-enough capacity. The second pass stores each page (an encoded chunk of keys) exactly once.
+enough capacity. The second pass stores each page exactly once.
 """
 
 from __future__ import annotations
@@ -33,8 +33,6 @@ _CAPACITY_HINT: Final = "add a node or raise max_memory"
 
 
 class RestoreOptions(NamedTuple):
-    """Options of ``raftcache restore``."""
-
     replace: bool = False
     merge: bool = False
     evict: bool = False
@@ -119,11 +117,7 @@ def restore(
 def _check_target(
     nodes: FailoverClient, header: BackupHeader, options: RestoreOptions
 ) -> Mapping[str, Any]:
-    """Check the preconditions for a restore and return the response to ``GET /v1/restore``.
-
-    Raises:
-        BackupError: The cluster's state conflicts with ``options``, or a permission is missing.
-    """
+    """Check the preconditions for a restore and return the response to ``GET /v1/restore``."""
     target: Mapping[str, Any] = nodes.request_ok("GET", "/v1/restore").json
     if target["keys"] and not (options.replace or options.merge):
         contents = pluralize(target["keys"], "key")
@@ -155,9 +149,7 @@ def _check_target(
 
 
 class RestoreRequirements:
-    """The memory capacity and size limits that the ``target`` cluster must have to restore a
-    backup.
-    """
+    """The capacity and size limits that a cluster needs to restore a backup."""
 
     def __init__(self, target: Mapping[str, Any], header: BackupHeader) -> None:
         self._slots = SlotMap(target["groups"], target["colocate_prefixes"])
@@ -165,20 +157,10 @@ class RestoreRequirements:
         self._bytes: Counter[int] = Counter()
         """Required memory in bytes, by group."""
         self._max_key_bytes = self._max_value_bytes = self._max_page_bytes = 0
-        """Sizes in bytes of the largest key, value and page (encoded chunk of keys) in the
-        backup.
-        """
         self.expired = 0
-        """Number of keys in the backup that have already expired, and therefore need no memory on
-        the target.
-        """
 
     def add(self, page: bytes, records: Sequence[Record]) -> None:
-        """Account for one page of the backup, whose decoded contents are ``records``.
-
-        Update the memory that each group needs and the largest page, key and value sizes. ``check``
-        compares these with the target cluster's limits.
-        """
+        """Account for one page, whose decoded contents are ``records``."""
         self._max_page_bytes = max(self._max_page_bytes, len(page))
         unexpired = (each for each in records if not 0 < each.expires_ms <= self._now_ms)
         self._max_value_bytes = max(
@@ -195,11 +177,7 @@ class RestoreRequirements:
                 self._max_key_bytes = max(self._max_key_bytes, len(name_of(record.key)))
 
     def check(self, target: Mapping[str, Any], evict: bool) -> None:
-        """Raise ``BackupError`` if the backup exceeds a size limit of the target cluster.
-
-        Unless ``evict`` is true, also raise it if a node's keys would not fit even if the node were
-        empty.
-        """
+        """Raise ``BackupError`` above a size limit or, without ``evict``, a node's capacity."""
         for kind, size, limit, setting in (
             ("key", self._max_key_bytes, target["max_key_bytes"], "max_key_bytes"),
             ("value", self._max_value_bytes, target["max_value_bytes"], "max_value_bytes"),
@@ -223,23 +201,14 @@ class RestoreRequirements:
 
 
 class Restorer:
-    """A writer that stores the pages of a backup in a cluster, in order.
-
-    A page is an encoded chunk of keys (see ``cache.engine.records``). If ``evict`` is true, the
-    cluster may evict other keys to free memory.
-    """
+    """A writer that stores the pages of a backup in a cluster, in order."""
 
     def __init__(self, nodes: FailoverClient, evict: bool = False) -> None:
         self._nodes, self._evict = nodes, evict
         self._session, self._seq = secrets.token_hex(16), 0
 
     def store(self, page: bytes) -> None:
-        """Store the next page of backed-up keys in the cluster.
-
-        Raises:
-            BackupError: The cluster lacks the memory for the page, a key was modified while being
-                restored, or the request failed.
-        """
+        """Store the next page, or raise ``BackupError``."""
         self._seq += 1
         query = f"session={self._session}&seq={self._seq}&evict={self._evict}".lower()
         if len(page) > MIN_BYTES_PER_S:

@@ -22,10 +22,7 @@ from raftcache.tools.errors import UsageError
 
 STDIO: Final = "-"
 _ATOMIC_UPLOAD_SCHEMES: Final = ("s3", "s3a", "gs", "gcs")
-"""URL schemes of object stores with atomic uploads.
-
-In these stores, an object becomes visible only when its upload is committed.
-"""
+"""Object stores in which an object becomes visible only when its upload is committed."""
 _PART_BYTES: Final = 16 * 1024 * 1024
 """Part size for multipart uploads. S3 allows at most 10,000 parts."""
 _INSTALL_HINT: Final = "for S3 support, run `pip install s3fs`"
@@ -86,9 +83,7 @@ def _file_system(url: str) -> tuple[Any, str]:
 
 
 def _partial_name(name: str) -> str:
-    """Return a temporary name for an incomplete backup. The name is hidden, so that shell patterns
-    that list finished backups do not match it.
-    """
+    """Return a hidden name, which shell patterns for finished backups do not match."""
     return f".{name[:200]}.{secrets.token_hex(4)}.partial"
 
 
@@ -97,10 +92,7 @@ def _partial_name(name: str) -> str:
 
 @contextlib.contextmanager
 def open_for_writing(location: str) -> Iterator[Write]:
-    """Yield a function that appends to a new backup at ``location``.
-
-    The backup is committed only if the context exits without an exception.
-    """
+    """Yield a function that appends to a new backup, which is committed only on success."""
     if location.startswith(("http://", "https://")):
         raise UsageError("cannot write a backup to an HTTP URL; use --url to specify the cluster")
     location = location.removeprefix("file://")
@@ -198,22 +190,17 @@ class BackupSource:
         self.name = display_name(location)
 
     def read(self, size: int) -> bytes:
-        """Read up to ``size`` bytes. Return an empty result at the end of the file."""
         with _translate_errors(self._location):
             return self._file.read(size)
 
     def rewind(self) -> None:
-        """Seek to the start of the backup."""
         with _translate_errors(self._location):
             self._file.seek(0)
 
 
 @contextlib.contextmanager
 def open_for_reading(location: str, *, seekable: bool) -> Iterator[BackupSource]:
-    """Open the backup at ``location``.
-
-    If ``seekable`` is true, a pipe or HTTP download is first copied to a temporary file.
-    """
+    """Open a backup. With ``seekable``, a pipe or download is first copied to a temporary file."""
     with contextlib.ExitStack() as stack:
         with _translate_errors(location):
             if location == STDIO:

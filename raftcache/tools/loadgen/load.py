@@ -77,16 +77,7 @@ async def run_load(
     warm_up: float = 0.0,
     progress: ProgressCallback = no_progress,
 ) -> LoadResult:
-    """Generate load for ``warm_up`` seconds, then measure for ``seconds`` and return the result.
-
-    Args:
-        client: Factory that creates the protocol object for one connection.
-        run: The source of the requests, shared by all connections.
-        clients: Number of connections to open.
-
-    Raises:
-        BenchError: A server is unreachable.
-    """
+    """Generate load on ``clients`` connections for ``warm_up`` seconds, then measure it."""
     connected = await _connect(client, addresses, run, clients)
     await _wait("warm-up", warm_up, run, progress)
     cpu, started = time.process_time(), time.perf_counter()

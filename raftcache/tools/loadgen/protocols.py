@@ -77,7 +77,6 @@ class LoadClient(asyncio.Protocol):
         self._transport.write(self.next_request())
 
     def abort(self) -> None:
-        """Close the connection immediately, discarding buffered data."""
         if self._transport is not None:
             self._transport.abort()
 
@@ -91,19 +90,15 @@ class LoadClient(asyncio.Protocol):
             self._send()
 
     def record_error(self, text: str) -> None:
-        """Count an error reply."""
         report = self._run.report
         report.errors += 1
         report.first_error = report.first_error or text
 
     def record_miss(self) -> None:
-        """Count a cache miss."""
         self._run.report.misses += 1
 
 
 class RespClient(LoadClient):
-    """A load generator connection that uses the Redis protocol (RESP)."""
-
     def __init__(self, run: LoadRun) -> None:
         super().__init__(run)
         self._reader = hiredis.Reader()
@@ -170,15 +165,11 @@ class HttpClient(LoadClient):
             self._chunks.append(data)
 
     def is_hit(self, data: bytes, head: int, end: int) -> bool:
-        """Return whether a successful response counts as a cache hit, which by default it does.
-
-        Subclasses may override this to inspect the response body, ``data[head + 4 : end]``.
-        """
+        """Return whether a successful response with the body ``data[head + 4 : end]`` is a hit."""
         return True
 
 
 def resp_command(*parts: bytes) -> bytes:
-    """Encode a command in RESP."""
     return b"*%d\r\n" % len(parts) + b"".join(b"$%d\r\n%b\r\n" % (len(p), p) for p in parts)
 
 
@@ -226,10 +217,7 @@ class Dialect:
     client: Callable[[LoadRun], LoadClient]
     request: RequestEncoder
     trailer: Callable[[str], bytes] = _no_trailer
-    """Function that returns a request to append to each pipeline, given the workload name.
-
-    Its reply is not counted as an operation. By default, nothing is appended.
-    """
+    """Maps a workload name to a request that ends each pipeline and is not counted."""
     fill_pipeline: int = 1
     """Pipeline depth used to populate the keyspace before the measurement."""
 

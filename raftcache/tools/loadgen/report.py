@@ -11,10 +11,7 @@ _BUCKETS: Final = int(math.log(1000.0 / _MIN_LATENCY_S) / _LOG_BUCKET_WIDTH) + 2
 
 
 class LatencyHistogram:
-    """A latency histogram that uses constant memory.
-
-    The buckets are logarithmic: each bucket's upper bound is 2% higher than its lower bound.
-    """
+    """A latency histogram with logarithmic buckets that are 2% wide."""
 
     def __init__(self) -> None:
         self.counts = [0] * _BUCKETS
@@ -40,10 +37,7 @@ class LatencyHistogram:
 
 
 class LoadResult:
-    """Statistics of one benchmark run.
-
-    The latency of a whole pipeline is recorded once for each request in that pipeline.
-    """
+    """Statistics of one run. Each request in a pipeline has the latency of the whole pipeline."""
 
     def __init__(self) -> None:
         self.latencies = LatencyHistogram()
@@ -53,7 +47,6 @@ class LoadResult:
         self.errors = 0
         self.first_error = ""
         self.misses = 0
-        """Number of cache misses."""
 
     @property
     def per_second(self) -> float:

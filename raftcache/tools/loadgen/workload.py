@@ -1,9 +1,7 @@
 """Workload generation: streams of encoded requests over a keyspace.
 
-Requests of the same type differ only in the 12-digit key number. Each request is therefore
-formatted from a template as it is sent, entirely in C-implemented iterators. This takes 0.15 us of
-the 8 us that the client spends per request. Every key is sampled independently, regardless of the
-size of the keyspace.
+Requests of one type differ only in the 12-digit key number, so each is formatted from a template as
+it is sent, entirely in C-implemented iterators. Every key is sampled independently.
 """
 
 from __future__ import annotations
@@ -24,26 +22,14 @@ MIXED_READ_RATIO: Final = 0.9
 NUMBER_PLACEHOLDER: Final = "<number-12d>"
 """Placeholder for the key number in a template. It has the same length as the number."""
 _MIXED_TEMPLATES: Final = 997
-"""Number of pipeline templates that the ``mixed`` workload cycles through.
-
-Each template is a random sequence of reads and writes.
-"""
+"""Number of random sequences of reads and writes that the ``mixed`` workload cycles through."""
 
 RequestEncoder = Callable[[str, str, bytes], bytes]
-"""Function that encodes a request from an operation (set, get or incr), key number and value.
-
-Passing ``NUMBER_PLACEHOLDER`` as the key number produces a request template, in which the number is
-filled in later.
-"""
+"""Encodes an operation (set, get or incr), a key number or ``NUMBER_PLACEHOLDER``, and a value."""
 
 
 class Workload(msgspec.Struct, frozen=True):
-    """Parameters of a benchmark workload.
-
-    Attributes:
-        name: One of ``WORKLOADS``. ``mixed`` is 90% reads and 10% writes.
-        zipf: Exponent of the Zipf distribution of key popularity, or 0 for a uniform distribution.
-    """
+    """One of ``WORKLOADS``. ``zipf`` is the exponent of key popularity, or 0 for uniform."""
 
     name: str
     keys: int = 10_000
@@ -92,10 +78,7 @@ def requests(workload: Workload, encode: RequestEncoder, trailer: bytes = b"") -
 
 
 def fill_requests(workload: Workload, encode: RequestEncoder, pipeline: int) -> Iterator[bytes]:
-    """Return pipelines of ``pipeline`` requests that store every key once.
-
-    The last pipeline is padded by repeating the first keys.
-    """
+    """Return pipelines that store every key. The last one is padded with the first keys."""
     all_keys = itertools.islice(
         itertools.cycle(range(workload.keys)), -(-workload.keys // pipeline) * pipeline
     )
