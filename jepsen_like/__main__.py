@@ -19,11 +19,7 @@ from jepsen_like.report.timeline import render_page
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Run a subcommand and return its exit status.
-
-    The status is 0 if the result is valid, 1 on a violation, and 2 if the result is undecided or
-    the usage is wrong.
-    """
+    """Return 0 if the result is valid, 1 on a violation, and 2 if undecided or misused."""
     parser = argparse.ArgumentParser(prog="jepsen_like", description=__doc__)
     commands = parser.add_subparsers(dest="command", required=True)
     _add_check(commands.add_parser("check", help="check a history file or recheck a recorded run"))

@@ -36,10 +36,7 @@ from jepsen_like.checkers.history import Operation
 
 ANTI_DEPENDENCIES: Final = (Dependency.RW, Dependency.RW_BY_TIME)
 MAX_SHOWN_CHARS: Final = 200
-"""Maximum length of a value that is quoted in the explanation of an anomaly.
-
-For a longer value, only the last characters are shown.
-"""
+"""The explanation of an anomaly quotes only the end of a longer value."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,18 +78,14 @@ def check(
 def _components(
     graph: DependencyGraph, nodes: Collection[int], weakest: Dependency
 ) -> list[list[int]]:
-    """Return the strongly connected components that have more than one node.
+    """Return the strongly connected components with more than one node (Tarjan 1972).
 
-    This is an iterative form of Tarjan's algorithm (1972), run on the subgraph induced by
-    ``nodes``. Edges of a weaker kind than ``weakest`` (a higher ``Dependency`` value) are ignored.
+    Only ``nodes`` and the edges that are at least as strong as ``weakest`` count.
     """
     found: list[list[int]] = []
     unvisited = -1
     rank = dict.fromkeys(nodes, unvisited)
-    """Tarjan's discovery index of each graph node, which is then lowered to the node's low-link.
-
-    The entry is set to ``done`` once the node has been assigned to a component.
-    """
+    """Each node's discovery index, then its low-link, and ``done`` once it is in a component."""
     done = len(graph.successors)
     visited = 0
     stack: list[int] = []
@@ -142,12 +135,9 @@ def _components(
 def _first_cycle(
     graph: DependencyGraph, component: Sequence[int], weakest: Dependency
 ) -> list[int]:
-    """Find the earliest dependency cycle in the strongly connected ``component``.
+    """Return the simplest cycle in the shortest cyclic prefix of ``component``, by end time.
 
-    The operations are sorted by completion time, and a binary search finds the shortest prefix that
-    contains a cycle. Every cycle in that prefix passes through its last operation. The simplest of
-    these cycles, which has the fewest real-time edges, is returned as a list of graph nodes (see
-    ``_shortest_cycle``).
+    Every cycle in that prefix passes through its last operation.
     """
     operations = graph.operations
     auxiliary = [node for node in component if node >= len(operations)]

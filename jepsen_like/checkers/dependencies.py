@@ -44,19 +44,14 @@ NEVER: Final = math.inf
 
 
 class Dependency(enum.IntEnum):
-    """Reason why one transaction must be serialized after another, following Adya's definitions.
-
-    Lower values are *stronger*: fewer isolation levels allow a cycle of such dependencies.
-    """
+    """Why one transaction follows another. Lower values are *stronger* (see ``cycles``)."""
 
     WW = 0
     """Write-write: the later transaction overwrote a version written by the earlier transaction."""
     WR = 1
     """Write-read: the later transaction read a version written by the earlier transaction."""
     RW = 2
-    """Read-write (anti-dependency): the later transaction overwrote a version read by the earlier
-    transaction.
-    """
+    """Anti-dependency: the later transaction overwrote a version that the earlier one read."""
     RW_BY_TIME = 3
     """A read-write dependency for which the order of the two versions is known only from real time.
 
@@ -68,11 +63,8 @@ class Dependency(enum.IntEnum):
 
 Value = str | int | None
 Edge = tuple[Dependency, str, Value, Value]
-"""Label of a graph edge, which records why one transaction precedes another.
-
-The fields are the dependency type, the key, the version that the earlier transaction accessed, and
-the version that the later transaction accessed. This is a plain tuple because there are millions of
-edges.
+"""The dependency type, the key, and the versions that the earlier and the later transaction
+accessed. This is a plain tuple because there are millions of edges.
 """
 
 
@@ -110,34 +102,20 @@ class Anomaly:
 KeyOp = tuple[str, tuple[Any, ...], Any]
 """Name, arguments and result of a single-key operation, standalone or within a transaction."""
 KeyAccesses = list[tuple[int, list[KeyOp]]]
-"""All accesses to one key.
-
-Each item is a pair: the index of a transaction in the history, and that transaction's reads and
-writes of the key.
-"""
+"""The index of each transaction that accesses a key, with its operations on that key."""
 
 
 class DependencyGraph:
-    """Graph of the ordering dependencies between the transactions of a history.
-
-    Graph nodes are integers. Those below ``len(operations)`` are indexes of operations. Higher
-    numbers are auxiliary nodes, which represent no operation and only reduce the number of edges.
-    """
+    """Graph whose nodes are the indexes of ``operations``. Higher numbers are auxiliary nodes."""
 
     def __init__(self, history: Sequence[Operation], evictable: Callable[[str], bool]) -> None:
         self.operations = history
         self.successors: list[dict[int, Edge]] = [{} for _ in history]
         """Adjacency list: the outgoing edges of each graph node, keyed by the edge's target."""
         self.anomalies: dict[tuple[AnomalyType, str], Anomaly] = {}
-        """Anomalies that are detected while the graph is built, such as aborted reads.
-
-        Only the first anomaly is kept for each combination of anomaly type and key.
-        """
+        """The first anomaly of each type and key that was found while building the graph."""
         self.longest_reads: dict[str, tuple[int, str]] = {}
-        """The longest read of each append-only key, as (operation index, value read).
-
-        The value shows the order in which the appends took effect.
-        """
+        """The longest read of each append-only key, as (operation index, value)."""
         self.skipped: dict[str, str] = {}
         """Keys that are not checked, with the reason for each."""
         self.applied = {number for number, x in enumerate(history) if x.ok is True}
@@ -176,12 +154,7 @@ class DependencyGraph:
         return family(self, key, accesses, self._after_delete(accesses))
 
     def _after_delete(self, accesses: KeyAccesses) -> frozenset[int]:
-        """Return the indexes of the operations that may have taken effect after the key was
-        deleted.
-
-        These are the operations in ``accesses`` that had not completed when the first ``del`` of
-        the key began.
-        """
+        """Return the operations that may have taken effect after the key's first ``del``."""
         deleted = min(
             (
                 self.operations[number].start
@@ -203,25 +176,16 @@ class DependencyGraph:
         self.anomalies.setdefault((kind, key), anomaly)
 
     def add_edge(self, first: int, second: int, reason: Edge) -> None:
-        """Record that the graph node ``first`` must precede the graph node ``second``.
-
-        ``reason`` is the label of the edge. If the edge already exists, it keeps the label with the
-        stronger dependency type, which is the lower ``Dependency`` value.
-        """
+        """Record that ``first`` precedes ``second``. An edge keeps its strongest reason."""
         if first != second:
             known = self.successors[first].get(second)
             if known is None or reason[0] < known[0]:
                 self.successors[first][second] = reason
 
     def add_all_edges(self, earlier: Mapping[int, Edge], later: Mapping[int, Value]) -> None:
-        """Add a dependency from each transaction in ``earlier`` to each transaction in ``later``.
+        """Add an edge from each transaction in ``earlier`` to each other one in ``later``.
 
-        A transaction that is in both mappings gets no dependency on itself.
-
-        Args:
-            earlier: Maps the index of each earlier transaction to the label of its outgoing edges.
-                The last field of a label, the written version, is taken from ``later`` instead.
-            later: Maps the index of each later transaction to the version that it wrote.
+        ``earlier`` supplies the labels, except for the written versions, which ``later`` supplies.
         """
         if not earlier or not later:
             return
@@ -269,11 +233,7 @@ class DependencyGraph:
 
 
 def _parts_by_key(operation: Operation) -> dict[str, list[KeyOp]]:
-    """Split an operation into single-key reads and writes, grouped by key.
-
-    The result is empty for operations that the dependency graph ignores: stale reads, ``cas``
-    operations whose comparison failed, and collection commands.
-    """
+    """Split an operation by key, ignoring stale reads, ``commands`` and a mismatched ``cas``."""
     known, result = operation.ok is True, operation.result
     match operation.op:
         case "txn":
@@ -291,12 +251,7 @@ def _parts_by_key(operation: Operation) -> dict[str, list[KeyOp]]:
 
 
 def _initial_write(value: str, accesses: KeyAccesses) -> KeyOp:
-    """Return a synthetic write that gives a key its initial ``value``.
-
-    The write is an ``append`` or ``incr`` if the key's ``accesses`` use that operation, and a
-    ``set`` otherwise. This is necessary because a key with mixed kinds of writes cannot be
-    analyzed.
-    """
+    """Return a write of ``value`` in the key's family, since mixed writes cannot be analyzed."""
     names = {name for _, parts in accesses for name, _, _ in parts}
     if "append" in names:
         return "append", (value,), None
@@ -306,11 +261,7 @@ def _initial_write(value: str, accesses: KeyAccesses) -> KeyOp:
 
 
 class _Family(Protocol):
-    """Analyzer that infers the order of the writes to one key and adds it to the dependency graph.
-
-    There is one implementation each for lists, counters and registers. The constructor handles the
-    writes whose values were read, and ``order_unobserved`` handles the remaining writes.
-    """
+    """Inference of the version order of one key. The constructor handles the observed writes."""
 
     def order_unobserved(self) -> None:
         """Add the dependency edges for writes whose values no transaction read.
@@ -330,12 +281,8 @@ class _Skipped:
 class _List:
     """Dependency inference for a key that is written only by ``append``.
 
-    The key's value is treated as a list whose elements are the appended strings. The key is skipped
-    if one element is a prefix of another, because a value could then be split in several ways.
-
-    Args:
-        after_delete: Indexes of the operations that may have taken effect after the key was
-            deleted. Their reads are ignored.
+    The key is skipped if one element is a prefix of another, because a value could then be split in
+    several ways. Reads that may have followed a deletion (``after_delete``) are ignored.
     """
 
     def __init__(
@@ -347,11 +294,9 @@ class _List:
         self._after_delete = after_delete
         self._elements: list[str] = []
         self._newest: dict[int, Edge] = {}
-        """Transactions that observed or produced the longest observed value of the list.
+        """Edge labels of the transactions that read or produced the longest observed value.
 
-        They either read that value or appended its last element, so they must precede the append of
-        any element that was never read. Each transaction's index maps to the label of its outgoing
-        edges in the dependency graph.
+        These transactions precede the append of any element that was never read.
         """
         reads: list[tuple[int, str]] = []
         for number, parts in accesses:
@@ -386,16 +331,7 @@ class _List:
             self._order_observed(reads, sizes)
 
     def _order_observed(self, reads: Sequence[tuple[int, str]], sizes: Sequence[int]) -> None:
-        """Derive the order of the appends to a key from the longest value that was read.
-
-        Report an anomaly if any other read returned a value that is not a prefix of the longest
-        value.
-
-        Args:
-            reads: Pairs of a transaction index and the value that the transaction read.
-            sizes: Distinct lengths of the appended strings, which are used to split a value into
-                its elements.
-        """
+        """Order the appends by the longest read, of which every other read must be a prefix."""
         graph, key, writers = self._graph, self._key, self._writers
         reader, longest = max(reads, key=lambda read: len(read[1]))
         graph.longest_reads[key] = reader, longest
@@ -440,15 +376,7 @@ class _List:
             self._newest[writers[elements[-1]]] = (Dependency.WW, key, elements[-1], None)
 
     def _order_read(self, number: int, count: int) -> None:
-        """Add the dependency edges for one read of the list.
-
-        The reader follows the transaction that appended the last element that it saw, and precedes
-        the transaction that appended the next element.
-
-        Args:
-            number: Index of the reading transaction.
-            count: Number of list elements that the read returned.
-        """
+        """Add the edges for transaction ``number``, which read ``count`` elements."""
         graph, key, elements = self._graph, self._key, self._elements
         newest = elements[count - 1] if count else None
         if newest is not None:
@@ -528,14 +456,12 @@ class _Counter:
         increments: Sequence[tuple[int, int, int]],
         gaps: bool,
     ) -> None:
-        """Add the dependencies between reads and increments, and report impossible counter values.
+        """Add the dependencies between reads and increments, and report impossible values.
 
         Args:
-            reads: Pairs of a transaction index and the value that the counter had before that
-                transaction.
-            increments: One tuple (new value, old value, transaction index) per incrementing
-                transaction, in ascending order.
-            gaps: Whether the history has further increments whose results are not known.
+            reads: (transaction, value before it) pairs.
+            increments: Sorted (new value, old value, transaction) tuples.
+            gaps: Whether there are further increments with unknown results.
         """
         for (one, _, first), (other, _, second) in pairwise(increments):
             graph.add_edge(first, second, (Dependency.WW, key, one, other))
@@ -568,11 +494,7 @@ class _Counter:
 
 
 def _counter_value(result: Any, name: str) -> int | None:
-    """Return ``result`` of the operation ``name`` as a counter value, or None if the result is not
-    an integer.
-
-    A ``get`` of an absent key counts as 0.
-    """
+    """Return ``result`` as an integer, or None. A ``get`` of an absent key counts as 0."""
     if result is None:
         return 0 if name == "get" else None
     try:
@@ -594,15 +516,10 @@ class _Register:
         self._graph, self._key = graph, key
         self._writers: dict[str, int] = {}
         self._last: dict[int, str | None] = {}
-        """Maps the index of each transaction to the last value that it writes to the key, or to
-        None if that write is a deletion.
-        """
+        """The last value that each transaction writes, or None for a deletion."""
         self._reads: dict[str | None, list[int]] = {}
         self._written_by: dict[str, float] = {}
-        """Maps each value that was read to a timestamp by which it had certainly been written.
-
-        The timestamp is the earliest completion time among the write and the reads of the value.
-        """
+        """The time by which each value that was read had certainly been written."""
         repeated: set[str] = set()
         for number, parts in accesses:
             for name, args, result in parts:
@@ -633,10 +550,7 @@ class _Register:
                 self._order_observed(value, readers)
 
     def _order_observed(self, value: str, readers: Sequence[int]) -> None:
-        """Add a write-read dependency from the writer of ``value`` to each of ``readers``.
-
-        Report an anomaly if the value was never written, or was an aborted or intermediate write.
-        """
+        """Add the write-read edges for ``value``, and report it if no commit produced it."""
         graph, key, text = self._graph, self._key, json.dumps(value)
         writer = self._writers.get(value)
         if writer is None or writer in readers:
@@ -658,11 +572,7 @@ class _Register:
         self._order_read_modify_writes(value, readers)
 
     def _order_read_modify_writes(self, value: str | None, readers: Iterable[int]) -> None:
-        """Add the dependency edges for read-modify-write transactions that read ``value``.
-
-        A transaction that read the value and then overwrote it must follow all other ``readers`` of
-        that value.
-        """
+        """Order each transaction that read and overwrote ``value`` after its other readers."""
         earlier = dict.fromkeys(readers, (Dependency.RW, self._key, value, None))
         later = {number: self._last[number] for number in earlier if number in self._last}
         self._graph.add_all_edges(earlier, later)
@@ -687,17 +597,10 @@ class _Register:
     def _overwriting_writes(
         self, reader: int, since: float, writes: Sequence[int], starts: Sequence[int]
     ) -> Iterator[int]:
-        """Yield the writes that may have overwritten a value before a read of that value completed.
+        """Yield the writes that began between ``since`` and the end of the read, latest first.
 
-        The writes are yielded latest first. Iteration stops after a write that completed before the
-        read began, because that write alone proves that the read was stale.
-
-        Args:
-            reader: Index of the reading transaction.
-            since: Timestamp by which the value had been written. Only writes that began later are
-                yielded.
-            writes: Indexes of all transactions that wrote the key, sorted by start time.
-            starts: Start time of each transaction in ``writes``.
+        Iteration stops after a write that completed before the read began, which alone proves that
+        the read was stale. ``writes`` must be sorted by their ``starts``.
         """
         operation = self._graph.operations[reader]
         for index in range(bisect_right(starts, _end(operation)) - 1, -1, -1):

@@ -22,16 +22,10 @@ OPS: Final = {
     "txn": (1, 1000),
     "commands": (1, 1000),
 }
-"""Minimum and maximum number of arguments of each operation in a history file.
-
-``expire`` is omitted, because only the checker generates it, to model the end of a TTL.
-"""
+"""Minimum and maximum argument counts. ``expire`` is omitted, since only the model adds it."""
 
 INITIAL_TIME: Final = -(2**62)
-"""Start and end timestamp of the operations that declare the initial values of keys.
-
-It precedes every real timestamp, so these operations take effect first.
-"""
+"""Timestamp of the operations that declare initial values. It precedes all real timestamps."""
 
 
 class HistoryError(ValueError):
@@ -66,7 +60,6 @@ class Operation:
         )
 
     def to_json(self) -> str:
-        """Serialize the operation as a line of a history file."""
         names = ("process", "op", "key", "args", "result", "start", "end", "ok")
         fields = {name: getattr(self, name) for name in names}
         if self.pipeline is not None:
@@ -77,11 +70,7 @@ class Operation:
 
 
 def parse(line: str, index: int) -> Operation:
-    """Parse the line at the zero-based position ``index`` of a history file.
-
-    Raises:
-        HistoryError: The line is not a valid operation.
-    """
+    """Parse the line at the zero-based position ``index``, or raise ``HistoryError``."""
     try:
         fields = json.loads(line)
         if fields["start"] is None:
@@ -110,11 +99,7 @@ def parse(line: str, index: int) -> Operation:
 
 
 def validate(operation: Operation) -> Operation:
-    """Validate an operation and return a copy with its values in canonical form.
-
-    Raises:
-        HistoryError: The operation is invalid.
-    """
+    """Return a copy of ``operation`` in canonical form, or raise ``HistoryError``."""
 
     def invalid(reason: str) -> HistoryError:
         return HistoryError(f"line {operation.index + 1}: {reason}: {operation}")
@@ -202,20 +187,17 @@ def _integer(value: Any) -> int:
 
 
 def load(path: str | Path) -> list[Operation]:
-    """Read all operations from a file, skipping blank lines."""
     with open(path, encoding="utf-8") as file:
         lines = [(number, line) for number, line in enumerate(file) if line.strip()]
     return [parse(line, number) for number, line in lines]
 
 
 def dump(history: Iterable[Operation], path: str | Path) -> None:
-    """Write a history to a file."""
     with open(path, "w", encoding="utf-8") as file:
         file.writelines(operation.to_json() + "\n" for operation in history)
 
 
 def by_key(history: Iterable[Operation]) -> dict[str, list[Operation]]:
-    """Group operations by key."""
     parts: dict[str, list[Operation]] = {}
     for operation in history:
         parts.setdefault(operation.key, []).append(operation)

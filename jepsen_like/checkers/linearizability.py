@@ -46,15 +46,8 @@ from jepsen_like.checkers.pruning import is_unobserved
 
 NEVER: Final = math.inf
 CLOCK_CHECK_INTERVAL: Final = 1024
-"""Number of steps of the linearizability search between two checks of its time limit."""
 FIRST_SEARCH_DIVISOR: Final = 20
-"""Divisor that limits the first attempt to linearize a key's history to 1/20 of the time and memory
-allowed.
-
-If that attempt exceeds the limit, the checker spends another 1/20 on restricted searches, which
-assume that only a few operations with an unknown outcome took effect. An unrestricted search then
-gets the remaining time.
-"""
+"""The first search gets 1/20 of the budget, as do the restricted ones in ``_retry_search``."""
 
 
 class Verdict(enum.IntEnum):
@@ -67,32 +60,19 @@ class Verdict(enum.IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class KeyReport:
-    """Result of the linearizability check of one key.
-
-    ``prefix``, ``culprit``, ``stuck`` and ``state`` are set only for an ``INVALID`` verdict.
-    """
+    """Result for one key. The fields from ``prefix`` onward are set only if it is invalid."""
 
     key: str
     verdict: Verdict
     operations: int
     configurations: int
-    """Number of configurations (set of linearized operations plus model state) that were
-    visited.
-    """
+    """Number of configurations visited."""
     prefix: tuple[Operation, ...] = ()
-    """A valid linearization of the history before the violation, that is, before ``culprit``
-    returned.
-    """
+    """A valid linearization of the history before ``culprit`` returned."""
     culprit: Operation | None = None
-    """First operation that cannot be linearized, or None if the checker reached its time or memory
-    limit while locating that operation.
-    """
+    """First operation that cannot be linearized, or None if locating it exceeded the budget."""
     stuck: tuple[Operation, ...] = ()
-    """The operations that could not be appended to the longest linearization found.
-
-    Real-time order allows each of them to come next, but none of them leads to a valid
-    linearization.
-    """
+    """Operations that could follow the longest linearization in real time, but lead nowhere."""
     state: State = INITIAL
     """State of the modeled key at the end of the longest linearization found."""
 
@@ -103,8 +83,6 @@ class KeyReport:
 
 @dataclass(frozen=True, slots=True)
 class LinearizabilityReport:
-    """Result of a linearizability check, with one report per key."""
-
     keys: tuple[KeyReport, ...] = field(default_factory=tuple)
 
     @property
@@ -117,7 +95,6 @@ class LinearizabilityReport:
 
     @property
     def invalid_keys(self) -> list[KeyReport]:
-        """Reports of the keys that are not linearizable."""
         return [key for key in self.keys if key.verdict is Verdict.INVALID]
 
 
@@ -133,7 +110,6 @@ class SearchBudget:
     configurations: int
     """Maximum number of search states that are memoized. Each takes a few hundred bytes."""
     clock: Callable[[], float] = time.monotonic
-    """Function that returns the current time in seconds, which is compared with ``deadline``."""
 
     @classmethod
     def of(
@@ -142,19 +118,21 @@ class SearchBudget:
         configurations: int = 1_000_000,
         clock: Callable[[], float] = time.monotonic,
     ) -> SearchBudget:
-        """Create limits for a linearizability search that must end within ``seconds`` from now."""
         return cls(clock() + seconds, configurations, clock)
 
     def share(self, parts: int) -> SearchBudget:
-        """Return tighter search limits, with the remaining time and the memory limit divided by
-        ``parts``.
-        """
+        """Return a budget with the remaining time and the memory limit divided by ``parts``."""
         left = max(0.0, self.deadline - self.clock())
         return SearchBudget.of(left / parts, self.configurations // parts, self.clock)
 
 
 class _Search:
-    """Depth-first search for a linearization of the operations on one key."""
+    """Depth-first search for a linearization of the operations on one key.
+
+    A configuration is ``(low, mask, used, state)``. All operations of ``known`` before index
+    ``low`` are linearized, and bit ``i`` of ``mask`` is set if operation ``low + i`` is too.
+    ``used`` is the bit set of the linearized ``unknown`` operations, at most ``max_unknown``.
+    """
 
     def __init__(
         self,
@@ -163,12 +141,6 @@ class _Search:
         budget: SearchBudget,
         max_unknown: int | None = None,
     ) -> None:
-        """Prepare a search for a linearization of ``operations``.
-
-        Args:
-            max_unknown: Maximum number of operations with an unknown outcome that the linearization
-                may include. None means no limit.
-        """
         applied = [x for x in operations if x.ok is True]
         self.known = sorted(applied, key=lambda x: (x.start, x.end))
         self.starts = [x.start for x in self.known]
@@ -217,23 +189,11 @@ class _Search:
                 return False
 
     def _undo_move(self, stack: Sequence[object]) -> None:
-        """Backtrack by removing the last operation from ``path``, the partial linearization.
-
-        Do nothing if the depth-first search has no step to undo (``stack`` is empty).
-        """
         if stack:
             self.path.pop()
 
     def candidates(self, low: int, mask: int) -> tuple[list[int], float]:
-        """Return the successful operations that may be linearized next, and the horizon.
-
-        The horizon is the earliest end time of the operations that are not yet linearized. Only an
-        operation that started by then may come next.
-
-        Args:
-            low: All successful operations before this index are linearized.
-            mask: Bit ``i`` is set if operation ``low + i`` is also linearized.
-        """
+        """Return the operations that may come next, and the earliest end of all remaining ones."""
         found: list[int] = []
         horizon = NEVER
         index, bits = low, mask
@@ -250,17 +210,7 @@ class _Search:
         return found, horizon
 
     def _linearize_read_only(self, low: int, mask: int, state: State) -> tuple[int, int, State]:
-        """Greedily linearize the read-only operations that are valid in ``state``.
-
-        Only operations that real-time order allows next are considered.
-
-        Args:
-            low: All successful operations before this index are linearized.
-            mask: Bit ``i`` is set if operation ``low + i`` is also linearized.
-
-        Returns:
-            The updated ``low`` and ``mask``, and the unchanged ``state``.
-        """
+        """Greedily linearize the read-only candidates that are valid in ``state``."""
         step = self.model.step
         progress = True
         while progress:
@@ -276,20 +226,11 @@ class _Search:
         return low, mask, state
 
     def _is_allowed(self, low: int, mask: int, state: State) -> bool:
-        """Return False if a read that is not yet linearized contradicts ``state``.
-
-        No valid linearization can then continue from ``state``, so the caller backtracks.
-        ``PrefixReads`` implements the test.
-        """
+        """Return False if a read that is not yet linearized contradicts ``state``."""
         return self.pruning is None or self.pruning.allows(low, mask, state.value)
 
     def _may_replace(self, low: int, mask: int, before: State, after: State) -> bool:
-        """Return whether the search may next linearize an operation that changes the key's state
-        from ``before`` to ``after``.
-
-        The result is False if a read of the old value is not yet linearized and no other write can
-        restore that value, because that read could then never be linearized.
-        """
+        """Return False if a remaining read needs the old value, which no write can restore."""
         readers = self.readers
         return (
             readers is None
@@ -298,13 +239,9 @@ class _Search:
         )
 
     def _is_new(self, low: int, mask: int, used: int, state: State) -> bool:
-        """Memoize a state of the linearizability search and return whether it still needs to be
-        explored.
+        """Memoize a configuration and return whether it still needs to be explored.
 
-        ``used`` is a bit set that records which operations with an unknown outcome have been
-        linearized. A state is skipped if an earlier visit reached it with a subset of ``used``.
-        That visit had at least as many operations left to choose from, so this one cannot find
-        anything new.
+        An earlier visit with a subset of ``used`` had all the choices that this one has.
         """
         self.steps += 1
         if self.steps % CLOCK_CHECK_INTERVAL == 0 and self.budget.clock() > self.budget.deadline:
@@ -321,12 +258,7 @@ class _Search:
     def _moves(
         self, low: int, mask: int, used: int, state: State
     ) -> Iterator[tuple[int, int, int, State]]:
-        """Yield each search state that results from linearizing one more operation.
-
-        The operation is appended to ``path`` before the state is yielded. A search state is a tuple
-        (``low``, ``mask``, ``used``, model state). ``low`` and ``mask`` encode the successful
-        operations that are linearized, and ``used`` those with an unknown outcome.
-        """
+        """Yield each successor configuration, after appending its operation to ``path``."""
         step = self.model.step
         found, horizon = self.candidates(low, mask)
         for index in self._sort_candidates(found, state):
@@ -356,11 +288,7 @@ class _Search:
                 yield low, mask, used | bit, after
 
     def _sort_candidates(self, found: list[int], state: State) -> list[int]:
-        """Sort the candidates for the next linearization step, most promising first.
-
-        Candidates are sorted by end time. If the key is absent in ``state``, operations that report
-        having created the key come first, because they cannot be linearized once the key exists.
-        """
+        """Sort by end time. For an absent key, operations that report creating it come first."""
         ends = self.ends
         if state.value is not None:
             return sorted(found, key=ends.__getitem__)
@@ -388,12 +316,10 @@ def _pipeline_predecessors(known: Sequence[Operation]) -> list[int]:
 
 
 def _useful_unknowns(operations: Sequence[Operation]) -> list[Operation]:
-    """Select the operations with an unknown outcome that the linearizability search needs to
-    consider.
+    """Return the operations with an unknown outcome on which a result may depend.
 
-    Reads are dropped, because they have no effect. A write is dropped if no result can depend on
-    it. This is the case if its value was never read, and the history contains no operations, such
-    as ``cas``, that could observe the write in another way.
+    Reads have no effect. A write is irrelevant if its value was never read and no other operation,
+    such as ``cas``, could observe it.
     """
     unknown = [x for x in operations if x.ok is None and x.op != "get"]
     if all(x.op == "get" or (x.op == "set" and _is_blind_write(x)) for x in operations):
@@ -405,24 +331,12 @@ def _useful_unknowns(operations: Sequence[Operation]) -> list[Operation]:
 
 
 def _is_blind_write(write: Operation) -> bool:
-    """Return whether a ``set`` is a blind write without a TTL.
-
-    A write is blind if its result does not show whether the key existed.
-    """
+    """Return whether a ``set`` has no TTL and does not show whether the key existed."""
     return len(write.args) == 1 and write.result is None
 
 
 def _previous_duplicates(unknown: Sequence[Operation]) -> list[int]:
-    """Find the previous duplicate of each operation in ``unknown``.
-
-    Two operations are duplicates if they have the same name and arguments. The linearizability
-    search tries an operation only after it has linearized the previous duplicate, which avoids
-    exploring equivalent orders.
-
-    Returns:
-        One bit mask per operation: ``1 << i`` if its previous duplicate is ``unknown[i]``, or 0 if
-            it has none.
-    """
+    """Return, for each operation, the bit of its previous duplicate in ``unknown``, or 0."""
     last: dict[tuple[object, ...], int] = {}
     before: list[int] = []
     for index, operation in enumerate(unknown):
@@ -437,10 +351,7 @@ def _previous_duplicates(unknown: Sequence[Operation]) -> list[int]:
 
 
 def _history_as_of(operations: Sequence[Operation], instant: int) -> list[Operation]:
-    """Return the history as it stood at the timestamp ``instant``.
-
-    Operations that were in flight at that time are given an unknown outcome.
-    """
+    """Return the history at ``instant``, with unknown outcomes for the operations in flight."""
     return [
         x if x.end is None or x.end <= instant else replace(x, end=None, ok=None, result=None)
         for x in operations
@@ -451,7 +362,6 @@ def _history_as_of(operations: Sequence[Operation], instant: int) -> list[Operat
 def check_key(
     key: str, history: Sequence[Operation], model: Model, budget: SearchBudget
 ) -> KeyReport:
-    """Check the operations of one key for linearizability."""
     operations = model.prepare([x for x in history if x.ok is not False])
     search = _Search(operations, model, budget.share(FIRST_SEARCH_DIVISOR))
     try:
@@ -467,11 +377,7 @@ def check_key(
 def _retry_search(
     operations: Sequence[Operation], model: Model, budget: SearchBudget
 ) -> tuple[_Search, Verdict]:
-    """Repeat a linearizability search whose first attempt reached its time or memory limit.
-
-    First limit how many operations with an unknown outcome may take effect, raising the limit from
-    0 in steps of 1. If that finds no linearization, search without the limit.
-    """
+    """Search with 0, 1, 2 and so on unknown outcomes applied, and then without a limit."""
     search, share = _Search(operations, model, budget), budget.share(FIRST_SEARCH_DIVISOR)
     with contextlib.suppress(_OutOfBudgetError):
         for limit in range(len(search.unknown)):
@@ -493,9 +399,7 @@ def _explain(
 ) -> KeyReport:
     """Return a copy of ``report`` that names the first operation that cannot be linearized.
 
-    A binary search over the completion times finds the shortest prefix of the history that is not
-    linearizable. This works because once a prefix is not linearizable, no longer prefix is
-    linearizable either.
+    Binary search works because no extension of a nonlinearizable prefix is linearizable.
     """
     low, mask, state = search.best_configuration
     stuck = tuple(search.known[index] for index in search.candidates(low, mask)[0])

@@ -28,17 +28,12 @@ INT64: Final = range(-(2**63), 2**63)
 _DECIMAL: Final = re.compile(r"-?(0|[1-9][0-9]*)\Z")
 
 MAX_EXPIRY_DELAY_NS: Final = 500_000_000
-"""How long a key may remain visible after its TTL has ended, while no faults are injected.
-
-The margin is large enough for a leader change.
-"""
+"""How long a key may outlive its TTL without faults. This allows for a leader change."""
 
 _REGISTER_OPS: Final = frozenset(("get", "set", "cas", "del", "expire"))
 
 
 class State(NamedTuple):
-    """Model state of a key."""
-
     value: str | None = None
     """Current value, or None if the key does not exist."""
     expiry: int = -1
@@ -49,8 +44,6 @@ INITIAL: Final = State()
 
 
 class Model(Protocol):
-    """Sequential specification of one key."""
-
     initial: State
 
     def prepare(self, history: Sequence[Operation]) -> list[Operation]:
@@ -65,57 +58,33 @@ class Model(Protocol):
         ...
 
     def is_read_only(self, operation: Operation) -> bool:
-        """Return whether ``operation``, with its recorded result, cannot have changed the state,
-        whatever that state was.
-        """
+        """Return whether ``operation``, given its result, leaves every state unchanged."""
         ...
 
     def pruning(
         self, known: Sequence[Operation], unknown: Sequence[Operation]
     ) -> tuple[PrefixReads | None, UniqueWrites | None]:
-        """Return the rules that let the linearizability search abandon dead ends early.
-
-        The ``UniqueWrites`` rule is for registers, and the ``PrefixReads`` rule for append-only
-        keys. A rule is None if it does not apply to these operations.
-
-        Args:
-            known: Successful operations, sorted by start time.
-            unknown: Operations with an unknown outcome.
-        """
+        """Return the pruning rules that apply. ``known`` must be sorted by start time."""
         ...
 
 
 @dataclass(frozen=True, slots=True)
 class Tolerance:
-    """Deviations from the ideal cache that the checkers accept: clock rounding, clock drift and
-    eviction.
-    """
+    """Deviations that the checkers accept: clock rounding, clock drift and eviction."""
 
     slack_ns: int = 0
-    """Nanoseconds by which a key may expire early or a stale read may exceed its staleness
-    bound.
-    """
+    """Time by which a key may expire early or a stale read may exceed its staleness bound."""
     drift: float = 0.0
-    """Margin for clock drift, as a fraction of the TTL or staleness bound. Added to
-    ``slack_ns``.
-    """
+    """Additional margin for clock drift, as a fraction of the TTL or staleness bound."""
     evictable: Callable[[str], bool] = lambda key: False
-    """Predicate for keys that may be evicted. Their values may disappear at any time after being
-    written, as if the TTL were 0, but must never reappear.
-    """
+    """Selects keys whose values may disappear at any time, but must never reappear."""
     strict_expiry_from: float = math.inf
-    """Time from which late expiration counts as a violation, in nanoseconds on the history's clock.
-
-    Before this time, a key may outlive its TTL, because faults can delay expiration.
-    """
+    """History time from which late expiration is a violation. Until then, faults can delay it."""
 
     def expired_by(self, write: Operation) -> float:
-        """Return the time, in nanoseconds, by which the value of the ``set`` ``write`` must have
-        expired.
+        """Return the time by which the value of a ``set`` must have expired, or infinity.
 
-        The TTL is counted from the end of the write or from ``strict_expiry_from``, whichever is
-        later, because faults can delay expiration. The result is infinite if the write has no TTL
-        or an unknown outcome.
+        The TTL counts from ``strict_expiry_from`` at the earliest, because faults delay expiration.
         """
         if len(write.args) < 2 or write.args[1] <= 0 or write.end is None:
             return math.inf

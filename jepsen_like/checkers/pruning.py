@@ -1,9 +1,8 @@
 """Pruning rules for the linearizability search.
 
-A rule lets the search abandon a partial order of operations as soon as that order contradicts a
-later read. Without pruning, the search notices that it linearized a write too early only when it
-reaches the read. With many concurrent clients, it would first try every permutation of the
-operations between the write and the read.
+A rule lets the search abandon a partial order as soon as it contradicts a later read. Otherwise,
+the search would try every permutation of the operations between a premature write and that read.
+``known``, ``low`` and ``mask`` are those of ``linearizability._Search``.
 """
 
 from __future__ import annotations
@@ -20,14 +19,9 @@ _NEVER: Final = 2**63
 
 
 class UniqueWrites:
-    """Rule that prunes the linearizability search for register values that are written once.
+    """Rule for register values that are written once.
 
-    Such a value cannot return after it has been overwritten. All reads that returned the value must
-    therefore be linearized before the write that replaces it.
-
-    Args:
-        known: Successful operations on the register, sorted by start time.
-        unknown: Operations with an unknown outcome.
+    Such a value cannot return, so all its reads must precede the write that replaces it.
     """
 
     def __init__(self, known: Sequence[Operation], unknown: Sequence[Operation]) -> None:
@@ -39,15 +33,7 @@ class UniqueWrites:
                 self._readers.setdefault(value, []).append(index)
 
     def may_replace(self, low: int, mask: int, value: str | None) -> bool:
-        """Return whether the checker may now linearize a write that replaces ``value``.
-
-        It may not if ``value`` is written only once and a read that returned it is not yet
-        linearized.
-
-        Args:
-            low: All successful operations before this index are linearized.
-            mask: Bit ``i`` is set if operation ``low + i`` is also linearized.
-        """
+        """Return False if ``value`` is written only once and a read of it is not yet linearized."""
         readers = self._readers.get(value, ()) if value is not None else ()
         return all(index < low or mask >> (index - low) & 1 for index in readers)
 
@@ -63,10 +49,7 @@ def _written_value(operation: Operation) -> str | None:
 
 
 def _required_value(operation: Operation) -> str | None:
-    """Return the value that a ``get`` or a successful ``cas`` found in the register.
-
-    Return None for any other operation, or if the register was empty.
-    """
+    """Return the value that a ``get`` or a successful ``cas`` found, and otherwise None."""
     match operation.op:
         case "get":
             return None if operation.result is None else str(operation.result)
@@ -76,15 +59,7 @@ def _required_value(operation: Operation) -> str | None:
 
 
 class PrefixReads:
-    """Rule that prunes the linearizability search for keys that are only appended to.
-
-    The current value of such a key must be a prefix of every value that is read later. The rule
-    applies to a key until the first transaction that may set, increment or delete the key.
-
-    Args:
-        known: Successful transactions, sorted by start time.
-        unknown: Transactions with an unknown outcome.
-    """
+    """Rule for append-only keys, whose value must be a prefix of every later read."""
 
     def __init__(self, known: Sequence[Operation], unknown: Sequence[Operation]) -> None:
         self._reads: dict[str, list[tuple[int, str]]] = {}
@@ -95,15 +70,7 @@ class PrefixReads:
                     self._reads.setdefault(key, []).append((index, value))
 
     def allows(self, low: int, mask: int, state: str | None) -> bool:
-        """Return whether ``state`` is consistent with the reads that are not yet linearized.
-
-        The value of each append-only key in ``state`` must be a prefix of the values that those
-        reads returned.
-
-        Args:
-            low: All successful transactions before this index are linearized.
-            mask: Bit ``i`` is set if transaction ``low + i`` is also linearized.
-        """
+        """Return whether ``state`` is consistent with the reads that are not yet linearized."""
         values, mask_end = values_of(state), low + mask.bit_length()
         for key, reads in self._reads.items():
             value = values.get(key, "")
@@ -118,11 +85,7 @@ class PrefixReads:
 
 
 def _first_resets(operations: Sequence[Operation]) -> dict[str, int]:
-    """Return the time at which each key stops being append-only.
-
-    This is the start time of the first transaction that sets, increments or deletes the key. Keys
-    without such a transaction are omitted.
-    """
+    """Return the time at which each key stops being append-only, if it does."""
     first: dict[str, int] = {}
     for operation in operations:
         for name, key, *_ in operation.args:
@@ -144,10 +107,7 @@ def _observed_values(operation: Operation) -> list[tuple[str, str]]:
 def is_unobserved(operation: Operation, history: Iterable[Operation]) -> bool:
     """Return whether no result in ``history`` can depend on the transaction ``operation``.
 
-    If such a transaction has an unknown outcome, the linearizability checker can assume that it was
-    not applied. Three conditions must hold. The transaction writes only with ``set``. No read
-    returned one of its values. The history accesses the written keys only with ``get``, ``set`` and
-    ``del``.
+    If its outcome is unknown, the checker can then assume that it was not applied.
     """
     values = {key: rest[0] for name, key, *rest in operation.args if name == "set"}
     if any(name not in ("get", "set") for name, *_ in operation.args):

@@ -27,9 +27,7 @@ FOREVER: Final = math.inf
 
 @dataclass(frozen=True, slots=True)
 class StalenessViolation:
-    """A stale read that returned a value older than its ``max_staleness`` bound allows, or a value
-    that had not been written.
-    """
+    """A stale read of a value that was too old or had not been written."""
 
     read: Operation
     reason: str
@@ -71,9 +69,7 @@ class _KeyChecker:
         self._reads = [x for x in operations if x.op == "stale" and x.ok is True]
         self._writes: dict[Any, list[_WriteInterval]] = {None: [_WriteInterval(-FOREVER, -FOREVER)]}
         self._expired_by: dict[Any, float] = {}
-        """Maps each value to the time by which it must have expired, or to infinity if it has no
-        TTL.
-        """
+        """The time by which each value must have expired, or infinity if it has no TTL."""
         self._any_number_from = FOREVER
         others = [x for x in operations if x.op != "stale" and x.ok is not False]
         for operation in others:
@@ -105,12 +101,7 @@ class _KeyChecker:
             self._writes[None].append(_WriteInterval(operation.start, FOREVER))
 
     def _tighten(self, observations: Sequence[Operation]) -> None:
-        """Use the ``observations`` to lower the latest time at which each write may have taken
-        effect.
-
-        An observation is a successful operation that shows the key's value. If a value was written
-        only once, that write took effect before any observation of the value ended.
-        """
+        """Narrow each unique write, which took effect before any observation of it ended."""
         for operation in observations:
             value = _observed_value(operation)
             writes = self._writes.get(value, [])
@@ -120,9 +111,6 @@ class _KeyChecker:
                     writes[0] = _WriteInterval(write.start, operation.end)
 
     def violations(self) -> Iterator[StalenessViolation]:
-        """Yield a violation for each bounded-staleness read that returned a value older than
-        ``max_staleness`` allows, or a value that had not been written yet.
-        """
         for read in self._reads:
             bound = read.args[0]
             window = -FOREVER
@@ -170,12 +158,9 @@ def _observed_value(operation: Operation) -> Any:
 
 
 def _latest_two(observations: Sequence[Operation]) -> Iterator[tuple[tuple[float, Any], ...]]:
-    """Yield the key's two most recent distinct values after each operation in ``observations``.
+    """Yield the two most recent distinct values after each observation, newest first.
 
-    An observation is a successful operation that shows the key's value, and ``observations`` must
-    be sorted by end time. Each value is paired with the start time of its latest observation so
-    far, as ``(start, value)``. Each yielded tuple holds the two pairs, newest first, and then the
-    fallback ``(-FOREVER, _UNKNOWN)``.
+    Each is paired with the start of its latest observation. The input must be sorted by end time.
     """
     best: tuple[float, Any] = (-FOREVER, _UNKNOWN)
     second: tuple[float, Any] = (-FOREVER, _UNKNOWN)

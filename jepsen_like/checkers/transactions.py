@@ -14,20 +14,14 @@ from functools import lru_cache
 from typing import Any, Final
 
 MICRO_OP_ARITY: Final = {"get": 0, "set": 1, "append": 1, "incr": 1, "del": 0}
-"""Number of arguments after the key for each micro-operation (a read or write within a
-transaction).
-"""
+"""Number of arguments after the key."""
 
 MicroOp = tuple[Any, ...]
 """A micro-operation (one read or write within a transaction), as name, key and arguments."""
 
 
 def canonical(micro_op: Any) -> MicroOp:
-    """Validate a micro-operation (one read or write within a transaction) and return it as a tuple.
-
-    Raises:
-        TypeError: The name or the arguments are invalid.
-    """
+    """Return the micro-operation as a tuple, or raise ``TypeError`` if it is invalid."""
     if (
         not isinstance(micro_op, list | tuple)
         or len(micro_op) < 2
@@ -44,16 +38,13 @@ def canonical(micro_op: Any) -> MicroOp:
 
 
 def is_read_only(micro_ops: Sequence[MicroOp]) -> bool:
-    """Return whether the transaction is read-only."""
     return all(micro_op[0] == "get" for micro_op in micro_ops)
 
 
 def run(state: str | None, micro_ops: Sequence[MicroOp]) -> tuple[str | None, list[Any]]:
-    """Apply a transaction to ``state`` and return the new state and the result of each of its
-    operations.
+    """Return the new state (None if no key exists) and the result of each micro-operation.
 
-    A state of None means that no key exists. An ``incr`` of a non-integer value returns None and
-    has no effect, while the transaction's other operations are still applied, as in Redis.
+    As in Redis, an ``incr`` of a non-integer fails alone. Its result is None.
     """
     values, results = dict(values_of(state)), []
     for name, key, *arguments in micro_ops:

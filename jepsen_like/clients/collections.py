@@ -19,15 +19,8 @@ Command = tuple[str, ...]
 
 TRANSACTION_SHARE: Final = 0.25
 READ_ALL_SHARE: Final = 0.1
-"""Fraction of requests that are ``read_all`` transactions.
-
-Commands operate on sets of three collections, and such a transaction reads all three in full.
-"""
 MEMBERS: Final = (*"pqrstuv", "long" * 17)
-"""Names used for hash fields and for members of sets and sorted sets.
-
-The last name is too long for the compact encoding of small hashes and sets.
-"""
+"""Field and member names. The last is too long for the compact encoding of hashes and sets."""
 KEY_COMMANDS: Final = ("RENAME A B", "COPY A B", "COPY A B REPLACE", "DEL A")
 KEY_COMMAND_SHARE: Final = 0.08
 
@@ -153,12 +146,7 @@ FULL_READS: Final = {
 
 
 def read_all(key: Key) -> tuple[Command, ...]:
-    """Return a transaction that reads the entire contents of the three collections named by
-    ``members(key)``.
-
-    Each ``Key`` stands for three collections of the same type, so that multi-key commands can be
-    tested.
-    """
+    """Return a transaction that reads all collections of ``members(key)`` in full."""
     return tuple(
         tuple(name if token == "A" else token for token in pattern.split())
         for name in members(key)
@@ -167,16 +155,11 @@ def read_all(key: Key) -> tuple[Command, ...]:
 
 
 def delete_all(key: Key) -> tuple[Command, ...]:
-    """Return a transaction that deletes the three collections named by ``members(key)``."""
     return tuple(("DEL", name) for name in members(key))
 
 
 class CommandGenerator:
-    """Generator of random collection commands.
-
-    Args:
-        value: Returns a value that has never been written.
-    """
+    """Generator of random collection commands. ``value`` must return unique values."""
 
     def __init__(self, rng: random.Random, value: Callable[[], str]) -> None:
         self._rng = rng
@@ -205,11 +188,7 @@ class CommandGenerator:
         return tuple(self.command(key.kind, members(key)) for _ in range(count))
 
     def command(self, kind: KeyKind, keys: Sequence[str]) -> Command:
-        """Generate a random command for collections of type ``kind``.
-
-        Args:
-            keys: At least three key names, from which the command's keys are chosen.
-        """
+        """Generate a command on some of ``keys``, of which there must be at least three."""
         rng = self._rng
         is_key_command = rng.random() < KEY_COMMAND_SHARE
         pattern = rng.choice(KEY_COMMANDS if is_key_command else COMMANDS[kind] + FULL_READS[kind])

@@ -1,9 +1,4 @@
-"""Client connections for all protocols.
-
-A ``PipelinedConnection`` is one TCP connection that queues the replies of a protocol's parser. A
-``RequestConnection`` sends one request or pipeline at a time over such a connection, and reconnects
-when necessary.
-"""
+"""Client connections for all protocols."""
 
 from __future__ import annotations
 
@@ -18,10 +13,7 @@ from jepsen_like.clients.target import OutcomeUnknown, Rejected, RequestTimeout
 CONNECT_TIMEOUT_S: Final = 1.0
 HANDSHAKE_TIMEOUT_S: Final = 5.0
 REQUEST_TIMEOUT_S: Final = 1.0
-"""The ``default_timeout`` setting of the nodes under test.
-
-It applies to requests that specify no timeout, such as RESP commands.
-"""
+"""The ``default_timeout`` setting of the nodes under test."""
 REPLY_TIMEOUT_S: Final = REQUEST_TIMEOUT_S + 2.0
 """Maximum time for which ``PipelinedConnection.reply`` waits for the reply to one request."""
 
@@ -33,9 +25,7 @@ class TlsAddress(tuple[str, int]):
 
     @classmethod
     def of(cls, address: tuple[str, int], context: ssl.SSLContext | None) -> tuple[str, int]:
-        """Return ``address`` with the TLS ``context`` attached, or unchanged if ``context`` is
-        None.
-        """
+        """Return ``address`` with ``context`` attached, if there is one."""
         if context is None:
             return address
         tls_address = cls(address)
@@ -47,11 +37,7 @@ class ReplyParser(Protocol):
     """An incremental parser for the replies on one connection."""
 
     def feed(self, data: bytes) -> list[Any]:
-        """Append ``data`` and return all replies that are now complete.
-
-        Raises:
-            ValueError: The data violates the protocol.
-        """
+        """Return the replies that ``data`` completes. Raise ``ValueError`` if it is invalid."""
         ...
 
 
@@ -70,11 +56,7 @@ class PipelinedConnection(asyncio.Protocol):
         self._waiter: asyncio.Future[bool] | None = None
 
     async def open(self, address: tuple[str, int]) -> None:
-        """Connect to ``address``, with TLS if it is a ``TlsAddress``.
-
-        Raises:
-            OSError: The connection could not be established.
-        """
+        """Connect to ``address``, with TLS if it is a ``TlsAddress``, or raise ``OSError``."""
         tls: dict[str, Any] = {"ssl": address.context} if isinstance(address, TlsAddress) else {}
         await asyncio.get_running_loop().create_connection(lambda: self, *address, **tls)
 
@@ -110,7 +92,6 @@ class PipelinedConnection(asyncio.Protocol):
             self.transport.write(data)
 
     def abort(self) -> None:
-        """Close the connection immediately."""
         self.lost = True
         self.transport.abort()
 
@@ -140,11 +121,7 @@ class PipelinedConnection(asyncio.Protocol):
                 timer.cancel()
 
     async def reply(self, requests: int = 1) -> Any:
-        """Wait for the next reply. See ``wait_for`` for errors.
-
-        Args:
-            requests: Number of requests that may execute before the reply. It scales the timeout.
-        """
+        """Wait for the next reply, allowing time for ``requests`` requests. See ``wait_for``."""
         if not self.replies:
             await self.wait_for(1, REPLY_TIMEOUT_S * requests, requests)
         return self.replies.popleft()
@@ -153,11 +130,7 @@ class PipelinedConnection(asyncio.Protocol):
 class RequestConnection:
     """Connection that is opened on the first request and reopened after an error.
 
-    A timeout closes the connection, so that a late reply is never mistaken for the reply to the
-    next request.
-
-    Args:
-        parser: Factory that creates a parser for each new connection.
+    A timeout closes it, so that a late reply is never mistaken for the next one.
     """
 
     def __init__(self, address: tuple[str, int], parser: Callable[[], ReplyParser]) -> None:
@@ -216,9 +189,7 @@ class RequestConnection:
     async def _connect(self) -> PipelinedConnection:
         """Open a connection, or wait for the TLS handshake that is already in progress.
 
-        If the request times out, the handshake continues in the background and the next request
-        uses it. Otherwise, clients on a busy machine would keep restarting their handshakes and
-        none would complete.
+        A handshake outlives a request's timeout. Otherwise, none would complete on a busy machine.
         """
         if not isinstance(self.address, TlsAddress):
             return await self._open()

@@ -8,8 +8,6 @@ from typing import NamedTuple
 
 
 class StreamEvent(NamedTuple):
-    """A server-sent event of a watch stream."""
-
     kind: str
     cursor: str
     reason: str

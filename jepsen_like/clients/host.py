@@ -48,7 +48,7 @@ class ClientHost(ABC):
     @property
     @abstractmethod
     def latency_s(self) -> float:
-        """Typical one-way network latency, in seconds."""
+        """Typical one-way network latency."""
 
     @abstractmethod
     def now(self) -> int:
@@ -96,8 +96,7 @@ class ClientHost(ABC):
         """Return whether ``node`` has been healthy and reachable since the time ``since``."""
 
     def detect_hang(self, node: str, description: str) -> contextlib.AbstractContextManager[None]:
-        """Return a context manager that reports a violation if a request to a healthy node times
-        out.
+        """Report a violation if a request to a healthy node times out within the context.
 
         By default, timeouts are ignored, because a busy machine can cause them at any time.
         """

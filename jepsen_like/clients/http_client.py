@@ -11,33 +11,26 @@ from jepsen_like.clients.http_connection import HttpConnection, Response
 from jepsen_like.clients.target import OutcomeUnknown, Rejected, StorageFull
 
 MAX_CACHED_VERSIONS: Final = 50_000
-"""Maximum number of ETags that ``VersionCache`` stores for use in compare-and-set requests."""
 GRACE_S: Final = 0.2
-"""Seconds to subtract from the client's timeout to obtain the timeout that is sent to the server.
-
-This margin lets the server's response arrive before the client times out.
-"""
+"""How much shorter the server's timeout is than the client's, so that the response arrives."""
 
 
 class VersionCache:
-    """Cache that maps each observed key and value to its ETag, shared by all clients of a cluster.
+    """The ETag of each observed key and value, shared by all clients of a cluster.
 
-    The workloads never write the same value to a key twice, so each value has exactly one ETag.
-    Clients use the cache to express a compare-and-set by value as a condition on the version.
+    Values are unique, so a compare-and-set by value can be sent as a condition on the version.
     """
 
     def __init__(self) -> None:
         self._etags: OrderedDict[tuple[str, str], bytes] = OrderedDict()  # key, value -> ETag
 
     def record(self, key: str, value: str, etag: bytes | None) -> None:
-        """Record the ETag that was returned with a value."""
         if etag is not None:
             self._etags[key, value] = etag
             if len(self._etags) > MAX_CACHED_VERSIONS:
                 self._etags.popitem(last=False)
 
     def etag_of(self, key: str, value: str) -> bytes | None:
-        """Return the ETag of a value, or None if it is unknown."""
         return self._etags.get((key, value))
 
 
@@ -90,7 +83,6 @@ class HttpClient:
         raise ValueError(f"the HTTP client does not support {op}")
 
     async def close(self) -> None:
-        """Abort the connection."""
         self._connection.abort()
 
     async def request(self, method: str, target: str, timeout_s: float) -> Response:
@@ -100,12 +92,7 @@ class HttpClient:
     async def _send(
         self, method: str, path: str, query: str, body: bytes, timeout_s: float, headers: bytes
     ) -> Response:
-        """Send a request with a server-side timeout.
-
-        Raises:
-            Rejected: The connection failed or the status is 408 or 503.
-            OutcomeUnknown: No response arrived or the status is 504.
-        """
+        """Send a request with a server-side timeout. Statuses 408, 503 and 504 raise."""
         limit_ms = max(1, int((timeout_s - GRACE_S) * 1000))
         target = f"{path}?{query}{'&' if query else ''}timeout={limit_ms}ms"
         response = await self._connection.request(method, target, body, timeout_s, headers)
@@ -150,10 +137,9 @@ class HttpClient:
     async def _cas(
         self, path: str, key: str, args: tuple[Any, ...], timeout_s: float, headers: bytes
     ) -> bool:
-        """Perform a compare-and-set as a conditional PUT, and return whether it succeeded.
+        """Compare and set with a conditional PUT, first reading the key if its ETag is unknown.
 
-        The precondition is the ETag of the expected value. If that ETag is not cached, the key is
-        read first. No value is written twice, so comparing ETags is equivalent to comparing values.
+        No value is written twice, so comparing ETags is equivalent to comparing values.
         """
         expected, new = args
         if expected is None:
@@ -208,7 +194,6 @@ class HttpClient:
     async def _send_batch(
         self, body: Any, timeout_s: float, headers: bytes
     ) -> list[dict[str, Any]]:
-        """Send a batch and return the result of each operation."""
         packed = json.dumps(body).encode()
         headers += b"Content-Type: application/json\r\n"
         response = await self._send("POST", "/v1/batch", "", packed, timeout_s, headers)
@@ -219,7 +204,6 @@ class HttpClient:
 
 
 def _encode_operation(name: str, key: str, *args: Any) -> dict[str, Any]:
-    """Encode an operation for ``/v1/batch``."""
     match name:
         case "get":
             return {"op": "get", "key": key}
@@ -233,12 +217,7 @@ def _encode_operation(name: str, key: str, *args: Any) -> dict[str, Any]:
 
 
 def _check_result(result: dict[str, Any]) -> dict[str, Any]:
-    """Return the result of one batch operation, unless it failed.
-
-    Raises:
-        Rejected: The operation was not applied.
-        OutcomeUnknown: The operation may have been applied.
-    """
+    """Return ``result``, or raise ``Rejected`` or ``OutcomeUnknown`` if it failed."""
     match result["code"]:
         case 504:
             raise OutcomeUnknown(str(result))

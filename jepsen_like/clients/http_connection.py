@@ -25,11 +25,7 @@ class HttpConnection:
     async def request(
         self, method: str, target: str, body: bytes, timeout_s: float, headers: bytes = b""
     ) -> Response:
-        """Send a request and return the response.
-
-        ``headers`` consists of complete CRLF-terminated lines. See ``RequestConnection.exchange``
-        for errors.
-        """
+        """Send a request like ``RequestConnection.exchange``. ``headers`` are complete lines."""
         line = f"{method} {target} HTTP/1.1\r\n".encode()
         size = b"Content-Length: %d\r\n" % len(body) if body or method in ("PUT", "POST") else b""
         message = line + self._host + size + headers + b"\r\n" + body
@@ -39,17 +35,13 @@ class HttpConnection:
         return response
 
     def abort(self) -> None:
-        """Abort the connection."""
         self._connection.abort()
 
 
 class ResponseParser:
-    """``ReplyParser`` for HTTP responses with ``Content-Length`` or chunked transfer coding.
+    """``ReplyParser`` for HTTP responses. ``bodies`` must be False for responses to ``HEAD``.
 
-    Go servers use chunks for bodies of 2 kB or more.
-
-    Args:
-        bodies: False for responses to ``HEAD``, which have a length but no body.
+    Chunked coding is supported because Go servers use it for bodies of 2 kB or more.
     """
 
     def __init__(self, *, bodies: bool = True) -> None:

@@ -21,74 +21,39 @@ from jepsen_like.checkers.history import Operation
 MAX_OPERATIONS: Final = 600
 """Maximum number of operations per key. The workload then replaces the key with a new one."""
 MAX_UNKNOWN: Final = 6
-"""Number of unknown outcomes after which the workload stops using a key and replaces it.
-
-Each operation with an unknown outcome may double the time to check the key for linearizability.
-"""
+"""Unknown outcomes after which a key is retired. Each may double the time to check it."""
 KEY_LIFETIME_S: Final = 25.0
-"""Minimum age of a key before the workload verifies and deletes it.
-
-The delay exposes the key's writes to further faults before they are read back for the last time.
-"""
+"""Minimum age of a key at its final reads, which exposes its writes to further faults."""
 FINAL_READS: Final = 2
 """Number of times that a key is read after its last use, to verify that its writes survived."""
 
 
 class KeyKind(enum.Enum):
-    """Role of a key in the workload.
-
-    Each value is the key name prefix and the number of such keys in use at a time.
-    """
+    """Role of a key. Each value is the name prefix and the number of keys in use at a time."""
 
     REGISTER = ("r", 8)
     COUNTER = ("c", 4)
     ELEMENT = ("s", 0)
-    """A key that is written once and then only read.
-
-    As in Jepsen's set test, each key is one set element that must not be lost.
-    """
+    """Written once and then only read, like an element in Jepsen's set test."""
     TRANSACTION = ("t", 4)
     """A set of four related keys that transactions access together (see ``members``)."""
     EXPIRING = ("e", 32)
-    """A key that is written with a TTL.
-
-    Many such keys are in use at a time, so that most values expire before they are overwritten.
-    """
+    """Many are in use at a time, so that most values expire before they are overwritten."""
     EVICTABLE = ("v", 4)
-    """A key that may be evicted at any time, because the test fills the memory of its Raft
-    group.
-    """
+    """May be evicted at any time, because the test fills the memory of its group."""
     PROTECTED = ("kept", 2)
-    """A key that must not be evicted, although the test fills the memory of its Raft group.
-
-    The key's prefix is listed in the ``no_evict_prefixes`` setting.
-    """
+    """In the group whose memory the test fills, but listed in ``no_evict_prefixes``."""
     IDEMPOTENT_REGISTER = ("o", 3)
     IDEMPOTENT_COUNTER = ("p", 3)
-    """A counter whose writes carry an idempotency key and are retried after an unknown outcome.
-
-    ``IDEMPOTENT_REGISTER`` is the equivalent for registers.
-    """
     BATCH_REGISTER = ("b", 12)
     BATCH_COUNTER = ("d", 6)
-    """A counter that is accessed mostly in batches of several operations.
-
-    ``BATCH_REGISTER`` is the equivalent for registers.
-    """
     HASH = ("h", 2)
     LIST = ("l", 2)
     SET = ("m", 2)
     SORTED_SET = ("z", 2)
     STREAM = ("x", 2)
-    """Three stream keys that are accessed and checked together (see ``members``).
-
-    ``HASH``, ``LIST``, ``SET`` and ``SORTED_SET`` are the equivalents for the other collection
-    types.
-    """
     NEAR = ("near", 3)
-    """A register (a key with a single value) whose prefix is listed in the ``near_cache_prefixes``
-    setting.
-    """
+    """A register whose prefix is in ``near_cache_prefixes``."""
 
     def __init__(self, prefix: str, in_use: int) -> None:
         self.prefix: Final = prefix
@@ -100,18 +65,12 @@ COLLECTIONS: Final = (KeyKind.HASH, KeyKind.LIST, KeyKind.SET, KeyKind.SORTED_SE
 
 
 def evictable(name: str) -> bool:
-    """Return whether the test expects that the key ``name`` may be evicted at any time."""
     return name.startswith(KeyKind.EVICTABLE.prefix)
 
 
 @dataclass(slots=True, eq=False)
 class Key:
-    """The state that the test clients keep for one key, including the history of its operations.
-
-    For the transaction and collection workloads, one ``Key`` object stands for several keys in the
-    system under test, because these keys are accessed and checked together. ``members`` returns
-    their names.
-    """
+    """The state and history of one key, or of several that are checked together (``members``)."""
 
     name: str
     kind: KeyKind
@@ -122,55 +81,30 @@ class Key:
     pending: int = 0
     """Number of operations in flight."""
     unknown: int = 0
-    """Number of operations with an unknown outcome."""
     value: str | None = None
     """Last value that a client observed, used as the expected value of the next cas."""
     final_ops_left: int = -1
-    """Number of the key's final operations that have not started yet, or -1 if they are not
-    scheduled yet.
-
-    The final operations end a key's history: ``FINAL_READS`` reads that verify its value, followed
-    by a deletion.
-    """
+    """Number of final operations (reads, then a deletion) yet to start, or -1 if unscheduled."""
     operations: list[Operation] = field(default_factory=list)
 
     @property
     def exhausted(self) -> bool:
-        """Whether the key has reached its limit of operations or unknown outcomes.
-
-        The key is then replaced, because a longer history would be slow to check.
-        """
+        """Whether the key must be retired, because a longer history would be slow to check."""
         return self.started >= MAX_OPERATIONS or self.unknown >= MAX_UNKNOWN
 
 
 def in_one_group(tag: Key) -> bool:
-    """Return whether the four keys of a test transaction share a hash tag, and thus a Raft group.
-
-    The transaction workload uses keys in sets of four, and ``tag`` represents one such set. The
-    keys share a hash tag if the name of ``tag`` ends in an even number. Otherwise, they can be in
-    different groups.
-    """
+    """Return whether the ``members`` of a transaction key share a hash tag."""
     return int(tag.name[1:]) % 2 == 0
 
 
 def member(tag: Key, letter: str) -> str:
-    """Return the name of one of the four keys that test transactions access together.
-
-    Args:
-        tag: The ``Key`` object that stands for all four keys.
-        letter: Suffix that selects the key: ``a`` or ``b`` (append-only strings), ``r`` (register)
-            or ``n`` (counter).
-    """
+    """Return the key ``a`` or ``b`` (append-only), ``r`` (register) or ``n`` (counter)."""
     return f"{{{tag.name}}}{letter}" if in_one_group(tag) else f"{tag.name}.{letter}"
 
 
 def members(key: Key) -> list[str]:
-    """Return the names of the cache keys that ``key`` represents.
-
-    Cache keys that are accessed and checked together share one ``Key`` object: three keys for a
-    collection type, and four for ``KeyKind.TRANSACTION``. Any other ``Key`` represents a single
-    cache key.
-    """
+    """Return the names of the cache keys that ``key`` represents."""
     if key.kind in COLLECTIONS:
         return [f"{{{key.name}}}a", f"{{{key.name}}}b", f"{key.name}.c"]
     return [member(key, x) for x in "abrn"] if key.kind is KeyKind.TRANSACTION else [key.name]
@@ -203,16 +137,10 @@ class KeyPool:
         self._closing: deque[Key] = deque()
         self.in_use: dict[KeyKind, list[Key]] = {kind: [] for kind in kinds}
         self.ending = False
-        """Whether the run is ending. No more keys are then created, and existing keys are only read
-        and deleted.
-        """
+        """Whether the run is ending, so that keys are only read and deleted."""
 
     def fill(self, now_s: float) -> None:
-        """Create keys until each ``KeyKind`` has its target number of keys in use.
-
-        Also replace each key whose history would otherwise become too slow to check (see
-        ``Key.exhausted``).
-        """
+        """Replace exhausted keys, and create keys until each kind has its target number."""
         for kind in KeyKind:
             if kind not in self._kinds or self.ending:
                 continue
@@ -235,12 +163,7 @@ class KeyPool:
                 return key
 
     def schedule_final_operations(self, now_s: float) -> None:
-        """Schedule the final operations for keys that are no longer written: reads that verify the
-        writes, then a deletion.
-
-        Keys that are younger than ``KEY_LIFETIME_S`` are left for a later call, unless the run is
-        ending.
-        """
+        """Schedule the final reads and the deletion of the retired keys that are old enough."""
         elements = self.in_use.get(KeyKind.ELEMENT, [])
         old = 0
         for key in elements:  # oldest first
@@ -271,17 +194,9 @@ class KeyPool:
         self._closing.append(key)
 
     def next_final(self, unsupported: Container[KeyKind] = ()) -> Key | None:
-        """Select a key that is no longer in use for its next final operation.
+        """Return a key for its next final operation, or None if none can start now.
 
-        The final operations on a key are ``FINAL_READS`` reads, which verify that its writes
-        survived, and then a deletion.
-
-        Args:
-            unsupported: Key kinds that the calling worker cannot handle.
-
-        Returns:
-            The key to access, or None if no final operation can start now. The caller must delete
-            the key if its ``final_ops_left`` is now 0, and read it otherwise.
+        The caller must delete the key if its ``final_ops_left`` is now 0, and read it otherwise.
         """
         while self._closing:
             key = self._closing[0]
@@ -299,7 +214,6 @@ class KeyPool:
         return None
 
     def start(self, key: Key) -> None:
-        """Record the start of an operation on ``key``."""
         key.started += 1
         key.pending += 1
 
@@ -319,18 +233,10 @@ class KeyPool:
 
     @property
     def open_count(self) -> int:
-        """Number of test keys whose operation history is incomplete, because operations on the key
-        are still in flight or yet to be issued.
-        """
         return len(self._open)
 
     def close_all(self) -> None:
-        """End the histories of all remaining keys now, skipping the final read that checks for lost
-        writes.
-
-        Each key is passed to the ``closed`` callback. This is used when the run ends early or the
-        cluster stops responding.
-        """
+        """End all histories without final reads, when the run ends early or the cluster is down."""
         for key in self._open:
             self._closed(key)
         self._open.clear()

@@ -11,15 +11,10 @@ from jepsen_like.clients.target import OutcomeUnknown, Rejected, StorageFull
 
 SLICE_S: Final = 0.1
 SLOW_S: Final = 0.5
-"""Latency above which an operation counts as slow.
-
-After a fault, the cluster is not considered recovered while operations are still slow.
-"""
+"""A cluster has not recovered while any operation takes longer than this."""
 FAULT_MARGIN_S: Final = 1.0
-"""Margin before the next fault, used when measuring the recovery time of the previous fault.
-
-An operation is ignored if it starts within this margin and is still in flight when the next fault
-begins, because that fault may be what delayed it.
+"""An operation that starts this close to the next fault and overlaps it does not count toward the
+recovery time, because that fault may have delayed it.
 """
 
 
@@ -42,11 +37,7 @@ class SliceStats:
     ok: int = 0
     failed: int = 0
     last_bad_s: float = 0.0
-    """Time at which the last failed or slow operation of this interval ended, or 0 if there was
-    none.
-
-    An operation is slow if its latency exceeds ``SLOW_S``.
-    """
+    """End time of the last failed or slow operation, or 0 for none."""
 
 
 @dataclass(slots=True)
@@ -58,9 +49,7 @@ class Measurements:
     by_op: Counter[str] = field(default_factory=Counter)
     """Number of operations by name."""
     reasons: Counter[str] = field(default_factory=Counter)
-    """Number of failed request attempts, keyed by the outcome (rejected or unknown) and the first
-    70 characters of the error.
-    """
+    """Number of failed attempts, by outcome and error."""
     full_attempts: int = 0
     """Number of attempts rejected because of full disks."""
     full_by_op: Counter[str] = field(default_factory=Counter)
@@ -105,10 +94,6 @@ class Measurements:
         return self.slices[index]
 
     def _begin_second(self, second: int) -> None:
-        """Start collecting latencies for ``second``, unless it is already the current second.
-
-        The latency percentiles of the previous second are computed first.
-        """
         if second == self._second:
             return
         self.flush()
@@ -127,11 +112,7 @@ class Measurements:
             stats.max_s = latencies[-1]
 
     def availability(self, spans: list[tuple[float, float]]) -> tuple[int, int]:
-        """Count the operations that began within the time intervals ``spans``.
-
-        Returns:
-            The total number of operations, and the number that failed.
-        """
+        """Return how many operations began within ``spans``, and how many of them failed."""
         ok = failed = 0
         for start, end in spans:
             for index in range(int(start / SLICE_S), int(end / SLICE_S)):
@@ -141,16 +122,10 @@ class Measurements:
         return ok + failed, failed
 
     def recovery_time(self, healed_s: float, until_s: float) -> float:
-        """Return how many seconds the cluster needed to recover after all faults had ended.
+        """Return the seconds from ``healed_s`` to the end of the last failed or slow operation.
 
-        Recovery is complete at the end of the last failed or slow operation that began between
-        ``healed_s`` and ``until_s``. The result is 0 if there is no such operation. An operation is
-        ignored if the next fault may have delayed it, that is, if it began less than
-        ``FAULT_MARGIN_S`` before that fault and was still in flight.
-
-        Args:
-            healed_s: Time at which all faults had ended.
-            until_s: Start time of the next fault.
+        Only operations that began before the next fault (``until_s``) count. See
+        ``FAULT_MARGIN_S``.
         """
         first, last = math.ceil(healed_s / SLICE_S), int(until_s / SLICE_S)
         undisturbed = last - int(FAULT_MARGIN_S / SLICE_S)

@@ -26,10 +26,7 @@ RESULTS_BY_REPLY: Final[dict[str, dict[bytes, bool | None]]] = {
         **dict.fromkeys((b"NOT_STORED", b"EXISTS", b"NOT_FOUND", b"NS", b"EX", b"NF"), False),
     },
 }
-"""Translation of memcached status replies into the results that ``Client.invoke`` returns.
-
-The outer key is the operation name, and the inner key is the reply line.
-"""
+"""The result of ``Client.invoke``, by operation and reply line."""
 
 
 class MemcachedClient:
@@ -69,7 +66,6 @@ class MemcachedClient:
         return self._convert_reply(op, key, reply)
 
     async def close(self) -> None:
-        """Abort the connection."""
         self._connection.abort()
 
     async def _send(self, commands: Sequence[TextRequest], timeout_s: float) -> list[Lines]:
@@ -114,11 +110,7 @@ class MemcachedClient:
     async def _cas(
         self, key: str, expected: str | None, new: str, meta: bool, timeout_s: float
     ) -> bool:
-        """Compare and set, using the cas token of ``expected``.
-
-        If that token is unknown, the key is read first. Values are unique, so a different token
-        implies a different value.
-        """
+        """Compare and set by cas token. Values are unique, so tokens identify them."""
         etag = None
         if expected is not None and (etag := self._versions.etag_of(key, expected)) is None:
             if await self.invoke("get", key, (), timeout_s) != expected:
@@ -138,9 +130,6 @@ class MemcachedClient:
 
 
 def _command(op: str, key: str, args: tuple[Any, ...], meta: bool) -> TextRequest:
-    """Build the memcached command for an operation: a meta command if ``meta``, else a classic
-    one.
-    """
     name = key.encode()
     match op:
         case "get":

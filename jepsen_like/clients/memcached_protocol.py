@@ -11,9 +11,7 @@ from typing import Final, NamedTuple
 from jepsen_like.clients.target import OutcomeUnknown, Rejected, StorageFull
 
 HEADER: Final = struct.Struct("!BBHBBHIIQ")
-"""Binary protocol header: magic, opcode, key length, extras length, data type, status, total body
-length, opaque and cas.
-"""
+"""Magic, opcode, key length, extras length, data type, status, body length, opaque and cas."""
 REQUEST, RESPONSE = 0x80, 0x81
 """Magic bytes of the binary protocol."""
 STAT: Final = 0x10
@@ -26,10 +24,7 @@ ERRORS: Final[dict[bytes, type[Rejected | OutcomeUnknown]]] = {
 }
 """Exception types for the error replies that injected faults can cause, by message prefix."""
 OUT_OF_MEMORY: Final = 0x82
-"""Status code of an out-of-memory error in the binary protocol.
-
-This error is recognized by its status code, because its message matches no prefix in ``ERRORS``.
-"""
+"""Binary protocol status, whose message matches no prefix in ``ERRORS``."""
 
 
 class TextRequest(NamedTuple):
@@ -39,9 +34,6 @@ class TextRequest(NamedTuple):
     value: bytes | None = None
 
     def encode(self) -> bytes:
-        """Return the bytes to send: the command line, followed by the data block if there is
-        one.
-        """
         line = b" ".join(self.args) + b"\r\n"
         return line if self.value is None else line + self.value + b"\r\n"
 
@@ -58,7 +50,6 @@ class Frame(NamedTuple):
     status: int = 0
 
     def encode(self) -> bytes:
-        """Return the frame as the bytes of a binary protocol request."""
         body = self.extras + self.key + self.value
         lengths = len(self.key), len(self.extras)
         head = HEADER.pack(REQUEST, self.opcode, *lengths, 0, 0, len(body), self.opaque, self.cas)
@@ -71,9 +62,7 @@ Reply = Lines | Frame
 
 
 def raise_failure(reply: Reply) -> None:
-    """Raise ``Rejected`` or ``OutcomeUnknown`` if ``reply`` is an error that an injected fault can
-    cause.
-    """
+    """Raise ``Rejected`` or ``OutcomeUnknown`` for an error that a fault can cause."""
     if isinstance(reply, Frame):
         if reply.status == OUT_OF_MEMORY:
             raise Rejected("out of memory")
@@ -86,24 +75,14 @@ def raise_failure(reply: Reply) -> None:
 
 
 class ReplyReader:
-    """Incremental parser for text and binary replies.
-
-    Only the last frame of a ``Stat`` reply is returned.
-    """
+    """Incremental parser for text and binary replies. Of ``Stat``, it returns the last frame."""
 
     def __init__(self) -> None:
         self._data = b""
         self._lines: list[bytes] = []
-        """Buffered lines of an incomplete multi-line reply, such as the reply to ``gets`` or
-        ``stats``.
-        """
+        """Lines of an incomplete multi-line reply."""
 
     def feed(self, data: bytes) -> list[Reply]:
-        """Consume ``data`` and return the replies that it completes.
-
-        Raises:
-            ValueError: The data violates the protocol.
-        """
         self._data += data
         replies: list[Reply] = []
         while self._data:

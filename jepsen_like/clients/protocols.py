@@ -1,7 +1,4 @@
-"""Client factory and unsupported operations for each of raftcache's client protocols.
-
-Simulated and real clusters share this table.
-"""
+"""Client factory and unsupported operations for each of raftcache's client protocols."""
 
 from __future__ import annotations
 
@@ -15,10 +12,7 @@ from jepsen_like.clients.target import Client
 
 
 class ClientProtocol(NamedTuple):
-    """A protocol that test clients can use: its client factory and its unsupported operations."""
-
     client: Callable[[tuple[str, int], VersionCache], Client]
-    """Function that creates a client, given a node's address and the shared cache of ETags."""
     unsupported: tuple[str, ...]
     """The entries of ``target.OPERATIONS`` that this protocol does not support."""
 

@@ -28,16 +28,11 @@ class Simple:
 
 @dataclass(frozen=True, slots=True)
 class Error:
-    """An error reply."""
-
     text: bytes
 
     @property
     def code(self) -> bytes:
-        """The error code, which is the first word of the message.
-
-        For a transaction that was discarded for a transient reason, it is the code of that reason.
-        """
+        """The first word, or the reason's code if an ``EXECABORT`` has a transient reason."""
         reason = self.text.removeprefix(b"EXECABORT Transaction discarded because of: ")
         is_transient = reason.startswith((b"TRYAGAIN ", b"CLUSTERDOWN "))
         return (reason if is_transient else self.text).split(b" ", 1)[0]
@@ -66,18 +61,11 @@ class Null(enum.Enum):
 
 
 def encode_command(args: Sequence[bytes]) -> bytes:
-    """Encode a command as a RESP array of bulk strings."""
     return b"*%d\r\n" % len(args) + b"".join(b"$%d\r\n%b\r\n" % (len(arg), arg) for arg in args)
 
 
 def as_text(reply: Any) -> Any:
-    """Convert a RESP2 reply to plain values: strings to ``str`` and nulls to None.
-
-    Errors remain instances of ``Error``.
-
-    Raises:
-        ValueError: A string is not valid UTF-8.
-    """
+    """Convert the strings of a RESP2 reply to ``str`` and its nulls to None."""
     match reply:
         case bytes(text) | Simple(text):
             return text.decode()
@@ -98,11 +86,7 @@ class RespReader:
         self._offset = 0
 
     def feed(self, data: bytes) -> list[Any]:
-        """Append ``data`` and return all replies that are now complete.
-
-        Raises:
-            ValueError: The data is not valid RESP.
-        """
+        """Return the replies that ``data`` completes. Raise ``ValueError`` if it is invalid."""
         self._data += data
         self._offset = 0
         replies: list[Any] = []

@@ -24,10 +24,7 @@ STORAGE_FULL: Final = b"MISCONF"
 NOT_APPLIED: Final = (*NOT_APPLIED_CODES, b"LOADING", b"READONLY")
 """Error codes of raftcache and Redis for commands that were not applied and are safe to retry."""
 MODELED_ERRORS: Final = (b"ERR no such key", b"NOGROUP", b"BUSYGROUP")
-"""Prefixes of the error replies that result from a collection's contents, not from a fault.
-
-They are recorded in the history and checked like successful replies.
-"""
+"""Errors that result from a collection's contents, and are checked like successful replies."""
 CAS_SCRIPT: Final = """
 if redis.call('GET', KEYS[1]) ~= (ARGV[2] or false) then return 0 end
 redis.call('SET', KEYS[1], ARGV[1])
@@ -62,16 +59,10 @@ class PushConnection(PipelinedConnection):
                 self.replies.append(reply)
 
     def send(self, *commands: Args) -> None:
-        """Send a pipeline without waiting for replies."""
         self.write(b"".join(map(encode_command, commands)))
 
     async def execute(self, *commands: Args) -> list[Any]:
-        """Send a pipeline and return its replies.
-
-        Raises:
-            OutcomeUnknown: A reply does not arrive, or is or contains an error. The reply to
-                ``EXEC`` contains an error if a command of the transaction failed.
-        """
+        """Return a pipeline's replies. Any error, even a nested one, raises ``OutcomeUnknown``."""
         self.send(*commands)
         replies = [await self.reply() for _ in commands]
         if _contains_error(replies):
@@ -121,7 +112,6 @@ class RespClient:
         return self._convert_reply(op, reply)
 
     async def close(self) -> None:
-        """Abort the main connection and the ``READONLY`` connection for stale reads."""
         self._connection.abort()
         self._replica.abort()
 
@@ -241,7 +231,6 @@ class RespClient:
 
 
 def _command(op: str, key: str, *args: Any) -> Command:
-    """Build the Redis command for one operation, which may belong to a batch or a transaction."""
     match op:
         case "get":
             return ("GET", key)

@@ -76,10 +76,7 @@ class OutcomeUnknown(Exception):  # noqa: N818
 
 
 class RequestTimeout(OutcomeUnknown):
-    """The node did not reply in time, so the outcome is unknown.
-
-    ``seconds`` is the timeout, and ``requests`` is the number of requests that were sent together.
-    """
+    """The node did not reply to a pipeline of ``requests`` requests within ``seconds``."""
 
     def __init__(self, seconds: float, requests: int) -> None:
         super().__init__("request timed out")
@@ -88,7 +85,7 @@ class RequestTimeout(OutcomeUnknown):
 
 
 class Client(Protocol):
-    """Client of one node, used by one worker (test client) for one operation at a time."""
+    """Client of one node, used by one worker for one operation at a time."""
 
     async def invoke(
         self,
@@ -128,15 +125,10 @@ class Target(Protocol):
     protocols: tuple[str, ...]
     """Names of the client protocols that the cluster serves. Each test client uses one of them."""
     staleness_ms: Mapping[str, tuple[int, ...]]
-    """The ``max_staleness`` values, in milliseconds, that clients can use for stale reads, by
-    protocol.
-    """
+    """The ``max_staleness`` values that clients can use, by protocol."""
 
     def supports(self, protocol: str, op: str) -> bool:
-        """Return whether ``protocol`` supports the operation ``op``.
-
-        For example, HTTP supports idempotency keys and RESP does not.
-        """
+        """Return whether ``protocol`` supports the operation ``op``."""
         ...
 
     def connect(self, node: str, protocol: str) -> Client:
@@ -144,8 +136,5 @@ class Target(Protocol):
         ...
 
     def evicts(self, key: str) -> bool:
-        """Return whether ``key`` may be evicted during the test.
-
-        This is true only for the keys of a Raft group whose memory the test fills.
-        """
+        """Return whether ``key`` is in a group whose memory the test fills."""
         ...

@@ -23,17 +23,10 @@ from jepsen_like.clients.workloads import Workload, WorkloadBatch, WorkloadReque
 BACKOFF_S: Final = (0.005, 0.05)
 """Minimum and maximum delay before the second attempt. Both double with each further attempt."""
 MAX_BACKOFF_S: Final = 0.4
-"""Maximum delay between two attempts of an operation.
-
-With a shorter delay, the retries of 100 clients saturate a CPU while all nodes are down.
-"""
+"""With a shorter delay, the retries of 100 clients saturate a CPU while all nodes are down."""
 IDLE_S: Final = 0.01
 MAX_BACKLOG_S: Final = 0.5
-"""Maximum lag, in seconds, that a rate-limited worker makes up for.
-
-A worker that falls behind its target rate sends requests without pausing until it has caught up.
-Any lag beyond this limit is discarded.
-"""
+"""Maximum lag behind its target rate that a worker makes up for."""
 MIN_TIMEOUT_S: Final = 0.05
 
 
@@ -46,12 +39,8 @@ class Pacing:
     operation_timeout_s: float = 3.0
     """Timeout of an operation, including all retries."""
     attempt_timeout_s: float = 1.0
-    """Timeout of one attempt."""
     avoid_node_s: float = 1.0
-    """How long a worker avoids a node after a request to that node has failed.
-
-    If all nodes are being avoided, the worker chooses any of them.
-    """
+    """How long a worker prefers other nodes after a request to one has failed."""
 
 
 @dataclass(slots=True)
@@ -129,11 +118,9 @@ class Worker:
                 await client.close()
 
     async def _execute(self, request: WorkloadRequest | WorkloadBatch) -> None:
-        """Execute a request and record it in the history.
+        """Execute a request and record each of its operations, with the request's start time.
 
-        Each operation in a batch is recorded separately, with the start time of the whole batch. If
-        the protocol preserves their order, the operations share one Jepsen process ID. Otherwise,
-        each gets its own process ID, because they are concurrent.
+        The operations of an unordered batch are concurrent, so each gets its own process ID.
         """
         requests = request.parts if isinstance(request, WorkloadBatch) else (request,)
         parts, batched = [_Part(each) for each in requests], isinstance(request, WorkloadBatch)
@@ -151,11 +138,7 @@ class Worker:
                 self._process += self._stride
 
     async def _send_with_retries(self, parts: list[_Part], batched: bool) -> None:
-        """Send a request, retrying until the operation timeout expires.
-
-        ``parts`` are the operations of the request. An operation is retried only if that is safe:
-        it was rejected, is a read, or is a write with an idempotency key.
-        """
+        """Send a request, and retry the parts that are safe to retry until the timeout."""
         shared = self._shared
         deadline = shared.clock() + shared.pace.operation_timeout_s
         ordered = batched and shared.target.supports(self._protocol, "order")
@@ -205,7 +188,6 @@ class Worker:
             await asyncio.sleep(self._backoff_s(attempts))
 
     def _record(self, part: _Part, start: int, batched: bool) -> None:
-        """Add an operation to its key's history and to the measurements."""
         request, measurements = part.request, self._shared.measurements
         end = self._shared.now() if part.end is None else part.end
         operation = Operation(
@@ -228,13 +210,11 @@ class Worker:
             measurements.full_by_op[request.op] += 1
 
     def _timeout_s(self, deadline: float) -> float:
-        """Return the timeout for the next attempt of an operation that must end by ``deadline``."""
         return max(
             MIN_TIMEOUT_S, min(self._shared.pace.attempt_timeout_s, deadline - self._shared.clock())
         )
 
     def _backoff_s(self, attempts: int) -> float:
-        """Return a random backoff delay after ``attempts`` failed attempts."""
         low, high = BACKOFF_S
         limit = min(high * 2 ** (attempts - 1), MAX_BACKOFF_S)
         return self._rng.uniform(limit * low / high, limit)
@@ -243,10 +223,6 @@ class Worker:
         self._avoided_until[node] = self._shared.clock() + self._shared.pace.avoid_node_s
 
     def _select_client(self) -> tuple[str, Client]:
-        """Return a random node and its client.
-
-        Nodes with a recently failed request are skipped, unless no other node is left.
-        """
         now, nodes = self._shared.clock(), self._shared.target.nodes
         healthy = [node for node in nodes if self._avoided_until.get(node, 0.0) <= now]
         node = self._rng.choice(healthy or list(nodes))
@@ -257,9 +233,7 @@ class Worker:
 
 @dataclass(slots=True)
 class _Part:
-    """An in-progress operation of a worker and its outcome so far. The operation may be part of a
-    batch.
-    """
+    """An operation in progress, and its outcome so far."""
 
     request: WorkloadRequest
     ok: bool | None = None
@@ -270,14 +244,9 @@ class _Part:
     """Whether the last attempt was rejected because of full disks."""
     pipeline: int | None = None
     maybe_applied: bool = False
-    """Whether this is a write that may have been applied, because an attempt had an unknown
-    outcome.
-
-    If a retry is then rejected, the overall outcome remains unknown.
-    """
+    """Whether an attempt to write had an unknown outcome, which a later rejection cannot undo."""
 
     def record_attempt(self, result: Any, end: int, pipeline: int | None) -> None:
-        """Record the result of an attempt that ended at ``end``."""
         self.end, self.pipeline = end, pipeline
         self.storage_full = isinstance(result, StorageFull)
         if isinstance(result, Rejected | OutcomeUnknown):
@@ -290,10 +259,7 @@ class _Part:
 
 
 def remember_value(key: Key, operation: Operation) -> None:
-    """Update ``key.value`` with the value that the successful ``operation`` read or wrote.
-
-    The next compare-and-set on the key uses it as the expected value.
-    """
+    """Update ``key.value`` with the value that the successful ``operation`` read or wrote."""
     match operation.op:
         case "get":
             key.value = operation.result

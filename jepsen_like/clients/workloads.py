@@ -18,10 +18,7 @@ TYPES: Final = {f"type-{kind.name.lower().replace('_', '-')}": (kind,) for kind 
 PYTHON_WORKLOAD: Final = "client"
 """The workload that adds workers with raftcache's Python client and its near cache."""
 PYTHON: Final = "python"
-"""The protocol name of the workers that use raftcache's Python client.
-
-A system that supports them has a capability of the same name.
-"""
+"""Protocol and capability name for the workers that use raftcache's Python client."""
 WORKLOADS: Final[dict[str, tuple[KeyKind, ...]]] = {
     "register": (KeyKind.REGISTER,),
     "counter": (KeyKind.COUNTER,),
@@ -37,15 +34,8 @@ WORKLOADS: Final[dict[str, tuple[KeyKind, ...]]] = {
 }
 """The kinds of keys that each workload uses, by its name in ``--workloads``."""
 READS: Final = ("stale", "lease")
-"""Names of the workloads that only change the consistency level of reads.
-
-They have no keys of their own. Instead, they turn some reads of the other workloads into stale
-reads or leader lease reads.
-"""
+"""Workloads without keys of their own, which change the consistency of other workloads' reads."""
 NEEDS_MEMORY_PRESSURE: Final = ("eviction", "no-evict")
-"""Workloads that test eviction. They are useful only in runs that fill the memory of a Raft
-group.
-"""
 NAMES: Final = (*WORKLOADS, *READS)
 
 REQUIRED_OPERATIONS: Final = {
@@ -63,10 +53,7 @@ REQUIRED_OPERATIONS: Final = {
     "stale": ("stale",),
     "lease": ("lease",),
 }
-"""Operations that the system under test must support for each workload to run.
-
-A workload may use further operations, which it omits if they are unsupported.
-"""
+"""A workload omits any other operations that the system does not support."""
 
 SHARES: Final = {
     KeyKind.REGISTER: 28,
@@ -89,38 +76,19 @@ NEAR_SHARE: Final = 0.5
 """Fraction of a Python client worker's requests that read a key in ``near_cache_prefixes``."""
 TTLS_MS: Final = (50, 100, 300, 1000, 3000)
 COUNTER_DELTAS: Final = (1, 1, 1, 5, -2)
-"""Deltas for counter increments."""
 BATCH_SHARE: Final = 0.7
-"""Fraction of the ``batch`` workload's requests that are sent as a batch rather than as a single
-operation.
-"""
+"""Fraction of the ``batch`` workload's requests that are batches."""
 MAX_BATCH_SIZE: Final = 6
-"""Maximum number of operations in a batch."""
 BUSY_THRESHOLD: Final = 6
-"""Number of in-flight operations on a key at which new requests prefer less busy keys.
-
-A batch may add several concurrent operations at once, and each may double the time to check the key
-for linearizability.
-"""
+"""Operations in flight at which batches avoid a key. Each may double the time to check it."""
 EXPENSIVE_KINDS: Final = (KeyKind.TRANSACTION, KeyKind.EVICTABLE, *COLLECTIONS)
 """Kinds of keys whose histories take the longest to check for linearizability."""
 MAX_PENDING_EXPENSIVE: Final = 12
-"""Maximum number of in-flight operations on a key whose history is expensive to check.
-
-Without a limit, 128 clients had up to 70 operations in flight on one key, and some histories took
-over a minute to check.
-"""
+"""Limits the operations in flight per key. With 70, some histories took over a minute to check."""
 MAX_PENDING_CROSS_GROUP: Final = 4
-"""Maximum number of in-flight operations on a set of keys that transactions access together, if
-these keys belong to different Raft groups.
-
-The limit is low because cross-group transactions on the same keys run serially. Each takes about
-200 ms with a slow network and slow disks.
-"""
+"""Cross-group transactions on the same keys run serially, and take about 200 ms under faults."""
 FINAL_SHARE: Final = 0.4
-"""Maximum fraction of requests spent on verifying and deleting keys that the workload has finished
-with.
-"""
+"""Maximum fraction of requests that read or delete retired keys."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -131,9 +99,7 @@ class WorkloadRequest:
     op: str
     args: tuple[Any, ...]
     idempotent: bool = False
-    """Whether the write carries an idempotency key, so that it can be retried after an unknown
-    outcome.
-    """
+    """Whether the write carries an idempotency key."""
 
     @property
     def is_read_only(self) -> bool:
@@ -146,7 +112,6 @@ class WorkloadRequest:
 
     @property
     def recorded_op(self) -> str:
-        """Name under which the operation is recorded in the history."""
         return {"lease": "get", "ttl": "set"}.get(self.op, self.op)
 
 
@@ -158,25 +123,17 @@ class WorkloadBatch:
 
 
 def supported_workloads(target: Target) -> tuple[str, ...]:
-    """Return the names of the workloads that ``target`` supports."""
     return tuple(
         name for name in NAMES if all(op in target.operations for op in REQUIRED_OPERATIONS[name])
     )
 
 
 def kinds_of(names: Iterable[str]) -> frozenset[KeyKind]:
-    """Return the kinds of keys (register, counter and so on) that the named workloads use."""
     return frozenset(kind for name in names for kind in WORKLOADS.get(name, ()))
 
 
 class Workload:
-    """Request generator of one worker.
-
-    Args:
-        number: Worker number. It is part of every written value, which keeps values unique across
-            workers.
-        names: Names of the enabled workloads.
-    """
+    """Request generator of one worker. Values include its ``number``, which keeps them unique."""
 
     def __init__(
         self,
@@ -207,11 +164,6 @@ class Workload:
             for kind in WORKLOADS[name]
             if not supports(*REQUIRED_OPERATIONS[name])
         ]
-        """Kinds of keys that this test client must not access.
-
-        They require transactions or collection commands, which the client's protocol does not
-        support.
-        """
         self._kinds = [
             kind
             for kind in KeyKind
@@ -223,7 +175,6 @@ class Workload:
         self._weights = list(accumulate(SHARES[kind] for kind in self._kinds))
 
     def _supports(self, op: str) -> bool:
-        """Return whether the system supports ``op`` over the worker's protocol."""
         return op in self._target.operations and self._target.supports(self._protocol, op)
 
     def next(self, now_s: float) -> WorkloadRequest | WorkloadBatch | None:
@@ -256,9 +207,6 @@ class Workload:
         return self._rng.choice([x for x in in_use if x.pending < BUSY_THRESHOLD] or in_use)
 
     def _single(self, key: Key) -> WorkloadRequest:
-        """Generate a single operation that suits the key's role, such as an increment for a
-        counter.
-        """
         if key.kind in COLLECTIONS:
             return WorkloadRequest(key, "commands", self._collections.commands(key))
         roll = self._rng.random()
@@ -285,11 +233,7 @@ class Workload:
         return WorkloadRequest(key, "set", (self._next_value(),), idempotent)
 
     def _batch(self, key: Key) -> WorkloadBatch:
-        """Generate a batch whose first operation accesses ``key``.
-
-        Each further operation accesses the same key as its predecessor with a probability of 50%.
-        This tests the order of operations within a batch.
-        """
+        """Generate a batch that starts with ``key`` and often repeats keys, to test the order."""
         rng, parts = self._rng, [self._part(key)]
         for _ in range(rng.randrange(MAX_BATCH_SIZE)):
             if rng.random() < 0.5:
@@ -308,11 +252,7 @@ class Workload:
         return WorkloadRequest(key, "set", (self._next_value(),))
 
     def _expiring(self, key: Key, roll: float) -> WorkloadRequest:
-        """Generate an operation on a key of the TTL workload.
-
-        Most operations are reads, because a value that is overwritten before its TTL ends does not
-        test expiration.
-        """
+        """Generate mostly reads, because an overwritten value does not test expiration."""
         if roll < 0.2:
             return WorkloadRequest(
                 key, "ttl", (self._next_value(), self._rng.choice(self._ttls_ms))
@@ -335,9 +275,6 @@ class Workload:
         return WorkloadRequest(key, "get", ())
 
     def _element(self, in_use: list[Key], now_s: float) -> WorkloadRequest:
-        """Generate a write of a new write-once key (``KeyKind.ELEMENT``) or a read of an existing
-        one.
-        """
         if not in_use or self._rng.random() < 0.4:
             key = self._keys.new(KeyKind.ELEMENT, now_s)
             in_use.append(key)
@@ -345,12 +282,7 @@ class Workload:
         return self._read(self._rng.choice(in_use))
 
     def _transaction(self, tag: Key) -> WorkloadRequest:
-        """Generate a transaction of one to four reads and writes.
-
-        The transaction may access four keys whose names are derived from ``tag`` (see ``member``):
-        two append-only strings (``a``, ``b``), a register (``r``) and a counter (``n``). A client
-        may send a transaction with one operation as an ordinary command.
-        """
+        """Generate a transaction of one to four operations on ``members(tag)``."""
         rng = self._rng
         roll = rng.random()
         if roll < 0.25:
@@ -372,11 +304,6 @@ class Workload:
         return WorkloadRequest(tag, "txn", tuple(micro_ops))
 
     def _final_request(self, key: Key) -> WorkloadRequest:
-        """Generate a read or the deletion of a key that is no longer in use.
-
-        The key is first read ``FINAL_READS`` times to verify that its writes survived, and then
-        deleted to free memory.
-        """
         if key.final_ops_left:
             return full_read(key)
         if key.kind in COLLECTIONS:
@@ -391,11 +318,6 @@ class Workload:
 
 
 def _max_pending(key: Key) -> int:
-    """Return the maximum number of in-flight operations on a key whose history is slow to check for
-    linearizability.
-
-    The key's kind must be in ``EXPENSIVE_KINDS``.
-    """
     cross_group = key.kind is KeyKind.TRANSACTION and not in_one_group(key)
     return (
         MAX_PENDING_CROSS_GROUP if cross_group or key.kind in COLLECTIONS else MAX_PENDING_EXPENSIVE
@@ -403,11 +325,7 @@ def _max_pending(key: Key) -> int:
 
 
 def full_read(key: Key) -> WorkloadRequest:
-    """Return a request that reads the entire value of ``key``.
-
-    For the transaction and collection workloads, ``key`` stands for several keys, and the
-    request reads all of them.
-    """
+    """Return a request that reads all ``members`` of ``key`` in full."""
     if key.kind in COLLECTIONS:
         return WorkloadRequest(key, "commands", collections.read_all(key))
     return (
@@ -418,11 +336,5 @@ def full_read(key: Key) -> WorkloadRequest:
 
 
 def on_all_keys(tag: Key, op: str) -> WorkloadRequest:
-    """Return a transaction that applies ``op`` to all four keys of a ``KeyKind.TRANSACTION`` key
-    set.
-
-    Args:
-        tag: The ``Key`` object that identifies the key set.
-        op: ``get`` or ``del``.
-    """
+    """Return a transaction that applies ``op`` (``get`` or ``del``) to ``members(tag)``."""
     return WorkloadRequest(tag, "txn", tuple((op, member(tag, x)) for x in "abrn"))

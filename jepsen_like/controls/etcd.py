@@ -24,7 +24,6 @@ from jepsen_like.live.systems.processes import PROCESS_FAULTS, ProcessSystem
 
 STATUS_TIMEOUT_S: Final = 0.5
 PROGRAMS: Final = {"etcd": "etcd-server"}
-"""Required executables, mapped to the Debian packages that provide them."""
 OPERATIONS: Final = frozenset({"get", "set", "cas", "incr", "del", "txn", "append"})
 
 Values = dict[str, str | None]
@@ -45,7 +44,6 @@ class EtcdClient:
         timeout_s: float,
         idempotency_key: str | None = None,
     ) -> Any:
-        """Execute one operation, as specified by ``Client.invoke``."""
         del idempotency_key
         name = _b64(key)
         match op:
@@ -78,10 +76,7 @@ class EtcdClient:
         return bool((await self.post("/v3/kv/txn", body, timeout_s)).get("succeeded", False))
 
     async def _transact(self, micros: Sequence[Any], timeout_s: float) -> list[Any]:
-        """Execute a transaction with optimistic concurrency control.
-
-        Raise ``Rejected`` if every attempt conflicts with another write.
-        """
+        """Execute a transaction optimistically. Raise ``Rejected`` if every attempt conflicts."""
         names = sorted({micro[1] for micro in micros})
         reads = [{"request_range": {"key": _b64(name)}} for name in names]
         deadline = time.monotonic() + timeout_s
@@ -115,11 +110,7 @@ class EtcdClient:
         raise Rejected("transaction not applied: every attempt conflicted with another write")
 
     async def post(self, path: str, body: Mapping[str, Any], timeout_s: float) -> dict[str, Any]:
-        """Send a request to etcd and return the response.
-
-        Every error response raises ``OutcomeUnknown``, because it does not show whether the request
-        was applied.
-        """
+        """Send a request. An error response raises ``OutcomeUnknown``, since it is ambiguous."""
         return await self._exchange("POST", path, json.dumps(body).encode(), timeout_s)
 
     async def is_healthy(self) -> bool:
@@ -140,7 +131,6 @@ class EtcdClient:
         return fields
 
     async def close(self) -> None:
-        """Close the connection."""
         self._connection.abort()
 
 
@@ -160,14 +150,12 @@ def _revision(response: Mapping[str, Any]) -> str:
 
 
 def _write_op(name: str, value: str | None) -> dict[str, Any]:
-    """Return the transaction operation that stores ``value``, or deletes the key if it is None."""
     if value is None:
         return {"request_delete_range": {"key": _b64(name)}}
     return {"request_put": {"key": _b64(name), "value": _b64(value)}}
 
 
 def _apply_micro_op(micro: Sequence[Any], values: Values) -> Any:
-    """Apply one read or write of a transaction to ``values`` and return its result."""
     name, key, *arguments = micro
     before = values[key]
     match name:
@@ -190,9 +178,7 @@ def _apply_micro_op(micro: Sequence[Any], values: Values) -> Any:
 
 
 class Etcd(ProcessSystem):
-    """An etcd cluster as the system under test. Data is always on disk, because etcd has no
-    in-memory mode.
-    """
+    """An etcd cluster as the system under test. etcd has no in-memory mode."""
 
     name = "etcd"
     programs = PROGRAMS
@@ -208,9 +194,7 @@ class Etcd(ProcessSystem):
         self.faults = supported | self.network.faults
 
     def commands(self, node: str) -> Sequence[Sequence[str]]:
-        """Return the command line of an etcd member. The election timeout is 500 ms, half the
-        default.
-        """
+        """Return a member's command line, with half the default election timeout."""
         peer = "http://{}:{}".format(*self.network.listen(node, "peer"))
         client = "http://{}:{}".format(*self.network.listen(node, "client"))
         members = ",".join(f"{other}={self._url(other)}" for other in self.nodes)
@@ -274,9 +258,7 @@ class Etcd(ProcessSystem):
         return status
 
     async def _with_client(self, node: str, action: Callable[[EtcdClient], Any]) -> Any:
-        """Call ``action`` with a new connection to ``node``. Return None if there is no
-        response.
-        """
+        """Call ``action`` with a new client, or return None if ``node`` does not respond."""
         if not self.running(node) or node in self._paused:
             return None
         client = EtcdClient(self.network.client(node, "client"))
@@ -289,5 +271,4 @@ class Etcd(ProcessSystem):
 
 
 def etcd(options: SystemOptions) -> Etcd:
-    """Create the system for ``--system etcd``."""
     return Etcd(options, NamespaceNetwork())

@@ -28,12 +28,10 @@ from jepsen_like.live.systems.processes import PROCESS_FAULTS, ProcessSystem
 
 STATUS_TIMEOUT_S: Final = 0.5
 PRIMARY_REFRESH_INTERVAL_S: Final = 1.0
-"""Interval at which a client queries Sentinel for the primary."""
 DOWN_AFTER_MS: Final = 500
 """Default time without a reply after which a Sentinel considers the primary down."""
 FAILOVER_TIMEOUT_MS: Final = 3000
 PROGRAMS: Final = {"redis-server": "redis-server", "redis-sentinel": "redis-sentinel"}
-"""Required executables, mapped to the Debian packages that provide them."""
 
 
 class SentinelClient:
@@ -54,7 +52,6 @@ class SentinelClient:
         timeout_s: float,
         idempotency_key: str | None = None,
     ) -> Any:
-        """Execute one operation on the current primary, as specified by ``Client.invoke``."""
         primary = self._primary
         if primary is None or time.monotonic() - self._refreshed_at > PRIMARY_REFRESH_INTERVAL_S:
             primary = await self._refresh_primary(min(timeout_s, STATUS_TIMEOUT_S))
@@ -78,7 +75,6 @@ class SentinelClient:
         return self._primary
 
     async def close(self) -> None:
-        """Close the connections to Sentinel and to the primary."""
         await self._sentinel.close()
         if self._primary is not None:
             await self._primary.close()
@@ -95,7 +91,6 @@ class RedisServers(ProcessSystem):
         self._durable = options.durable
 
     async def prepare(self) -> None:
-        """Write the configuration file of each server."""
         first = self.nodes[0]
         for node in self.nodes:
             lines = [
@@ -188,7 +183,6 @@ class RedisReplicated(RedisServers):
             self._write_config(node, "sentinel", lines)
 
     def commands(self, node: str) -> Sequence[Sequence[str]]:
-        """Return the command lines of a node's Redis server and Sentinel."""
         return [*super().commands(node), ["redis-sentinel", str(self._config(node, "sentinel"))]]
 
     def connect(self, node: str, protocol: str) -> SentinelClient:
@@ -196,10 +190,7 @@ class RedisReplicated(RedisServers):
         return SentinelClient(self, node)
 
     async def primary(self, sentinel: RespClient, timeout_s: float) -> str:
-        """Return the node that ``sentinel`` reports as the primary.
-
-        Raise ``Rejected`` if it does not reply or reports no known node.
-        """
+        """Return the node that ``sentinel`` reports as the primary, or raise ``Rejected``."""
         command = ("SENTINEL", "get-master-addr-by-name", "cache")
         try:
             (address,) = await sentinel.send([command], timeout_s)
@@ -212,9 +203,7 @@ class RedisReplicated(RedisServers):
         raise Rejected(f"Sentinel reports no known primary: {address!r}")
 
     async def is_serving(self, node: str) -> bool:
-        """Return whether the node's Sentinel has discovered all peers, and the node's Redis server
-        is a primary or a synchronized replica.
-        """
+        """Return whether the server is serving and its Sentinel has discovered all peers."""
         replies = await self._query(node, "sentinel", ("SENTINEL", "master", "cache"))
         if not isinstance(replies, list):
             return False
@@ -232,5 +221,4 @@ class RedisReplicated(RedisServers):
 
 
 def redis_replicated(options: SystemOptions) -> RedisReplicated:
-    """Create the system for ``--system redis-replicated``."""
     return RedisReplicated(options, NamespaceNetwork())

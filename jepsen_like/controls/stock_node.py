@@ -32,16 +32,11 @@ With any other reason, PySyncObj may still apply the command later, so the outco
 unknown. Otherwise, the checker would report a command that took effect late as a violation.
 """
 BARRIER_KEY: Final = "\0barrier"
-"""Unused key that the node removes before each read, as a read barrier.
-
-The removal has no effect, but it completes only after the node has applied all earlier log entries.
-"""
+"""Unused key whose removal, before each read, waits for all earlier log entries to be applied."""
 
 
 @dataclass(frozen=True, slots=True)
 class StockNodeConfig:
-    """The configuration of one node."""
-
     node: str
     addresses: dict[str, str]
     """Each node's listen address, which is also its identity."""
@@ -50,20 +45,14 @@ class StockNodeConfig:
     client_address: tuple[str, int]
     """The listen address for clients."""
     barrier: bool
-    """Whether each read first replicates a no-op write and waits until this node has applied it.
-
-    This makes reads linearizable, provided that PySyncObj replicates its log correctly.
-    """
+    """Whether each read first waits for a no-op write, which should make it linearizable."""
     journal: str | None
     dump: str | None
     compaction_entries: int | None
 
 
 class ProxiedPeer(TCPNode):  # type: ignore[misc]
-    """A PySyncObj peer that is reached through a proxy.
-
-    PySyncObj identifies the peer by ``address``, but opens connections to ``connect_address``.
-    """
+    """A peer that PySyncObj identifies by ``address``, but reaches at ``connect_address``."""
 
     def __init__(self, address: str, connect_address: tuple[str, int]) -> None:
         super().__init__(address)
@@ -71,19 +60,15 @@ class ProxiedPeer(TCPNode):  # type: ignore[misc]
 
     @property
     def ip(self) -> str:
-        """The IP address to connect to."""
         return self._connect_address[0]
 
     @property
     def port(self) -> int:
-        """The port to connect to."""
         return self._connect_address[1]
 
 
 class ReplDictStore:
-    """A PySyncObj node with one replicated dictionary (``ReplDict``), on which it executes client
-    requests.
-    """
+    """A PySyncObj node that executes client requests on one ``ReplDict``."""
 
     def __init__(self, config: StockNodeConfig) -> None:
         self._config = config
@@ -100,7 +85,6 @@ class ReplDictStore:
         self._sync = SyncObj(local_node, others, SyncObjConf(**conf), consumers=[self._values])
 
     def execute(self, request: dict[str, Any]) -> dict[str, Any]:
-        """Execute a client request and return the response."""
         try:
             return self._execute(request)
         except SyncObjException as error:
@@ -138,8 +122,6 @@ class _Handler(socketserver.StreamRequestHandler):
 
 
 class StockNodeServer(socketserver.ThreadingTCPServer):
-    """The TCP server for clients."""
-
     allow_reuse_address = True
     daemon_threads = True
     request_queue_size = 128

@@ -34,7 +34,6 @@ class LineParser:
         self._buffer = b""
 
     def feed(self, data: bytes) -> list[Any]:
-        """Buffer ``data`` and return the decoded lines that are now complete."""
         *lines, self._buffer = (self._buffer + data).split(b"\n")
         return [*map(json.loads, lines)]
 
@@ -53,7 +52,6 @@ class StockClient:
         timeout_s: float,
         idempotency_key: str | None = None,
     ) -> Any:
-        """Execute one operation, as specified by ``Client.invoke``."""
         match op:
             case "get":
                 return (await self.send({"op": "get", "key": key}, timeout_s))["value"]
@@ -66,11 +64,7 @@ class StockClient:
         raise ValueError(f"unsupported operation for ReplDict: {op}")
 
     async def send(self, request: dict[str, Any], timeout_s: float) -> dict[str, Any]:
-        """Send a request and return the response.
-
-        Raise ``Rejected`` or ``OutcomeUnknown`` on a connection failure or the corresponding error
-        response.
-        """
+        """Return the response to ``request``, or raise ``Rejected`` or ``OutcomeUnknown``."""
         line = json.dumps(request | {"timeout_s": timeout_s}).encode() + b"\n"
         response: dict[str, Any] = (await self._connection.exchange(line, timeout_s))[0]
         if "rejected" in response:
@@ -80,7 +74,6 @@ class StockClient:
         return response
 
     async def close(self) -> None:
-        """Close the connection."""
         self._connection.abort()
 
 
@@ -107,7 +100,6 @@ class StockPySyncObj(ProcessSystem):
         self._compaction_entries = None if entries is None else int(entries)
 
     def commands(self, node: str) -> Sequence[Sequence[str]]:
-        """Return the command line of a node."""
         net, journal = self.network, self.data_dir(node) / "journal"
         config = StockNodeConfig(
             node=node,
@@ -146,5 +138,4 @@ class StockPySyncObj(ProcessSystem):
 
 
 def pysyncobj(options: SystemOptions) -> StockPySyncObj:
-    """Create the system for ``--system pysyncobj``."""
     return StockPySyncObj(options)

@@ -39,20 +39,13 @@ def bidirectional_links(nodes: Sequence[str], others: Sequence[str]) -> list[Pai
 
 
 def bridge(names: Sequence[str]) -> list[Pair]:
-    """Return the links to cut for a bridge partition.
-
-    The first and the second half of ``names`` are disconnected from each other. The middle node
-    belongs to neither half and stays connected to both.
-    """
+    """Return the links between the two halves of ``names``, excluding the middle node."""
     half = len(names) // 2
     return bidirectional_links(names[:half], names[half + 1 :])
 
 
 def majorities_ring(names: Sequence[str]) -> list[Pair]:
-    """Return the links to cut so that every node receives messages from a different majority.
-
-    The nodes are arranged in a ring, and each node's majority is itself and its nearest neighbors.
-    """
+    """Return the links to cut so that every node receives only from its nearest neighbors."""
     size = len(names)
     majority = size // 2 + 1
     cut = []
@@ -63,15 +56,11 @@ def majorities_ring(names: Sequence[str]) -> list[Pair]:
 
 
 def isolated(node: str, names: Sequence[str]) -> Partition:
-    """Return a partition that isolates ``node`` from all other nodes."""
     return Partition(bidirectional_links([node], [other for other in names if other != node]), node)
 
 
 def one_way(node: str, names: Sequence[str], rng: random.Random) -> Partition:
-    """Return a one-way partition between ``node`` and a random subset of its peers.
-
-    The direction is also random: either the outbound or the inbound links of ``node`` are cut.
-    """
+    """Cut either the inbound or the outbound links between ``node`` and some of its peers."""
     others = [other for other in names if other != node]
     peers = rng.sample(others, rng.randint(1, len(others)))
     outbound = rng.random() < 0.5
@@ -111,7 +100,4 @@ SHAPES: Final[dict[str, Callable[[Sequence[str], random.Random], Partition]]] = 
     "partition-bridge": _bridge,
     "partition-ring": _ring,
 }
-"""Functions that generate a random partition from the node names, by fault family (type of fault).
-
-Partitions that depend on the current leader are not included.
-"""
+"""Generators of the partitions that do not depend on the leader, by fault family."""

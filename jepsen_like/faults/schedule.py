@@ -1,7 +1,7 @@
 """Faults as plain data, and the simulator's fault schedules.
 
-A schedule lists the faults and their timing. It is generated from the seed before the run starts,
-so it can be printed, replayed and shrunk. An injector executes it.
+A *family* is a type of fault. A schedule is generated from the seed before the run starts, so it
+can be printed, replayed and shrunk. An injector executes it.
 """
 
 from __future__ import annotations
@@ -21,9 +21,7 @@ MEMBERSHIP_FAMILIES: Final = (
     "move-recovery",
     "replication",
 )
-"""Fault families (types of fault) that change cluster membership. ``--faults members`` selects all
-of them.
-"""
+"""The families that ``--faults members`` selects."""
 FAMILIES: Final = (
     "partition-halves",
     "partition-one",
@@ -70,13 +68,8 @@ FAMILIES: Final = (
     "disk-wipe",
     "disk-restore",
 )
-"""The fault families (types of fault) that the simulator can inject.
-
-``--faults`` also accepts the part of a name before the first dash, such as ``disk``, to select all
-families with that prefix.
-"""
+"""The families that the simulator can inject."""
 NEEDS_DISK: Final = ("state-poison", *(name for name in FAMILIES if name.startswith("disk-")))
-"""Fault families (types of fault) that require a disk, and so do not apply in in-memory mode."""
 NEEDS_PEERS: Final = (
     *(name for name in FAMILIES if name.startswith("partition-")),
     "reset",
@@ -96,11 +89,7 @@ NEEDS_PEERS: Final = (
     "disk-wipe",
     "disk-restore",
 )
-"""Fault families (types of fault) that require more than one node.
-
-Each either affects the communication between nodes or causes damage that only another replica can
-repair.
-"""
+"""Families that affect peer traffic, or cause damage that only another replica can repair."""
 
 MIN_DURATION_S: Final = {
     "snapshot": 1.0,
@@ -114,25 +103,18 @@ MIN_DURATION_S: Final = {
     "reorder": 0.5,
     "partition-leaders": 2.0,
 }
-"""Minimum duration in seconds, by fault family (type of fault). Shorter faults of these types have
-little effect.
-"""
+"""Shorter faults of these families have little effect."""
 WEIGHTS: Final = {
     **dict.fromkeys(("partition-leaders", "triggered", "disk-error"), 4),
     **dict.fromkeys(("force-recovery", "reconfigure", "join", "leave", "replace"), 2),
     **dict.fromkeys(("delay", "slow", "crash-loop", "stop", "amnesia", "disk-restore"), 2),
     **dict.fromkeys(("state-failure", "state-corruption"), 2),
 }
-"""Relative probability with which a schedule includes each fault family (type of fault).
-
-The default is 1. The families listed here have exposed the most bugs.
-"""
+"""Relative probabilities of the families that have exposed the most bugs. The default is 1."""
 
 
 def expand(names: Iterable[str], known: Sequence[str] = FAMILIES) -> tuple[str, ...]:
-    """Return the fault families (types of fault) in ``known`` that match these names or prefixes.
-
-    The result is in the order of ``known``.
+    """Return the families that match these names or prefixes, in the order of ``known``.
 
     Raises:
         ValueError: A name matches no family.
@@ -148,20 +130,14 @@ def expand(names: Iterable[str], known: Sequence[str] = FAMILIES) -> tuple[str, 
 
 
 def applicable(families: Sequence[str], nodes: int, durable: bool) -> list[str]:
-    """Return the fault ``families`` (types of fault) that apply to a cluster of this size and
-    storage mode.
-    """
+    """Return the families that apply to a cluster of this size and storage mode."""
     excluded = (() if durable else NEEDS_DISK) + (NEEDS_PEERS if nodes == 1 else ())
     return [family for family in families if family not in excluded]
 
 
 @dataclass(frozen=True, slots=True)
 class Fault:
-    """A scheduled fault that begins ``start`` seconds into the run and lasts for ``seconds``.
-
-    ``family`` is the type of fault. ``seed`` determines the random details, such as which nodes are
-    affected.
-    """
+    """A fault that begins ``start`` seconds into the run. ``seed`` determines its details."""
 
     start: float
     seconds: float
@@ -173,12 +149,10 @@ class Fault:
 
 
 def schedule(rng: random.Random, seconds: float, families: Sequence[str]) -> list[Fault]:
-    """Generate a random fault schedule for a simulation that lasts ``seconds``.
+    """Generate a random schedule for a simulation that lasts ``seconds``.
 
-    Most schedules use only a few of the ``families`` (types of fault), but some use many. The
-    number of faults varies widely, and some faults begin while the cluster is still starting. About
-    half of all schedules include crashes and half include partitions, since most bugs require one
-    of these. Most schedules for durable clusters include a disk fault.
+    Most schedules use few families, and some faults begin during startup. Crashes and partitions
+    are favored, since most bugs require one of them, and so are disk faults.
     """
     if not families:
         return []

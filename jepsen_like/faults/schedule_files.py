@@ -17,22 +17,12 @@ class ScheduleError(Exception):
 
 
 def save(faults: Sequence[Fault], path: Path) -> None:
-    """Write a schedule to ``path``.
-
-    Raises:
-        OSError: The file cannot be written.
-    """
     lines = [msgspec.json.encode(fault).decode() for fault in faults]
     path.write_text("".join(f"{line}\n" for line in lines), encoding="utf-8")
 
 
 def load(path: Path) -> list[Fault]:
-    """Read a schedule from ``path``, skipping blank lines.
-
-    Raises:
-        ScheduleError: A line is not a valid fault.
-        OSError: The file cannot be read.
-    """
+    """Read a schedule, skipping blank lines. Raise ``ScheduleError`` for an invalid line."""
     faults = []
     for number, line in enumerate(path.read_text(encoding="utf-8").splitlines(), 1):
         if line.strip():

@@ -60,11 +60,6 @@ class UnknownGuardError(ValueError):
 
 
 def get_guards(*names: str) -> list[Guard]:
-    """Return the guards (safety mechanisms that tests can disable) with the given names.
-
-    Raises:
-        UnknownGuardError: A name is unknown.
-    """
     unknown = [name for name in names if name not in GUARDS]
     if unknown:
         raise UnknownGuardError(f"unknown guards {unknown}; available guards: {', '.join(GUARDS)}")
@@ -83,11 +78,7 @@ def patches_of(name: str) -> tuple[Patch, ...]:
 
 @contextlib.contextmanager
 def without(*names: str) -> Iterator[None]:
-    """Disable the named guards (safety mechanisms in raftcache) within the context.
-
-    Raises:
-        UnknownGuardError: A name is unknown.
-    """
+    """Disable the named guards within the context, or raise ``UnknownGuardError``."""
     patches = [patch for guard in get_guards(*names) for patch in patches_of(guard.name)]
     originals: list[Any] = [
         vars(owner).get(name) or getattr(owner, name) for owner, name, _ in patches
@@ -102,12 +93,7 @@ def without(*names: str) -> Iterator[None]:
 
 
 def format_table() -> str:
-    """Format a table of all guards (safety mechanisms that tests can disable).
-
-    Each row has the guard's name, the guarantees that it protects, the failure that occurs without
-    it, and the related defects of the Raft library PySyncObj. The defects that raftcache avoids by
-    design follow the table.
-    """
+    """Format a table of all guards, followed by the defects that are avoided by design."""
     lines = []
     for guard in GUARDS.values():
         guarantees = " ".join(f"G{number}" for number in guard.guarantees)

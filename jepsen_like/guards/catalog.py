@@ -90,10 +90,7 @@ GUARANTEES: Final = {
 
 @dataclass(frozen=True, slots=True)
 class Guard:
-    """A safety mechanism that can be disabled for testing.
-
-    ``defects`` and ``guarantees`` are the related keys in ``DEFECTS`` and ``GUARANTEES``.
-    """
+    """A guard. ``defects`` and ``guarantees`` are keys of ``DEFECTS`` and ``GUARANTEES``."""
 
     name: str
     defects: tuple[str, ...]
@@ -108,10 +105,7 @@ class Guard:
 
 @dataclass(frozen=True, slots=True)
 class AvoidedDefect:
-    """PySyncObj defects that cannot occur because the engine overrides or avoids the affected code.
-
-    ``reason`` explains how the design avoids them.
-    """
+    """PySyncObj defects that cannot occur, because the engine avoids the affected code."""
 
     name: str
     defects: tuple[str, ...]

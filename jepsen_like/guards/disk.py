@@ -1,8 +1,4 @@
-"""Guards (safety mechanisms that tests can disable) for the WAL and the data directory.
-
-Disabling a guard monkeypatches raftcache to behave like the on-disk log of the Raft library
-PySyncObj, which lacks that mechanism.
-"""
+"""Guards for the WAL and the data directory. The patches mimic PySyncObj's journal."""
 
 from __future__ import annotations
 
@@ -40,10 +36,7 @@ def _delete_before_compacting(self: GroupLog, snapshot_index: int) -> None:
 
 
 def _is_covered_for_any_group(segment: Segment, snapshots: Mapping[int, int]) -> bool:
-    """Replace ``_is_covered`` with a bug: release a segment that other groups still need.
-
-    The segment is released as soon as a snapshot covers the entries of any one group.
-    """
+    """Replace ``_is_covered`` with a bug: release a segment that other groups still need."""
     return any(last <= snapshots.get(group, 0) for group, last in segment.last_index.items())
 
 
@@ -59,11 +52,7 @@ def _claim_unchecked(self: DataDirectory, identity: DirectoryIdentity) -> Identi
 def _assume_voters(
     self: RaftGroup, group: int, expected: Configuration, options: RaftOptions, log: Log, *rest: Any
 ) -> None:
-    """Replace ``RaftGroup.__init__`` with a version that takes the voters from ``expected``.
-
-    The voters normally come from the group's ``state`` file. Disabling the ``recovery-marker``
-    guard makes the node ignore that file, so the voters need another source.
-    """
+    """Take the voters from ``expected``, since the patched node ignores its ``state`` file."""
     if not log.may_have_lost_state:
         log.configurations.on_committed(Configuration(1, expected.voters))
     _init_group(self, group, expected, options, log, *rest)

@@ -1,7 +1,4 @@
-"""Guards (safety mechanisms that tests can disable) for elections and diskless restarts.
-
-The patches that disable them mimic basic Raft or the Raft library PySyncObj.
-"""
+"""Guards for elections and diskless restarts. The patches mimic basic Raft or PySyncObj."""
 
 from __future__ import annotations
 

@@ -1,7 +1,4 @@
-"""Guards (safety mechanisms that tests can disable) for membership changes.
-
-See ``raftcache.raft.reconfiguration`` for the rules that they enforce.
-"""
+"""Guards for membership changes. ``raftcache.raft.reconfiguration`` describes the rules."""
 
 from __future__ import annotations
 

@@ -1,7 +1,4 @@
-"""Guards (safety mechanisms that tests can disable) for connections between nodes.
-
-The patches that disable them mimic the transport of the Raft library PySyncObj.
-"""
+"""Guards for peer connections. The patches mimic PySyncObj's transport."""
 
 from __future__ import annotations
 

@@ -1,7 +1,4 @@
-"""Guards (safety mechanisms that tests can disable) for replication, durability and snapshots.
-
-Each guard is disabled by a patch that mimics the behavior of the Raft library PySyncObj.
-"""
+"""Guards for replication, durability and snapshots. The patches mimic PySyncObj."""
 
 from __future__ import annotations
 

@@ -1,7 +1,4 @@
-"""Guards (safety mechanisms that tests can disable) for reads, leases, proposals and eviction.
-
-The patches that disable them mimic naive implementations.
-"""
+"""Guards for reads, leases, proposals and eviction. The patches mimic naive implementations."""
 
 from __future__ import annotations
 

@@ -1,8 +1,6 @@
-"""``python -m jepsen_like check DIR``: recheck the history of a recorded run.
+"""``python -m jepsen_like check DIR``: recheck a recorded run, for example with more time.
 
-``history.jsonl`` contains everything that the checkers need. If the checkers reached their time
-limit during the run, the history can therefore be checked later with more time. The check allows
-for the clock inaccuracy of the system that produced the history.
+The check allows for the clock inaccuracy of the system that produced the history.
 """
 
 from __future__ import annotations
@@ -27,11 +25,7 @@ QUEUE_DEPTH: Final = 64
 
 
 def command(arguments: argparse.Namespace) -> int:
-    """Check the run in ``arguments.path`` and return the exit status.
-
-    The status is 0 if every key is valid, 1 on a violation, and 2 if a key is undecided or the run
-    cannot be read.
-    """
+    """Check a run and return its ``Verdict``, which is undecided if the run cannot be read."""
     try:
         run_summary = json.loads((arguments.path / "verdict.json").read_text("utf-8"))
         history = (arguments.path / "history.jsonl").open(encoding="utf-8")
@@ -88,10 +82,7 @@ def _check_keys(
 
 
 def _split_by_key(history: IO[str]) -> Iterator[tuple[int, list[str]]]:
-    """Yield the history of each key, as the index of its first line and the list of its lines.
-
-    The lines of one key must be contiguous in the file.
-    """
+    """Yield each key's first line index and its lines, which must be contiguous in the file."""
     key, first, lines = None, 0, list[str]()
     for index, line in enumerate(history):
         found = json.loads(line)["key"]

@@ -49,11 +49,8 @@ SOAK_DEFAULTS: Final = {
     "faults": "kill,pause,partition,members",
     "workloads": "all",
 }
-"""The defaults that ``--soak`` uses instead of ``DEFAULTS``."""
 SOAK_SETTINGS: Final = {"idempotency_key_ttl": "60s"}
-"""Node settings that make caches and logs reach their maximum size early in a soak test, so that
-their growth does not look like a leak.
-"""
+"""Makes caches and logs reach their maximum size early, so that growth is not taken for a leak."""
 FAULT_FREE_S: Final = 3.0
 """How long the built-in clients keep running after the last fault."""
 GC_INTERVAL_S: Final = 0.2
@@ -64,7 +61,6 @@ PROGRESS_LOG_INTERVAL_S: Final = 10.0
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    """Add the options of ``run`` to ``parser``."""
     parser.add_argument(
         "--system",
         default="local",
@@ -199,12 +195,6 @@ def _split(text: str) -> list[str]:
 
 
 def _expand_families(text: str) -> tuple[str, ...]:
-    """Expand a comma-separated list of names and name prefixes into fault families (types of
-    fault).
-
-    Raises:
-        UsageError: A name matches no family.
-    """
     try:
         return expand(_split(text), nemeses.FAMILIES)
     except ValueError as error:
@@ -212,11 +202,7 @@ def _expand_families(text: str) -> tuple[str, ...]:
 
 
 def select_families(text: str, system: System, durable: bool) -> tuple[str, ...]:
-    """Return the fault families (types of fault) that ``--faults`` selects.
-
-    Raises:
-        UsageError: A name is unknown, or the system supports none of the families that it selects.
-    """
+    """Return the families that ``--faults`` selects. Raise ``UsageError`` if it is invalid."""
     supported = nemeses.supported_families(system, durable=durable)
     names = _split(text)
     unsupported = [
@@ -272,7 +258,6 @@ def load_schedule(arguments: argparse.Namespace) -> tuple[Fault, ...] | None:
 def build_options(
     arguments: argparse.Namespace, scheduled: Sequence[Fault] | None
 ) -> SystemOptions:
-    """Build the options for the system under test. Raise ``UsageError`` if they are invalid."""
     names = _split(arguments.workloads)
     settings: dict[str, str] = {}
     if arguments.system in RAFTCACHE_SYSTEMS and arguments.old_release is None:
@@ -317,10 +302,6 @@ def build_options(
 def build_plan(
     arguments: argparse.Namespace, system: System, scheduled: Sequence[Fault] | None
 ) -> RunPlan:
-    """Build the parameters of the test run, such as its duration, workloads and fault schedule.
-
-    Raise ``UsageError`` if the options are invalid.
-    """
     if arguments.seconds <= 0 or arguments.concurrency < 1 or arguments.rate < 0:
         raise UsageError(
             "--seconds and --concurrency must be positive, and --rate must not be negative"
@@ -440,10 +421,7 @@ async def _execute(run: LiveRun) -> RunOutcome:
 
 
 async def _show_progress(run: LiveRun) -> None:
-    """Print the run's events and a progress line.
-
-    Nothing is printed with ``--command``, to avoid interleaving with the program's output.
-    """
+    """Print events and progress, unless they would interleave with the output of ``--command``."""
     if run.plan.command is not None:
         return
     line, printed = ProgressLine(PROGRESS_LOG_INTERVAL_S), 0
@@ -461,7 +439,6 @@ async def _show_progress(run: LiveRun) -> None:
 
 
 def format_progress(run: LiveRun) -> str:
-    """Format the run's phase and latest measurements as one line."""
     seconds, total = run.measurements.seconds, run.plan.seconds
     last = seconds[-2] if len(seconds) > 1 else None
     parts = [f"{run.clock():7.1f}/{total:.0f} s  {run.phase}"]
@@ -487,12 +464,10 @@ def format_progress(run: LiveRun) -> str:
 
 
 async def _collect_young() -> None:
-    """Run Python's garbage collector on the youngest generation at short intervals.
+    """Collect the youngest generation at short intervals.
 
-    This avoids the long pauses of automatic collection, which starts only when allocations exceed
-    deallocations by a threshold. The harness frees old objects about as fast as it creates new
-    ones, so the threshold was rarely reached and millions of young objects accumulated. Each
-    collection then paused the clients and proxies for 0.2 to 0.4 s, once or twice a minute.
+    The harness frees objects as fast as it creates them, so automatic collection is rare. It then
+    visits millions of young objects, which pauses the clients and proxies for up to 0.4 s.
     """
     while True:
         await asyncio.sleep(GC_INTERVAL_S)

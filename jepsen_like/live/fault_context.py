@@ -24,9 +24,7 @@ READY_TIMEOUT_S: Final = 120.0
 """Time allowed for a node to become ready once no fault is active."""
 POLL_INTERVAL_S: Final = 0.05
 REFILL_INTERVAL_S: Final = 0.3
-"""Interval at which a full disk is filled again, in case the node has freed space by deleting
-files.
-"""
+"""A full disk is filled again at this interval, because the node may delete files."""
 
 
 def merge_links(links_to_merge: Iterable[Link]) -> Link:
@@ -46,13 +44,7 @@ def merge_links(links_to_merge: Iterable[Link]) -> Link:
 
 
 class FaultContext:
-    """The interface through which nemeses apply faults to the system during one run.
-
-    Args:
-        clock: Function that returns the seconds since the start of the run.
-        log: Callback that receives a description of every change.
-        violation: Callback that receives the kind and description of a violation.
-    """
+    """The interface through which nemeses apply faults. ``clock`` returns the run's seconds."""
 
     def __init__(
         self,
@@ -66,23 +58,14 @@ class FaultContext:
         self.system = system
         self.durable = durable
         self.faults: list[InjectedFault] = []
-        """All faults injected so far."""
         self.no_quorum_spans: list[tuple[float, float]] = []
-        """Time intervals, as (start, end), during which faults left some Raft group without a
-        quorum.
-
-        Only nodes that are running, connected and have free disk space count toward a quorum.
-        """
+        """Intervals during which faults left some group without a quorum."""
         self.pressure = 0
-        """Number of active memory pressure faults. While it is positive, a background client
-        (``Filler``) writes large values to force evictions.
-        """
+        """Number of active memory pressure faults, during which the ``Filler`` forces evictions."""
         self.finished = False
         """Whether the fault injection phase has ended."""
         self.operator_lock = asyncio.Lock()
-        """Lock that allows one membership change or upgrade at a time, as with a single human
-        operator.
-        """
+        """Allows one membership change or upgrade at a time, like a single operator."""
         self.log = log
         self._clock = clock
         self.violation = violation
@@ -91,36 +74,26 @@ class FaultContext:
         self._down: Counter[str] = Counter()
         """Number of faults that keep each node down."""
         self._generations: Counter[str] = Counter()
-        """Number of times that faults have stopped each node.
-
-        A wait for a node to become ready ends when this count changes. Polling alone could miss
-        that another fault has stopped and restarted the node.
-        """
+        """How often faults have stopped each node. Polling alone could miss a quick restart."""
         self._paused: Counter[str] = Counter()
         """Number of faults that keep each node paused."""
         self._full: Counter[str] = Counter()
         """Number of faults that keep each node's disk full."""
         self._lost: set[str] = set()
-        """Nodes that have not yet recovered from injected data loss, including those that are about
-        to lose their data.
-        """
+        """Nodes that are about to lose their data, or have not yet recovered from the loss."""
         self._unavailable: set[str] = set()
         """Nodes that a fault has stopped and that have not become ready again."""
         self._no_quorum_since: float | None = None
 
     @property
     def nodes(self) -> tuple[str, ...]:
-        """IDs of the nodes that currently make up the cluster, which excludes spare and removed
-        nodes.
-        """
+        """The current members, without spare and removed nodes."""
         return self.system.nodes
 
     def supports(self, kind: FaultKind) -> bool:
-        """Return whether the system under test supports faults of this kind."""
         return kind in self.system.faults
 
     async def sleep(self, seconds: float) -> None:
-        """Sleep for ``seconds``, or until the fault injection phase ends."""
         deadline = self._clock() + seconds
         while not self.finished and (remaining := deadline - self._clock()) > 0:  # noqa: ASYNC110
             await asyncio.sleep(min(remaining, POLL_INTERVAL_S))
@@ -146,12 +119,7 @@ class FaultContext:
 
     @asynccontextmanager
     async def faulty_links(self, pairs: Sequence[Pair], link: Link) -> AsyncIterator[None]:
-        """Inject network faults on the links ``pairs`` for the duration of the context.
-
-        Args:
-            pairs: The affected links, as (source node, target node).
-            link: The faults to inject on each of these links.
-        """
+        """Apply the faults of ``link`` to ``pairs`` for the duration of the context."""
         for pair in pairs:
             await self._change(pair, self._links.setdefault(pair, []).append, link)
         try:
@@ -168,11 +136,11 @@ class FaultContext:
     # -- nodes
 
     def reserve_for_data_loss(self, candidates: Sequence[str]) -> list[str]:
-        """Select the ``candidates`` whose data can be destroyed without losing acknowledged writes.
+        """Reserve the ``candidates`` whose data can be destroyed without losing acknowledged
+        writes.
 
-        The returned nodes are recorded as having lost their data until they are ready again. At
-        most ``System.tolerated_losses`` nodes are in that state at a time. Call this before wiping
-        a disk, or before killing a node in in-memory mode.
+        Call this before wiping a disk, or killing a node in in-memory mode. A reservation ends when
+        the node is ready again.
         """
         reserved = []
         for node in candidates:
@@ -184,10 +152,9 @@ class FaultContext:
 
     @asynccontextmanager
     async def down(self, nodes: Sequence[str], *, graceful: bool = False) -> AsyncIterator[None]:
-        """Kill ``nodes`` for the duration of the context, or terminate them if ``graceful``.
+        """Kill or terminate ``nodes`` for the duration of the context.
 
-        On exit, restart the nodes and wait until they are ready. Nodes that ``retire`` has stopped
-        permanently stay down.
+        On exit, restart those that are not retired, and wait until they are ready.
         """
         nodes = [node for node in nodes if node in self.nodes]
         for node in nodes:
@@ -210,30 +177,17 @@ class FaultContext:
             )
 
     async def _launch(self, node: str, generation: int) -> None:
-        """Start ``node``, unless another fault has stopped it in the meantime.
-
-        Args:
-            generation: How many times the node had been stopped when the caller decided to start it
-                (see ``_generations``).
-        """
+        """Start ``node``, unless another fault has stopped it in the meantime."""
         if self._generations[node] == generation:
             await self.system.launch(node)
 
     async def wait_until_ready(self, node: str) -> None:
-        """Wait until ``node`` is serving requests and its replicas have caught up.
-
-        Return early if a fault stops the node.
-        """
+        """Wait until ``node`` is ready or a fault stops it."""
         if not self._down[node]:
             await self._wait_until_ready(node, self._generations[node])
 
     async def _wait_until_ready(self, node: str, generation: int) -> None:
-        """Wait until ``node`` is ready, and report a violation if it does not recover.
-
-        Args:
-            generation: How many times the node has been stopped so far. If this count changes,
-                another fault has stopped the node, and the wait ends early.
-        """
+        """Wait until ``node`` is ready or stopped again. Report a violation if neither happens."""
         deadline = time.monotonic() + READY_TIMEOUT_S
         while self._generations[node] == generation and not await self.system.ready(node):
             if self._has_active_faults():
@@ -257,11 +211,9 @@ class FaultContext:
     async def wait_until_clear(
         self, blocker: Callable[[], Awaitable[str | None]], poll_s: float
     ) -> None:
-        """Wait for a condition by calling ``blocker`` every ``poll_s`` seconds.
+        """Wait until ``blocker`` returns None instead of a reason.
 
-        ``blocker`` returns None if the condition holds, and otherwise the reason why it does not.
-        If the condition still does not hold after ``READY_TIMEOUT_S`` without faults, report a
-        violation and return.
+        After ``READY_TIMEOUT_S`` without faults, report the reason as a violation and return.
         """
         deadline = time.monotonic() + READY_TIMEOUT_S
         while (description := await blocker()) is not None:
@@ -275,9 +227,6 @@ class FaultContext:
         self._update_quorum_state()
 
     def _has_active_faults(self) -> bool:
-        """Return whether a network fault is active, or any node is down, paused or out of disk
-        space.
-        """
         broken = (self._links, self._down, self._paused, self._full)
         return any(any(each.values()) for each in broken)
 
@@ -318,7 +267,6 @@ class FaultContext:
 
     @property
     def some_disks_full(self) -> bool:
-        """Whether any node's disk is currently full."""
         return any(self._full.values())
 
     def check_alive(self) -> None:
@@ -333,12 +281,10 @@ class FaultContext:
                 self._unavailable.add(node)
 
     def check_graceful(self, node: str, error: Rejected | OutcomeUnknown) -> None:
-        """Report a violation if a request has failed in a way that graceful restarts must not
-        cause.
+        """Check a failed request in a run whose only faults are graceful restarts.
 
-        This is used in runs whose only faults are graceful restarts. A node that is stopping or
-        starting may reject requests and close connections, but other nodes may not. A timeout is
-        always a violation.
+        A node that is stopping or starting may reject requests and close connections, but other
+        nodes may not. A timeout is always a violation.
         """
         if node not in self._unavailable or isinstance(error, RequestTimeout):
             self.violation("error during graceful restart", f"{node}: {error}")
@@ -346,10 +292,7 @@ class FaultContext:
     # -- membership (``Elastic`` systems only)
 
     async def spares(self) -> list[str]:
-        """Return the spare nodes, which are not members and can be added to the cluster.
-
-        First wait until none of them is killed, paused or out of disk space because of a fault.
-        """
+        """Return the nodes that are not members, once none is down, paused or out of disk space."""
         spares = [x for x in cast(Elastic, self.system).machines if x not in self.nodes]
         active = (self._down, self._paused, self._full)
         while any(each[node] for each in active for node in spares):  # noqa: ASYNC110
@@ -364,9 +307,7 @@ class FaultContext:
         await self.wait_until_ready(node)
 
     async def retire(self, node: str, *, graceful: bool = False) -> None:
-        """Stop ``node`` and exclude it from ``nodes``, so that no fault restarts it and no client
-        uses it.
-        """
+        """Stop ``node`` permanently, so that no fault restarts it and no client uses it."""
         cast(Elastic, self.system).nodes = tuple(each for each in self.nodes if each != node)
         self._generations[node] += 1
         self._unavailable.add(node)
@@ -374,16 +315,12 @@ class FaultContext:
         await (self.system.terminate if graceful else self.system.kill)(node)
 
     def forget(self, node: str) -> None:
-        """Stop counting a removed node toward ``System.tolerated_losses``.
-
-        The node no longer holds any replicas, so the loss of its data does not matter.
-        """
+        """Stop counting a removed node, which has no replicas, toward ``tolerated_losses``."""
         self._lost.discard(node)
 
     # -- quorum
 
     def _update_quorum_state(self) -> None:
-        """Update ``no_quorum_spans``, the periods during which at least one group had no quorum."""
         lost = any(not self._has_quorum(group) for group in self.system.replicas)
         if lost and self._no_quorum_since is None:
             self._no_quorum_since = self._clock()
@@ -392,11 +329,7 @@ class FaultContext:
             self._no_quorum_since = None
 
     def _has_quorum(self, group: Sequence[str]) -> bool:
-        """Return whether the replicas on the nodes in ``group`` could elect a leader.
-
-        This requires a node that is connected in both directions to a majority of ``group``. Only
-        nodes that are running and have free disk space count.
-        """
+        """Return whether the connected, running replicas with free space could elect a leader."""
         impaired = (self._paused, self._full)
         up = [
             x for x in group if x not in self._unavailable and not any(each[x] for each in impaired)

@@ -32,7 +32,6 @@ RECOVERY_S: Final = 2.0
 DRAIN_TIMEOUT_S: Final = 15.0
 """Time that the clients of a round have to finish. Any that remain are canceled."""
 CLEANUP_TIMEOUT_S: Final = 3.0
-"""Timeout of each command that deletes the data of a round."""
 SCAN_COUNT: Final = 1000
 CYCLE_S: Final = 3.0
 """Length of the cycle in which each workload sends requests for a while and then pauses."""
@@ -42,13 +41,10 @@ _CYCLE_OFFSET_S: Final = ContextVar("cycle offset", default=0.0)
 
 
 class LiveHost(ClientHost):
-    """The environment (``ClientHost``) in which one round of the feature workloads runs against a
-    real cluster.
+    """The ``ClientHost`` of one round.
 
-    Args:
-        now: Function that returns the nanoseconds since the start of the run.
-        duty_cycle: Fraction of each ``CYCLE_S`` during which a workload sends requests. Unlike a
-            rate limit, this reduces the load without making races between its clients less likely.
+    A workload sends requests during the fraction ``duty_cycle`` of each ``CYCLE_S``. Unlike a rate
+    limit, this reduces the load without making races less likely.
     """
 
     def __init__(
@@ -135,12 +131,7 @@ class LiveHost(ClientHost):
 
 
 class FeatureRounds:
-    """The feature workloads of a run.
-
-    Args:
-        names: Keys of ``FEATURES``. The sequence may be empty.
-        duty_cycle: Fraction of the time during which each workload sends requests.
-    """
+    """The feature workloads of a run. ``names`` are keys of ``FEATURES``, and may be empty."""
 
     def __init__(
         self,
@@ -162,7 +153,6 @@ class FeatureRounds:
         return {name: self._counts[FEATURES[name].counter] for name in self._names}
 
     def start(self) -> None:
-        """Start a round of the feature workloads."""
         if not self._names:
             return
         self._rounds += 1

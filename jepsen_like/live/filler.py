@@ -23,10 +23,7 @@ WRITERS: Final = 4
 MEMORY_KEYS, MEMORY_BYTES = 1200, 32 * 1024
 """Number and size of the values that fill memory."""
 DISK_KEYS, DISK_BYTES = 40, 64 * 1024
-"""Number of keys, and value size in bytes, for the writes during a disk-full fault.
-
-These writes use up the space in the files that the nodes have preallocated.
-"""
+"""Number and size of the values that exhaust preallocated files."""
 PRESSURE_PAUSE_S: Final = 0.02
 DISK_PAUSE_S: Final = 0.002
 ERROR_PAUSE_S: Final = 0.02
@@ -35,10 +32,6 @@ TIMEOUT_S: Final = 1.0
 
 
 class Filler:
-    """Background client that writes large values to exhaust memory or disk space during memory
-    pressure and disk-full faults.
-    """
-
     def __init__(self, system: System, context: FaultContext, seed: int) -> None:
         self._system = system
         self._context = context
@@ -81,8 +74,5 @@ class Filler:
 
 
 def _keys(number: int, predicate: Callable[[str], bool]) -> list[str]:
-    """Return the first ``number`` key names in the sequence ``f0``, ``f1``, ... that satisfy
-    ``predicate``.
-    """
     names = (f"f{i}" for i in count())
     return list(islice((name for name in names if predicate(name)), number))

@@ -13,7 +13,6 @@ from jepsen_like.live.nemeses import NEMESES, QUIET_S, restarts_nodes
 
 
 def group_episodes(faults: Sequence[Fault]) -> list[list[Fault]]:
-    """Group ``faults`` into episodes (sets of overlapping faults), in order of start time."""
     found: list[list[Fault]] = []
     end = -1.0
     for fault in sorted(faults, key=lambda fault: fault.start):
@@ -25,15 +24,10 @@ def group_episodes(faults: Sequence[Fault]) -> list[list[Fault]]:
 
 
 class Injector:
-    """Executor of a fault schedule, which starts each fault at its scheduled time.
+    """Starts each fault on schedule, but delays an episode if the previous one ran late.
 
-    Some faults, such as a rolling restart, may take longer than scheduled. The next set of
-    overlapping faults is then delayed, so that the cluster still has a fault-free period in which
-    to recover.
-
-    Args:
-        restarts_until: Time after which faults that would restart a node are skipped, in seconds
-            since the start of the run.
+    This preserves the recovery period. After ``restarts_until``, faults that restart nodes are
+    skipped.
     """
 
     def __init__(
@@ -43,17 +37,10 @@ class Injector:
         self._context = context
         self._episodes = group_episodes(faults)
         self.between_episodes = asyncio.Lock()
-        """A lock that is held while a set of overlapping faults is active.
-
-        Acquire it to delay the next faults.
-        """
+        """Held during an episode. Acquire it to delay the next one."""
 
     async def run(self, clock: float) -> None:
-        """Inject the scheduled faults until none remain or the fault injection phase ends.
-
-        Args:
-            clock: The current time, in seconds since the start of the run.
-        """
+        """Inject faults until none remain or the phase ends. ``clock`` is the run's time."""
         loop = asyncio.get_running_loop()
         epoch = loop.time() - clock
         earliest_start = 0.0

@@ -23,11 +23,7 @@ Step = Callable[[FaultContext, random.Random, str], Awaitable[None]]
 """A procedure that takes a node out of the cluster."""
 POLL_INTERVAL_S: Final = 0.2
 FINAL_UPGRADE_PROBABILITY: Final = 0.1
-"""Probability that a rolling upgrade also upgrades the last node that runs the old release.
-
-Once all nodes run the new release, the cluster version can increase, which rules out downgrades.
-The probability is low so that most of the run can still test downgrades.
-"""
+"""Probability of upgrading the last old node. It is low, because that rules out downgrades."""
 
 
 def _elastic(context: FaultContext) -> Elastic:
@@ -35,11 +31,7 @@ def _elastic(context: FaultContext) -> Elastic:
 
 
 async def _views(context: FaultContext) -> list[MembershipView]:
-    """Return the cluster membership as each ready node reports it.
-
-    As a side effect, request the removal of a dead member if its automatic removal is blocked. The
-    cluster blocks that removal when the remaining nodes would have to evict keys.
-    """
+    """Return each ready node's view, and force a dead member's removal if it needs eviction."""
     system = _elastic(context)
     views = await system.views()
     for view in views:
@@ -51,10 +43,7 @@ async def _views(context: FaultContext) -> list[MembershipView]:
 
 
 async def _wait_until_removed(context: FaultContext, node: str, *, request_removal: bool) -> None:
-    """Wait until ``node`` is no longer a member.
-
-    If ``request_removal`` is true, keep requesting the removal until it is accepted.
-    """
+    """Wait until ``node`` is no longer a member, optionally requesting its removal."""
     accepted = not request_removal
 
     async def blocker() -> str | None:
@@ -79,10 +68,7 @@ async def _wait_until_removed(context: FaultContext, node: str, *, request_remov
 
 
 async def wait_until_settled(context: FaultContext) -> None:
-    """Wait until all nodes agree on the membership and rebalancing has finished.
-
-    Every group must then have a leader and its full number of replicas.
-    """
+    """Wait until the nodes agree on the members and each group has a leader and all replicas."""
 
     async def blocker() -> str | None:
         views = await _views(context)
@@ -119,11 +105,9 @@ async def _remove(context: FaultContext, rng: random.Random, node: str) -> None:
 
 
 def _permanent_failure(*, request_removal: bool) -> Step:
-    """Return a removal procedure that kills a node permanently and waits until it is no longer a
-    member.
+    """Return a step that kills a node permanently and waits until it has been removed.
 
-    If ``request_removal`` is true, the procedure requests the removal through the API. Otherwise,
-    the cluster removes the node automatically after ``dead_node_timeout``.
+    Without ``request_removal``, the cluster removes it after ``dead_node_timeout``.
     """
 
     async def step(context: FaultContext, rng: random.Random, node: str) -> None:
@@ -167,10 +151,7 @@ async def _kill_during_moves(
 async def _membership_fault(
     context: FaultContext, rng: random.Random, family: str
 ) -> AsyncIterator[None]:
-    """Record a membership change as a fault for the duration of the context.
-
-    Meanwhile, kill and restart up to two of the nodes between which replicas are moving.
-    """
+    """Record a membership change as a fault, and meanwhile kill nodes during replica moves."""
     done = asyncio.Event()
     async with context.fault(family, " ".join(context.nodes)), asyncio.TaskGroup() as group:
         group.create_task(_kill_during_moves(context, random.Random(rng.getrandbits(32)), done))
@@ -185,10 +166,7 @@ async def _join_any(context: FaultContext, rng: random.Random) -> None:
 
 
 async def _take_out(context: FaultContext, rng: random.Random, step: Step) -> str:
-    """Remove a random node from the cluster with the procedure ``step``, and return that node.
-
-    A spare node is added first if the cluster would otherwise shrink below its initial size.
-    """
+    """Remove and return a random node, first adding a spare if the cluster would be too small."""
     if len(context.nodes) <= len(_elastic(context).initial_members):
         await _join_any(context, rng)
     node = await context.leader(rng) if rng.random() < 0.3 else rng.choice(context.nodes)
@@ -200,9 +178,7 @@ async def _take_out(context: FaultContext, rng: random.Random, step: Step) -> st
 
 
 async def join(context: FaultContext, rng: random.Random, seconds: float) -> None:
-    """Add one or two nodes to the cluster. If all available nodes are already members, remove one
-    first.
-    """
+    """Add one or two nodes, first removing a member if there is no spare."""
     async with context.operator_lock:
         if context.finished:
             return
@@ -217,13 +193,7 @@ async def join(context: FaultContext, rng: random.Random, seconds: float) -> Non
 def _removal_nemesis(
     family: str, *steps: Step, rejoin: bool = False
 ) -> Callable[[FaultContext, random.Random, float], Awaitable[None]]:
-    """Return a nemesis that removes a node from the cluster.
-
-    Args:
-        steps: Functions that take a node out of the cluster, for example by killing it permanently.
-            Each fault uses one of them at random.
-        rejoin: Whether to add the node again afterward.
-    """
+    """Return a nemesis that removes a node with one of ``steps``, and may add it again."""
 
     async def act(context: FaultContext, rng: random.Random, seconds: float) -> None:
         del seconds
@@ -247,10 +217,7 @@ remove_and_rejoin: Final = _removal_nemesis(
 
 
 async def replace_all(context: FaultContext, rng: random.Random, seconds: float) -> None:
-    """Replace every initial member of the cluster with a spare node, one at a time.
-
-    If no initial member is left, replace all current members instead.
-    """
+    """Replace each initial member with a spare, or all members if no initial one is left."""
     del seconds
     system = _elastic(context)
     async with context.operator_lock:
@@ -274,10 +241,7 @@ async def replace_all(context: FaultContext, rng: random.Random, seconds: float)
 
 
 async def upgrade(context: FaultContext, rng: random.Random, seconds: float) -> None:
-    """Perform a rolling restart that upgrades or downgrades nodes at random.
-
-    Each node usually switches to the other release (see ``_should_use_old_release``).
-    """
+    """Perform a rolling restart that upgrades or downgrades nodes at random."""
     del seconds
     system = cast(Upgradable, context.system)
     async with context.operator_lock:
@@ -302,9 +266,7 @@ def _should_use_old_release(
 ) -> bool:
     """Choose at random whether ``node`` restarts with the old release.
 
-    If the new release raises the cluster version (the version of the peer protocol and log format),
-    downgrades stop once all nodes have been upgraded. By then the cluster may have switched to a
-    version that the old release does not support.
+    Downgrades stop once all nodes are upgraded, if that may have raised the cluster version.
     """
     old = system.old_release_nodes.intersection(nodes)
     if system.bumps_cluster_version and old <= {node}:

@@ -1,8 +1,7 @@
-"""Nemeses (fault injectors) and the generation of fault schedules.
+"""Nemeses and the generation of fault schedules.
 
-Each type of fault, called a fault family, has a nemesis that declares what it requires of the
-system under test. A schedule consists of episodes of one to three overlapping faults, separated by
-fault-free periods in which the cluster must recover.
+Each fault family has a nemesis. A schedule consists of episodes of one to three overlapping faults,
+separated by fault-free periods in which the cluster must recover.
 """
 
 from __future__ import annotations
@@ -26,21 +25,13 @@ from jepsen_like.live.fault_context import FaultContext
 from jepsen_like.live.system import FaultKind, Link, System
 
 Action = Callable[[FaultContext, random.Random, float], Awaitable[None]]
-"""Function that injects one fault and returns when the fault has ended.
-
-Its arguments are the fault context, a random generator for choices such as the affected nodes, and
-the approximate duration in seconds.
-"""
+"""Injects one fault of about the given duration in seconds, and returns when it has ended."""
 NodeSelector = Callable[[FaultContext, random.Random], Awaitable[list[str]]]
-"""Function that selects the nodes affected by a fault."""
 FIRST_FAULT_DELAY_S: Final = 2.0
-"""Delay before the first fault."""
 MAX_EPISODE_S: Final = 8.0
-"""Maximum duration of an episode, which is a set of one to three overlapping faults."""
 QUIET_S: Final = (2.0, 4.0)
 """Minimum and maximum length of the fault-free period between two sets of overlapping faults."""
 FULL_DISK_S: Final = 10.0
-"""Minimum duration of a disk-full fault, in seconds."""
 
 
 def _shuffled(context: FaultContext, rng: random.Random) -> list[str]:
@@ -70,10 +61,9 @@ def _random_cut(context: FaultContext, rng: random.Random) -> CutMode:
 
 
 def _partition(family: str) -> Action:
-    """Return a nemesis that partitions the network in the topology ``SHAPES[family]``.
+    """Return a nemesis for ``SHAPES[family]``.
 
-    A ring partition cuts links in one direction only. It therefore always drops packets, because
-    resetting a connection would cut both directions.
+    A ring always drops packets, because resetting a connection would cut both directions.
     """
 
     async def act(context: FaultContext, rng: random.Random, seconds: float) -> None:
@@ -106,11 +96,7 @@ async def _reset(context: FaultContext, rng: random.Random, seconds: float) -> N
 
 
 async def _orphan(context: FaultContext, rng: random.Random, seconds: float) -> None:
-    """Create half-open connections between two nodes by resetting only one node's end.
-
-    The node whose end was reset then reconnects, while the data that it sent on the old connection
-    is still in flight.
-    """
+    """Reset one end of a connection, so that a node reconnects while old data is in flight."""
     a, b = rng.sample(context.nodes, 2)
     late_s = rng.choice((0.1, 0.3, 1.0))
     async with context.fault("orphan", f"{a} -> {b}, delayed {late_s} s"):
@@ -171,11 +157,7 @@ async def _select_group_majority(context: FaultContext, rng: random.Random) -> l
 
 
 def _kill(family: str, choose: NodeSelector, max_s: float = MAX_EPISODE_S) -> Action:
-    """Return a nemesis that kills the nodes that ``choose`` selects and later restarts them.
-
-    The nodes stay down for at most ``max_s`` seconds. In 30% of the faults, they are restarted
-    immediately, as a process supervisor would do.
-    """
+    """Return a nemesis that kills nodes and restarts them, sometimes at once like a supervisor."""
 
     async def act(context: FaultContext, rng: random.Random, seconds: float) -> None:
         nodes = await choose(context, rng)
@@ -189,10 +171,9 @@ def _kill(family: str, choose: NodeSelector, max_s: float = MAX_EPISODE_S) -> Ac
 
 
 def _pause(family: str, choose: NodeSelector, max_s: Sequence[float] = (MAX_EPISODE_S,)) -> Action:
-    """Return a nemesis that pauses the nodes that ``choose`` selects with SIGSTOP.
+    """Return a nemesis that pauses nodes for at most one of the durations in ``max_s``.
 
-    Each fault picks its maximum duration from ``max_s``. Short pauses test a leader that resumes
-    during the election of its successor and still considers itself the leader.
+    Short pauses test a leader that resumes during the election of its successor.
     """
 
     async def act(context: FaultContext, rng: random.Random, seconds: float) -> None:
@@ -226,10 +207,7 @@ async def _rolling_restart(context: FaultContext, rng: random.Random, seconds: f
 
 
 def _transfers(family: str, gap_s: tuple[float, float]) -> Action:
-    """Return a nemesis that repeatedly transfers the leadership of random groups.
-
-    ``gap_s`` is the minimum and maximum number of seconds between two transfers.
-    """
+    """Return a nemesis that transfers leadership at random intervals within ``gap_s``."""
 
     async def act(context: FaultContext, rng: random.Random, seconds: float) -> None:
         end = asyncio.get_running_loop().time() + seconds
@@ -265,9 +243,7 @@ async def _slow_disk(context: FaultContext, rng: random.Random, seconds: float) 
 def _full_disks(family: str, choose: NodeSelector) -> Action:
     """Return a nemesis that keeps the disks of the selected nodes full.
 
-    Meanwhile, a background client (``Filler``) writes large values until the nodes have exhausted
-    their preallocated files. If one disk is full, leadership should move to nodes with free space.
-    A group with a majority of full disks must reject writes.
+    Leadership should move to nodes with free space. A majority of full disks must reject writes.
     """
 
     async def act(context: FaultContext, rng: random.Random, seconds: float) -> None:
@@ -293,15 +269,11 @@ async def _clock(context: FaultContext, rng: random.Random, seconds: float) -> N
 
 
 class Nemesis(NamedTuple):
-    """The function that injects one type of fault, and the capabilities that it requires of the
-    system under test.
-    """
+    """The action of one fault family, and what it requires of the system under test."""
 
     action: Action
     requires: frozenset[FaultKind]
-    """Fault-injection capabilities that the system under test must have."""
     needs_peers: bool = True
-    """Whether these faults can be injected only into a cluster of more than one node."""
 
 
 def _nemesis(action: Action, *requires: FaultKind, needs_peers: bool = True) -> Nemesis:
@@ -351,11 +323,7 @@ NEMESES: Final[dict[str, Nemesis]] = {
     "members-replace": _nemesis(membership.replace_all, _K.MEMBERS),
     "upgrade": _nemesis(membership.upgrade, _K.UPGRADE, _K.RESTART),
 }
-"""Fault injectors, by the name of the fault type that they inject.
-
-``--faults`` also accepts the part of a name before the first dash, such as ``partition``, to select
-all fault types with that prefix.
-"""
+"""The nemesis of each fault family."""
 FAMILIES: Final = tuple(NEMESES)
 
 
@@ -366,10 +334,7 @@ def restarts_nodes(family: str) -> bool:
 
 
 def supported_families(system: System, *, durable: bool) -> tuple[str, ...]:
-    """Return the fault families (types of fault) that can be injected into ``system``.
-
-    A family is excluded if it would destroy the data of more nodes than the system tolerates.
-    """
+    """Return the families that ``system`` supports and whose data loss it tolerates."""
     supported = []
     for family, nemesis in NEMESES.items():
         if not nemesis.requires <= system.faults or (nemesis.needs_peers and len(system.nodes) < 2):
@@ -384,11 +349,7 @@ def supported_families(system: System, *, durable: bool) -> tuple[str, ...]:
 
 
 def generate_schedule(rng: random.Random, seconds: float, families: Sequence[str]) -> list[Fault]:
-    """Generate a random schedule that spans ``seconds`` and consists of episodes (sets of
-    overlapping faults).
-
-    Every fault type in ``families`` is used once before any is repeated.
-    """
+    """Generate random episodes for ``seconds``, using every family before repeating any."""
     faults: list[Fault] = []
     deck: list[str] = []
     episode_start = FIRST_FAULT_DELAY_S

@@ -18,11 +18,9 @@ POLL_INTERVAL_S: Final = 0.02
 
 
 class UserProgram:
-    """The user's ``--command`` shell command, running as a child process with inherited output.
+    """The ``--command`` program, in its own process group and with inherited output.
 
-    The command has its own process group. A watchdog process waits on a pipe from this process, and
-    kills that process group when the pipe closes. This happens at the end of ``stop``, or when this
-    process exits for any reason.
+    A watchdog kills that group when its pipe closes, in ``stop`` or when this process exits.
     """
 
     def __init__(self, command: str, environment: Mapping[str, str]) -> None:
@@ -43,15 +41,11 @@ class UserProgram:
             gate.write(b"\n")
 
     async def wait(self) -> None:
-        """Wait for the program to exit."""
         while self._process.poll() is None:  # noqa: ASYNC110  (no event signals the child's exit)
             await asyncio.sleep(POLL_INTERVAL_S)
 
     async def stop(self, signum: signal.Signals, clock: Callable[[], float]) -> ProgramExit:
-        """Send ``signum`` to the program if it is still running, and kill it after a timeout.
-
-        Any processes left in its process group are killed as well.
-        """
+        """Send ``signum``, wait for the program to exit, and then kill its process group."""
         stopped = self._process.poll() is None
         if stopped:
             self._signal(signum)

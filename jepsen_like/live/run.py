@@ -50,23 +50,15 @@ from jepsen_like.live.verdict.usage import HARNESS, RESTART_SHARE, UsageLog
 from jepsen_like.workloads.registry import FEATURES
 
 FINAL_READS_TIMEOUT_S: Final = 30.0
-"""Timeout in seconds for the final reads, which verify all keys at the end of a run.
-
-A violation is reported if no key is verified for this long.
-"""
+"""A violation is reported if the final reads complete no key for this long."""
 POLL_INTERVAL_S: Final = 0.1
 PROGRAM_HEAD_START_S: Final = 0.5
 """Time between the start of the ``--command`` program and the first fault."""
 MAX_VIOLATIONS: Final = 50
-"""Maximum number of violations recorded per run."""
 
 
 class _RunComplete(BaseException):
-    """Signal that the last phase of the run has finished.
-
-    ``LiveRun`` waits until the first of its tasks raises an exception, because its background tasks
-    never return. This exception ends that wait.
-    """
+    """Ends ``LiveRun``'s wait for the first exception, since its other tasks never return."""
 
 
 class LiveRun:
@@ -108,11 +100,7 @@ class LiveRun:
         self._stop.set()
 
     def violation(self, kind: str, description: str) -> None:
-        """Record a violation, which makes the run invalid.
-
-        If the system under test does not guarantee liveness, a liveness violation is logged but not
-        recorded.
-        """
+        """Record a violation, unless it concerns liveness that the system does not guarantee."""
         if kind in LIVENESS_VIOLATIONS and not self.system.guarantees_liveness:
             self._log(
                 f"ignored, because this system does not guarantee liveness: {kind}: {description}"
@@ -135,9 +123,7 @@ class LiveRun:
         self.checker.submit(key.operations)
 
     async def execute(self) -> RunOutcome:
-        """Execute the run and return its outcome. Raise ``StartError`` if the system fails to
-        start.
-        """
+        """Execute the run. Raise ``StartError`` if the system fails to start."""
         nodes = self.directory / "nodes"
         nodes.mkdir(parents=True, exist_ok=True)
         self.checker.start()
@@ -203,9 +189,6 @@ class LiveRun:
                 raise result
 
     async def _phases(self) -> None:
-        """Run all phases, from the first fault to the reads that verify all keys at the end, then
-        stop the test clients.
-        """
         await self._inject()
         self.phase = "load without faults"
         await self._repair()
@@ -219,9 +202,7 @@ class LiveRun:
         raise _RunComplete
 
     async def _inject(self) -> None:
-        """Inject faults until ``--seconds`` have elapsed, the ``--command`` program exits, or the
-        run is stopped.
-        """
+        """Inject faults until time runs out, the ``--command`` exits, or the run is stopped."""
         plan = self.plan
         restarts_until = plan.seconds * RESTART_SHARE if plan.soak else math.inf
         injector = Injector(self.faults, plan.faults, restarts_until)
@@ -267,9 +248,7 @@ class LiveRun:
                     log.add(at_s, node, usage)
 
     async def _run_program(self, command: str) -> None:
-        """Run the ``--command`` program until it exits, time runs out, or the run is
-        interrupted.
-        """
+        """Run the ``--command`` program until it exits or the fault injection phase ends."""
         first = min((fault.start for fault in self.plan.faults), default=0.0)
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(first - PROGRAM_HEAD_START_S - self.clock()):
@@ -302,10 +281,7 @@ class LiveRun:
             await membership.wait_until_settled(self.faults)
 
     async def _read_all(self) -> None:
-        """Have the test clients read and then delete every key, and wait until they are done.
-
-        Report a violation if ``FINAL_READS_TIMEOUT_S`` passes without any key being completed.
-        """
+        """Wait until the workers have read and deleted every key."""
         self.keys.end()
         pending, deadline = self.keys.open_count, self.clock() + FINAL_READS_TIMEOUT_S
         while pending and self.clock() < deadline:
@@ -344,9 +320,6 @@ class LiveRun:
         return workers
 
     async def _housekeeping(self) -> None:
-        """Periodically replace keys that have reached their operation limit, detect nodes that have
-        exited, and collect checker results.
-        """
         while True:
             now = self.clock()
             self.keys.fill(now)
@@ -363,11 +336,9 @@ def _own_usage() -> Usage:
 
 
 def _cpu_s(who: int) -> float:
-    """Return the CPU seconds used by ``who``, a ``resource.RUSAGE_*`` constant."""
     used = resource.getrusage(who)
     return used.ru_utime + used.ru_stime
 
 
 def schedule_for_seed(seed: int, seconds: float, families: Sequence[str]) -> tuple[Fault, ...]:
-    """Return the fault schedule generated from ``seed``."""
     return tuple(nemeses.generate_schedule(random.Random(f"run/{seed}/faults"), seconds, families))

@@ -21,9 +21,7 @@ from jepsen_like.faults.partitions import CutMode
 
 @dataclass(frozen=True, slots=True)
 class Link:
-    """The faults of the network link from one node to another. The default instance has no
-    faults.
-    """
+    """The faults of a directed link. The default instance has none."""
 
     cut: CutMode | None = None
     delay_s: float = 0.0
@@ -38,9 +36,7 @@ HEALTHY: Final = Link()
 
 
 class FaultKind(enum.StrEnum):
-    """Fault-injection capabilities. A nemesis runs only if the system has those that it
-    requires.
-    """
+    """Fault-injection capabilities, which nemeses require of a system."""
 
     KILL = "kill"
     PAUSE = "pause"
@@ -53,9 +49,7 @@ class FaultKind(enum.StrEnum):
     """A cut link can reject connections instead of dropping packets (``CutMode.REFUSE``)."""
     RESET = "reset"
     ORPHAN = "orphan"
-    """One end of a connection can be reset while the other end stays open (a half-open
-    connection).
-    """
+    """One end of a connection can be reset while the other stays open."""
     DELAY = "delay"
     LOSS = "loss"
     RATE = "rate"
@@ -73,14 +67,9 @@ class FaultKind(enum.StrEnum):
 
 
 FEATURES: Final = "features"
-"""The entry in ``System.operations`` that declares support for the feature workloads (see
-``Featured``).
-"""
+"""The entry in ``System.operations`` that declares that the system is ``Featured``."""
 ANY_NODE: Final = ""
-"""Wildcard for the ``source`` argument of ``Network.reach``.
-
-It requests an address that every node can use to connect to the target.
-"""
+"""The ``source`` for which ``Network.reach`` returns an address that every node can use."""
 
 
 class Network(Protocol):
@@ -91,12 +80,9 @@ class Network(Protocol):
     """
 
     faults: frozenset[FaultKind]
-    """The supported fault kinds."""
 
     async def open(self, nodes: Sequence[str], services: Sequence[str]) -> None:
-        """Set up the network for ``nodes`` and ``services``. Called once, before any node
-        starts.
-        """
+        """Set up the network. Called once, before any node starts."""
         ...
 
     def listen(self, node: str, service: str) -> tuple[str, int]:
@@ -111,9 +97,7 @@ class Network(Protocol):
         ...
 
     def client(self, node: str, service: str) -> tuple[str, int]:
-        """Return the address that clients use for ``node``. No network faults are injected into
-        client connections.
-        """
+        """Return the address that clients use for ``node``, which has no network faults."""
         ...
 
     def command(self, node: str, command: Sequence[str]) -> list[str]:
@@ -152,10 +136,7 @@ class SystemOptions:
     groups: int | None = None
     """Number of Raft groups or shards, or None for the system's default."""
     durable: bool = True
-    """Whether writes are persisted before they are acknowledged.
-
-    If false, the system keeps its data only in memory, provided that it supports this.
-    """
+    """Whether writes are persisted before they are acknowledged, or kept in memory if possible."""
     seed: int = 0
     small_memory: bool = False
     """Whether to give the nodes a low memory limit, so that a test can trigger evictions."""
@@ -164,9 +145,7 @@ class SystemOptions:
     settings: Mapping[str, str] = field(default_factory=dict)
     """System-specific settings from ``--setting NAME=VALUE``."""
     spares: int = 0
-    """Number of spare nodes, which are not started until a membership fault adds them to the
-    cluster.
-    """
+    """Number of extra nodes that are started only when a membership fault adds them."""
     old_release: Path | None = None
     """Source checkout of the old release, which the nodes run at the start of an upgrade test."""
     tls: bool = False
@@ -182,10 +161,7 @@ class System(Target, Protocol):
 
     name: str
     faults: frozenset[FaultKind]
-    """Kinds of faults that the system and its network support.
-
-    The harness never calls the methods that inject other kinds.
-    """
+    """The supported fault kinds. The methods that inject other kinds are never called."""
     replicas: tuple[tuple[str, ...], ...]
     """For each Raft group or shard, the IDs of the nodes that hold its replicas.
 
@@ -198,21 +174,14 @@ class System(Target, Protocol):
     clients' history alone.
     """
     tolerated_losses: int
-    """Number of nodes that can lose their data at the same time without the loss of an acknowledged
-    write.
+    """Number of nodes that can lose their data at once without losing an acknowledged write.
 
-    The nemeses never destroy the data of more nodes than this. In in-memory mode, killing a node
-    destroys its data.
+    The nemeses never exceed it. In in-memory mode, killing a node destroys its data.
     """
     ttl_slack_ms: float
-    """Milliseconds by which a key may expire early or a stale read may exceed its staleness
-    bound.
-    """
+    """Time by which a key may expire early or a stale read may exceed its staleness bound."""
     ttl_drift: float
-    """Clock drift that the system allows, as a fraction such as 0.05.
-
-    The checkers widen each TTL and staleness bound by this fraction.
-    """
+    """Allowed clock drift. The checkers widen each TTL and staleness bound by this fraction."""
 
     async def start(self, directory: Path) -> None:
         """Start all nodes and wait until they are ready.
@@ -230,10 +199,7 @@ class System(Target, Protocol):
         ...
 
     def addresses(self) -> Mapping[str, str]:
-        """Return environment variables with the node addresses, for the ``--command`` program.
-
-        This is called after the nodes have become ready.
-        """
+        """Return the environment variables for ``--command``. Called once the nodes are ready."""
         ...
 
     # -- faults; each method is a no-op if the node is already in the requested state
@@ -280,10 +246,7 @@ class System(Target, Protocol):
         ...
 
     async def leaders(self) -> list[str]:
-        """Return the nodes that lead a group, or an empty list if they are unknown.
-
-        The node that leads the most groups comes first.
-        """
+        """Return the known leaders, starting with the node that leads the most groups."""
         ...
 
     async def transfer(self, group: int, target: str | None) -> None:
@@ -318,14 +281,9 @@ class MembershipView:
     busy: tuple[str, ...] = ()
     """Nodes that take part in the replica move in progress, such as its source and its target."""
     unfinished: str | None = None
-    """Why the cluster is not stable yet, such as a pending replica move or an unhealthy group.
-
-    None if the cluster is stable.
-    """
+    """Why the cluster is not stable yet, such as a pending move, or None if it is stable."""
     needs_eviction: bool = False
-    """Whether the automatic removal of a dead member is blocked because the remaining nodes would
-    have to evict keys to take over its replicas.
-    """
+    """Whether the automatic removal of a dead member is blocked because it would evict keys."""
 
 
 class Elastic(Protocol):
@@ -343,12 +301,7 @@ class Elastic(Protocol):
         ...
 
     async def remove(self, node: str) -> str | None:
-        """Request the removal of ``node``, even if the remaining nodes must evict keys for lack of
-        memory.
-
-        Returns:
-            None if the request was accepted, otherwise the error message.
-        """
+        """Request a removal, even if it evicts keys. Return the error, or None if accepted."""
         ...
 
 
@@ -358,10 +311,7 @@ class Upgradable(Protocol):
     old_release_nodes: set[str]
     """Nodes that run the old release the next time they are launched."""
     bumps_cluster_version: bool
-    """Whether the new release has a higher cluster version than the old release.
-
-    If so, a rollback is impossible once all nodes have run the new release.
-    """
+    """Whether the new release raises the cluster version, which eventually prevents a rollback."""
 
 
 class Usage(NamedTuple):

@@ -1,6 +1,4 @@
-"""The ``python -m jepsen_like mutants`` command, which reports the checks that kill each mutant (a
-deliberately injected bug).
-"""
+"""The ``python -m jepsen_like mutants`` command, which reports what kills each mutant."""
 
 from __future__ import annotations
 
@@ -17,7 +15,6 @@ from jepsen_like.report.record import Record, add_record_arguments, load, markdo
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    """Add the options of the ``mutants`` command to ``parser``."""
     parser.add_argument("names", nargs="*", metavar="NAME", help="mutants to run (default: all)")
     parser.add_argument("--jobs", type=int, default=1, help="number of mutants to run in parallel")
     parser.add_argument(
@@ -37,12 +34,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def command(arguments: argparse.Namespace) -> int:
-    """Run the ``mutants`` command.
-
-    Returns:
-        The exit status: 0 on success, 1 if a mutant survived without a ``Survives:`` line in its
-            patch, and 2 if the arguments are invalid or a patch does not apply.
-    """
+    """Return 1 if a mutant survived without a ``Survives:`` line, 2 on an error, or else 0."""
     try:
         if arguments.summary:
             if arguments.record is None:

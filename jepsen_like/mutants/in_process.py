@@ -13,13 +13,7 @@ from jepsen_like.mutants.mutant import Mutant
 
 
 def mutated_methods(mutant: Mutant) -> Iterator[tuple[FunctionType, CodeType]]:
-    """Yield each method that ``mutant`` changes, with the value for its ``__code__``.
-
-    Changes outside the bodies of Python methods are ignored.
-
-    Raises:
-        PatchError: A hunk does not match exactly once.
-    """
+    """Yield each changed Python method with its new ``__code__``. Other changes are ignored."""
     for path in mutant.paths:
         module = import_module(path.removesuffix(".py").replace("/", "."))
         file = inspect.getfile(module)

@@ -54,34 +54,23 @@ class Mutant:
     """The guarantee that the bug violates."""
     hunks: tuple[Hunk, ...]
     survives: str = ""
-    """Reason why the simulator may fail to detect this bug, or an empty string if it must detect
-    the bug.
-    """
+    """Why the simulator may miss this bug, or empty if it must detect it."""
     set_name: str = ""
     """Name of the subdirectory that contains the patch, or an empty string."""
 
     @property
     def paths(self) -> list[str]:
-        """Paths of the files that the patch modifies."""
         return sorted({hunk.path for hunk in self.hunks})
 
     def apply(self, root: Path) -> None:
-        """Apply the patch to the source tree at ``root``.
-
-        Raises:
-            PatchError: A hunk does not match exactly once.
-        """
+        """Apply the patch to the source tree at ``root``, or raise ``PatchError``."""
         for path in self.paths:
             file = root / path
             source = file.read_text(encoding="utf-8") if file.exists() else ""
             file.write_text(self.patched(path, source), encoding="utf-8")
 
     def patched(self, path: str, source: str) -> str:
-        """Return ``source``, the text of the file ``path``, with the patch applied.
-
-        Raises:
-            PatchError: A hunk does not match exactly once.
-        """
+        """Return the patched ``source``. Raise ``PatchError`` unless each hunk matches once."""
         for hunk in (hunk for hunk in self.hunks if hunk.path == path):
             if (found := source.count(hunk.before)) != 1:
                 raise PatchError(f"{self.name}: a hunk matches {path} {found} times, expected once")
@@ -90,11 +79,7 @@ class Mutant:
 
 
 def load_mutants() -> dict[str, Mutant]:
-    """Load all mutants, by name.
-
-    Raises:
-        PatchError: A patch is malformed, or two patches have the same name.
-    """
+    """Load all mutants, by name. Raise ``PatchError`` for a malformed or duplicate patch."""
     mutants: dict[str, Mutant] = {}
     for file in sorted(PATCHES.rglob("*.patch")):
         if file.stem in mutants:

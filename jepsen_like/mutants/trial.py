@@ -24,35 +24,22 @@ MAX_SEEDS: Final = 1000
 NATIVE: Final = "raftcache/native"
 SOURCE: Final = str(Path(raftcache.__path__[0]).parent)
 _VIOLATION: Final = re.compile(r"seed (\d+): (.+?) at \d+\.\d+ s: .*?(?: --branch (\S+)\])?$")
-"""Pattern of the simulator's output line for a violation. It captures the seed, the kind of
-violation and the ``--branch`` argument.
-"""
+"""Captures the seed, the kind of violation and the ``--branch`` argument."""
 
 
 @dataclass(frozen=True, slots=True)
 class TrialResult:
-    """The result of running the simulator against a mutant."""
-
     kind: str
     """Kind of violation that killed the mutant, or an empty string if it survived."""
     seed: str
     """First seed with which the simulator detected the mutant, or an empty string if none did."""
     cpu_s: float
     branch: str = ""
-    """The simulator's ``--branch`` argument, which gives the point at which the failing run
-    diverged from the normal run of ``seed``.
-
-    It is empty if the seed alone reproduces the violation.
-    """
+    """The ``--branch`` argument that reproduces the violation, or empty if the seed suffices."""
 
 
 def build_mutant(mutant: Mutant, root: Path) -> None:
-    """Copy the ``raftcache`` and ``jepsen_like`` packages to ``root``, apply the mutant, and
-    rebuild the C extension if necessary.
-
-    Raises:
-        PatchError: The patch does not apply or the build fails.
-    """
+    """Copy the packages to ``root``, apply the mutant, and rebuild the C extension if needed."""
     source = Path(SOURCE)
     for package in ("raftcache", "jepsen_like"):
         shutil.copytree(source / package, root / package)
@@ -68,14 +55,9 @@ def build_mutant(mutant: Mutant, root: Path) -> None:
 
 
 def run_trial(mutant: Mutant, limit_s: int, start: int, flags: Sequence[str] = ()) -> TrialResult:
-    """Simulate ``mutant`` with consecutive seeds until a violation is detected or time runs out.
+    """Simulate seeds from ``start`` until one kills the mutant or ``limit_s`` of CPU time pass.
 
     A seed that also fails on the unmodified code is skipped.
-
-    Args:
-        limit_s: CPU time limit in seconds.
-        start: First seed.
-        flags: Further options for the simulator.
 
     Raises:
         PatchError: The mutant cannot be built, or the simulator also crashes without it.

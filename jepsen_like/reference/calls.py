@@ -1,10 +1,8 @@
-"""The reference model's execution of Redis commands that have handler functions in
-``raftcache.compat.redis.commands``.
+"""The reference model's execution of Redis commands.
 
-The model calls each command's production handler, and implements only the step that applies the
-handler's result to the keyspace. The ``semantics`` module compares the handlers with an independent
-model. The model's collections are pure Python and share no memory with any other collection.
-This exposes both aliasing bugs in copies and bugs in the C containers.
+The model calls the production handler and only applies its result. ``semantics`` compares the
+handlers with an independent model. The model's collections are pure Python and share no memory,
+which exposes aliasing bugs and bugs in the C containers.
 """
 
 from __future__ import annotations
@@ -29,17 +27,9 @@ class CallResult(NamedTuple):
     """The reply and the key changes that a Redis command handler produced."""
 
     reply: Any
-    """The command's reply.
-
-    If the command writes a string, this is instead a ``StringUpdate``, which holds both the reply
-    and the new value.
-    """
+    """The reply, or a ``StringUpdate`` if the command writes a string."""
     changes: list[tuple[bytes, Any, bool]]
-    """The keys that the command changed, as ``(key, value, keeps_ttl)`` tuples.
-
-    ``value`` is the new value, or None if the key was removed. ``keeps_ttl`` is true if the key
-    keeps its expiration time.
-    """
+    """``(key, value, keeps_ttl)`` tuples. The value of a removed key is None."""
     expiries: Mapping[bytes, Expiry] = {}
     """The new expirations of changed keys."""
     events: Sequence[tuple[str, bytes]] = ()
@@ -47,12 +37,7 @@ class CallResult(NamedTuple):
 
 
 def declaration_of(op: Call) -> CommandSpec | None:
-    """Return the declaration (name, arity, flags and handler) of the Redis command that ``op``
-    runs.
-
-    Return None if the command is unknown, or if the argument count or the type of ``op`` does not
-    match the declaration.
-    """
+    """Return the command's declaration, or None if it is unknown or does not match ``op``."""
     spec = COMMANDS_BY_NAME.get(op.name)
     if spec is None or spec.kind is None:
         return None
@@ -69,9 +54,7 @@ def declaration_of(op: Call) -> CommandSpec | None:
 
 
 def keys_of_call(op: Call) -> dict[bytes, bytes]:
-    """Map each key name that a command accesses to its stored key, which includes the database
-    prefix.
-    """
+    """Map each key name that a command accesses to its stored key, with the database prefix."""
     spec = COMMANDS_BY_NAME.get(op.name)
     try:
         if spec is not None and spec.find_keys is not None:
@@ -82,12 +65,7 @@ def keys_of_call(op: Call) -> dict[bytes, bytes]:
 
 
 def call(op: Call, value_of: Callable[[bytes], Any], unix_ms: int) -> CallResult:
-    """Run the handler of a Redis command, propagating its exceptions.
-
-    Args:
-        value_of: Returns the value of a key, or None if the key is missing.
-        unix_ms: The current Unix time in milliseconds.
-    """
+    """Run a command's handler, which may raise. ``value_of`` returns None for a missing key."""
     spec, old = COMMANDS_BY_NAME[op.name], value_of(op.key)
     args = Args(op.args)
     args.name, args.stored_key, args.found = spec.name, op.key, old is not None
@@ -156,11 +134,7 @@ def _bitfield(old: bytes, args: Sequence[bytes]) -> list[int | None] | StringUpd
 
 
 def edited_string(op: Call, old: bytes, edit: Edit) -> bytes:
-    """Return the string ``old`` after a command whose handler returned ``edit``.
-
-    The effects of ``SETRANGE`` and ``SETBIT`` are derived from the arguments instead, as a check of
-    their handlers.
-    """
+    """Apply ``edit``. For ``SETRANGE`` and ``SETBIT``, check the handler by using the arguments."""
     chunks = edit.chunks
     if op.name == "setrange":
         chunks = ((int(op.args[0]), op.args[1]),)
@@ -174,9 +148,7 @@ def edited_string(op: Call, old: bytes, edit: Edit) -> bytes:
 
 
 def time_independent_reply(op: Query, value: Any) -> bytes | None:
-    """Return the reply to a single-key read of ``value``, or None if it depends on the current
-    time.
-    """
+    """Return the reply to a read of ``value``, or None if it depends on the current time."""
     early, late = (call(op, lambda _: value, unix_ms).reply for unix_ms in (1, 2**62))
     reply = encode_reply(early, not op.resp2)
     return reply if reply == encode_reply(late, not op.resp2) else None

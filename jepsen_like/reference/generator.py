@@ -68,30 +68,19 @@ from raftcache.runtime.cluster_version import CLUSTER_VERSION
 
 BYTES: Final = (b"a", b"b", b"c", b"1", b"-20", b"0.5", b"", b"long" * 30, b"\0db1:a")
 KEYS: Final = ("a", "b", "c")
-"""Key names that the generated collection commands use.
-
-The same names occur in ``BYTES``, so that other operations access these keys too.
-"""
+"""Keys of collection commands. They are also in ``BYTES``, so other operations access them."""
 INTEGERS: Final = (0, 0, 1, 2, 3, 5, 10, 100, 1000, 2000, -1, 2**53, 2**63 - 1)
 MAX_VALUE_BYTES: Final = 150
 """Size limit for values that grow through ``Append`` and similar operations."""
 STEPS_MS: Final = (0, 0, 1, 5, 50, 500)
-"""Possible intervals in milliseconds between the timestamps of consecutive log entries. One is
-picked at random for each entry.
-"""
+"""Possible intervals between the timestamps of consecutive log entries."""
 SERIES_PROBABILITY: Final = 0.2
 SERIES_COMMANDS: Final = 8
-"""Number of random commands in a series on one type of collection.
-
-Such a series may start a generated log entry.
-"""
 RETRIES_PROBABILITY: Final = 0.05
 SCENARIO_PROBABILITY: Final = 0.2
 """Probability that a log entry starts a scenario of several entries, if none is in progress."""
 NAMES: Final = (b"plain", b"other", b"keep:a", b"session:a", b"lock", b"locksmith")
-"""Key names of three kinds: evictable, protected by a configured prefix, and protected by a
-built-in rule.
-"""
+"""Keys that are evictable, protected by a configured prefix, or protected by a built-in rule."""
 # The result of a ``Frequency`` depends on the LFU order, which the model does not specify.
 _NOT_GENERATED: Final = (Scan, ReadUnchanged, Eval, Effects, Stage, Frequency)
 KINDS: Final = tuple(kind for kind in get_args(Op) if kind not in _NOT_GENERATED)
@@ -103,10 +92,7 @@ _EVALUATED: Final = [each for each in COMMANDS_BY_NAME.values() if each.kind is 
 
 
 class EntryGenerator:
-    """A generator of random log entries, based on the current state of ``model``.
-
-    The caller must apply each entry to ``model``.
-    """
+    """A generator of random log entries. The caller must apply each entry to ``model``."""
 
     def __init__(self, rng: random.Random, model: ReferenceModel) -> None:
         self._rng = rng
@@ -116,10 +102,7 @@ class EntryGenerator:
         self.series_keys = [f"series-{name}" for name in KEYS]
         """Keys of the collections reserved for the command series of ``_series``."""
         self._scenario: Iterator[Sequence[Op]] = iter(())
-        """The remaining steps of the scenario in progress.
-
-        Each step is the operations for one log entry.
-        """
+        """The operations for each remaining log entry of the scenario in progress."""
 
     def command(self) -> LogCommand:
         """Generate the next log entry."""
@@ -153,11 +136,7 @@ class EntryGenerator:
         return LogCommand(now_ms, touched, tuple(ops), epoch_ms, min_version)
 
     def _series(self, unix_ms: int) -> Sequence[Op]:
-        """Generate a series of valid commands on dedicated collections of one type.
-
-        No other operation accesses these collections, so they reach states that take several
-        commands to build, such as a stream with pending entries.
-        """
+        """Generate valid commands on dedicated collections, which thus reach complex states."""
         rng, kind, keys = self._rng, self._kind, self.series_keys
         existing = sum(key.encode() in self._model.entries for key in keys)
         patterns = [*SEEDING_COMMANDS[kind]] * (existing < 2)
@@ -187,9 +166,7 @@ class EntryGenerator:
         return ops
 
     def _retries(self) -> Sequence[Op]:
-        """Generate writes of one idempotency session, with repeated, outdated and reused sequence
-        numbers.
-        """
+        """Generate one session's writes, with repeated, outdated and reused sequence numbers."""
         rng = self._rng
         name = b"retried%d" % rng.getrandbits(32)
         pushes = Execute("rpush", name, (b"a",)), Execute("lpush", name, (b"b",))
@@ -197,17 +174,13 @@ class EntryGenerator:
         return [Idempotent(name, rng.randint(1, 2), op) for op in rng.choices(writes, (3, 1), k=4)]
 
     def _prepare(self, ops: Sequence[Any]) -> Prepare:
-        """Wrap ``ops`` in the ``Prepare`` of a cross-group transaction, which a later log entry
-        commits or aborts.
-        """
+        """Wrap ``ops`` in a ``Prepare``, which a later log entry commits or aborts."""
         until_ms = self._model.time_ms + 2000
         part = Atomic(tuple(ops), independent=True)
         return Prepare(b"txn%d" % self._rng.getrandbits(32), ((0, until_ms),), until_ms, part)
 
     def _race(self) -> Iterator[Sequence[Op]]:
-        """Yield the log entries of a race: a key changes after the leader has computed a command's
-        effects, but before they are applied.
-        """
+        """Yield entries in which a key changes between evaluation and applying the effects."""
         rng = self._rng
         key, other = (b"race%d" % rng.getrandbits(32) for _ in range(2))
         store, delete = Set(key, b"1", rng.choice((0, 0, 50))), Delete(key)
@@ -227,10 +200,9 @@ class EntryGenerator:
         yield *rng.choice(changes), self._prepare([command]) if rng.random() < 0.6 else command
 
     def _edits(self) -> Iterator[Sequence[Op]]:
-        """Yield the log entries of a scenario with overlapping overwrites of a stored string.
+        """Yield entries with overlapping overwrites of a string, mixed with other operations.
 
-        The string is so long that the log contains the overwrites instead of the new value. In
-        between, the string is read, copied, renamed or given a TTL, and some writes are undone.
+        The string is so long that the log contains the overwrites instead of the new value.
         """
         rng = self._rng
         key, other = (b"edited%d" % rng.getrandbits(32) for _ in range(2))
@@ -250,11 +222,7 @@ class EntryGenerator:
             yield edit(), undone, self._prepare(ops) if rng.random() < 0.2 else Atomic(ops)
 
     def _memory_pressure(self) -> Iterator[Sequence[Op]]:
-        """Yield the log entries of a scenario that lowers the memory budget and fills it with keys,
-        some of them protected.
-
-        The scenario then restores the budget and retries some of the writes.
-        """
+        """Yield entries that lower the budget, fill it, restore it, and retry some writes."""
         rng, model = self._rng, self._model
         before = model.settings
         policy = rng.choice((before.policy, "noeviction", rng.choice(RULES)))
@@ -285,14 +253,9 @@ class EntryGenerator:
         yield replace(settings, budget_bytes=before.budget_bytes), *writes[-3:]
 
     def _recipe(self, token: int) -> Sequence[Op]:
-        """Generate a typical sequence of operations, which independent random operations rarely
-        produce.
+        """Generate a typical sequence, such as a lock's, which random operations rarely produce.
 
-        The sequence uses a lock, a rate limit, a refresh lease or partial overwrites.
-
-        Args:
-            token: The version that the group will assign next, which becomes the token of the lock
-                or refresh lease.
+        ``token`` is the group's next version, which becomes the token of the lock or lease.
         """
         rng, key = self._rng, b"recipe%d" % token
         held = Condition(Match.FENCING_TOKEN, (token,))
@@ -322,7 +285,6 @@ class EntryGenerator:
         return self._value(kind)
 
     def _value(self, kind: Any) -> Any:
-        """Generate a random value of type ``kind``."""
         rng, model = self._rng, self._model
         if isinstance(kind, types.UnionType):
             return self._one_of([each for each in get_args(kind) if each not in _NOT_GENERATED])
@@ -351,9 +313,7 @@ class EntryGenerator:
         return rng.choice(values[kind])
 
     def _call(self, kind: type[Call]) -> Call:
-        """Generate an operation that runs a Redis command handler, with either valid or arbitrary
-        arguments.
-        """
+        """Generate a Redis command with valid or arbitrary arguments."""
         rng = self._rng
         if rng.random() < 0.7:
             argv = self._collections.command(rng.choice(COLLECTIONS), KEYS)
@@ -373,9 +333,7 @@ class EntryGenerator:
             return kind(spec.name, args[0], args)
 
     def _field(self, field: Any) -> Any:
-        """Generate a random value for a struct field, favoring the field's default if it has
-        one.
-        """
+        """Generate a value for a struct field, favoring its default."""
         if field.name == "max_bytes":
             return (
                 MAX_VALUE_BYTES  # servers always set this, so that a value cannot fill the memory

@@ -105,11 +105,7 @@ from raftcache.compat.redis.evaluation.execute import HANDLER_BUGS
 
 MAX_TIME_MS: Final = 2**62
 EPOCH_SLACK_MS: Final = 10
-"""Tolerance for changes to ``epoch_ms``, the Unix time at which the group clock read 0.
-
-The group clock is the Raft group's replicated monotonic clock, by which keys expire. Changes up to
-this size are ignored, so that clock jitter does not shift the Unix expiration times of keys.
-"""
+"""Changes of ``epoch_ms`` up to this size are ignored, so jitter does not shift expiration."""
 _INTEGER: Final = re.compile(rb"0|-?[1-9][0-9]{0,18}")
 _SESSION_LOCK: Final = b"\xffsession:"
 """Prefix that distinguishes the lock of an idempotency session from the locks of keys."""
@@ -129,9 +125,7 @@ _EVENTS: Final[dict[type, str]] = {
     Append: "append",
     Restore: "restore",
 }
-"""The keyspace notification event that each of these operation types emits for a key that it
-writes.
-"""
+"""The keyspace notification that each operation type emits for a key that it writes."""
 _IDEMPOTENT_TYPES: Final = {*OPERATIONS, Atomic} - {Get, Query, Export, Inspect, Check}
 """Operation types that ``Idempotent`` may wrap."""
 _MAY_MISS: Final = (Get, Export, Inspect, Delete, Expire)
@@ -143,21 +137,14 @@ class EvictionError(Exception):
 
 
 class ReferenceEntry(NamedTuple):
-    """A cache entry in the reference model: a key's value, version, flags and expiration time."""
-
     value: Any
     """A ``bytes`` object or a ``Collection``."""
     version: int
     flags: int = 0
     deadline: int = 0
-    """Expiration time in milliseconds since the Raft group was created, as measured by the group's
-    replicated clock; 0 if the key does not expire.
-    """
+    """Expiration time in group clock milliseconds, or 0 for none."""
     unix_ms: int = 0
-    """Absolute expiration time in Unix milliseconds, as set by a command such as ``EXPIREAT``.
-
-    It is 0 if the key has a relative TTL or no TTL.
-    """
+    """Absolute expiration time, as set by ``EXPIREAT``, or 0 for a relative TTL or none."""
     size: int = 0
     """Memory usage in bytes, excluding eviction policy overhead."""
     token: int = 0
@@ -193,10 +180,7 @@ class Step(NamedTuple):
 
 
 class ReferenceSession(NamedTuple):
-    """An idempotency session, which stores a client's latest idempotent write and its result.
-
-    A retry of that write receives the stored result instead of being applied again.
-    """
+    """A client's latest idempotent write and its result."""
 
     seq: int
     op: Any
@@ -218,17 +202,11 @@ class PreparedTransaction(NamedTuple):
 
     @property
     def locked(self) -> set[bytes]:
-        """The names that the transaction has locked: its keys, and the session names used to
-        deduplicate retried writes.
-
-        The set is empty once the transaction has committed.
-        """
+        """The locked keys and session names, or none once the transaction has committed."""
         return set() if self.committed else locks_of(self.op)
 
 
 class RefreshLease(NamedTuple):
-    """A lease that entitles one client to recompute the value of a key."""
-
     until_ms: int
     token: int
 
@@ -244,58 +222,35 @@ class ReferenceModel:
         self.time_ms = 0
         """State machine time: the highest timestamp of any applied log entry, in milliseconds."""
         self.epoch_ms = 0
-        """Unix time, in milliseconds, at which the group clock was 0.
-
-        The group clock is the group's replicated monotonic clock, by which keys expire.
-        """
+        """Unix time at which the group clock was 0."""
         self.version = 0
         """The highest key version that the group has assigned. Each write increments it."""
         self.entries: dict[bytes, ReferenceEntry] = {}
         self.sessions: dict[bytes, ReferenceSession] = {}
-        """Idempotency sessions (stored results of idempotent writes) by ID, least recently used
-        first.
-        """
+        """Sessions by ID, least recently used first."""
         self.dropped_sessions: dict[bytes, ReferenceSession] = {}
         """The idempotency sessions that have expired or been evicted, by ID."""
         self.late_retries: list[bytes] = []
-        """IDs of the idempotency sessions (stored results of idempotent writes) that the last log
-        entry used after they had expired or been evicted.
-
-        A retry in such a session is not recognized as a duplicate and is applied again.
-        """
+        """Dropped sessions that the last log entry used. A retry in one is applied again."""
         self.prepared: dict[bytes, PreparedTransaction] = {}
         """Cross-group transactions for which this group has voted yes, by ``Prepare.txn``."""
         self.outcomes: dict[bytes, tuple[int, bool]] = {}
-        """Outcomes of finished cross-group transactions, by transaction ID.
-
-        A transaction is finished once it has aborted or all groups have committed it. Each value is
-        ``(until_ms, committed)``, and is kept until the timestamp of the last applied log entry
-        passes ``until_ms``.
-        """
+        """``(until_ms, committed)`` of each transaction that aborted or committed in all groups."""
         self.removed_versions: dict[int, int] = {}
-        """Highest version of any removed entry, by hash bucket of its key (see ``cell_of``).
-
-        It is used to determine whether a key that is missing now may have existed after a given
-        version.
-        """
+        """Highest version of any removed entry, by ``cell_of`` its key. See ``absent_since``."""
         self.cleared = 0
         """Version of the last ``Clear`` operation, which deletes all keys of the group."""
         self.refresh_leases: dict[bytes, RefreshLease] = {}
         self.stored: list[tuple[bytes, ReferenceEntry]] = []
         """Cache entries stored by the last log entry."""
         self.grown: list[int] = []
-        """Size changes of the strings that the last log entry edited, in bytes.
-
-        There is one item for each edit, such as an ``Append``.
-        """
+        """Size change, in bytes, of each string edit in the last log entry."""
         self.changed: dict[bytes, None] = {}
         """Keys that the last log entry may have changed or removed."""
         self.changes: list[dict[bytes, ReferenceEntry | None] | None] = []
-        """The writes of the last log entry, with one item per operation.
+        """The writes of each operation of the last log entry, with None for a removed key.
 
-        Each item maps the written keys to their new cache entries, or to None for removed keys. For
-        a ``Prepare`` (the first phase of two-phase commit), the item holds the writes that take
-        effect if the transaction commits, or is None if the group voted to abort.
+        For a ``Prepare``, these are the writes on commit, or None if the group voted no.
         """
         self.steps: list[Step] = []
         """All key changes made by the last log entry, in order."""
@@ -306,16 +261,10 @@ class ReferenceModel:
         self._protected: dict[bytes, None] = {}
         """Keys protected from eviction, in insertion order."""
         self.protected_bytes = 0
-        """Total size of the protected entries in bytes."""
         self._order: dict[bytes, None] = {}
         """Evictable keys, least recently used first."""
         self._order_known = True
-        """Whether the model's list of evictable keys (``_order``) is known to match the eviction
-        order of the real state machine.
-
-        This can become false when the eviction policy changes. The new policy starts from the
-        previous policy's order, and the model does not implement every policy's order.
-        """
+        """Whether ``_order`` matches the real order, which an unmodeled policy may have left."""
         self._reads: dict[bytes, None] = {}
         self._writes: dict[bytes, None] = {}
         """Keys that the current operation has written, in order. ``_reads`` holds the keys read."""
@@ -325,10 +274,7 @@ class ReferenceModel:
         """Lower bound on the next expiration time, or 0 if no entry expires."""
         self._victims: Iterator[bytes] = iter(())
         self._entries_before: int | None = None
-        """The number of keys before the current log entry removed the expired ones.
-
-        It is None except during the entry's first operation.
-        """
+        """The number of keys before expiration. None except in a log entry's first operation."""
         self.staged: list[Stage] = []
         self._evaluated: set[bytes] | None = None
         """The keys that ``evaluate`` has changed, or None if it has not been called."""
@@ -398,14 +344,7 @@ class ReferenceModel:
         return results
 
     def _change(self, op: Any, version: int) -> dict[bytes, ReferenceEntry | None] | None:
-        """Return the cache entries that ``op`` wrote, by key, as an item of ``self.changes``.
-
-        For a ``Prepare``, return the writes that take effect on commit, or None if the group voted
-        no.
-
-        Args:
-            version: The group's latest write version before ``op`` was applied.
-        """
+        """Return the item of ``changes`` for ``op``, given the group's ``version`` before it."""
         if type(op) is Prepare:
             return self.prepared[op.txn].writes if op.txn in self.prepared else None
         return {key: self.entries.get(key) for key in self._writes if self.version != version}
@@ -420,7 +359,6 @@ class ReferenceModel:
             self.steps.append(Step(cause, entries, events, len(self.changes), unix_ms))
 
     def copy(self) -> ReferenceModel:
-        """Return an independent copy of the model."""
         other = ReferenceModel()
         for name, value in vars(self).items():
             setattr(other, name, value.copy() if isinstance(value, (dict, list)) else value)
@@ -443,9 +381,7 @@ class ReferenceModel:
         return Result(Status.OK if follows else Status.PRECONDITION_FAILED)
 
     def assembled(self, command: LogCommand) -> LogCommand:
-        """Return ``command`` with any large effects reassembled from the preceding ``Stage`` log
-        entries.
-        """
+        """Return ``command`` with its effects reassembled from the preceding ``Stage`` entries."""
         ops, staged = [*command.ops], self.staged
         for index, op in enumerate(ops if staged else ()):
             effects = effects_in(op)
@@ -456,11 +392,9 @@ class ReferenceModel:
         return command
 
     def evaluate(self, op: Any, reply_bytes: int = 0) -> Result:
-        """Apply one operation as the leader evaluates it: at the current time, and without evicting
-        keys or dropping idempotency sessions.
+        """Apply ``op`` as the leader evaluates it, without evicting keys or dropping sessions.
 
-        Args:
-            reply_bytes: ``Prepare.reply_bytes``, if ``op`` is the ``Atomic`` of a ``Prepare``.
+        ``reply_bytes`` is that of the enclosing ``Prepare``, if any.
         """
         if type(op) is Idempotent and type(op.op) not in _IDEMPOTENT_TYPES:
             return Result(Status.INVALID)  # the leader rejects it without waiting for locks
@@ -472,9 +406,7 @@ class ReferenceModel:
         return read_result(self.entries.get(key), self.time_ms, self.epoch_ms)
 
     def next_deadline_ms(self) -> int | None:
-        """Return the earliest time at which a key, a collection member or an idempotency session
-        expires, or None if nothing is due to expire.
-        """
+        """Return the earliest expiration time of any stored item, or None."""
         times = [entry.deadline for entry in self.entries.values() if entry.deadline]
         times += [x.used_ms + self.settings.idempotency_key_ttl_ms for x in self.sessions.values()]
         return self.time_ms if self.staged else min(times, default=None)
@@ -482,7 +414,6 @@ class ReferenceModel:
     # -- expiration and eviction
 
     def _expire(self) -> None:
-        """Remove the keys that have expired."""
         if not 0 < self._next_deadline <= self.time_ms:
             return
         volatile = {key: entry for key, entry in self.entries.items() if entry.deadline}
@@ -495,12 +426,7 @@ class ReferenceModel:
         self._next_deadline = min(future_deadlines, default=0)
 
     def _evict(self) -> None:
-        """Evict the keys that the real state machine evicted, until usage fits the memory budget or
-        nothing is evictable.
-
-        Raises:
-            EvictionError: The real state machine evicted too few keys or the wrong key.
-        """
+        """Repeat the real state machine's evictions. Raise ``EvictionError`` if they are wrong."""
         while 0 < self.settings.budget_bytes < self.used and self._order:
             victim = next(self._victims, None)
             if victim is None:
@@ -521,11 +447,7 @@ class ReferenceModel:
             self._step(Cause.EVICTION, [victim], [("evicted", victim)])
 
     def _expected_victim(self, victim: bytes) -> bytes:
-        """Return the key that the eviction policy requires to be evicted next.
-
-        ``victim`` is the key that the real state machine evicted. If the model allows several keys
-        and ``victim`` is one of them, return ``victim``.
-        """
+        """Return the key that must be evicted next, which is ``victim`` if the model allows it."""
         policy = self.settings.policy.rpartition("-")[2]
         if policy in _MODELED and self._order_known:
             return next(iter(self._order))
@@ -549,9 +471,7 @@ class ReferenceModel:
             del self.outcomes[next(iter(self.outcomes))]
 
     def _drop_sessions(self) -> None:
-        """Drop expired idempotency sessions (stored results of idempotent writes), and the oldest
-        sessions while the count or size limit is exceeded.
-        """
+        """Drop expired sessions, and the oldest ones while a limit is exceeded."""
         settings, sessions = self.settings, self.sessions
         max_bytes = settings.max_idempotency_keys * 1024
         if share_bytes := settings.share_bytes or settings.budget_bytes:
@@ -568,10 +488,7 @@ class ReferenceModel:
             self.dropped_sessions[oldest] = last._replace(op=digest, result=detached(last.result))
 
     def with_evicted_sessions(self, names: Iterable[bytes]) -> ReferenceModel:
-        """Return a copy of the model that restores the idempotency sessions ``names``.
-
-        A session is restored only if it has been dropped although its TTL has not passed.
-        """
+        """Return a copy that restores those of ``names`` that were dropped before their TTL."""
         other, ttl_ms = self.copy(), self.settings.idempotency_key_ttl_ms
         for name in names:
             if (last := self.dropped_sessions.get(name)) and self.time_ms < last.used_ms + ttl_ms:
@@ -592,9 +509,7 @@ class ReferenceModel:
         return scope == "volatile" and not entry.deadline
 
     def _account(self, key: bytes, old: ReferenceEntry | None) -> None:
-        """Update the memory usage, eviction order and expiration tracking after the entry of
-        ``key`` has changed. ``old`` is the previous entry, or None.
-        """
+        """Update memory usage, eviction order and expiration after ``key`` has changed."""
         self.changed[key] = None
         self._order.pop(key, None)
         new = self.entries.get(key)
@@ -629,23 +544,13 @@ class ReferenceModel:
         )
 
     def absent_since(self, key: bytes) -> int:
-        """Return a value of the group's version counter at which ``key`` was already missing.
-
-        The key must be missing now, and has not existed since the counter had that value. The
-        result is an upper bound: the key may have been removed earlier.
-        """
+        """Return a version since which the missing ``key`` has certainly been absent."""
         if key in (self._evaluated or ()):
             return self.version
         return max(self.cleared, self.removed_versions.get(cell_of(key), 0))
 
     def _is_unchanged(self, key: bytes, mark: int) -> bool:
-        """Return whether a watched key is unchanged since ``WATCH``.
-
-        Args:
-            mark: The key's version at the time of ``WATCH``. A negative value means that the key
-                was missing. ``~mark`` is then a version, and the key counts as unchanged only if it
-                has been absent ever since that version.
-        """
+        """Return whether ``key`` has version ``mark``, or is missing since version ``~mark``."""
         if mark < 0:
             return key not in self.entries and self.absent_since(key) < -mark
         return mark == (self.entries[key].version if key in self.entries else 0)
@@ -703,7 +608,6 @@ class ReferenceModel:
     # -- operations
 
     def _run(self, op: Any, actual_result: Result | None) -> Result:
-        """Apply one operation of a log entry."""
         self._reads, self._writes, self._events = {}, {}, []
         self._invalidated = set()
         match op:
@@ -774,11 +678,7 @@ class ReferenceModel:
         return self._commit(op)
 
     def _prepare(self, op: Prepare) -> Result:
-        """Vote on a cross-group transaction.
-
-        The group's operations are applied tentatively and then rolled back. After a yes vote, their
-        writes are saved until the transaction commits or aborts.
-        """
+        """Vote by applying the operations and rolling them back. A yes vote saves the writes."""
         for txn in op.unlocks:
             self._decide(Decide(txn, 0, True))
         if op.txn in self.prepared:
@@ -957,11 +857,7 @@ class ReferenceModel:
             )
 
     def _session(self, name: bytes) -> ReferenceSession | None:
-        """Return the idempotency session ``name``, or None if there is no such session.
-
-        A session holds a client's last idempotent write and its result. If the session has expired
-        or been evicted, ``name`` is added to ``late_retries``.
-        """
+        """Return the session ``name`` or None, and record a late retry if it was dropped."""
         if name in self.dropped_sessions and name not in self.sessions:
             self.late_retries.append(name)
         return self.sessions.get(name)
@@ -1043,7 +939,6 @@ class ReferenceModel:
         return self._apply_settings(new)
 
     def _apply_settings(self, op: Configure) -> Result:
-        """Replace the group's settings with those in the ``Configure`` operation ``op``."""
         old, self.settings = self.settings, op
         if (old.policy, _protected_prefixes(old)) != (op.policy, _protected_prefixes(op)):
             known = self._order_known and old.policy.rpartition("-")[2] in _MODELED
@@ -1059,9 +954,7 @@ class ReferenceModel:
         return Result(Status.OK)
 
     def _commit(self, op: Any) -> Result:
-        """Apply a key operation or an ``Atomic`` transaction, rolling it back completely on
-        failure.
-        """
+        """Apply a key operation or an ``Atomic``, rolling it back completely on failure."""
         before, version = {key: self.entries.get(key) for key in keys_of(op)}, self.version
         parts = op.ops if type(op) is Atomic else (op,)
         reserved = self._reserved_reply_bytes
@@ -1104,11 +997,7 @@ class ReferenceModel:
         return Result(Status.OK, parts=tuple(results))
 
     def _apply_if_fits(self, op: Any) -> Result:
-        """Apply one operation, unless it makes the transaction too large.
-
-        If the entries that the transaction has written would exceed the whole memory budget, undo
-        the operation and return ``TOO_LARGE``.
-        """
+        """Apply ``op``, or return ``TOO_LARGE`` if the writes would exceed the whole budget."""
         before, version = {key: self.entries.get(key) for key in keys_of(op)}, self.version
         writes, invalidated = self._writes.copy(), self._invalidated.copy()
         notified = len(self._events)
@@ -1127,12 +1016,7 @@ class ReferenceModel:
     def _events_of(
         self, op: Any, before: dict[bytes, ReferenceEntry | None], recorded: list[Event]
     ) -> Iterator[Event]:
-        """Yield the keyspace notifications of the successful ``op``, in order for each key.
-
-        Args:
-            before: The previous entries of the operation's keys.
-            recorded: The notifications of the command's handler, if any.
-        """
+        """Yield the notifications of a successful ``op``. ``recorded`` are its handler's."""
         for key, old in before.items():
             new, names = self.entries.get(key), [event for event, x in recorded if x == key]
             if new is not old and type(op) is Move:
@@ -1174,11 +1058,7 @@ class ReferenceModel:
         unix_ms: int = 0,
         op: Set | Expire | Incr | None = None,
     ) -> Result:
-        """Store an entry with the next version.
-
-        Args:
-            op: The operation, if it is of a type that can preserve the fencing token.
-        """
+        """Store an entry with the next version. ``op`` may preserve the fencing token."""
         token = 0
         fenced = op is not None and op.condition and op.condition.match is Match.FENCING_TOKEN
         if fenced or type(op) is Expire:
@@ -1197,11 +1077,7 @@ class ReferenceModel:
         return Result(status, self.version, ttl_ms=ttl_ms, token=token)
 
     def _edit(self, key: bytes, value: bytes, op: Incr | None = None) -> Result:
-        """Replace a value, preserving its flags and expiration time.
-
-        Args:
-            op: The operation if it is an ``Incr``, which can set the TTL of a new key.
-        """
+        """Replace a value, keeping its flags and TTL. An ``Incr`` can set the TTL of a new key."""
         deadline = self.time_ms + op.ttl_ms if op is not None and op.ttl_ms else 0
         old = self.entries.get(key, ReferenceEntry(b"", 0, deadline=deadline))
         self.grown.append(len(value) - len(old.value))
@@ -1210,17 +1086,12 @@ class ReferenceModel:
     def _holds(
         self, op: Set | Delete | Incr | Expire | Check | Append, deadline: int = 0, unix_ms: int = 0
     ) -> bool:
-        """Return whether the condition of ``op`` holds.
-
-        ``deadline`` and ``unix_ms`` are the expiration time that ``op`` sets, in the units of
-        ``ReferenceEntry``.
-        """
+        """Return whether the condition of ``op`` holds, given the expiration time that it sets."""
         if op.condition is not None and op.condition.match is Match.REFRESH_LEASE:
             return self._lease_token(op.key) in op.condition.versions
         return condition_holds(op.condition, self.entries.get(op.key), deadline, unix_ms)
 
     def _apply_single(self, op: Any) -> Result:
-        """Apply a single key operation."""
         old = self.entries.get(op.key) if type(op) not in (SetMany, DeleteMany) else None
         if type(op) in (Delete, Expire, *_EDITS) and _wrong_type(op, old):
             return Result(Status.WRONG_TYPE)
@@ -1313,9 +1184,7 @@ class ReferenceModel:
     def _change_all(
         self, changes: list[tuple[bytes, Any, bool]], expiries: Mapping[bytes, Expiry]
     ) -> None:
-        """Apply the key changes of one command (``CallResult.changes``), giving all changed keys
-        the same new version.
-        """
+        """Apply ``CallResult.changes``, giving all changed keys the same new version."""
         version = self.version
         for key, value, keeps_expiry in changes:
             old = self.entries.get(key)
@@ -1335,11 +1204,7 @@ class ReferenceModel:
                 self._store(key, value)
 
     def _restore(self, op: Restore) -> Result:
-        """Store the backup records in ``op``.
-
-        This uses the server's own methods for the records, which ``semantics.check_backup``
-        verifies.
-        """
+        """Store backup records with the server's own methods, which ``check_backup`` verifies."""
         now_ms, skipped = self.time_ms + self.epoch_ms, 0
         restored: dict[bytes, tuple[Any, Record]] = {}
         try:
@@ -1377,7 +1242,6 @@ class ReferenceModel:
         return Result(Status.OK, number=skipped)
 
     def _set(self, op: Set | Expire, old: ReferenceEntry | None) -> Result:
-        """Apply a ``Set`` or an ``Expire``."""
         if not 0 <= op.ttl_ms <= MAX_TTL_MS or not 0 <= op.at_ms <= INT64_MAX:
             return Result(Status.INVALID)
         keep_ttl, flags = (op.keep_ttl, op.flags) if type(op) is Set else (False, 0)
@@ -1468,10 +1332,7 @@ def _write_of(key: bytes, old: ReferenceEntry | None, changed: StringUpdate) -> 
 
 
 def _wrong_type(op: Any, entry: ReferenceEntry | None) -> bool:
-    """Return whether the write ``op`` must fail because ``entry`` is not a string.
-
-    This is the case if the write edits, returns or compares the existing value.
-    """
+    """Return whether ``op`` edits, returns or compares a value that is not a string."""
     if entry is None or isinstance(entry.value, bytes):
         return False
     if type(op) in _EDITS or op.get:
@@ -1480,10 +1341,7 @@ def _wrong_type(op: Any, entry: ReferenceEntry | None) -> bool:
 
 
 def _grows(op: Any) -> bool:
-    """Return whether ``op`` can add data.
-
-    Such an operation is rejected when memory is full and no entry can be evicted.
-    """
+    """Return whether ``op`` can add data, and so is rejected when memory is full."""
     if isinstance(op, Call):
         return op.name in COMMANDS_BY_NAME and "denyoom" in COMMANDS_BY_NAME[op.name].flags
     return op.copy if type(op) is Move else type(op) in _GROWING_TYPES
@@ -1496,7 +1354,6 @@ def cell_of(key: bytes) -> int:
 
 
 def keys_of(op: Any) -> list[bytes]:
-    """Return the keys that ``op`` accesses."""
     match op:
         case Atomic():
             return [key for part in op.ops for key in keys_of(part)]
@@ -1517,11 +1374,7 @@ def keys_of(op: Any) -> list[bytes]:
 
 
 def locks_of(op: Any) -> set[bytes]:
-    """Return the names that ``op`` must lock.
-
-    These are the keys that ``op`` accesses or watches. An idempotent write also locks the ID under
-    which its result is stored.
-    """
+    """Return the keys that ``op`` accesses or watches, and the locks of its sessions."""
     match op:
         case Prepare():
             names = {_SESSION_LOCK + op.session[0]} if op.session is not None else set()
@@ -1556,11 +1409,7 @@ def read_result(
 
 
 def same_request(op: Any, earlier: Any) -> bool:
-    """Return whether ``op`` is a retry of ``earlier``.
-
-    Reply size limits are ignored, because the retry may arrive through a node with a different
-    limit.
-    """
+    """Return whether ``op`` retries ``earlier``, ignoring reply limits, which vary by node."""
     if isinstance(op, bytes) or isinstance(earlier, bytes):
         first, second = (x if isinstance(x, bytes) else fingerprint(x) for x in (op, earlier))
         return first == second
@@ -1595,8 +1444,7 @@ def effects_in(op: Any) -> Effects | None:
 def detached(result: Result) -> Result:
     """Return a copy of ``result`` that shares no value with a node.
 
-    A node counts a large value as client memory for as long as it is referenced, so a value that a
-    checker keeps would look like a leak.
+    A node counts a referenced value as client memory, so keeping one would look like a leak.
     """
     value = result.value and bytes(memoryview(result.value))
     return replace(result, value=value, parts=tuple(map(detached, result.parts)))
@@ -1610,9 +1458,7 @@ def shifted(result: Result, version: int, shift: int) -> Result:
 
 
 def condition_failed(entry: ReferenceEntry | None, get: bool = False) -> Result:
-    """Return the result of a conditional write whose precondition does not hold. If ``get`` is
-    true, the result includes the key's current value.
-    """
+    """Return the result of a failed condition, with the current value if ``get`` is true."""
     if entry is None:
         return Result(Status.PRECONDITION_FAILED)
     return Result(Status.PRECONDITION_FAILED, entry.version, entry.value if get else None)
@@ -1621,12 +1467,7 @@ def condition_failed(entry: ReferenceEntry | None, get: bool = False) -> Result:
 def condition_holds(
     condition: Condition | None, entry: ReferenceEntry | None, deadline: int = 0, unix_ms: int = 0
 ) -> bool:
-    """Return whether ``condition`` holds for ``entry``.
-
-    ``Match.LATER`` and ``Match.SOONER`` compare the entry's expiration time with a new one.
-    ``deadline`` is the new time in milliseconds since the Raft group was created, and ``unix_ms``
-    is the new time in Unix milliseconds, or 0 if it is not absolute.
-    """
+    """Return whether ``condition`` holds, given the new expiration time (``ReferenceEntry``)."""
     if condition is None:
         return True
     match, versions = condition.match, condition.versions

@@ -27,10 +27,7 @@ Event = tuple[str, bytes]
 """The name of a keyspace notification, and its key."""
 
 _MODELED_ERRORS: Final = ("WRONGTYPE", "NOGROUP", "BUSYGROUP")
-"""The error codes that the independent model predicts, which depend only on the state of the keys.
-
-It does not predict errors for invalid arguments.
-"""
+"""The errors that the independent model predicts, which depend on state and not on syntax."""
 _STREAM_PARTS: Final = {"consumers": "consumers", "pending": "pending", "owned": "pending"}
 """Containers of a stream, each with the item of a modeled consumer group whose rows it stores."""
 
@@ -97,14 +94,9 @@ def _modeled(value: Plain | None) -> Plain | None:
 def check_call(
     op: Call, value_of: Callable[[bytes], Any], unix_ms: int, reply: bytes, result: CallResult
 ) -> None:
-    """Compare a handler's outcome with the independent model, if that covers the command.
+    """Raise ``SemanticsError`` if a handler's outcome contradicts the independent model.
 
-    Args:
-        value_of: Returns the value that a key had before the command, or None.
-        reply: The encoded reply, which may be an error.
-
-    Raises:
-        SemanticsError: The outcomes differ.
+    ``value_of`` returns the values before the command. The encoded ``reply`` may be an error.
     """
     name = op.name.upper()
     if name not in collections.COMMANDS:

@@ -1,9 +1,7 @@
-"""Memory accounting for cache entries and the stored results of idempotent writes, and limits that
-the simulator may reduce.
+"""Memory accounting, and limits that the simulator may reduce.
 
-These values are implementation details, not guarantees, so the model takes them from the production
-code. The model checks only their consequences: which writes are rejected and when entries are
-evicted.
+These are implementation details, so the model takes them from the production code. It checks only
+their consequences: which writes are rejected and when entries are evicted.
 """
 
 from __future__ import annotations
@@ -37,26 +35,15 @@ def value_bytes(value: bytes | Collection) -> int:
 
 
 def session_bytes(name: bytes, result: Result) -> int:
-    """Return how many bytes the stored result of an idempotent write counts toward the memory
-    budget.
-
-    The size includes both ``result`` and ``name``, the ID under which the result is stored.
-    """
+    """Return the number of bytes that a session counts toward the memory budget."""
     return record_cost(name, result)
 
 
 def removal_cells() -> int:
-    """Return the number of hash buckets in ``Table.removals``.
-
-    To bound its size, the table records the highest version of any removed entry per bucket rather
-    than per key.
-    """
+    """Return the number of hash buckets in ``Table.removals``."""
     return table.REMOVAL_BUCKETS
 
 
 def max_ahead_ms() -> int:
-    """Return the maximum time until a cross-group transaction's voting deadline, in milliseconds.
-
-    A group votes to abort a transaction whose deadline is further in the future.
-    """
+    """Return how far ahead a voting deadline may be before the group votes to abort."""
     return participant.MAX_AHEAD_MS

@@ -14,9 +14,7 @@ RIGHT: Final = 24
 TOP: Final = 8
 BOTTOM: Final = 26
 LANE_HEIGHT: Final = 15
-"""Height in pixels of a lane, which is a row of bars that show non-overlapping faults above a
-chart.
-"""
+"""Height in pixels of a row of fault bars."""
 HEADING_HEIGHT: Final = 26
 MIN_TICK_GAP: Final = 17
 """Minimum distance in pixels between two labels of a vertical axis."""
@@ -51,11 +49,7 @@ class ChartSpan:
     start_s: float
     end_s: float
     kind: str
-    """CSS class that sets the color of the interval.
-
-    For a fault, the class is ``network``, ``process``, ``leader`` or ``other``. For an interval
-    without a quorum, it is ``minority``.
-    """
+    """CSS class: a fault's category, or ``minority`` for an interval without a quorum."""
     name: str
     title: str
     """Tooltip text."""
@@ -63,10 +57,7 @@ class ChartSpan:
 
 @dataclass(frozen=True, slots=True)
 class Curve:
-    """A time series with one value per ``step_s`` seconds, drawn as a line or as bars.
-
-    A value of NaN leaves a gap in the chart.
-    """
+    """A time series with one value per ``step_s``. NaN leaves a gap in the chart."""
 
     style: str
     values: Sequence[float]
@@ -75,9 +66,7 @@ class Curve:
 
 
 def assign_lanes(spans: Sequence[ChartSpan]) -> list[list[ChartSpan]]:
-    """Assign time intervals to lanes (rows above the chart) so that the intervals within a lane do
-    not overlap.
-    """
+    """Distribute ``spans`` over rows in which they do not overlap."""
     found: list[list[ChartSpan]] = []
     for span in sorted(spans, key=lambda x: x.start_s):
         for lane in found:
@@ -90,9 +79,7 @@ def assign_lanes(spans: Sequence[ChartSpan]) -> list[list[ChartSpan]]:
 
 
 def ticks(top: float) -> list[float]:
-    """Return the positions of about 5 to 10 tick marks, at round values, on an axis from 0 to
-    ``top``.
-    """
+    """Return about 5 to 10 round values from 0 to ``top``."""
     if top <= 0:
         return [0.0]
     step = 10.0 ** math.floor(math.log10(top / 5))
@@ -110,11 +97,7 @@ def render_chart(
     logarithmic: bool = False,
     unit: str = "",
 ) -> str:
-    """Render a chart as SVG, with labeled bars for the time intervals ``spans`` at the top and the
-    curves below.
-
-    The plot area is shaded during each interval. A ``logarithmic`` axis requires positive values.
-    """
+    """Render ``curves`` as SVG, below labeled bars for ``spans``."""
     rows = assign_lanes(spans)
     plot_top = TOP + len(rows) * LANE_HEIGHT + (6 if rows else 0)
     plot_bottom = plot_top + height
@@ -159,11 +142,7 @@ def render_rows(rows: Mapping[str, Sequence[ChartSpan]], seconds: float) -> str:
 
 
 def render_figure(panels: Sequence[tuple[str, Mapping[str, str], str]]) -> str:
-    """Stack charts into a standalone SVG file.
-
-    Args:
-        panels: For each chart, its heading, its legend (the style of each label) and its SVG.
-    """
+    """Stack charts, given as (heading, style by label, SVG), into a standalone SVG file."""
     parts, y = [], 0
     for heading, legend, chart in panels:
         y += HEADING_HEIGHT

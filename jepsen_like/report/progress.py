@@ -12,11 +12,7 @@ _ERASE: Final = "\r\x1b[K"
 
 
 class ProgressLine:
-    """A progress line on standard error.
-
-    On a terminal, the line is updated in place. If standard error is not a terminal, a new line is
-    printed every ``interval_s`` seconds instead.
-    """
+    """A progress line on standard error. Without a terminal, it is printed every ``interval_s``."""
 
     def __init__(self, interval_s: float = 30.0) -> None:
         self._interval_s = interval_s
@@ -41,7 +37,6 @@ class ProgressLine:
         print(text, file=sys.stderr, flush=True)
 
     def clear(self) -> None:
-        """Erase the progress line."""
         if self._terminal:
             sys.stderr.write(_ERASE)
             sys.stderr.flush()

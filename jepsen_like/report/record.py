@@ -20,7 +20,6 @@ ROOT: Final = Path(__file__).parents[2]
 
 
 def add_record_arguments(parser: argparse.ArgumentParser) -> None:
-    """Add the options ``--record`` and ``--summary`` to a command."""
     parser.add_argument(
         "--record",
         type=Path,
@@ -34,10 +33,7 @@ def add_record_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def current_commit() -> str:
-    """Return the abbreviated ID of the commit that is checked out.
-
-    If tracked files in ``raftcache`` or ``jepsen_like`` are modified, a checksum of the
-    modifications follows after a plus sign.
+    """Return the short commit ID, plus a checksum of any changes to the two packages.
 
     Raises:
         OSError: The code is not in a Git checkout, or Git is not installed.
@@ -55,14 +51,7 @@ def current_commit() -> str:
 
 
 class Record:
-    """A record file, opened for a command that adds results. A missing file is created.
-
-    Args:
-        flags: The options of the command that affect its results.
-
-    Raises:
-        OSError: The file cannot be written, or the commit cannot be determined.
-    """
+    """A record file, opened for appending. ``flags`` are the options that affect the results."""
 
     def __init__(self, path: Path, flags: str) -> None:
         self._path, self._context = path, {"commit": current_commit(), "flags": flags}
@@ -73,17 +62,12 @@ class Record:
         """The results that were already recorded for this commit and these flags."""
 
     def append(self, **result: Any) -> None:
-        """Add a result to the file."""
         with self._path.open("a", encoding="utf-8") as file:
             file.write(json.dumps(self._context | result) + "\n")
 
 
 def load(path: Path) -> list[dict[str, Any]]:
-    """Return the results in a record file, oldest first. Incomplete lines are skipped.
-
-    Raises:
-        OSError: The file cannot be read.
-    """
+    """Return the results in a record file, oldest first. Incomplete lines are skipped."""
     results = []
     for line in path.read_bytes().splitlines():
         with contextlib.suppress(ValueError):
@@ -99,7 +83,6 @@ def format_ranges(numbers: Iterable[int]) -> str:
 
 
 def markdown_table(header: Sequence[str], rows: Iterable[Sequence[object]]) -> str:
-    """Format a Markdown table."""
     lines = (header, ["---"] * len(header), *rows)
     cells = ([str(cell).replace("|", "\\|") for cell in line] for line in lines)
     return "\n".join(f"| {' | '.join(line)} |" for line in cells)

@@ -22,7 +22,6 @@ RIGHT: Final = 190
 """Width of the right margin in pixels. It leaves space for the labels of the last operations."""
 ROW_HEIGHT: Final = 24
 CHAR_WIDTH: Final = 6.7
-"""Approximate width of a character in pixels, used to keep labels from overlapping."""
 MAX_OPERATIONS: Final = 32
 """Maximum number of operations in a timeline. Only the last ones before the violation are shown."""
 
@@ -57,11 +56,7 @@ def render_page(report: LinearizabilityReport, title: str = "history") -> str:
 
 
 def render_section(report: KeyReport) -> str:
-    """Render the HTML section for a key whose history is not linearizable.
-
-    The section has a timeline, and lists the operations that could come next in real time but
-    contradict the key's value.
-    """
+    """Render the timeline of an invalid key, and the operations that cannot come next."""
     operations = _visible_operations(report)
     value = json.dumps(report.state.value)
     lines = [f"<h2>Key <code>{html.escape(report.key)}</code></h2>"]
@@ -129,9 +124,7 @@ def _render_timeline(report: KeyReport, operations: Sequence[Operation]) -> str:
 
 
 class _Bar(NamedTuple):
-    """The position and label of one operation in the timeline. ``right_edge`` is where its bar or
-    its label ends, whichever is farther right.
-    """
+    """One operation in the timeline. ``right_edge`` includes its label."""
 
     operation: Operation
     name: str
@@ -153,10 +146,7 @@ def _bar(
 
 
 def _assign_rows(bars: Sequence[_Bar]) -> list[int]:
-    """Return the timeline row in which to draw each bar, so that no bars or labels overlap.
-
-    Each client process gets one or more adjacent rows.
-    """
+    """Return each bar's row, such that nothing overlaps and a process's rows are adjacent."""
     rows: list[tuple[int, float]] = []  # (process, right edge of its last bar)
     chosen: list[int] = []
     for bar in bars:

@@ -63,12 +63,9 @@ HTTP_PORT: Final = 8000
 RESP_PORT: Final = 6379
 MEMCACHED_PORT: Final = 11211
 PORTS: Final = {"http": HTTP_PORT, "resp": RESP_PORT, "memcached": MEMCACHED_PORT}
-"""Client ports by protocol."""
 _ALL_PORTS: Final = (PEER_PORT, *PORTS.values())
 REQUEST_TIMEOUT_S: Final = connection.REQUEST_TIMEOUT_S
-"""Default timeout for requests that specify none, such as RESP commands."""
 READONLY_STALENESS_S: Final = 0.1
-"""Maximum staleness of reads on a ``READONLY`` connection."""
 EXIT_DELAY_S: Final = 0.05
 """Delay between node shutdown and process exit, during which the last replies are delivered."""
 BOOTSTRAP_RETRY_S: Final = 0.02
@@ -79,21 +76,14 @@ ABORT_RESTART_S: Final = 0.05
 SMALL_MEMORY: Final = 1024 * 1024
 """Minimum ``max_memory`` that a node accepts."""
 CLAIMED_BYTES: Final = 320 * 1024
-"""Memory in bytes that is reserved on a node with ``SMALL_MEMORY`` for the groups that must never
-evict keys.
-"""
+"""Memory that a node with ``SMALL_MEMORY`` reserves for the groups that must never evict."""
 DEFAULT_MEMORY: Final = 256 * 1024 * 1024
 SECRET: Final = "a secret of the simulation"
 MAX_SCRIPT_STEPS: Final = 2_000_000
 """Limit that stops an endless script. Simulated time does not advance while a script runs."""
 MAX_VALUE_BYTES: Final = 64 * 1024
 RECOVERY_GRACE_S: Final = 3600.0
-"""Value of the ``recovery_grace`` setting, which limits how long a node delays its shutdown to
-protect data.
-
-It exceeds the duration of any run, so a diskless node never completes a shutdown that would lose
-data.
-"""
+"""Longer than any run, so a diskless node never completes a shutdown that would lose data."""
 SPARE_MACHINES: Final = 4
 """Number of extra machines, and so the maximum number of nodes that can join after bootstrap."""
 COMMIT_STEP_DELAY_S: Final = 0.1
@@ -111,10 +101,7 @@ def node_settings(
     replication: int,
     overrides: tuple[tuple[str, Any], ...],
 ) -> Settings:
-    """Build the settings for ``node``.
-
-    The result is cached because building and validating a ``Settings`` object takes about 1 ms.
-    """
+    """Build the settings for ``node``. They are cached, because validation takes about 1 ms."""
     values: dict[str, Any] = {
         "address": None
         if node in initial_members
@@ -166,17 +153,10 @@ class Observer:
         """Handle the creation of ``node``."""
 
     def on_replica(self, node: SimNode, group: int) -> None:
-        """Handle ``node`` opening or creating its replica of ``group``.
-
-        This hook may be called before the constructor of ``node`` has returned.
-        """
+        """Handle ``node`` opening a replica, possibly before its constructor has returned."""
 
     def on_deleting(self, node: SimNode, group: int, had_data: bool) -> None:
-        """Handle ``node`` deleting its replica of ``group``.
-
-        Args:
-            had_data: False if the replica was still recovering lost data from its peers.
-        """
+        """Handle the deletion of a replica. ``had_data`` is False if it was still recovering."""
 
     def on_configuration(
         self, node: SimNode, group: int, index: int, configuration: Configuration
@@ -199,9 +179,7 @@ class Observer:
         """Handle the event that ``node`` starts replicating ``group`` to a new learner."""
 
     def on_dispensable(self, node: SimNode) -> None:
-        """Handle the event that ``node``, during a graceful shutdown, has determined that stopping
-        will not lose data.
-        """
+        """Handle a stopping ``node`` determining that its exit will not lose data."""
 
     def on_started(self, node: SimNode) -> None:
         """Handle the event that ``node`` has opened its client ports."""
@@ -216,31 +194,21 @@ class Observer:
         """Handle ``node`` learning that the leader of ``group`` has changed."""
 
     def on_truncate(self, node: SimNode, group: int, index: int) -> None:
-        """Handle a log truncation on ``node``, just before the entries from ``index`` onward are
-        removed.
-        """
+        """Handle ``node`` being about to remove the log entries from ``index`` onward."""
 
     def on_truncated(self, node: SimNode, group: int) -> None:
         """Handle the completion of a log truncation on ``node``."""
 
     def on_not_applied(self, node: SimNode, group: int, index: int, term: int) -> None:
-        """Handle ``node`` reporting that a log entry that it proposed will never be applied.
-
-        ``index`` and ``term`` identify the entry.
-        """
+        """Handle ``node`` reporting that an entry that it proposed will never be applied."""
 
     def on_applied(
         self, node: SimNode, group: int, index: int, data: bytes | memoryview, results: list[Result]
     ) -> None:
-        """Handle ``node`` applying the entry at ``index``.
-
-        ``results`` is empty unless ``node`` proposed the entry.
-        """
+        """Handle ``node`` applying an entry. ``results`` is empty unless it proposed the entry."""
 
     def on_batch(self, node: SimNode, group: int, batch: Batch) -> None:
-        """Handle the submission of a batch of client operations to the replica of ``group`` on
-        ``node``.
-        """
+        """Handle the submission of a batch to a replica."""
 
     def on_serve_read(self, node: SimNode, group: int, batch: Batch) -> None:
         """Handle a replica serving a batch of reads from its current state."""
@@ -257,10 +225,9 @@ class SimReplica(Replica):
         self.reader.serve = self._serve_read  # type: ignore[method-assign]
 
     def claim_memory(self, size: int) -> None:
-        """Make the group report at least ``size`` bytes of non-evictable data to the controller.
+        """Report at least ``size`` protected bytes, so that the controller never reassigns them.
 
-        The controller then never takes that memory for another group. Most workloads rely on their
-        keys not being evicted.
+        Most workloads rely on their keys not being evicted.
         """
         report = self.demand.report
 
@@ -316,13 +283,7 @@ class SimReplica(Replica):
 
 
 class SimNode(Node):
-    """A simulated node, from one process start until the process exits. A restart creates a new
-    object.
-
-    Args:
-        retention_bytes: Bytes of log to retain for lagging replicas, or None to use the production
-            value.
-    """
+    """One incarnation of a simulated node. ``retention_bytes=None`` keeps the production value."""
 
     replica_type = SimReplica
 
@@ -340,18 +301,11 @@ class SimNode(Node):
         self._sim = cluster
         self._connections: Counter[str] = Counter()
         self.proposed_at: dict[tuple[int, int, int], float] = {}
-        """Simulated time, in seconds, at which this node appended each entry as leader, by (group,
-        index, term).
-        """
+        """The time at which this node appended each entry as leader, by (group, index, term)."""
         self._applied: dict[int, int] = {}
         self._entries = 0
         self.failed: weakref.WeakValueDictionary[int, Machine] = weakref.WeakValueDictionary()
-        """For each group, the latest state machine that raised ``InjectedError`` while applying an
-        entry.
-
-        A checker uses this to verify that a failed replica stops applying entries and serving
-        reads.
-        """
+        """Each group's latest state machine that raised ``InjectedError``. It must stay unused."""
         super().__init__(settings, runtime)
         self.front_ends = FrontEnds(self, self.settings, self.metrics, native=self.native)
         self.redis = install(self, self.front_ends)
@@ -437,11 +391,9 @@ class SimNode(Node):
         self._sim.observer.on_started(self)
 
     def _entries_applied(self) -> int:
-        """Return the number of log entries that this node has applied so far.
+        """Return the number of applied entries, for which a slowed process is charged time.
 
-        The simulator uses this count to charge a slowed-down process time for each entry, so
-        entries skipped by installing a snapshot are excluded. A snapshot is assumed if the applied
-        index jumps by more than a group can apply in one event-loop iteration.
+        A jump by more than a group can apply in one tick is taken for a snapshot and not counted.
         """
         for group, replica in self.hosted.items():
             before, now = self._applied.get(group, 0), replica.raft.applied_index
@@ -451,13 +403,7 @@ class SimNode(Node):
         return self._entries
 
     def _instrument_raft(self, group: int, raft: RaftGroup) -> None:
-        """Wrap the methods of ``raft`` to record proposal times and notify the cluster's
-        ``Observer``.
-
-        The observer is notified of commits, configuration changes, new learners, leadership
-        transfers and proposals with the outcome ``NOT_APPLIED``. A proposal's time is recorded when
-        the leader appends it to the log, which happens immediately.
-        """
+        """Wrap the methods of ``raft`` to record proposal times and notify the ``Observer``."""
         propose, commit, journal = raft.propose, raft.commit, self.journals[group]
         reconfigure, applied = raft.replication.reconfigure, journal.configurations.on_applied
         append, transfer = journal.append, raft.transfers.begin
@@ -585,9 +531,7 @@ class SimNode(Node):
             submit(ops, *args, **options)
 
     def _with_faults(self, raft: RaftGroup) -> MessageHandler:
-        """Wrap a group's message handler so that faults can duplicate messages and interrupt
-        snapshot transfers.
-        """
+        """Wrap a message handler so that faults can duplicate messages and interrupt snapshots."""
         sim = self._sim
 
         def on_message(node: str, message: wire.GroupMessage) -> None:
@@ -633,12 +577,7 @@ class Cluster:
         replication: int | None = None,
         settings: tuple[tuple[str, Any], ...] = (),
     ) -> None:
-        """Create the cluster without starting any node.
-
-        Args:
-            replication: Replication factor. Defaults to ``size``, but at least 3.
-            settings: Additional node settings, as (name, value) pairs.
-        """
+        """Create a stopped cluster. ``replication`` defaults to ``size``, but at least 3."""
         self.scheduler = scheduler
         self.network = Network(scheduler)
         machines = tuple(f"n{i + 1}" for i in range(size + SPARE_MACHINES))
@@ -646,24 +585,16 @@ class Cluster:
         self.groups = groups
         self.replication = max(3, size) if replication is None else replication
         self.min_replicas = min(size, self.replication)
-        """Minimum number of replicas that every group must keep.
-
-        It decreases when the simulated operator allows fewer replicas.
-        """
+        """Replicas that every group must keep. The simulated operator can lower this."""
         self.membership_changed = False
-        """Whether a membership change has started in this run.
-
-        Moving a replica between nodes also counts as a membership change.
-        """
+        """Whether a membership change or a replica move has started in this run."""
         self.lost_nodes: set[str] = set()
         """Permanently lost nodes. Only ``revive`` restarts them."""
         self.durable_mode = durable_mode
         self.disks = {name: SimDisk(scheduler.make_rng(f"disk/{name}")) for name in machines}
         self.nodes: dict[str, SimNode] = {}
         self.last_incarnation: dict[str, SimNode] = {}
-        """The ``SimNode`` of each node's most recent process start, whether or not that process is
-        still running.
-        """
+        """The most recent incarnation of each node, even if it is no longer running."""
         self._committed: dict[int, Configuration] = {}
         self._bootstrapped = False
         self.bootstrapping = False
@@ -679,9 +610,7 @@ class Cluster:
         self._cpu_costs = dict.fromkeys(machines, (0.0, 0.0))
         self.observer = Observer()
         self.counts: Counter[str] = Counter()
-        """Counters of the notable events in this run, such as injected faults (see
-        ``coverage.py``).
-        """
+        """Counters of notable events (see ``coverage``)."""
         self.rng = scheduler.make_rng("duplicates")
         self.duplication = 0.0
         """Probability that a Raft message is delivered twice."""
@@ -696,35 +625,23 @@ class Cluster:
         self.apply_faults: list[Callable[[SimNode, int, int], bool]] = []
         """Predicates on (node, group, index) that return True to make applying the entry fail."""
         self.poisoned = False
-        """Whether a fault has made a log entry fail on every replica.
-
-        It is reset once the simulated operator has skipped that entry.
-        """
+        """Whether a log entry fails on every replica and has not yet been skipped."""
         self.corrupted: set[int] = set()
         """Groups in which a fault has silently corrupted the state machine of a replica."""
         self._damaged = dict.fromkeys(self.names, False)
-        """Nodes that have not yet recovered from data loss, and new nodes that have no data yet.
+        """Nodes that are new or have not yet recovered from data loss.
 
-        The value is True if a fault has flipped bits on the node's disk. Only then is a corruption
-        or storage error at startup expected.
+        The value is True after bit flips. Only then is a storage error at startup expected.
         """
         self._atlas = FaultAtlas(self._quorums)
         self._stopping: dict[str, None] = {}
         self._failed_to_start: dict[str, None] = {}
         self.unaware_of_restore: set[str] = set()
-        """Nodes whose disk was restored from an older copy and that have not yet detected the
-        rollback.
-        """
+        """Nodes that have not yet detected that their disk was restored from an older copy."""
         self._catch_up_index: dict[str, dict[int, int]] = {}
-        """Log indexes that nodes must reach after their disk was restored from an older copy, by
-        node and group.
-
-        A node counts as recovered only once its logs have reached these indexes.
-        """
+        """The log index in each group that a restored node must reach to count as recovered."""
         self.replaces_disks = False
-        """Whether an operator immediately replaces the disk of a node that detects corruption at
-        startup.
-        """
+        """Whether an operator immediately replaces a disk that is found corrupt at startup."""
         rng = scheduler.make_rng("sizes")
         self._small = rng.random() < 0.8
         self._retention_bytes = rng.randint(200, 5_000) if self._small else None
@@ -733,25 +650,16 @@ class Cluster:
         self.apply_entries = rng.randint(1, 40)
         """Maximum number of log entries that a group applies per event-loop iteration."""
         self.pure_python_nodes = {name for name in self.names if rng.random() < 0.4}
-        """Nodes that run in pure Python.
-
-        All other nodes use the C extension if it is built. Both implementations must produce
-        identical replicas.
-        """
+        """Nodes without the C extension. Both implementations must produce identical replicas."""
         drift = rng.choice((0.0, 0.01))
         self._rates = {name: 1.0 + rng.uniform(-drift, drift) for name in self.names}
         self.max_clock_rate = max(self._rates.values())
         """Highest clock rate so far, in local seconds per simulated second."""
         self.small_memory = groups > 1 and rng.random() < 0.3
-        """Whether the nodes' ``max_memory`` is only ``SMALL_MEMORY``.
-
-        If so, the workload fills the groups from ``first_filled_group`` on to force evictions.
-        """
+        """Whether nodes have ``SMALL_MEMORY``, so that groups from ``first_filled_group`` evict."""
         self.first_filled_group = max(1, groups - scheduler.make_rng("filled").choice((1, 2, 2)))
         self.large_bytes = rng.choice((10, 20, 64 * 1024))
-        """Bytes of keys and values above which replicas treat a batch as large
-        (``ReplicaOptions.large_bytes``).
-        """
+        """The value of ``ReplicaOptions.large_bytes``."""
         self.append_bytes = rng.choice((100, 1_000, 4 * 1024 * 1024))
         """Maximum entry bytes per AppendEntries message."""
         # Copy the clock rate and implementation of an initial member, for which the leak checker
@@ -763,9 +671,7 @@ class Cluster:
         self.setting_overrides: dict[str, dict[str, Any]] = {name: {} for name in machines}
         """Settings that have been changed since each node first started, by node."""
         self.force_recovering = False
-        """Whether a fault has destroyed the data of a majority and the forced recovery has not
-        finished yet.
-        """
+        """Whether a majority has lost its data and the forced recovery has not finished."""
         self.leaders: dict[tuple[int, int], Settings] = {}
         """Node settings of every leader so far, by (group, term)."""
         self.settings_history: dict[str, list[Settings]] = {}
@@ -779,10 +685,8 @@ class Cluster:
         ``extensible_until``, which is the same for all attempts.
         """
         self.late_retries: list[bytes] = []
-        """Idempotency keys of retried idempotent writes that were applied a second time.
-
-        According to the reference model, each of these retries arrived after the state machine had
-        dropped the stored result of the original write.
+        """Idempotency keys of the writes that were applied twice because, according to the
+        reference model, their session had been dropped.
         """
 
     def slow_hardware(self, factor: float) -> None:
@@ -794,9 +698,7 @@ class Cluster:
             disk.healthy_sync_seconds = disk.sync_seconds = shortest * factor, longest * factor
 
     def start(self, name: str) -> None:
-        """Start a new process for the node ``name``, unless the node is running or permanently
-        lost.
-        """
+        """Start a new process for a node, unless it is running or permanently lost."""
         if name in self.runtimes or name in self.lost_nodes:
             return
         self.scheduler.log(name, "starts")
@@ -816,19 +718,13 @@ class Cluster:
             self.scheduler.call_later(ABORT_RESTART_S, self.start, name)
 
     def slow(self, name: str, seconds: float, entry_seconds: float = 0.0) -> None:
-        """Slow down the CPU of a machine. The slowdown persists across restarts.
-
-        Args:
-            seconds: Simulated time consumed by each callback; 0 restores normal speed.
-            entry_seconds: Additional simulated time per applied log entry.
-        """
+        """Charge ``seconds`` per callback and ``entry_seconds`` per entry, even after restarts."""
         self._cpu_costs[name] = seconds, entry_seconds
         process = self.process(name)
         if process is not None:
             process.slow(seconds, entry_seconds)
 
     def settings(self, name: str) -> Settings:
-        """Return the settings that the node ``name`` will use when it next starts."""
         return node_settings(
             name,
             self.initial_members,
@@ -865,9 +761,7 @@ class Cluster:
         runtime.spawn(node.start(), f"start {name}")
 
     def _on_start_failure(self, name: str, error: Exception) -> None:
-        """Handle a startup failure: restart after an I/O error, but stay down after detecting
-        corruption.
-        """
+        """Restart after an I/O error, but stay down after detecting corruption."""
         if isinstance(error, OSError) or isinstance(error.__cause__, OSError):
             # The process exits and its supervisor restarts it.
             self.scheduler.log(name, f"failed to start: {error}")
@@ -887,9 +781,7 @@ class Cluster:
     # -- membership
 
     def join(self, name: str, settings: dict[str, Any] | None = None) -> None:
-        """Add a node to the cluster by starting it on an unused machine. ``settings`` overrides the
-        node's default settings.
-        """
+        """Add a node by starting it on an unused machine."""
         self.names, self.membership_changed = (*self.names, name), True
         self.setting_overrides[name] |= settings or {}
         self._damaged[name] = False
@@ -897,9 +789,7 @@ class Cluster:
         self.start(name)
 
     def lose_permanently(self, name: str, *, power: bool) -> None:
-        """Crash a node and mark it as permanently lost. If ``power`` is set, the crash is a power
-        failure.
-        """
+        """Crash a node and mark it as permanently lost."""
         self.scheduler.log(name, "is permanently lost")
         self.crash(name, power=power)
         self.lost_nodes.add(name)
@@ -916,11 +806,7 @@ class Cluster:
 
     @property
     def bootstrapped(self) -> bool:
-        """Whether bootstrap has completed.
-
-        This becomes True, and stays True, once all initial members are running with their replicas,
-        the cluster ID and the membership list.
-        """
+        """Whether all initial members have ever had their replicas, cluster ID and member list."""
         if (
             not self._bootstrapped
             and not self.damaged()
@@ -938,19 +824,12 @@ class Cluster:
         return max(known, key=lambda each: each.member_list.revision).listed if known else {}
 
     def majority_had(self, matches: Callable[[Settings], bool]) -> bool:
-        """Return whether a majority of the nodes has run with settings that satisfy ``matches``.
-
-        A node counts if it was ever started with such settings, so the nodes need not have used
-        them at the same time.
-        """
+        """Return whether a majority has run with matching settings, not necessarily at once."""
         count = sum(any(map(matches, starts)) for starts in self.settings_history.values())
         return 2 * count > self.min_members
 
     def _rafts(self, group: int) -> Iterator[tuple[Replica, RaftGroup]]:
-        """Yield ``(replica, Raft instance)`` for each replica of ``group``.
-
-        Replicas on nodes that are down are included only if the cluster stores its data on disk.
-        """
+        """Yield the replicas of ``group``, including those on stopped nodes if they have disks."""
         for name, node in self.last_incarnation.items():
             if group in node.hosted and (name in self.nodes or self.durable_mode):
                 yield node.hosted[group], node.hosted[group].raft
@@ -981,27 +860,17 @@ class Cluster:
                     yield group, {*replica.target_voters, *raft.voters}
 
     def has_data(self, name: str, group: int) -> bool:
-        """Return whether a node still has, at least on disk, all data that it acknowledged for
-        ``group``.
-        """
+        """Return whether a node still has all data that it acknowledged for ``group``."""
         if name in self.nodes:
             self._update_atlas(name)
         return self._atlas.has(name, group)
 
     def is_stranded(self, name: str) -> bool:
-        """Return whether the node ``name`` can never join the cluster.
-
-        This is the case if the node is not a member and all initial members, which it would contact
-        to join, are permanently lost.
-        """
+        """Return whether ``name`` can never join, because all initial members are lost."""
         return self.lost_nodes.issuperset(self.initial_members) and name not in self.member_list()
 
     def preserves_cluster_id(self, name: str) -> bool:
-        """Return whether ``name`` can safely start without data.
-
-        Starting without data is unsafe if it could bootstrap a second cluster. That cannot happen
-        if the node is not an initial member, or if another initial member still has the cluster ID.
-        """
+        """Return whether ``name`` can start without data and not bootstrap a second cluster."""
         others = [other for other in self.initial_members if other != name]
         return name not in self.initial_members or any(self.has_data(x, CLUSTER_ID) for x in others)
 
@@ -1013,11 +882,7 @@ class Cluster:
         self._atlas.record(name, ())
 
     def damaged(self) -> dict[str, bool]:
-        """Return the nodes that have lost their data and not yet recovered it, or that never had
-        any.
-
-        Each node name maps to True if a fault has flipped bits on the node's disk.
-        """
+        """Update and return ``_damaged``."""
         for name in list(self._damaged):
             if (
                 name in self.nodes
@@ -1029,11 +894,7 @@ class Cluster:
         return self._damaged
 
     def may_lose_data(self, name: str, *, permanently: bool = False) -> bool:
-        """Return whether the cluster can safely lose the disk of node ``name``.
-
-        Args:
-            permanently: Whether the node will never be restarted.
-        """
+        """Return whether the cluster can safely lose the disk of ``name``, or the whole node."""
         for other in self.nodes:
             self._update_atlas(other)
         single_cluster = (
@@ -1044,11 +905,7 @@ class Cluster:
         )
 
     def _update_atlas(self, name: str) -> None:
-        """Record in the ``FaultAtlas`` which groups' data the running node ``name`` currently
-        holds.
-
-        Fault injection uses that record to avoid destroying the data of a majority.
-        """
+        """Record in the ``FaultAtlas`` which groups' data the running node ``name`` holds."""
         node, groups = self.nodes[name], list[int]()
         if name not in self.unaware_of_restore:
             targets = self._catch_up_index.get(name, {})
@@ -1060,10 +917,7 @@ class Cluster:
         self._atlas.record(name, groups)
 
     def replace_disk(self, name: str) -> None:
-        """Wipe and restart a node that detected corruption at startup, as an operator would.
-
-        Do nothing for any other node.
-        """
+        """Wipe and restart a node if it detected corruption at startup, as an operator would."""
         if name in self._failed_to_start:
             self.wipe(name)
             self.start(name)
@@ -1080,9 +934,7 @@ class Cluster:
         self.counts["disks wiped"] += 1
 
     def incarnation_is_known(self, name: str) -> bool:
-        """Return whether all nodes are up and know the current incarnation (process start ID) of
-        ``name``.
-        """
+        """Return whether all nodes are up and know the current incarnation of ``name``."""
         node = self.nodes.get(name)
         if node is None or len(self.nodes) < len(self.names):
             return False
@@ -1112,10 +964,8 @@ class Cluster:
         self.counts["disks restored"] += 1
 
     def _is_behind_after_restore(self, name: str) -> bool:
-        """Return whether the node ``name`` may still lack state after its disk was restored from an
-        older copy.
+        """Return whether a restored node has yet to detect the rollback or to catch up.
 
-        This is the case until the node has detected the rollback and its logs have caught up.
         Complete logs alone are not enough, because the rollback may also have erased a vote.
         """
         if name in self.unaware_of_restore:
@@ -1127,11 +977,7 @@ class Cluster:
         )
 
     def _recovering(self, name: str) -> bool:
-        """Return whether the running node ``name`` lacks a working replica of any group in which it
-        is a voter.
-
-        A replica is not working if it is recovering lost data or has stopped after an error.
-        """
+        """Return whether a running node lacks a working replica of a group in which it votes."""
         hosted = self.nodes[name].hosted
         return any(
             group not in hosted or not _has_state(hosted[group])
@@ -1140,10 +986,7 @@ class Cluster:
         )
 
     def without_cluster_id(self) -> list[str]:
-        """Return the running nodes that do not know the cluster ID yet.
-
-        Such a node must learn the ID from a majority of its peers.
-        """
+        """Return the running nodes that do not know the cluster ID yet."""
         nodes = self.nodes.items()
         return [name for name, node in nodes if not node.peers.membership.cluster_id]
 
@@ -1164,15 +1007,7 @@ class Cluster:
             runtime.process.crash(power)
 
     def stop(self, name: str, grace_s: float, on_exit: Callable[[str], None]) -> None:
-        """Shut down a node gracefully, as on SIGTERM.
-
-        The node transfers leadership, finishes in-flight requests within ``grace_s`` seconds, and
-        exits.
-
-        Args:
-            on_exit: Called with ``name`` after the exit. It is not called if the node crashes
-                first.
-        """
+        """Shut down a node as on SIGTERM. ``on_exit`` is not called if it crashes first."""
         node = self.nodes.get(name)
         if node is None or name in self._stopping:
             return
@@ -1199,11 +1034,7 @@ class Cluster:
 
     @property
     def without_state(self) -> int:
-        """Number of nodes that are down or stopping, or that lack the cluster ID or a replica's
-        data.
-
-        Permanently lost nodes are not counted.
-        """
+        """Number of nodes that are ``absent``, or lack the cluster ID or a replica's data."""
         without_cluster_id = self.without_cluster_id()
         return self.absent + sum(
             name not in self._stopping and (name in without_cluster_id or self._recovering(name))
@@ -1212,13 +1043,10 @@ class Cluster:
 
     @property
     def stopping(self) -> bool:
-        """Whether any node is shutting down gracefully."""
         return len(self._stopping) > 0
 
     def is_draining(self, name: str) -> bool:
-        """Return whether ``name`` is shutting down gracefully in in-memory mode, and so is about to
-        lose its data.
-        """
+        """Return whether ``name`` is stopping in in-memory mode, and so will lose its data."""
         return not self.durable_mode and name in self._stopping
 
     @property
@@ -1239,9 +1067,7 @@ class Cluster:
             self.start(name)
 
     def bootstrap(self) -> None:
-        """Send bootstrap requests to random initial members, often concurrently, until one
-        succeeds.
-        """
+        """Send overlapping bootstrap requests to random initial members until one succeeds."""
         if not self.bootstrapping:
             self.bootstrapping = True
             self.scheduler.call_later(BOOTSTRAP_RETRY_S, self._request_bootstrap)
@@ -1302,13 +1128,7 @@ COUNTED_LOGS: Final = {
 
 
 def trace_logs(cluster: Cluster | None) -> dict[str, Any]:
-    """Route node log events to the trace and the coverage counters of ``cluster``.
-
-    If ``cluster`` is None, discard all events.
-
-    Returns:
-        The previous structlog configuration.
-    """
+    """Route log events to ``cluster``, or discard them. Return the old structlog configuration."""
     previous_config: dict[str, Any] = structlog.get_config()
 
     def process_event(_logger: object, method: str, event: Any) -> str:

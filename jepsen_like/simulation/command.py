@@ -1,6 +1,4 @@
-"""The ``python -m jepsen_like sim`` command, which runs many seeds or replays, traces or shrinks
-one.
-"""
+"""The ``python -m jepsen_like sim`` command: runs seeds, or replays, traces or shrinks one."""
 
 from __future__ import annotations
 
@@ -42,15 +40,10 @@ from jepsen_like.simulation.shrink import ReducedRun, shrink
 from jepsen_like.simulation.soak import record_run, summarize
 
 RUNS_AHEAD: Final = 12
-"""Number of runs to queue in advance for each additional worker process (see ``--jobs``).
-
-Results are collected in order, and some runs take 10 times longer than most. The queue keeps the
-other processes busy during such a run.
-"""
+"""Runs queued per extra process. Results are collected in order, and some take 10 times longer."""
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    """Add the options of the ``sim`` command to ``parser``."""
     parser.add_argument("--seeds", type=int, default=20, help="number of seeds to run")
     parser.add_argument("--start", type=int, default=0, help="first seed")
     parser.add_argument("--seed", type=int, help="run only this seed")
@@ -170,12 +163,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def explicit_options(arguments: argparse.Namespace) -> dict[str, Any]:
-    """Return the options specified on the command line, in the form that ``options_for_seed``
-    takes.
-
-    Raises:
-        ValueError: The name of a fault type, test client, setting or safety mechanism is unknown.
-    """
+    """Return the command line's input to ``options_for_seed``, or raise ``ValueError``."""
     explicit = {name: getattr(arguments, name) for name in FLAGS if name != "families"}
     explicit = {name: value for name, value in explicit.items() if value is not None}
     if arguments.faults != "all":
@@ -194,17 +182,11 @@ def explicit_options(arguments: argparse.Namespace) -> dict[str, Any]:
 
 
 def options_for(seed: int, arguments: argparse.Namespace) -> Options:
-    """Return the options for ``seed``, randomizing those not specified on the command line."""
     return options_for_seed(seed, explicit_options(arguments))
 
 
 def command(arguments: argparse.Namespace) -> int:
-    """Run the ``sim`` command.
-
-    Returns:
-        The exit status: 0 if no violation was detected, 1 for a violation, and 2 if the
-            linearizability check timed out or for a usage error.
-    """
+    """Return 1 for a violation, 2 if undecided or misused, and 0 on success."""
     if arguments.list_guards:
         print(guards.format_table())
         return 0
@@ -284,11 +266,7 @@ def _run_range(arguments: argparse.Namespace, record: Record | None) -> int:
 
 @dataclass
 class _Totals:
-    """The combined results of many runs.
-
-    ``seeds`` counts the completed seeds. It stays below ``requested`` if the user interrupts the
-    command with Ctrl-C.
-    """
+    """The combined results of many runs. After Ctrl-C, ``seeds`` stays below ``requested``."""
 
     requested: int
     seeds: int = 0
@@ -301,7 +279,6 @@ class _Totals:
     counts: list[Counter[str]] = field(default_factory=list)
 
     def add(self, outcome: RunResult, options: Options) -> None:
-        """Add the result of a run."""
         self.seeds += options.branch is None
         self.branches += options.branch is not None
         self.failed += bool(outcome.violations)
@@ -318,7 +295,6 @@ class _Totals:
 
     @property
     def progress(self) -> str:
-        """One-line summary of the results so far."""
         return (
             f"{self.seeds}/{self.requested} seeds, {self.failed} with violations, {self.speed:.0f}x"
             " real time"
@@ -326,11 +302,7 @@ class _Totals:
 
     @property
     def status(self) -> int:
-        """Exit status of the command.
-
-        It is 1 if any run had a violation. Otherwise, it is 130 after Ctrl-C, 2 if a
-        linearizability check timed out, and 0 on success.
-        """
+        """1 for a violation, or else 130 after Ctrl-C, 2 if undecided, and 0 on success."""
         if self.seeds < self.requested and not self.failed:
             return 128 + signal.SIGINT
         return 1 if self.failed else 2 if self.undecided else 0
@@ -356,11 +328,9 @@ def _usage_error(message: str) -> int:
 
 
 def outcomes(guide: CoverageGuide, jobs: int) -> Iterator[tuple[Options, RunResult]]:
-    """Execute the runs selected by the coverage-guided queue ``guide`` in ``jobs`` processes, and
-    yield their outcomes.
+    """Execute the runs that ``guide`` selects in ``jobs`` processes, and yield their outcomes.
 
-    Outcomes are recorded in submission order, so the selection does not depend on how long each run
-    takes.
+    Outcomes are recorded in submission order, so the selection does not depend on timing.
     """
     pending: deque[tuple[Options, Callable[[], RunResult]]] = deque()
     with _workers(jobs) as submit:
@@ -377,10 +347,7 @@ def outcomes(guide: CoverageGuide, jobs: int) -> Iterator[tuple[Options, RunResu
 
 @contextmanager
 def _workers(jobs: int) -> Iterator[Callable[[RunSpec], Callable[[], RunResult]]]:
-    """Start ``jobs`` workers and yield a function that submits a run to them.
-
-    Each submission returns a callable. Calling it waits for the run and returns the result.
-    """
+    """Yield a function that submits a run, and returns a callable that waits for the result."""
     if jobs <= 1:
         yield lambda work: partial(run, *work)
         return
@@ -403,9 +370,7 @@ def _run_without_history(work: RunSpec) -> RunResult:
 
 
 def _shrink(arguments: argparse.Namespace, options: Options, faults: list[Fault] | None) -> int:
-    """Shrink a failing run. Return exit status 1 if the run fails, or 0 if there is nothing to
-    shrink.
-    """
+    """Shrink a failing run and return 1, or return 0 if it does not fail."""
 
     progress = ProgressLine()
 

@@ -1,8 +1,7 @@
 """Coverage counters for simulated runs.
 
-A fault that never takes effect tests nothing, so the summary reports every counter. Likewise, a
-rare code path that no run reaches is untested. ``sim --coverage`` lists the instrumented rare code
-paths (see the ``marks`` module) by the number of runs that reached them, in ascending order.
+A fault that never takes effect tests nothing, so the summary reports every counter. Likewise, ``sim
+--coverage`` lists how many runs reached each coverage mark and buggify point.
 """
 
 from __future__ import annotations
@@ -85,16 +84,11 @@ COUNTERS: Final = (
     "operations",
     "succeeded",
 )
-"""Names of the coverage counters, in the order in which the summary prints them.
-
-In addition, each kind of fault has a counter named ``fault FAMILY``, such as ``fault disk-wipe``.
-"""
+"""The counters in the order of the summary. Each fault family also has one, ``fault FAMILY``."""
 
 
 def marks_reached(runs: Sequence[Counter[str]]) -> list[str]:
-    """Return one line per instrumented rare code path (coverage mark or buggify point) with the
-    number of runs that reached it, in ascending order.
-    """
+    """Return one line per mark with the number of runs that reached it, in ascending order."""
     reached = {name: sum(name in counts for counts in runs) for name in all_marks()}
     return [
         f"  {name:<52} in {count:>4} runs" if count else f"  {name:<52} never"

@@ -48,10 +48,7 @@ class Focus:
     """A workload or a part of raftcache, with the conditions under which to test it."""
 
     code: tuple[str, ...] = ()
-    """Modules and packages of raftcache that are under test.
-
-    Their coverage marks trigger faults, and their buggify points and knobs are used more often.
-    """
+    """Modules under test, whose coverage marks, buggify points and knobs are favored."""
     faults: tuple[str, ...] = ()
     """Fault families, or their prefixes. Every run that tests this feature injects some of them."""
     fault_seconds: tuple[float, float] = (0.3, 1.5)
@@ -67,9 +64,7 @@ class Focus:
     strict: bool = False
     """Whether all requests of the clients must succeed once the cluster has recovered."""
     rate: float = 30.0
-    """Approximate CPU cost of the clients, as an equivalent number of worker operations per
-    second.
-    """
+    """Approximate CPU cost of the clients, in worker operations per second."""
 
 
 _GROUPS: Final = {"groups": (2, 3, 4)}
@@ -273,10 +268,7 @@ TOPICS: Final[Mapping[str, Focus]] = {
         faults=("reconfigure", "misconfigure", "force-recovery", "stop", "replication"),
     ),
 }
-"""Test conditions for cluster mechanisms, such as elections, that any workload exercises.
-
-The first item of ``faults`` is the main fault, which is always injected.
-"""
+"""Mechanisms that any workload exercises. The first of the ``faults`` is always injected."""
 
 COLLECTIONS: Final[Mapping[str, Focus]] = dict.fromkeys(
     TYPES,
@@ -306,9 +298,7 @@ _FORWARDED: Final = frozenset(("pubsub", "tracking", "watch"))
 """
 
 FOCUSES: Final[Mapping[str, Focus]] = {**SPECIAL, **TOPICS, **TESTERS, **COLLECTIONS}
-"""All features that a run can concentrate on, by name. If their ``options`` conflict, the earlier
-entry takes precedence.
-"""
+"""All features by name. If their ``options`` conflict, the earlier entry takes precedence."""
 
 _FLUSHES: Final = " ".join(("alone", *FLUSH_TESTERS))
 _ROTATIONS: Final[tuple[tuple[str, ...], ...]] = (
@@ -318,17 +308,11 @@ _ROTATIONS: Final[tuple[tuple[str, ...], ...]] = (
     (*TOPICS,),
     (*chain.from_iterable((name, "", "", "") for name in COLLECTIONS),),
 )
-"""The lists through which consecutive seeds rotate.
-
-A run takes one item from each list. An item is one or more keys of ``FOCUSES``, separated by
-spaces.
-"""
+"""A run takes the next item from each list. An item is keys of ``FOCUSES``, separated by spaces."""
 
 
 def select_focus(number: int, rng: random.Random) -> set[str]:
-    """Return the features to test (keys of ``FOCUSES``) for the ``number``-th seed, not counting
-    disaster runs.
-    """
+    """Return the keys of ``FOCUSES`` for the ``number``-th seed, not counting disaster runs."""
     # Each rotation repeats an item at its own interval, so that all combinations occur eventually.
     items = [
         rotation[(number - number // (CYCLE + 7 * index)) % len(rotation)]
@@ -348,11 +332,7 @@ def code_of(names: Iterable[str]) -> tuple[str, ...]:
 def focus_faults(
     rng: random.Random, names: Sequence[str], seconds: float, families: Sequence[str]
 ) -> list[Fault]:
-    """Return the faults that test the features ``names``, scheduled over ``seconds``.
-
-    Args:
-        families: The fault families that may be used.
-    """
+    """Return the faults that test the features ``names``, using only ``families``."""
     faults, earliest = list[Fault](), min(0.7, seconds / 2)
 
     def add(family: str, length: float) -> None:

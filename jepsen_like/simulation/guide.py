@@ -18,36 +18,17 @@ from typing import Final
 from jepsen_like.simulation.options import Branch, Options
 
 RARE_FRACTION: Final = 0.1
-"""Threshold for treating a coverage mark (an instrumented code path) as rare.
-
-A mark is rare if at most this fraction of the seeds reach it. A seed that reaches a rare mark is
-rerun with variations, to explore that code path further.
-"""
+"""A mark is rare if at most this fraction of the seeds reach it."""
 BRANCH_OFFSETS_S: Final = (0.001, 0.03)
-"""Lead times, in simulated seconds, for reruns of a seed that reached a rarely executed code path.
-
-The seed is rerun once per lead time. A rerun repeats the original run until that long before the
-path was reached, and then makes different random choices.
-"""
+"""How long before a rare mark each branch diverges."""
 MAX_BRANCH_RATIO: Final = 0.1
-"""Maximum average number of reruns per new seed.
-
-A rerun, or *branch*, repeats the beginning of an earlier run and then makes different random
-choices.
-"""
+"""Maximum average number of branches per seed."""
 
 RunSpec = tuple[int, Options]
-"""A seed and its options."""
 
 
 class CoverageGuide:
-    """A queue of runs that favors seeds that reach rarely hit coverage marks (named probes placed
-    with ``mark()``).
-
-    It returns the given ``seeds`` in order. After a seed has reached a rare mark, the queue may
-    insert reruns of that seed that diverge shortly before the mark. The selection is deterministic
-    given the same results in the same order.
-    """
+    """A queue of ``seeds`` and their branches. It is deterministic, given the order of results."""
 
     def __init__(self, seeds: Iterable[RunSpec]) -> None:
         self._seeds = iter(seeds)
@@ -57,22 +38,11 @@ class CoverageGuide:
         self._seed_count = self._branch_count = 0
 
     def next(self) -> RunSpec | None:
-        """Return the next simulation to run, or None if the seeds and the queued reruns are
-        exhausted.
-
-        A later call to ``record`` may queue more reruns.
-        """
+        """Return the next run, or None if there is none. ``record`` may queue more."""
         return self._branches.popleft() if self._branches else next(self._seeds, None)
 
     def record(self, seed: int, options: Options, marks: Mapping[str, float]) -> None:
-        """Record the coverage marks (probes placed with ``mark()``) that a finished run reached.
-
-        If one of them is rare, this may queue reruns that diverge from the run just before its
-        rarest mark.
-
-        Args:
-            marks: Simulated time at which the run first reached each coverage mark.
-        """
+        """Record when a run first reached each mark, and possibly branch before the rarest."""
         if options.branch is not None:
             return
         self._seed_count += 1

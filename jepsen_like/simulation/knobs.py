@@ -143,10 +143,9 @@ KNOBS: Final[dict[str, dict[str, float]]] = {
     "storage.segments": {"MAX_REUSABLE": 1, "REUSE_WITHIN_S": 0.5, "LARGE_BLOCK_BYTES": 200},
     "storage.snapshot_files": {"SYNC_BYTES": 1_000},
 }
-"""Reduced values that a run may use for raftcache's limits, by module and constant name.
+"""Reduced values, by module and constant.
 
-``MAX_ATOMIC_OPERATIONS`` is not reduced below 5, because simulated HTTP batches have up to 5
-operations. A lower limit would split those batches into several steps.
+``MAX_ATOMIC_OPERATIONS`` must be at least 5, or simulated HTTP batches would be split.
 """
 RARELY_REACHED_MODULES: Final = (
     "compat.redis.commands.replies",
@@ -163,11 +162,7 @@ RARELY_REACHED_MODULES: Final = (
     "server.http.api.batch",
     "storage.member_file",
 )
-"""Modules in ``KNOBS`` whose code is exercised by only a few kinds of clients or faults.
-
-To compensate, runs lower the limit constants of these modules more often than others: each with
-probability ``FREQUENT_PROBABILITY``.
-"""
+"""Modules that few clients or faults exercise, whose limits are therefore reduced more often."""
 TRANSACTION_TIMEOUTS: Final = {
     "cache.engine.participant": ("MAX_AHEAD_MS",),
     "cluster.replica.lock_table": ("MAX_WAIT_S",),
@@ -180,17 +175,9 @@ TRANSACTION_TIMEOUTS: Final = {
         "STEP_TIMEOUT_S",
     ),
 }
-"""Names of the transaction timeout constants, by module.
-
-The timeouts depend on each other, so a run divides either all or none of them by
-``TIMEOUT_DIVISOR``.
-"""
+"""Timeouts that depend on each other, so a run shortens either all or none of them."""
 TIMEOUT_DIVISOR: Final = 10
-"""Factor by which a run may shorten all ``TRANSACTION_TIMEOUTS``.
-
-This leaves the groups in a two-phase commit 1 s to vote. With a larger factor, a commit attempt
-would time out much earlier than the client's request, and could fail even without faults.
-"""
+"""Leaves 1 s to vote. With a larger factor, a commit could time out even without faults."""
 NATIVE_KNOBS: Final[dict[str, tuple[int, ...]]] = {
     "chunk_slots": (2, 5, 12),
     "inline_bytes": (0, 3, 8),
@@ -256,12 +243,7 @@ second, which is less than the clients send. Like a fault, such an overload must
 cluster can be required to recover.
 """
 FREQUENT_PROBABILITY: Final = 0.5
-"""Probability that a run lowers each limit in ``NATIVE_KNOBS``, ``SHARED_KNOBS``,
-``RARELY_REACHED_MODULES`` and the code under test. It also applies to ``TRANSACTION_TIMEOUTS``.
-
-These limits are lowered more often than the others in ``KNOBS``, either because few runs reach them
-or because lowering them does not slow down the run.
-"""
+"""Probability of reducing a limit that is in focus, rarely reached, or cheap to reduce."""
 
 
 def restore_throughput() -> None:

@@ -1,8 +1,4 @@
-"""Handling of the test hooks in ``raftcache.runtime.buggify`` during a simulated run.
-
-A *buggify point* is a rare code path that the simulator takes at random. A *coverage mark* is a
-named probe, placed with ``mark()``, that records that a code path was reached.
-"""
+"""Handling of the buggify points and coverage marks of ``raftcache.runtime.buggify`` in a run."""
 
 from __future__ import annotations
 
@@ -17,10 +13,7 @@ from typing import Final
 import raftcache
 
 PROBABILITIES: Final = (0.01, 0.1, 0.5)
-"""Firing probabilities, one of which is assigned at random to each enabled buggify point.
-
-A buggify point is a rare code path that the simulator takes at random.
-"""
+"""Firing probabilities, one of which is assigned at random to each enabled buggify point."""
 ALWAYS_ENABLED: Final = {
     "transaction participants get zero reply size limit": 0.5,
     "cross-group evaluation pauses after a read": 0.5,
@@ -36,35 +29,18 @@ ALWAYS_ENABLED: Final = {
     "entry applied in small steps": 0.5,
     "leader runs commands with log entries in flight": 0.5,
 }
-"""Buggify points that are always enabled when a run uses buggify, each with its probability of
-firing.
-
-A buggify point is a rare code path that the simulator takes at random. Few workloads reach these
-points, so they would otherwise fire in too few runs.
-"""
+"""Points that few workloads reach, which every run with buggify enables at these probabilities."""
 FOCUS_FRACTION: Final = 0.5
-"""Minimum fraction of enabled buggify points in the code that a run concentrates on, if the run
-uses buggify.
-"""
+"""Minimum fraction of enabled buggify points in the code in focus, if the run uses buggify."""
 MAX_FIRES_PER_S: Final = 10
-"""Maximum number of times that a buggify point (a rare code path that the simulator takes at
-random) fires per simulated second. Some points are evaluated for every entry or block, and without
-a limit they made runs 10 times slower.
-"""
+"""Limit per buggify point. Without it, points on hot paths made runs 10 times slower."""
 _CALL: Final = re.compile(r'\b(buggify|mark)\(\s*"([^"]+)"')
 
 
 class Marks:
-    """Decides which buggify points (rare code paths that the simulator takes at random) fire, and
-    counts how often each coverage mark (a named probe placed with ``mark()``) is reached.
+    """Enables a ``fraction`` of the buggify points, fires them, and counts the coverage marks.
 
-    Each buggify point has its own random generator, so adding a point does not change when the
-    other points fire.
-
-    Args:
-        fraction: Fraction of buggify points to enable.
-        now: Returns the simulated time in seconds.
-        focus: Modules and packages of raftcache that the run concentrates on.
+    Each point has its own random generator, so adding a point does not change when others fire.
     """
 
     def __init__(
@@ -76,40 +52,22 @@ class Marks:
         self._now = now
         self._second = 0
         self._fired: Counter[str] = Counter()
-        """Number of times that each buggify point (a rare code path that the simulator takes at
-        random) has fired in the current simulated second.
-        """
         self._points: dict[str, tuple[random.Random, float]] = {}
         self.counts: Counter[str] = Counter()
-        """Number of times that each instrumented rare code path (buggify point or coverage mark)
-        was executed.
-        """
+        """Number of times that each buggify point fired or coverage mark was reached."""
         self.reached_at: dict[str, float] = {}
-        """Simulated time, in seconds, at which each coverage mark (a named probe placed with
-        ``mark()``) was first reached.
-        """
+        """Simulated time at which each coverage mark was first reached."""
         self.on_mark: list[Callable[[str], None]] = []
-        """Callbacks invoked with the name of a coverage mark (a named probe placed with ``mark()``)
-        whenever a node reaches it.
-        """
+        """Called with the name of each coverage mark that a node reaches."""
         self.last_reached_at: dict[str, float] = {}
         """Simulated time at which the run most recently reached each coverage mark."""
         self.boosted: dict[str, float] = {}
-        """Minimum firing probabilities that active faults have set for buggify points (rare code
-        paths that the simulator takes at random).
-
-        A key is the name of a buggify point, or the name of a top-level package of raftcache,
-        which stands for all buggify points in that package.
-        """
+        """Minimum firing probabilities set by faults, by buggify point or top-level package."""
         self.suspended = False
-        """Whether all buggify points (rare code paths that the simulator takes at random) are
-        temporarily disabled, so that the cluster can start or recover.
-        """
+        """Whether buggify is temporarily disabled, so that the cluster can start or recover."""
 
     def buggify(self, name: str) -> bool:
-        """Return whether the calling code should take the rare code path (buggify point) ``name``
-        this time.
-        """
+        """Return whether the buggify point ``name`` fires this time."""
         if self.suspended or not self._fraction:
             return False
         if name not in self._points:
@@ -140,7 +98,6 @@ class Marks:
         return True
 
     def mark(self, name: str) -> None:
-        """Record that the code under test reached the probe ``mark(name)``."""
         self.counts[name] += 1
         self.reached_at.setdefault(name, self._now())
         self.last_reached_at[name] = self._now()
@@ -158,19 +115,13 @@ def is_within(module: str, code: Sequence[str]) -> bool:
 
 
 def all_marks() -> dict[str, str]:
-    """Return the name passed to every ``buggify()`` and ``mark()`` call in the source code, mapped
-    to its kind: ``buggify`` or ``mark``.
-    """
+    """Return the kind, ``buggify`` or ``mark``, of each name in the source code."""
     return {name: kind for name, (kind, _) in _scan_sources().items()}
 
 
 @cache
 def _scan_sources() -> dict[str, tuple[str, str]]:
-    """Scan the source code for ``buggify()`` and ``mark()`` calls.
-
-    Returns:
-        A map from each call's name argument to (function name, module within raftcache).
-    """
+    """Return the kind and the module of each ``buggify()`` and ``mark()`` call, by name."""
     root = Path(raftcache.__path__[0])
     return {
         name: (kind, ".".join(path.relative_to(root).with_suffix("").parts))

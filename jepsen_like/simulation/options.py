@@ -23,15 +23,11 @@ from jepsen_like.simulation.focus import FOCUSES, TESTERS, TOPICS, select_focus
 from jepsen_like.simulation.workloads.load import ClientLoad, random_load
 
 SECONDS: Final = (4.0, 6.0, 6.0, 10.0, 10.0, 20.0)
-"""Possible run durations. Short runs cover more configurations, and long runs accumulate more
-state.
-"""
+"""Short runs cover more configurations, and long runs accumulate more state."""
 MAX_OPERATIONS: Final = 600.0
-"""Approximate limit on the number of client operations per run with 3 nodes.
+"""Approximate limit on client operations in a run with 3 nodes, which may shorten the run.
 
-Fault injection is shortened if the clients would exceed this limit. The limit is on operations
-because they dominate CPU time: one simulated second of an idle cluster costs only as much as 6
-operations.
+Operations dominate the CPU time: an idle simulated second costs only as much as 6 of them.
 """
 BURST_RATE: Final = 40.0
 """Estimated number of operations per second that load bursts add."""
@@ -43,14 +39,9 @@ DISASTERS: Final = (
     "frozen-node",
     "split-brain",
 )
-"""Names of the scenarios that exceed the cluster's fault tolerance
-(``jepsen_like.simulation.disasters``).
-"""
+"""Names of the scenarios in ``jepsen_like.simulation.disasters``."""
 DISASTER_INTERVAL: Final = 5
-"""One in this many seeds runs a disaster scenario, which exceeds the cluster's fault tolerance,
-instead of a random fault schedule. The scenarios are used in rotation, and this is the smallest
-share with which ``focus.CYCLE`` consecutive seeds include each of them.
-"""
+"""One in this many seeds runs a disaster, so that ``focus.CYCLE`` seeds include every scenario."""
 _SCHEDULE_OPTIONS: Final = frozenset(
     (
         "nodes",
@@ -64,17 +55,11 @@ _SCHEDULE_OPTIONS: Final = frozenset(
         "without",
     )
 )
-"""Options that apply only to ordinary fault-injection runs, and not to disaster scenarios (scripted
-failures beyond the cluster's fault tolerance).
-
-If the user specifies any of these options, no seed selects a disaster scenario.
-"""
+"""Options that do not apply to disasters. If one is specified, no seed selects a disaster."""
 NODES: Final = (3, 3, 3, 5)
 """Possible cluster sizes. With ``--focus single-node``, the size is 1."""
 REPLICATION: Final = {1: (0, 0, 1), 3: (0, 0, 0, 0, 0, 1), 5: (0, 0, 0, 3, 3)}
-"""Possible replication factors for each cluster size. A factor of 0 means that every node
-replicates every group.
-"""
+"""Possible replication factors for each cluster size. 0 means all nodes."""
 GROUPS: Final = (1, 1, 2, 2, 2, 3, 4)
 CLIENTS: Final = (1, 3, 6, 6, 6, 12, 24)
 SLOWNESS: Final = (1.0, 1.0, 1.0, 5.0, 5.0, 20.0)
@@ -82,9 +67,7 @@ SLOWNESS: Final = (1.0, 1.0, 1.0, 5.0, 5.0, 20.0)
 Higher latencies leave more in flight for a crash or partition to interrupt.
 """
 BUGGIFY: Final = (0.0, 0.1, 0.3, 0.6)
-"""Possible fractions of buggify points (rare code paths that the simulator takes at random) to
-enable. See ``raftcache.runtime.buggify``.
-"""
+"""Possible fractions of buggify points to enable."""
 SETTINGS: Final[Mapping[str, tuple[Any, ...]]] = {
     # Most clusters run without a secret, because simulated TLS adds to the cost of an idle cluster.
     "secret": (None, None, None, "a secret of the simulation"),
@@ -108,12 +91,7 @@ SETTINGS: Final[Mapping[str, tuple[Any, ...]]] = {
 
 
 class Branch(NamedTuple):
-    """A rerun of a seed that is identical up to ``at`` simulated seconds and then makes different
-    random choices.
-
-    ``number`` distinguishes reruns that diverge at the same time. The ``guide`` module creates
-    these reruns.
-    """
+    """A rerun of a seed that diverges after ``at`` simulated seconds (see ``guide``)."""
 
     at: float
     number: int
@@ -134,48 +112,29 @@ class Options:
     groups: int = 2
     durable: bool = True
     families: tuple[str, ...] = FAMILIES
-    """Names of the kinds of faults that the run may inject. The fault schedule uses a random subset
-    of them.
-    """
+    """The fault families that the run may inject."""
     clients: int = 6
-    """Number of general workload clients, whose history is checked for linearizability.
-
-    If 0, the only client is the model-based Redis client.
-    """
+    """Number of workers. With 0, only testers that may flush all keys run (``focus.SPECIAL``)."""
     testers: tuple[str, ...] = tuple(TESTERS)
-    """Kinds of feature-specific clients to run in addition to the general workload clients (keys of
-    ``TESTERS``).
-    """
+    """Keys of ``TESTERS``."""
     focus: tuple[str, ...] = ()
     """Features whose faults, buggify points and knobs the run favors (keys of ``FOCUSES``)."""
     load: ClientLoad = ClientLoad()  # noqa: RUF009  (immutable)
-    """Request rate and key distribution of the general workload clients."""
+    """Request rate and key distribution of the workers."""
     slowness: float = 1.0
     """Multiplier for network and fsync latency."""
     buggify: float = 0.0
-    """Fraction of buggify points (rare code paths that the simulator takes at random) that are
-    enabled.
-    """
+    """Fraction of buggify points that are enabled."""
     settings: tuple[tuple[str, Any], ...] = ()
     """Node settings that override the defaults."""
     without: tuple[str, ...] = ()
-    """Names of the safety mechanisms that are deliberately disabled in this run
-    (``jepsen_like.guards``).
-    """
+    """Names of the disabled guards."""
     branch: Branch | None = None
     disaster: str = ""
-    """Name of the disaster scenario to run (one of ``DISASTERS``), or empty to run a fault
-    schedule.
-
-    A scenario exceeds the cluster's fault tolerance, and defines its own cluster, clients and
-    faults.
-    """
+    """One of ``DISASTERS``, with its own cluster and clients, or empty for a fault schedule."""
 
     def command(self, seed: int) -> str:
-        """Return the command line that replays this run.
-
-        It includes flags only for options that differ from what ``seed`` would select.
-        """
+        """Return the command line that replays this run, omitting what ``seed`` implies."""
         args = ["python -m jepsen_like sim --seed", str(seed)]
         explicit: dict[str, Any] = {"without": self.without} if self.without else {}
         randomized = options_for_seed(seed, {}).settings
@@ -206,17 +165,11 @@ FLAGS: Final[Mapping[str, Callable[[Any], str]]] = {
     "buggify": lambda value: f"--buggify {value:g}",
     "disaster": lambda value: f"--disaster {value or 'none'}",
 }
-"""Command-line flag formatter for each ``Options`` field, in the order in which fields are
-randomized.
-"""
+"""The flag formatter of each ``Options`` field, in the order in which fields are randomized."""
 
 
 def parse_setting(text: str) -> tuple[str, Any]:
-    """Parse ``NAME=VALUE`` into a setting name and value.
-
-    Raises:
-        ValueError: The name or value is not listed in ``SETTINGS``.
-    """
+    """Parse ``NAME=VALUE``, or raise ``ValueError`` if it is not in ``SETTINGS``."""
     name, _, value = text.partition("=")
     if name not in SETTINGS:
         raise ValueError(
@@ -229,11 +182,7 @@ def parse_setting(text: str) -> tuple[str, Any]:
 
 
 def parse_names(flag: str, text: str, known: Mapping[str, object]) -> tuple[str, ...]:
-    """Parse the value of ``flag``, a comma-separated list of keys of ``known``.
-
-    Raises:
-        ValueError: A name is unknown.
-    """
+    """Parse a comma-separated list of keys of ``known``, or raise ``ValueError``."""
     names = set(text.split(",")) - {"none"}
     if not names <= known.keys():
         raise ValueError(
@@ -243,21 +192,13 @@ def parse_names(flag: str, text: str, known: Mapping[str, object]) -> tuple[str,
 
 
 def branch(text: str) -> Branch:
-    """Parse the value of ``--branch``, which has the form ``SECOND:NUMBER``.
-
-    Raises:
-        ValueError: The text is malformed.
-    """
+    """Parse ``SECOND:NUMBER``, or raise ``ValueError``."""
     at, _, number = text.partition(":")
     return Branch(float(at), int(number))
 
 
 def options_for_seed(seed: int, explicit: Mapping[str, Any]) -> Options:
-    """Return the options for ``seed``.
-
-    Args:
-        explicit: Options specified by the user. Its ``settings`` entry may be partial.
-    """
+    """Return the options for ``seed``, overridden by the user's ``explicit`` options."""
     number, remainder = divmod(seed, DISASTER_INTERVAL)
     names = select_focus(seed - number, random.Random(f"{seed}/focus"))
     if "testers" in explicit:

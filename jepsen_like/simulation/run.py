@@ -83,60 +83,34 @@ PROBE_TIMEOUT_S: Final = 1.0
 PROBE_RETRY_S: Final = 0.05
 """Delay before retrying a rejected read or write that probes whether a node has recovered."""
 CHECK_INTERVAL_S: Final = 0.05
-"""Interval between invariant checks."""
 STOP_TIMEOUT_S: Final = 10.0
-"""Time allowed for a graceful shutdown."""
 FORCE_RECOVERY_TIMEOUT_S: Final = 5.0
 """Additional time allowed for a forced recovery."""
 SETTLE_TIMEOUT_S: Final = 15.0
 """Time allowed for rebalancing to finish."""
 DRIFT: Final = 0.05
-"""Fraction of its TTL by which a key may expire early without failing the history check.
-
-This tolerance is needed because simulated clocks drift by up to 2%.
-"""
+"""Fraction of its TTL by which a key may expire early, because clocks drift by up to 2%."""
 SLACK_NS: Final = 2_000_000
 """Timing tolerance for the millisecond resolution of clocks."""
 MAX_VIOLATIONS: Final = 20
-"""Maximum number of violations reported per run."""
 TESTER_COUNTS: Final = (1, 2, 4)
-"""Possible numbers of model-based test clients that a run starts for each protocol that it
-tests.
-"""
+"""Possible numbers of model-based testers per protocol."""
 PAUSE_PROBABILITY: Final = 0.9
-"""Fraction of runs in which the workers pause while the cluster recovers from the last fault.
-
-Without the pause, simulating the requests of that phase takes a third of a run's total time.
-"""
+"""Fraction of runs whose workers pause during recovery, which otherwise takes 33% of the time."""
 MAX_QUIET_CALLBACKS: Final = 12_000
-"""Number of event-loop callbacks after which a run saves CPU time by pausing its testers while the
-cluster recovers from the last fault.
-
-A run with fewer callbacks has spent most of its time waiting for failed nodes, and its testers have
-checked little.
-"""
+"""Callbacks after which testers also pause during recovery. Before that, they checked little."""
 FAULT_FREE_S: Final = (0.2, 0.2, 1.0)
 """Possible durations of the fault-free load after recovery."""
 BUSY_S: Final = 0.3
-"""Simulated seconds for which clients keep sending requests after the last fault, before they may
-pause.
-
-This is also the polling interval while the run waits for membership to converge, and the duration
-of the extra fault that ``generate_faults`` may add.
-"""
+"""How long clients keep sending after the last fault. Also a polling interval and fault length."""
 WINDOWS: Final = (4 * 1024, WINDOW, WINDOW)
 """Possible TCP window sizes, in bytes. A small window causes frequent backpressure."""
 DELIVERY_QUANTA_S: Final = (0.0, 0.0, 0.003)
-"""Possible intervals, in seconds, at which the network delivers data (see ``Links.quantum``).
-
-With 0, data is delivered as soon as it arrives. With a positive interval, requests from different
-clients arrive together and share batches.
-"""
+"""Possible values of ``Links.quantum``. A positive one makes clients' requests share batches."""
 LATE_STEP_PROBABILITY: Final = 0.05
 """Fraction of the decisions and vote queries of two-phase commits that time out under buggify."""
 BACKGROUND_SHARES: Final = (0.0, 0.25, 0.5, 1.0)
-"""Possible fractions of a random fault schedule that a run injects in addition to the faults for
-the feature under test.
+"""Possible fractions of a random schedule to inject in addition to the focus faults.
 
 Many faults expose bugs in recovery, but few faults let the clients complete more requests.
 """
@@ -144,8 +118,6 @@ Many faults expose bugs in recovery, but few faults let the clients complete mor
 
 @dataclass(slots=True)
 class RunResult:
-    """The result of a run."""
-
     seed: int
     violations: list[Violation]
     counts: Counter[str] = field(default_factory=Counter)
@@ -160,20 +132,16 @@ class RunResult:
     undecided: bool = False
     """Whether the linearizability checker timed out."""
     marks: dict[str, float] = field(default_factory=dict)
-    """Simulated time, in seconds, at which each coverage mark (a named probe placed with
-    ``mark()``) was first reached.
-    """
+    """Simulated time at which each coverage mark was first reached."""
     history: list[Operation] = field(default_factory=list)
     report: LinearizabilityReport = LinearizabilityReport()  # noqa: RUF009  (immutable)
 
     @property
     def operations(self) -> int:
-        """Number of operations that clients invoked."""
         return self.counts["operations"]
 
     @property
     def succeeded(self) -> int:
-        """Number of operations that succeeded."""
         return self.counts["succeeded"]
 
     @property
@@ -183,7 +151,6 @@ class RunResult:
 
 
 def generate_faults(seed: int, options: Options) -> list[Fault]:
-    """Generate the fault schedule for ``seed``."""
     families = applicable(options.families, options.nodes, options.durable)
     make_rng = Scheduler(f"sim/{seed}").make_rng
     faults = schedule(make_rng("faults"), options.seconds, families)
@@ -208,11 +175,7 @@ class SimWorkload(Protocol):
         ...
 
     def stop(self) -> None:
-        """Stop issuing requests.
-
-        This is called after the cluster has recovered and run without faults for a while. In-flight
-        requests then have 5 simulated seconds to complete.
-        """
+        """Stop issuing requests. The cluster has recovered, and those in flight have 5 s to end."""
         ...
 
 
@@ -381,9 +344,7 @@ class SimRun:
             fuzz_replica(cluster)
 
     def _settle(self) -> None:
-        """Check that the cluster recovers and rebalances without the nodes that faults have killed
-        for the rest of the run, and then bring those nodes back.
-        """
+        """Check recovery and rebalancing without the permanently lost nodes, then revive them."""
         cluster, rng = self.cluster, self.scheduler.make_rng("back")
         if cluster.lost_nodes:
             self._check_recovery([x for x in cluster.nodes if not cluster.is_stranded(x)])
@@ -401,12 +362,7 @@ class SimRun:
             scheduler.violation("membership did not converge", problem)
 
     def _maybe_isolate_node(self) -> str | None:
-        """In some runs, keep one node partitioned or down after all other faults end.
-
-        Returns:
-            The node's name, or None if no node was selected or the cluster could not tolerate
-            losing the selected node.
-        """
+        """Sometimes keep one node isolated or down, if that is tolerable, and return its name."""
         cluster, rng = self.cluster, self.scheduler.make_rng("lost node")
         name = cluster.leader(rng.randrange(cluster.groups)) if rng.random() < 0.8 else None
         name = name or rng.choice(cluster.names)
@@ -476,9 +432,7 @@ class SimRun:
                 self.scheduler.violation(kind, f"{name}: {reason}")
 
     def _probe_keys(self) -> list[bytes]:
-        """Return one key in each group, for the requests that test whether the cluster has
-        recovered.
-        """
+        """Return one key in each group."""
         slots = SlotMap(self.options.groups)
         return [
             next(key for i in range(10_000) if slots.group_of(key := b"probe%d" % i) == group)
@@ -486,10 +440,9 @@ class SimRun:
         ]
 
     def _probe(self, names: Sequence[str]) -> None:
-        """Check that every group serves a write and a read through each node in ``names``.
+        """Check that every group serves a write and a read through each node, with retries.
 
-        Call this ``PROBE_TIMEOUT_S`` before the recovery deadline, because each request has that
-        long to succeed. Rejected requests are retried, as a client would do.
+        Call this ``PROBE_TIMEOUT_S`` before the recovery deadline.
         """
         keys = self._probe_keys()
         results: dict[tuple[str, int, str], Result] = {}

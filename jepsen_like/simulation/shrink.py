@@ -19,7 +19,6 @@ from jepsen_like.simulation.options import Options
 from jepsen_like.simulation.run import RunResult, generate_faults, run
 
 MIN_FAULT_S: Final = 0.02
-"""Minimum duration of a shortened fault."""
 MARGIN_S: Final = 0.5
 """Simulated time for which a run continues after the violation when the shrinker truncates it."""
 
@@ -52,10 +51,6 @@ class _Shrinker:
         self._rejected: set[tuple[tuple[Fault, ...], Options]] = set()
 
     def shrink(self) -> None:
-        """Minimize the failing run by applying each reduction step in turn.
-
-        The smallest run that still fails is stored in ``best``.
-        """
         self._truncate_after_violation()
         self._try_candidate(self.best.faults, replace(self.best.options, buggify=0.0))
         self._remove_faults()
@@ -65,9 +60,7 @@ class _Shrinker:
         self._remove_faults()
 
     def _try_candidate(self, faults: Sequence[Fault], options: Options) -> bool:
-        """Run the seed with ``faults`` and ``options``, and return whether it reproduces the
-        violation. If so, keep this run as ``best``.
-        """
+        """Return whether a candidate reproduces the violation, and if so, keep it as ``best``."""
         candidate = (tuple(faults), options)
         if candidate in self._rejected:
             return False
@@ -88,9 +81,7 @@ class _Shrinker:
         return self.best.violation.kind
 
     def _truncate_after_violation(self) -> None:
-        """Try to end the run shortly after the violation, because later faults cannot have caused
-        it.
-        """
+        """Try to end the run shortly after the violation, which later faults cannot have caused."""
         end = round(self.best.violation.time + MARGIN_S, 1)
         if end < self.best.options.seconds:
             faults = [fault for fault in self.best.faults if fault.start < end]
@@ -142,10 +133,7 @@ class _Shrinker:
 
 
 def first_violation(outcome: RunResult, kind: str | None = None) -> Violation | None:
-    """Return the earliest violation of ``kind``, or None if there is none.
-
-    If ``kind`` is None, prefer a linearizability violation, and fall back to any kind.
-    """
+    """Return the earliest violation of ``kind``. By default, prefer a linearizability violation."""
     for target_kind in (kind,) if kind is not None else ("not linearizable", None):
         found = [v for v in outcome.violations if target_kind is None or v.kind == target_kind]
         if found:
@@ -162,14 +150,7 @@ def shrink(
     max_runs: int = 200,
     on_progress: ProgressCallback = lambda best, runs: None,
 ) -> ReducedRun | None:
-    """Minimize a failing run, using at most ``max_runs`` runs.
-
-    Args:
-        kind: Kind of violation to preserve (see ``first_violation``).
-
-    Returns:
-        The smallest failing run found, or None if the original run passes.
-    """
+    """Return the smallest failing run found in ``max_runs``, or None if the original passes."""
     faults = generate_faults(seed, options) if faults is None else faults
     violation = first_violation(run(seed, options, faults=list(faults)), kind)
     if violation is None:

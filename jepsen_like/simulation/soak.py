@@ -11,7 +11,6 @@ from jepsen_like.simulation.run import RunResult
 
 
 def record_run(record: Record, outcome: RunResult, options: Options) -> None:
-    """Append the result of a simulator run to ``record``."""
     result: dict[str, Any] = {"seed": outcome.seed, "branch": str(options.branch or "")}
     result |= {"cpu_s": round(outcome.total_cpu_s, 2), "virtual_s": round(outcome.virtual_s, 1)}
     if outcome.violations or outcome.undecided:

@@ -25,29 +25,19 @@ from raftcache.cache.engine.records import Record, StringRecord, decode_page, is
 from raftcache.cluster.slots import SlotMap
 
 ROUND_S: Final = 0.4
-"""Interval between backups, in seconds. The writing clients start their writes on the same
-schedule, so that the writes race with the backup.
-"""
+"""Interval between backups. The writers use the same schedule, so that they race with them."""
 WRITES: Final = 3
 """Number of writes that each writing client sends in each interval of ``ROUND_S``."""
 PAGE_ATTEMPTS: Final = 3
 BACKUP_TIMEOUT_S: Final = 1.5
-"""Value of the nodes' ``backup_timeout`` setting in runs with this workload.
-
-The client never extends the timeout of a backup, so some backups expire while they are being read.
-"""
+"""The nodes' ``backup_timeout``. It is never extended, so some backups expire during a read."""
 ABANDON_PROBABILITY: Final = 0.15
-"""Fraction of backups that the client neither reads nor deletes, so that the nodes must release
-them after a timeout.
-"""
+"""Fraction of backups that are neither read nor deleted, so that they must time out."""
 _JSON: Final = b"Content-Type: application/json\r\n"
 
 
 class CounterIncrement(NamedTuple):
-    """An acknowledged increment that set the counter ``key`` to ``value``.
-
-    ``began`` and ``ended`` are the times of the request and the response, in nanoseconds.
-    """
+    """An acknowledged increment that set ``key`` to ``value``. Times are in nanoseconds."""
 
     key: str
     value: int
@@ -56,8 +46,6 @@ class CounterIncrement(NamedTuple):
 
 
 class BackupWorkload:
-    """A workload that takes and verifies backups while other clients write."""
-
     def __init__(self, host: ClientHost) -> None:
         self._host = host
         self._accounts, self._counters = self._keys("account"), self._keys("counter")
@@ -65,9 +53,7 @@ class BackupWorkload:
         self._stopped = False
 
     def _keys(self, name: str) -> list[str]:
-        """Return two keys from each group in which keys are never evicted. The key names include
-        ``name``.
-        """
+        """Return two keys from each group in which keys are never evicted."""
         slots, found = SlotMap(self._host.groups), list[str]()
         for group in range(self._host.groups):
             keys = (f"backup{self._host.namespace}-{name}-{number}" for number in count())
@@ -78,14 +64,12 @@ class BackupWorkload:
         return found
 
     def start(self) -> None:
-        """Start the clients."""
         writers = [self._transfer, self._transfer, self._increment] if self._accounts else []
         for number, step in enumerate([self._back_up, *writers]):
             rng = self._host.make_rng(f"backups/{number}")
             self._host.spawn(self._run(step, WRITES if number else 1, rng))
 
     def stop(self) -> None:
-        """Stop issuing requests."""
         self._stopped = True
 
     async def _run(
@@ -147,11 +131,7 @@ class BackupWorkload:
             await self._request(rng, "DELETE", path)
 
     async def _read(self, rng: random.Random, path: str, values: dict[bytes, list[Record]]) -> None:
-        """Add the records of one group to ``values``, by key.
-
-        Raises:
-            Rejected: A page could not be read.
-        """
+        """Add the records of one group to ``values``, or raise ``Rejected``."""
         for number in count():
             response = await self._page(rng, f"{path}&page={number}")
             if response.status == 204:

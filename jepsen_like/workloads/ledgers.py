@@ -32,9 +32,7 @@ from jepsen_like.clients.target import OutcomeUnknown
 
 CLIENTS: Final = 4
 ROUND_S: Final = 0.2
-"""Seconds between rounds. All clients start each round at nearly the same time, so that their
-writes contend.
-"""
+"""All clients start each round at nearly the same time, so that their writes contend."""
 MAX_TOKENS: Final = 16
 """Number of writes after which the clients switch to a new set of keys."""
 MAX_SCRIPT_STEPS: Final = 2_000_000
@@ -49,12 +47,7 @@ redis.call('HSET', prefix .. 'job' .. number % 2, token, number)
 while ARGV[2] do end
 redis.call('SADD', prefix .. 'seen', token)
 return {token .. '@' .. position, redis.call('XADD', prefix .. 'events', '*', 'token', token)}"""
-"""Lua script that records the unique string ``ARGV[1]`` in a list, a sorted set, a hash, a set and
-a stream, and increments a counter.
-
-If ``ARGV[2]`` is given, the script enters an endless loop after some of these writes, and so must
-be killed.
-"""
+"""Records the token ``ARGV[1]``. With ``ARGV[2]``, it loops midway and must be killed."""
 READS: Final = (
     *("LRANGE log 0 -1", "GET total", "ZRANGE order 0 -1", "XRANGE events - +", "SMEMBERS seen"),
     *("HKEYS job0", "HKEYS job1"),
@@ -66,21 +59,13 @@ READ_ALL_SCRIPT: Final = b"return {%b}" % b", ".join(
 
 
 class Ledger:
-    """A set of Redis collections that one Lua script updates together.
-
-    All key names start with ``prefix``. This object also records which script calls were
-    acknowledged and which were rejected.
-    """
+    """The keys under ``prefix``, and the known outcomes of the script calls on them."""
 
     def __init__(self, prefix: bytes) -> None:
         self.prefix = prefix
         self.tokens = 0
         self.acknowledged: list[tuple[bytes, bytes]] = []
-        """Replies of the acknowledged script calls.
-
-        Each reply consists of the element that the script appended to the list, and the ID of the
-        entry that it added to the stream.
-        """
+        """The list element and the stream entry ID of each acknowledged script call."""
         self.rejected: set[bytes] = set()
 
     @property
@@ -90,15 +75,9 @@ class Ledger:
         return [[name, self.prefix + key, *rest] for name, key, *rest in commands]
 
     def check(self, replies: Sequence[Any], acknowledged: int) -> tuple[str, str] | None:
-        """Check that the collections agree with each other and with the script outcomes that
-        clients observed.
+        """Return the kind and details of a violation in the replies to ``reads``, or None.
 
-        Args:
-            replies: Replies to the commands in ``reads``.
-            acknowledged: Number of script calls acknowledged before those commands were sent.
-
-        Returns:
-            The kind and details of a violation, or None if the replies are consistent.
+        ``acknowledged`` is the number of script calls acknowledged before the reads were sent.
         """
         log, total, order, events, seen, even, odd = replies
         scripted = [(position, *x.split(b"@")) for position, x in enumerate(log, 1) if b"@" in x]
@@ -135,10 +114,6 @@ class Ledger:
 
 
 class LedgerWorkload:
-    """A workload whose clients update several collections with one Lua script and check that
-    the collections agree.
-    """
-
     def __init__(self, host: ClientHost) -> None:
         self._host = host
         name = f"ledger{host.namespace}"
@@ -146,20 +121,15 @@ class LedgerWorkload:
         self._prefixes = (
             tag.encode() for tag in tags if not any(host.evicts(tag + x.decode()) for x in NAMES)
         )
-        """Generator of a new key prefix for each ``Ledger``.
-
-        Most prefixes are hash tags, which place all keys with that prefix in one group.
-        """
+        """New key prefixes, most of which are hash tags."""
         self._ledger: Ledger | None = None
         self._stopped = False
 
     def start(self) -> None:
-        """Start the clients."""
         for number in range(CLIENTS):
             self._host.spawn(self._run(self._host.make_rng(f"ledger/{number}")))
 
     def stop(self) -> None:
-        """Stop issuing requests."""
         self._stopped = True
 
     async def _run(self, rng: random.Random) -> None:
@@ -172,9 +142,7 @@ class LedgerWorkload:
                 await self._run_round(self._ledger, rng)
 
     async def _run_round(self, ledger: Ledger, rng: random.Random) -> None:
-        """Send one write through a random node, then sometimes read and check all keys of
-        ``ledger``.
-        """
+        """Send one write through a random node, and sometimes check the whole ledger."""
         node = rng.choice(self._host.nodes)
         wire = await self._host.open(PipelinedConnection(node, RespReader()), "resp")
         try:

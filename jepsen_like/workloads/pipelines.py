@@ -49,33 +49,24 @@ CLIENTS: Final = 3
 ROUND_S: Final = 0.3
 """Seconds between rounds. All clients send a pipeline at nearly the same time in each round."""
 DEPTHS: Final = (1, 2, 4, 8)
-"""Possible numbers of units (commands, scripts or transactions) in a pipeline."""
+"""Possible numbers of units in a pipeline."""
 RACE_PROBABILITY: Final = 0.4
 """Fraction of rounds in which the clients try to provoke an anomaly."""
 ONE_TAG_PROBABILITY: Final = 0.6
-"""Probability that all commands of a randomly generated round use the same hash tag.
-
-Such commands run on one group's leader. Most others run as cross-group transactions.
-"""
+"""Probability that a random round uses only one hash tag, and thus one group."""
 EPOCH_PROBABILITY: Final = 0.8
-"""Probability that a pipeline with two hash tags ends with two cross-group transactions, which the
-sequencer can commit together.
-"""
+"""Probability that a pipeline with two hash tags ends with transactions that can share an epoch."""
 PLAIN_PROBABILITY: Final = 0.5
 """Fraction of the pipelines that end with a ``SET`` and a ``GET`` of a key that may be locked.
 
 A leader evaluates such commands together. The simulator checks that the ``SET`` is applied once.
 """
 MAX_UNITS: Final = 48
-"""Number of units (commands, scripts or transactions) after which the clients switch to new keys.
-"""
+"""Number of units after which the clients switch to new keys."""
 TYPES: Final = (b"string", b"list", b"stream")
 """The data types of the keys. A key's name ends with its type."""
 EXPIRES_MS: Final = 4 * 10**12
-"""Base of the expiration times that the scripts set, as a Unix time in milliseconds.
-
-A script adds the number of the token that it appends.
-"""
+"""The Unix time to which a script adds its token's number to obtain an expiration time."""
 
 _BODY: Final = b"""local replies = {}
 for first = 1, #ARGV, 2 do
@@ -94,27 +85,19 @@ for first = 1, #ARGV, 2 do
 end
 return replies"""  # noqa: E501
 DECLARING_SCRIPT: Final = _BODY % (b"KEYS[(first + 1) / 2]", EXPIRES_MS)
-"""Lua script that takes pairs of a key and a token. It appends the token, or reads the key if the
-token is empty. All keys are also passed in ``KEYS``.
-"""
+"""Takes pairs of a key and a token to append. An empty token reads the key instead."""
 UNDECLARING_SCRIPT: Final = _BODY % (b"ARGV[first]", EXPIRES_MS)
-"""A variant of ``DECLARING_SCRIPT`` for calls that pass only their first key in ``KEYS``, as job
-queues do.
-"""
+"""The variant for calls that pass only their first key in ``KEYS``, as job queues do."""
 _WATCHED_READ: Final = -1
 _SCRIPT_FORMS: Final = (b"EVAL", b"EVALSHA", b"undeclared")
 
 Unit = tuple[list[MicroOp], bytes]
-"""The reads and appends of one command, script or transaction, and the form in which it is sent
-(see ``_encode_unit``).
-"""
+"""The reads and appends of a unit, and its form (see ``_encode_unit``)."""
 
 
 @dataclass
 class KeySet:
-    """The keys under two hash tags, and the history of the commands, scripts and transactions that
-    accessed them.
-    """
+    """The keys under two hash tags, and the history of the units that accessed them."""
 
     tags: Sequence[bytes]
     units: int = 0
@@ -148,14 +131,7 @@ class KeySet:
 
 
 def _positions(unit: Operation, longest: dict[str, str]) -> Iterator[tuple[str, float]]:
-    """Yield the key of each read or append in ``unit``, and its position among all accesses to that
-    key.
-
-    An append that no read has observed comes after everything else.
-
-    Args:
-        longest: The longest value that was read from each key.
-    """
+    """Yield each access's key and position in its ``longest`` read. Unread appends come last."""
     for (name, key, *token), value in zip(unit.args, unit.result, strict=True):
         if name == "get":
             yield key, len(value)
@@ -176,13 +152,7 @@ class PipelineWorkload:
         self._key_sets: list[KeySet] = []
         candidates = (f"{{unwritten-{number}}}string" for number in range(64))
         self.unwritten = [*islice(filter(host.evicts, candidates), 1)]
-        """A list with one key that is never written, in a group that evicts keys.
-
-        It is empty if no group does.
-
-        Such a group has no other keys of this workload, so reading this key is how a transaction
-        involves it.
-        """
+        """At most one key that is never written, which lets a unit involve the evicting group."""
         self.numbers = count()
         """Source of unique numbers for tokens and pipelines."""
         self.salt = host.make_rng("pipelines").random()
@@ -190,12 +160,10 @@ class PipelineWorkload:
         self.clients = [PipelineClient(number, self, host) for number in range(CLIENTS)]
 
     def start(self) -> None:
-        """Start the clients."""
         for client in self.clients:
             client.start()
 
     def stop(self) -> None:
-        """Stop issuing requests."""
         for client in self.clients:
             client.stop()
 
@@ -284,9 +252,7 @@ class PipelineClient(PooledClient):
     def _completed(
         self, unit: Operation, sizes: Sequence[int], replies: Sequence[Any]
     ) -> Operation:
-        """Return the history operation ``unit``, completed with the outcome that ``replies``
-        report.
-        """
+        """Return ``unit`` with the outcome that ``replies`` report."""
         try:
             results = self._results(unit.args, sizes, replies)
         except (Rejected, OutcomeUnknown) as error:
@@ -317,11 +283,7 @@ class PipelineClient(PooledClient):
         return unit, rng.choice(_SCRIPT_FORMS)
 
     async def _race(self, keys: KeySet, shared: random.Random) -> list[Unit]:
-        """Return this client's pipeline for a round that provokes an anomaly.
-
-        Args:
-            shared: A generator that is in the same state for all clients.
-        """
+        """Return this client's part of an anomaly. ``shared`` has the same state in all clients."""
         near, far = shared.sample(keys.tags, 2)
         one, two = ((near + kind).decode() for kind in shared.sample(TYPES, 2))
         other, append, rng = (far + shared.choice(TYPES)).decode(), self._append, self._rng
@@ -435,12 +397,7 @@ def _command(access: MicroOp) -> Args:
 
 
 def _script_call(accesses: Sequence[MicroOp], form: bytes) -> Args:
-    """Return the command that performs ``accesses`` in one script.
-
-    Args:
-        form: The name of the command, or ``undeclared`` for an ``EVAL`` that lists only one of
-            the keys that it accesses.
-    """
+    """Return the script call for ``accesses``. The form ``undeclared`` lists only one key."""
     keys = [access[1].encode() for access in accesses]
     args = [x.encode() for _, key, *token in accesses for x in (key, "".join(token))]
     script = {

@@ -32,10 +32,7 @@ from jepsen_like.workloads.self_checking import DRIFT, SelfCheckingClient
 
 CHANNEL: Final = b"numbers"
 DELIVERY_TIMEOUT_S: Final = 6.0
-"""Time that a subscriber has to receive any missing messages after the workload stops.
-
-Messages that are still missing then are a violation, unless the subscriber was disconnected.
-"""
+"""A message still missing this long after the end is a violation, unless the connection closed."""
 POLL_INTERVAL_S: Final = 0.1
 PUBLISH_SCRIPT: Final = b"""redis.call(ARGV[1], ARGV[2], KEYS[1] .. ' ' .. ARGV[3])
 redis.call('SET', KEYS[1], ARGV[3])
@@ -75,21 +72,13 @@ class PushClient(SelfCheckingClient):
 
 
 class Publication(NamedTuple):
-    """A number that a publisher successfully wrote to ``key`` with ``SET`` and then sent with
-    ``PUBLISH``.
-    """
+    """A number that a publisher successfully wrote to ``key`` and then published."""
 
     key: bytes
     number: int
     sent_at: float
-    """Time, in seconds, at which the publisher sent its ``SET`` and ``PUBLISH``
-    commands.
-    """
     published: bool
-    """Whether the message is known to have been published.
-
-    A script can succeed although its message is lost.
-    """
+    """Whether the message is known to be sent. A script can succeed although it is lost."""
 
 
 @dataclass(slots=True)
@@ -99,20 +88,11 @@ class ReceivedMessages:
     numbers: dict[bytes, list[int]] = field(default_factory=dict)
     events: Counter[bytes] = field(default_factory=Counter)
     subscribed: bool = False
-    """Whether the client has finished changing its subscriptions.
-
-    Until then, it may receive a message through two of them.
-    """
+    """Whether the subscriptions are final. Until then, a message may arrive through two of them."""
 
 
 class PubSubWorkload(PushClient):
-    """Workload with two publishers and three subscribers that checks Pub/Sub delivery.
-
-    Each publisher connection writes increasing numbers to its own key and publishes each number.
-
-    Args:
-        notifications: Whether to also enable and check keyspace notifications.
-    """
+    """Two publishers and three subscribers, optionally with keyspace ``notifications``."""
 
     prefix = "published"
 
@@ -124,20 +104,13 @@ class PubSubWorkload(PushClient):
         self._written: Counter[bytes] = Counter()
         """Number of writes sent, by key."""
         self._stale_reads: dict[tuple[bytes, int], int] = {}
-        """Suspected Pub/Sub violations, by (key, number).
-
-        A publisher writes a number to a key and also publishes that number. A subscriber that
-        receives the message must then read at least that number from the key. Each value is the
-        lower number that the subscriber read instead, or -1 if the message came from an aborted
-        transaction.
-        """
+        """The lower number read after each (key, number) message, or -1 for an aborted message."""
         self._received: dict[PushConnection, ReceivedMessages] = {}
         self._notifications_enabled = False
         self._sharded: set[bytes] = set()
         """The keys whose publishers use the shard channel of the same name."""
 
     def start(self) -> None:
-        """Start the publishers and subscribers."""
         for _ in range(2):
             self._keep_connected(self._publish, lambda connection, push: None)
         for _ in range(3):
@@ -218,12 +191,10 @@ class PubSubWorkload(PushClient):
             self._host.spawn(self._read_back(key, int(text)))
 
     async def _read_back(self, key: bytes, number: int) -> None:
-        """Check that the write of ``number`` to ``key`` is visible once a subscriber has received
-        the Pub/Sub message that announces it.
+        """Check that the write of ``number`` is visible once its message has been received.
 
-        Reading a lower value is a suspected violation. Receiving the number 0 is also one, because
-        0 is published only by transactions that must abort. A suspected violation is reported once
-        the publisher's write is known to have succeeded.
+        The number 0 is published only by transactions that must abort. A suspected violation is
+        reported only once the publisher's write is known to have succeeded.
         """
         if not number:
             self._stale_reads[key, self._written[key]] = -1
@@ -294,10 +265,7 @@ class PubSubWorkload(PushClient):
 
 
 class TrackingWorkload(PushClient):
-    """Workload that checks client-side caching with ``CLIENT TRACKING``.
-
-    One client increments counters. Three more clients cache those counters and also increment them.
-    """
+    """One client that increments counters, and three that also cache them."""
 
     prefix = "tracked"
 
@@ -308,9 +276,6 @@ class TrackingWorkload(PushClient):
         self._caches: dict[PushConnection, dict[bytes, int]] = {}
 
     def start(self) -> None:
-        """Start one client that increments keys, and three that cache those keys using ``CLIENT
-        TRACKING``.
-        """
         self._keep_connected(self._write, lambda connection, push: None)
         for _ in range(3):
             self._keep_connected(self._track, self._invalidate)

@@ -29,10 +29,7 @@ from jepsen_like.clients.target import OutcomeUnknown, Rejected
 from jepsen_like.workloads.self_checking import TIMEOUT_S, SelfCheckingClient
 
 TIMEOUTS_S: Final = (0.001, 0.002, 0.004, 0.008, 0.016, 0.05, 0.1, 0.3)
-"""Possible timeouts of a blocking pop, in seconds.
-
-Many are close to the latency of a pop, so that the timeout races with the pop's completion.
-"""
+"""Many timeouts are close to the latency of a pop, so that they race with its completion."""
 REPLY_MARGIN_S: Final = 4 * REQUEST_TIMEOUT_S
 """Time that a consumer waits for a reply beyond the command's own timeout."""
 EXTRA_WAKEUPS: Final = 3
@@ -55,10 +52,7 @@ _TRANSFERS: Final = {
     "zset": ("RENAME {a} {b}", "COPY {a} {b} REPLACE", "ZUNIONSTORE {b} 1 {a}"),
     "stream": ("RENAME {a} {b}", "COPY {a} {b} REPLACE"),
 }
-"""Templates of the commands that fill the queue ``b`` from the key ``a``, by type.
-
-A stream loses its consumer group in the process.
-"""
+"""Commands that fill the queue ``b`` from the key ``a``. A stream loses its consumer group."""
 _SCRIPT: Final = "return redis.call(unpack(ARGV))"
 _GROUP: Final = ("XREADGROUP", "GROUP", "g", "c")
 
@@ -89,17 +83,13 @@ class QueueRound:
     remaining: list[str] = field(default_factory=list)
     """Elements that were still in the queues after all producers and consumers had finished."""
     arrived: list[str] = field(default_factory=list)
-    """Elements that were in the ``BLMOVE`` destination list after all producers and consumers had
-    finished.
-    """
+    """Elements in the ``BLMOVE`` destination at the end of the round."""
     reads: list[QueueOperation] = field(default_factory=list)
     """The entries received by the ``XREAD`` client, and its timeouts, in order."""
 
 
 def check_round(history: QueueRound) -> Iterator[tuple[str, str]]:
-    """Yield the kind and details of each violation in ``history``, such as a lost, duplicated or
-    reordered element.
-    """
+    """Yield the kind and details of each violation in ``history``."""
     popped = {pop.element: pop for pop in history.pops if pop.element is not None}
     delivered = [pop.element for pop in history.pops if pop.element is not None]
     unreported = [*history.arrived]
@@ -175,9 +165,7 @@ def _entries(reply: Any) -> list[tuple[str, str, str]]:
 
 
 class QueueWorkload(SelfCheckingClient):
-    """A workload that repeatedly pushes to and pops from new keys, and checks that they behave as
-    FIFO queues.
-    """
+    """Pushes to and pops from new keys, and checks that they behave as FIFO queues."""
 
     prefix = "jobs"
 
@@ -366,11 +354,7 @@ class QueueWorkload(SelfCheckingClient):
     async def _read(
         self, keys: Sequence[str], arrivals: str, history: QueueRound
     ) -> dict[str, list[str]] | None:
-        """Atomically read the remaining elements into ``history``.
-
-        Returns:
-            All elements of each stream in ``keys``, or None if the read fails.
-        """
+        """Atomically read what remains. Return all elements by stream, or None on failure."""
         client = self._host.resp(self._random.choice(self._host.nodes))
         name = "ZRANGE" if self._kind == "zset" else "LRANGE"
         reads: list[tuple[str, ...]] = [(name, key, "0", "-1") for key in (*keys, arrivals)]
@@ -423,12 +407,7 @@ class QueueWorkload(SelfCheckingClient):
     ) -> None:
         """Check that an element goes to the client that has been blocked on ``key`` longest.
 
-        Clients cannot observe the order in which blocking commands reach the leader, so only the
-        simulator's subclass implements this check.
-
-        Args:
-            blocked: The pending reply of the blocked client on each node.
-            since: Time at which those clients sent their commands.
+        Only the simulator can, because clients cannot observe the order of arrival at the leader.
         """
 
     async def _wake(self, key: str) -> None:

@@ -26,8 +26,6 @@ class FeatureWorkload(Protocol):
 
 
 class Feature(NamedTuple):
-    """The description of a feature workload."""
-
     create: Callable[[ClientHost], FeatureWorkload]
     counter: str
     """The entry of ``ClientHost.counts`` that shows how much the workload has checked."""

@@ -28,36 +28,24 @@ from jepsen_like.clients.target import OutcomeUnknown, Rejected
 TIMEOUT_S: Final = REQUEST_TIMEOUT_S + 0.3
 THINK_RANGE_S: Final = (0.02, 0.3)
 MAX_PAGES_PER_SIZE: Final = 16
-"""Maximum number of pages after which a scan doubles its ``COUNT``, so that it finishes even in a
-large keyspace.
-
-A scan that expects fewer keys than this doubles it sooner.
-"""
+"""Pages after which a scan doubles its ``COUNT``, so that it finishes in a large keyspace."""
 TTL_MS: Final = (1_000, 20_000)
 MAX_TTL_READS: Final = 6
-"""Maximum number of TTL reads per key."""
 DRIFT: Final = 0.05
 """Tolerated relative clock drift. Each clock drifts by up to 2%."""
 SLACK_MS: Final = 2.0
 """Timing tolerance for the millisecond resolution of clocks."""
 PROMPT_REPLY_S: Final = 0.05
-"""Maximum latency, in seconds, of a ``PTTL`` reply for the upper bound on the TTL to be checked.
-
-Keys expire by their Raft group's replicated clock. A slow node may lag behind that clock, and so
-may legitimately report a TTL that is too high.
-"""
+"""A slower ``PTTL`` reply may be too high, because a slow node may lag behind the group clock."""
 MAX_CLOCK_LAG_MS: Final = 200.0
-"""Milliseconds by which a TTL read from a follower may be too high.
+"""How much too high a TTL may be, because a follower's group clock lags behind the leader's.
 
-Keys expire by their Raft group's replicated clock, and a follower's copy of that clock lags behind
-the leader's. This tolerance is about twice the longest heartbeat interval in any run.
+This is about twice the longest heartbeat interval in any run.
 """
 FILLER_KEYS: Final = 300
 PROTECTED_FILLER_KEYS: Final = 20
 FILLER_BYTES: Final = 8 * 1024
-"""Mean size of the values that ``Filler`` writes to force evictions. Sizes vary between writes to
-the same key.
-"""
+"""Mean size of the values that ``Filler`` writes."""
 FILLER_PAUSE_S: Final = 0.05
 
 
@@ -80,7 +68,6 @@ class SelfCheckingClient:
         self._names = (name for name in names if host.evicts(name) is self.evictable)
 
     def start(self) -> None:
-        """Start the client."""
         self._host.spawn(self._run())
 
     def stop(self) -> None:
@@ -101,14 +88,9 @@ class SelfCheckingClient:
         await self._host.think(self._random.uniform(*THINK_RANGE_S))
 
     async def _execute(self, *command: str, multi_step: bool = False) -> Any:
-        """Send a command to a random node and return the reply.
+        """Return a random node's reply, or raise ``Rejected`` or ``OutcomeUnknown``.
 
-        Args:
-            multi_step: Whether the command may consist of steps that each have their own timeout.
-
-        Raises:
-            Rejected: The command was not applied.
-            OutcomeUnknown: The outcome is unknown.
+        A ``multi_step`` command is exempt from hang detection, since each step has its own timeout.
         """
         node = self._random.choice(self._host.nodes)
         if node not in self._clients:
@@ -159,9 +141,7 @@ class ScanClient(SelfCheckingClient):
 
 
 class TtlClient(SelfCheckingClient):
-    """A client that sets one key at a time with a TTL, and checks that ``PTTL`` then decreases at
-    the right rate.
-    """
+    """Sets one key at a time with a TTL, and checks that ``PTTL`` decreases at the right rate."""
 
     prefix = "times-left"
 
@@ -185,14 +165,9 @@ class TtlClient(SelfCheckingClient):
     async def _read(
         self, key: str, ttl_ms: int, earliest: float, latest: float, term: int | None
     ) -> bool:
-        """Read the remaining TTL of ``key``, check it against the elapsed time, and return whether
-        the key still exists.
+        """Check the remaining TTL of ``key``, and return whether the key still exists.
 
-        Args:
-            ttl_ms: TTL with which the key was set.
-            earliest: Time at which the ``SET`` was sent.
-            latest: Time at which the ``SET`` was acknowledged.
-            term: Raft term of the key's group when the ``SET`` was sent, if known.
+        The ``SET`` was sent at ``earliest``, in ``term`` if known, and acknowledged at ``latest``.
         """
         began = self._host.time_s
         remaining_ms = max(

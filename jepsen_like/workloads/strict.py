@@ -41,19 +41,14 @@ class StrictClient(ABC):
         self._stopped = False
 
     def start(self) -> None:
-        """Start the client."""
         self._host.spawn(self._run())
 
     def expect_success(self) -> None:
-        """Require from now on that requests succeed and keys expire on time.
-
-        Call this once all faults have ended and the cluster has recovered.
-        """
+        """Require that requests succeed and keys expire on time. Call this after recovery."""
         self._fault_free_since = self._host.time_s
         self._connections_fresh = False
 
     def stop(self) -> None:
-        """Stop issuing requests."""
         self._stopped = True
 
     @abstractmethod
@@ -81,11 +76,7 @@ class StrictClient(ABC):
 
     @property
     def _must_succeed(self) -> bool:
-        """Whether a failure of the in-flight requests would be a violation.
-
-        This is the case if the requests were sent, and their connections opened, after the last
-        fault.
-        """
+        """Whether the requests in flight and their connections both began after the last fault."""
         return self._sent_at > self._fault_free_since and self._connections_fresh
 
     def _record_failure(self, error: Rejected | OutcomeUnknown) -> None:

@@ -29,21 +29,12 @@ from jepsen_like.clients.target import OutcomeUnknown, Rejected
 from raftcache.server.acl.rules import unpack_all
 
 LEASE_S: Final = 2.0
-"""Value of ``acl_lease`` in runs with this workload. It is the lowest value that the setting
-allows.
-"""
+"""The nodes' ``acl_lease``, which is the lowest value that the setting allows."""
 CLOCK_MARGIN: Final = 1.05
-"""Safety factor for ``acl_lease`` when the checker decides whether a node's ACL lease (the time for
-which it trusts its copy of the user table) has expired.
-
-A node's clock can run up to 2% slow, so its lease can last longer by the client's clock.
-"""
+"""A node's clock can run 2% slow, so its ACL lease can last longer by the client's clock."""
 PROBE_INTERVAL_S: Final = 0.15
 PROBE_TIMEOUT_S: Final = 4.0
-"""Timeout, in seconds, of a request that tests whether a user has a permission.
-
-The timeout is long so that a paused node can still reply after it resumes.
-"""
+"""Long enough that a paused node can still reply after it resumes."""
 MAX_USERS: Final = 8
 PASSWORD: Final = "password"
 _RULES: Final = ("on", "#" + hashlib.sha256(PASSWORD.encode()).hexdigest(), "~acl:*", "+@all")
@@ -59,10 +50,7 @@ class Grant:
     revoked_at: float = math.inf
     """Time, in seconds, at which the revocation was acknowledged."""
     enforced: bool = True
-    """Whether nodes must enforce the revocation of this permission.
-
-    This becomes False when injected data loss destroys every replica that has the revocation.
-    """
+    """False once injected data loss has destroyed every replica that has the revocation."""
     sessions: defaultdict[str, list[RequestConnection]] = field(
         default_factory=lambda: defaultdict(list)
     )
@@ -74,11 +62,7 @@ class Grant:
 
 
 def _marker(user: str) -> str:
-    """Return the name of the dummy user that marks the revocation of the permission of ``user``.
-
-    The workload creates this disabled user right after the revocation. If a node's user table
-    contains the dummy user, the table therefore also contains the revocation.
-    """
+    """Return the dummy user that is created after a revocation, and so proves its presence."""
     return f"{user}-revoked"
 
 
@@ -98,7 +82,6 @@ class AclWorkload:
         self.grants: list[Grant] = []
 
     def start(self) -> None:
-        """Start the administrator and the clients."""
         self._host.spawn(self._administer())
         self._host.spawn(self._send_probes())
 
@@ -162,11 +145,7 @@ class AclWorkload:
                 connection.abort()
 
     def probe(self, grant: Grant, node: str) -> None:
-        """Send ``node`` one request that needs the permission ``grant``, in the background.
-
-        A violation is reported if the node serves the request although the permission was revoked
-        more than ``acl_lease`` seconds earlier.
-        """
+        """Send ``node`` a request that needs ``grant``, and check the result in the background."""
         self._host.spawn(self._probe(grant, node))
 
     async def _probe(self, grant: Grant, node: str) -> None:

@@ -34,13 +34,10 @@ from raftcache.cluster.slots import SlotMap
 CONNECTED_S: Final = (0.1, 0.1, 0.3, 0.3, 0.3, 1.5, 4.0)
 """Possible durations, in seconds, for which a watch stream stays connected to one node."""
 EARLIER_CURSORS: Final = 20
-"""Number of past cursors from which a stream sometimes resumes, so that the node has to replay more
-changes.
-"""
+"""Number of past cursors from which a stream sometimes resumes."""
 RECENT_CURSOR_S: Final = 0.5
 MIN_ATTEMPTS: Final = 5
-"""At least one of this many attempts to resume a watch stream from a recent cursor (see
-``RECENT_CURSOR_S``) must succeed.
+"""One of this many attempts to resume from a recent cursor must succeed.
 
 This applies if the history is large and no gaps are injected.
 """
@@ -91,12 +88,7 @@ class WatchStream:
 
 
 class WatchWorkload(SelfCheckingClient):
-    """A writer, two watch streams and a blocking reader. The streams may also watch the keys of all
-    other clients.
-
-    Args:
-        flushed: Whether another client may flush all keys.
-    """
+    """A writer, two streams and a blocking reader. ``flushed`` allows others to flush all keys."""
 
     prefix = "watched"
 
@@ -109,9 +101,7 @@ class WatchWorkload(SelfCheckingClient):
         self._list = next(self._names)
         self._creations: list[_Creation] = []
         self._created_before: dict[bytes, int] = {}
-        """For each new key, the number of key creations acknowledged before its own was
-        requested.
-        """
+        """For each new key, the number of creations acknowledged before it was requested."""
         self._attempts = self._resumed = 0
 
     # -- what clients can know about the nodes; the simulator overrides these methods
@@ -126,19 +116,14 @@ class WatchWorkload(SelfCheckingClient):
         return True
 
     def _track_node(self, node: str) -> Callable[[], bool]:
-        """Return a function that tests whether ``node`` has been serving without interruption since
-        this call.
-        """
+        """Return a test of whether ``node`` has served without interruption since this call."""
         return partial(self._host.is_healthy, node, self._host.time_s)
 
     def _holds_read(self, node: str, since: float) -> bool:
-        """Return whether ``node`` is known to be serving a blocking read that was sent at
-        ``since``.
-        """
+        """Return whether ``node`` is known to be serving a blocking read sent at ``since``."""
         return self._host.is_healthy(node, since)
 
     def start(self) -> None:
-        """Start the clients."""
         super().start()
         key, groups = self._keys[0].encode(), range(self._host.groups)
         group = self._slots.group_of(key)
@@ -264,9 +249,7 @@ class WatchWorkload(SelfCheckingClient):
                 await self._race(key, node)
 
     async def _race(self, key: str, node: str) -> None:
-        """Send a blocking read of the new ``key`` to ``node``, usually change the key concurrently,
-        and check the response.
-        """
+        """Check a blocking read of the new ``key``, which is usually changed concurrently."""
         action = self._random.choice(self._actions)
         path, headers = f"/v1/keys/{key}", b""
         if action not in ("create", "none"):
@@ -306,9 +289,7 @@ class WatchWorkload(SelfCheckingClient):
     async def _await_response(
         self, reading: asyncio.Task[Response | None], node: str, target: str, began: float
     ) -> None:
-        """Wait for the response to a blocking read whose key has changed, and report a violation if
-        a healthy node never sends it.
-        """
+        """Wait for a blocking read, and report a violation if a healthy node never responds."""
         timeout_s = WAKEUP_TIMEOUT_S
         while not (await asyncio.wait([reading], timeout=POLL_INTERVAL_S))[0]:
             if not self._holds_read(node, began):

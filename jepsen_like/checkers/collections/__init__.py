@@ -49,8 +49,6 @@ Command = tuple[str, ...]
 
 
 class Outcome(NamedTuple):
-    """The result of a command in the model."""
-
     values: Values
     reply: Any
     """The RESP2 reply, with strings as ``str`` and an error as ``{"error": code}``."""
@@ -59,11 +57,7 @@ class Outcome(NamedTuple):
 
 
 def canonical(command: Any) -> Command:
-    """Validate a command and return it as a tuple.
-
-    Raises:
-        TypeError: The command is malformed or not modeled.
-    """
+    """Return the command as a tuple. Raise ``TypeError`` if it is malformed or not modeled."""
     all_strings = isinstance(command, list | tuple) and all(
         isinstance(word, str) for word in command
     )
@@ -73,7 +67,6 @@ def canonical(command: Any) -> Command:
 
 
 def is_read_only(commands: Sequence[Command]) -> bool:
-    """Return whether all ``commands`` are read-only."""
     return all(command[0] in READ_COMMANDS for command in commands)
 
 

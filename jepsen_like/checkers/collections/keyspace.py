@@ -11,13 +11,10 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final
 
 Values = dict[str, list[Any]]
-"""The value of each existing key."""
 Handler = Callable[..., Any]
 
 COMMANDS: Final[dict[str, Handler]] = {}
-"""Model of each command, by command name."""
 READ_COMMANDS: Final[set[str]] = set()
-"""Names of the read-only commands."""
 _INTEGER: Final = re.compile(r"0|-?[1-9][0-9]{0,14}")
 
 
@@ -45,11 +42,7 @@ class Keyspace:
         self._copied: set[str] = set()
 
     def get(self, key: str, kind: str) -> Any:
-        """Return the modifiable data of ``key``, which is empty if the key is missing.
-
-        Raises:
-            ErrorReplyError: The key is not of type ``kind``.
-        """
+        """Return the modifiable data of ``key``, which is empty if the key is missing."""
         found, data = self.values.get(key) or (kind, [] if kind == "list" else {})
         if found != kind:
             raise ErrorReplyError("WRONGTYPE")
@@ -63,12 +56,10 @@ class Keyspace:
         self._copied.add(key)
 
     def notify(self, event: str, key: str, condition: object = True) -> None:
-        """Record a keyspace notification if ``condition`` is true."""
         if condition:
             self.events.append((event, key))
 
     def result(self) -> Values:
-        """Return the values after the command."""
         return {key: x for key, x in self.values.items() if x[1] or key not in self._copied}
 
 
@@ -79,11 +70,7 @@ def _copy(data: Any) -> Any:
 
 
 def command(name: str, *bound: Any, reads: bool = False) -> Callable[[Handler], Handler]:
-    """Return a decorator that registers the model of a command.
-
-    Args:
-        bound: Arguments that the function receives before those of the command.
-    """
+    """Register the model of a command, which receives ``bound`` before the arguments."""
 
     def add(function: Handler) -> Handler:
         COMMANDS[name] = lambda keys, *args: function(keys, *bound, *args)
@@ -94,7 +81,6 @@ def command(name: str, *bound: Any, reads: bool = False) -> Callable[[Handler], 
 
 
 def require(condition: object) -> None:
-    """Raise ``UnsupportedError`` unless ``condition`` is true."""
     if not condition:
         raise UnsupportedError
 
@@ -106,10 +92,7 @@ def integer(text: str, minimum: float = -float("inf")) -> int:
 
 
 def parse_options(args: Sequence[str], **arities: int) -> dict[str, Sequence[str]]:
-    """Parse ``args`` into a dictionary of options.
-
-    ``arities`` gives the number of arguments that each option takes.
-    """
+    """Parse options, given the number of arguments that each one takes."""
     options: dict[str, Sequence[str]] = {}
     while args:
         name, end = args[0], 1 + arities[args[0]]
@@ -138,7 +121,6 @@ def pairs(args: Sequence[str]) -> list[tuple[str, str]]:
 
 
 def flatten(rows: Iterable[Iterable[Any]]) -> list[Any]:
-    """Concatenate ``rows``."""
     return [item for row in rows for item in row]
 
 

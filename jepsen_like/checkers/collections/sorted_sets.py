@@ -23,7 +23,6 @@ from jepsen_like.checkers.collections.keyspace import (
 )
 
 Scored = list[tuple[str, float]]
-"""Members with their scores."""
 
 _SCORE: Final = re.compile(r"-?[0-9]{1,9}(\.5)?|[+-]inf")
 _ADD_FLAGS: Final = ("NX", "XX", "GT", "LT", "CH", "INCR")

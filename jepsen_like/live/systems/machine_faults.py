@@ -30,9 +30,7 @@ from jepsen_like.live.system import FaultKind, StartError
 DISK_BYTES: Final = 2 * 1024**3
 """Size of each node's tmpfs while it is not full."""
 SPARE_BYTES: Final = 64 * 1024
-"""Bytes that remain free on a disk that a fault has filled, as a reserve for file system
-metadata.
-"""
+"""Space that remains free on a full disk, for file system metadata."""
 SYNC_SYSCALLS: Final = "fdatasync,fsync"
 """System calls that a slow disk delays."""
 _SHIM: Final = Path(__file__).with_name("wall_clock.c")
@@ -42,10 +40,7 @@ _libc: Final = ctypes.CDLL(None, use_errno=True)
 
 
 class MachineFaults:
-    """Clock and disk fault injection for all nodes.
-
-    If ``small_disks`` is true, data directories are placed on a tmpfs, which ``fill`` requires.
-    """
+    """Clock and disk fault injection for all nodes. ``fill`` requires ``small_disks``."""
 
     def __init__(self, nodes: Sequence[str], *, durable: bool, small_disks: bool) -> None:
         self._nodes = nodes
@@ -81,20 +76,11 @@ class MachineFaults:
 
     @property
     def faults(self) -> frozenset[FaultKind]:
-        """The fault kinds that are available on this host."""
         kinds = {FaultKind.CLOCK, FaultKind.SLOW_DISK, FaultKind.FULL_DISK}
         return frozenset(kinds - self.unsupported.keys())
 
     def prepare(self, directory: Path, data: Mapping[str, Path]) -> None:
-        """Set up fault injection before any node starts.
-
-        Args:
-            directory: Directory for the clock library and offset files.
-            data: The data directory of each node.
-
-        Raises:
-            StartError: Compiling the library or mounting a tmpfs failed.
-        """
+        """Build the clock library in ``directory`` and mount the disks, before any node starts."""
         self._directory = directory
         if self._compiler is not None:
             for node in self._nodes:
@@ -105,7 +91,6 @@ class MachineFaults:
             self._mount(data)
 
     def environment(self, node: str) -> dict[str, str]:
-        """Return the environment variables for the processes of ``node``."""
         if self._compiler is None:
             return {}
         return {
@@ -117,7 +102,6 @@ class MachineFaults:
         return self._directory / f"{node}.clock"
 
     def shift(self, node: str, seconds: float) -> None:
-        """Offset the wall clock of ``node`` by ``seconds``."""
         with self._clock_file(node).open(
             "r+b"
         ) as file:  # update in place: the nodes have mapped this file
@@ -156,10 +140,7 @@ class MachineFaults:
             self._mounted[node] = path
 
     def fill(self, node: str, full: bool) -> None:
-        """Fill the disk of ``node``, or release the space if ``full`` is false.
-
-        The node can free space by deleting files, so call this repeatedly to keep the disk full.
-        """
+        """Fill a disk or release the space. Repeat the call, since the node may delete files."""
         path = self._mounted[node]
         size = DISK_BYTES
         if full:

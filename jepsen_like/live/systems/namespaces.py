@@ -30,7 +30,6 @@ from jepsen_like.live.system import HEALTHY, FaultKind, Link, StartError
 from jepsen_like.live.systems.processes import missing_program
 
 PROGRAMS: Final = {"ip": "iproute2", "ss": "iproute2", "nft": "nftables", "nsenter": "util-linux"}
-"""Required executables, mapped to the Debian packages that provide them."""
 FIRST_PORT: Final = 7001
 _NETNS_DIR: Final = Path("/run/netns")
 _PREFIX: Final = "jepsen"
@@ -71,15 +70,12 @@ class NamespaceNetwork:
     # -- addresses
 
     def namespace(self, node: str) -> str:
-        """Return the name of the namespace of ``node``."""
         return f"{_PREFIX}-{os.getpid()}-{node}"
 
     def address(self, node: str) -> str:
-        """Return the IP address of ``node``."""
         return str(self._subnet.network_address + 11 + self._names.index(node))
 
     def listen(self, node: str, service: str) -> tuple[str, int]:
-        """Return the node's IP address and the fixed port of ``service``."""
         return self.address(node), FIRST_PORT + self._services.index(service)
 
     def reach(self, source: str, target: str, service: str) -> tuple[str, int]:

@@ -45,9 +45,7 @@ class ProcessSystem:
     programs: Mapping[str, str] = {}
     """Required executables, mapped to the Debian packages that provide them."""
     services: Sequence[str] = ()
-    """Names of the services that every node listens for, one port each, such as ``peer`` and
-    ``client``.
-    """
+    """Names of the ports on which every node listens, such as ``peer``."""
     operations: frozenset[str]
     guarantees_liveness = True
     staleness_ms: Mapping[str, tuple[int, ...]] = {}
@@ -73,7 +71,6 @@ class ProcessSystem:
 
     @property
     def network(self) -> Network:
-        """The network between the nodes."""
         return self._network
 
     # -- hooks for subclasses
@@ -96,11 +93,9 @@ class ProcessSystem:
     # -- implementation of ``System``
 
     def data_dir(self, node: str) -> Path:
-        """Return the data directory of ``node``."""
         return self.directory / "data" / node
 
     async def start(self, directory: Path) -> None:
-        """Open the network, start the initial nodes, and wait until they are ready."""
         self.directory = directory
         await self._network.open(self.machines, self.services)
         for node in self.machines:
@@ -128,14 +123,12 @@ class ProcessSystem:
                 await asyncio.sleep(POLL_INTERVAL_S)
 
     async def stop(self) -> None:
-        """Terminate all nodes and close the network."""
         await asyncio.gather(*(self.terminate(node) for node in self.machines))
         if self.machine is not None:
             await self.machine.close()
         await self._network.close()
 
     def addresses(self) -> Mapping[str, str]:
-        """Return environment variables with the client addresses of all nodes."""
         variables = {
             "http": ("RAFTCACHE_URLS", "http://{}:{}"),
             "resp": ("RAFTCACHE_RESP", "{}:{}"),
@@ -150,7 +143,6 @@ class ProcessSystem:
         }
 
     def running(self, node: str) -> bool:
-        """Return whether all processes of ``node`` exist, even if they are paused."""
         processes = self._processes.get(node, [])
         return bool(processes) and all(process.poll() is None for process in processes)
 
@@ -159,11 +151,9 @@ class ProcessSystem:
         return [x.pid for x in self._processes.get(node, []) if x.poll() is None]
 
     async def ready(self, node: str) -> bool:
-        """Return whether ``node`` is running, not paused, and serving."""
         return self.running(node) and node not in self._paused and await self.is_serving(node)
 
     async def launch(self, node: str) -> None:
-        """Start the processes of ``node`` unless it is already running."""
         if self.running(node):
             return
         await self.kill(node)  # some of its processes may still be running
@@ -184,13 +174,11 @@ class ProcessSystem:
         )
 
     async def kill(self, node: str) -> None:
-        """Send SIGKILL and wait for the node's processes to exit."""
         self._signal(node, signal.SIGKILL)
         self._paused.discard(node)
         await self._wait_for_exit(node)
 
     async def terminate(self, node: str) -> None:
-        """Send SIGTERM, followed by SIGKILL after ``STOP_TIMEOUT_S``."""
         self._signal(node, signal.SIGTERM)
         await self.resume(node)
         try:
@@ -200,27 +188,22 @@ class ProcessSystem:
             await self.kill(node)
 
     async def pause(self, node: str) -> None:
-        """Suspend the node with SIGSTOP."""
         if self.running(node):
             self._paused.add(node)
             self._signal(node, signal.SIGSTOP)
 
     async def resume(self, node: str) -> None:
-        """Resume the node with SIGCONT."""
         self._paused.discard(node)
         self._signal(node, signal.SIGCONT)
 
     async def wipe(self, node: str) -> None:
-        """Empty the data directory of ``node``."""
         shutil.rmtree(self.data_dir(node), ignore_errors=True)
         self.data_dir(node).mkdir(parents=True, exist_ok=True)
 
     def log_file(self, node: str) -> Path:
-        """Return the file that receives the output of ``node``."""
         return self.directory / f"{node}.log"
 
     async def usage(self, node: str) -> Usage | None:
-        """Return the resources that ``node`` uses, or None if it is not running."""
         found = await asyncio.to_thread(
             usage_probe.measure, self.pids(node), str(self.data_dir(node))
         )
@@ -238,17 +221,14 @@ class ProcessSystem:
     # -- optional faults; the first three require ``machine``
 
     async def slow_disk(self, node: str, seconds: float) -> None:
-        """Delay each disk sync of the node by ``seconds``. 0 removes the delay."""
         assert self.machine is not None
         await self.machine.slow(node, self.pids(node), seconds)
 
     async def fill_disk(self, node: str, full: bool) -> None:
-        """Fill the node's disk, or release the space if ``full`` is false."""
         assert self.machine is not None
         self.machine.fill(node, full)
 
     async def shift_clock(self, node: str, seconds: float) -> None:
-        """Offset the node's wall clock by ``seconds``. 0 restores the correct time."""
         assert self.machine is not None
         self.machine.shift(node, seconds)
 
@@ -257,30 +237,23 @@ class ProcessSystem:
         raise NotImplementedError
 
     def supports(self, protocol: str, op: str) -> bool:
-        """Return whether the system supports the operation ``op`` over ``protocol``."""
         del protocol
         return op in self.operations
 
     async def leaders(self) -> list[str]:
-        """Return the current leaders. By default, they are unknown."""
         return []
 
     def evicts(self, key: str) -> bool:
-        """Return whether ``key`` may be evicted. By default, no key is."""
         del key
         return False
 
 
 def node_names(count: int) -> tuple[str, ...]:
-    """Return the node IDs ``n1`` to ``n<count>``."""
     return tuple(f"n{i + 1}" for i in range(count))
 
 
 def missing_program(programs: Mapping[str, str]) -> str | None:
-    """Return an error message for the first missing program, or None if all are installed.
-
-    ``programs`` maps executable names to Debian packages.
-    """
+    """Return an error message for the first missing program, or None if all are installed."""
     for program, package in programs.items():
         if shutil.which(program) is None:
             return f"{program} is not installed (Debian: apt-get install {package})"

@@ -36,10 +36,7 @@ _RESET_ON_CLOSE: Final = struct.pack("ii", 1, 0)
 """``SO_LINGER`` value that makes closing a socket send an RST."""
 _EOF: Final = b""
 SenderIdentifier = Callable[[bytes], str | None]
-"""Function that identifies the connecting node from the first bytes of a connection.
-
-It returns the node ID, or None if it needs more bytes.
-"""
+"""Returns the connecting node from a connection's first bytes, or None if it needs more."""
 
 
 @dataclass(slots=True)
@@ -54,19 +51,11 @@ class Direction:
 
     @property
     def stalled(self) -> bool:
-        """Whether the link currently drops all traffic."""
         return self.link.cut is CutMode.STALL
 
 
 class ProxyNetwork:
-    """A ``system.Network`` that routes the traffic between nodes through TCP proxies.
-
-    Args:
-        seed: Random seed for jitter and packet loss.
-        identify_sender: Function that identifies the connecting node from the first bytes of a
-            connection. If it is given, each node also gets a shared proxy address that all other
-            nodes can use (see ``ANY_NODE``).
-    """
+    """A ``system.Network`` of TCP proxies. ``identify_sender`` enables the shared listeners."""
 
     faults: frozenset[FaultKind] = frozenset(
         {
@@ -92,9 +81,7 @@ class ProxyNetwork:
         self._servers: list[asyncio.Server] = []
 
     async def open(self, nodes: Sequence[str], services: Sequence[str]) -> None:
-        """Allocate ports for the nodes, and start a proxy listener for each directed link and
-        service.
-        """
+        """Allocate the nodes' ports, and start a listener for each directed link and service."""
         loop = asyncio.get_running_loop()
         endpoints = [(node, service) for node in nodes for service in services]
         self._listen_addresses = free_addresses(endpoints)
@@ -114,9 +101,6 @@ class ProxyNetwork:
     def _acceptor(
         self, source: str, target: str, service: str
     ) -> Callable[[], asyncio.BaseProtocol]:
-        """Return the asyncio protocol factory that proxies connections from ``source`` to
-        ``target``.
-        """
 
         def connect(source: str) -> asyncio.Protocol:
             return ProxiedConnection(
@@ -131,7 +115,6 @@ class ProxyNetwork:
         return accept
 
     def listen(self, node: str, service: str) -> tuple[str, int]:
-        """Return the address on which ``node`` listens for ``service``."""
         return self._listen_addresses[node, service]
 
     def client(self, node: str, service: str) -> tuple[str, int]:
@@ -139,27 +122,19 @@ class ProxyNetwork:
         return self._listen_addresses[node, service]
 
     def reach(self, source: str, target: str, service: str) -> tuple[str, int]:
-        """Return the address at which ``source`` reaches ``service`` on ``target``.
-
-        This is a proxy address, except that a node connects to itself directly.
-        """
+        """Return a proxy address, except that a node connects to itself directly."""
         if source == target:
             return self._listen_addresses[target, service]
         return self._proxy_addresses[source, target, service]
 
     def command(self, node: str, command: Sequence[str]) -> list[str]:
-        """Return ``command`` unchanged, since nodes are ordinary processes."""
         del node
         return list(command)
 
     def direction(self, source: str, target: str) -> Direction:
-        """Return the faults and open connections of the network link from ``source`` to
-        ``target``.
-        """
         return self._directions[source, target]
 
     async def shape(self, source: str, target: str, link: Link) -> None:
-        """Set the state of the link from ``source`` to ``target``."""
         direction = self._directions[source, target]
         direction.link = HEALTHY if link == HEALTHY else link
         if link.cut is CutMode.REFUSE:
@@ -169,15 +144,10 @@ class ProxyNetwork:
             pipe.wake()
 
     async def reset(self, a: str, b: str) -> None:
-        """Reset all connections between ``a`` and ``b``."""
         for connection in [x for x in self.connections if {x.source, x.target} == {a, b}]:
             connection.abort()
 
     async def orphan(self, source: str, target: str, late_s: float) -> None:
-        """Make the connections between ``source`` and ``target`` half-open.
-
-        The ``source`` end of each is reset now, and the ``target`` end after ``late_s`` seconds.
-        """
         loop = asyncio.get_running_loop()
         for connection in [x for x in self.connections if {x.source, x.target} == {source, target}]:
             source_end = connection.near if connection.source == source else connection.far
@@ -188,7 +158,6 @@ class ProxyNetwork:
             loop.call_later(late_s, connection.abort)
 
     async def close(self) -> None:
-        """Close all listeners and connections."""
         for server in self._servers:
             server.close()
         for connection in list(self.connections):
@@ -201,11 +170,7 @@ class ProxyNetwork:
 
 
 class UnidentifiedConnection(asyncio.Protocol):
-    """A connection to a proxy port that all nodes share, until the connecting node is identified.
-
-    Received bytes are buffered until they reveal the node. The transport and the buffered bytes are
-    then handed to the protocol that ``connect`` returns.
-    """
+    """A connection to a shared listener, buffered until its first bytes identify the sender."""
 
     def __init__(
         self, identify_sender: SenderIdentifier, connect: Callable[[str], asyncio.Protocol]
@@ -227,10 +192,7 @@ class UnidentifiedConnection(asyncio.Protocol):
 
 
 class ProxiedConnection:
-    """A proxied connection from the node ``source`` to the node ``target``.
-
-    The proxy holds two sockets: ``near`` is connected to ``source``, and ``far`` to ``target``.
-    """
+    """A connection with two sockets: ``near`` to ``source``, and ``far`` to ``target``."""
 
     def __init__(
         self, network: ProxyNetwork, source: str, target: str, address: tuple[str, int]
@@ -248,11 +210,6 @@ class ProxiedConnection:
         network.connections[self] = None
 
     def on_accepted(self) -> None:
-        """Start connecting to ``target`` after the proxy has accepted the connection from
-        ``source``.
-
-        If a fault refuses connections between the two nodes, reset the accepted connection instead.
-        """
         if self.network.is_refusing(self.source, self.target):
             self.abort()
             return
@@ -287,10 +244,7 @@ class ProxiedConnection:
 
 
 class ProxySocket(asyncio.Protocol):
-    """One of the two sockets of a proxied connection.
-
-    Received data is passed to ``out``, the ``Pipe`` that forwards it to the other socket.
-    """
+    """One socket of a proxied connection. ``out`` forwards its data to the other one."""
 
     def __init__(self, connection: ProxiedConnection, *, outbound: bool) -> None:
         self._connection = connection
@@ -303,7 +257,6 @@ class ProxySocket(asyncio.Protocol):
         self.discarding = False
         """Whether to discard received data, because a fault has left the connection half-open."""
         self.write_paused = False
-        """Whether asyncio has paused writing to this socket because its send buffer is full."""
         self._reading = True
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -346,12 +299,10 @@ class ProxySocket(asyncio.Protocol):
         return self._transport is not None and not self.closed
 
     def write(self, data: bytes) -> None:
-        """Write ``data`` to the socket."""
         assert self._transport is not None
         self._transport.write(data)
 
     def write_eof(self) -> None:
-        """Shut down the sending side of the socket."""
         assert self._transport is not None
         with suppress(OSError, RuntimeError):
             self._transport.write_eof()
@@ -372,9 +323,7 @@ class ProxySocket(asyncio.Protocol):
             transport.abort()
 
     def set_reading(self, enabled: bool) -> None:
-        """Resume or pause reading. While paused, full kernel buffers eventually block the
-        sender.
-        """
+        """Resume or pause reading. A pause eventually blocks the sender."""
         if self._transport is None or self.closed or self._reading == enabled:
             return
         self._reading = enabled
@@ -393,10 +342,7 @@ class Pipe:
         self._direction = direction
         self._sink = sink
         self._queue: deque[tuple[float, bytes | None, bool]] = deque()
-        """Chunks that await delivery, as (delivery time, data, reset).
-
-        A chunk whose data is None closes the connection, with a TCP reset if ``reset`` is true.
-        """
+        """(delivery time, data, reset) tuples. Data of None closes or resets the connection."""
         self._bytes = 0
         self._last_delivery_time = 0.0
         self._timer: asyncio.TimerHandle | None = None
@@ -412,9 +358,7 @@ class Pipe:
         return self._sink.pair
 
     def put(self, data: bytes) -> None:
-        """Forward ``data`` from the sending socket, subject to the link's faults. Empty data means
-        EOF.
-        """
+        """Forward ``data``, subject to the link's faults. Empty data means EOF."""
         sink = self._sink
         if (
             data
@@ -505,11 +449,7 @@ class Pipe:
 
 
 def free_addresses(endpoints: Sequence[tuple[str, str]]) -> dict[tuple[str, str], tuple[str, int]]:
-    """Allocate a free loopback address for each (node, service) pair.
-
-    Raises:
-        StartError: Not enough ports are free.
-    """
+    """Allocate a loopback address for each (node, service) pair, or raise ``StartError``."""
     try:
         ports = free_ports(len(endpoints))
     except PortsError as error:

@@ -17,18 +17,13 @@ import raftcache
 from jepsen_like.clients.target import OutcomeUnknown, Rejected, StorageFull
 
 UNSUPPORTED: Final = ("stale", "idempotent", "batch", "order", "commands")
-"""The entries of ``target.OPERATIONS`` that these test clients do not support."""
 TIMEOUT_S: Final = 2.0
 """The library's timeout for a request, including its retries."""
 NEAR_CACHE_KEYS: Final = 100
 
 
 class PythonClient:
-    """Implementation of ``target.Client`` that several workers share.
-
-    Args:
-        urls: The base URLs of the nodes, in the order in which they are tried.
-    """
+    """A ``target.Client`` that several workers share. It tries ``urls`` in order."""
 
     def __init__(self, urls: Sequence[str], context: ssl.SSLContext | None) -> None:
         self.library = raftcache.AsyncClient(
@@ -78,10 +73,7 @@ class PythonClient:
         raise ValueError(f"the Python client does not support {op}")
 
     async def _compare_and_set(self, key: str, expected: str | None, new: str) -> bool:
-        """Compare and set by value, using the key's version as the condition.
-
-        The test never writes a value twice, so a different version implies a different value.
-        """
+        """Compare and set by version. Values are unique, so versions identify them."""
         if expected is None:
             return await self.library.add(key, new)
         entry = await self.library.entry(key)

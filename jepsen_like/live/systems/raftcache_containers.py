@@ -43,10 +43,7 @@ COMPOSE: Final = Path(raftcache.__file__).parents[1] / "docker" / "compose.yaml"
 MAX_NODES: Final = 5
 """Number of nodes that the Compose file defines."""
 MAX_MACHINES: Final = 7
-"""Maximum number of nodes, including the spare nodes that membership faults add to the cluster.
-
-Each pair of nodes needs its own network, and Docker's address pool allows about 30 networks.
-"""
+"""Includes spares. Each pair of nodes needs a network, and Docker's address pool has about 30."""
 PORTS: Final = {"peer": 7000, "http": 8000, "resp": 6379, "memcached": 11211}
 """Port of each service inside a container."""
 MACHINE_FAULTS: Final = frozenset({FaultKind.SLOW_DISK, FaultKind.FULL_DISK, FaultKind.CLOCK})
@@ -93,10 +90,7 @@ async def docker(
 
 
 class DockerNetwork:
-    """A ``system.Network`` with one Docker network per pair of nodes and one for clients.
-
-    ``project`` is the Compose project name.
-    """
+    """A ``system.Network`` with one Docker network per pair of nodes and one for clients."""
 
     faults: frozenset[FaultKind] = frozenset({FaultKind.CUT})
 
@@ -115,12 +109,10 @@ class DockerNetwork:
         self._clients = free_addresses(endpoints)
 
     def listen(self, node: str, service: str) -> tuple[str, int]:
-        """Return the listen address inside the container."""
         del node
         return ("0.0.0.0", PORTS[service])
 
     def reach(self, source: str, target: str, service: str) -> tuple[str, int]:
-        """Return the target's container host name and port."""
         del source
         return (peer_alias(target) if service == "peer" else target, PORTS[service])
 
@@ -129,15 +121,10 @@ class DockerNetwork:
         return self._clients[node, service]
 
     def command(self, node: str, command: Sequence[str]) -> list[str]:
-        """Wrap ``command`` in ``docker exec``."""
         return ["docker", "exec", container_name(self._project, node), *command]
 
     async def shape(self, source: str, target: str, link: Link) -> None:
-        """Disconnect or reconnect two nodes according to the state of their link.
-
-        Docker cannot cut only one direction, so the nodes stay disconnected while either direction
-        is cut.
-        """
+        """Disconnect two nodes while either direction is cut. Docker cannot cut only one."""
         async with self._lock:
             (self._cut.discard if link.cut is None else self._cut.add)((source, target))
             pair = (min(source, target), max(source, target))
@@ -168,11 +155,9 @@ class DockerNetwork:
 
 
 async def _docker_with_retries(*arguments: str, unchanged: Sequence[str] = _LINK_UNCHANGED) -> None:
-    """Run a Docker command, and retry if it fails, since the container may be starting or stopping.
+    """Run a Docker command with retries, since the container may be starting or stopping.
 
-    Args:
-        unchanged: Fragments of Docker errors which mean that the requested state already holds.
-            Such an error counts as success.
+    An error that matches ``unchanged`` counts as success: the requested state already holds.
     """
     for attempt in range(MAX_ATTEMPTS):
         try:
@@ -198,16 +183,11 @@ def peer_alias(node: str) -> str:
 
 
 def pair_network(pair: tuple[str, str]) -> str:
-    """Return the name of the network for a pair of nodes."""
     return f"{pair[0]}-{pair[1]}"
 
 
 class DockerRaftcache(RaftcacheSystem):
-    """A ``system.System`` for raftcache in Docker.
-
-    The process that ``ProcessSystem`` tracks for a node is a ``docker wait``, which exits with the
-    container.
-    """
+    """raftcache in Docker. The process that is tracked for a node is its ``docker wait``."""
 
     name = "raftcache in docker"
 
@@ -225,7 +205,6 @@ class DockerRaftcache(RaftcacheSystem):
         self._locks = {node: asyncio.Lock() for node in self.machines}
 
     async def start(self, directory: Path) -> None:
-        """Create and start the containers, and wait until the nodes are ready."""
         self.directory = directory
         if not COMPOSE.is_file():
             raise StartError(
@@ -265,7 +244,6 @@ class DockerRaftcache(RaftcacheSystem):
         await self._compose("create", "--no-build", *self.machines)
 
     def compose_override(self) -> str:
-        """Return the contents of the Compose override file."""
         pairs = list(combinations(self.machines, 2))
         lines = ["services:"]
         for node in self.machines:
@@ -299,9 +277,7 @@ class DockerRaftcache(RaftcacheSystem):
         return "/".join(map(format_address, addresses))
 
     def settings(self, node: str) -> dict[str, str]:
-        """Return the environment variables of ``node`` that are added to those in the Compose
-        file.
-        """
+        """Return the environment variables that are added to those in the Compose file."""
         settings = {
             "node": node,
             "members": ",".join(f"{x}={self._addresses(x)}" for x in self._seeds(node)),
@@ -353,7 +329,6 @@ class DockerRaftcache(RaftcacheSystem):
     # -- faults
 
     async def launch(self, node: str) -> None:
-        """Start the node with ``docker start``."""
         async with self._locks[node]:
             if self.running(node):
                 return
@@ -363,7 +338,6 @@ class DockerRaftcache(RaftcacheSystem):
             self._processes[node] = [self._spawn(node, waiter, os.environ)]
 
     async def kill(self, node: str) -> None:
-        """Kill the node with ``docker kill``."""
         await self.resume(node)
         async with self._locks[node]:
             if self.running(node):
@@ -371,7 +345,6 @@ class DockerRaftcache(RaftcacheSystem):
                 await self._wait_for_exit(node)
 
     async def terminate(self, node: str) -> None:
-        """Stop the node with ``docker stop``."""
         await self.resume(node)
         async with self._locks[node]:
             if self.running(node):
@@ -381,7 +354,6 @@ class DockerRaftcache(RaftcacheSystem):
                 await self._wait_for_exit(node)
 
     async def pause(self, node: str) -> None:
-        """Suspend the node with ``docker pause``."""
         async with self._locks[node]:
             if self.running(node) and node not in self._paused:
                 self._paused.add(node)
@@ -390,7 +362,6 @@ class DockerRaftcache(RaftcacheSystem):
                 )
 
     async def resume(self, node: str) -> None:
-        """Resume the node with ``docker unpause``."""
         async with self._locks[node]:
             if node in self._paused:
                 await _docker_with_retries(
@@ -442,5 +413,4 @@ class DockerRaftcache(RaftcacheSystem):
 
 
 def docker_system(options: SystemOptions) -> DockerRaftcache:
-    """Create the system for ``--system docker``."""
     return DockerRaftcache(options)

@@ -60,39 +60,21 @@ SMALL_MEMORY: Final = {
     "log_retention": "12mb",
     "no_evict_prefixes": KeyKind.PROTECTED.prefix,
 }
-"""Node settings for eviction tests, in which one group is filled until it uses most of each node's
-capacity.
+"""Settings for eviction tests, in which about 1,000 large values fill one group.
 
-The capacity is small enough that about 1,000 large values cause evictions. It is still large enough
-for the idempotency keys that the clients use in several minutes, and the keys of the other groups
-fit into the minimum budget that every group keeps.
+Several minutes of idempotency keys still fit, and the other groups need only the minimum budget.
 """
 LOG_RETENTION: Final = "2mb"
-"""The ``log_retention`` setting of the nodes.
-
-It is so small that a node that was down for a few seconds must catch up from a snapshot.
-"""
+"""So small that a node that was down for a few seconds must catch up from a snapshot."""
 READONLY_MS: Final = (20, 100, 1000)
-"""Possible values of the ``readonly_staleness`` setting, in milliseconds.
-
-The setting bounds the staleness of reads on ``READONLY`` connections. Each run picks one value
-based on its random seed.
-"""
+"""Values of ``readonly_staleness``, of which each run picks one."""
 TIMEOUT: Final = f"{REQUEST_TIMEOUT_S:g}s"
-"""Default timeout for requests that do not specify one, such as RESP commands."""
 DEAD_NODE_TIMEOUT: Final = "4s"
-"""The ``dead_node_timeout`` setting in membership tests.
-
-Many partitions and crashes last longer than this, so they cause the cluster to declare nodes dead.
-"""
+"""Shorter than many partitions and crashes, so that the cluster declares nodes dead."""
 
 
 class RaftcacheSystem(ProcessSystem):
-    """A raftcache cluster of local processes as the system under test.
-
-    It implements ``system.System``, and also ``system.Elastic`` for membership changes,
-    ``system.Upgradable`` for rolling upgrades and ``system.Featured`` for feature workloads.
-    """
+    """raftcache as local processes: an ``Elastic``, ``Upgradable`` and ``Featured`` system."""
 
     name = "raftcache"
     services = ("peer", *PROTOCOLS)
@@ -101,9 +83,7 @@ class RaftcacheSystem(ProcessSystem):
     ttl_slack_ms = 2.0
     """Tolerance for the millisecond resolution of the nodes' clocks."""
     ttl_drift = 0.05
-    """Tolerated clock drift, as a fraction. It equals the default of the ``max_clock_drift``
-    setting.
-    """
+    """Tolerance for clock drift: the default of the ``max_clock_drift`` setting."""
 
     def __init__(self, options: SystemOptions, network: Network) -> None:
         nodes = node_names(options.nodes + options.spares)
@@ -155,9 +135,7 @@ class RaftcacheSystem(ProcessSystem):
         self.faults = faults if options.durable else faults - {FaultKind.WIPE}
 
     async def prepare(self) -> None:
-        """Write each node's configuration file, with the addresses at which it reaches its
-        peers.
-        """
+        """Write each node's configuration file."""
         secret = secrets.token_urlsafe(32)
         if self._tls:
             self._create_ca()
@@ -196,11 +174,7 @@ class RaftcacheSystem(ProcessSystem):
         self._context = tls.context(server=False, cert=cert, key=key, ca=certs.ca.read_bytes())
 
     def _tls_settings(self, node: str) -> dict[str, object]:
-        """Issue a certificate for ``node`` and return its TLS settings, which are empty without
-        TLS.
-
-        With these settings, the node requests a client certificate but does not require one.
-        """
+        """Issue a certificate for ``node`` and return its TLS settings, if TLS is enabled."""
         if self._certs is None:
             return {}
         hosts = [self.network.client(node, service)[0] for service in PROTOCOLS]
@@ -209,11 +183,9 @@ class RaftcacheSystem(ProcessSystem):
         return {name: str(file) for name, file in files.items()} | {"tls_auth_clients": "optional"}
 
     def address(self, node: str, protocol: str) -> tuple[str, int]:
-        """Return the address at which clients reach ``node`` with ``protocol``."""
         return TlsAddress.of(self.network.client(node, protocol), self._context)
 
     def duration_setting(self, name: str) -> float:
-        """Return the nodes' setting ``name``, which must be a duration, in seconds."""
         if name in self._extra_settings:
             return parse_duration_ms(self._extra_settings[name]) / 1000
         return float(Settings.model_fields[name].default)
@@ -227,32 +199,20 @@ class RaftcacheSystem(ProcessSystem):
         return found
 
     def _seeds(self, node: str) -> tuple[str, ...]:
-        """Return the nodes that ``node`` lists in its ``members`` setting.
-
-        These are the initial members. A spare node, which joins during the test, also lists all
-        lower-numbered spare nodes.
-        """
+        """Return the ``members`` of ``node``: the initial members and lower-numbered spares."""
         return self.machines[: max(len(self.initial_members), self.machines.index(node))]
 
     def _member(self, node: str, other: str) -> tuple[str, ...]:
-        """Return the entry for the node ``other`` in the ``members`` setting of ``node``.
-
-        The entry consists of the node ID, the peer address and the client addresses.
-        """
+        """Return the entry for ``other`` in the ``members`` setting of ``node``."""
         peer = self.network.reach(node, other, "peer")
         clients = [format_address(self.network.client(other, service)) for service in PROTOCOLS]
         return (other, format_address(peer), *clients)
 
     def commands(self, node: str) -> Sequence[Sequence[str]]:
-        """Return the command line of a node."""
         return [serve_command(self.directory / f"{node}.toml")]
 
     def environment(self, node: str) -> Mapping[str, str]:
-        """Return the environment overrides for ``node``.
-
-        Inherited ``RAFTCACHE_*`` variables are cleared, so that the node uses only its
-        configuration file. ``PYTHONPATH`` selects the old release if the node should run it.
-        """
+        """Return overrides that clear inherited settings and select the node's release."""
         variables = {name: "" for name in os.environ if name.startswith(ENV_PREFIX)}
         # Cache bytecode, so that nodes restart quickly.
         variables["PYTHONDONTWRITEBYTECODE"] = ""
@@ -271,7 +231,6 @@ class RaftcacheSystem(ProcessSystem):
         return response is not None and response[0] == 200
 
     async def stop(self) -> None:
-        """Close the shared clients and stop the cluster."""
         await self._close_clients()
         await super().stop()
 
@@ -283,20 +242,15 @@ class RaftcacheSystem(ProcessSystem):
 
     @property
     def near_cache_hits(self) -> int:
-        """The number of reads that the Python clients have served from their near caches."""
         return sum(client.near_cache_hits for client in self._python_clients.values())
 
     def supports(self, protocol: str, op: str) -> bool:
-        """Return whether ``protocol`` supports the operation ``op``."""
         if protocol == PYTHON:
             return op not in python_client.UNSUPPORTED
         return op not in PROTOCOLS[protocol].unsupported
 
     def connect(self, node: str, protocol: str) -> Client:
-        """Return a client for ``node`` that uses ``protocol``.
-
-        Workers share one Python client per node, which fails over to the other nodes.
-        """
+        """Return a client. Workers share one Python client per node, which can fail over."""
         if protocol == PYTHON:
             if node not in self._python_clients:
                 scheme = "http" if self._context is None else "https"
@@ -307,14 +261,10 @@ class RaftcacheSystem(ProcessSystem):
         return PROTOCOLS[protocol].client(self.address(node, protocol), self._versions)
 
     def evicts(self, key: str) -> bool:
-        """Return whether ``key`` may be evicted.
-
-        Eviction tests fill only the highest-numbered group, so keys in other groups are safe.
-        """
+        """Return whether ``key`` may be evicted. Eviction tests fill only the last group."""
         return self._small_memory and self._slots.group_of(key.encode()) == self.groups - 1
 
     async def leaders(self) -> list[str]:
-        """Return the nodes that lead a group, starting with the node that leads the most groups."""
         status = await self.status()
         if status is None:
             return []
@@ -322,9 +272,7 @@ class RaftcacheSystem(ProcessSystem):
         return [node for node, _ in leader_counts.most_common() if node in self.nodes]
 
     async def status(self) -> dict[str, Any] | None:
-        """Return the parsed ``GET /v1/cluster`` response of the first node that responds with
-        status 200, or None if no node does.
-        """
+        """Return ``GET /v1/cluster`` from the first node that serves it, or None."""
         for node in self.nodes:
             response = await self._request(node, "GET", "/v1/cluster")
             if response is not None and response[0] == 200:
@@ -333,7 +281,6 @@ class RaftcacheSystem(ProcessSystem):
         return None
 
     async def views(self) -> list[MembershipView]:
-        """Return the membership as each ready node reports it, and update ``replicas``."""
         responses = await asyncio.gather(
             *(self._request(x, "GET", "/v1/cluster") for x in self.nodes)
         )
@@ -346,11 +293,7 @@ class RaftcacheSystem(ProcessSystem):
         return [parse_view(status, self._replication) for status in ready]
 
     async def remove(self, node: str) -> str | None:
-        """Request the removal of ``node`` from the cluster, trying each node until one accepts.
-
-        Returns:
-            None if the request was accepted, otherwise the last error message.
-        """
+        """Send the removal to each node until one accepts. Return the last error, or None."""
         error = "no node is reachable"
         for recipient in self.nodes:
             target = f"/v1/cluster/members/{node}?evict=true&timeout=400ms"
@@ -416,11 +359,7 @@ def parse_view(status: Mapping[str, Any], replication: int) -> MembershipView:
 
 
 def cluster_version_of(checkout: Path) -> int:
-    """Return the cluster version of the release in ``checkout``.
-
-    Raises:
-        StartError: The directory is not a usable raftcache checkout.
-    """
+    """Return the cluster version of the release in ``checkout``, or raise ``StartError``."""
     module_path = checkout / "raftcache" / "runtime" / "cluster_version.py"
     if not module_path.is_file():
         raise StartError(
@@ -436,26 +375,20 @@ def cluster_version_of(checkout: Path) -> int:
 
 
 def identify_sender(data: bytes) -> str | None:
-    """Return the ID of the node that opened a peer connection, given the first bytes it sent.
-
-    Return None if ``data`` does not yet contain the complete first frame of the handshake.
-    """
+    """Return the sender of a peer handshake, or None if its first frame is incomplete."""
     end = wire.LENGTH_BYTES + int.from_bytes(data[: wire.LENGTH_BYTES], "little")
     return None if len(data) < end else wire.decode_hello(data[wire.LENGTH_BYTES : end]).sender
 
 
 def format_address(address: tuple[str, int]) -> str:
-    """Format an address as ``host:port``."""
     return f"{address[0]}:{address[1]}"
 
 
 def local(options: SystemOptions) -> RaftcacheSystem:
-    """Create the system for ``--system local``."""
     return RaftcacheSystem(
         options, ProxyNetwork(options.seed, identify_sender if options.spares else None)
     )
 
 
 def netns(options: SystemOptions) -> RaftcacheSystem:
-    """Create the system for ``--system netns``."""
     return RaftcacheSystem(options, NamespaceNetwork())

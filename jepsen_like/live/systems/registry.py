@@ -22,22 +22,16 @@ SYSTEMS: Final = {
 }
 """The ``module:function`` path of each built-in ``system.SystemFactory``."""
 RAFTCACHE_SYSTEMS: Final = ("docker", "local", "netns")
-"""The built-in systems that run raftcache."""
 REQUIRED_ATTRIBUTES: Final = frozenset(
     name
     for protocol in (Target, System)
     for name in {**protocol.__annotations__, **vars(protocol)}
     if not name.startswith("_")
 )
-"""Names of the attributes and methods that an object needs to implement ``System``."""
 
 
 def create_system(name: str, options: SystemOptions) -> System:
-    """Create a system from a name in ``SYSTEMS`` or a ``package.module:function`` factory.
-
-    Raises:
-        StartError: The system does not exist or cannot run on this host.
-    """
+    """Create the system that ``--system`` names, or raise ``StartError``."""
 
     def start_error(reason: object) -> StartError:
         return StartError(f"--system {name}: {reason}")

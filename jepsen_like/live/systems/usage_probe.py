@@ -13,11 +13,9 @@ _BLOCK_BYTES = 512
 
 
 def measure(pids: list[int], directory: str) -> tuple[int, int, int] | None:
-    """Measure the processes ``pids`` with their descendants, and the files in ``directory``.
+    """Return the fields of ``Usage`` for ``pids``, their descendants and ``directory``.
 
-    Returns:
-        The resident memory in bytes, the number of open file descriptors and the allocated disk
-        space in bytes. None if there is no process, or if one exits during the measurement.
+    Return None if there is no process, or if one exits during the measurement.
     """
     parents = {}
     for name in filter(str.isdigit, os.listdir("/proc")):

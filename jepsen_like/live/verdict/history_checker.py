@@ -27,31 +27,22 @@ from jepsen_like.live.system import System
 NICENESS: Final = 10
 """CPU scheduling niceness of the processes that check the remaining keys after the run."""
 KEYS_PER_PROCESS: Final = 100
-"""Number of keys per process in the pool that checks the remaining key histories after the run.
-
-The pool has at most one process per CPU.
-"""
+"""Sizes the pool that checks the remaining keys after the run, up to one process per CPU."""
 KEY_TIME_LIMIT_S: Final = 60.0
 """CPU time limit per key. Most keys take milliseconds, but highly concurrent ones take seconds."""
 MAX_STALE_READS: Final = 5
 """Maximum number of staleness-bound violations to report per key."""
 MAX_REPORTS: Final = 50
-"""Maximum number of keys for which a detailed violation report is kept. The limit bounds memory
-usage.
-"""
+"""Maximum number of keys whose detailed report is kept in memory."""
 
 
 def tolerance_of(system: System) -> Tolerance:
-    """Return the margins for clock resolution and drift that the checkers must allow for
-    ``system``.
-    """
+    """Return the margins that the checkers allow for clock resolution, drift and eviction."""
     return Tolerance(int(system.ttl_slack_ms * 1e6), system.ttl_drift, evictable)
 
 
 @dataclass(frozen=True, slots=True)
 class KeyVerdict:
-    """The result of checking one key."""
-
     key: str
     verdict: Verdict
     operations: int
@@ -60,19 +51,12 @@ class KeyVerdict:
     too_stale: tuple[str, ...]
     """Descriptions of stale reads that exceeded their staleness bound."""
     seconds: float
-    """Duration of the check."""
 
 
 def check_history(
     lines: list[str], first: int, tolerance: Tolerance, seconds: float = KEY_TIME_LIMIT_S
 ) -> KeyVerdict:
-    """Check the history of one key.
-
-    Args:
-        lines: The key's operations as JSON lines.
-        first: Index of the first of these lines in the complete history.
-        seconds: CPU time limit.
-    """
+    """Check one key's ``lines``, which start at index ``first``, within ``seconds`` of CPU time."""
     started = time.monotonic()
     history = [parse(line, first + offset) for offset, line in enumerate(lines)]
     key = history[0].key
@@ -93,10 +77,7 @@ def check_history(
 
 @dataclass(frozen=True, slots=True)
 class HistoryLocation:
-    """The location of one key's operations in the history file ``path``.
-
-    ``offset`` and ``size`` are in bytes, and ``first`` is the index of the first line.
-    """
+    """The byte range of one key's operations in ``path``, and the index of their first line."""
 
     key: str
     path: Path
@@ -106,7 +87,6 @@ class HistoryLocation:
 
 
 def check_stored_history(location: HistoryLocation, tolerance: Tolerance) -> KeyVerdict:
-    """Read one key's history from ``location`` and check it."""
     with location.path.open("rb") as file:
         file.seek(location.offset)
         lines = file.read(location.size).decode().splitlines()
@@ -114,19 +94,13 @@ def check_stored_history(location: HistoryLocation, tolerance: Tolerance) -> Key
 
 
 def _use_idle_priority() -> None:
-    """Switch to ``SCHED_IDLE`` (see sched(7)), so that the system under test takes priority.
-
-    An unprivileged process cannot undo this.
-    """
+    """Yield the CPU to the system under test. Undoing this requires privileges (sched(7))."""
     os.sched_setscheduler(0, os.SCHED_IDLE, os.sched_param(0))
 
 
 @dataclass(slots=True)
 class HistoryChecker:
-    """A checker that appends complete histories to ``path`` and checks them in subprocesses.
-
-    Pending histories are not kept in memory.
-    """
+    """Checks histories in subprocesses. Pending ones are kept in ``path``, not in memory."""
 
     path: Path
     tolerance: Tolerance
@@ -140,9 +114,7 @@ class HistoryChecker:
     """Time spent on the slowest key."""
     invalid: list[KeyVerdict] = field(default_factory=list)
     undecided: list[str] = field(default_factory=list)
-    """Keys without a verdict, because their check exceeded a time or memory limit or its process
-    failed.
-    """
+    """Keys whose check exceeded a time or memory limit, or whose process failed."""
     on_invalid: Callable[[KeyVerdict], None] = lambda verdict: None
     _lines: int = 0
     _bytes: int = 0
@@ -181,7 +153,6 @@ class HistoryChecker:
         self._pending[future] = location
 
     def collect(self) -> None:
-        """Collect the results that are ready."""
         while self._pending and (future := next(iter(self._pending))).done():
             location = self._pending.pop(future)
             if future.cancelled() or future.exception() is not None:
@@ -205,10 +176,7 @@ class HistoryChecker:
         return len(self._pending)
 
     async def finish(self, seconds: float) -> None:
-        """Check the remaining keys in parallel, for at most ``seconds``.
-
-        Keys whose check has not finished by then are recorded as undecided.
-        """
+        """Check the remaining keys in parallel. Those left after ``seconds`` are undecided."""
         assert self._file is not None
         self._file.close()
         self.collect()

@@ -27,14 +27,10 @@ FAULT_CATEGORIES: Final = {
     "upgrade": "process",
     "transfer": "leader",
 }
-"""Maps the prefix of a fault type's name, such as ``kill``, to the category that determines the
-fault's color in charts.
-"""
+"""The category that determines a fault's color in charts, by the prefix of its family."""
 VERDICT_LABELS: Final = {"valid": "valid", "invalid": "violation", "undecided": "undecided"}
 MAX_TIMELINES: Final = 8
-"""Maximum number of non-linearizable keys shown as timelines. ``verdict.json`` lists all of
-them.
-"""
+"""Maximum number of invalid keys shown as timelines."""
 REPORT_STYLE: Final = """
 .verdict { display: inline-block; padding: .2em .7em; border-radius: .3em; color: #fff }
 .verdict.valid { background: #23705a } .verdict.invalid { background: #c0392b }
@@ -44,16 +40,11 @@ pre { white-space: pre-wrap; background: #f6f7f9; padding: .6em .8em }
 
 
 def fault_category(family: str) -> str:
-    """Return the category, such as ``network`` or ``process``, that sets the chart color of a fault
-    type.
-    """
     return FAULT_CATEGORIES.get(family.split("-", 1)[0], "other")
 
 
 def fault_spans(outcome: RunOutcome) -> list[ChartSpan]:
-    """Return the time intervals to highlight in charts: the run's faults and the periods without a
-    quorum.
-    """
+    """Return the intervals to highlight: the faults and the periods without a quorum."""
     found = [
         ChartSpan(
             *fault.span,
@@ -70,12 +61,7 @@ def fault_spans(outcome: RunOutcome) -> list[ChartSpan]:
 
 
 def render_report(run_summary: dict[str, Any], summary: str, outcome: RunOutcome) -> str:
-    """Render the HTML report.
-
-    Args:
-        run_summary: The contents of ``verdict.json``.
-        summary: The text summary that is printed to the terminal.
-    """
+    """Render the report. ``summary`` is the text that is printed to the terminal."""
     verdict = run_summary["verdict"]
     title = html.escape(
         f"{run_summary['system']}, {run_summary['nodes']} nodes, seed {run_summary['seed']}"
@@ -126,10 +112,7 @@ def _render_charts(outcome: RunOutcome) -> list[str]:
 
 
 def _legend(*styles: tuple[str, str], fill: bool = False) -> str:
-    """Render a chart legend as HTML from (CSS class, label) pairs.
-
-    If ``fill`` is true, the color samples are SVG rectangles, like the faults in the chart.
-    """
+    """Render a legend from (CSS class, label) pairs, with rectangles if ``fill`` is true."""
     if fill:
         mark = "<svg width='14' height='9'><rect class='{}' width='14' height='9'/></svg> {}"
         return "<p>" + " &nbsp; ".join(mark.format(*style) for style in styles) + "</p>"

@@ -11,10 +11,7 @@ from jepsen_like.live.verdict.history_checker import HistoryChecker
 from jepsen_like.live.verdict.usage import UsageLog
 
 LIVENESS_VIOLATIONS: Final = frozenset({"no recovery after faults ended", "node exited"})
-"""Values of ``Violation.kind`` that concern liveness.
-
-They fail a run only if ``System.guarantees_liveness`` is set.
-"""
+"""Kinds of violations that fail a run only if ``System.guarantees_liveness`` is set."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,11 +29,9 @@ class RunPlan:
     duty_cycle: float = 1.0
     """Fraction of the time during which each feature workload sends requests."""
     concurrency: int = 20
-    """Number of concurrent test clients."""
     operation_timeout_s: float = 3.0
     """Timeout of an operation, including all its attempts."""
     attempt_timeout_s: float = 1.0
-    """Timeout of a single attempt at a client operation."""
     check_seconds: float = 300.0
     """Time limit for checking the keys that are still unchecked when the run ends."""
     fault_free_s: float = 3.0
@@ -46,9 +41,7 @@ class RunPlan:
     soak: bool = False
     """Whether to sample the nodes' resource usage and require that it levels off."""
     round_s: float = 60.0
-    """Minimum duration of a round of the feature workloads, after which faults pause until the
-    cluster has recovered.
-    """
+    """Minimum duration of a round of the feature workloads."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,16 +61,11 @@ class InjectedFault:
     description: str
     start_s: float
     end_s: float | None = None
-    """Time at which the fault ended, or None while it is active.
-
-    A fault that stops a node ends only when that node is ready again.
-    """
+    """None while the fault is active, which includes the time until a stopped node is ready."""
 
     @property
     def span(self) -> tuple[float, float]:
-        """The fault's time interval, as (start, end). It has zero length while the fault is still
-        active.
-        """
+        """The fault's (start, end), which has zero length while the fault is active."""
         return self.start_s, self.start_s if self.end_s is None else self.end_s
 
 
@@ -90,24 +78,17 @@ class ProgramExit:
     """Shell-style exit status, which is 128 + N if the program was killed by signal N."""
     at_s: float
     stopped_by: int | None
-    """The signal that the harness sent to stop the program, or None if the program exited on its
-    own.
-    """
+    """The signal that the harness sent, or None if the program exited on its own."""
 
     @property
     def failed(self) -> bool:
-        """Whether the program exited with a nonzero status.
-
-        Termination by the harness's own signal (see ``stopped_by``) does not count as a failure.
-        """
+        """Whether the status is nonzero for a reason other than the harness's own signal."""
         expected = [0] if self.stopped_by is None else [0, 128 + self.stopped_by]
         return self.status not in expected
 
 
 @dataclass(slots=True)
 class RunOutcome:
-    """The result of a run."""
-
     violations: list[Violation]
     undecided: list[str]
     """Keys that were not checked in time."""
@@ -117,18 +98,13 @@ class RunOutcome:
     no_quorum_spans: list[tuple[float, float]]
     """Intervals during which some group had no working quorum."""
     load_s: tuple[float, float]
-    """Time interval in which the test clients generated load, as (start, end) in seconds.
-
-    It excludes the reads that verify all keys at the end of the run.
-    """
+    """Start and end of the load, without the final reads."""
     cpu_s: dict[str, float]
     """CPU seconds of this process (clients and proxies) and its children (nodes and checker)."""
     completed: bool = True
     """False if the run was interrupted."""
     trace: list[tuple[float, str]] = field(default_factory=list)
-    """Log of the run's events, such as faults and violations, as (time in seconds, description)
-    pairs.
-    """
+    """Faults, violations and other events, as (seconds, description)."""
     program: ProgramExit | None = None
     feature_checks: dict[str, int] = field(default_factory=dict)
     """Number of replies, messages or other items checked by each feature workload."""

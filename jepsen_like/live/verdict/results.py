@@ -91,11 +91,7 @@ def summarize(
 
 
 def verdict(outcome: RunOutcome) -> Verdict:
-    """Return whether a run is valid, invalid or undecided.
-
-    Any violation makes the run invalid, even if it was interrupted. Otherwise, the run is valid
-    only if the histories of all its keys were checked.
-    """
+    """Return the verdict. A run without violations is valid only if all keys were checked."""
     if outcome.violations:
         return Verdict.INVALID
     checked = outcome.checker.keys or any(outcome.feature_checks.values())
@@ -119,12 +115,7 @@ def _usage_verdict(outcome: RunOutcome) -> str | None:
 def family_statistics(
     measurements: Measurements, faults: list[InjectedFault], no_quorum_spans: list[TimeSpan]
 ) -> RunSummary:
-    """Return the number of faults, their total duration and the availability for each fault family
-    (type of fault).
-
-    Availability is the success rate of the operations that started during the family's faults. A
-    second availability figure excludes operations that started while some group had no quorum.
-    """
+    """Return the count, duration and availability (success rate) for each fault family."""
     rows: RunSummary = {}
     for family in sorted({fault.family for fault in faults}):
         spans = [fault.span for fault in faults if fault.family == family]
@@ -145,11 +136,7 @@ def family_statistics(
 def recovery_times(
     measurements: Measurements, faults: list[InjectedFault], load: TimeSpan
 ) -> list[RunSummary]:
-    """Return how long the cluster took to recover after each episode of overlapping faults.
-
-    An episode is omitted if less than 1 s remained to observe the recovery before the next fault or
-    the end of the load.
-    """
+    """Return the recovery time after each episode that left at least 1 s to observe it."""
     spans = merge_spans([fault.span for fault in faults])
     starts = [start for start, _ in [*spans, (load[1], load[1])][1:]]
     return [
@@ -165,7 +152,6 @@ def recovery_times(
 
 
 def merge_spans(spans: list[TimeSpan]) -> list[TimeSpan]:
-    """Merge overlapping spans."""
     found: list[TimeSpan] = []
     for start, end in sorted(spans):
         if found and start <= found[-1][1]:
@@ -215,11 +201,7 @@ def write(directory: Path, run_summary: RunSummary, outcome: RunOutcome) -> None
 def describe_program_exit(
     program: ProgramExit, faults: Sequence[InjectedFault], epoch: float
 ) -> list[str]:
-    """Return lines of text that describe how the ``--command`` program exited.
-
-    If the program failed, the lines also list the faults that preceded its exit. ``epoch`` is the
-    Unix time at which the run started.
-    """
+    """Describe the exit and, for a failure, the faults. ``epoch`` is the run's Unix start time."""
 
     def format_time(at_s: float) -> str:
         return time.strftime("%H:%M:%S", time.localtime(epoch + at_s)) + f" ({at_s:.1f} s)"
@@ -243,7 +225,6 @@ def describe_program_exit(
 
 
 def format_percent(ratio: float | None) -> str:
-    """Format a ratio as a percentage, or as ``-`` if it is None."""
     return "-" if ratio is None else f"{ratio:.3%}"
 
 

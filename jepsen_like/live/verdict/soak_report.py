@@ -35,10 +35,7 @@ RESULTS: Final = {True: "**Keeps growing**", False: "Leveled off", None: "Not ch
 def write(
     directory: Path, run_summary: RunSummary, outcome: RunOutcome, arguments: Sequence[str]
 ) -> None:
-    """Write ``soak.md``, ``soak.svg`` and ``usage.csv``.
-
-    ``arguments`` are those of ``python -m jepsen_like``.
-    """
+    """Write ``soak.md``, ``soak.svg`` and ``usage.csv``. ``arguments`` is the command line."""
     assert outcome.usage is not None
     outcome.usage.write_csv(directory / "usage.csv")
     (directory / "soak.svg").write_text(render_timeline(outcome, outcome.usage), encoding="utf-8")

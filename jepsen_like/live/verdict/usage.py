@@ -25,14 +25,9 @@ RESTART_SHARE: Final = 2 / 3
 MIN_PHASE_S: Final = 480.0
 """Minimum duration of a soak phase for the growth check. Bounded buffers take minutes to fill."""
 MIN_SAMPLES: Final = 5
-"""Minimum number of resource samples in each quarter of a soak phase.
-
-A node with fewer is not checked.
-"""
+"""A node with fewer samples in a quarter of a phase is not checked."""
 GROWTH: Final = 0.03
-"""Fraction by which resource usage may grow during the second half of a soak phase, in addition to
-``Resource.slack``.
-"""
+"""Fraction by which usage may grow in the second half of a phase, beyond ``Resource.slack``."""
 HARNESS: Final = "harness"
 """The name under which the harness's own process is sampled. Its usage is reported but not checked.
 """
@@ -100,11 +95,9 @@ class UsageLog:
 
     @property
     def interval_s(self) -> float:
-        """Seconds between two samples."""
         return 10.0 if self.seconds >= MIN_PHASE_S else 5.0
 
     def add(self, at_s: float, node: str, usage: Usage) -> None:
-        """Record a sample that was taken ``at_s`` seconds after the start of the run."""
         self.samples.setdefault(node, {})[int(at_s / self.interval_s)] = usage
 
     def write_csv(self, path: Path) -> None:

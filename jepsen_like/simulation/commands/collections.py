@@ -65,11 +65,7 @@ class CollectionGenerator:
             yield from (commands[offset : offset + 4] for offset in range(0, len(commands), 4))
 
     def pipeline(self, keys: Sequence[str]) -> list[tuple[bytes, ...]]:
-        """Return a pipeline that populates ``keys`` and then runs up to four collection commands on
-        them.
-
-        Successive calls cycle through all collection commands in random order.
-        """
+        """Return a pipeline that populates ``keys`` and runs the next four collection commands."""
         rng, commands = self._rng, next(self._batches)
         kind = rng.choice(COLLECTIONS)
         setup = [self._base_generator.command(kind, keys) for _ in range(3)]
@@ -83,9 +79,7 @@ class CollectionGenerator:
         return [tuple(arg.encode() for arg in argv) for argv in calls]
 
     def _generate_call(self, command: CommandSpec, keys: Sequence[str]) -> tuple[str, ...]:
-        """Generate an invocation of ``command`` that accesses only ``keys`` and, if possible, is
-        syntactically valid.
-        """
+        """Generate a call that accesses only ``keys`` and, if possible, is syntactically valid."""
         best: tuple[str, ...] = (command.name,)
         for _ in range(MAX_ATTEMPTS):
             argv = self._generate_args(command, keys)

@@ -45,33 +45,18 @@ from raftcache.compat.redis.commands.spec import TABLE
 
 CLIENT_COUNTS: Final = (2, 3, 3)
 ROUND_S: Final = (0.05, 0.15)
-"""Possible intervals between rounds, in seconds. In each round, all clients send commands at nearly
-the same time.
-"""
+"""Possible intervals between rounds, in which all clients send at nearly the same time."""
 START_SPREADS: Final = (0.0, 2.0, 10.0)
-"""Possible limits on the random delay before a client sends its commands, in multiples of the
-network latency.
-
-The smaller the limit, the more the commands of different clients overlap.
-"""
+"""Possible limits on a client's random delay in a round, in multiples of the network latency."""
 RACE_INTERVAL: Final = 4
-"""Interval between read-write races, in multiples of ``ROUND_S``.
-
-In a race, one client repeatedly writes the keys while the other clients read all of the keys. This
-provokes read skew, which requires a write to commit between a reader's accesses to two groups.
-"""
+"""Rounds between races, in which one client writes while the others read, to provoke read skew."""
 RACE_WRITES: Final = 4
 RACE_READS: Final = 12
-"""Number of pipelines that each reading client sends while another client repeatedly writes the
-same keys.
-
-Reads are faster than writes, so a reader sends more pipelines than the writer.
-"""
+"""More than ``RACE_WRITES``, because reads are faster."""
 MAX_UNKNOWN: Final = 3
-"""Number of commands with an unknown outcome after which the clients switch to new keys.
+"""Unknown outcomes after which the clients switch to new keys.
 
-The checker must accept each such command as the possible cause of any later change to the keys, so
-many of them would hide bugs.
+The checker accepts each as the possible cause of any later change, so many would hide bugs.
 """
 MAX_CALLS: Final = 100
 """Total number of commands and transactions after which the clients switch to new keys."""
@@ -82,34 +67,22 @@ EXPIRY_ARGUMENTS: Final = {
     "date": (b"33177117420", b"1"),
     "date-ms": (b"33177117420123", b"1"),
 }
-"""TTLs and expiration times to use in generated commands, by the name of the argument in the
-command syntax.
-
-Each value makes a key either expire immediately or not expire during the run.
-"""
+"""Arguments with which a key either expires immediately or does not expire during the run."""
 _WHOLE_RUN: Final = ExecutionInterval(EPOCH, EPOCH + 1000)
 
 
 class ContentionWorkload:
-    """A simulator workload in which a few Redis clients send concurrent commands for the same
-    keys.
-    """
-
     def __init__(self, cluster: Cluster, target: SimTarget, commits: CommitTracker) -> None:
         self.cluster, self.target = cluster, target
         self._rng = rng = cluster.scheduler.make_rng("rivals")
         self._round_s, self._start_spread = rng.choice(ROUND_S), rng.choice(START_SPREADS)
         self._tags = (f"shared-{n}." if n % 4 else f"{{shared-{n}}}" for n in count(1))
-        """Generator of a new key prefix for each set of contended keys.
-
-        Every fourth prefix is a hash tag, which places all keys of the set in one group.
-        """
+        """New key prefixes. Every fourth is a hash tag."""
         self._key_sets: list[SharedKeys] = []
         self._stopped = False
         commits.listeners.append(self._on_change)
 
     def start(self) -> None:
-        """Start the clients."""
         for number in range(self._rng.choice(CLIENT_COUNTS)):
             rng = self.cluster.scheduler.make_rng(f"rival/{number}")
             self.target.spawn(
@@ -117,7 +90,6 @@ class ContentionWorkload:
             )
 
     def stop(self) -> None:
-        """Stop issuing requests."""
         self._stopped = True
 
     def check(self) -> None:
@@ -134,9 +106,7 @@ class ContentionWorkload:
                 keys.on_change(change)
 
     def _current_keys(self) -> SharedKeys:
-        """Return the keys that the clients currently contend for, switching to new keys after
-        ``MAX_CALLS`` commands or ``MAX_UNKNOWN`` unknown outcomes.
-        """
+        """Return the contended keys, switching to new ones when a limit is reached."""
         calls = self._key_sets[-1].calls if self._key_sets else ()
         unknown = sum(call.last is None for call in calls)
         if not self._key_sets or unknown >= MAX_UNKNOWN or len(calls) >= MAX_CALLS:
@@ -176,18 +146,12 @@ class _ContendingClient:
         """Multi-key commands that are allowed in transactions and scripts."""
 
     def disconnect(self) -> None:
-        """Close the connection, if one is open."""
         if self._connection is not None:
             self._connection.transport.abort()
             self._connection = None
 
     async def send_random(self, keys: SharedKeys) -> None:
-        """Send a random command or transaction.
-
-        Raises:
-            OutcomeUnknown: The request may or may not have taken effect.
-            OSError: The connection could not be established.
-        """
+        """Send a random command or transaction. May raise ``OutcomeUnknown`` or ``OSError``."""
         rng, self._generator.keys = self._rng, keys.names
         if self._connection is None or self._connection.lost or rng.random() < 0.05:
             await self._connect()
@@ -208,12 +172,7 @@ class _ContendingClient:
             await self._call(keys, [(b"multi",), *commands, (b"exec",)], sessions)
 
     async def race(self, keys: SharedKeys, *, writes: bool) -> None:
-        """Repeatedly write to ``keys`` if ``writes`` is set, and otherwise repeatedly read all of
-        them with ``MGET``.
-
-        Raises:
-            OSError: The connection could not be established.
-        """
+        """Repeatedly write to ``keys``, or read all of them with ``MGET``."""
         rng, names = self._rng, keys.names
         await self._connect()
         for _ in range(RACE_WRITES if writes else RACE_READS):
@@ -246,11 +205,9 @@ class _ContendingClient:
         return self._generator.nested_command()
 
     async def _watch(self, keys: SharedKeys) -> list[ModelSession]:
-        """Send ``WATCH`` for random keys, and return the connection's possible states in the model.
+        """Send ``WATCH`` for random keys, and return the connection's possible states.
 
-        ``WATCH`` takes effect at an unknown time between the request and the reply. The returned
-        states assume the earliest and the latest possible time. Together, they cover every possible
-        outcome of ``EXEC``.
+        The earliest and the latest time at which it took effect cover every outcome of ``EXEC``.
         """
         args = (b"watch", *self._rng.sample(keys.names, self._rng.randint(1, 3)))
         first = keys.current_index
@@ -269,11 +226,7 @@ class _ContendingClient:
         commands: Sequence[Args],
         sessions: Sequence[ModelSession] = (ModelSession(),),
     ) -> None:
-        """Send one command or one ``MULTI`` transaction, and record it with its reply for later
-        checking.
-
-        Only the last of ``commands``, such as ``EXEC``, may access keys when it executes.
-        """
+        """Send and record a command or transaction. Only its last command may access keys."""
         await self._pipeline(keys, [commands], sessions)
 
     async def _pipeline(
@@ -282,11 +235,7 @@ class _ContendingClient:
         calls: Sequence[Sequence[Args]],
         sessions: Sequence[ModelSession] = (ModelSession(),),
     ) -> None:
-        """Send several commands or transactions in one pipeline, and record them in ``keys.calls``
-        for checking.
-
-        A call is not recorded if its error reply guarantees that it was not applied.
-        """
+        """Send ``calls`` in one pipeline, and record those that may have been applied."""
         assert self._connection is not None
         scheduler = self._cluster.scheduler
         node, first, sent = self._connection.node, keys.current_index, scheduler.now
@@ -322,16 +271,7 @@ class _ContendingClient:
 def _outcomes(
     sessions: Sequence[ModelSession], commands: Sequence[Args], actual: Any, state: KeyspaceState
 ) -> Iterator[KeyspaceState]:
-    """Run ``commands`` on the model state ``state``, and yield each result that matches the actual
-    reply.
-
-    This implements ``RecordedCall.outcomes``.
-
-    Args:
-        sessions: Possible states of the connection before the commands.
-        actual: Reply to the last command. If None, the reply is unknown and every possible
-            resulting state is yielded.
-    """
+    """Yield each state that ``commands`` can produce with the reply ``actual`` (None for any)."""
 
     def execute(session: ModelSession, candidate: KeyspaceState) -> Any:
         candidate.session = session.copy()

@@ -59,11 +59,7 @@ class ModelRequest:
     flags: int = 0
     by: int = 1
     recache_ms: int | None = None
-    """Value of the ``recache`` parameter of a ``GET``, in milliseconds.
-
-    If the key is missing or its remaining TTL is below this value, the client requests the lease to
-    recompute the value.
-    """
+    """The ``recache`` parameter: the remaining TTL below which a ``GET`` requests the lease."""
     headers: dict[str, str] = field(default_factory=dict)
     parts: tuple[ModelRequest, ...] = ()
     atomic: bool = False
@@ -182,11 +178,7 @@ def _tags(header: str) -> set[str]:
 def _check_recache(
     state: KeyspaceState, request: ModelRequest, entry: ModelEntry | None, actual: Response
 ) -> bool:
-    """Return whether the response's ``Raftcache-Recache`` header is valid.
-
-    The header reports who holds the lease to recompute the value. It must be present only if the
-    key is missing or close to expiration.
-    """
+    """Check ``Raftcache-Recache``, which requires a key that is missing or about to expire."""
     recache, qualified_key = (
         actual.headers.get(b"raftcache-recache"),
         state.qualify(request.key.encode()),

@@ -46,10 +46,7 @@ EncodedRequest = tuple[str, str, bytes, list[str]]
 
 
 class HttpTester(Tester):
-    """An HTTP test client that checks responses against a model.
-
-    No other client uses its keys, which are either in one Raft group or in random groups.
-    """
+    """An HTTP tester. Its keys are either in one group or in random groups."""
 
     protocol = "http"
     speedup = 5.0  # the clients of the other protocols send whole pipelines
@@ -74,10 +71,7 @@ class HttpTester(Tester):
         self._preferred: list[str] = []
         """The nodes to which requests are currently sent, or an empty list for all nodes."""
         self._late_retries = 0
-        """Number of items of ``Cluster.late_retries`` that this client has already examined.
-
-        That list records the retried idempotent writes that were applied twice.
-        """
+        """Number of items of ``Cluster.late_retries`` that this client has already examined."""
         self._switch_keys()
 
     def _switch_keys(self) -> None:
@@ -189,12 +183,7 @@ class HttpTester(Tester):
     # -- sending and checking
 
     async def _exercise_recache(self) -> None:
-        """Check the ``recache`` parameter, which grants one client the lease to recompute a missing
-        value.
-
-        The client requests the lease, sometimes invalidates the key or lets it expire, and usually
-        stores a value with the lease's token. It then deletes the key and requests the lease again.
-        """
+        """Request a refresh lease, sometimes invalidate it, use its token, and request it again."""
         rng, key = self._rng, self._rng.choice(self._keys)
         read, delete = ModelRequest("GET", key, recache_ms=99_000), ModelRequest("DELETE", key)
         put = ModelRequest("PUT", key, b"made", ttl_ms=rng.choice((5, 50_000)))
@@ -209,10 +198,9 @@ class HttpTester(Tester):
             await self._send_and_check(request)
 
     async def _exercise_lock(self) -> None:
-        """Acquire a lock, renew it, write another key while holding it, and release it.
+        """Acquire, renew, use and release a lock, which sometimes expires or changes holders.
 
-        Every step uses the original fencing token. In between, the lock sometimes expires or gets a
-        new holder. Finally, each kind of write must fail on the lock of the next holder.
+        Every step uses the original fencing token, which must finally fail for each kind of write.
         """
         rng = self._rng
         lock, other = rng.sample(self._keys, 2)
@@ -254,10 +242,7 @@ class HttpTester(Tester):
             await self._send_and_check(ModelRequest("INCR", key, ttl_ms=ttl_ms))
 
     async def _exercise_sequence(self) -> None:
-        """Send two writes with sequence numbers, a conditional read, and an outdated retry.
-
-        The requests before the retry go to nodes that have the fast path, if there are any.
-        """
+        """Send two sequenced writes and a read, preferably on the fast path, then an old retry."""
         key, names = self._rng.choice(self._keys), self._cluster.names
         self._preferred = [name for name in names if name not in self._cluster.pure_python_nodes]
         try:
@@ -333,11 +318,7 @@ class HttpTester(Tester):
             await self._send_and_check(request)
 
     async def _send_and_check(self, request: ModelRequest, sequenced: bool = False) -> None:
-        """Send a request and check the response against the model.
-
-        Args:
-            sequenced: Whether to send an ``Idempotency-Sequence``. Otherwise the choice is random.
-        """
+        """Send a request and check the response. ``sequenced`` forces a sequence number."""
         method, target, body, lines = _encode(request)
         idempotent = sequenced or (method not in ("GET", "HEAD") and self._rng.random() < 0.4)
         # Each group stores and drops the results for an idempotency key separately.
@@ -400,12 +381,7 @@ class HttpTester(Tester):
             self._compare(request, actual, description)
 
     async def _repeat(self, request: EncodedRequest, actual: Response) -> None:
-        """Resend a completed request with its ``Idempotency-Key``, and check that the response
-        equals the original response ``actual``.
-
-        The response must stay the same for as long as the cluster retains the idempotency key.
-        Sometimes the value is changed instead, and the request must be rejected.
-        """
+        """Check that a repeated request returns ``actual``, or is rejected if its value differs."""
         method, target, body, lines = request
         if method == "PUT" and actual.status < 300 and self._rng.random() < 0.2:
             if (changed := await self._send(method, target, body + b"!", lines)).status != 422:
@@ -423,11 +399,7 @@ class HttpTester(Tester):
             )
 
     async def _repeat_sequenced(self, index: int) -> None:
-        """Resend an earlier request with a sequence number, and check the response.
-
-        The latest request must return its original response. An older one must be rejected as
-        outdated.
-        """
+        """Check that the latest sequenced request can be repeated and an older one is rejected."""
         request, actual = self._sequenced[index]
         if index == len(self._sequenced) - 1:
             await self._repeat(request, actual)
@@ -448,12 +420,7 @@ class HttpTester(Tester):
     async def _send(
         self, method: str, target: str, body: bytes, lines: list[str], node: str = ""
     ) -> Response:
-        """Send a request to ``node``, or to a random node, and return the response.
-
-        Raises:
-            Rejected: The request was not applied.
-            OutcomeUnknown: The outcome is unknown, or an operation of a batch failed.
-        """
+        """Return the response, or raise ``Rejected`` or ``OutcomeUnknown`` if any part failed."""
         node = node or self._rng.choice(self._preferred or self._cluster.names)
         self._short_timeout = "timeout=" in target
         pool_key = node, method == "HEAD"
@@ -478,11 +445,9 @@ class HttpTester(Tester):
         return actual
 
     def _check_sessions(self) -> None:
-        """Raise ``UndecidedError`` if one of this client's idempotent writes was applied twice
-        since the last call.
+        """Raise ``UndecidedError`` if one of this client's idempotent writes was applied twice.
 
-        This is not a bug if the retry arrived after the cluster had dropped the stored result for
-        the idempotency key. However, the model can then no longer predict the keys.
+        This is not a bug if the session had been dropped, but the model cannot predict the keys.
         """
         late = self._cluster.late_retries[self._late_retries :]
         self._late_retries += len(late)
@@ -493,7 +458,6 @@ class HttpTester(Tester):
     def _serialize(
         self, node: str, method: str, target: str, body: bytes, lines: list[str]
     ) -> bytes:
-        """Serialize a request."""
         fields = [f"Host: {node}:{HTTP_PORT}", *lines]
         if method not in ("GET", "HEAD"):
             fields.append(f"Content-Length: {len(body)}")
@@ -538,9 +502,7 @@ def _encode(request: ModelRequest) -> EncodedRequest:
 
 
 def _batch_preconditions(single: ModelRequest) -> dict[str, str]:
-    """Return those precondition headers of the request ``single`` that have an equivalent in a
-    batch operation.
-    """
+    """Return the precondition headers of ``single`` that a batch operation can express."""
     return {
         name: value
         for name, value in [*single.headers.items()][:1]
@@ -550,7 +512,6 @@ def _batch_preconditions(single: ModelRequest) -> dict[str, str]:
 
 
 def _to_batch_operation(part: ModelRequest) -> dict[str, Any]:
-    """Convert a request into the JSON object for a batch operation."""
     name = "set" if part.method == "PUT" else part.method.lower()
     operation: dict[str, Any] = {"op": name, "key": part.key}
     if part.fencing_token is not None:

@@ -18,19 +18,14 @@ from typing import Any, Final, NamedTuple
 from jepsen_like.clients.resp import Map, Null, Simple, Verbatim
 
 DRIFT: Final = 0.05
-"""Tolerated relative error of a TTL due to clock drift.
-
-Each simulated clock drifts by up to 2%, so two clocks differ by at most about 4%.
-"""
+"""Tolerated relative error of a TTL. Each clock drifts by up to 2%, so two differ by about 4%."""
 SLACK_S: Final = 0.003
 """Timing tolerance for the millisecond resolution of clocks."""
 MAX_OUTCOMES: Final = 64
 
 
 class UndecidedError(Exception):
-    """The model cannot determine the outcome of a command, for example because the command has too
-    many possible outcomes.
-    """
+    """The model cannot determine the outcome, for example because too many are possible."""
 
 
 # -- expected replies
@@ -50,17 +45,13 @@ class VerbatimText(NamedTuple):
 
 
 class ExecReply(NamedTuple):
-    """The expected reply to one command inside a transaction.
-
-    ``resp3`` is whether the connection used RESP3 when that command ran.
-    """
+    """The expected reply to a command in a transaction, and the protocol version when it ran."""
 
     reply: Any
     resp3: bool
 
 
 NULL_ARRAY: Final = Null.ARRAY
-"""The null array reply."""
 OK: Final = Simple(b"OK")
 
 
@@ -69,11 +60,7 @@ class CommandError(Exception):
 
 
 def reply_matches(expected: Any, actual: Any, resp3: bool) -> bool:
-    """Return whether the reply ``actual`` matches ``expected``.
-
-    In ``expected``, None matches a null, a ``dict`` matches a map, and a callable is used as a
-    predicate.
-    """
+    """Match a reply. In ``expected``, None is a null, a dict a map, and a callable a predicate."""
     if expected is None or expected is NULL_ARRAY:
         return actual is (Null.RESP3 if resp3 else Null.VALUE if expected is None else NULL_ARRAY)
     if isinstance(expected, ExecReply):
@@ -112,11 +99,7 @@ class ExecutionInterval:
     start: float
     end: float
     fault_free_since: float = 0.0
-    """Unix time at which the last fault ended.
-
-    A fault can stall the replicated clock by which a group expires keys. Before this time, keys may
-    therefore expire later than their TTL implies.
-    """
+    """End of the last fault. Until then, keys may expire late, since the group clock can stall."""
     wall_error_s: float = 0.0
     """Maximum error, in seconds, of any node's wall clock."""
 
@@ -129,30 +112,21 @@ class Expiry(NamedTuple):
     set_at: float
     """Earliest Unix time, in seconds, at which the TTL may have been set."""
     unix_ms: int = 0
-    """Absolute expiration time in Unix milliseconds, if the client specified one. The server must
-    return it exactly.
-    """
+    """The absolute expiration time that the client specified, which must be returned exactly."""
 
 
 class ModelEntry(NamedTuple):
-    """The value and metadata of a key."""
-
     value: bytes
     version: int
     expiry: Expiry | None = None
     flags: int = 0
     """Opaque flags that HTTP and memcached clients store with the value."""
     cas: int = 0
-    """The memcached CAS token that the server returned for this version of the value, or 0 if it
-    has not returned one yet.
-    """
+    """The memcached CAS token of this version, or 0 if the server has not returned it yet."""
     stale: bool = False
     """Whether a memcached client has marked the value as stale."""
     placeholder: bool = False
-    """Whether the entry is an empty placeholder for a value that a client is computing.
-
-    The memcached command ``mg`` creates such an entry on a miss if it has the ``N`` flag.
-    """
+    """Whether the entry is the empty value that ``mg`` with the ``N`` flag creates on a miss."""
     fencing_token: int = 0
     """The fencing token that an HTTP client expects."""
 
@@ -172,11 +146,7 @@ class ModelSession:
     dirty: bool = False
     """Whether a command was rejected while queuing, which aborts the transaction."""
     watched: dict[QualifiedKey, tuple[int, int]] = field(default_factory=dict)
-    """The watched keys, each mapped to two version numbers recorded by ``WATCH``.
-
-    The first is the key's own version, or 0 if the key was missing. The second is the version of
-    the whole keyspace (``KeyspaceState.version``).
-    """
+    """Each watched key's version (0 if missing) and the keyspace's version at ``WATCH``."""
     name: bytes = b""
 
     def end_transaction(self) -> list[tuple[bytes, ...]]:
@@ -185,7 +155,6 @@ class ModelSession:
         return queue or []
 
     def copy(self) -> ModelSession:
-        """Return an independent copy."""
         queue = None if self.queue is None else list(self.queue)
         return replace(self, queue=queue, watched=dict(self.watched))
 
@@ -197,29 +166,19 @@ class KeyspaceState:
         self.databases: dict[int, dict[bytes, ModelEntry]] = {}
         self.sessions: dict[int, ModelSession] = {}
         self.scripts: dict[bytes, float] = {}
-        """The loaded Lua scripts, by SHA1 digest.
-
-        Each maps to the Unix time by which the script has propagated to all nodes.
-        """
+        """The Unix time by which each loaded script has reached all nodes, by SHA1 digest."""
         self.scripts_flushed_at = -math.inf
         """Unix time of the last ``SCRIPT FLUSH``."""
         self.other_keys: dict[bytes, None] = {}
         """Keys of other clients. The model does not track them, so each may or may not exist."""
         self.recache_leases: dict[QualifiedKey, float] = {}
-        """Keys for which a client holds the lease to recompute the value.
-
-        Each key maps to the Unix time before which the server must not grant another lease. A write
-        to the key ends the lease, but the key's expiration does not.
-        """
+        """The earliest end of each refresh lease. A write ends a lease, but expiration does not."""
         self.recache_tokens: dict[QualifiedKey, int] = {}
         """The token of the last refresh lease granted to an HTTP client, by key."""
         self.tokens: dict[QualifiedKey, int] = {}
         """Highest CAS token observed for each key, including deleted keys."""
         self.version = 0
-        """Counter that every write and every removal increments.
-
-        A write uses the new value of the counter as the version of its key.
-        """
+        """Counter of writes and removals, which supplies the versions of keys."""
         self.interval = ExecutionInterval(0.0, 0.0)
         self.session = ModelSession()
         """Connection state of the client whose command is being executed."""
@@ -252,11 +211,7 @@ class KeyspaceState:
     def outcomes(
         self, interval: ExecutionInterval, connection: int, command: Callable[[KeyspaceState], Any]
     ) -> Iterator[tuple[Any, KeyspaceState]]:
-        """Yield the expected reply and the resulting state for each possible execution of
-        ``command``.
-
-        Executions differ in their nondeterministic choices (see ``maybe``), such as whether a key
-        has already expired.
+        """Yield the expected reply and the new state for each combination of ``maybe`` choices.
 
         Raises:
             UndecidedError: The number of outcomes reaches ``MAX_OUTCOMES``.
@@ -313,7 +268,6 @@ class KeyspaceState:
         self.session.database = before
 
     def qualify(self, key: bytes) -> QualifiedKey:
-        """Return ``key`` qualified with the selected database."""
         return self.session.database, key
 
     def lookup(self, key: bytes) -> ModelEntry | None:
@@ -334,16 +288,10 @@ class KeyspaceState:
         return entry
 
     def advance_time(self) -> None:
-        """Allow keys that the current command has already looked up to expire before its next
-        lookup.
-
-        By default, a key that a command has found stays alive for the rest of that command. Call
-        this between the steps of a non-atomic command.
-        """
+        """Let keys that the command has already found expire, between its non-atomic steps."""
         self._settled.clear()
 
     def value(self, key: bytes) -> bytes | None:
-        """Return the value of ``key``, or None if it is missing or expired."""
         entry = self.lookup(key)
         return None if entry is None else entry.value
 
@@ -398,9 +346,7 @@ class KeyspaceState:
     # -- expiration
 
     def expires_after(self, ttl_ms: int) -> Expiry:
-        """Return the earliest and latest time at which a key may expire if the current command sets
-        its TTL to ``ttl_ms``.
-        """
+        """Return the expiration bounds for a TTL that the current command sets."""
         start, end, seconds = self.interval.start, self.interval.end, ttl_ms / 1000
         return Expiry(
             start + seconds * (1 - DRIFT) - SLACK_S, end + seconds * (1 + DRIFT) + SLACK_S, start
@@ -413,11 +359,7 @@ class KeyspaceState:
         return Expiry(seconds - error, seconds + error, start, unix_ms)
 
     def latest(self, expiry: Expiry) -> float:
-        """Return the latest Unix time at which a key with ``expiry`` may expire.
-
-        This can be later than ``expiry.latest``, because faults can stall the clock by which a
-        group expires its keys.
-        """
+        """Return the latest expiration time, allowing for faults that stall the group clock."""
         return expiry.latest + max(0.0, self.interval.fault_free_since - expiry.set_at)
 
     def remaining_ms(self, expiry: Expiry) -> Between:

@@ -37,11 +37,7 @@ META_FLAGS: Final = {
 }
 """Documented flags of each meta command."""
 STATS_ARGS: Final = (b"reset", *(arg for arg in STATISTICS if arg not in (b"", b"conns")))
-"""Arguments that the generator passes to the ``stats`` command.
-
-Plain ``stats`` and ``stats conns`` are omitted because they report on the real process, which is
-nondeterministic.
-"""
+"""Omits ``stats`` and ``stats conns``, which describe the real process and are nondeterministic."""
 VALUES: Final = (b"", b"0", b"7", b"7", b"41", b"-3", b"%d" % (2**63 - 2), b"a\r\nEND\r\n\x80")
 OVERSIZED_VALUE: Final = bytes(MAX_VALUE_BYTES + 1)
 FLAGS: Final = (0, 0, 0, 1, 5, MAX_STALE_FLAGS, MAX_STALE_FLAGS + 1, MAX_FLAGS)
@@ -71,10 +67,7 @@ class MemcachedGenerator:
         )
 
     def text(self, name: bytes, key: bytes, flags: bytes = b"") -> TextRequest:
-        """Generate a random text protocol command named ``name``.
-
-        A meta command gets the flag letters in ``flags``, plus other flags chosen at random.
-        """
+        """Generate a text protocol command. A meta command gets ``flags`` and random others."""
         if name in META_FLAGS:
             return self._meta(name, key, flags)
         rng, kind, value = self._rng, COMMANDS[name], None
@@ -135,9 +128,7 @@ class MemcachedGenerator:
         return arguments[letter]() if letter in arguments else b""
 
     def frame(self, opcode: int, key: bytes, cas: float = 0.3) -> Frame:
-        """Generate a binary protocol request. ``cas`` is the probability that a write has a CAS
-        token.
-        """
+        """Generate a binary request. ``cas`` is the probability that a write has a CAS token."""
         request = Frame(opcode, key, opaque=next(self._serial))
         exptime = self._exptime()
         exptime = MONTH_S + 1 if exptime < 0 else exptime
@@ -179,17 +170,13 @@ class MemcachedGenerator:
         return self._rng.choice((0, 1, 1, 5, 50, 2**63 - 1))
 
     def _exptime(self) -> int:
-        """Return an ``exptime``: usually 0 or a relative TTL, sometimes a Unix time or a past
-        time.
-        """
+        """Return 0 or a relative TTL, or sometimes a Unix time or a past time."""
         if self._rng.random() < 0.85:
             return self._rng.choice((0, 0, 0, *TTLS_S))
         return self._rng.choice((-1, MONTH_S + 1, int(self._unix()) + 2, int(self._unix()) + 500))
 
     def _token(self, key: bytes) -> int:
-        """Return a CAS token: usually the latest observed, sometimes an outdated or impossible
-        one.
-        """
+        """Return the latest observed CAS token, or sometimes an outdated or impossible one."""
         observed, roll = self.keys.get(key), self._rng.random()
         if not observed or roll < 0.1:
             return self._rng.choice((0, 2**63 - 1, 2**64 - 1))

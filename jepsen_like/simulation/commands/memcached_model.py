@@ -45,13 +45,7 @@ STORED, NOT_STORED, EXISTS, NOT_FOUND = b"STORED", b"NOT_STORED", b"EXISTS", b"N
 
 
 def check_reply(state: KeyspaceState, request: MemcachedRequest, actual: Reply) -> bool:
-    """Apply ``request`` to ``state`` and return whether ``actual`` is a valid reply.
-
-    ``actual`` is empty if the server sent no reply.
-
-    Raises:
-        UndecidedError: The command is not modeled.
-    """
+    """Apply ``request`` and return whether ``actual``, which is empty for no reply, is valid."""
     if isinstance(request, Frame):
         return (isinstance(actual, Frame) or not actual) and _binary(state, request, actual)
     if isinstance(actual, Frame):
@@ -80,11 +74,7 @@ def _validate_key(key: bytes) -> bytes:
 
 
 def _expiry(state: KeyspaceState, exptime: int) -> Expiry | None:
-    """Convert an ``exptime`` into an expiration time.
-
-    Values up to 30 days are relative, and larger values are Unix times. 0 means no expiration, and
-    a negative value expires immediately.
-    """
+    """Convert an ``exptime``: 0 is never, up to 30 days is relative, and more is a Unix time."""
     if 0 < exptime <= MONTH_S:
         return state.expires_after(exptime * 1000)
     return state.expires_at(max(1, exptime * 1000)) if exptime else None
@@ -98,11 +88,7 @@ def _put(state: KeyspaceState, key: bytes, entry: ModelEntry) -> None:
 
 
 def _accept_token(state: KeyspaceState, key: bytes, token: int) -> bool:
-    """Return whether the server may have returned the CAS token ``token`` for the key's entry.
-
-    The first token seen for an entry is recorded, and must be higher than the key's previous token.
-    Later tokens for the same entry must equal the first.
-    """
+    """Record a CAS token. A new one must exceed the key's previous token, and then stay fixed."""
     entry, qualified_key = state.lookup(key), state.qualify(key)
     if entry is None:  # the entry expired immediately after the write
         return True
@@ -122,10 +108,7 @@ def _cas_matches(state: KeyspaceState, key: bytes, token: int | None) -> bool:
 
 
 def _is_older_token(state: KeyspaceState, key: bytes, token: int) -> bool:
-    """Return whether ``token`` is older than the key's current CAS token.
-
-    The caller must already know that the two tokens differ.
-    """
+    """Return whether ``token``, which must differ from the key's current token, is older."""
     if token <= state.tokens.get(state.qualify(key), 0):
         return True
     return not state.keys[key].cas and token < MAX_CAS_TOKEN and state.maybe()
@@ -141,11 +124,7 @@ def _is_valid_ttl(state: KeyspaceState, key: bytes, seconds: int) -> bool:
 
 
 def _remaining_ms(state: KeyspaceState, expiry: Expiry) -> tuple[float, float]:
-    """Return the minimum and maximum remaining TTL.
-
-    Faults can delay a key's expiration, but the remaining TTL never exceeds the TTL that was
-    originally set.
-    """
+    """Return the TTL bounds. Faults can delay expiration, but never raise the original TTL."""
     min_ms, max_ms = state.remaining_ms(expiry)
     return min_ms, max_ms if expiry.unix_ms else min(max_ms, (expiry.latest - expiry.set_at) * 1000)
 
@@ -174,12 +153,7 @@ def _new_entry(state: KeyspaceState, value: bytes, flags: int, exptime: int) -> 
 
 
 def _check_size(state: KeyspaceState, key: bytes, value: bytes, deletes: bool) -> None:
-    """Raise ``CommandError`` if ``value`` exceeds the size limit.
-
-    Args:
-        deletes: Whether the failure also removes the key's existing entry, as a failed ``set`` does
-            in memcached.
-    """
+    """Reject an oversized value. With ``deletes``, also remove the key, as memcached does."""
     if len(value) > MAX_VALUE_BYTES:
         if deletes:
             state.remove(key)
@@ -304,13 +278,7 @@ class MetaCommand:
         return int(self.flags[letter]) if letter in self.flags else None
 
     def matches_status(self, actual: Lines, code: bytes, suppressible: bool = False) -> bool:
-        """Return whether the reply ``actual`` has only the status ``code`` and the flags echoed
-        from the request.
-
-        Args:
-            suppressible: Whether the ``q`` (quiet) flag suppresses this status. If so, a command
-                with that flag must get no reply.
-        """
+        """Match ``code`` and the echoed flags, or no reply if ``q`` suppresses this status."""
         if suppressible and b"q" in self.flags:
             return not actual
         if len(actual) != 1:
@@ -320,10 +288,7 @@ class MetaCommand:
         return args == [code, *(arg for letter in self.flags for arg in self._echo(letter))]
 
     def matches_entry(self, state: KeyspaceState, actual: Lines, entry: ModelEntry) -> bool:
-        """Return whether the reply ``actual`` correctly describes ``entry``.
-
-        The command's flags select the fields of the reply and their order.
-        """
+        """Return whether ``actual`` describes ``entry`` with the fields that the flags select."""
         with_value = b"v" in self.flags
         if not actual or actual[1:] != ((entry.value,) if with_value else ()):
             return False
@@ -373,13 +338,9 @@ def _meta_get(state: KeyspaceState, request: TextRequest, actual: Lines) -> bool
 def _check_recache(
     state: KeyspaceState, key: bytes, early_s: int | None, recache_flags: bytes
 ) -> bool:
-    """Return whether the recache flags of an ``mg`` reply are valid.
+    """Check ``X`` (stale), ``W`` (lease granted) and ``Z`` (lease held by another client).
 
-    ``X`` marks a stale value, ``W`` grants this client the lease to refresh it, and ``Z`` indicates
-    that another client holds the lease.
-
-    Args:
-        early_s: Remaining TTL below which an early recache is requested (the ``R`` flag).
+    ``early_s`` is the argument of the ``R`` flag.
     """
     state.advance_time()
     entry, qualified_key = state.lookup(key), state.qualify(key)
@@ -542,9 +503,7 @@ OPCODES: Final = {
     0x24: Opcode(b"gat", quiet=True, with_key=True),
 }
 NOT_CREATED: Final = 0xFFFFFFFF
-"""Special expiration time in the binary protocol that makes ``incr`` and ``decr`` fail on a missing
-key instead of creating it.
-"""
+"""The expiration time with which binary ``incr`` and ``decr`` do not create a missing key."""
 STATUSES: Final = {NOT_FOUND: 0x01, EXISTS: 0x02, NOT_STORED: 0x05}
 ERROR_STATUSES: Final = {TOO_LARGE: 0x03, NOT_A_NUMBER: 0x06, OVERFLOW: 0x84}
 INVALID: Final = 0x04
@@ -573,11 +532,7 @@ def _binary(state: KeyspaceState, request: Frame, actual: Reply) -> bool:
 
 
 def _binary_read(state: KeyspaceState, opcode: Opcode, request: Frame) -> Frame:
-    """Apply a binary protocol read to ``state`` and return the expected reply.
-
-    The model cannot predict CAS tokens, so the reply's ``cas`` field is only a flag for whether a
-    token is expected.
-    """
+    """Apply a read and return the expected reply, whose ``cas`` is whether it has a token."""
     exptime = None if opcode.verb == b"get" else int.from_bytes(request.extras)
     entry, key = (
         _read(state, _validate_key(request.key), exptime),
@@ -590,12 +545,7 @@ def _binary_read(state: KeyspaceState, opcode: Opcode, request: Frame) -> Frame:
 
 
 def _binary_write(state: KeyspaceState, opcode: Opcode, request: Frame) -> Frame:
-    """Apply a binary protocol request other than a read to ``state``, and return the expected
-    reply.
-
-    The model cannot predict CAS tokens, so the reply's ``cas`` field is only a flag for whether a
-    token is expected.
-    """
+    """Apply any other request and return the expected reply, as in ``_binary_read``."""
     verb, key, cas = opcode.verb, _validate_key(request.key), request.cas or None
     if verb in MODES.values():
         flags, exptime = struct.unpack("!II", request.extras or bytes(8))

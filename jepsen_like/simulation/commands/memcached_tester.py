@@ -1,6 +1,4 @@
-"""A test client that sends random memcached requests and checks each reply against
-``memcached_model``.
-"""
+"""A tester that checks the replies to random memcached requests against ``memcached_model``."""
 
 from __future__ import annotations
 
@@ -36,7 +34,6 @@ KEYS: Final = (b"a", b"b", b"c")
 MAX_TOKENS: Final = 4
 """Number of CAS tokens remembered per key."""
 PIPELINE_SIZES: Final = (1, 1, 1, 2, 4, 12)
-"""Possible numbers of commands per pipeline."""
 CAS_VERBS: Final = (b"set", b"add", b"replace", b"append", b"prepend", b"incr", b"decr", b"delete")
 """Binary commands that accept a CAS token."""
 MULTI_STEP_WRITES: Final = (b"prepend", b"prepend", b"decr", b"ma", b"md", b"ms")
@@ -48,9 +45,7 @@ QUIT: Final = TextRequest((b"quit",))
 
 
 class MemcachedTester(PipelinedTester):
-    """A memcached test client whose keys no other client uses. Every third connection uses the
-    binary protocol.
-    """
+    """A memcached tester. Every third connection uses the binary protocol."""
 
     protocol = "memcached"
     reader = ReplyReader
@@ -85,10 +80,7 @@ class MemcachedTester(PipelinedTester):
             await self._send_and_check(connection_id, self._pipeline(_is_binary(connection_id)))
 
     def _pipeline(self, binary: bool) -> list[MemcachedRequest]:
-        """Generate a pipeline from a few command types, so that it often stays on the C fast path.
-
-        Some commands are followed by a read that verifies the key's CAS token, flags and TTL.
-        """
+        """Generate a pipeline from a few command types, so that it often stays on the fast path."""
         rng, generator, requests = self._rng, self._generator, list[MemcachedRequest]()
         names = rng.sample(generator.names, 3)
         if rng.random() < 0.3:  # meta commands are few but have many variants
@@ -113,11 +105,7 @@ class MemcachedTester(PipelinedTester):
         return TextRequest((b"mg", key, b"v", b"c", b"t", b"f"))
 
     async def _compare_and_swap(self, key: bytes) -> None:
-        """Read a value and modify it with compare-and-swap.
-
-        In between, the key may get a new TTL (``touch``), or be overwritten, deleted, or deleted
-        and recreated with the same value.
-        """
+        """Read a value, sometimes change the key, and then send a compare-and-swap."""
         rng, generator = self._rng, self._generator
         store, delete = (
             TextRequest((b"set", key, b"0", b"0", b"1"), b"7"),
@@ -141,10 +129,7 @@ class MemcachedTester(PipelinedTester):
         )
 
     async def _recache(self, key: bytes) -> None:
-        """Test the recache flags of ``mg``, which grant one client permission to refresh a value.
-
-        The value is first deleted, marked stale or given a new TTL.
-        """
+        """Test the recache flags of ``mg`` on a deleted, stale or expiring value."""
         rng, generator = self._rng, self._generator
         name, flags = rng.choice(((b"delete", b""), (b"md", b"I"), (b"ms", b"T"), (b"ms", b"IC")))
         await self._send_and_check(
@@ -231,11 +216,7 @@ class MemcachedTester(PipelinedTester):
     async def _send_and_check(
         self, connection_id: int, commands: Sequence[MemcachedRequest]
     ) -> None:
-        """Send a pipeline and check the replies.
-
-        A request that may get no reply, such as a quiet command, is followed by one that always
-        gets a reply, so that the tester knows when to stop reading.
-        """
+        """Check a pipeline. A request that may get no reply is followed by one that always does."""
         requests: list[MemcachedRequest] = []
         for request in commands:
             requests += (
@@ -263,11 +244,9 @@ class MemcachedTester(PipelinedTester):
         replies: Sequence[Reply],
         uncertain: bool = False,
     ) -> None:
-        """Check the replies to ``requests`` against the model.
+        """Check the replies against the model.
 
-        Args:
-            uncertain: Whether a ``noreply`` command among ``requests`` may have failed. Such a
-                failure produces no reply, so the model cannot predict the keys afterward.
+        If a ``noreply`` command may have failed (``uncertain``), the model cannot predict the keys.
         """
         for request, actual in zip(requests, replies, strict=True):
             self._recent.append(f"{_describe(request)} -> {actual!r:.200}")

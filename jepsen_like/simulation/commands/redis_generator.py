@@ -105,9 +105,7 @@ SYNTAX: Final = {
 
 @cache
 def parse_syntax(syntax: str) -> list[Any]:
-    """Parse a syntax string into a list of tokens and choices. A choice is a tuple of such
-    lists.
-    """
+    """Parse a syntax string into a list of tokens and choices, which are tuples of such lists."""
     tokens = re.findall(r"[\[\]<>|]|[^\s\[\]<>|]+", syntax)
     return _choice(iter(tokens), "")[0]
 
@@ -149,9 +147,7 @@ class CommandGenerator:
         self.keys: Sequence[bytes] = ()
         """Keys to use in generated commands. They all hash to the same slot."""
         self.other_slot_keys: Sequence[bytes] = ()
-        """Keys in other slots, for commands that accept them. Empty within transactions and
-        scripts.
-        """
+        """Keys in other slots. Empty within transactions and scripts."""
         choose, uniform = rng.choice, rng.uniform
         self.kinds: dict[str, Callable[[], bytes]] = {
             "key": lambda: choose(self.keys),

@@ -53,9 +53,6 @@ COMMANDS: Final[dict[str, ModelCommand]] = {}
 
 
 def command(name: str, arity: int) -> Callable[[Callable[..., Any]], Callable[..., Any]]:
-    """Return a decorator that registers a command handler, which takes the state and the
-    arguments.
-    """
 
     def add(function: Callable[..., Any]) -> Callable[..., Any]:
         COMMANDS[name] = ModelCommand(arity, function)
@@ -104,15 +101,7 @@ UNITS: Final = {b"EX": (1000, False), b"PX": (1, False), b"EXAT": (1000, True), 
 
 
 def expiry(state: KeyspaceState, milliseconds: int, absolute: bool, name: str) -> Expiry:
-    """Convert ``milliseconds`` into an expiration time, which may be in the past.
-
-    Args:
-        absolute: Whether ``milliseconds`` is a Unix time instead of a TTL.
-        name: Command name for the error reply.
-
-    Raises:
-        CommandError: The expiration time does not fit in 64 bits.
-    """
+    """Convert a TTL or a Unix time, which may be in the past, for the command ``name``."""
     if milliseconds + (0 if absolute else int(state.interval.start * 1000)) not in INT64:
         raise CommandError(f"ERR invalid expire time in '{name}' command")
     if absolute or milliseconds <= 0:
@@ -172,10 +161,7 @@ for _name, _factor, _absolute in (
 
 
 def is_later(state: KeyspaceState, one: Expiry, other: Expiry) -> bool:
-    """Return whether the expiration time ``one`` is later than ``other``.
-
-    If their bounds overlap, either result is possible, and the model explores both.
-    """
+    """Return whether ``one`` is later than ``other``. If they overlap, explore both results."""
     if one.unix_ms and other.unix_ms:
         return one.unix_ms > other.unix_ms
     if one.earliest > state.latest(other):
@@ -195,9 +181,7 @@ def persist(state: KeyspaceState, key: bytes) -> int:
 def remaining_ttl(
     convert: Callable[[KeyspaceState, Expiry], Any], state: KeyspaceState, key: bytes
 ) -> Any:
-    """Model ``TTL`` and its variants, which return -2 for a missing key and -1 for a key without a
-    TTL.
-    """
+    """Model ``TTL`` and its variants."""
     entry = state.lookup(key)
     if entry is None:
         return -2
@@ -289,7 +273,6 @@ def set_(state: KeyspaceState, key: bytes, value: bytes, *options: bytes) -> Any
 
 
 def _argument(rest: Any) -> bytes:
-    """Consume and return the argument of an option."""
     argument: bytes | None = next(rest, None)
     if argument is None:
         raise CommandError(SYNTAX)
@@ -417,7 +400,6 @@ def lcs(state: KeyspaceState, key: bytes, other: bytes, *args: bytes) -> Any:
 
 
 def _is_subsequence(part: Any, whole: bytes) -> bool:
-    """Return whether ``part`` is a subsequence of ``whole``."""
     rest = iter(whole)
     return isinstance(part, bytes) and all(byte in rest for byte in part)
 
@@ -462,12 +444,7 @@ def _bytes_of(bits: str) -> bytes:
 
 
 def _bit_offset(text: bytes, size: int = 0) -> int:
-    """Parse the bit offset argument of a bitmap command.
-
-    Args:
-        size: Width of the field in bits. If it is positive, an offset such as ``#3`` means 3 times
-            this width.
-    """
+    """Parse a bit offset. If the field ``size`` is positive, ``#3`` means 3 times that size."""
     scaled = size > 0 and text.startswith(b"#")
     offset = (
         parse_int(text[1:], INVALID_OFFSET) * size if scaled else parse_int(text, INVALID_OFFSET)
@@ -541,12 +518,7 @@ def bitfield(state: KeyspaceState, key: bytes, *args: bytes) -> list[int | None]
 
 
 def _range(length: int, args: tuple[bytes, ...]) -> tuple[int, int, int]:
-    """Parse the range arguments of ``BITCOUNT`` or ``BITPOS`` for a value of ``length`` bytes.
-
-    Returns:
-        The unit of the arguments in bits (1 or 8), the index of the first bit, and the index after
-        the last bit.
-    """
+    """Return the unit, the first bit and the end of a range in a value of ``length`` bytes."""
     unit = 1 if args[2:] == (b"BIT",) else 8
     start, end = (int(args[index]) if len(args) > index else (0, -1)[index] for index in (0, 1))
     total = 8 * length // unit
@@ -631,9 +603,7 @@ def decrby(state: KeyspaceState, key: bytes, by: bytes) -> int:
 
 @command("increx", -2)
 def increx(state: KeyspaceState, key: bytes, *options: bytes) -> list[int]:
-    """Model the ``INCREX`` command, an increment with optional bounds and expiration. The
-    ``BYFLOAT`` option is not modeled.
-    """
+    """Model ``INCREX`` without its ``BYFLOAT`` option."""
     parsed: dict[bytes, bytes] = {}
     rest = iter(options)
     for option in map(bytes.upper, rest):
@@ -841,9 +811,7 @@ def randomkey(state: KeyspaceState) -> Any:
 
 @command("scan", -2)
 def scan(state: KeyspaceState, cursor: bytes, *options: bytes) -> list[Any]:
-    """Model one page of ``SCAN``, accepting any subset of keys. A separate client (``ScanClient``)
-    checks that a full scan misses no key.
-    """
+    """Accept any subset of the keys. ``ScanClient`` checks that a full scan misses none."""
     parsed = dict(zip(options[::2], options[1::2], strict=True))
     candidates = {*_matching(state, parsed.get(b"MATCH", b"*")), *state.other_keys}
     return [bytes.isdigit, lambda actual: isinstance(actual, list) and set(actual) <= candidates]
@@ -990,13 +958,10 @@ return tostring(value)""": (1, ("ms",), _extend),
 return redis.call('GET', KEYS[1])""": (1, ("value", "lifetime"), _lease),
     ENDLESS: (1, ("value",), _endless),
 }
-"""For each Lua script, its number of keys, the kinds of its arguments, and the function that models
-it. The first script runs an arbitrary command.
-"""
+"""Each script's number of keys, argument kinds and model. The first runs an arbitrary command."""
 
 
 def sha_of(source: bytes) -> bytes:
-    """Return the SHA1 digest that identifies a script."""
     return hashlib.sha1(source).hexdigest().encode()
 
 
@@ -1198,7 +1163,6 @@ def client(state: KeyspaceState, subcommand: bytes, *args: bytes) -> Any:
 
 
 def any_success(actual: Any) -> bool:
-    """Return whether ``actual`` is not an error reply."""
     return not isinstance(actual, Error)
 
 
@@ -1248,9 +1212,7 @@ def lastsave(state: KeyspaceState) -> Between:
 
 @command("role", 1)
 def role(state: KeyspaceState) -> Any:
-    """Model ``ROLE``. Both ``master`` and ``slave`` are accepted, because a partitioned node does
-    not report itself as a master.
-    """
+    """Accept ``slave`` too, because a partitioned node does not report itself as a master."""
     return lambda actual: isinstance(actual, list) and actual[0] in (b"master", b"slave")
 
 

@@ -37,26 +37,17 @@ KEYS: Final = (b"a", b"b", b"c", b"d")
 FLUSHES: Final = (b"flushall", b"flushdb")
 KEYSPACE_COMMANDS: Final = ("flushall", "flushdb", "dbsize", "randomkey")
 MODE_COMMANDS: Final = ("readonly", "asking", "subscribe", "psubscribe", "ssubscribe", "monitor")
-"""Commands that change how a connection handles later commands.
-
-They are excluded from random pipelines, and tested separately by ``_switch_mode``.
-"""
+"""Commands that change a connection's mode. Only ``_switch_mode`` sends them."""
 OVERSIZED_VALUE: Final = bytes(MAX_VALUE_BYTES + 1)
 VERIFYING_READS: Final = (b"get", b"pexpiretime", b"pexpiretime", b"pttl", b"ttl", b"strlen")
 PAUSE_S: Final = 0.15
 ATTEMPTS: Final = 3
 ATTEMPT_TIMEOUT_S: Final = 0.02
-"""Time after which the client abandons a write that is blocked by ``CLIENT PAUSE``.
-
-It is short enough that all ``ATTEMPTS`` writes are abandoned before the pause ends.
-"""
+"""Short enough that all ``ATTEMPTS`` writes are abandoned before ``CLIENT PAUSE`` ends."""
 
 
 class RedisTester(PipelinedTester):
-    """A model-based Redis test client that is the only user of its keys.
-
-    Its pipelines average 6 commands.
-    """
+    """A Redis tester, whose pipelines average 6 commands."""
 
     protocol = "resp"
     reader = RespReader
@@ -69,19 +60,11 @@ class RedisTester(PipelinedTester):
         think_s: float | None = None,
         other_keys: Sequence[bytes] | None = None,
     ) -> None:
-        """Create the test client.
-
-        Args:
-            think_s: Mean delay between pipelines; randomized by the seed if None.
-            other_keys: All keys that other clients use. If None, they are unknown, and
-                whole-keyspace commands are not sent.
-        """
+        """Create a tester. It sends whole-keyspace commands only if it knows all ``other_keys``."""
         super().__init__(f"commands{number}", cluster, target, think_s)
         self._number = number
         self._flushing = False
-        """Whether this client may have sent ``FLUSHALL`` or ``FLUSHDB`` since it last switched to a
-        new set of test keys.
-        """
+        """Whether this client may have sent a flush since it last switched keys."""
         self._states[0].other_keys = dict.fromkeys(other_keys or ())
         # Tester 0 is the only Redis tester, so it can flush scripts and track which are cached.
         self._states[0].scripts_flushed_at = math.inf if number else -math.inf
@@ -109,9 +92,7 @@ class RedisTester(PipelinedTester):
         self._collection_keys = [
             tag + key for tag in islice(self._unevictable_prefixes(KEYS), 2) for key in KEYS[:2]
         ]
-        """Keys for list, hash, set and other collection commands. The model does not track these
-        keys.
-        """
+        """Keys for collection commands, which the model does not track."""
         self._generator.keys = [primary + key for key in KEYS]
         self._generator.other_slot_keys = [other + KEYS[0] for other in others]
         self._flushing = False
@@ -161,9 +142,7 @@ class RedisTester(PipelinedTester):
             )
 
     async def _use_collections(self) -> None:
-        """Send collection commands and check that each gets a reply other than an internal
-        error.
-        """
+        """Send collection commands and check that none fails with an internal error."""
         connection_id = await self._connect()
         wire = self._pool[connection_id]
         commands = self._collections.pipeline([key.decode() for key in self._collection_keys])
@@ -183,11 +162,7 @@ class RedisTester(PipelinedTester):
         self._drop(connection_id)
 
     async def _switch_mode(self) -> None:
-        """Switch a connection into a special mode with one of ``MODE_COMMANDS``, such as
-        ``SUBSCRIBE``.
-
-        A ``GET`` that precedes this command in the same pipeline must still get the correct reply.
-        """
+        """Check that a ``GET`` gets its reply when one of ``MODE_COMMANDS`` follows it."""
         connection_id, key = await self._connect(), self._generator.keys[0]
         name = self._rng.choice((*MODE_COMMANDS, "readonly", "readonly")).upper().encode()
         await self._send_and_check(
@@ -213,10 +188,9 @@ class RedisTester(PipelinedTester):
         self._drop(connection_id)
 
     async def _abandon_paused_writes(self) -> None:
-        """Send writes during ``CLIENT PAUSE``, disconnect before the pause ends, and check that the
-        writes are never applied.
+        """Check that writes abandoned during ``CLIENT PAUSE`` are never applied.
 
-        This check assumes that no other client ends the pause early.
+        This assumes that no other client ends the pause early.
         """
         admin, key = await self._connect(), self._generator.keys[0]
         pause = (b"client", b"pause", b"%d" % (PAUSE_S * 1000), b"write")
@@ -258,8 +232,7 @@ class RedisTester(PipelinedTester):
     async def _retry_flush(self) -> None:
         """Repeat a ``FLUSHALL`` whose outcome is unknown until it succeeds.
 
-        Each retry first waits until the deadline of the previous command has passed on every node,
-        so that the previous command cannot take effect later.
+        Each retry waits out the previous one's deadline, so that it cannot take effect later.
         """
         nodes, reply = self._cluster.nodes, None
         while not (self._stopped or reply == OK):
@@ -283,10 +256,7 @@ class RedisTester(PipelinedTester):
         )
 
     def _with_verifying_reads(self, commands: Sequence[Args]) -> list[Args]:
-        """Return ``commands`` with reads inserted after some of them.
-
-        The reads catch bugs that leave the value intact but corrupt the version or TTL.
-        """
+        """Insert reads that catch bugs that corrupt the version or TTL but not the value."""
         pipeline: list[Args] = []
         for args in commands:
             pipeline.append(args)
@@ -326,11 +296,7 @@ class RedisTester(PipelinedTester):
             await self._send_and_check(connection_id, [(b"multi",), *commands, (b"exec",)])
 
     async def _fill(self, connection_id: int, key: bytes) -> None:
-        """Test ``WATCH`` on a missing key: watch the key, then set it in a transaction.
-
-        Between the two steps, another connection may create the key and then delete it or let it
-        expire.
-        """
+        """Test ``WATCH`` on a missing key, which another connection may create and remove."""
         await self._send_and_check(connection_id, [(b"del", key), (b"watch", key)])
         if (roll := self._rng.random()) < 0.4:
             await self._send_and_check(

@@ -33,15 +33,9 @@ from raftcache.cache.databases import database_of, name_of
 FAR_FUTURE: Final = Expiry(EPOCH + 100_000, math.inf, EPOCH)
 """An expiration time after the end of the run."""
 MAX_CALLS_PER_ENTRY: Final = 4
-"""Maximum number of commands or transactions in one log entry that the checker considers.
-
-This allows one for each of the 3 clients, plus an earlier one whose outcome is unknown.
-"""
+"""One call for each of the 3 clients, plus an earlier one whose outcome is unknown."""
 MODEL_VERSION_BASE: Final = 2**60
-"""Initial value of the model's counter of key versions.
-
-It is far above any version that the cluster assigns, so the two cannot collide.
-"""
+"""Far above any version that the cluster assigns, so that the model's cannot collide with them."""
 
 
 @dataclass(slots=True, eq=False)
@@ -51,45 +45,26 @@ class RecordedCall:
     description: str
     """Description of the command and its reply, for reports."""
     outcomes: Callable[[KeyspaceState], Iterable[KeyspaceState]]
-    """Function that replays the recorded command or transaction on a model state. It returns the
-    possible next states that match the client's reply.
-    """
+    """Replays the call on a state, and returns the next states that match the reply."""
     first: int
-    """Index in ``SharedKeys.states`` of the latest committed state when the client sent the
-    request.
-    """
+    """Index in ``SharedKeys.states`` of the committed state when the request was sent."""
     last: int | None
-    """Index into ``SharedKeys.states``. It identifies the committed state that was current when the
-    reply arrived.
-
-    None if the outcome of the request is unknown.
-    """
+    """The same index when the reply arrived, or None if the outcome is unknown."""
     times: tuple[float, float]
-    """Simulated times of the request and the reply, in seconds.
-
-    The reply time is infinite if the outcome is unknown.
-    """
+    """Times of the request and the reply. The latter is infinite if the outcome is unknown."""
 
     def overlaps(self, other: RecordedCall) -> bool:
-        """Return whether ``other`` is a different command or transaction that was concurrent with
-        this one.
-        """
+        """Return whether ``other`` is a different, concurrent call."""
         overlap = self.times[0] <= other.times[1] and other.times[0] <= self.times[1]
         return overlap and other is not self
 
     def spans(self, before: int, after: int) -> bool:
-        """Return whether this command or transaction was in flight for all the committed states
-        from index ``before`` through ``after`` in ``SharedKeys.states``.
-        """
+        """Return whether the call was in flight in all states from ``before`` through ``after``."""
         return self.first <= before and (self.last is None or after <= self.last)
 
 
 class SharedKeys:
-    """The history of the keys ``names``, which several clients access concurrently.
-
-    It records every committed state of these keys in all databases, and the commands sent for them.
-    The keys must not exist initially.
-    """
+    """The committed states of the initially missing keys ``names``, and the calls on them."""
 
     def __init__(self, names: Sequence[bytes]) -> None:
         self.names = names
@@ -99,13 +74,10 @@ class SharedKeys:
 
     @property
     def current_index(self) -> int:
-        """Index in ``states`` of the latest committed state of the keys."""
         return len(self.states) - 1
 
     def on_change(self, change: Change) -> None:
-        """Record a new state in ``states`` if the committed ``change`` affects one of the shared
-        keys.
-        """
+        """Record a new state if ``change`` affects one of the keys."""
         relevant = {key: entry for key, entry in change.items() if name_of(key) in self.names}
         if not relevant:
             return
@@ -121,16 +93,9 @@ class SharedKeys:
         self.states.append(state)
 
     def find_violation(self) -> str | None:
-        """Describe the first reply or state change that contradicts the model, or return None. All
-        commands must have finished.
-        """
+        """Describe the first violation, or return None. All calls must have finished."""
         explanations: set[frozenset[RecordedCall]] = {frozenset()}
-        """The possible ways to attribute the state changes so far to client calls (commands or
-        transactions).
-
-        Each possibility is stored as a set of calls. The set holds the calls that are still in
-        flight but have already caused a change, and so cannot also cause a later one.
-        """
+        """For each attribution of the changes so far, the calls in flight that it has used up."""
         for index in range(len(self.states)):
             for call in self.calls:
                 if call.last == index:
@@ -159,12 +124,7 @@ class SharedKeys:
         return None
 
     def _changes_nothing(self, call: RecordedCall) -> bool:
-        """Return whether the reply to the completed ``call`` is valid without attributing any
-        committed change of the keys to it.
-
-        This is the case if the call changed nothing, or if concurrent calls in the same log entry
-        reverted its change.
-        """
+        """Return whether ``call`` may have changed nothing, or been reverted in its log entry."""
         assert call.last is not None
         indexes = range(call.first, call.last + 1)
         read_only = (
@@ -181,11 +141,7 @@ class SharedKeys:
     def _causes(
         self, candidates: list[RecordedCall], before: int, after: int
     ) -> Iterator[frozenset[RecordedCall]]:
-        """Yield each subset of ``candidates`` that can explain a change of the keys.
-
-        A subset qualifies if running its calls in some order turns ``states[before]`` into
-        ``states[after]``.
-        """
+        """Yield the subsets that, in some order, turn state ``before`` into state ``after``."""
         goal = _visible(self.states[after])
 
         def chains(
@@ -205,10 +161,7 @@ class SharedKeys:
         return chains(self.states[before], set(), [x for x in candidates if x.spans(before, after)])
 
     def _describe(self, first: int, last: int) -> str:
-        """Describe a range of committed states and the commands in flight, for a violation report.
-
-        ``first`` and ``last`` are inclusive indexes into ``states``.
-        """
+        """Describe the states from ``first`` through ``last``, and the calls in flight."""
         states = " -> ".join(f"{_visible(each)!r:.300}" for each in self.states[first : last + 1])
         calls = [each for each in self.calls if each.spans(last, first) and each.last != each.first]
         return f"{states}; commands in flight: {'; '.join(call.description for call in calls)}"

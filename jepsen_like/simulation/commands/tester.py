@@ -24,21 +24,11 @@ from jepsen_like.simulation.workloads.target import SimTarget
 from jepsen_like.workloads.strict import PooledClient, StrictClient
 
 FAST_STEPS: Final = 25
-"""Number of steps that a tester sends at 10 times its usual rate.
-
-A slow tester would otherwise send only a few of its many kinds of request in a short run.
-"""
+"""Steps sent at 10 times the usual rate, so that short runs still cover many kinds of request."""
 WALL_JUMPS_S: Final = 100_000.0
-"""Maximum wall-clock error, in seconds, that the model tolerates once a fault has made a wall clock
-jump.
-
-It exceeds the sum of all jumps in one run.
-"""
+"""Tolerated wall-clock error after a clock jump. It exceeds the sum of all jumps in one run."""
 WALL_DRIFT: Final = 0.025
-"""Tolerated wall-clock error, as a fraction of the elapsed simulated time.
-
-Simulated wall clocks start accurate and drift by up to 2%.
-"""
+"""Tolerated wall-clock error per elapsed second. Clocks start accurate and drift by up to 2%."""
 
 
 class WrongReplyError(Exception):
@@ -46,25 +36,17 @@ class WrongReplyError(Exception):
 
 
 class Tester(StrictClient):
-    """A test client (``SimWorkload``) that uses keys of its own and checks each reply against a
-    model.
-    """
+    """A ``SimWorkload`` that uses keys of its own and checks each reply against a model."""
 
     def __init__(
         self, name: str, cluster: Cluster, target: SimTarget, think_s: float | None
     ) -> None:
-        """Create a test client. ``think_s`` is the mean delay between requests, randomized if
-        None.
-        """
         super().__init__(name, target, think_s)
         self._usual_think_s, self._steps = self._think_s, 0
         self._cluster, self._scheduler, self._target = cluster, cluster.scheduler, target
         self._states = [KeyspaceState()]
         self._tags = (f"{{{name}-{tag}}}" if tag % 2 else f"{name}-{tag}." for tag in count(1))
-        """Generator of a new key prefix for each set of keys that this client uses.
-
-        Every second prefix is a hash tag, which places all keys of the set in one group.
-        """
+        """New key prefixes. Every second one is a hash tag."""
 
     @abstractmethod
     def _switch_keys(self) -> None:
@@ -84,16 +66,10 @@ class Tester(StrictClient):
             self._switch_keys()
 
     async def _wait_out_unknown(self) -> None:
-        """Wait until a request with an unknown outcome can no longer affect the client's next keys.
-
-        The client switches to new keys after such a request. Waiting is therefore needed only if
-        the request affects all keys, as ``FLUSHALL`` does.
-        """
+        """Wait until an unknown outcome, such as a ``FLUSHALL``, cannot affect the next keys."""
 
     def _unevictable_prefixes(self, names: tuple[bytes, ...]) -> Iterator[bytes]:
-        """Yield unused key prefixes for which no key ``prefix + name`` can be evicted, for any name
-        in ``names``.
-        """
+        """Yield unused prefixes under which none of ``names`` can be evicted."""
         for tag in self._tags:
             if not any(self._target.evicts(tag + name.decode()) for name in names):
                 yield tag.encode()
@@ -107,17 +83,11 @@ class Tester(StrictClient):
         expected: Callable[[], str],
         connection: int = 0,
     ) -> None:
-        """Run a request on each possible model state, and keep the resulting states that are
-        consistent with the reply.
+        """Keep the states that are consistent with a reply, or raise ``WrongReplyError``.
 
         Args:
-            check: Applies the request to a state and returns whether the reply is valid for that
-                state.
+            check: Applies the request to a state and returns whether the reply is valid.
             expected: Describes the expected reply for the violation report.
-            connection: ID of the connection on which the request was sent.
-
-        Raises:
-            WrongReplyError: No state is consistent with the reply.
         """
         wall_error_s = WALL_DRIFT * self._scheduler.now + WALL_JUMPS_S * self._cluster.wall_jumped
         interval = ExecutionInterval(

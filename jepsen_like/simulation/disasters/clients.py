@@ -26,14 +26,10 @@ from raftcache.cluster.slots import SlotMap
 THINK_S: Final = 0.15
 """Mean delay between the requests of a client."""
 BURST_S: Final = 0.5
-"""Duration of a load burst in seconds. During a burst, cross-group writes and reads run at 15 times
-the normal rate.
-"""
+"""Duration of a burst, in which cross-group requests run at 15 times the normal rate."""
 
 Step = Callable[[str], Awaitable[bool]]
-"""A function that sends one request to a node, checks the reply and returns whether it
-succeeded.
-"""
+"""Sends one request to a node, checks the reply and returns whether it succeeded."""
 
 
 @dataclass(slots=True)
@@ -55,9 +51,7 @@ class RegisterWrite:
 
 @dataclass(slots=True)
 class CounterRegister:
-    """A set of keys that act as one register. Each write, always by the same client, sets all of
-    them to the next integer.
-    """
+    """Keys that act as one register. A single client sets all of them to the next integer."""
 
     keys: list[str]
     groups: set[int]
@@ -70,15 +64,10 @@ class CounterRegister:
 
 
 class DisasterWorkloads:
-    """Clients for runs whose faults exceed the cluster's fault tolerance. They write increasing
-    numbers to keys and read them back.
+    """Clients that write increasing numbers to one key per group, and to keys across all groups.
 
-    HTTP clients use one key in each group. Redis clients use ``MSET`` and ``MGET`` on a set of keys
-    that spans all groups.
-
-    Attributes:
-        losses: Periods in which acknowledged writes may be lost. A scenario adds a period before it
-            destroys data.
+    Before it destroys data, a scenario must add to ``losses`` the period in which acknowledged
+    writes may be lost.
     """
 
     must_succeed_from = None
@@ -101,21 +90,15 @@ class DisasterWorkloads:
         return steps + [partial(f, x) for x in self._registers for f in (self._get, self._put)]
 
     def start(self) -> None:
-        """Start an HTTP writer and reader for one key in each group, and a Redis writer and two
-        readers for a set of keys that spans all groups.
-        """
         for number, step in enumerate(self._steps()):
             rng = self._scheduler.make_rng(f"disaster client/{number}")
             self._target.spawn(self._repeat(step, rng, bursts=number < 3))
 
     def stop(self) -> None:
-        """Stop issuing requests."""
         self._stopped = True
 
     def burst(self) -> None:
-        """Raise the request rate for ``BURST_S`` so that cross-group reads overlap with
-        transactions.
-        """
+        """Raise the request rate, so that cross-group reads overlap with transactions."""
         self._burst_until = self._scheduler.now + BURST_S
 
     async def _repeat(self, step: Step, rng: random.Random, *, bursts: bool) -> None:
@@ -236,13 +219,10 @@ class DisasterWorkloads:
     def _check_read(
         self, register: CounterRegister, node: str, began_at: float, numbers: list[int]
     ) -> None:
-        """Check that a read of ``register`` was atomic and observed the latest acknowledged write.
+        """Check that a read was atomic and observed the latest acknowledged write.
 
-        The check is skipped if injected data loss may have destroyed that write.
-
-        Args:
-            began_at: Simulated time at which the read was sent.
-            numbers: Value that the read returned for each key, or -1 for a missing key.
+        The check is skipped if injected data loss may have destroyed that write. In ``numbers``, -1
+        is a missing key.
         """
         writes = register.writes
         acknowledged = (

@@ -15,20 +15,16 @@ from jepsen_like.workloads.users import AclWorkload
 
 POLL_S: Final = 0.1
 FORCE_AFTER_S: Final = 2.5
-"""Time without a leader after which the operator forces recovery of a group that lost its
-majority.
-"""
+"""Time without a leader after which a group that lost its majority gets a forced recovery."""
 RECOVERY_TIMEOUT_S: Final = 20.0
 """Time allowed for scaling out, or for recovering from the injected data loss."""
 
 
 class Operator:
-    """A simulated administrator that wipes nodes, recovers the cluster and records which data may
-    be lost.
+    """Wipes nodes, recovers the cluster and records which data may be lost.
 
-    Attributes:
-        bootstraps: Number of clusters that may legitimately have formed: the initial cluster, plus
-            one for each time that all nodes lost their data.
+    ``bootstraps`` is the number of clusters that may legitimately have formed: the initial one,
+    plus one for each time that all nodes lost their data.
     """
 
     def __init__(
@@ -44,9 +40,7 @@ class Operator:
         self._marks, self._rng, self._scheduler = marks, rng, cluster.scheduler
         self.bootstraps = 1
         self._lost_groups: set[int] = set()
-        """Groups that have lost the data of a majority of their voters and have not been recovered
-        yet.
-        """
+        """Groups that have lost a majority's data and have not been recovered yet."""
 
     async def wait_until(self, condition: Callable[[], bool], timeout_s: float) -> bool:
         """Wait for ``condition``. Return False if it does not hold within ``timeout_s``."""
@@ -58,11 +52,7 @@ class Operator:
         return True
 
     async def grow(self, size: int) -> None:
-        """Scale the cluster out to ``size`` nodes.
-
-        This waits for the initial members to become ready first, and for rebalancing to finish
-        afterward.
-        """
+        """Scale the cluster out to ``size`` nodes, and wait for rebalancing to finish."""
         await self.recover()
         for number in range(len(self.cluster.names), size):
             self.cluster.join(f"n{number + 1}")
@@ -92,9 +82,7 @@ class Operator:
         return any(node.peers.membership.cluster_id for node in self.cluster.nodes.values())
 
     async def recover(self) -> None:
-        """Heal the network, start all nodes, and run the documented recovery steps until all nodes
-        are ready.
-        """
+        """Heal the network, start all nodes, and follow the documented recovery steps."""
         cluster = self.cluster
         self._marks.suspended = True
         cluster.network.heal()
@@ -119,12 +107,9 @@ class Operator:
         self._marks.suspended = False
 
     def _restart_discarded_survivor(self) -> bool:
-        """Restart a node that has discarded the last state of a group to receive a snapshot.
+        """Restart a node that discarded a group's last state, and return whether there was one.
 
         In in-memory mode, the restart waits until the node's other groups have recovered.
-
-        Returns:
-            Whether a node was restarted.
         """
         cluster = self.cluster
         recovering = {

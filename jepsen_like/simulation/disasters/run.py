@@ -1,6 +1,4 @@
-"""A single run in which the cluster suffers one or two disasters (failures beyond its fault
-tolerance) and recovers from each.
-"""
+"""A single run in which the cluster suffers one or two disasters and recovers from each."""
 
 from __future__ import annotations
 
@@ -29,11 +27,7 @@ from raftcache.raft.configuration import Configuration
 MAX_RUN_S: Final = 300.0
 SECOND_DISASTER_PROBABILITY: Final = 0.4
 FIXED_MEMBERSHIP_PROBABILITY: Final = 0.3
-"""Probability that a run enables the ``fixed_membership`` setting, which makes the cluster
-bootstrap automatically.
-
-Runs that add nodes never enable the setting.
-"""
+"""Probability that a run that adds no nodes enables ``fixed_membership``."""
 GROWTH_PROBABILITY: Final = 0.6
 """Probability that a new node joins the cluster after a forced recovery."""
 MAX_SLOWNESS: Final = 5.0
@@ -41,9 +35,7 @@ CONVERGENCE_S: Final = 5.0
 
 
 class SafetyObserver(Observer):
-    """Checks the cluster ID and the Log Matching property (Raft paper, Figure 3) for every applied
-    entry, and the version and epoch of every configuration.
-    """
+    """Checks cluster IDs, Log Matching (Raft paper, Figure 3) and configuration changes."""
 
     def __init__(self, scheduler: Scheduler, operator: Operator) -> None:
         self._scheduler, self._operator = scheduler, operator
@@ -82,9 +74,7 @@ class SafetyObserver(Observer):
 
 
 class DisasterRun:
-    """A run of the failure scenario ``options.disaster``, which exceeds the cluster's fault
-    tolerance. Violations are recorded in ``scheduler.violations``.
-    """
+    """A run of the scenario ``options.disaster``."""
 
     def __init__(self, seed: int, options: Options, trace: Callable[[str], None] | None) -> None:
         self._first_disaster = options.disaster
@@ -114,9 +104,7 @@ class DisasterRun:
         cluster.observer = SafetyObserver(scheduler, self._operator)
 
     def execute(self) -> None:
-        """Run until the cluster has recovered from the last failure scenario or a violation is
-        detected.
-        """
+        """Run until the cluster has recovered from the last disaster, or until a violation."""
         scheduler, target = self.scheduler, self._target
         target.spawn(self._script())
         if not scheduler.run_until(

@@ -69,10 +69,7 @@ SHAPES: Final = {
         ClusterShape(5, 5, 3),
     ),
 }
-"""Possible cluster sizes and replication factors for each disaster scenario.
-
-If a run has two scenarios, the cluster is chosen for the first. The second can be any scenario.
-"""
+"""Possible clusters for the first scenario of a run. A second scenario can run on any of them."""
 
 
 def _isolate(operator: Operator, names: list[str], rng: random.Random) -> None:
@@ -87,9 +84,7 @@ async def _restart(operator: Operator, names: list[str], rng: random.Random) -> 
 
 
 async def _wiped_initial_members(operator: Operator, rng: random.Random) -> None:
-    """Wipe the nodes that bootstrapped the cluster, partition them from the other nodes, and
-    restart them.
-    """
+    """Wipe the initial members, and restart them in a partition of their own."""
     initial_members = [*operator.cluster.initial_members]
     operator.wipe(initial_members)
     _isolate(operator, initial_members, rng)
@@ -106,10 +101,7 @@ async def _group_loss(operator: Operator, rng: random.Random) -> None:
 
 
 async def _forced_recovery(operator: Operator, rng: random.Random) -> None:
-    """Leave a group with only one, stale replica, so that it needs a forced recovery.
-
-    One replica is isolated until it falls behind. The other replicas are then wiped and restarted.
-    """
+    """Leave a group with only one, stale replica, so that it needs a forced recovery."""
     cluster = operator.cluster
     victims = [*cluster.committed(rng.choice((0, rng.randrange(cluster.groups)))).voters]
     survivor = victims.pop(rng.randrange(len(victims)))
@@ -120,12 +112,10 @@ async def _forced_recovery(operator: Operator, rng: random.Random) -> None:
 
 
 async def _split_brain(operator: Operator, rng: random.Random) -> None:
-    """Cause a split brain by forcing recovery on one isolated node while the other nodes keep their
-    data.
+    """Force recovery on an isolated node while the others keep their data, and reconnect them.
 
-    The nodes are reconnected afterward. The other nodes provide no guarantees until they have
-    contacted the recovered node, so clients are kept from reaching them until then. Every write
-    that the recovered node acknowledges must be preserved.
+    The others provide no guarantees until they have contacted the recovered node, so clients cannot
+    reach them until then. Every write that the recovered node acknowledges must be preserved.
     """
     cluster, now = operator.cluster, operator.cluster.scheduler.now
     name = rng.choice(cluster.names)
@@ -174,11 +164,7 @@ async def _split_brain(operator: Operator, rng: random.Random) -> None:
 
 
 async def _frozen_node(operator: Operator, rng: random.Random) -> None:
-    """Pause or isolate a node while an ACL permission is revoked.
-
-    Once the node's ACL lease (the time for which it trusts its copy of the user table) has expired,
-    send the node requests that need the revoked permission. It must reject them.
-    """
+    """Pause or isolate a node during a revocation, which it must honor once its ACL lease ends."""
     cluster, grants = operator.cluster, operator.users.grants
     grant_count = len(grants)
     # The revocation can be acknowledged only if group 0 keeps its majority.
@@ -248,11 +234,7 @@ async def _back_up(operator: Operator, rng: random.Random) -> list[bytes]:
 async def _request(
     operator: Operator, rng: random.Random, method: str, path: str, body: bytes = b""
 ) -> Response:
-    """Send a request to random nodes until it succeeds.
-
-    Raises:
-        Rejected: All ``MAX_ATTEMPTS`` attempts failed.
-    """
+    """Send a request to random nodes until it succeeds, or raise ``Rejected``."""
     for _ in range(MAX_ATTEMPTS):
         node = rng.choice(operator.cluster.names)
         with suppress(Rejected, OutcomeUnknown):

@@ -40,7 +40,6 @@ class DisasterWatcher:
         self._stopped = False
 
     def start(self) -> None:
-        """Start the writer and the stream."""
         self._target.spawn(self._write())
         self._target.spawn(self._follow(), sends_requests=False)
 
@@ -82,9 +81,7 @@ class DisasterWatcher:
             self._versions = {} if event.kind == "resync" else self._versions | event.changes
 
     def differences(self) -> dict[bytes, tuple[int, int]]:
-        """Return the keys whose last version in the watch stream differs from the stored one, with
-        both versions.
-        """
+        """Return the reported and the stored version of each key for which they differ."""
         differences = {}
         for key, reported in self._versions.items():
             for _, replica in self._cluster.replicas(self._slots.group_of(key)):

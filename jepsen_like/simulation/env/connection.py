@@ -26,12 +26,9 @@ from jepsen_like.simulation.env.scheduler import Handle
 HIGH_WATER: Final = 64 * 1024
 """Default high-water mark of an asyncio transport's write buffer."""
 MAX_RECORDED_BYTES: Final = 16 * 1024
-"""Maximum number of bytes that a client may send on a connection that is recorded for a simulated
-replay attack. A longer recording is abandoned.
-"""
+"""The recording of a connection for a replay attack stops after this many bytes."""
 
 Address = tuple[str, int]
-"""A (host, port) pair."""
 
 
 class Pipe:
@@ -43,33 +40,24 @@ class Pipe:
         self._target = target
         self._hosts = (source.host, target.host)
         self._in_flight: deque[tuple[float, bytes | None]] = deque()
-        """In-flight TCP segments as (simulated arrival time, data). A segment whose data is None is
-        a FIN.
-        """
+        """Segments as (arrival time, data). Data of None is a FIN."""
         self._size = 0  # bytes in flight
         self._unacknowledged = 0  # bytes delivered whose ACK was blocked
         self._last_arrival = 0.0  # arrival time of the last segment
         self._timer = Handle(None, self._arrive)
-        """Timer that delivers the next in-flight TCP segment. The handle is reused, and is replaced
-        only when it is canceled.
-        """
+        """Delivers the next segment. The handle is reused until it is canceled."""
         self._armed = False
         self._stalled_since: float | None = None  # when delivery first failed
         self._fin_sent = False  # a FIN was sent
         self.record: bytearray | None = None
-        """All data sent so far, if the network is recording this connection for a simulated replay
-        attack.
-        """
+        """All data sent so far, if the connection is recorded for a replay attack."""
 
     @property
     def idle(self) -> bool:
-        """Whether no segments are in flight."""
         return not self._in_flight
 
     def pump(self) -> None:
-        """Send as much buffered data as the TCP window allows, followed by a FIN if the sending
-        endpoint is closing.
-        """
+        """Send what the TCP window allows, followed by a FIN if the sender is closing."""
         source = self._source
         buffer = source.buffer
         while buffer and (available := self.available_window()) > 0:
@@ -193,9 +181,7 @@ class Pipe:
     def retransmit(self) -> None:
         """Resume delivery of stalled segments if the link is reachable again.
 
-        Delivery resumes after a random delay, so that connections do not all resume at once. Like
-        TCP's backoff, the delay grows with the length of the outage, up to the maximum
-        retransmission timeout ``rto_max``.
+        Like TCP's backoff, the random delay grows with the length of the outage, up to ``rto_max``.
         """
         links, source, target = self._links, self._source, self._target
         if self._unacknowledged and links.is_reachable(target.host, source.host):
@@ -213,9 +199,7 @@ class Pipe:
         self._arm()
 
     def expedite(self) -> None:
-        """Deliver delayed segments within one retransmission timeout, because the network has
-        healed.
-        """
+        """Deliver delayed segments within one retransmission timeout, after the network heals."""
         latest = self._links.scheduler.now + self._links.random.random() * self._links.rto_max
         if self._last_arrival > latest:
             self._last_arrival = latest
@@ -231,7 +215,6 @@ class Pipe:
             self.drop()
 
     def drop(self) -> None:
-        """Drop all in-flight segments."""
         self._in_flight.clear()
         self._size = 0
         self._unacknowledged = 0
@@ -255,9 +238,7 @@ class Endpoint(asyncio.Transport):
         self.half_closed = False
         """Whether the application has called ``write_eof``. It can still read."""
         self.lost = False
-        """Whether the socket is closed, so that ``connection_lost`` has been called or
-        scheduled.
-        """
+        """Whether ``connection_lost`` has been called or scheduled."""
         self.connection: Connection
         self.pipe: Pipe
         self._peer: Endpoint
@@ -358,11 +339,7 @@ class Endpoint(asyncio.Transport):
             self.finish(ConnectionResetError(errno.ECONNRESET, "connection reset by peer"))
 
     def on_process_death(self, silent: bool) -> None:
-        """Close the endpoint after its process died.
-
-        The kernel sends a FIN, or a RST if there was unread data. If ``silent`` is set, the machine
-        lost power and sends nothing.
-        """
+        """Close with a FIN, or a RST if data is unread. A power failure is ``silent``."""
         self.buffer.clear()
         if silent:
             self.pipe.stop_retransmitting()
@@ -454,15 +431,7 @@ class Endpoint(asyncio.Transport):
 
 
 class Connection:
-    """A pair of connected endpoints.
-
-    Args:
-        number: Sequence number of the connection.
-        client: Process and address of the connecting side.
-        server: Process and address of the accepting side.
-        on_late_segment: Called when data arrives after the client's end was reset (see ``orphan``).
-        on_end: Called when both ends are closed and nothing is in flight.
-    """
+    """A pair of connected endpoints. ``on_late_segment`` is called for data after ``orphan``."""
 
     def __init__(
         self,
@@ -477,9 +446,7 @@ class Connection:
         self._links = links
         self.number = number
         self.orphaned = False
-        """Whether only the client's end of the connection was reset, so that the server still
-        considers it open (see ``orphan``).
-        """
+        """Whether only the client's end was reset (see ``orphan``)."""
         self.on_late_segment = on_late_segment
         self._on_end = on_end
         self.client = Endpoint(links, *client, peer=server[1])
@@ -512,13 +479,11 @@ class Connection:
         self.client.finish(ConnectionResetError(errno.ECONNRESET, "connection reset by peer"))
 
     def on_process_death(self, process: Process, silent: bool) -> None:
-        """Close the endpoints that belong to a dead process (see ``Endpoint.on_process_death``)."""
         for end in (self.client, self.server):
             if end.process is process:
                 end.on_process_death(silent)
 
     def expedite(self) -> None:
-        """Deliver delayed segments in both directions within one retransmission timeout."""
         self.client.pipe.expedite()
         self.server.pipe.expedite()
 
@@ -528,9 +493,6 @@ class Connection:
         self.server.pipe.retransmit()
 
     def maybe_release(self) -> None:
-        """Remove the connection from the network if both ends are closed and nothing is in flight.
-
-        The removal is done by the ``on_end`` callback.
-        """
+        """Call ``on_end`` if both ends are closed and nothing is in flight."""
         if all(end.lost and end.pipe.idle for end in (self.client, self.server)):
             self._on_end(self)

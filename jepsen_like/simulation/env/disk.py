@@ -33,7 +33,6 @@ SECTOR: Final = 512
 HEALTHY_SYNC_S: Final = (0.0002, 0.002)
 """Minimum and maximum sync latency of a healthy disk."""
 SHORT_WRITE_PROBABILITY: Final = 0.02
-"""Probability of a short write."""
 MAX_OPEN_FILES: Final = 30
 """Number of open files above which a node is considered to leak descriptors. It needs about 8."""
 
@@ -42,11 +41,7 @@ _T = TypeVar("_T")
 
 @dataclass(slots=True, eq=False)
 class _File:
-    """The contents and durability state of a file, independent of its path, like an inode.
-
-    The disk gives every write a sequence number. The file records the sequence numbers of its
-    unsynced writes.
-    """
+    """The contents and durability state of a file, independent of its path, like an inode."""
 
     data: bytearray = field(default_factory=bytearray)
     """Contents visible to readers."""
@@ -55,21 +50,15 @@ class _File:
     dirty: dict[int, int] = field(default_factory=dict)
     """Sequence number of the last write to each unsynced sector."""
     lost: set[int] = field(default_factory=set)
-    """Sectors that a failed sync marked clean without making them durable.
-
-    Later syncs skip these sectors until they are written again.
-    """
+    """Sectors that a failed sync marked clean. Later syncs skip them until they are rewritten."""
     resized: int = 0
     """Write sequence number of the last change to the file's size, or 0 if the size is durable."""
     lock: tuple[Process, int] | None = None
-    """The process and the file descriptor that hold the file lock, or None if the file is not
-    locked.
-    """
+    """The process and the descriptor that hold the file lock, if any."""
     failed: bool = False
     """Whether the last sync failed."""
 
     def copy(self) -> _File:
-        """Return a copy with the same contents and durability state."""
         dirty, lost = self.dirty.copy(), self.lost.copy()
         return _File(self.data.copy(), self.disk.copy(), dirty, lost, self.resized)
 
@@ -93,9 +82,6 @@ class _Directory:
     """A directory. Its entries are stored in the disk's path table."""
 
     def copy(self) -> _Directory:
-        """Return a new ``_Directory``. There is no state to copy, because the disk's path table
-        holds the entries.
-        """
         return _Directory()
 
 
@@ -104,9 +90,7 @@ _Inode = _File | _Directory
 
 @dataclass(frozen=True, slots=True)
 class _DirectoryUpdate:
-    """An atomic directory update that unlinks the path ``old`` and links ``node`` at the path
-    ``new``.
-    """
+    """An atomic update that unlinks the path ``old`` and links ``node`` at the path ``new``."""
 
     old: str | None
     new: str | None
@@ -114,13 +98,9 @@ class _DirectoryUpdate:
 
     @property
     def directory(self) -> str:
-        """Path of the affected directory."""
         return _parent(self.new or self.old or "/")
 
     def apply(self, entries: dict[str, _Inode]) -> None:
-        """Apply this file creation, rename or deletion to ``entries``, which maps paths to
-        inodes.
-        """
         if self.old is not None:
             entries.pop(self.old, None)
         if self.new is not None:
@@ -141,11 +121,7 @@ class SimDisk:
 
     def __init__(self, rng: random.Random) -> None:
         self.mapped: dict[str, bytearray] = {}
-        """Contents of the memory-mapped files, by path.
-
-        Most disk faults are not simulated for these files, because nodes do not depend on them for
-        correctness.
-        """
+        """Memory-mapped files. Most faults skip them, since correctness does not depend on them."""
         self.random = rng
         self.entries: dict[str, _Inode] = {"/": _Directory()}
         """Files and directories by path, as visible to processes."""
@@ -154,23 +130,13 @@ class SimDisk:
         """File creations, renames and deletions that are not durable yet, in order."""
         self._counter = 0  # write sequence number
         self._call_mark: int | None = None
-        """Sequence number of the last write that a sync may make durable, or None for no limit.
-
-        It is set only while a background I/O call runs (see ``run``). A sync in such a call does
-        not cover writes that other code made after the call was submitted.
-        """
+        """The ``mark`` of the running background call (see ``run``), or None."""
         self._countdown = -1
         self._crash: Callable[[], object] = lambda: None
         self._last_match = _File(), 0
-        """File and offset at which ``is_durable`` last found its data. The next search starts
-        there.
-        """
+        """Where ``is_durable`` last found its data, and starts its next search."""
         self.healthy_sync_seconds = self.sync_seconds = HEALTHY_SYNC_S
-        """Minimum and maximum latency, in seconds, of a disk call that runs off the event loop.
-
-        ``sync_seconds`` is the current range, and ``healthy_sync_seconds`` is the range without
-        faults.
-        """
+        """The normal and the current latency range of a disk call off the event loop."""
         self.free_bytes: int | None = None
         """Space left before writes fail with ENOSPC, or None for no limit."""
         self.errors: Counter[str] = Counter()
@@ -200,9 +166,7 @@ class SimDisk:
             raise _error(errno.EIO)
 
     def change(self) -> None:
-        """Prepare for a disk modification: call ``before_change`` and advance the ``crash_after``
-        countdown. This may crash the simulated process.
-        """
+        """Call ``before_change`` and advance ``crash_after``, which may crash the process."""
         self.before_change()
         if self._countdown >= 0:
             self._countdown -= 1
@@ -210,9 +174,7 @@ class SimDisk:
                 self._crash()
 
     def crash_after(self, changes: int, crash: Callable[[], object]) -> None:
-        """Allow ``changes`` more modifications, then call ``crash`` before the next. Pass -1 to
-        cancel.
-        """
+        """Call ``crash`` in place of the modification after the next ``changes``. -1 cancels."""
         self._countdown, self._crash = changes, crash
 
     # -- directory entries
@@ -227,9 +189,7 @@ class SimDisk:
         return node
 
     def change_entry(self, old: str | None, new: str | None, node: _Inode) -> None:
-        """Rename ``node`` from ``old`` to ``new``. ``old`` is None to create it, and ``new`` is
-        None to delete it.
-        """
+        """Rename ``node``. It is created if ``old`` is None, and deleted if ``new`` is None."""
         if new is not None:
             directory = self.entries.get(_parent(new))
             if not isinstance(directory, _Directory):
@@ -274,7 +234,6 @@ class SimDisk:
         return size
 
     def _next_write_number(self) -> int:
-        """Return the sequence number for a new write."""
         self._counter += 1
         return self._counter if self._call_mark is None else self._call_mark
 
@@ -294,11 +253,7 @@ class SimDisk:
             self.free_bytes -= growth
 
     def sync(self, file: _File) -> None:
-        """Make the data of ``file`` durable, as ``fdatasync`` does.
-
-        A sync in a background I/O call covers only the writes made before that call was submitted,
-        and the call's own writes.
-        """
+        """Make the data of ``file`` durable, as ``fdatasync`` does."""
         covered, file.failed = self._covered(file), False
         if file.resized and self._sync_covers(file.resized):
             file.disk.extend(file.data[len(file.disk) :])
@@ -309,9 +264,7 @@ class SimDisk:
             del file.dirty[sector]
 
     def fail_sync(self, file: _File) -> None:
-        """Simulate a failed sync, which marks the sectors that it should have written as clean
-        without making them durable.
-        """
+        """Mark the unsynced sectors as clean without making them durable."""
         covered, file.failed = self._covered(file), True
         file.lost.update(covered)
         for sector in covered:
@@ -323,11 +276,6 @@ class SimDisk:
             file.copy_sectors(covered, before, file.data)
 
     def _sync_covers(self, mark: int) -> bool:
-        """Return whether a sync issued now makes the write with sequence number ``mark`` durable.
-
-        A sync that runs in a background I/O call does not cover writes that other code made after
-        the call was submitted.
-        """
         return self._call_mark is None or mark <= self._call_mark
 
     def _covered(self, file: _File) -> list[int]:
@@ -340,21 +288,11 @@ class SimDisk:
     # -- blocking calls off the event loop
 
     def mark(self) -> int:
-        """Return the sequence number of the last write.
-
-        Call this when submitting a background I/O call, and pass the result to ``run``, so that a
-        sync in that call does not cover writes that other code makes after the submission.
-        """
+        """Return the last write's sequence number. Call this when submitting a call to ``run``."""
         return self._counter
 
     def run(self, mark: int, function: Callable[[], Any]) -> Any:
-        """Execute ``function`` as a background I/O call (a blocking call off the event loop).
-
-        Args:
-            mark: Sequence number of the last write before the call was submitted, from ``mark()``.
-                A sync in ``function`` covers only the writes up to that number and the function's
-                own writes.
-        """
+        """Execute a background call. Its syncs cover its own writes and those up to ``mark``."""
         self._call_mark = mark
         try:
             return function()
@@ -363,25 +301,15 @@ class SimDisk:
 
     @property
     def in_blocking_call(self) -> bool:
-        """Whether a background I/O call is executing (see ``run``).
-
-        Such a call modifies the disk even if the process that submitted it has died.
-        """
+        """Whether a background call is running. It modifies the disk even after a crash."""
         return self._call_mark is not None
 
     def end_blocking_call(self) -> None:
-        """Abort the running background I/O call, because the process that submitted it has crashed.
-
-        Any system calls that it has yet to make have no effect on the disk.
-        """
+        """Make the remaining system calls of a crashed process's background call ineffective."""
         self._call_mark = None
 
     def run_interrupted(self, mark: int, function: Callable[[], Any]) -> None:
-        """Execute the background I/O call ``function`` as if a crash had interrupted it.
-
-        At random, all, none or only the first few of its disk changes take effect. ``mark`` is the
-        sequence number of the last write before the call was submitted.
-        """
+        """Execute a background call of which all, none or the first few changes take effect."""
         changes = 1 if self.tear_next else self.random.choice((-1, 0, 0, 1, 2, 3, 4, 5))
         self.crash_after(changes, self.end_blocking_call)
         try:
@@ -468,9 +396,7 @@ class SimDisk:
     # -- durability queries
 
     def after_power_failure(self, rng: random.Random) -> SimDisk:
-        """Return a copy of this disk as it could be after a power failure now, possibly with a torn
-        write.
-        """
+        """Return a copy of this disk as it could be after a power failure now."""
         copies: dict[_Inode, _Inode] = {}
 
         def copy(node: _Inode) -> _Inode:
@@ -560,11 +486,7 @@ class SimSystemCalls:
         return [path for path, _ in self._open.values()]
 
     def _begin_change(self, call: str) -> bool:
-        """Inject any pending error or crash before the system call ``call`` modifies the disk.
-
-        Returns:
-            Whether the system call should take effect. It should not if the process has died.
-        """
+        """Inject any pending error or crash, and return whether ``call`` should take effect."""
         disk, process = self._disk, self._process
         if process.alive or disk.in_blocking_call:
             disk.maybe_fail(call)

@@ -15,16 +15,11 @@ from jepsen_like.faults.partitions import CutMode
 from jepsen_like.simulation.env.scheduler import Scheduler
 
 WINDOW: Final = 256 * 1024
-"""Default TCP window in bytes, which approximates the sender's and the receiver's socket buffers
-combined.
-"""
+"""Default TCP window in bytes, which approximates both socket buffers combined."""
 RETRANSMISSION_S: Final = 0.2
 """Initial retransmission timeout."""
 MAX_TRANSIT_S: Final = 10.0
-"""Limit, in seconds, on how long simulated packet loss can delay a TCP segment.
-
-Once a segment has been delayed this long, it is not dropped again, so it eventually arrives.
-"""
+"""A segment that packet loss has delayed this long is not dropped again."""
 
 
 class Links:
@@ -39,9 +34,7 @@ class Links:
         self.tcp_timeout = 15.0
         """Seconds without progress after which a connection with in-flight data times out."""
         self.rto_max = 1.0
-        """Maximum retransmission timeout, also for SYNs. It bounds how long a connection takes to
-        resume after the network heals.
-        """
+        """Maximum retransmission timeout, which bounds the time to resume after healing."""
         self.loss = 0.0
         """Probability that each transmission of a segment is dropped and must be retransmitted."""
         self.split_probability = 0.15
@@ -51,28 +44,17 @@ class Links:
         self.window = WINDOW
         """Maximum number of in-flight and unread bytes per connection and direction."""
         self.quantum = 0.0
-        """Interval, in seconds, at which data is delivered, or 0 to deliver data as soon as it
-        arrives.
-
-        With a positive interval, one event-loop iteration finds many readable sockets, as on a busy
-        machine.
-        """
+        """Delivery interval in seconds, or 0. With one, a tick finds many readable sockets."""
         self._blocked: dict[tuple[str, str], CutMode] = {}
         self._down: dict[str, None] = {}
         """Hosts that are powered off."""
         self._delays: dict[tuple[str, str], float] = {}
         self._packets: dict[int, tuple[float, Callable[[], object], Callable[[], object]]] = {}
-        """The TCP control packets (SYN, SYN-ACK and RST) in flight, by packet number.
-
-        Each value holds the arrival time, a function that cancels the delivery, and a function that
-        delivers the packet.
-        """
+        """SYN, SYN-ACK and RST packets in flight, as (arrival time, cancel, deliver)."""
         self._last_packet_id = 0
 
     def transit_time(self, source: str, target: str) -> float:
-        """Return a random transit time in seconds from ``source`` to ``target``, including
-        retransmissions.
-        """
+        """Return a random transit time, including retransmissions."""
         uniform = self._uniform
         seconds = self.latency + self.jitter * uniform()
         if self._delays:
@@ -85,9 +67,7 @@ class Links:
         return seconds
 
     def is_reachable(self, source: str, target: str) -> bool:
-        """Return whether the link from ``source`` to ``target`` is unblocked and ``target`` is
-        powered on.
-        """
+        """Return whether the link is unblocked and ``target`` is powered on."""
         if not self._blocked and not self._down:
             return True
         return (source, target) not in self._blocked and target not in self._down
@@ -111,11 +91,7 @@ class Links:
         self._packets[number] = (self.scheduler.now + seconds, cancel, deliver)
 
     def _expedite_packets(self) -> None:
-        """Reschedule delayed packets so that they arrive at most one retransmission timeout from
-        now.
-
-        This is called when network faults end.
-        """
+        """Make delayed packets arrive within one retransmission timeout."""
         for number, (when, cancel, deliver) in list(self._packets.items()):
             latest = self.scheduler.now + self.random.random() * self.rto_max
             if when > latest:

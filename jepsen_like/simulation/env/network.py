@@ -24,10 +24,7 @@ from jepsen_like.simulation.env.scheduler import Scheduler
 from raftcache.runtime.effects import CONNECT_TIMEOUT_S
 
 SYN_RETRIES_S: Final = (0.0, 1.0, 2.0, 4.0, 8.0)
-"""Delay in seconds before each attempt to send a SYN to an unresponsive host (exponential backoff,
-RFC 6298). Each delay is capped at ``rto_max``. As in production, connecting fails after at most
-``CONNECT_TIMEOUT_S``.
-"""
+"""Delay before each SYN (RFC 6298), capped at ``rto_max`` and in total by ``CONNECT_TIMEOUT_S``."""
 MAX_RECORDINGS: Final = 16
 """Maximum number of recorded connections that are retained for simulated replay attacks."""
 
@@ -69,14 +66,10 @@ class Network(Links):
     def __init__(self, scheduler: Scheduler) -> None:
         super().__init__(scheduler)
         self.recorded_port: int | None = None
-        """Port whose incoming connections are recorded in ``records``, or None to record
-        nothing.
-        """
+        """Port whose incoming connections are recorded in ``records``, if any."""
         self.records: deque[ConnectionRecording] = deque(maxlen=MAX_RECORDINGS)
         self.late_segments = 0
-        """Number of TCP segments that arrived on an old connection after the same hosts had opened
-        a newer one.
-        """
+        """Number of segments that arrived on an old connection after a newer one was opened."""
         self.connections: dict[int, Connection] = {}
         self.unresolvable: set[str] = set()
         """Host names that fail to resolve."""
@@ -96,10 +89,7 @@ class Network(Links):
     def listen(
         self, process: Process, host: str, port: int, factory: Callable[[], asyncio.Protocol]
     ) -> SimListener:
-        """Listen on ``port`` of the process's host, or on any free port if ``port`` is 0.
-
-        The bind address ``host`` is ignored.
-        """
+        """Listen on ``port``, or on any free port if it is 0. ``host`` is ignored."""
         del host
         address = (process.name, port or self._new_port())
         if address in self._listeners:
@@ -110,7 +100,6 @@ class Network(Links):
         return listener
 
     def unlisten(self, listener: SimListener) -> None:
-        """Remove ``listener`` if it is still registered."""
         if self._listeners.get(listener.address) is listener:
             del self._listeners[listener.address]
 
@@ -121,11 +110,7 @@ class Network(Links):
     async def connect(
         self, process: Process, host: str, port: int, factory: Callable[[], asyncio.Protocol]
     ) -> asyncio.Transport:
-        """Open a connection.
-
-        Raises:
-            OSError: The host is unknown or unreachable, or nothing listens on the port.
-        """
+        """Open a connection, or raise ``OSError``."""
         self.resolve(host)
         target = process.name if host in ("127.0.0.1", "localhost", "::1") else host
         waiter: asyncio.Future[asyncio.Transport] = process.loop.create_future()
@@ -198,9 +183,7 @@ class Network(Links):
         factory: Callable[[], asyncio.Protocol],
         waiter: asyncio.Future[asyncio.Transport],
     ) -> None:
-        """Accept a SYN. The server gets its endpoint now, and the client when the SYN-ACK
-        arrives.
-        """
+        """Give the server its endpoint now, and the client when the SYN-ACK arrives."""
         self._connection_count += 1
         client_address = (process.name, self._new_port())
         connection = Connection(
@@ -237,11 +220,7 @@ class Network(Links):
         self.after_transit(listener.address[0], process.name, deliver_syn_ack)
 
     def _count_late_segment(self, connection: Connection) -> None:
-        """Update the ``late_segments`` coverage counter for a TCP segment that arrived on
-        ``connection`` after the client's end was reset.
-
-        The segment counts only if the same two hosts already have a newer connection.
-        """
+        """Count a segment of an orphaned connection if its hosts already have a newer one."""
         client, server = connection.client.host, connection.server.host
         self.late_segments += any(
             other.number > connection.number and other.connects(client, server)
@@ -254,18 +233,15 @@ class Network(Links):
     # -- faults
 
     def block(self, source: str, target: str, cut: CutMode = CutMode.STALL) -> None:
-        """Block the link from ``source`` to ``target``."""
         self._blocked[source, target] = cut
         if cut is CutMode.REFUSE:
             self.reset(source, target)
 
     def block_all(self, pairs: Iterable[tuple[str, str]], cut: CutMode = CutMode.STALL) -> None:
-        """Block each (source, target) link in ``pairs``."""
         for source, target in pairs:
             self.block(source, target, cut)
 
     def unblock(self, *pairs: tuple[str, str]) -> None:
-        """Unblock each (source, target) link in ``pairs``."""
         for pair in pairs:
             self._blocked.pop(pair, None)
         self._retransmit()
@@ -289,27 +265,21 @@ class Network(Links):
         self._retransmit()
 
     def delay(self, source: str, target: str, seconds: float) -> None:
-        """Delay segments from ``source`` to ``target`` by about ``seconds``. Pass 0 to remove the
-        delay.
-        """
+        """Delay a link's segments by about ``seconds``. 0 removes the delay."""
         if seconds > 0:
             self._delays[source, target] = seconds
         else:
             self._delays.pop((source, target), None)
 
     def reset(self, host: str, other: str) -> int:
-        """Reset all connections between two hosts, dropping in-flight data, and return their
-        number.
-        """
+        """Reset all connections between two hosts, and return their number."""
         found = [c for c in self.connections.values() if c.connects(host, other)]
         for connection in found:
             connection.kill()
         return len(found)
 
     def orphan(self, client: str, server: str) -> None:
-        """Reset the client's end of all connections from ``client`` to ``server`` (see
-        ``Connection.orphan``).
-        """
+        """Apply ``Connection.orphan`` to all connections from ``client`` to ``server``."""
         for connection in list(self.connections.values()):
             if (connection.client.host, connection.server.host) == (client, server):
                 connection.orphan()

@@ -55,10 +55,7 @@ class Clock:
 
 
 class Process:
-    """A simulated process of the node ``name``. Each restart creates a new instance.
-
-    The process's monotonic clock starts at a random value.
-    """
+    """One incarnation of a process. Its monotonic clock starts at a random value."""
 
     def __init__(self, scheduler: Scheduler, name: str, rate: float = 1.0) -> None:
         self.scheduler = scheduler
@@ -69,27 +66,13 @@ class Process:
         self.alive = True
         self.loop = SimLoop(self)  # type: ignore[abstract]  # asyncio's methods raise, none is abstract
         self.closers: list[Callable[[bool], None]] = []
-        """Cleanup callbacks that a crash invokes in order, passing whether the machine lost power.
-
-        The disk's callback must come before the network's.
-        """
+        """Called in order with a crash's ``power``. The disk's must precede the network's."""
         self.runnable = True
-        """Whether callbacks may run, that is, the process is alive and neither paused nor waiting
-        out a simulated CPU slowdown.
-        """
+        """Whether the process is alive, and neither paused nor busy."""
         self.needs_after_callback = False
-        """Whether the scheduler must call ``after_callback`` each time that it has run a callback
-        of this process.
-
-        This is needed only while the process is slowed down or is due to crash after a number of
-        callbacks.
-        """
+        """Whether the process is slowed down or due to crash after a number of callbacks."""
         self.progress: Callable[[], int] = lambda: 0
-        """Function that returns how much work the process has done so far, such as the number of
-        log entries applied.
-
-        A slowed-down process consumes simulated time for each unit of this work (see ``slow``).
-        """
+        """Returns the units of work done so far, for which ``slow`` charges time."""
         self._paused = False
         self._busy = False  # the last callback's simulated time has not elapsed
         self._callback_s = 0.0
@@ -101,9 +84,7 @@ class Process:
 
     @property
     def is_degraded(self) -> bool:
-        """Whether the process is paused or slowed down, in which case timing guarantees do not
-        apply.
-        """
+        """Whether the process is paused or slowed down, so that timing guarantees do not apply."""
         return self._paused or self._callback_s > 0.0
 
     def call_soon(self, function: Callable[..., object], *args: Any) -> Handle:
@@ -127,18 +108,14 @@ class Process:
         args: tuple[Any, ...],
         context: Context | None,
     ) -> Handle:
-        """Schedule a callback at the simulated time ``when``, after all callbacks that are already
-        ready.
-        """
+        """Schedule a callback at the simulated time ``when``, after those that are ready."""
         handle = Handle(self, function, args, context, when)
         if self.alive:
             self.scheduler.push(handle)
         return handle
 
     def crash(self, power: bool = False) -> None:
-        """Terminate the process. If ``power`` is set, the machine also loses power and unsynced
-        writes.
-        """
+        """Terminate the process. With ``power``, the machine also loses unsynced writes."""
         if not self.alive:
             return
         self.alive = self.runnable = False
@@ -148,10 +125,9 @@ class Process:
         self.loop.drop_tasks()
 
     def crash_after(self, callbacks: int, action: Callable[[], None]) -> None:
-        """Schedule a crash by calling ``action`` after ``callbacks`` more event-loop callbacks.
+        """Call ``action`` after ``callbacks`` more callbacks, or cancel it with -1.
 
-        Unlike a timer, this can crash the process between two callbacks that run at the same
-        simulated time. Set ``callbacks`` to -1 to cancel the crash.
+        Unlike a timer, this can crash the process between two callbacks at the same simulated time.
         """
         self._crash_countdown = callbacks
         self._crash_action = action
@@ -162,18 +138,14 @@ class Process:
         self.needs_after_callback = self._callback_s > 0.0 or self._crash_countdown > 0
 
     def pause(self) -> None:
-        """Suspend callbacks, like SIGSTOP. Clocks keep running and the kernel keeps buffering
-        data.
-        """
+        """Suspend callbacks, like SIGSTOP. Clocks keep running and the kernel buffers data."""
         self._paused = True
         self._update_flags()
 
     def resume(self, *, timers_last: bool = False) -> None:
         """Run the deferred callbacks in order, like SIGCONT.
 
-        Args:
-            timers_last: Run expired timers last, as an event loop does if it was suspended while
-                polling its sockets.
+        ``timers_last`` mimics an event loop that was suspended while polling its sockets.
         """
         if timers_last:
             self._held = deque(sorted(self._held, key=lambda handle: handle.when > 0.0))
@@ -183,13 +155,7 @@ class Process:
             self._release()
 
     def slow(self, seconds: float, unit_seconds: float = 0.0) -> None:
-        """Simulate a slow CPU by making callbacks consume simulated time.
-
-        Args:
-            seconds: Simulated time consumed by each callback; 0 restores normal speed.
-            unit_seconds: Additional time for each unit of work that ``progress`` reports, such as
-                an applied log entry.
-        """
+        """Charge ``seconds`` per callback and ``unit_seconds`` per unit of ``progress``."""
         self._callback_s, self._unit_s = seconds, unit_seconds
         self._units_seen = self.progress()
         self._update_flags()
@@ -200,11 +166,7 @@ class Process:
             self._held.append(handle)
 
     def after_callback(self) -> None:
-        """Apply the active faults after a callback has run.
-
-        A slowed-down process stays busy for the simulated duration of the callback. If
-        ``crash_after`` scheduled a crash after this callback, the process crashes.
-        """
+        """Charge the callback's simulated time, and crash if ``crash_after`` is due."""
         if self._callback_s > 0.0:
             self._busy = True
             self._update_flags()
@@ -225,11 +187,7 @@ class Process:
             self._release()
 
     def _release(self) -> None:
-        """Move deferred callbacks to the front of the ready queue.
-
-        Callbacks are deferred while the process is paused or busy. If the process is slowed down,
-        only the oldest one is moved.
-        """
+        """Move deferred callbacks to the front of the ready queue, one at a time if slowed."""
         if self._callback_s > 0.0:
             if self._held:
                 self.scheduler.ready.appendleft(self._held.popleft())
@@ -266,11 +224,9 @@ class SimServer:
         self.sockets = (self,)
 
     def getsockname(self) -> tuple[str, int]:
-        """Return the host and port of the listening socket."""
         return self._listener.address
 
     def close(self) -> None:
-        """Stop listening."""
         self._listener.close()
 
 

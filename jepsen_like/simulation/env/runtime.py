@@ -28,9 +28,7 @@ from raftcache.runtime.tick import Tick
 
 
 def _close(coroutine: Coroutine[Any, Any, None]) -> None:
-    """Close a coroutine, ignoring the ``AttributeError`` that a finished compiled coroutine
-    raises.
-    """
+    """Close a coroutine. A finished compiled coroutine raises ``AttributeError``."""
     with contextlib.suppress(AttributeError):
         coroutine.close()
 
@@ -46,16 +44,11 @@ def _program_class(path: str) -> Any:
 
 
 _idle_programs: defaultdict[tuple[str, ...], list[Any]] = defaultdict(list)
-"""Programs that are not running a request, by command line. They keep no state between requests, so
-all nodes share them.
-"""
+"""Idle programs by command line. They keep no state, so all nodes share them."""
 
 
 class SimWorker:
-    """A ``raftcache.runtime.subprocess_worker.Worker`` that runs its program in a greenlet.
-
-    Each message from the program arrives in a later event-loop iteration.
-    """
+    """A ``Worker`` that runs its program in a greenlet. Each message arrives in a later tick."""
 
     def __init__(self, process: Process, command: tuple[str, ...]) -> None:
         self._process, self._command = process, command
@@ -115,11 +108,7 @@ class SimRuntime:
         self._jobs: dict[int, tuple[int, Callable[[], Any]]] = {}
         self._last_job_id = 0
         self.on_abort: Callable[[BaseException], None] = lambda error: None
-        """Callback invoked with the error when the node aborts.
-
-        The simulated cluster installs a callback that kills the process if the error came from
-        fault injection, and reports any other error as a violation.
-        """
+        """Called with the error when the node aborts."""
         self.process.closers.append(self._on_crash)  # must precede the network's closer
         network.attach(self.process)
         self.call_soon = self.process.call_soon
@@ -161,11 +150,7 @@ class SimRuntime:
             )
 
     def in_thread(self, function: Callable[[], Any]) -> asyncio.Future[Any]:
-        """Run a blocking call off the event loop.
-
-        The call takes effect when it completes. If the process crashes first, all, none or a prefix
-        of its changes are applied.
-        """
+        """Run a blocking call off the event loop. A crash may apply any prefix of its changes."""
         future = self.process.loop.create_future()
         if self.process.alive:
             self._last_job_id += 1

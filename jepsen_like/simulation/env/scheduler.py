@@ -35,9 +35,7 @@ class Violation:
 
     @property
     def line(self) -> str:
-        """One-line summary, in which a traceback is reduced to the error and its innermost
-        frame.
-        """
+        """One-line summary, with only the error and the innermost frame of a traceback."""
         lines = [line.strip() for line in self.detail.splitlines() if line.strip()]
         if len(lines) < 2:
             return str(self)
@@ -64,9 +62,7 @@ class CallbackOwner(Protocol):
         ...
 
     def hold(self, handle: Handle) -> None:
-        """Defer a callback that became ready while the process was paused or delayed by a simulated
-        CPU slowdown.
-        """
+        """Defer a callback that became ready while the process was not runnable."""
         ...
 
     def after_callback(self) -> None:
@@ -75,16 +71,9 @@ class CallbackOwner(Protocol):
 
 
 class Handle:
-    """A scheduled callback that implements the interface of an asyncio handle.
+    """A scheduled callback with the interface of an asyncio handle.
 
-    For speed, this is a plain class with ``__slots__``, since every simulation event creates a
-    handle.
-
-    Attributes:
-        process: The owning process, or None for a callback of the simulated network, disks or
-            faults.
-        function: The callback, or None once canceled.
-        when: Scheduled time in simulated seconds.
+    ``process`` is None for a callback of the environment, and ``function`` is None once canceled.
     """
 
     __slots__ = ("args", "context", "function", "process", "when")
@@ -116,9 +105,7 @@ class Handle:
 
 
 class Scheduler:
-    """The clock and event queue of a simulation. ``now`` is the simulated time in seconds since the
-    start.
-    """
+    """The clock and event queue of a simulation. ``now`` is in seconds since the start."""
 
     def __init__(self, seed: int | str) -> None:
         self.seed = seed
@@ -132,10 +119,7 @@ class Scheduler:
         self.trace: Callable[[str], None] | None = None
         """Callback that receives one trace line per event, or None to disable tracing."""
         self.environment_first = False
-        """Whether network, disk and fault events take priority over the callbacks of processes.
-
-        This affects only the order of events that are due at the same simulated time.
-        """
+        """Whether the environment's events precede process callbacks that are due at that time."""
         self._timers: list[tuple[float, int, Handle]] = []
         self._sequence = 0
         self._incarnations: dict[str, int] = {}
@@ -145,9 +129,7 @@ class Scheduler:
         return random.Random(f"{self.seed}/{purpose}")
 
     def next_incarnation(self, name: str) -> int:
-        """Return the next incarnation (process start ID) for the process ``name``, starting at
-        1.
-        """
+        """Return the next incarnation of the process ``name``, starting at 1."""
         self._incarnations[name] = self._incarnations.get(name, 0) + 1
         return self._incarnations[name]
 
@@ -157,7 +139,6 @@ class Scheduler:
             self.trace(f"{self.now:12.6f} {source:>6} {message}")
 
     def violation(self, kind: str, detail: str) -> None:
-        """Record a violation at the current time."""
         self.violations.append(Violation(self.now, kind, detail))
         self.log("!", f"VIOLATION {kind}: {detail}")
 
@@ -172,9 +153,7 @@ class Scheduler:
         return [handle.function for handle in handles if handle.function is not None]
 
     def call_at(self, when: float, function: Callable[..., object], *args: Any) -> Handle:
-        """Schedule a callback at the simulated time ``when``. It belongs to no process, so crashes
-        and pauses do not affect it.
-        """
+        """Schedule a callback of the environment at the simulated time ``when``."""
         now = self.now
         handle = Handle(None, function, args, None, when if when > now else now)
         self._sequence += 1
@@ -191,10 +170,7 @@ class Scheduler:
         self.now = max(self.now, until)
 
     def run_until(self, predicate: Callable[[], bool], limit: float) -> bool:
-        """Run until ``predicate`` holds or the time reaches ``limit``, and return whether it holds.
-
-        The predicate is evaluated after every callback.
-        """
+        """Run until ``predicate`` holds after a callback. Return False at the time ``limit``."""
         if predicate():
             return True
         self._run(limit, predicate)
@@ -216,11 +192,7 @@ class Scheduler:
         return when <= self.now and handle.process is None
 
     def _run_callbacks(self, until: float, predicate: Callable[[], bool] | None) -> None:
-        """Run the simulator's inner event loop.
-
-        This is a single flat function because loop overhead used to account for 20% of the run
-        time.
-        """
+        """Run the inner loop, which is one flat function because its overhead was 20% of a run."""
         ready, timers = self.ready, self._timers
         next_ready, pop = ready.popleft, heapq.heappop
         set_loop = asyncio._set_running_loop

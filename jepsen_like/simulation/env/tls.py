@@ -29,11 +29,7 @@ _HEADER: Final = struct.Struct("<BBI")
 """Record header: content type, version (always 3) and length."""
 _ALERT, _HANDSHAKE, _DATA, _END = 0x15, 0x16, 0x17, 0x18
 _NO_CERTIFICATE: Final = b"\x15\x03\x03\x00\x02\x02\x28"
-"""The TLS ``handshake_failure`` alert that a node sends if it has no certificate.
-
-The node writes these bytes without the TLS library, so this is the only real TLS record that
-appears in a simulation.
-"""
+"""The real ``handshake_failure`` alert that a node without a certificate writes by itself."""
 
 
 class SimCertificate(msgspec.Struct, array_like=True):
@@ -48,7 +44,6 @@ class SimCertificate(msgspec.Struct, array_like=True):
     expires: float = math.inf
 
     def encode(self) -> bytes:
-        """Serialize the certificate."""
         return msgspec.msgpack.encode(self)
 
 
@@ -59,10 +54,7 @@ class _Flight(msgspec.Struct, array_like=True):
 
 
 def has_data(records: bytes) -> bool:
-    """Return whether the simulated TLS ``records`` include application data.
-
-    A node sends application data only after it has authenticated its peer.
-    """
+    """Return whether ``records`` include application data, which implies authentication."""
     offset = 0
     while offset + _HEADER.size <= len(records):
         kind, _, length = _HEADER.unpack_from(records, offset)

@@ -5,8 +5,7 @@
 - ``atlas``: tracks which node holds which data, and so which disks may be lost.
 - ``network``, ``process``, ``disk``, ``raft``: the basic fault types.
 - ``state``: state machine failures and silent corruption.
-- ``triggered``: faults that start when the code under test reaches a coverage mark (a named probe
-  placed with ``mark()``).
+- ``triggered``: faults that start when the code under test reaches a coverage mark.
 - ``config``: restarts with different settings, both valid and invalid.
 - ``membership``: nodes that join, leave, fail permanently or return.
 - ``force_recovery``: loss of a majority's data, followed by forced recovery.

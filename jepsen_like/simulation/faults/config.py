@@ -49,12 +49,7 @@ VARIED_WITH_EVICTION: Final[Mapping[str, tuple[Any, ...]]] = {
     "confirm_max_memory": (0, 0, SMALL_MEMORY),
     "no_evict_prefixes": ((KeyKind.PROTECTED.prefix,), (KeyKind.PROTECTED.prefix, "filler20")),
 }
-"""Setting values that replace those in ``VARIED`` in runs with so little memory that keys are
-evicted.
-
-Every value keeps the test clients' protected keys (``KeyKind.PROTECTED``) exempt from eviction and
-leaves enough memory for them.
-"""
+"""Overrides for runs with eviction, under which the protected keys stay protected and fit."""
 MUST_MATCH: Final[Mapping[str, Callable[[Settings], Any]]] = {
     "groups": lambda settings: settings.groups + 1,
     "cluster": lambda settings: "another",
@@ -206,8 +201,7 @@ def _reconfigure(context: FaultContext, rng: random.Random, seconds: float) -> N
 class _MisconfiguredNode(Node):
     """A node whose settings do not match its cluster.
 
-    The node reports a violation if it connects to a peer or serves a request. The regular invariant
-    checkers therefore need not monitor it.
+    It reports a violation if it connects or serves, so the other checkers need not monitor it.
     """
 
     def __init__(
@@ -228,9 +222,7 @@ class _MisconfiguredNode(Node):
         self._violation(f"connected to {node}")
 
     async def serve(self) -> None:
-        """Start the misconfigured node and keep sending it writes. Report a violation if any write
-        succeeds.
-        """
+        """Start the node and keep sending it writes, none of which may succeed."""
         await self.start()
         for number in count():
             await asyncio.sleep(0.1)
@@ -240,12 +232,10 @@ class _MisconfiguredNode(Node):
 
 
 def _misconfigure(context: FaultContext, rng: random.Random, seconds: float) -> None:
-    """Restart a node with a setting that does not match the cluster, and later with the correct
-    value.
+    """Restart a node with a mismatched setting, and later with the correct value.
 
-    A node without data is skipped, because its new data directory would persist the wrong value.
-    The only replica of a group is also skipped, because it can serve the group without any peer
-    that would reject the mismatch.
+    A blank node is skipped, because it would persist the wrong value. So is the only replica of a
+    group, which can serve without any peer that would reject the mismatch.
     """
     cluster, name, setting = context.cluster, context.victim(rng), rng.choice(list(MUST_MATCH))
     eligible = name in cluster.nodes and name not in cluster.damaged() and context.minority > 0

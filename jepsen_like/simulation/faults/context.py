@@ -18,7 +18,6 @@ from jepsen_like.simulation.marks import Marks
 from raftcache.cache.ops import Delete
 
 POLL_S: Final = 0.005
-"""Interval at which faults poll for a condition."""
 
 
 class FaultContext:
@@ -29,40 +28,21 @@ class FaultContext:
         self.marks = marks
         self.scheduler = cluster.scheduler
         self.deposing = False
-        """Whether a fault is currently isolating a leader to force a new election. Only one such
-        fault runs at a time.
-        """
+        """Whether a fault is isolating a leader to force an election. Only one may at a time."""
         self.busy_leader: str | None = None
-        """The target of a fault that was delayed until a command is replicated: the leader that has
-        just replicated one.
-
-        The fault then targets this node.
-        """
+        """The leader that has just replicated a command, if the starting fault waited for that."""
         self.ended = False
         """Whether the fault injection phase has ended. No new fault may start afterward."""
 
     def log(self, message: str) -> None:
-        """Write a line to the trace."""
         self.scheduler.log("fault", message)
 
     def after(self, seconds: float, action: Callable[[], object]) -> None:
-        """Call ``action`` after ``seconds``, unless fault injection has ended by then.
-
-        It is safe to skip an action that would have healed a fault, because the injector heals all
-        faults at the end.
-        """
+        """Call ``action`` later, unless the injector has ended and healed all faults by then."""
         self.scheduler.call_later(seconds, lambda: None if self.ended else action())
 
     def boost_buggify(self, marks: str, probability: float, seconds: float) -> None:
-        """Raise the firing probability of buggify points (rare code paths that the simulator takes
-        at random) for ``seconds``.
-
-        This has no effect in a run that enables no buggify points.
-
-        Args:
-            marks: Name of a buggify point, or name of a raftcache source directory to select all
-                buggify points in that directory.
-        """
+        """Boost the buggify point or source directory ``marks``, if the run enables buggify."""
         self.marks.boosted[marks] = probability
         self.after(seconds, lambda: self.marks.boosted.pop(marks, None))
 
@@ -77,22 +57,15 @@ class FaultContext:
         return self.busy_leader or self.cluster.leader(rng.randrange(self.cluster.groups))
 
     def others(self, name: str) -> list[str]:
-        """Return all nodes except ``name``."""
         return [other for other in self.cluster.names if other != name]
 
     @property
     def minority(self) -> int:
-        """Maximum number of nodes that can fail at the same time without any group losing its
-        majority.
-        """
+        """Number of nodes that can fail at once without any group losing its majority."""
         return (self.cluster.min_replicas - 1) // 2
 
     def inject_writes(self, name: str, rng: random.Random) -> None:
-        """Submit writes directly to ``name``, so that an isolated leader appends unreplicated
-        entries.
-
-        The writes delete nonexistent keys, so they do not affect the workloads.
-        """
+        """Delete missing keys on ``name``, so that an isolated leader has unreplicated entries."""
         node = self.cluster.nodes.get(name)
         if node is None:
             return
@@ -111,11 +84,7 @@ class FaultContext:
         self.after(seconds, lambda: self.cluster.network.unblock(*pairs))
 
     def may_crash(self, name: str) -> bool:
-        """Return whether a fault may crash the node ``name`` without causing data loss.
-
-        With disks, a crash is always allowed. In memory mode, a crashed node loses its state, so a
-        majority of the nodes must still have theirs.
-        """
+        """Return whether ``name`` can crash without data loss, which it always can with disks."""
         cluster = self.cluster
         if cluster.durable_mode or cluster.membership_changed:
             return cluster.durable_mode or self.may_damage(name)
@@ -131,11 +100,9 @@ class FaultContext:
         return cluster.absent < self.minority and not cluster.force_recovering
 
     def may_drain(self, name: str) -> bool:
-        """Return whether a diskless node may shut down gracefully even if a group needs it for a
-        majority.
+        """Return whether a diskless node may stop even if a group needs it for a majority.
 
-        The node then moves its replicas away before it exits. This requires other reachable members
-        that can take over the replicas and keep the cluster ID.
+        Other reachable members must be able to take over its replicas and keep the cluster ID.
         """
         cluster, node = self.cluster, self.cluster.nodes.get(name)
         if (
@@ -150,11 +117,7 @@ class FaultContext:
         return len(others) >= 2 and reachable and cluster.preserves_cluster_id(name)
 
     def may_damage(self, name: str, *, permanently: bool = False) -> bool:
-        """Return whether a fault is allowed to destroy data on the disk of node ``name``.
-
-        Args:
-            permanently: Whether the node will never be restarted.
-        """
+        """Return whether a fault may destroy the data of ``name``, or the whole node."""
         if self.cluster.poisoned:
             return False  # stopped replicas cannot send snapshots
         return (
@@ -163,11 +126,7 @@ class FaultContext:
         )
 
     def lose_data(self, name: str) -> bool:
-        """Stop a node and destroy its data, unless the cluster could not tolerate the loss.
-
-        Returns:
-            Whether the data was destroyed.
-        """
+        """Stop a node and destroy its data, if that is tolerable. Return whether it was."""
         if self.cluster.durable_mode and self.may_damage(name):
             self.cluster.wipe(name)
         elif not self.cluster.durable_mode and self.may_crash(name):
@@ -177,14 +136,7 @@ class FaultContext:
         return True
 
     def crash_action(self, name: str, power: bool, seconds: float) -> Callable[[], None]:
-        """Return a function that crashes the node ``name`` and restarts it after ``seconds``.
-
-        The function does nothing if fault injection has ended or if the cluster cannot tolerate the
-        crash at that time.
-
-        Args:
-            power: Whether the machine also loses power, and with it unsynced writes.
-        """
+        """Return a function that crashes ``name``, if then allowed, for ``seconds``."""
 
         def crash() -> None:
             if not self.ended and self.may_crash(name):

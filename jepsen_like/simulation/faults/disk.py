@@ -81,10 +81,9 @@ def _torn(context: FaultContext, rng: random.Random, seconds: float) -> None:
 
 
 def _crash_before_change(context: FaultContext, rng: random.Random, seconds: float) -> None:
-    """Kill a node, or cut its power, just before one of its next disk modifications.
+    """Crash a node just before one of its next disk modifications.
 
-    This fault can also interrupt a first start or a restart. Timed faults cannot, because startup
-    takes no simulated time.
+    Unlike a timed fault, this can interrupt startup, which takes no simulated time.
     """
     victim, power = context.victim(rng), rng.random() < 0.7
     phase = rng.choice(("running", "restart", "first start"))
@@ -100,9 +99,7 @@ def _crash_before_change(context: FaultContext, rng: random.Random, seconds: flo
 
 
 def _flip(context: FaultContext, rng: random.Random, seconds: float) -> None:
-    """Crash a node, flip bits on its disk and restart it. Replace the disk if the node fails to
-    start.
-    """
+    """Flip bits on the disk of a crashed node, and replace the disk if it fails to start."""
     victim, cluster = context.victim(rng), context.cluster
     if not context.may_damage(victim) or cluster.process(victim) is None:
         return
@@ -117,13 +114,10 @@ def _flip(context: FaultContext, rng: random.Random, seconds: float) -> None:
 
 
 def _wipe(context: FaultContext, rng: random.Random, seconds: float) -> None:
-    """Replace a node's disk with an empty one."""
     victim, cluster = context.victim(rng), context.cluster
 
     def poll() -> None:
-        """Cut power as soon as the node has recovered, to check that the recovered data is
-        durable.
-        """
+        """Cut power as soon as the node has recovered, to check that its data is durable."""
         if victim in cluster.damaged():
             context.after(POLL_S, poll)
         else:
@@ -137,10 +131,9 @@ def _wipe(context: FaultContext, rng: random.Random, seconds: float) -> None:
 
 
 def _restore(context: FaultContext, rng: random.Random, seconds: float) -> None:
-    """Restore a node's disk from a copy taken before the node's last start.
+    """Restore a node's disk from a copy taken before its last start.
 
-    Peers can detect the rollback only if they have recorded that later start (the node's newer
-    incarnation), so the disk is restored only once they are certain to have done so.
+    This waits until the peers have recorded the newer incarnation, which reveals the rollback.
     """
     victim, cluster = context.victim(rng), context.cluster
     if cluster.membership_changed:
@@ -171,13 +164,7 @@ def _restore(context: FaultContext, rng: random.Random, seconds: float) -> None:
 def _restore_with_stale_minority(
     context: FaultContext, rng: random.Random, seconds: float, victim: str, copy: dict[str, bytes]
 ) -> None:
-    """Restore the disk of ``victim`` from the old ``copy``, and restart it together with a stale
-    minority.
-
-    First, a minority of the nodes loses power as soon as ``victim`` is ready, and so misses later
-    writes. Those nodes then restart with the restored ``victim``, while the nodes that have the
-    newer writes are down.
-    """
+    """Restart the restored ``victim`` with a stale minority, while the other nodes are down."""
     cluster, started = context.cluster, context.scheduler.now
     others = rng.sample(context.others(victim), len(cluster.names) - 1)
     minority, rest = others[: context.minority], others[context.minority :]
@@ -212,11 +199,7 @@ def _restore_with_stale_minority(
 
 
 def flip_bit(disk: SimDisk, rng: random.Random) -> str | None:
-    """Flip a random bit at a position where the corruption is detectable.
-
-    Returns:
-        The path of the modified file, or None if there is no such position.
-    """
+    """Flip a bit where that is detectable, and return the path, or None if there is no place."""
     contents = disk.contents()
     sizes = {path: len(data) for path, data in contents.items()}
     seed = _checksum_seed(contents.get("/data/identity.json", b""))
@@ -236,11 +219,7 @@ def flip_bit(disk: SimDisk, rng: random.Random) -> str | None:
 
 
 def _checksum_seed(identity: bytes) -> int:
-    """Return the WAL checksum seed that is stored in the identity file contents ``identity``.
-
-    Return 0 if the file is corrupt. The seed does not matter in that case, because the node fails
-    to start before it reads the WAL.
-    """
+    """Return the WAL checksum seed, or 0 for a corrupt file, with which the node cannot start."""
     try:
         return msgspec.json.decode(identity, type=IdentityFile).seeds[0]
     except (msgspec.MsgspecError, UnicodeDecodeError):
@@ -248,10 +227,7 @@ def _checksum_seed(identity: bytes) -> int:
 
 
 def _block_ends(path: str, journal: bytes, seed: int) -> list[int]:
-    """Return the end offset of each complete block in the WAL segment ``journal``.
-
-    The list starts with two extra zeros, so that callers can always index its last two items.
-    """
+    """Return two zeros, followed by the end offset of each complete block in a WAL segment."""
     digits = path.rpartition("-")[2]
     if not digits.isdigit():
         return [0, 0]

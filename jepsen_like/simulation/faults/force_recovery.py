@@ -20,15 +20,10 @@ from jepsen_like.simulation.cluster import SimNode
 from jepsen_like.simulation.faults.context import POLL_S, FaultAction, FaultContext
 
 POLL_INTERVAL_S: Final = 0.1
-"""Interval at which the simulated operator polls the cluster."""
 
 
 class MajorityLoss:
-    """A fault that destroys the data of a majority of the nodes and then forces recovery on one
-    surviving node.
-
-    It first waits until the survivor is up to date, and ends when all nodes have recovered.
-    """
+    """Destroys a majority's data once the survivor is up to date, and then forces recovery."""
 
     def __init__(self, context: FaultContext, rng: random.Random, seconds: float) -> None:
         self._context = context
@@ -40,25 +35,12 @@ class MajorityLoss:
         others = context.others(self._survivor)
         self._victims = rng.sample(others, rng.randint(context.minority + 1, len(others)))
         self._forced_on: SimNode | None = None
-        """The ``SimNode`` on which recovery was last forced, or None before the first attempt.
-
-        A restart of the surviving node creates a new ``SimNode``, on which recovery may have to be
-        forced again.
-        """
+        """The incarnation on which recovery was last forced. A restart may require it again."""
         self._tokens: tuple[str, ...] = ()
-        """The recovery tokens sent in the first force-recovery request. Each token identifies a
-        group to recover.
-
-        The simulated operator later resends these tokens to check that the node rejects a repeated
-        request.
-        """
+        """The recovery tokens of the first request, which the node must reject when repeated."""
 
     def begin(self) -> None:
-        """Wait until the node chosen to keep its data is fully up to date, and then destroy the
-        data of a majority of the nodes.
-
-        The fault is skipped if that node does not catch up in time.
-        """
+        """Destroy the victims' data, unless the survivor fails to catch up in time."""
         context, cluster, rng = self._context, self._cluster, self._rng
         if not self._survivor_is_current():
             if context.scheduler.now < self._deadline:
@@ -75,12 +57,10 @@ class MajorityLoss:
         context.scheduler.call_later(rng.choice((0.0, 0.0, 1.0)), self._poll)
 
     def _survivor_is_current(self) -> bool:
-        """Return whether the cluster is healthy and the node chosen to keep its data (the survivor)
-        is fully up to date.
+        """Return whether the cluster is healthy and the survivor is fully up to date.
 
-        The survivor must know the latest term and durably store every entry that any node considers
-        committed. It must also have every entry of the other surviving nodes, because in-flight
-        acknowledgments could still commit those.
+        It must know the latest term and durably store every committed entry. It also needs every
+        entry of the other surviving nodes, which acknowledgments in flight could still commit.
         """
         cluster = self._cluster
         if (
@@ -110,12 +90,7 @@ class MajorityLoss:
         return True
 
     def _poll(self) -> None:
-        """Run one step of the simulated operator, which continues even after fault injection has
-        ended.
-
-        The operator forces recovery on the surviving node once none of that node's groups has a
-        leader. It forces recovery again if the node restarts before becoming leader.
-        """
+        """Run one step of the operator, which continues even after fault injection has ended."""
         cluster = self._cluster
         node = cluster.nodes.get(self._survivor)
         if self._forced_on is not None and self._is_recovered():
@@ -177,11 +152,7 @@ def _check_rejected_with_leader(context: FaultContext, node: SimNode) -> None:
 
 
 def _force_recovery(context: FaultContext, rng: random.Random, seconds: float) -> None:
-    """Destroy the data on a majority of the nodes, and then run force-recovery.
-
-    This is skipped unless every node replicates every group. Regardless, check that a random node
-    rejects force-recovery if all of its groups have a leader.
-    """
+    """Check that a needless recovery is rejected, and with full replication, lose a majority."""
     cluster = context.cluster
     if (node := cluster.nodes.get(rng.choice(cluster.names))) is not None:
         node.process.call_soon(_check_rejected_with_leader, context, node)

@@ -33,23 +33,16 @@ ACTIONS: Final[dict[str, FaultAction]] = {
     **force_recovery.ACTIONS,
     **membership.ACTIONS,
 }
-"""The function that injects each type of fault, by the type's name."""
 FAILOVERS: Final = ("partition-leader", "partition-one-way", "pause", "crash-kill", "crash-power")
-"""The faults that may be delayed until a follower has appended a command, and then target that
-command's leader.
+"""Faults that may wait until a follower has appended a command, and then target its leader.
 
-The client's outcome is then unknown, although the command usually commits. A fault at a random time
-rarely finds a command in that state.
+The command usually commits with an unknown outcome, which random timing rarely achieves.
 """
 WAIT_PROBABILITY: Final = 0.6
 MAX_WAIT_S: Final = 0.2
 
 
 class Injector:
-    """The fault injector of a run. It starts each fault at its scheduled time, and heals all faults
-    in ``end``.
-    """
-
     def __init__(self, cluster: Cluster, faults: Sequence[Fault], marks: Marks) -> None:
         self._context = FaultContext(cluster, marks)
         self.started = False

@@ -27,9 +27,7 @@ MOVE_STEP_MARKS: Final = (
     "leadership transferred before removal",
     "replica deleted",
 )
-"""Names of the coverage marks (named probes placed with ``mark()``) that nodes reach at each step
-of moving a replica from one node to another.
-"""
+"""The coverage marks at the steps of a replica move."""
 LEADER_STEP_MARKS: Final = (
     "learner starts catching up",
     "configuration change waits for voters to catch up",
@@ -38,32 +36,16 @@ LEADER_STEP_MARKS: Final = (
 )
 """Names of the coverage marks that a group's leader reaches while it moves a replica."""
 DEAD_NODE_TIMEOUT_S: Final = (0.3, 1.0, 2.0)
-"""Possible values of ``dead_node_timeout`` in runs that include the ``heal`` fault, which kills a
-node permanently.
-"""
+"""Possible values of ``dead_node_timeout`` in runs with the ``heal`` fault."""
 ZONE_LAYOUTS: Final = ("", "", "abc", "abc", "aabc", "ab")
-"""Possible assignments of zones to machines in a run with membership changes.
-
-Each letter is a zone, and the machines get them round-robin. An empty string means no zones.
-"""
+"""Zones for runs with membership changes. The machines get the letters round-robin."""
 POLL_INTERVAL_S: Final = 0.1
-"""Interval at which the simulated operator polls the cluster."""
 
 
 def _begin_change(
     context: FaultContext, rng: random.Random, seconds: float, *, triggers: bool = True
 ) -> bool:
-    """Prepare for a membership change, and return whether a change is allowed now.
-
-    No change is allowed:
-
-    - before bootstrap completes;
-    - while a node has not yet detected that its disk was rolled back to an older copy;
-    - during a forced recovery, after a fault has destroyed the data of a majority.
-
-    Args:
-        triggers: Whether the steps of the change may trigger faults.
-    """
+    """Prepare a membership change, optionally with a triggered fault, or return False."""
     cluster = context.cluster
     if not cluster.bootstrapped or cluster.force_recovering or cluster.unaware_of_restore:
         return False
@@ -99,9 +81,7 @@ def _join(context: FaultContext, rng: random.Random, seconds: float) -> None:
 def _remove(
     context: FaultContext, rng: random.Random, victim: str, on_removed: Callable[[], object]
 ) -> None:
-    """Request the removal of ``victim``, sending each attempt to a random node. Call ``on_removed``
-    once ``victim`` is removed.
-    """
+    """Request the removal of ``victim`` from random nodes, and then call ``on_removed``."""
     cluster, under_replicate = context.cluster, rng.random() < 0.25
     if not cluster.durable_mode and cluster.stopping:
         under_replicate = (
@@ -177,10 +157,7 @@ def _replace(context: FaultContext, rng: random.Random, seconds: float) -> None:
 
 
 def _move(context: FaultContext, rng: random.Random, seconds: float) -> None:
-    """Add a node and remove another, so that replicas move.
-
-    Wait first until a membership change is allowed.
-    """
+    """Add a node and remove another as soon as that is allowed, so that replicas move."""
     if not _begin_change(context, rng, seconds, triggers=False):
         context.after(POLL_INTERVAL_S, lambda: _move(context, rng, seconds))
         return
@@ -196,10 +173,7 @@ def _move_with_stale_leader(context: FaultContext, rng: random.Random, seconds: 
 
 
 def _move_with_recovery(context: FaultContext, rng: random.Random, seconds: float) -> None:
-    """Move replicas while another replica recovers from the loss of its data.
-
-    The data is lost just before the move or at one of its steps.
-    """
+    """Move replicas while another replica recovers from the loss of its data."""
     arm_trigger(context, rng, math.inf, MOVE_STEP_MARKS, ("wipe", "wipe", "crash other"))
     if context.cluster.bootstrapped and rng.random() < 0.5:
         wipe(context, rng.choice(context.cluster.names), rng.uniform(0.0, seconds))
@@ -207,10 +181,7 @@ def _move_with_recovery(context: FaultContext, rng: random.Random, seconds: floa
 
 
 def _heal(context: FaultContext, rng: random.Random, seconds: float) -> None:
-    """Permanently kill a node without removing it from the membership, to test self-healing.
-
-    In 60% of cases, a new node is added afterward.
-    """
+    """Permanently kill a node without removing it, and sometimes add a new one."""
     dead = _begin_change(context, rng, seconds) and _lose_permanently(
         context, rng, context.victim(rng)
     )
@@ -219,11 +190,7 @@ def _heal(context: FaultContext, rng: random.Random, seconds: float) -> None:
 
 
 def _stale(context: FaultContext, rng: random.Random, seconds: float) -> None:
-    """Restart nodes that were permanently lost, with their old disks or with empty ones.
-
-    In 50% of cases, the restarted nodes are at first partitioned from all but one of the other
-    nodes.
-    """
+    """Revive permanently lost nodes with old or empty disks, sometimes in a partition."""
     cluster = context.cluster
     if not cluster.lost_nodes:
         _replace(context, rng, seconds)

@@ -1,7 +1,4 @@
-"""Network faults: partitions, resets, delays, packet loss and replayed connections.
-
-The partition shapes are defined in ``jepsen_like.faults.partitions``.
-"""
+"""Network faults: partitions, resets, delays, packet loss and replayed connections."""
 
 from __future__ import annotations
 
@@ -36,9 +33,6 @@ def _random_cut(rng: random.Random) -> CutMode:
 
 
 def _partition_action(family: str) -> FaultAction:
-    """Return a function that injects a network partition of the shape named ``family`` (a key of
-    ``SHAPES``).
-    """
 
     def act(context: FaultContext, rng: random.Random, seconds: float) -> None:
         partition = SHAPES[family](context.cluster.names, rng)
@@ -66,17 +60,12 @@ def _reset(context: FaultContext, rng: random.Random, seconds: float) -> None:
 
 
 def reset(context: FaultContext, a: str, b: str) -> None:
-    """Reset all connections between two nodes."""
     context.log(f"reset {a} {b}")
     context.cluster.counts["connections reset"] += context.cluster.network.reset(a, b)
 
 
 def _reorder(context: FaultContext, rng: random.Random, seconds: float) -> None:
-    """Deliver data from an old connection between two nodes after a new connection was accepted.
-
-    The data in flight is delayed, and then only the connecting node's end is reset. That node
-    reconnects while the accepting node still considers the old connection open.
-    """
+    """Deliver data from an old connection between two nodes after a new one was accepted."""
     network = context.cluster.network
     dialer, acceptor = sorted(rng.sample(context.cluster.names, 2))
     delay_s = rng.choice((0.1, 0.3, 1.0))
@@ -125,9 +114,7 @@ def _loss(context: FaultContext, rng: random.Random, seconds: float) -> None:
 
 
 def _clients(context: FaultContext, rng: random.Random, seconds: float) -> None:
-    """Reset the clients' connections to a node, partition the clients from it, or pause the
-    clients.
-    """
+    """Reset or cut the clients' connections to a node, or pause the clients."""
     network, host, node = context.cluster.network, CLIENTS, rng.choice(context.cluster.names)
     match rng.choice(("reset", "cut", "pause")):
         case "reset":
@@ -148,9 +135,7 @@ def _clients(context: FaultContext, rng: random.Random, seconds: float) -> None:
 class Replayer(asyncio.Protocol):
     """An attacker that replays the bytes of an old connection from another machine.
 
-    The handshake must fail, because the recording responds to a different nonce than the one that
-    the listener now sends. A node that accepted the replay would send application data after its
-    hello and handshake, which is reported as a violation.
+    The handshake must fail, because the nonce differs. Receiving application data is a violation.
     """
 
     def __init__(self, context: FaultContext, record: ConnectionRecording) -> None:
@@ -160,7 +145,6 @@ class Replayer(asyncio.Protocol):
         self._received = bytearray()
 
     def start(self) -> None:
-        """Connect to the address of the recorded connection and resend the recorded bytes."""
         self._context.log(f"replaying {len(self._record.data)} bytes to {self._record.target}")
         self._context.cluster.network.attach(self._process)
         self._process.call_soon(lambda: self._process.loop.create_task(self._connect()))

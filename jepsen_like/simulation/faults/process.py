@@ -12,9 +12,7 @@ from jepsen_like.simulation.faults.context import FaultAction, FaultContext
 def _crash(
     context: FaultContext, rng: random.Random, seconds: float, victims: list[str], power: bool
 ) -> None:
-    """Crash ``victims``, immediately or after a random number of callbacks, and restart them
-    later.
-    """
+    """Crash ``victims``, at once or after a random number of callbacks, and restart them."""
     for victim in victims:
         process = context.cluster.process(victim)
         if process is None:
@@ -45,9 +43,7 @@ def _power_off(context: FaultContext, rng: random.Random, seconds: float) -> Non
 
 
 def _crash_loop(context: FaultContext, rng: random.Random, seconds: float) -> None:
-    """Crash and restart a node repeatedly, so that it receives messages that were sent to it before
-    a restart.
-    """
+    """Restart a node repeatedly, so that it receives messages for an earlier incarnation."""
     victim, at, gap = context.victim(rng), 0.0, rng.choice((0.05, 0.2, 0.6))
     context.boost_buggify("read index reply delayed", 0.2, seconds)
     while at < seconds:
@@ -56,11 +52,7 @@ def _crash_loop(context: FaultContext, rng: random.Random, seconds: float) -> No
 
 
 def _crash_all(context: FaultContext, rng: random.Random, seconds: float) -> None:
-    """Crash all nodes. In in-memory mode, crash only a minority, so that no data is lost.
-
-    Some nodes may be slowed down after the restart, so that they apply the log later than the other
-    nodes.
-    """
+    """Crash all nodes, or a minority in in-memory mode, and slow some down after the restart."""
     if rng.random() < 0.3:
         for name in context.cluster.names:
             if rng.random() < 0.5:
@@ -69,12 +61,10 @@ def _crash_all(context: FaultContext, rng: random.Random, seconds: float) -> Non
 
 
 def _stop(context: FaultContext, rng: random.Random, seconds: float) -> None:
-    """Shut down a node gracefully, as on SIGTERM.
+    """Shut down a node gracefully.
 
-    The node transfers leadership, finishes in-flight requests and exits. A diskless node first
-    waits until its peers have recovered their data. Sometimes two diskless nodes stop together. A
-    group would lose data if those two were a majority of its voters, so they must first move their
-    replicas of any such group to other nodes.
+    Sometimes two diskless nodes stop together. They must then first move the replicas of each group
+    in which they are a majority.
     """
     cluster, victim = context.cluster, context.victim(rng)
     if not context.may_stop(victim):

@@ -25,9 +25,7 @@ MAX_INTERRUPTIONS: Final = 3
 
 
 def transfer(context: FaultContext, rng: random.Random, seconds: float) -> None:
-    """Request a leadership transfer through a random node, to a random or automatically chosen
-    target.
-    """
+    """Request a leadership transfer through a random node."""
     cluster = context.cluster
     group = rng.randrange(cluster.groups)
     target = rng.choice((None, *cluster.names))
@@ -56,11 +54,9 @@ def _storm(context: FaultContext, rng: random.Random, seconds: float) -> None:
 
 
 def _depose(context: FaultContext, rng: random.Random, seconds: float) -> None:
-    """Isolate each new leader of a group soon after its election, and reconnect the previous
-    leader.
+    """Isolate each new leader soon after its election, and reconnect the previous one.
 
-    This produces logs that end in unreplicated entries from different terms (Raft paper, Figures 7
-    and 8).
+    The logs then end in unreplicated entries from different terms (Raft paper, Figures 7 and 8).
     """
     cluster, group = context.cluster, rng.randrange(context.cluster.groups)
     end, pairs, last = context.scheduler.now + seconds, list[Pair](), ""
@@ -103,9 +99,7 @@ def _duplicate(context: FaultContext, rng: random.Random, seconds: float) -> Non
 
 
 def _snapshot(context: FaultContext, rng: random.Random, seconds: float) -> None:
-    """Isolate or wipe a node so that it needs a snapshot, and then interrupt the snapshot
-    transfer.
-    """
+    """Isolate or wipe a node so that it needs a snapshot, and then interrupt the transfer."""
     cluster, victim = context.cluster, rng.choice(context.cluster.names)
     if rng.random() < 0.5 and context.lose_data(victim):
         cluster.on_snapshot_chunk = SnapshotFault(context, rng).on_chunk
@@ -123,10 +117,7 @@ def _snapshot(context: FaultContext, rng: random.Random, seconds: float) -> None
 
 
 def _amnesia(context: FaultContext, rng: random.Random, seconds: float) -> None:
-    """Depose a leader by partitioning it, and then wipe a follower of the new leader.
-
-    While the follower recovers, it can reach the deposed leader but not the new one.
-    """
+    """Wipe a follower of a new leader, and let it reach the deposed leader but not the new one."""
     cluster, group = context.cluster, rng.randrange(context.cluster.groups)
     end, old = context.scheduler.now + min(seconds, MAX_AMNESIA_S), cluster.leader(group)
     if old is None or context.deposing:
@@ -164,9 +155,7 @@ def _amnesia(context: FaultContext, rng: random.Random, seconds: float) -> None:
 
 
 class SnapshotFault:
-    """A fault that interrupts snapshot transfers at random chunks, for example with a crash or a
-    partition.
-    """
+    """Interrupts snapshot transfers at random chunks, for example with a crash or a partition."""
 
     def __init__(self, context: FaultContext, rng: random.Random) -> None:
         self._context = context
@@ -174,9 +163,6 @@ class SnapshotFault:
         self._remaining = MAX_INTERRUPTIONS
 
     def on_chunk(self, receiver: SimNode, sender: str) -> None:
-        """Randomly interrupt the transfer when ``receiver`` gets a snapshot chunk from
-        ``sender``.
-        """
         context, rng = self._context, self._draw
         if context.ended or self._remaining == 0 or rng.random() < 0.4:
             return

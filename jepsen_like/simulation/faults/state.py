@@ -15,9 +15,7 @@ from jepsen_like.simulation.cluster import SimNode
 from jepsen_like.simulation.faults.context import FaultAction, FaultContext
 
 OPERATOR_INTERVAL_S: Final = 0.05
-"""Interval at which the simulated operator tries to skip a log entry that fails on every
-replica.
-"""
+"""Interval at which the simulated operator tries to skip a poison entry."""
 
 
 def _fail_once(context: FaultContext, rng: random.Random, seconds: float) -> None:
@@ -71,18 +69,10 @@ class PoisonEntry:
             if group in node.journals
         ]
         self._after = max((log.last_index for log in logs), default=0)
-        """Highest log index on any replica when the fault started.
-
-        The fault makes a later entry fail to apply, because no replica can have applied such an
-        entry yet.
-        """
+        """Highest log index when the fault started. No replica has applied a later entry."""
 
     def should_fail(self, node: SimNode, group: int, index: int) -> bool:
-        """Return whether applying the entry at ``index`` must fail.
-
-        This fault selects the first entry that is appended to the group's log after the fault has
-        started. That entry then fails on every replica.
-        """
+        """Return whether this is the first entry appended after the fault started."""
         context = self._context
         if group != self._group:
             return False

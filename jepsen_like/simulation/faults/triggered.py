@@ -1,7 +1,6 @@
-"""Faults that are triggered when a node reaches a rare code path.
+"""Faults that are triggered when a node reaches a coverage mark.
 
-Rare states last only milliseconds, so randomly timed faults almost never coincide with them. Every
-coverage mark (a named probe placed with ``raftcache.runtime.buggify.mark``) is a potential trigger.
+Rare states last only milliseconds, so randomly timed faults almost never coincide with them.
 """
 
 from __future__ import annotations
@@ -19,16 +18,9 @@ from jepsen_like.simulation.marks import all_marks
 
 FAULT_KINDS: Final = ("crash", "crash", "crash other", "reset", "cut", "isolate", "pause", "disk")
 MOVE_FAULT_KINDS: Final = (*FAULT_KINDS, "isolate", "isolate", "isolate")
-"""Kinds of faults to inject while a replica is being moved between nodes.
-
-Isolation is listed several times to make it more likely, because it leaves the node with
-unreplicated log entries.
-"""
+"""Replica moves favor isolation, because it leaves the node with unreplicated log entries."""
 DEPOSED_S: Final = (0.8, 1.5)
-"""Possible durations for which a ``depose`` fault isolates or pauses a leader.
-
-They exceed the election timeout.
-"""
+"""Durations of a ``depose`` fault, which exceed the election timeout."""
 MAX_FOCUS_FAULTS: Final = 3
 """Maximum number of times that one ``triggered-focus`` entry of a fault schedule is triggered."""
 
@@ -46,14 +38,7 @@ def inject_fault(
     other: str,
     kinds: Sequence[str] = FAULT_KINDS,
 ) -> None:
-    """Inject a random fault into the node ``name``, its peer ``other``, or the link between the
-    two.
-
-    ``name`` must be the node whose callback is currently running.
-
-    Args:
-        kinds: Kinds of faults to choose from. A repeated entry is selected more often.
-    """
+    """Inject one of ``kinds`` into the currently running node ``name``, its peer or their link."""
     cluster, kind = context.cluster, rng.choice(kinds)
     seconds = rng.choice((0.0, 0.05, 0.3, 1.0))
     context.log(f"triggered fault on {name} (peer {other}): {kind}")
@@ -96,17 +81,9 @@ def arm_trigger(
     kinds: Sequence[str] = FAULT_KINDS,
     limit: float = math.inf,
 ) -> None:
-    """For the next ``seconds``, inject faults into nodes just as they reach a coverage mark (a
-    named probe placed with ``mark()``).
+    """For ``seconds``, inject up to ``limit`` faults as nodes reach coverage marks.
 
-    The less often a coverage mark has been reached in this run, the more likely it is to trigger a
-    fault.
-
-    Args:
-        only: Coverage marks that may trigger a fault, each with the same probability. If empty, any
-            coverage mark may.
-        kinds: Kinds of faults to choose from.
-        limit: Maximum number of faults.
+    The marks in ``only`` are equally likely triggers. Without any, rarer marks are more likely.
     """
     cluster, triggered = context.cluster, Counter[str]()
 
@@ -127,10 +104,7 @@ def arm_trigger(
 
 
 def _arm_focus(context: FaultContext, rng: random.Random, seconds: float) -> None:
-    """Make a random half of the coverage marks in the code under test trigger faults.
-
-    If all of them did, the most frequently reached marks would trigger every fault.
-    """
+    """Arm a random half of the marks in focus, so that the frequent ones do not always win."""
     only = [name for name in all_marks() if context.marks.in_focus(name) and rng.random() < 0.5]
     arm_trigger(context, rng, seconds, only, (*FAULT_KINDS, "depose"), MAX_FOCUS_FAULTS)
 

@@ -50,7 +50,6 @@ class AtMostOnceChecker:
         self._applied: Counter[Any] = Counter()
 
     def on_submitted(self, ops: Sequence[Any]) -> None:
-        """Record that a client submitted ``ops`` to a node."""
         self._submitted.update(map(_unpacked, ops))
 
     def on_results(self, ops: Sequence[Any], results: Sequence[Result]) -> None:
@@ -61,7 +60,6 @@ class AtMostOnceChecker:
                 self._check(op)
 
     def on_applied(self, op: Any, result: Result) -> None:
-        """Record that ``op`` was applied from the log."""
         if result.status is not Status.LOCKED:
             self._applied[op] += 1
             self._check(op)

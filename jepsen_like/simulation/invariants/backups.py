@@ -14,11 +14,7 @@ from raftcache.cluster.messages import BackupReply, BackupRequest, BackupStep
 
 
 def check_confirmations(node: SimNode, applied_index: Callable[[int], int]) -> None:
-    """Instrument ``node`` to check its replies to backup requests.
-
-    Args:
-        applied_index: Returns the index of the last command that any replica of a group applied.
-    """
+    """Check the backup replies of ``node`` against each group's highest ``applied_index``."""
     on_request, frozen_at = node.backups.frozen.on_request, dict[tuple[str, int], int]()
 
     def traced(request: BackupRequest, respond: ReplyCallback) -> None:

@@ -27,59 +27,29 @@ from raftcache.raft import group as raft_group
 from raftcache.server.net import output_buffer
 
 DEADLINE_PROBABILITIES: Final = (0.0, 0.0, 0.02, 0.2)
-"""Choices for the probability that the checker exhausts an event-loop iteration's time budget
-early.
-
-Each run selects one value. The checker draws against it after every unit of time-limited work, such
-as matching one key against a pattern.
-"""
+"""Possible probabilities that a unit of time-limited work exhausts the tick's time budget."""
 CLIENT_BYTES_WRITTEN: Final = "bytes written to a client"
 NUMBER_BYTES: Final = 20
-"""Maximum size, in bytes, of a counter's value.
-
-Copying a value of up to this size is not counted separately, because the fixed cost per stored key
-(``ENTRY_WORK``) covers it.
-"""
+"""Maximum size of a counter's value. ``ENTRY_WORK`` covers the cost of copying this much."""
 
 
 class BudgetChecker:
-    """A checker that reports nodes that do too much work, such as entries applied or bytes written,
-    in one event-loop callback or for one log entry.
-    """
-
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
         self._scheduler = cluster.scheduler
         self._callback = 0
         self._spent: Counter[tuple[str, Hashable]] = Counter()
-        """Work done so far in the current event-loop callback, such as log entries applied or bytes
-        written, by ``(kind, owner)``.
-
-        The owner is the group, client or task to which the limit applies.
-        """
+        """Work done in the current callback, by kind and owner (a group, client or task)."""
         self.messages = 0
         """Number of Raft messages received by all nodes."""
         self._update: Hashable = None
-        """Token that identifies the ``SCAN`` index update that most recently ran a step.
-
-        Newly indexed keys count toward that update's limit on keys per step.
-        """
+        """The ``SCAN`` index update that last ran a step, which is charged for new keys."""
         self._rng = cluster.scheduler.make_rng("budgets")
         self._deadline_probability = self._rng.choice(DEADLINE_PROBABILITIES)
         self._reported: set[str] = set()
 
     def spend(self, kind: str, owner: Hashable, amount: int, limit: float) -> None:
-        """Add ``amount`` units of work to the current callback's total, and check the total against
-        ``limit``.
-
-        One call may exceed the limit. A violation is reported only if the total had already reached
-        ``limit`` before this call.
-
-        Args:
-            kind: Description of the units, such as "log entries applied".
-            owner: What the limit applies to, such as a group or a client. Each owner has its own
-                total.
-        """
+        """Charge work to ``owner``. It is a violation only if ``limit`` was already reached."""
         if self._callback != self._scheduler.callbacks:
             self._callback = self._scheduler.callbacks
             self._spent.clear()
@@ -98,19 +68,14 @@ class BudgetChecker:
             )
 
     def on_applied(self, group: int, size: int) -> None:
-        """Charge an applied log entry of ``size`` bytes to the work budget of the current
-        event-loop iteration.
-        """
+        """Charge an applied log entry of ``size`` bytes to the current tick."""
         self.spend("log entries applied", group, 1, raft_group.MAX_APPLY_ENTRIES)
         self.spend("log bytes applied", group, size, raft_group.MAX_APPLY_BYTES)
 
     def on_entry(self, command: LogCommand, model: ReferenceModel) -> None:
-        """Check the cost of a log entry against ``MAX_ENTRY_WORK``, after the reference model has
-        applied the entry.
+        """Check an applied entry's actual cost in the model against ``MAX_ENTRY_WORK``.
 
-        The cost is computed from the keys that the model actually stored and the bytes that it
-        copied, not from the leader's estimate. An entry with a single operation is exempt, because
-        it cannot be split.
+        An entry with a single operation is exempt, because it cannot be split.
         """
         copied = sum(size for size in model.grown if size > NUMBER_BYTES)
         work, limit = ENTRY_WORK * len(model.stored) + copied, proposer.MAX_ENTRY_WORK
@@ -122,13 +87,9 @@ class BudgetChecker:
             )
 
     def _spend_timed(self, kind: str, owner: Hashable, limit: int) -> None:
-        """Count one unit of work, and check that such work stops when the event-loop iteration has
-        used up its time budget.
+        """Check that at most ``limit`` units of work start after the tick's deadline.
 
-        At most ``limit`` units may start after the iteration's deadline (see
-        ``raftcache.runtime.tick``). Simulated time does not advance within a callback, so the
-        deadline would never pass on its own. This method therefore makes the deadline expire at
-        random.
+        Simulated time does not advance within a callback, so this expires the deadline at random.
         """
         process = self._scheduler.current
         if process is None or (runtime := self._cluster.runtimes.get(process.name)) is None:
@@ -141,10 +102,7 @@ class BudgetChecker:
 
     @contextlib.contextmanager
     def metering(self) -> Iterator[None]:
-        """Patch the functions that have a work limit per event-loop iteration to count their work.
-
-        The original functions are restored when the context exits.
-        """
+        """Within the context, count the work of the functions that have a limit per tick."""
         with contextlib.ExitStack() as stack:
             for owner, name, meter in (
                 (scan.KeyIndex, "steps", self._meter_index_steps),

@@ -38,11 +38,9 @@ GAUGES: Final = frozenset(
         "writing",
     )
 )
-"""Names, without any leading underscore, of the integer attributes that are gauges of current
-resource usage.
+"""Integer attributes that measure current usage, besides those that their class decrements.
 
-An attribute that its class decrements also counts as a gauge. Other integers, such as terms and
-statistics, only grow and are ignored.
+Other integers, such as terms and statistics, only grow and are ignored.
 """
 
 _SCALAR_TYPES: Final = frozenset((bool, int, float, str, bytes, type(None), type))
@@ -51,46 +49,27 @@ _PENDING_TYPES: Final = (asyncio.Future, types.GeneratorType, types.CoroutineTyp
 
 
 class Holding(NamedTuple):
-    """A resource that a node holds: a non-empty container, a nonzero usage counter or a pending
-    operation.
-    """
+    """A held resource: a nonempty container, a nonzero gauge or a pending operation."""
 
     location: str
-    """Class and attribute that hold the resource, such as ``Forwarder._sent``. ``[]`` denotes any
-    item of a container.
-    """
+    """Class and attribute, such as ``Forwarder._sent``. ``[]`` denotes any item of a container."""
     path: str
     """Shortest attribute path from a root, such as ``router.forwarder._sent``."""
     amount: int
-    """Length of a container, value of a usage counter, or 1 for a pending operation such as a
-    future.
-    """
+    """Length of a container, value of a gauge, or 1 for a pending operation."""
     owner: Any = None
-    """The object that holds the resource in one of its attributes.
-
-    The leak checker passes it to the function that computes the resource's upper bound. For a
-    timer, task, connection or file, the node's simulated disk is used as the owner.
-    """
+    """The object with the attribute, or the node's disk for a timer, task, connection or file."""
 
 
 _QueueItem = tuple[str, str, Any, Any]
-"""An object that the traversal of a node's object graph (``census``) still has to visit.
-
-The tuple holds the referring attribute as ``Class.attribute``, the attribute path from a root, the
-object that has this attribute, and the object to visit.
-"""
+"""The ``location``, ``path`` and ``owner`` of an object to visit, and the object itself."""
 
 
 def census(roots: Mapping[str, object], bounded_keys: Collection[object]) -> Iterator[Holding]:
-    """Traverse the objects reachable from ``roots``, and yield the resources that they hold.
+    """Yield the resources reachable from ``roots``, whose keys start the reported paths.
 
-    A resource is a non-empty container, a nonzero usage counter or a pending operation. Inherently
-    bounded containers are skipped: a ``deque`` with a ``maxlen``, and a dict or set whose keys are
-    all in ``bounded_keys``.
-
-    Args:
-        roots: Objects to start from. Each dictionary key becomes the prefix of the reported
-            attribute paths.
+    Inherently bounded containers are skipped: a ``deque`` with a ``maxlen``, and a dict or set
+    whose keys are all in ``bounded_keys``.
     """
     keys = frozenset(bounded_keys)
     seen: dict[int, object] = {}
@@ -143,13 +122,7 @@ def _children(obj: object) -> Collection[Any]:
 
 
 class _Layout:
-    """The instance attributes of one class that ``census`` follows when it traverses the object
-    graph.
-
-    Args:
-        kind: The class to describe.
-        project_bases: The classes in the MRO of ``kind`` that are defined in ``PACKAGES``.
-    """
+    """The attributes of ``kind`` that ``census`` follows, given its bases in ``PACKAGES``."""
 
     def __init__(self, kind: type, project_bases: list[type]) -> None:
         self.name = project_bases[0].__name__
@@ -161,22 +134,15 @@ class _Layout:
             if isinstance(member, _FIELDS)
         ]
         self._fields = [n for n in (*declared, *getattr(kind, "_fields", ())) if n[:2] != "__"]
-        """Names of the attributes that are not in an instance's ``__dict__``: slots, named tuple
-        fields and attributes implemented in C.
-        """
+        """Attributes outside ``__dict__``: slots, named tuple fields and those implemented in C."""
         source = "".join(_source(base.__module__) for base in project_bases)
         self._decremented = frozenset(re.findall(r"self\.(\w+) -= ", source))
         self._included = (
             None if project_bases[0] is kind else frozenset(re.findall(r"self\.(\w+)", source))
         )
-        """Names of the attributes to inspect, or None to inspect all.
-
-        If the simulator subclasses a production class, the attributes that the subclass adds are
-        not inspected.
-        """
+        """The attributes to inspect, or None for all. Those of simulator subclasses are omitted."""
 
     def attributes(self, obj: object) -> list[tuple[str, Any]]:
-        """Return the (name, value) pairs of the attributes of ``obj``."""
         found = [(name, getattr(obj, name, None)) for name in self._fields]
         found += self._dict_items(obj)
         return (
@@ -200,9 +166,6 @@ class _Layout:
         return attributes.items()
 
     def is_gauge(self, name: str) -> bool:
-        """Return whether the integer attribute ``name`` measures current resource usage, as opposed
-        to a value that only grows.
-        """
         return name in self._decremented or name.removeprefix("_") in GAUGES
 
 

@@ -27,41 +27,25 @@ Change = Mapping[bytes, ReferenceEntry | None]
 @dataclass(slots=True)
 class _Transaction:
     votes: set[tuple[int, bytes]] = field(default_factory=set)
-    """The yes votes that groups have cast in this two-phase commit. Each vote is a pair of the
-    group and the ID of its ``Prepare`` request.
-    """
+    """The yes votes, as (group, ID of the ``Prepare``)."""
     committed: set[tuple[int, bytes]] = field(default_factory=set)
-    """The subset of ``votes`` for which the group has committed its writes. Each element is a pair
-    of the group and the ID of its ``Prepare`` request.
-    """
+    """The subset of ``votes`` whose writes have been committed."""
     change: dict[bytes, ReferenceEntry | None] = field(default_factory=dict)
     unanimous: bool = False
     aborted: bool = False
 
 
 class CommitTracker:
-    """Checker of two-phase commit decisions that also reports all committed writes to
-    ``listeners``.
-
-    Each operation in a group's log must be passed to ``on_operation`` exactly once.
-    """
+    """Checks commit decisions. Each logged operation must reach ``on_operation`` exactly once."""
 
     def __init__(self, scheduler: Scheduler) -> None:
         self._scheduler = scheduler
         self._transactions: dict[bytes, _Transaction] = {}
         self.listeners: list[Callable[[Change], None]] = []
-        """Callbacks invoked with each change made by an operation, excluding expiration and
-        eviction.
-        """
+        """Called with each change, excluding expiration and eviction."""
 
     def on_operation(self, group: int, op: Any, change: Change | None) -> None:
-        """Record that ``group`` applied ``op``.
-
-        Args:
-            change: New entries of the keys that ``op`` changed. If ``op`` is the ``Prepare`` of a
-                two-phase commit, pass the writes that the group voted to commit, or None if the
-                group voted no.
-        """
+        """Record that ``group`` applied ``op``. For ``change``, see ``ReferenceModel.changes``."""
         if type(op) is Prepare:
             for txn in op.unlocks:
                 self._on_decision(group, Decide(txn, 0, True))
@@ -78,9 +62,7 @@ class CommitTracker:
             self._notify(change)
 
     def is_unanimous(self, vote_id: bytes) -> bool:
-        """Return whether all groups have voted yes on the cross-group transaction to which
-        ``vote_id`` belongs.
-        """
+        """Return whether all groups have voted yes on the transaction of ``vote_id``."""
         return self._transaction(vote_id).unanimous
 
     def _transaction(self, vote_id: bytes) -> _Transaction:

@@ -31,30 +31,16 @@ PROBABILITY: Final = 0.002
 """Probability of checking crash consistency just before a system call that modifies the disk."""
 PROBABILITY_AFTER_ERROR: Final = 0.4
 CALLS_AFTER_ERROR: Final = 12
-"""Number of disk-modifying system calls after a disk error for which crash consistency is checked
-more often.
-
-A check precedes each of these calls with probability ``PROBABILITY_AFTER_ERROR``. While a file is
-being rewritten after a failed sync, the probability is 1.
-"""
+"""Number of system calls after a disk error to which ``PROBABILITY_AFTER_ERROR`` applies."""
 CALLS_AFTER_REMOVAL: Final = 3
-"""Number of system calls for which crash checks are more frequent after a file was renamed or
-deleted.
-"""
+"""The same after a file was renamed or deleted."""
 REMOVAL_SHARES: Final = (0.05, 0.7)
-"""Probability that renaming or deleting a file triggers extra crash checks, before and after a
-node's first restart.
-"""
+"""Probability that a removal triggers extra checks, before and after a node's first restart."""
 MAX_CHECKS_PER_S: Final = 10
-"""Maximum average number of crash-consistency checks per simulated second.
-
-Each check costs as much CPU time as starting a node.
-"""
+"""Each check costs as much CPU time as starting a node."""
 
 
 class CrashConsistencyChecker:
-    """Runs crash-consistency checks on all disks of a cluster."""
-
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
         self._scheduler = cluster.scheduler
@@ -100,14 +86,7 @@ class CrashConsistencyChecker:
 
 
 def _find_lost_state(node: SimNode, disk: SimDisk) -> str:
-    """Check that ``node`` could reload from ``disk`` all state that the node considers durable.
-
-    Args:
-        disk: A copy of the node's disk after a simulated power failure.
-
-    Returns:
-        A description of the missing state, or an empty string.
-    """
+    """Describe any state that ``node`` considers durable but could not reload from ``disk``."""
     scratch_scheduler = Scheduler("rehearsal")
     runtime = SimRuntime(scratch_scheduler, Network(scratch_scheduler), disk, node.name)
     try:
@@ -129,12 +108,7 @@ def _find_lost_state(node: SimNode, disk: SimDisk) -> str:
 
 
 def _is_outdated(found: MembershipState, durable: MembershipState) -> bool:
-    """Return whether a simulated power failure has lost any membership state.
-
-    Args:
-        found: State loaded from the disk after the power failure.
-        durable: State that the node considers durable.
-    """
+    """Return whether the reloaded state ``found`` lacks any of the ``durable`` state."""
     members = {each.profile.id for each in found.member_list.members} or durable.known
     known = [(name, start) for name, start in durable.known.items() if name in members]
     forgotten = any(found.known.get(name, 0) < start for name, start in known)
@@ -144,13 +118,7 @@ def _is_outdated(found: MembershipState, durable: MembershipState) -> bool:
 
 
 def _find_lost_log_state(found: Log, log: Log) -> str:
-    """Describe the durable Raft state (term, vote or log entry) that a simulated power failure has
-    lost. Return an empty string if nothing was lost.
-
-    Args:
-        found: Log loaded from the disk after the power failure.
-        log: The running node's log, whose durable part must survive.
-    """
+    """Describe any durable term, vote or entry of ``log`` that the reloaded ``found`` lacks."""
     if found.may_have_lost_state:
         return "the replica would need to recover from its peers"
     voted = found.term == log.term and log.voted_for in (None, found.voted_for)

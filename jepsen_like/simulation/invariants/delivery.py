@@ -26,7 +26,6 @@ class DeliveryChecker:
         self._violation = violation
 
     def on_node(self, node: SimNode) -> None:
-        """Install the checks on a new node."""
         hooks: tuple[tuple[object, str, Callable[..., None]], ...] = (
             (node.redis.waits, "on_timer", self._check_wait_queues),
             (node.exactly_once, "_attempt", self._check_session),

@@ -13,12 +13,6 @@ from jepsen_like.simulation.cluster import Cluster, SimNode
 
 
 class DivergenceChecker:
-    """Checks that replicas stop after a failure and do not diverge.
-
-    A replica must stop once its state machine has failed. The state digests of a group's replicas
-    may differ only if a fault has corrupted one replica.
-    """
-
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
         self._reported = False
@@ -29,11 +23,9 @@ class DivergenceChecker:
             self._cluster.scheduler.violation(kind, details)
 
     def on_applied(self, node: SimNode, group: int, index: int) -> None:
-        """Check that the replica that applied the entry at ``index`` has not failed."""
         self._check_not_failed(node, group, f"applied entry {index}")
 
     def on_serve_read(self, node: SimNode, group: int) -> None:
-        """Check that a replica does not serve a read after its state machine has failed."""
         self._check_not_failed(node, group, "served a read")
 
     def _check_not_failed(self, node: SimNode, group: int, action: str) -> None:
@@ -44,9 +36,7 @@ class DivergenceChecker:
             )
 
     def check(self) -> None:
-        """Report any mismatch between the replicas' state digests that was not caused by injected
-        corruption.
-        """
+        """Report any digest mismatch that was not caused by injected corruption."""
         for node in self._cluster.nodes.values():
             for group, replica in node.hosted.items():
                 if replica.raft.state_check.mismatches and group not in self._cluster.corrupted:

@@ -19,24 +19,16 @@ from raftcache.raft import messages as wire
 from raftcache.storage.format import SNAPSHOTS
 
 _RECORD: Final = b"\x96"
-"""First byte of a WAL record (``storage.format.LogRecord``), which is a 6-element MessagePack
-array.
-"""
+"""First byte of a ``storage.format.LogRecord``, which is a 6-element MessagePack array."""
 
 _encode: Final = msgspec.msgpack.Encoder().encode
 
 
 class DurabilityChecker:
-    """A checker that verifies that nodes write log entries and votes to disk before sending the
-    acknowledgment or vote. It requires durable mode.
-    """
-
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
         self._acknowledged: dict[tuple[str, int], int] = {}
-        """For each (node, group), the highest acknowledged log index that has been checked against
-        the node's disk.
-        """
+        """Highest acknowledged index that has been checked on disk, by (node, group)."""
         self._votes: dict[tuple[str, int, int], str] = {}
         """Candidate that received the vote, by (node, group, term)."""
 
@@ -44,9 +36,7 @@ class DurabilityChecker:
         self._cluster.scheduler.violation(kind, f"group {group}: {details}")
 
     def on_message(self, node: SimNode, sender: str, message: wire.GroupMessage) -> None:
-        """Check that ``sender`` persisted its vote or log entries before it sent ``node`` the vote
-        or acknowledgment in ``message``.
-        """
+        """Check that ``sender`` persisted the vote or the acknowledged entries in ``message``."""
         if isinstance(message, wire.AppendReply):
             self._on_append_reply(node, sender, message)
         elif isinstance(message, wire.Vote):
@@ -88,10 +78,7 @@ class DurabilityChecker:
             )
 
     def on_applied(self, node: SimNode, group: int, index: int) -> None:
-        """Check that the log entry at ``index`` is durable on a majority of the voters.
-
-        Call this when ``node`` is the first replica to apply the entry.
-        """
+        """Check that an entry is durable on a majority when ``node`` is the first to apply it."""
         committed_voters = node.hosted[group].raft.log.configurations.committed.voters
         # The entry was committed under one of these configurations.
         for voters in dict.fromkeys((committed_voters, *self._cluster.configurations(group))):
@@ -108,11 +95,7 @@ class DurabilityChecker:
     def _voters_without_entry(
         self, voters: tuple[str, ...], node: SimNode, group: int, index: int
     ) -> list[str]:
-        """Check whether the log entry at ``index`` is durable on a majority of ``voters``.
-
-        Returns:
-            An empty list if it is. Otherwise, the voters whose disks lack the entry.
-        """
+        """Return the voters whose disks lack the entry, or an empty list if a majority has it."""
         lacking: list[str] = []
         # Check nodes that report the entry as durable first, because a failed search is slow.
         for position, name in enumerate(
@@ -130,10 +113,9 @@ class DurabilityChecker:
         return log is not None and log.durable_index >= index
 
     def _has_entry(self, name: str, node: SimNode, group: int, index: int) -> bool:
-        """Return whether a log entry is durable on the disk of the node ``name``.
+        """Return whether ``name`` durably stores the entry at ``index`` in the log of ``node``.
 
-        The entry to look for is the one at ``index`` in the log of ``node``. Also return True if
-        ``name`` cannot be expected to have the entry, for example because a fault destroyed its
+        Also return True if it cannot be expected to, for example because a fault destroyed its
         data.
         """
         disk, journal = self._cluster.disks[name], node.journals[group]
@@ -147,11 +129,10 @@ class DurabilityChecker:
         )
 
     def _is_accountable(self, name: str, group: int) -> bool:
-        """Return whether the disk of ``name`` must contain everything that the node has
-        acknowledged for ``group``.
+        """Return whether the disk of ``name`` must contain all that it acknowledged for ``group``.
 
-        This requires that the node is up, has an undamaged disk and still has the replica. A
-        learner loses its replica when it restarts.
+        The node must be up, with an undamaged disk and the replica, which a learner loses on
+        restart.
         """
         cluster = self._cluster
         intact = name in cluster.nodes and name not in cluster.damaged()

@@ -66,9 +66,7 @@ class Evaluation(list[tuple[Any, Result]]):
         self.notifies = notifies
         """Whether keyspace notifications were recorded during the evaluation."""
         self.reply_bytes = reply_bytes
-        """``Prepare.reply_bytes``, if the operation is one group's part of a cross-group
-        transaction.
-        """
+        """``Prepare.reply_bytes``, if the operation is a slice of a cross-group transaction."""
 
     def events_difference(self, found: Iterable[Event], steps: Iterable[Step]) -> str:
         """Describe how the logged notifications differ from those of a replay, if they do."""
@@ -80,32 +78,22 @@ class Evaluation(list[tuple[Any, Result]]):
 
 @dataclass
 class _CrossGroupEvaluation:
-    """Cross-group operations evaluated by the sequencer, and the parts of their effects validated
-    so far.
-    """
+    """An evaluation by the sequencer, and the parts of its effects validated so far."""
 
     evaluation: Evaluation
     unix_ms: int
     read: dict[bytes, tuple[int, int] | None]
-    """The expiration time of each entry that the evaluation has read (``Entry.deadline`` and
-    ``Entry.date``, both as Unix times), or None for a missing key.
-    """
+    """``Entry.deadline`` and ``Entry.date`` of each key read, as Unix times. None if missing."""
     remaining: int
     """Number of parts of the effects that still await validation by their group."""
     keys: dict[bytes, tuple[ReferenceEntry | None, ReferenceEntry | None, int]] = field(
         default_factory=dict
     )
-    """For each key: its entry before and after its group installed the effects, and that group's
-    clock at the time.
-    """
+    """Each key's entry before and after the effects, and its group clock at the time."""
     events: list[Event] = field(default_factory=list)
 
     def add(self, model: ReferenceModel, part: Effects) -> str:
-        """Record that a group has validated its ``part`` of the effects, in the state ``model``.
-
-        After the last part, replay the operations on the reference model. Return a description of
-        any difference, or an empty string.
-        """
+        """Record a validated ``part``. After the last one, replay and describe any difference."""
         installed = model.copy()
         installed.on_valid_effects = None
         # The group may still vote no for lack of memory. The model checks that vote separately.
@@ -157,15 +145,9 @@ class Evaluations:
     def __init__(self) -> None:
         self._pending: dict[Any, list[Evaluation]] = {}
         self._parts: dict[Any, list[_CrossGroupEvaluation]] = {}
-        """The pending cross-group evaluations, indexed by each unvalidated part of their
-        effects.
-        """
+        """The pending cross-group evaluations, by each unvalidated part of their effects."""
         self.on_read_set: Callable[[Any, dict[bytes, int]], None] = lambda op, versions: None
-        """A callback for each evaluated script or cross-group operation.
-
-        It receives the operation, and the versions of the stored keys that the evaluation has used
-        so far.
-        """
+        """Called with each evaluated script or cross-group operation and its read set so far."""
 
     @contextlib.contextmanager
     def recording(self) -> Iterator[None]:
@@ -241,10 +223,7 @@ class Evaluations:
             yield
 
     def difference(self, model: ReferenceModel, effects: Effects) -> str:
-        """Describe how ``effects`` differs from a replay on ``model``, or return an empty string.
-
-        ``model`` must be in the state on which the effects are about to be installed.
-        """
+        """Describe how ``effects``, about to be installed on ``model``, differs from a replay."""
         if effects.version == UNCOMMITTED:
             waiting = self._parts.pop((_identity(effects), effects.reads), ())
             return max((each.add(model, effects) for each in waiting), default="")
@@ -266,9 +245,7 @@ class Evaluations:
         return _replay(aborted, evaluation, effects) or _replay(committed, evaluation, effects)
 
     def take(self, op: Any, result: Result) -> list[tuple[Any, Result]]:
-        """Return the client operations and results from which the logged operation ``op`` was
-        computed.
-        """
+        """Return the client operations and results from which the logged ``op`` was computed."""
         effects = effects_in(op)
         waiting = None if effects is None else self._pending.get(_identity(effects))
         if effects is None or not waiting:
@@ -284,13 +261,9 @@ class Evaluations:
 def as_logged(
     machine: state_machine.Machine, command: LogCommand, *, late: bool = False
 ) -> LogCommand:
-    """Return ``command`` with its Redis commands evaluated on ``machine``, as by a leader.
+    """Return ``command`` with its Redis commands on unlocked keys evaluated, as by a leader.
 
-    Their effects become the first operation. Commands on locked keys are omitted.
-
-    Args:
-        late: Whether the effects become the last operation instead, so that the other operations
-            can invalidate them.
+    The effects come first, or with ``late`` last, so that other operations can invalidate them.
     """
     new_overlay = partial(
         overlay_on, machine, command.now_ms, command.epoch_ms, command.min_version
@@ -312,9 +285,7 @@ def as_logged(
 
 
 def _replay(model: ReferenceModel, evaluation: Evaluation, effects: Effects) -> str:
-    """Replay ``evaluation`` on a copy of ``model``, and describe any difference from the logged
-    ``effects``.
-    """
+    """Replay ``evaluation`` on a copy of ``model``, and describe how ``effects`` differs."""
     replayed, installed = model.copy(), model.copy()
     replayed.on_valid_effects = installed.on_valid_effects = None
     for op, result in evaluation:
@@ -338,11 +309,7 @@ def _replay(model: ReferenceModel, evaluation: Evaluation, effects: Effects) -> 
 
 
 def _unlocked(model: ReferenceModel, *, commit: bool) -> ReferenceModel:
-    """Return a copy of ``model`` in which no key is locked. Idempotency sessions remain locked.
-
-    Args:
-        commit: Whether to apply the writes of the undecided transactions to the copy.
-    """
+    """Return a copy with the undecided writes committed or aborted. Sessions remain locked."""
     other = model.copy()
     for txn, transaction in model.prepared.items():
         if transaction.committed:
@@ -356,9 +323,7 @@ def _unlocked(model: ReferenceModel, *, commit: bool) -> ReferenceModel:
 
 
 def _identity(effects: Effects) -> Any:
-    """Return an identifier of ``effects`` that distinguishes evaluations starting from the same
-    state.
-    """
+    """Return an identifier that distinguishes evaluations that start from the same state."""
     times = effects.time_ms, effects.unix_ms
     sessions = [(use.session, use.seq, use.digest) for use in effects.sessions]
     content = encode((effects.changes, effects.events, sessions))

@@ -42,8 +42,6 @@ _READS: Final = (
 
 
 class FreshnessChecker:
-    """Checks the reads of all replicas in a cluster."""
-
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
         self._scheduler = cluster.scheduler
@@ -52,11 +50,7 @@ class FreshnessChecker:
         """Whether test reads are submitted. Reads from other sources are always checked."""
         self._times: list[list[float]] = [[] for _ in range(cluster.groups)]
         self._indexes: list[list[int]] = [[] for _ in range(cluster.groups)]
-        """Log indexes of the applied entries, per group.
-
-        The parallel list in ``_times`` has the simulated time at which any replica first applied
-        each entry.
-        """
+        """Each group's applied indexes. ``_times`` has the time of each first application."""
         self._min_index: dict[Batch, int] = {}
         """Minimum log index that each pending read must observe."""
         self._term_starts: list[dict[int, int]] = [{} for _ in range(cluster.groups)]
@@ -68,9 +62,7 @@ class FreshnessChecker:
         self._transferred = [0] * cluster.groups
         """The highest term in which a replica has received ``TimeoutNow``, by group."""
         self._grants: dict[tuple[str, int], tuple[int, float]] = {}
-        """The term and the simulated end time of the latest lease that each follower has granted to
-        a leader, by (follower, group).
-        """
+        """The term and end time of the latest granted lease, by (follower, group)."""
 
     def start(self) -> None:
         """Start submitting test reads to random replicas at random intervals."""
@@ -80,11 +72,7 @@ class FreshnessChecker:
             self.probe(self._rng.choice(replicas)[0], group)
 
     def probe(self, node: SimNode, group: int) -> None:
-        """Submit a lease read, a linearizable read and a bounded-staleness read directly to a
-        replica.
-
-        The reads may fail, but must not be served from a state that is too stale.
-        """
+        """Submit a lease read, a linearizable read and a stale read, all of which may fail."""
         if not self.probing:
             return
         replica, bound_s = node.hosted[group], self._rng.choice(STALENESS_S)
@@ -165,12 +153,7 @@ class FreshnessChecker:
             )
 
     def _on_lease_granted(self, leader: str, group: int, seconds: float) -> None:
-        """With some probability, check that ``leader`` serves no stale data just after its lease
-        expires, by scheduling test reads for that time.
-
-        Args:
-            seconds: Duration of the lease that a follower has just granted.
-        """
+        """Sometimes send test reads to ``leader`` just after its new lease expires."""
 
         def probe_leader() -> None:
             if (node := self._cluster.nodes.get(leader)) is not None and group in node.replicas:
@@ -180,11 +163,7 @@ class FreshnessChecker:
             self._scheduler.call_later(seconds + 1e-6, probe_leader)
 
     def on_applied(self, node: SimNode, group: int, index: int) -> None:
-        """Record that ``node`` was the first replica to apply the entry at ``index``.
-
-        If another node still considers itself the leader of ``group``, it may have been deposed.
-        Send that node test reads to check that it does not serve stale data.
-        """
+        """Record an entry's first application, and probe any other, possibly deposed, leader."""
         self._times[group].append(self._scheduler.now)
         self._indexes[group].append(index)
         for other, replica in self._cluster.replicas(group):
@@ -208,9 +187,7 @@ class FreshnessChecker:
         self._min_index = {x: index for x, index in self._min_index.items() if not x.finished}
 
     def on_serve_read(self, node: SimNode, group: int, batch: Batch) -> None:
-        """Check that the replica serving the reads in ``batch`` has applied every log entry that
-        those reads must observe.
-        """
+        """Check that the replica has applied every entry that ``batch`` must observe."""
         min_index, index = self._min_index.pop(batch, 0), node.hosted[group].raft.applied_index
         if index < min_index:
             read_kind = batch.kind.name.lower().replace("_", " ")

@@ -55,38 +55,24 @@ from raftcache.server.http import origins
 from raftcache.storage import segments, wal
 
 SAMPLE_DELAYS_S: Final = (0.2, 0.2, 0.3, 0.5, 1.0, 2.0, 4.0, 8.0)
-"""Delays, in seconds, before each successive measurement of the idle nodes' resources.
-
-A node may retain an abandoned transaction for a while. The delays add up to more than that time, so
-that the transaction is not mistaken for a leak.
-"""
+"""Delays between samples. Their sum exceeds how long a node may keep an abandoned transaction."""
 DISCARDED_PATH: Final = ".cache.discarded"
 """Part of the ``Holding.path`` of every resource that is queued to be freed incrementally."""
 RECLAIM_PROGRESS_S: Final = 2.0
 """Seconds within which a node must free some of its discarded tables and indexes."""
 FLUSH_PROBABILITY: Final = 0.2
-"""Fraction of runs that empty the cluster as ``FLUSHALL`` does, instead of deleting each key.
-
-The fraction is small because a flush replaces the whole entry table, which hides bugs in the
-table's resource accounting.
-"""
+"""Few runs flush instead of deleting each key, since a new table hides bugs in the accounting."""
 PARTIAL_REQUESTS: Final = {
     RESP_PORT: b"WATCH a\r\nMULTI\r\nGET a\r\n*3\r\n$3\r\nSET\r\n$1\r\na\r\n$20000\r\n",
     HTTP_PORT: b"PUT /v1/keys/a HTTP/1.1\r\nHost: localhost\r\nContent-Length: 20000\r\n\r\n",
     MEMCACHED_PORT: b"set a 0 0 20000\r\n",
 }
-"""The beginning of a large request for each client port. Clients send these and then disconnect
-without completing them.
-"""
+"""The beginnings of large requests, which clients send before they disconnect."""
 PARTIAL_REQUEST_S: Final = 0.1
 """Seconds for which clients wait after sending an incomplete request, before they disconnect."""
 
 Bound = Callable[[SimNode, Any], float]
-"""A function that returns a node's limit for a resource, such as the maximum length of a container.
-
-The arguments are the node and the object that holds the resource. If the resource is a file, that
-object is the disk.
-"""
+"""Returns the limit for a resource, given the node and the ``Holding.owner``."""
 
 
 def _members(node: SimNode, _: Any) -> int:
@@ -128,9 +114,7 @@ def _new_keys(node: SimNode, table: Any) -> float:
 
 
 def _engine_nodes(node: SimNode, _: Any) -> int:
-    """Return the maximum number of nodes that PySyncObj tracks: the members, plus the dummy voter
-    that never responds.
-    """
+    """Return the number of members, plus the dummy voter that PySyncObj also tracks."""
     return _members(node, _) + 1
 
 
@@ -156,9 +140,7 @@ def _reusable_segments(node: Any, wal_segments: segments.Segments) -> int:
 
 
 def _recent_samples(_: SimNode, window: Any) -> int:
-    """Return the number of samples that a sliding window may keep: those within ``RECENT_S`` of the
-    latest one.
-    """
+    """Return the number of samples within ``RECENT_S`` of the latest one."""
     times = [at for at, _ in window._samples]
     return sum(at >= times[-1] - RECENT_S for at in times)
 
@@ -275,10 +257,9 @@ ALLOWED: Final[dict[str, Bound]] = {
     # The simulator's own record of the keys that the last entry evicted.
     "Table.evicted": _unbounded,
 }
-"""Resources that may legitimately grow after startup, each with an upper bound for an idle node.
+"""Resources that may legitimately grow after startup, each with a bound for an idle node.
 
-Each key lists resource names, such as ``Log.entries``, separated by ``|`` (see
-``Holding.location``). The only wildcard is ``*``, which matches any text.
+A key lists values of ``Holding.location``, separated by ``|``. The only wildcard is ``*``.
 """
 
 
@@ -289,25 +270,15 @@ class LeakChecker:
         self._cluster = cluster
         self._scheduler = cluster.scheduler
         self._baseline: Counter[str] = Counter()
-        """Amount of each resource that a node holds right after it first starts, by resource name.
-
-        If the nodes differ, this is the largest amount.
-        """
+        """The largest amount of each resource that any node held at its first start."""
         self._started: set[str] = set()
         self._variants: set[tuple[bool, int]] = set()
-        """Kinds of nodes that the startup baseline already includes, as (uses the C extension,
-        number of replicas).
-        """
+        """The kinds of nodes in the baseline, as (uses the C extension, number of replicas)."""
         self._deleting: set[int] = set()
         """Groups whose keys are being deleted."""
 
     def on_started(self, node: SimNode) -> None:
-        """Measure the resources of a newly started ``node``, as a baseline for detecting leaks.
-
-        Only a node's first start is measured. The node is also skipped if the baseline already
-        includes a node with the same implementation (C or pure Python) and the same number of
-        replicas.
-        """
+        """Add a node's first start to the baseline, unless its variant is already included."""
         variant = node.native, len(node.replicas)
         if node.name not in self._started and variant not in self._variants:
             self._variants.add(variant)
@@ -316,11 +287,7 @@ class LeakChecker:
         self._started.add(node.name)
 
     def check(self) -> None:
-        """Disconnect all clients, delete all keys, and report the resources that the nodes still
-        hold as leaks.
-
-        Call this only after all faults have ended.
-        """
+        """Disconnect all clients, delete all keys, and report leaks. All faults must have ended."""
         scheduler, nodes = self._scheduler, self._cluster.nodes
         flush = scheduler.make_rng("leaks").random() < FLUSH_PROBABILITY
         self._disconnect_clients()
@@ -386,11 +353,7 @@ class LeakChecker:
         clients.crash()
 
     def _delete_keys(self, flush: bool) -> bool:
-        """Start deleting all keys, and return whether any keys existed.
-
-        Args:
-            flush: Clear each group with one operation instead of deleting each key.
-        """
+        """Start deleting or flushing all keys, and return whether any existed."""
         self._deleting = deleting = set[int]()
         for group in range(self._cluster.groups):
             node, replica = self._cluster.replicas(group)[0]
@@ -402,11 +365,7 @@ class LeakChecker:
         return len(deleting) > 0
 
     def _excess(self, node: SimNode) -> dict[str, Holding]:
-        """Return the resources that ``node`` may be leaking, by resource name.
-
-        A resource is included if its amount exceeds both the amount at startup and the bound in
-        ``ALLOWED``.
-        """
+        """Return the resources that exceed both the baseline and their bound in ``ALLOWED``."""
         return {
             holding.location: holding
             for holding in self._holdings(node)
@@ -427,9 +386,7 @@ class LeakChecker:
             yield Holding(location, location, amount, self._cluster.disks[node.name])
 
     def _os_resources(self, node: SimNode) -> Iterator[str]:
-        """Yield a resource name, in the form of ``Holding.location``, for each timer, task,
-        connection and file of ``node``.
-        """
+        """Yield a ``Holding.location`` for each timer, task, connection and file of ``node``."""
         process, runtime = node.process, self._cluster.runtimes[node.name]
         for function in self._scheduler.timers_of(process):
             function = getattr(function, "func", function)
@@ -467,9 +424,7 @@ class NativeMemoryTracker:
 
     def __init__(self) -> None:
         self.leaked_blocks: int | None = None
-        """Number of leaked blocks, or None if unknown because the simulation's objects are still
-        referenced and could not be freed.
-        """
+        """Number of leaked blocks, or None if the run's objects could not be freed."""
         self._cluster: Cluster | None = None
 
     def __enter__(self) -> NativeMemoryTracker:
@@ -480,18 +435,13 @@ class NativeMemoryTracker:
         return self
 
     def watch(self, cluster: Cluster) -> None:
-        """Register ``cluster``, so that its processes are killed when this context manager
-        exits.
-        """
+        """Register ``cluster``, so that its processes are killed on exit."""
         self._cluster = cluster
 
     def _end_processes(self) -> Callable[[], object]:
-        """Kill all simulated processes, because their pending tasks would keep the nodes from being
-        freed.
+        """Kill all processes, whose pending tasks would keep the nodes alive.
 
-        Returns:
-            A weak reference to the scheduler. Every part of the run refers to the scheduler, so the
-            reference is cleared only once the whole run has been freed.
+        Return a weak reference to the scheduler, which is cleared only once the whole run is freed.
         """
         cluster, self._cluster = self._cluster, None
         if cluster is None:

@@ -1,9 +1,7 @@
-"""A checker that no replica loses a log entry that it has acknowledged to a leader, even across
-data loss and recovery.
+"""Checker that no replica loses an acknowledged entry, even across data loss and recovery.
 
-A replica that has lost such an entry could help elect a leader that lacks a committed write.
-Clients would observe the lost write only after two more faults, so this checker detects the cause
-directly.
+Such a replica could help elect a leader that lacks a committed write. Clients would observe that
+only after two more faults, so this checker detects the cause directly.
 """
 
 from __future__ import annotations
@@ -20,47 +18,29 @@ from raftcache.raft.recovery import RecoveryPhase
 
 
 class LogAckChecker:
-    """Checks that replicas do not lose log entries that they have acknowledged to a leader."""
-
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
         self._acknowledged: dict[tuple[str, int], tuple[int, int, int]] = {}
-        """The latest log entry that each follower has acknowledged, by (node, group).
-
-        Each value holds the term of the leader that received the acknowledgment, the entry's term
-        and the entry's index.
-        """
+        """The latest acknowledgment by (node, group), as (leader's term, entry's term, index)."""
         self._recovery_replies: dict[tuple[str, int], dict[str, list[wire.RecoveryReply]]] = {}
-        """Replies to the requests that a replica sends to its peers in order to recover lost data.
-
-        The outer key is the recovering (node, group), and the inner key is the sender. Duplicate
-        replies are omitted. A replica's replies are cleared when the replica is reopened.
-        """
+        """Distinct recovery replies since each replica was opened, by (node, group) and sender."""
 
     def on_replica(self, node: SimNode, group: int) -> None:
-        """Instrument a newly opened or created replica to check its log at the end of any recovery
-        from data loss.
-        """
+        """Instrument a new replica to check its log at the end of any recovery."""
         journal = node.journals[group]
         self._recovery_replies[node.name, group] = {}
         end_recovery = partial(self._end_recovery, node, group, journal.end_recovery)
         journal.end_recovery = end_recovery  # type: ignore[method-assign]
 
     def _end_recovery(self, node: SimNode, group: int, end: Callable[[], bool]) -> bool:
-        """Call ``end`` to finish a replica's recovery from data loss, and then check the replica's
-        log.
-
-        Every entry that the replica acknowledged before the loss must be durable again before the
-        replica resumes voting.
-        """
+        """End a recovery, and check that every acknowledged entry is durable again."""
         ended = end()
         if ended and not node.hosted[group].raft.recovery.survivor:
             self._check_log(node, group, node.journals[group].durable_index)
         return ended
 
     def _on_recovery_reply(self, node: SimNode, sender: str, message: wire.RecoveryReply) -> None:
-        """Check that a replica that lost its data recovers only after replies from a majority of
-        the voters.
+        """Check that a replica recovers only after replies from a majority of the voters.
 
         Replies from a minority could all come from a deposed leader and its followers, which may
         lack committed entries ("Viewstamped Replication Revisited", section 4.3).
@@ -107,12 +87,7 @@ class LogAckChecker:
             self._check_match_indexes(raft, group)
 
     def _check_log(self, node: SimNode, group: int, last: int) -> None:
-        """Check that a replica still has the latest entry that it has acknowledged to a leader.
-
-        Args:
-            last: The index at which the replica's log is considered to end: either its last index
-                or its last durable index.
-        """
+        """Check that the log up to ``last`` includes the replica's latest acknowledged entry."""
         name, raft = node.name, node.hosted[group].raft
         term, *entry = self._acknowledged.get((name, group), (0, 0, 0))
         if raft.log.term <= term and [node.journals[group].term_at(last) or 0, last] < entry:
@@ -123,11 +98,7 @@ class LogAckChecker:
             )
 
     def _check_match_indexes(self, raft: RaftGroup, group: int) -> None:
-        """Check the match index that a leader has for each follower.
-
-        The follower must have acknowledged that index in the leader's term and on the current
-        connection, and must have it in its log.
-        """
+        """Check that match indexes are from this term and connection, and within each log."""
         for name in raft.other_voters:
             term = self._acknowledged.get((name, group), (0,))[0]
             if raft.followers[name].match and not raft.network.connected(name):

@@ -30,8 +30,6 @@ from raftcache.raft.member_list import ALL_INCARNATIONS, MemberEntry, MemberList
 
 
 class MembershipChecker:
-    """Checks the configurations of all groups in a cluster."""
-
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
         self._appended: dict[int, dict[tuple[int, int], Configuration]] = {}
@@ -77,9 +75,7 @@ class MembershipChecker:
                 yield f"the automatic removal of {name} leaves too few members"
 
     def _last_in_log(self, node: SimNode, group: int, end: int) -> tuple[int, Configuration] | None:
-        """Return the index and value of the latest configuration up to ``end`` in a replica's log
-        or snapshot.
-        """
+        """Return the latest (index, configuration) up to ``end`` in a replica's log or snapshot."""
         log = node.journals[group]
         found = [x for x in self._committed.get(group, {}).items() if x[0] <= log.first_index]
         for (index, term), configuration in self._appended.get(group, {}).items():
@@ -153,10 +149,7 @@ class MembershipChecker:
             self._violation("wrong configuration in use", node, group, details)
 
     def on_configured(self, node: SimNode, group: int) -> None:
-        """Record the configuration entries of ``group`` that are committed on ``node``.
-
-        Called after ``node`` has applied a configuration entry.
-        """
+        """Record the configuration entries of ``group`` that are committed on ``node``."""
         raft = node.hosted[group].raft
         for (index, term), configuration in self._appended.get(group, {}).items():
             if index <= raft.commit_index and raft.log.term_at(index) == term:
@@ -188,12 +181,10 @@ class MembershipChecker:
                 self._violation("replica deleted too early", node, group, details)
 
     def on_learner(self, node: SimNode, group: int, learner: str) -> None:
-        """Check that the node ``learner`` has enough memory for ``group`` when the leader starts
-        replicating to it.
+        """Check that a new learner has enough memory for ``group``.
 
-        The check is skipped if the controller (the leader of group 0) lacks a current status report
-        from some group's leader. It is also skipped if any settings have changed, because a node
-        that restarts with less memory needs time to evict keys.
+        This is skipped if the controller lacks a current report from some leader, or if settings
+        have changed, because a node that restarts with less memory needs time to evict keys.
         """
         cluster = self._cluster
         controller = cluster.nodes.get(cluster.leader(0) or "")
@@ -217,11 +208,7 @@ class MembershipChecker:
             self._violation("replica placed without capacity", node, group, details)
 
     def on_dispensable(self, node: SimNode) -> None:
-        """Check that the diskless ``node``, which is about to exit gracefully, is not needed for
-        any group's majority.
-
-        The check is skipped if all nodes are stopping.
-        """
+        """Check that no majority needs an exiting diskless node, unless all nodes are stopping."""
         cluster = self._cluster
         if not cluster.is_draining(node.name) or all(map(cluster.is_draining, cluster.nodes)):
             return
@@ -237,12 +224,9 @@ class MembershipChecker:
                 )
 
     def on_member_list(self, node: SimNode, before: dict[str, MemberEntry]) -> None:
-        """Check that a membership list update does not reduce a member's recorded memory limit
-        without approval.
+        """Check that the controller reduces a member's recorded memory only with approval.
 
-        A reduction is approved if the member confirmed it with ``confirm_max_memory``, or if a
-        majority of the nodes has run with the lower limit. Only updates on the leader of group 0
-        are checked.
+        That is ``confirm_max_memory``, or a majority of the nodes having run with the lower limit.
         """
         first_group = node.replicas.get(0)
         if first_group is None or not first_group.raft.leader_ready:
@@ -267,11 +251,9 @@ class MembershipChecker:
         return confirmed or self._cluster.majority_had(lambda x: _memory(x) == memory)
 
     def convergence_problems(self) -> list[str]:
-        """Describe each unfinished membership change and each wrong replica placement or memory
-        budget.
+        """Describe each unfinished membership change, wrong placement and wrong memory budget.
 
-        Return an empty list if there are none. Permanently lost nodes may remain members if the
-        other nodes are too few or lack the capacity to replace them.
+        Permanently lost nodes may remain members if the others are too few or lack the capacity.
         """
         cluster = self._cluster
         controller = cluster.nodes.get(cluster.leader(0) or "")

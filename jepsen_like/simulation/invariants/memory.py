@@ -21,8 +21,6 @@ from raftcache.cluster.replica.replica import Replica
 
 
 class MemoryChecker:
-    """Checks every change of a memory budget."""
-
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
         self._committed: dict[int, Configure] = {}
@@ -32,16 +30,13 @@ class MemoryChecker:
         self._capacities: Counter[str] = Counter()
         """The highest memory capacity that each node has had. A budget may predate a reduction."""
         self._untracked: set[str] = set()
-        """The nodes whose status reports were missing or outdated when the controller computed the
-        memory budgets.
+        """The nodes whose reports were missing or outdated when the controller planned.
 
         Their replicas may still hold memory that the controller has counted as released.
         """
 
     def on_node(self, node: SimNode) -> None:
-        """Instrument ``node`` to record the peers whose reports are missing or outdated when it
-        plans the memory budgets.
-        """
+        """Instrument ``node`` to update ``_untracked`` whenever it plans the budgets."""
         plan, reports = node.budgets._plan, node.reports
 
         def traced_plan(group_zero: Replica) -> None:
@@ -64,11 +59,7 @@ class MemoryChecker:
         self._untracked.add(node.name)
 
     def on_applied(self, node: SimNode, group: int, index: int, first: bool) -> None:
-        """Check the budget of a replica that has applied the entry at ``index``.
-
-        Args:
-            first: Whether no other node has applied that entry yet.
-        """
+        """Check a replica's budget after an entry, which it may be the ``first`` to apply."""
         machine = node.hosted[group].machine
         new, (last_index, old) = machine.settings, self._applied.get((node.name, group), (0, None))
         self._applied[node.name, group] = index, new

@@ -17,44 +17,26 @@ from raftcache.cluster.metadata.clock import (
 )
 
 MAX_REGRESSION_S: Final = 2 * TARGET_UNCERTAINTY_S + SLEW_RATE * POLL_INTERVAL_S
-"""Maximum apparent backward step of cluster time (the Unix time that all nodes share) between
-successive readings on two nodes, in seconds.
+"""Each of two nodes may be off by ``TARGET_UNCERTAINTY_S``.
 
-Each of the two nodes may be off by ``TARGET_UNCERTAINTY_S``. A node with a larger uncertainty has
-just started or is isolated, and is not checked.
+A node with a larger uncertainty has just started or is isolated, and is not checked.
 """
 JUMP_PROPAGATION_S: Final = 10.0
-"""Seconds allowed for all nodes to follow a forward jump of cluster time (the Unix time that all
-nodes share).
-
-Cluster time jumps forward when the wall clocks of a majority of the nodes jump forward.
-"""
+"""Time for all nodes to follow a jump, which occurs when a majority's wall clocks jump forward."""
 
 
 class MonotonicTimeChecker:
-    """Samples cluster time (the Unix time that all nodes share) on every node, and checks that it
-    never moves backward by more than ``MAX_REGRESSION_S``.
-    """
-
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
         self._latest = 0.0
-        """Highest cluster time (the Unix time that all nodes share) that any node has reported, in
-        seconds.
-        """
+        """Highest cluster time that any node has reported, in seconds."""
         self._latest_node = ""
         self._checked_at = self._settled_at = 0.0
         self._time_lost = False
-        """Whether the last check found no running node that knew the cluster time (the Unix time
-        that all nodes share).
-
-        This happens, for example, after all nodes have restarted.
-        """
+        """Whether no running node knew the cluster time at the last check."""
 
     def check(self) -> None:
-        """Check that no node's cluster time (the Unix time that all nodes share) is too far behind
-        the highest value that any node has reported so far.
-        """
+        """Check that no node's cluster time is too far behind the highest value so far."""
         scheduler = self._cluster.scheduler
         now, latest = scheduler.now, self._latest
         expected = latest + 2 * (now - self._checked_at)
@@ -82,10 +64,6 @@ class MonotonicTimeChecker:
                 self._latest, self._latest_node = reported, name
 
     def _logged_time(self) -> float:
-        """Return the timestamp of the last applied log entry of group 0, in Unix seconds.
-
-        Cluster time (the Unix time that all nodes share) resumes from this value after all nodes
-        have restarted.
-        """
+        """Return group 0's last timestamp, from which cluster time resumes after a full restart."""
         caches = [replica.machine.cache for _, replica in self._cluster.replicas(0)]
         return max((each.epoch_ms + each.time_ms for each in caches), default=0) / 1000

@@ -26,9 +26,7 @@ MEMORY: Final = 1000
 
 
 def check_plans(cluster: Cluster) -> None:
-    """Report a violation if the rebalancing plan for a variant of ``cluster`` breaks a placement
-    rule.
-    """
+    """Report a violation if the plan for a variant of ``cluster`` breaks a placement rule."""
     rng = cluster.scheduler.make_rng("plans")
     placement = [cluster.committed(group).voters for group in range(cluster.groups)]
     for _ in range(VARIANTS):
@@ -144,9 +142,7 @@ def _removal_problems(rng: random.Random, state: ClusterState) -> Iterator[str]:
 
 
 def _result_problems(state: ClusterState) -> Iterator[str]:
-    """Describe the placement defects left after rebalancing, given healthy nodes and ample
-    memory.
-    """
+    """Describe the defects left after rebalancing, given healthy nodes and ample memory."""
     staying = {name: node for name, node in state.nodes.items() if not node.leaving}
     zones = {node.zone for node in staying.values()} - {""}
     for voters in state.placement:

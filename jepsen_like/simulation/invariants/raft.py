@@ -74,7 +74,7 @@ class InvariantChecker(Observer):
         cluster.observer = self
         self._scheduler = cluster.scheduler
         self._leaders: dict[tuple[int, int], str] = {}
-        """Name and incarnation (process start ID) of the leader, by (group, term)."""
+        """Name and incarnation of the leader, by (group, term)."""
         self._votes: dict[tuple[str, int, int], set[str]] = {}
         """Senders of the votes that each candidate has received, by (candidate, group, term)."""
         self._committed: dict[tuple[int, int], tuple[int, int]] = {}
@@ -82,11 +82,7 @@ class InvariantChecker(Observer):
         self._highest_commit = [1] * cluster.groups
         """Highest commit index that any leader has reached, by group."""
         self._compared_up_to: dict[tuple[str, int, int], int] = {}
-        """Highest committed log index checked for agreement with the other replicas.
-
-        The key is (node, incarnation, group), where the incarnation distinguishes restarts of the
-        node.
-        """
+        """Highest index compared with the other replicas, by (node, incarnation, group)."""
         self._clocks = [GroupClockChecker(cluster, group) for group in range(cluster.groups)]
         self.budgets, self.leaks = BudgetChecker(cluster), LeakChecker(cluster)
         self.state_checker = StateChecker(cluster, self.budgets)
@@ -96,11 +92,7 @@ class InvariantChecker(Observer):
         self._degraded_at: dict[str, float] = {}
         """Simulated time at which each node was last paused or slowed down."""
         self._loaded_index: dict[tuple[int, str], int] = {}
-        """Index of the last log entry that each replica loaded from disk when it was opened, by
-        (group, node).
-
-        The entries up to this index count as durable.
-        """
+        """The last index loaded from disk, which counts as durable, by (group, node)."""
         self._elected_at: dict[tuple[int, int], int] = {}
         """Commit index of the leader at its election, by (group, term)."""
         self._applied = [(0, 0)] * cluster.groups
@@ -114,11 +106,7 @@ class InvariantChecker(Observer):
         self._rpc_replies = RpcReplyChecker(cluster)
         self._divergence = DivergenceChecker(cluster)
         self._saw_unbounded_read = False
-        """Whether any node has forwarded a stale read for which the client set no staleness bound.
-
-        While this is False, every client has set a bound, so a forwarded stale read without one
-        means that a node dropped it.
-        """
+        """Whether a client has sent a stale read without a bound. Until then, none may lack one."""
 
     def on_message(self, node: SimNode, sender: str, message: wire.GroupMessage) -> None:
         self.budgets.messages += 1
@@ -215,12 +203,7 @@ class InvariantChecker(Observer):
     def _forward(
         self, name: str, send: Callable[[str, Batch], bool], leader: str, batch: Batch
     ) -> bool:
-        """Check the ``idempotent`` flag and the deadline of ``batch``, then forward it to
-        ``leader`` by calling ``send``.
-
-        The flag allows retries, so it may be set only if all writes in the batch are idempotent.
-        The batch's deadline must not be later than the earliest deadline of its requests.
-        """
+        """Check the ``idempotent`` flag, which allows retries, and the deadline, then ``send``."""
         self._saw_unbounded_read |= (
             batch.kind is BatchKind.STALE_READ and batch.max_staleness_s is None
         )
@@ -279,9 +262,7 @@ class InvariantChecker(Observer):
             )
 
     def _check_leader_completeness(self, node: SimNode, group: int) -> None:
-        """Check that a new leader's log contains the latest entry that any replica of the group has
-        applied.
-        """
+        """Check that a new leader's log contains the latest entry that any replica has applied."""
         (index, term), journal = self._applied[group], node.journals[group]
         if index > journal.first_index and journal.term_at(index) != term:
             self._scheduler.violation(
@@ -415,9 +396,7 @@ class InvariantChecker(Observer):
                 )
 
     def _check_commit(self, node: SimNode, group: int, commit: int) -> None:
-        """Check that a leader commits earlier entries only through an entry of its own term (Raft
-        paper, section 5.4.2).
-        """
+        """Check that a leader commits only through its own term (Raft paper, section 5.4.2)."""
         raft = node.hosted[group].raft
         if not raft.is_leader:
             return
@@ -486,14 +465,10 @@ class InvariantChecker(Observer):
 
 
 class GroupClockChecker:
-    """A checker that a Raft group's clock runs no faster than the fastest monotonic clock of any
-    node.
+    """Checks that a group clock runs no faster than the fastest node clock.
 
-    The group clock is replicated through the timestamps of log entries and determines when keys
-    expire, so keys expire early if it runs too fast. The checker compares the timestamp of each
-    committed entry with the simulated time at which the entry was proposed (see
-    ``SimNode.proposed_at``). The comparison restarts if every node has compacted some entries
-    before the checker could examine them.
+    It compares each committed entry's timestamp with ``SimNode.proposed_at``. The comparison
+    restarts if every node has compacted some entries before they could be examined.
     """
 
     def __init__(self, cluster: Cluster, group: int) -> None:
@@ -503,13 +478,7 @@ class GroupClockChecker:
         self._index = 0
         self._time_ms = 0
         self._min_lead_ms = math.inf
-        """Minimum so far of the group's log timestamp minus the fastest node clock, in
-        milliseconds.
-
-        The two clocks start at different values, so only changes in the difference matter. If the
-        difference rises above this minimum, the timestamps have advanced too fast, and keys would
-        expire early.
-        """
+        """Minimum so far of the group clock minus the fastest node clock, which must not rise."""
 
     def check(self, replicas: Iterable[tuple[SimNode, Replica]]) -> None:
         """Check the timestamps of the log entries that were committed since the last call."""
@@ -535,13 +504,7 @@ class GroupClockChecker:
                         self._compare(proposed_at)
 
     def _compare(self, proposed_at: float) -> None:
-        """Check that the timestamps of the group's log entries have not advanced faster than the
-        fastest node clock.
-
-        Args:
-            proposed_at: Simulated time, in seconds, at which the latest examined entry was
-                proposed.
-        """
+        """Check the group clock against the time at which its latest entry was proposed."""
         if self._rate != self._cluster.max_clock_rate:
             self._rate, self._min_lead_ms = self._cluster.max_clock_rate, math.inf
         lead_ms = self._time_ms - proposed_at * 1000.0 * self._rate

@@ -220,7 +220,6 @@ class _Group:
         self.deliver_delayed()
 
     def deliver_delayed(self) -> None:
-        """Deliver some of the delayed snapshot chunks."""
         while self.delayed and self.rng.random() < 0.85:
             self._deliver(*self.delayed.pop(0))
 
@@ -246,7 +245,6 @@ class _Group:
             self.lost, self.acknowledged, self.term = False, [*leader.log], leader.term
 
     def step(self) -> None:
-        """Perform one random action."""
         raft = self.raft
         if raft.recovery.ignores_messages and self.rng.random() < 0.7:
             self.reply_to_recovery()

@@ -25,31 +25,17 @@ _LINEARIZABLE: Final = (BatchKind.READ, BatchKind.LEASE_READ, BatchKind.SCAN, Ba
 
 
 class RpcReplyChecker:
-    """Checker that no node receives a reply to a request that it sent before a restart, and that
-    leaders serve linearizable reads only with a quorum's confirmation or a lease.
-    """
-
     def __init__(self, cluster: Cluster) -> None:
         self._scheduler = cluster.scheduler
         self._requests: dict[str, set[tuple[str, int, int]]] = {}
-        """The RPC requests that each node has sent since its process last started.
-
-        A request is recorded when it is delivered, as (receiver, group, request ID). The group is
-        -1 for a batch that was forwarded to a leader.
-        """
+        """Each incarnation's delivered requests, as (receiver, group or -1 if forwarded, ID)."""
         self._confirmed: dict[tuple[int, int], dict[str, float]] = defaultdict(dict)
-        """Simulated time until which each follower has confirmed its leader, by (group, term) and
-        follower.
+        """The time until which each follower has confirmed its leader, by (group, term).
 
-        A follower confirms the leader when it receives a leadership check for linearizable reads.
-        If the follower also grants a lease, the confirmation lasts until that lease ends.
+        This is when it received a ``LeaderCheck``, plus the duration of any lease that it granted.
         """
         self._pending_reads: dict[Batch, tuple[int, float, list[tuple[str, ...]]]] = {}
-        """The linearizable reads that are pending on a leader.
-
-        Each maps to the leader's term, the simulated time at which the read arrived, and every
-        voter set that the group has had since then.
-        """
+        """Each pending read's term, arrival time, and the group's voter sets since then."""
         self._last_reply: tuple[str, str, float] | None = None
         """Receiver, sender and simulated time of the latest ``ForwardReply``."""
 
@@ -58,11 +44,7 @@ class RpcReplyChecker:
         self._requests[node.name] = set()
 
     def on_message(self, node: SimNode, sender: str, message: object) -> None:
-        """Check an RPC message that ``node`` received.
-
-        Requests and ``LeaderCheck`` messages are recorded, to validate later replies. A reply must
-        match a request that ``node`` has sent since its last restart.
-        """
+        """Record a request, or check that a reply matches a request of this incarnation."""
         match message:
             case wire.LeaderCheck():
                 confirmed = self._confirmed[message.group, message.term]
@@ -87,9 +69,7 @@ class RpcReplyChecker:
             )
 
     def on_write_forwarded(self, name: str, leader: str, batch: Batch) -> None:
-        """Check that a write forwarded to ``leader`` ends with an unknown outcome unless that
-        leader replies.
-        """
+        """Check that a forwarded write ends with an unknown outcome unless ``leader`` replies."""
         attempt_ended = batch._attempt_ended
 
         def check(batch: Batch, outcome: ProposalOutcome, results: Results) -> None:
@@ -106,11 +86,7 @@ class RpcReplyChecker:
         batch._attempt_ended = check
 
     def on_configuration(self, group: int, voters: tuple[str, ...]) -> None:
-        """Record that ``group`` has the new voter set ``voters``.
-
-        For reads that are already pending, a majority of either the old or the new voters may
-        confirm the leader.
-        """
+        """Let a majority of either the old or the new ``voters`` confirm the pending reads."""
         for batch, (_, _, voter_sets) in self._pending_reads.items():
             if batch.group == group and voters not in voter_sets:
                 voter_sets.append(voters)
@@ -127,11 +103,7 @@ class RpcReplyChecker:
         self._pending_reads = {x: read for x, read in self._pending_reads.items() if not x.finished}
 
     def on_serve_read(self, node: SimNode, group: int, batch: Batch) -> None:
-        """Check that ``node`` was confirmed as leader before it served the reads in ``batch``.
-
-        Each member of a majority must have either confirmed the leader after the reads arrived, or
-        granted a lease that was still valid when they arrived.
-        """
+        """Check that a majority confirmed the leader, or its lease, as of the reads' arrival."""
         if batch in self._pending_reads:
             term, arrived_at, voters = self._pending_reads.pop(batch)
             confirming = [

@@ -81,25 +81,16 @@ COMPARE_INTERVAL: Final = 50
 RANDOM_ENTRIES: Final = 20
 """Number of random log entries used to test a restored snapshot against the reference model."""
 LATE_EFFECTS_PROBABILITY: Final = 0.3
-"""Fraction of the random log entries in which the effects follow other writes, which can make them
-fail validation.
-"""
+"""Fraction of the random entries whose effects follow other writes, and may fail validation."""
 RESTORE_PROBABILITIES: Final = (0.03, 0.3)
-"""Probability that the state machine is restored from a snapshot after a random log entry.
-
-The second value applies while a cross-group transaction holds locks, and the first one otherwise.
-"""
+"""Probability of a snapshot restore after a random entry, without and with transaction locks."""
 NOTIFY_PROBABILITY: Final = 0.3
-"""Probability of checking the keyspace notifications of a state machine restored from a
-snapshot.
-"""
+"""Probability of checking a shadow's keyspace notifications."""
 _NOTIFY: Final = ConfigOverride(events="KEAn")
 MAX_KEYS: Final = 1000
-"""Maximum size of a restored state machine that is tested with random log entries.
+"""Maximum number of keys and sessions in a shadow that is tested with random entries.
 
-The size is the number of keys plus the number of stored results of idempotent writes. A larger
-state machine would spread work such as expiration over several log entries, whereas the reference
-model does it all at once.
+A larger one would spread work such as expiration over several entries, unlike the model.
 """
 UNLIMITED: Final = 2**40
 COLLECTION: Final = b"(a collection)"
@@ -116,17 +107,9 @@ class EntryEffects(NamedTuple):
     entries: int
     used: int
     work: int
-    """The state machine's measure of the CPU cost of applying the entry, in abstract work units.
-
-    The reference model does not count work, so each replica is compared with the replica that
-    applied the entry first.
-    """
+    """The entry's cost in work units. The model has none, so the first replica's is expected."""
     postponed: int
-    """Number of trailing operations of the log entry that the state machine did not execute.
-
-    The state machine skips the remaining operations once the entry has reached the limit on the CPU
-    cost of one entry.
-    """
+    """Number of trailing operations that were skipped because of the work limit per entry."""
 
 
 class GroupState(NamedTuple):
@@ -141,11 +124,7 @@ class GroupState(NamedTuple):
 
 
 class _PendingRestore(NamedTuple):
-    """A snapshot that the checker is restoring into a separate state machine.
-
-    The snapshot was taken at the log index ``snapshot_index``. ``commands`` holds the log entries
-    that the group has applied since then.
-    """
+    """A snapshot that is being restored into a shadow, and the entries applied since then."""
 
     chunks: Iterator[bytes]
     restoring: SnapshotRestorer
@@ -193,11 +172,7 @@ class StateChecker:
                 reference.check(node, replica)
 
     def end_snapshots(self) -> None:
-        """Stop the checks that restore a replica's snapshot into a separate state machine.
-
-        A replica retains extra memory while its snapshot is being read, which would look like a
-        leak.
-        """
+        """Stop restoring snapshots, because the memory that they retain would look like a leak."""
         for group in self.groups:
             group.end_snapshots()
 
@@ -212,9 +187,7 @@ class StateChecker:
             listener(node)
 
     def _block(self, begin: Callable[..., Any], *args: Any) -> Any:
-        """Wrap the registration of a blocked client, and count its pop as submitted, because a
-        leader may execute it.
-        """
+        """Count a blocked client's pop as submitted, because a leader may execute it."""
         _, _, _, ops, _ = args
         self._at_most_once.on_submitted([*ops.values()])
         return begin(*args)
@@ -344,9 +317,7 @@ class _GroupChecker:
     ) -> None:
         self._evaluations = evaluations
         self._replayed = ""
-        """A description of how the effects in the last log entry differ from a replay on the
-        reference model, or an empty string.
-        """
+        """How the last entry's effects differ from a replay on the model, if they do."""
         self._budgets = budgets
         self._cluster = cluster
         self._scheduler = cluster.scheduler
@@ -360,27 +331,17 @@ class _GroupChecker:
         self._effects: dict[int, EntryEffects] = {}
         """Expected effects by log index."""
         self._states: dict[int, GroupState] = {}
-        """Expected state of the group at recent log indexes, recorded every ``COMPARE_INTERVAL``
-        entries.
-
-        Each replica is compared with the recorded state when it reaches one of these indexes.
-        """
+        """The expected state at recent indexes, with which each replica is compared on arrival."""
         self._compare_at = 0
         """Log index of the next full state comparison."""
         self._values: dict[bytes, bytes] = {}
         """Current value of each key."""
         self._superseded_at: dict[tuple[bytes, bytes | None], int] = {}
-        """Log index at which each (key, value) pair was last superseded. A value of None means that
-        the key did not exist.
-        """
+        """The index at which each (key, value) was last superseded. None is a missing key."""
         self._writers: dict[int, Any] = {}
         """For each version number, the write operation that created that version of a key."""
         self._replies: set[tuple[Call, int, bytes | None]] = set()
-        """Results that the reference model computed for collection commands, such as ``LPUSH``.
-
-        Each item is (operation, version, reply). A result that a client receives must be in this
-        set.
-        """
+        """The model's results for Redis commands, as (operation, version, reply)."""
         self._evaluated_reads: set[tuple[Any, int, bytes | None]] = set()
         """The reads that were evaluated together with writes, as (operation, version, reply).
 
@@ -393,9 +354,7 @@ class _GroupChecker:
         self._restoring: _PendingRestore | None = None
         self._rng = cluster.scheduler.make_rng(f"model/{group}")
         self._reported = False
-        """Whether a mismatch has been reported. Checking then stops, because later mismatches would
-        only be consequences of the first.
-        """
+        """Whether a mismatch was reported. Checking then stops, since later ones follow from it."""
 
     @property
     def model(self) -> ReferenceModel:
@@ -412,7 +371,6 @@ class _GroupChecker:
     def on_applied(
         self, node: SimNode, index: int, data: bytes | memoryview, results: list[Result]
     ) -> None:
-        """Check the effects of the entry that a replica applied at ``index``."""
         if self._reported:
             return
         machine = node.hosted[self._group].machine
@@ -431,12 +389,7 @@ class _GroupChecker:
             self._report(node, f"entry {index}: {problem}")
 
     def _apply_new_entry(self, node: SimNode, data: bytes | memoryview, found: EntryEffects) -> str:
-        """Apply a log entry to the model, and compare the outcome with that on ``node``, the first
-        replica to apply the entry.
-
-        Returns:
-            A description of the mismatch, or an empty string if there is none.
-        """
+        """Apply an entry to the model, and describe any mismatch with the first replica."""
         model, index, machine = self._model, self.index, node.hosted[self._group].machine
         try:
             command = decode_command(data)
@@ -477,11 +430,7 @@ class _GroupChecker:
         return ""
 
     def _apply(self, command: LogCommand, found: EntryEffects) -> list[Result]:
-        """Apply ``command`` to the reference model and return its results.
-
-        This also updates the coverage counters for dropped idempotency sessions and expired
-        transactions.
-        """
+        """Apply ``command`` to the model, update the coverage counters, and return the results."""
         model, counts = self._model, self._cluster.counts
         sessions, vote = len(model.dropped_sessions), next(iter(model.outcomes), None)
         results = model.apply(command, found.evicted, found.results)
@@ -502,17 +451,10 @@ class _GroupChecker:
         self._replayed = self._replayed or self._evaluations.difference(model, effects)
 
     def _settings_difference(self, node: SimNode, command: LogCommand, before: Configure) -> str:
-        """Check the group settings after ``node`` has applied ``command``.
+        """Describe any problem with the group's settings after ``command``.
 
-        A setting may change to a new value only if a majority of the nodes has been configured with
-        that value at some point. As an exception, a group's first leader may write its own
-        settings. The replica's settings must also equal those of the reference model.
-
-        Args:
-            before: The group's settings before ``command``.
-
-        Returns:
-            A description of the problem, or an empty string if there is none.
+        A new value requires that a majority of the nodes has had it at some point, except that a
+        group's first leader may write its own settings. The settings must also equal the model's.
         """
         for op in command.ops:
             if type(op) is Configure:
@@ -542,42 +484,26 @@ class _GroupChecker:
         return "" if found == expected else f"settings are {found}, expected {expected}"
 
     def _state(self, machine: Machine) -> GroupState:
-        """Return the reference model's current state.
-
-        The model does not predict the eviction order, so that part is copied from ``machine``.
-        """
+        """Return the model's state, plus the eviction order of ``machine``, which is unmodeled."""
         model, deadline_ms = self._model, self._model.next_deadline_ms()
         order = eviction_order(machine)
         times = model.time_ms, model.epoch_ms, deadline_ms
         return GroupState(model.entries.copy(), *times, order, model.settings)
 
     def check(self, node: SimNode, replica: Replica) -> None:
-        """Compare a replica's full state with the reference model, unless the replica has applied
-        fewer log entries than the model.
-        """
+        """Compare a replica's full state with the model, unless the replica lags."""
         if self._reported or replica.raft.applied_index < self.index or replica.applying:
             return
         if problem := state_difference(replica.machine, self._state(replica.machine)):
             self._report(node, f"after entry {self.index}: {problem}")
 
     def end_snapshots(self) -> None:
-        """Stop verifying that replicas' snapshots restore to the correct state, and abandon any
-        verification in progress.
-
-        A replica retains extra memory while its snapshot is being read, which would look like a
-        leak.
-        """
         self._restoring, self._compare_at = None, UNLIMITED
 
     def _restore_next(self, pending: _PendingRestore, command: LogCommand) -> str:
-        """Restore the next chunk of a replica's snapshot into a separate state machine.
+        """Restore one chunk into the shadow, and describe any mismatch after the last one.
 
-        One chunk is restored per log entry, so the source replica keeps applying entries in
-        between. After the last chunk, the restored state machine is compared with the reference
-        model. It then applies the log entries that were committed during the restore.
-
-        Returns:
-            A description of any mismatch, or an empty string.
+        This runs once per log entry, so that the source replica keeps changing in between.
         """
         pending.commands.append(command)
         chunk = next(pending.chunks, None)
@@ -592,9 +518,7 @@ class _GroupChecker:
         return ""
 
     def _apply_random_entries(self, machine: Machine) -> str:
-        """Apply random operations to a disposable state machine, and describe any mismatch with the
-        model.
-        """
+        """Apply random operations to a disposable state machine, and describe any mismatch."""
         model = self._model.copy()
         if len(model.entries) + len(model.sessions) > MAX_KEYS:
             return ""
@@ -644,12 +568,9 @@ class _GroupChecker:
     # -- client replies
 
     def on_known_version(self, node: SimNode, version: int) -> None:
-        """Check that a ``ReadUnchanged`` operation does not refer to a ``version`` that the group
-        has not reached.
+        """Check that a ``ReadUnchanged`` does not refer to a future ``version``.
 
-        ``ReadUnchanged`` tests whether a key has changed since ``version``. If ``version`` were too
-        high, the operation would miss changes. Clients would notice that only if a read raced with
-        such a change.
+        It would miss changes, which clients would notice only if a read raced with one.
         """
         problem = (
             f"a check for changes to a key (ReadUnchanged) refers to version {version}; expected"
@@ -658,12 +579,7 @@ class _GroupChecker:
         self._check_deferred(node, lambda: problem if version > self._model.version else "")
 
     def on_value(self, node: SimNode, key: bytes, result: Result, index: int) -> None:
-        """Check that a linearizable read returned a value that ``key`` had at some time during the
-        read.
-
-        Args:
-            index: Index of the last applied log entry when the read started.
-        """
+        """Check that a linearizable read returned a value that ``key`` had since ``index``."""
         if result.status in (Status.OK, Status.NOT_FOUND):
             value = result.value if result.status is Status.OK else None
             self._check_deferred(node, partial(self._value_mismatch, key, value, index))
@@ -678,9 +594,7 @@ class _GroupChecker:
         )
 
     def _record(self, command: LogCommand, results: Sequence[Result]) -> None:
-        """Record the values that ``command`` changed and the operation that created each version,
-        for checking client results later.
-        """
+        """Record the changed values and the writer of each version, to check results later."""
         for key in self._model.changed:
             old, entry = self._values.pop(key, None), self._model.entries.get(key)
             if entry is not None:
@@ -709,11 +623,7 @@ class _GroupChecker:
                     self._replies.add((part, part_result.version, value))
 
     def on_result(self, node: SimNode, op: Any, result: Result) -> None:
-        """Check the successful ``result`` that a client received for ``op`` against the reference
-        model.
-
-        The version in ``result`` identifies the write or the stored value to compare with.
-        """
+        """Check a client's successful ``result`` against the write or value of its version."""
         self._check_deferred(node, partial(self._result_mismatch, op, result))
 
     def _result_mismatch(self, op: Any, result: Result) -> str:
@@ -750,11 +660,7 @@ class _GroupChecker:
         return ""
 
     def _reply_mismatch(self, op: Query, result: Result) -> str:
-        """Describe how the reply to the single-key read ``op`` contradicts the model, or return an
-        empty string.
-
-        The expected reply is computed from the value that the key had at the version in ``result``.
-        """
+        """Describe how a single-key read contradicts the value at the version in ``result``."""
         if len(keys_of(op)) > 1 or result.value is None:
             return ""
         entry = self._stored.get((result.version, op.key))
@@ -770,13 +676,9 @@ class _GroupChecker:
         )
 
     def _check_deferred(self, node: SimNode, describe: Callable[[], str]) -> None:
-        """Report a violation if a check fails both now and after the current callback.
+        """Report a problem if ``describe`` returns one both now and after the current callback.
 
-        The check is repeated because a request can complete before the reference model has applied
-        the request's log entry.
-
-        Args:
-            describe: Runs the check, and returns a description of the problem or an empty string.
+        A request can complete before the model has applied its log entry.
         """
 
         def recheck() -> None:
@@ -788,20 +690,14 @@ class _GroupChecker:
 
 
 def _may_reuse_version(op: Any) -> bool:
-    """Return whether the result of ``op`` may carry a key's existing version rather than a newly
-    assigned one. Reads are an example.
-    """
+    """Return whether the result of ``op`` may carry an existing version, as a read's does."""
     return isinstance(op, (Get, Export, Inspect, Check, ReadUnchanged, Call)) or (
         type(op) is Move and op.key == op.to
     )
 
 
 def flatten_op(op: Any, result: Result) -> Iterator[tuple[Any, Result]]:
-    """Yield each operation inside ``op`` with its result.
-
-    Idempotency and two-phase commit wrappers are removed, and an atomic batch is split into its
-    operations.
-    """
+    """Yield each operation inside the wrappers and the ``Atomic`` of ``op``, with its result."""
     if type(op) is Idempotent:
         op = op.op
     if type(op) is Prepare:
@@ -813,11 +709,7 @@ def flatten_op(op: Any, result: Result) -> Iterator[tuple[Any, Result]]:
 
 
 def apply_entry(machine: Machine, command: LogCommand, encoded: bool = False) -> list[Result]:
-    """Apply a log entry to ``machine`` and return its results.
-
-    Args:
-        encoded: Whether to apply the entry in its encoded form, which uses the fast path.
-    """
+    """Apply a log entry and return its results. The ``encoded`` form uses the fast path."""
     if encoded:
         (batch,) = machine.apply_payload(encode_command(command), [CommandBatch(command.ops)])
         return [*batch]
@@ -833,24 +725,14 @@ def effects_of(machine: Machine, results: Sequence[Result]) -> EntryEffects:
 
 
 def without_postponed(command: LogCommand, found: EntryEffects) -> LogCommand:
-    """Return ``command`` with only the operations that the state machine executed.
-
-    The state machine skips the trailing operations of a log entry once the entry has reached the
-    limit on the CPU cost of one entry. ``found.postponed`` is the number of skipped operations.
-    """
+    """Return ``command`` with only the operations that the state machine executed."""
     return replace(command, ops=command.ops[: len(command.ops) - found.postponed])
 
 
 def expected_effects(
     model: ReferenceModel, results: list[Result], found: EntryEffects
 ) -> EntryEffects:
-    """Return the effects that the reference model predicts for the log entry it has just applied.
-
-    Args:
-        results: The model's results for the entry's operations.
-        found: The effects observed on a replica. Fields that the model does not predict are copied
-            from it.
-    """
+    """Return the model's effects for its last entry, with unmodeled fields from ``found``."""
     return found._replace(
         results=results + [POSTPONED] * found.postponed,
         version=model.version,
@@ -860,12 +742,7 @@ def expected_effects(
 
 
 def replicated_settings(settings: Settings) -> Configure:
-    """Convert a node's ``settings`` into the ``Configure`` operation that a group would store in
-    its log.
-
-    Only the settings that groups replicate are included. Values that depend on the membership, such
-    as the memory budget, are omitted because ``MembershipChecker`` covers them.
-    """
+    """Return the ``Configure`` for ``settings``, without what ``MembershipChecker`` covers."""
     return Configure(
         budget_bytes=0,
         policy=settings.policy,
@@ -884,23 +761,13 @@ def _has_value(name: str, value: object, settings: Settings) -> bool:
 
 
 def _without_overrides(found: Configure) -> Configure:
-    """Return the group settings ``found`` without the overrides that clients made with ``CONFIG
-    SET``.
-
-    The eviction policy and the keyspace notification setting revert to the values from the nodes'
-    configuration.
-    """
+    """Return ``found`` without the overrides that clients made with ``CONFIG SET``."""
     events = found.events if found.configured_events is None else found.configured_events
     return replace(found, policy=found.configured_policy or found.policy, events=events)
 
 
 def has_majority_settings(cluster: Cluster, found: Configure) -> bool:
-    """Return whether the group's replicated settings, ``found``, match those that a majority of the
-    members is configured with.
-
-    Settings on which no majority agrees are skipped. Overrides made with ``CONFIG SET`` are
-    ignored.
-    """
+    """Return whether ``found``, without overrides, has each value on which a majority agrees."""
     members, configured = cluster.member_list(), _without_overrides(found)
     running = [
         replicated_settings(x.settings) for name, x in cluster.nodes.items() if name in members
@@ -913,10 +780,7 @@ def has_majority_settings(cluster: Cluster, found: Configure) -> bool:
 
 
 def restored_copy(machine: Machine) -> Machine:
-    """Return a copy of ``machine``, restored from its snapshot.
-
-    A C state machine is restored in pure Python, and vice versa.
-    """
+    """Return a copy of ``machine``, restored from its snapshot in the other implementation."""
     restoring = SnapshotRestorer(Table if machine.native else DEFAULT_TABLE)
     for chunk in machine.snapshot():
         restoring.add(chunk)
@@ -924,14 +788,9 @@ def restored_copy(machine: Machine) -> Machine:
 
 
 def eviction_difference(machine: Machine) -> str:
-    """Check that the C and the pure Python implementations evict the same keys.
+    """Evict most keys of ``machine`` in both implementations, and describe any difference.
 
-    This copies ``machine`` to the other implementation and forces both to evict most keys, so pass
-    a state machine that is no longer needed. The check is necessary because few runs fill the
-    memory, and because under most policies the reference model accepts any choice of evicted key.
-
-    Returns:
-        A description of any mismatch, or an empty string.
+    Few runs fill the memory, and under most policies the model accepts any choice of evicted key.
     """
     copy = restored_copy(machine)
     for divisor in (2, 8):
@@ -949,9 +808,7 @@ def eviction_difference(machine: Machine) -> str:
 
 
 def events_difference(machine: Machine, model: ReferenceModel) -> str:
-    """Describe how the keyspace notifications of the last log entry differ from the model's, if
-    ``machine`` has collected them.
-    """
+    """Describe how the last entry's notifications, if collected, differ from the model's."""
     if machine.cache.table.events is None or not machine.cache.notifies:
         return ""
     found = events_by_key(machine.cache.table.events)
@@ -960,9 +817,7 @@ def events_difference(machine: Machine, model: ReferenceModel) -> str:
 
 
 def model_difference(machine: Machine, model: ReferenceModel) -> str:
-    """Describe any mismatch with the model among the keys that the last log entry changed, or in
-    the state that only later requests would reveal.
-    """
+    """Describe any mismatch in the last entry's keys, or in state that requests reveal later."""
     for key in model.changed:
         stored, entry = machine.cache.table.find(key), model.entries.get(key)
         if stored is None or entry is None:
@@ -988,11 +843,7 @@ def model_difference(machine: Machine, model: ReferenceModel) -> str:
 
 
 def undetected_write(machine: Machine, model: ReferenceModel, version: int) -> str:
-    """Describe a write of the last log entry that a ``ReadUnchanged`` would miss, if there is one.
-
-    Args:
-        version: The group's version counter before the entry.
-    """
+    """Describe any write of the last entry that a ``ReadUnchanged`` at ``version`` would miss."""
     last_causes = {key: step.cause for step in model.steps for key in step.entries}
     for key, cause in last_causes.items():
         written = cause not in (Cause.EXPIRATION, Cause.EVICTION)
@@ -1002,21 +853,14 @@ def undetected_write(machine: Machine, model: ReferenceModel, version: int) -> s
 
 
 def eviction_order(machine: Machine) -> Any:
-    """Return the keys of ``machine`` in eviction order, together with the eviction policy's
-    metadata.
-    """
+    """Return the keys in eviction order, with the policy's metadata."""
     frozen = machine.cache.table.freeze()
     keys, _, _, _, marks, *_ = frozen.read(False, UNLIMITED, UNLIMITED)
     return keys, marks, frozen.split
 
 
 def effects_difference(found: EntryEffects, expected: EntryEffects) -> str:
-    """Describe how the effects ``found`` of a log entry differ from ``expected``, or return an
-    empty string.
-
-    Operation results are not compared if ``found`` has none. Only the node that proposed an entry
-    has its results.
-    """
+    """Describe any difference. Missing results are accepted, since only the proposer has them."""
     if found == expected or (not found.results and found[1:] == expected[1:]):
         return ""
     pairs = zip(found.results, expected.results, strict=False)
@@ -1027,9 +871,7 @@ def effects_difference(found: EntryEffects, expected: EntryEffects) -> str:
 
 
 def state_difference(machine: Machine, state: GroupState) -> str:
-    """Describe how the state machine's visible state differs from ``state``. Return an empty string
-    if they match.
-    """
+    """Describe how the state machine's visible state differs from ``state``, if it does."""
     table = machine.cache.table
     hits, misses = table.hits, table.misses
     for key, entry in state.entries.items():

@@ -26,9 +26,7 @@ _POSITION: Final = attrgetter("position")
 
 @dataclass(slots=True)
 class KeyState:
-    """The value, version and expiration time of a key, from the timeline position ``position``
-    until the key's next change.
-    """
+    """The entry of a key from ``position`` until its next change."""
 
     entry: ReferenceEntry | None
     """None if the key did not exist."""
@@ -39,9 +37,7 @@ class KeyState:
     installed_at: float = math.inf
     """Simulated time at which that log entry was first applied, or infinity until then."""
     voted: bool = False
-    """Whether the state took effect at the last vote of a cross-group transaction, before its group
-    applied the write.
-    """
+    """Whether the state took effect at a transaction's last vote, before it was installed."""
     lapsed: bool = False
     """Whether this state's log entry expired, evicted or flushed the key."""
 
@@ -67,26 +63,19 @@ class Timeline:
         self.states: dict[bytes, list[KeyState]] = {}
         """The states of each key that has ever existed. The first is the initial absence."""
         self.notifications: dict[bytes, list[Notification]] = {}
-        """The keyspace notifications of each key, of all event classes, from the time when
-        notifications were enabled.
-        """
+        """Each key's notifications of all event classes, since notifications were enabled."""
         self.changed_keys: list[bytes] = []
         """The key of each change, in order."""
         self.unix_ms = 0
         """The highest Unix time that any group has reached."""
         self._times: list[float] = []
         self._uninstalled: dict[bytes, tuple[int, ReferenceEntry | None]] = {}
-        """The writes of committed cross-group transactions that their groups have not applied yet:
-        the group and the new entry, by key.
-        """
+        """Committed cross-group writes that are not yet applied, as (group, entry) by key."""
         self._flags = [""] * len(models)
         self._steps: list[list[Step] | None] = [None] * len(models)
 
     @property
     def position(self) -> int:
-        """The current position on the timeline: the number of log entries applied so far in all
-        groups.
-        """
         return len(self._times)
 
     def position_at(self, time_s: float) -> int:
@@ -94,7 +83,7 @@ class Timeline:
         return bisect_left(self._times, time_s)
 
     def time_ms(self, group: int) -> int:
-        """Return the expiration clock of ``group`` as of its last log entry."""
+        """Return the group clock as of the last log entry."""
         return self._models[group].time_ms
 
     def on_entry(self, group: int, index: int, model: ReferenceModel) -> None:
@@ -132,9 +121,7 @@ class Timeline:
         }
 
     def _record(self, key: bytes, group: int, entry: ReferenceEntry | None) -> KeyState:
-        """Record that ``key`` now holds ``entry``, unless it already did, and return the key's
-        current state.
-        """
+        """Record ``entry`` if it is new, and return the key's current state."""
         if key not in self.states:
             self.states[key] = [KeyState(None, group=group, installed_at=0.0)]
         states = self.states[key]
@@ -160,12 +147,7 @@ class Timeline:
         first: int,
         last: int,
     ) -> bytes | None:
-        """Check that there is one timeline position from ``first`` to ``last`` at which all
-        ``keys`` had a matching state.
-
-        Return None if there is. Otherwise, return the first key that rules out all remaining
-        positions.
-        """
+        """Return None if all ``keys`` match at one position, or else a key that rules this out."""
         possible = (1 << (last - first + 1)) - 1  # one bit per position
         for key in keys:
             states, matching = self.during(key, first, last), 0

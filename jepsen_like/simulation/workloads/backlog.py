@@ -14,10 +14,7 @@ from jepsen_like.workloads.self_checking import Filler
 
 VALUE_BYTES: Final = 20_000
 MAX_VALUES: Final = 7
-"""Maximum number of large values that the client stores at a time.
-
-They fill most of the memory beyond ``CLAIMED_BYTES``.
-"""
+"""Enough values to fill most of the memory beyond ``CLAIMED_BYTES``."""
 TTL_MS: Final = 1500
 """TTL of the stored values, in case the client cannot delete them."""
 

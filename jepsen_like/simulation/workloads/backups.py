@@ -27,11 +27,7 @@ from raftcache.cache.engine.records import Record, StringRecord, encode_page
 from raftcache.server.http.api.backups import PAGE_TYPE
 
 BOOSTED_POINTS: Final = {"backup pauses a group after others resumed": 0.2}
-"""Minimum firing probabilities of the buggify points (rare code paths that the simulator takes at
-random) in the backup code.
-
-A run takes few backups, so these points would otherwise rarely fire.
-"""
+"""Minimum firing probabilities. A run takes few backups, so these points would rarely fire."""
 MAX_RESTORED_BYTES: Final = 2048
 """Size above which a key is not restored, so that restores do not fill the memory."""
 _PAGE_HEADER: Final = b"Content-Type: %b\r\n" % PAGE_TYPE.encode()
@@ -59,11 +55,7 @@ class SimBackupWorkload(BackupWorkload):
         super().__init__(target)
         self._cluster, self._timeline, self._marks = cluster, timeline, marks
         self._epochs: list[set[int]] = []
-        """The offsets from group clock to Unix time that leaders used during the current backup, by
-        group.
-
-        They are recorded here because a leader's offset may not be in the log yet.
-        """
+        """Each group's ``epoch_ms`` values during the backup, which may not be in the log yet."""
         self._unrestored: dict[bytes, list[Record]] = {}
         self._names = (x for n in count() if not target.evicts(x := f"restored{n}"))
         self._sessions = count()

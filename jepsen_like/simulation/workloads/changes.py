@@ -22,10 +22,7 @@ _BY_TYPE: Final = (
         "XGROUP CREATE {a} g 0 MKSTREAM; XREADGROUP GROUP g c STREAMS {a} >",
     ),
 )
-"""Templates of write commands for each data type.
-
-``{a}`` and ``{b}`` stand for two keys of that type.
-"""
+"""Write commands for each data type. ``{a}`` and ``{b}`` are two keys of that type."""
 _ANY_TYPE: Final = (
     "DEL {a}",
     "PEXPIRE {a} {ttl}",
@@ -37,7 +34,6 @@ _ANY_TYPE: Final = (
 _SCRIPT: Final = "return redis.call(unpack(ARGV))"
 TTLS_MS: Final = (30, 200, 700, 60_000)
 PAUSE_S: Final = 0.06
-"""Mean interval between two requests."""
 
 
 class ChangeWorkload(SelfCheckingClient):

@@ -1,8 +1,4 @@
-"""The general workload clients (*workers*) of a simulated run, and their operation history.
-
-The same workers also test real clusters (``jepsen_like.clients``). They are distributed over HTTP,
-RESP and memcached.
-"""
+"""The workers (``jepsen_like.clients``) of a simulated run, and their history."""
 
 from __future__ import annotations
 
@@ -23,25 +19,16 @@ from jepsen_like.simulation.workloads.load import ATTEMPT_TIMEOUT_S, ClientLoad
 from jepsen_like.simulation.workloads.target import SimTarget
 
 STRIDE: Final = 1000
-"""Step between the successive process IDs that one test client (worker) uses in the operation
-history.
-
-As in Jepsen, a worker takes a new ID after an operation with an unknown outcome. The step exceeds
-the number of workers in any run, so the IDs of different workers never collide.
-"""
+"""Step between a worker's process IDs. It exceeds the number of workers, so IDs never collide."""
 HOUSEKEEPING_S: Final = 0.1
 BURST_INTERVAL_S: Final = 3.0
-"""Mean interval between load bursts, in seconds. During a burst, all test clients send requests
-without delay.
-"""
+"""Mean interval between load bursts."""
 FINAL_READS: Final = 50
 """Number of keys per pipeline when all keys are read at the end of a run."""
 
 
 class WorkerPool:
-    """A ``SimWorkload`` that manages the general workload clients (workers) of a run and their
-    keys.
-    """
+    """A ``SimWorkload`` that manages the workers of a run and their keys."""
 
     def __init__(
         self,
@@ -51,7 +38,6 @@ class WorkerPool:
         load: ClientLoad,
         workloads: Sequence[str],
     ) -> None:
-        """Create a pool of ``concurrency`` workers."""
         self._scheduler = scheduler
         self._target = target
         self._concurrency = concurrency
@@ -76,12 +62,9 @@ class WorkerPool:
         )
         self._stopped = False
         self.must_succeed_from: int | None = None
-        """Simulated time, in nanoseconds, from which every request must succeed, or None while
-        failures are allowed.
-        """
+        """Time in nanoseconds from which every request must succeed, or None."""
 
     def start(self) -> None:
-        """Start the workers."""
         self._keys.fill(self._scheduler.now)
         self._target.spawn(self._housekeeping(), sends_requests=False)
         if self._load.burst_s:
@@ -94,11 +77,7 @@ class WorkerPool:
             worker.stopped = True
 
     def expect_success(self) -> None:
-        """Require all further requests to succeed.
-
-        The current workers are replaced with new ones, because faults may have silently broken
-        their connections.
-        """
+        """Require success, and replace the workers, whose connections may be silently broken."""
         self.stop_workers()
         self.must_succeed_from = self._target.now()
         relaxed_pace = replace(self._shared.pace, attempt_timeout_s=ATTEMPT_TIMEOUT_S)
@@ -112,9 +91,7 @@ class WorkerPool:
         self.stop_workers()
 
     def _start_workers(self) -> None:
-        """Start new workers. Each gets a unique number, which prefixes the values that it writes
-        and its idempotency keys.
-        """
+        """Start new workers, whose unique numbers prefix their values and idempotency keys."""
         first = len(self._workers)
         target = self._target
         protocols = ("resp",) if TYPES.keys() >= {*self._workloads} else target.protocols
@@ -128,9 +105,6 @@ class WorkerPool:
             target.spawn(worker.run())
 
     async def _housekeeping(self) -> None:
-        """Periodically replace keys that have reached their limit of operations or unknown
-        outcomes, and schedule the final reads and deletion of old keys.
-        """
         while not self._stopped:
             self._keys.fill(self._scheduler.now)
             self._keys.schedule_final_operations(self._scheduler.now)
@@ -147,17 +121,11 @@ class WorkerPool:
     # -- final reads
 
     def read_all_keys(self) -> None:
-        """Start reading all keys through every node, so that the history check detects any lost
-        writes.
-        """
+        """Start reading all keys through every node, so that the history shows any lost writes."""
         self._target.spawn(self._read_at_every_node())
 
     async def _read_at_every_node(self) -> None:
-        """Read all keys through each node in turn.
-
-        The nodes are not read concurrently, because read transactions on the same keys would block
-        each other.
-        """
+        """Read through one node at a time, because read transactions would block each other."""
         for index, node in enumerate(self._target.nodes):
             await self._read_at(node, -1 - index)
 
@@ -195,10 +163,7 @@ class WorkerPool:
     def _end(
         self, node: str, process: int, request: WorkloadRequest, start: int, result: Any
     ) -> None:
-        """Record a completed read in the history, and report a violation if the read failed.
-
-        This is used for the final reads of all keys, which run after the cluster has recovered.
-        """
+        """Record a final read, and report a violation if it failed."""
         key, end = request.key, self._target.now()
         ok = not isinstance(result, Rejected | OutcomeUnknown)
         if not ok:
@@ -237,15 +202,12 @@ class WorkerPool:
 
 
 class _ExpectSuccess(Measurements):
-    """Client statistics that also report every failed request attempt as a violation, for use after
-    the cluster has recovered.
-    """
+    """Measurements that also report every failed attempt as a violation."""
 
     def __init__(self, scheduler: Scheduler) -> None:
         super().__init__()
         self._scheduler = scheduler
 
     def attempt_failed(self, error: Rejected | OutcomeUnknown) -> None:
-        """Count a failed attempt and report it as a violation."""
         super().attempt_failed(error)
         self._scheduler.violation("no recovery after faults ended", f"request failed: {error}")

@@ -17,15 +17,9 @@ from jepsen_like.clients.workloads import TYPES
 from jepsen_like.simulation.cluster import REQUEST_TIMEOUT_S
 
 ATTEMPT_TIMEOUT_S: Final = REQUEST_TIMEOUT_S + 0.3
-"""Client-side timeout of one request attempt. It exceeds the server's request timeout, so a healthy
-node always responds in time.
-"""
+"""Exceeds the server's request timeout, so a healthy node always responds in time."""
 ATTEMPT_TIMEOUTS_S: Final = (0.3, ATTEMPT_TIMEOUT_S)
-"""Possible client-side timeouts of one request attempt during fault injection.
-
-With the shorter timeout, clients spend less time waiting for a partitioned node, so they send it
-more requests.
-"""
+"""With the shorter timeout, clients send more requests to a partitioned node."""
 AVOIDED_S: Final = (0.0, 0.0, 1.0)
 RATES: Final = (10.0, 10.0, 20.0, 20.0, 20.0, 20.0, 50.0, 50.0, 140.0)
 KEY_FRACTIONS: Final = (0.1, 0.25, 0.5)
@@ -41,9 +35,7 @@ class ClientLoad:
     keys: float = 0.25
     """Fraction of the default number of keys in use at a time. Fewer keys cause more contention."""
     burst_s: float = 0.0
-    """Duration of each load burst, in which clients send requests without delay, or 0 for no
-    bursts. Bursts occur every few seconds.
-    """
+    """Duration of each burst, or 0 for no bursts."""
     attempt_s: float = ATTEMPT_TIMEOUT_S
     """Client-side timeout of one request attempt."""
     avoided_s: float = 0.0
@@ -51,7 +43,6 @@ class ClientLoad:
 
 
 def random_load(rng: random.Random) -> ClientLoad:
-    """Return randomized load parameters."""
     return ClientLoad(
         rate=rng.choice(RATES),
         keys=rng.choice(KEY_FRACTIONS),
@@ -64,12 +55,10 @@ def random_load(rng: random.Random) -> ClientLoad:
 def random_workloads(
     rng: random.Random, eligible: Sequence[str], collections: Sequence[str]
 ) -> list[str]:
-    """Select the workloads for a run from ``eligible``.
+    """Select ``register`` and a random subset of ``eligible``, so that each gets more operations.
 
-    Most runs use the register workload (reads and writes of a single value) and a random subset of
-    the other workloads on plain values. Using only a subset gives each selected workload more
-    operations. If ``collections`` names any workloads, the run uses only these and sometimes one
-    more, because bugs in collections need long operation sequences on one key.
+    With ``collections``, use only those and sometimes one more, because their bugs need long
+    sequences of operations on one key.
     """
     if not collections:
         return [x for x in eligible if x not in TYPES and (x == "register" or rng.random() < 0.6)]

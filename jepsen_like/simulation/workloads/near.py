@@ -67,10 +67,7 @@ SETTINGS: Final = {
 }
 """Possible values of the node settings for a run with this workload."""
 CLOCK_RATES: Final = (0.975, 0.975, 1.02)
-"""Possible clock rates of a near cache client.
-
-They are within ``MIN_DRIFT`` of the rate of any node.
-"""
+"""Possible clock rates of a holder, which are within ``MIN_DRIFT`` of any node's rate."""
 MIN_DRIFT: Final = 0.045
 """The lowest ``max_clock_drift`` that a simulated node uses."""
 CLOCK_BOOTTIME: Final = 7
@@ -78,9 +75,7 @@ CLOCK_BOOTTIME: Final = 7
 KEYS: Final = 3
 MAX_KEY_OPERATIONS: Final = 150
 MAX_UNKNOWN: Final = 3
-"""Number of writes with an unknown outcome after which the keys are replaced, so that the history
-remains cheap to check. The same happens after ``MAX_KEY_OPERATIONS`` operations.
-"""
+"""Unknown outcomes after which the keys are replaced, so that the history is cheap to check."""
 MAX_READS_WITHOUT_HIT: Final = 60
 """Number of lease requests after which at least one read must have been a near cache hit.
 
@@ -96,10 +91,7 @@ OTHER_WRITES: Final = (
     *("MULTI; GET {a}; INCR {b}; EXEC", "MULTI; DEL {a}; RPUSH {a} x; PEXPIRE {a} 50; EXEC"),
     *("DELETE /v1/keys?prefix={a}", "POST /v1/keys/{a}/incr", "POST /v1/keys/{a}/expire?ttl=1s"),
 )
-"""Write commands on two additional keys kept in near caches.
-
-These keys are checked by the invariants, but not for linearizability.
-"""
+"""Writes to ``OTHER_KEYS``, which are checked by the invariants but not for linearizability."""
 OTHER_KEYS: Final = (f"{PREFIX}:a", f"{PREFIX}:b")
 
 
@@ -149,11 +141,7 @@ class _Holder:
 
 
 class NearWorkload(SelfCheckingClient):
-    """A workload with one writer and several clients that have near caches.
-
-    Args:
-        alone: Whether no other client is running, so that the writer may flush all keys.
-    """
+    """One writer and several holders. If they are ``alone``, the writer may flush all keys."""
 
     prefix = PREFIX
 
@@ -186,9 +174,7 @@ class NearWorkload(SelfCheckingClient):
         self._late = rng.choice((0.1, 0.3))
         """Probability that a near cache client processes a response or a revocation late."""
         self._grantors: dict[int, tuple[str, int]] = {}
-        """The node and the term of the leader that created each near cache lease session, by
-        session ID.
-        """
+        """The node and the term of the leader that created each lease session, by ID."""
         checker.entry_listeners.append(self._on_entry)
 
     def _replace_keys(self) -> None:
@@ -199,7 +185,6 @@ class NearWorkload(SelfCheckingClient):
             self._record("del", key, (), None, self._target.now(), False)
 
     def start(self) -> None:
-        """Start the writer and the near cache clients."""
         super().start()
         for holder in self._holders:
             self._start_holder(holder)
@@ -314,9 +299,7 @@ class NearWorkload(SelfCheckingClient):
     # -- holders
 
     async def _run_when_awake(self, holder: _Holder) -> None:
-        """Wait until a near cache client can handle an event: sometimes for a random delay, and for
-        as long as the client is paused.
-        """
+        """Wait while the holder is paused, and sometimes for a random delay."""
         if self._random.random() < self._late:
             await asyncio.sleep(self._random.choice((0.1, 0.3, 1.2)) * self._lease_s)
         if (frozen_s := holder.frozen_until - self._scheduler.now) > 0:
@@ -499,10 +482,7 @@ class NearWorkload(SelfCheckingClient):
     def _check_session(
         self, holder: _Holder, stored: Copy, node: SimNode, replica: Replica, session: Any
     ) -> None:
-        """Check a cached copy against the leader's record of the client's lease.
-
-        The copy's lease may have expired and be awaiting renewal.
-        """
+        """Check a copy, whose lease may be awaiting renewal, against the leader's session."""
         violation, key = self._scheduler.violation, stored.key
         if key not in session.keys and key not in session.revoked:
             violation("near cache copy unknown to the leader", f"{key!r} on {node.name}")

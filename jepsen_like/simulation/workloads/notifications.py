@@ -43,9 +43,7 @@ _SINGLE: Final = {"set": "$", "expired": "x", "evicted": "e", "new": "n"}
 
 
 def _is_published(notification: Notification, form: str) -> bool:
-    """Return whether a notification is published on the keyspace (``K``) or keyevent (``E``)
-    channel that ``form`` selects.
-    """
+    """Return whether the keyspace (``K``) or keyevent (``E``) ``form`` is published."""
     event, flags = notification.event, notification.flags.replace("A", "g$lshzxet")
     letter = _SINGLE.get(event) or next(x for x, y in _CLASSES.items() if event.startswith(y))
     return form in flags and letter in flags
@@ -66,14 +64,11 @@ class _Subscription:
     disconnected: bool = False
     expected: dict[bytes, list[Notification]] = field(default_factory=dict)
     examined: Counter[bytes] = field(default_factory=Counter)
-    """For each key, the number of its events in the timeline that have already been considered for
-    ``expected``.
-    """
+    """Number of each key's timeline events that have been considered for ``expected``."""
     cursors: dict[bytes, list[int]] = field(default_factory=dict)
-    """For each key, the possible indexes in ``expected`` of the next event to arrive, in ascending
-    order.
+    """For each key, the possible indexes in ``expected`` of the next event, in ascending order.
 
-    There may be several, because a lagging replica also reports events that precede the
+    There may be several, because a lagging replica also reports events from before the
     subscription.
     """
 
@@ -95,14 +90,11 @@ class NotificationWorkload(PushClient):
         self._received: Counter[str] = Counter()
         """Number of Pub/Sub batches that each node has received since it last started."""
         self._excused_at: dict[str, float] = {}
-        """Simulated time at which each node last detected that it had missed events, which allows
-        it to disconnect subscribers.
-        """
+        """When each node last detected missed events, which allows it to disconnect subscribers."""
         checker.node_listeners.append(self._on_node)
         marks.on_mark.append(self._on_mark)
 
     def start(self) -> None:
-        """Start the clients."""
         self._host.spawn(self._enable())
         for _ in range(2):
             self._keep_connected(self._subscribe, self._on_message)
@@ -157,9 +149,7 @@ class NotificationWorkload(PushClient):
     def _events(
         self, subscription: _Subscription, key: bytes
     ) -> tuple[list[Notification], list[int]]:
-        """Return the expected events of ``key`` so far, and the possible indexes of the next one to
-        arrive.
-        """
+        """Return the expected events of ``key``, and the possible indexes of the next one."""
         events = self._timeline.notifications.get(key, [])
         expected = subscription.expected.setdefault(key, [])
         new, subscription.examined[key] = events[subscription.examined[key] :], len(events)
@@ -190,9 +180,7 @@ class NotificationWorkload(PushClient):
             )
 
     def _reached(self, subscription: _Subscription) -> list[int]:
-        """Return, for each group, the log index of the latest event that the subscriber has
-        certainly received.
-        """
+        """Return each group's log index of the latest event that has certainly been received."""
         indexes = [0] * self._cluster.groups
         for key, cursors in subscription.cursors.items():
             last = subscription.expected[key][cursors[0] - 1]
@@ -200,10 +188,7 @@ class NotificationWorkload(PushClient):
         return indexes
 
     def _missing(self, subscription: _Subscription, ends: list[int]) -> str:
-        """Describe an undelivered event that precedes its group's log index in ``ends``.
-
-        Return an empty string if there is none.
-        """
+        """Describe any undelivered event that precedes its group's log index in ``ends``."""
         for key in self._timeline.notifications if subscription.committed else ():
             expected, cursors = self._events(subscription, key)
             for each in expected[cursors[-1] :]:

@@ -34,9 +34,7 @@ class SimPubSubWorkload(PubSubWorkload):
         """The result of each message that a node has tried to publish."""
         self._receivers: defaultdict[bytes, set[str]] = defaultdict(set)
         self._batches: Counter[tuple[str, int]] = Counter()
-        """The sequence number of the last batch of Pub/Sub messages that each node has sent, by
-        (node, incarnation).
-        """
+        """The sequence number of the last batch sent, by (node, incarnation)."""
         checker.node_listeners.append(self._on_node)
 
     def _commands(self, key: bytes, number: int) -> list[Args]:

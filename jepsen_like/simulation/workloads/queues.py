@@ -17,9 +17,7 @@ from jepsen_like.workloads.queues import PROBE_INTERVAL_S, QueueWorkload
 from jepsen_like.workloads.self_checking import TIMEOUT_S
 
 MAX_SILENCE_S: Final = 0.3
-"""The documented timeout after which a leader stops popping elements for the blocked clients of an
-unresponsive node.
-"""
+"""The documented time after which a leader stops popping for an unresponsive node's clients."""
 
 
 class SimQueueWorkload(QueueWorkload):
@@ -31,9 +29,7 @@ class SimQueueWorkload(QueueWorkload):
         super().__init__(target)
         self._cluster = cluster
         self._silent = self._random.choice(("", *cluster.names))
-        """A node that the leaders' wait queues treat as unresponsive for half of every second, or
-        an empty string.
-        """
+        """A node that wait queues treat as unresponsive for half of every second, if any."""
         checker.node_listeners.append(self._on_node)
         marks.on_mark.append(self._on_mark)
         self._evaluated: set[Any] = set()
@@ -97,11 +93,7 @@ class SimQueueWorkload(QueueWorkload):
         return len(self._cluster.late_retries)
 
     def _queued(self, key: str) -> list[Any]:
-        """Return the records of the clients that the current leader has queued for ``key``.
-
-        Clients cannot observe whether a blocking command has reached the leader. A record is
-        replaced whenever its client is registered again.
-        """
+        """Return the leader's records for ``key``. A client that registers again gets a new one."""
         nodes = [*self._cluster.nodes.values()]
         if not nodes:
             return []
@@ -120,9 +112,7 @@ class SimQueueWorkload(QueueWorkload):
     async def _check_fairness(
         self, blocked: Mapping[str, asyncio.Future[Any]], key: str, since: float
     ) -> None:
-        """Push an element and try to pop it in the same pipeline. Report a violation if the element
-        bypasses the client that has been blocked longest.
-        """
+        """Check that a pipelined push and pop do not bypass the client blocked longest."""
         first = min(self._queued(key), key=lambda x: (x.wait.since, x.client), default=None)
         if first is None:
             return

@@ -1,8 +1,4 @@
-"""The simulated cluster as clients see it, and the host on which all clients run.
-
-The clients are the ones that also test real clusters (``jepsen_like.clients``). They connect to the
-nodes' front ends over the simulated network, using every protocol.
-"""
+"""The simulated cluster as clients see it, and the host on which all clients run."""
 
 from __future__ import annotations
 
@@ -41,11 +37,7 @@ NETWORK_GRACE_S: Final = 3.0
 Packets that the fault delayed may take this long to be retransmitted.
 """
 FIRST_RETRY_PROCESS: Final = -1000
-"""Base of the process IDs for writes that were applied twice.
-
-The history represents the second application as an extra operation (see ``reapplied_operations``).
-The first such operation gets this ID, and later ones get successively lower IDs.
-"""
+"""The first of the descending process IDs of ``reapplied_operations``."""
 
 
 class SimTarget(ClientHost):
@@ -80,11 +72,7 @@ class SimTarget(ClientHost):
         """Simulated time until which packet loss may delay replies, even of a crashed process."""
         self._processes: dict[str, Process | None] = {}
         self.by_token: dict[bytes, Operation] = {}
-        """The writes that clients have sent with an idempotency key, by that key.
-
-        Each write is stored as a history operation with an unknown outcome. If the write was
-        applied twice, ``reapplied_operations`` adds that operation to the history.
-        """
+        """Each idempotent write as an operation with an unknown outcome, by idempotency key."""
         self.process = cluster.clients = Process(cluster.scheduler, CLIENTS)
         cluster.network.attach(self.process)
 
@@ -94,10 +82,7 @@ class SimTarget(ClientHost):
         return self._cluster.names
 
     def now(self) -> int:
-        """Return the simulated time in nanoseconds.
-
-        The values are strictly increasing, which reflects that callbacks run one at a time.
-        """
+        """Return nanoseconds that strictly increase, because callbacks run one at a time."""
         self._last_ns = max(self._last_ns + 1, int(self._scheduler.now * 1e9))
         return self._last_ns
 
@@ -114,17 +99,13 @@ class SimTarget(ClientHost):
         self.process.call_soon(lambda: loop.create_task(coroutine).add_done_callback(on_done))
 
     async def think(self, seconds: float) -> None:
-        """Sleep between two requests for ``seconds``, and for longer if all clients are paused (see
-        ``paused_until``).
-        """
+        """Sleep for ``seconds``, and at least until ``paused_until``."""
         await asyncio.sleep(seconds)
         if (remaining_s := self.paused_until - self._scheduler.now) > 0.0:
             await asyncio.sleep(remaining_s)
 
     def update_health(self) -> None:
-        """Record which nodes are currently healthy, so that a client timeout on a healthy node can
-        be reported as a hang. Call this at short intervals.
-        """
+        """Record which nodes are healthy, for ``detect_hang``. Call this at short intervals."""
         now = self._scheduler.now
         if self._cluster.network.loss:
             self._loss_grace_until = now + NETWORK_GRACE_S
@@ -141,16 +122,11 @@ class SimTarget(ClientHost):
                 self._healthy_since[name] = now + NETWORK_GRACE_S
 
     def is_healthy(self, node: str, since: float) -> bool:
-        """Return whether ``node`` has been healthy and reachable from clients since the time
-        ``since``.
-        """
         return max(self._healthy_since[node], self._loss_grace_until) < since
 
     @contextlib.contextmanager
     def detect_hang(self, node: str, description: str) -> Iterator[None]:
-        """Report a violation if a request in this context times out although ``node`` is
-        healthy.
-        """
+        """Report a violation if a request in this context times out on a healthy node."""
         try:
             yield
         except RequestTimeout as error:
@@ -170,9 +146,7 @@ class SimTarget(ClientHost):
             raise
 
     def _may_be_extended(self) -> bool:
-        """Return whether a request's timeout may still be extended because a large command has
-        recently made progress or held locks.
-        """
+        """Return whether a large command's recent progress or locks may have extended a timeout."""
         marks = (
             "long-running command proposes a chunk of its effects",
             "long cross-group evaluation restarts its timeout",
@@ -182,11 +156,9 @@ class SimTarget(ClientHost):
         return any(self._scheduler.now < at + BUSY_S + HANG_S for at in times)
 
     def reapplied_operations(self) -> list[Operation]:
-        """Return an extra history operation for each idempotent write that was legitimately applied
-        twice.
+        """Return an extra operation for each idempotent write that was legitimately applied twice.
 
-        This happens when a retry arrives after the cluster has dropped the stored result for the
-        idempotency key. Each returned operation has its own process ID.
+        This happens when a retry arrives after its session was dropped.
         """
         retried = [
             self.by_token[each] for each in self._cluster.late_retries if each in self.by_token
@@ -217,13 +189,11 @@ class SimTarget(ClientHost):
         return float(getattr(self._cluster.settings(node), name))
 
     def log(self, message: str) -> None:
-        """Write a line to the trace."""
         self._scheduler.log("client", message)
 
     # -- Target
 
     def supports(self, protocol: str, op: str) -> bool:
-        """Return whether ``protocol`` supports the operation ``op``."""
         return op not in PROTOCOLS[protocol].unsupported
 
     def connect(self, node: str, protocol: str) -> Client:
@@ -232,9 +202,7 @@ class SimTarget(ClientHost):
         return _MonitoredClient(client, self, node)
 
     def evicts(self, key: str) -> bool:
-        """Return whether ``key`` may be evicted. In runs with little memory, only the last one or
-        two groups evict.
-        """
+        """Return whether ``key`` is in one of the groups that a run with little memory fills."""
         group = self._slots.group_of(key.encode())
         return self._cluster.small_memory and group >= self._cluster.first_filled_group
 
@@ -256,9 +224,6 @@ class _MonitoredClient:
         timeout_s: float,
         idempotency_key: str | None = None,
     ) -> Any:
-        """Invoke an operation through the wrapped client, write its outcome to the trace, and
-        report a violation if a healthy node does not reply.
-        """
         description = f"{op} {key}"
         if idempotency_key is not None:
             unknown = Operation(

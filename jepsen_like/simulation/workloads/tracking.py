@@ -61,9 +61,7 @@ class _Cache:
     """The connection that receives the invalidations."""
     copies: dict[bytes, _Copy] = field(default_factory=dict)
     requests: deque[tuple[Args, int, bool] | None] = field(default_factory=deque)
-    """For each pending reply: the read to cache, the timeline position at which it was sent, and
-    whether its reply is the last element of an array.
-    """
+    """Per pending reply: the read to cache, its timeline position, and whether it is nested."""
     overtaken: set[bytes | None] = field(default_factory=set)
     """The keys that were invalidated since the last request was sent. None stands for all keys."""
 
@@ -102,7 +100,6 @@ class SimTrackingWorkload(PushClient):
         self._caches: dict[PushConnection, _Cache] = {}
 
     def start(self) -> None:
-        """Start the clients."""
         for _ in range(3):
             self._keep_connected(self._track, self._on_push)
 
@@ -229,9 +226,7 @@ class SimTrackingWorkload(PushClient):
         self._check(cache, began - self._bound_s(cache))
 
     async def _block(self, cache: _Cache) -> None:
-        """Send a blocking command, if possible on a cached stream, and check the client's cache
-        while it is blocked.
-        """
+        """Block, if possible on a cached stream, and check the cache while blocked."""
         streams = [key for key, copy in cache.copies.items() if copy.command[0] == b"XRANGE"]
         key = self._random.choice(streams or [self._empty_key])
         began, block_s = self._host.time_s, self._bound_s(cache) + MAX_DEFERRAL_S + 0.4
@@ -254,9 +249,7 @@ class SimTrackingWorkload(PushClient):
         await self._wait(cache)
 
     def _check(self, cache: _Cache, before: float) -> None:
-        """Report a violation for each cached reply whose key changed before the simulated time
-        ``before``.
-        """
+        """Report each cached reply whose key changed before the time ``before``."""
         self._host.counts["client cache entries checked"] += len(cache.copies)
         for key, copy in [*cache.copies.items()]:
             change = self._first_change(key, copy, before)
@@ -270,9 +263,7 @@ class SimTrackingWorkload(PushClient):
                 )
 
     def _first_change(self, key: bytes, copy: _Copy, before: float) -> KeyState | None:
-        """Return the first change of ``key`` after the cached read, if it was applied before the
-        simulated time ``before``.
-        """
+        """Return the first change after the cached read, if it precedes the time ``before``."""
         states = self._timeline.during(key, copy.first, self._timeline.position)
         if all(state.installed_at >= before for state in states[1:]):
             return None

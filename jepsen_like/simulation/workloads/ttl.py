@@ -1,7 +1,4 @@
-"""The TTL workload for the simulator.
-
-It knows each group's Raft term, so it can also detect a TTL that is too high.
-"""
+"""The TTL workload, which knows each group's term and so also detects a TTL that is too high."""
 
 from __future__ import annotations
 

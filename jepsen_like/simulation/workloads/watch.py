@@ -72,9 +72,7 @@ class SimWatchWorkload(WatchWorkload):
         self._versions: dict[bytes, int] = {}
         self._cleared = [0] * cluster.groups
         self._unchecked: list[tuple[str, int, int, ChangeRecord]] = []
-        """The change history records that have not been checked yet, each with its node, its group
-        and the log index that precedes it.
-        """
+        """Unchecked history records, as (node, group, preceding index, record)."""
         checker.entry_listeners.append(self._on_entry)
         checker.node_listeners.append(self._on_node)
         marks.boosted |= BOOSTED_POINTS
@@ -131,9 +129,7 @@ class SimWatchWorkload(WatchWorkload):
         self._unchecked.clear()
 
     def _set_fresh(self, node: SimNode, set_fresh: Any, recording: Any, fresh_at: float) -> None:
-        """Wrap the call that marks a node's change history as up to date, and check that the
-        history has every change committed before ``fresh_at``.
-        """
+        """Check that a history marked as fresh has every change committed before ``fresh_at``."""
         before = self._host.time_s - (node.now() - fresh_at) * (1 + DRIFT)
         for index, entry in reversed(self._log[recording.group].items()):
             if index <= recording.history.end.index:

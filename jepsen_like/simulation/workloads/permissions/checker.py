@@ -31,9 +31,7 @@ TOKEN: Final = re.compile(r"token\d+x")
 
 
 class _Table(NamedTuple):
-    """A version of the ACL user table, and the simulated time at which it reached a node or the
-    log.
-    """
+    """A version of the user table, and the time at which it reached a node or the log."""
 
     since: float
     version: int
@@ -54,9 +52,7 @@ class PermissionChecker:
         self._last = UserTable()
         self._adopted: defaultdict[str, list[_Table]] = defaultdict(list)
         self._self_renewed_at: defaultdict[str, float] = defaultdict(float)
-        """For each node, the last simulated time at which it had no users, and so could renew its
-        ACL lease without confirmation.
-        """
+        """When each node last had no users, and so could renew its lease without confirmation."""
         self._stored_tokens: set[str] = set()
         self._denied_tokens: set[str] = set()
         checker.entry_listeners.append(self._on_entry)
@@ -103,9 +99,7 @@ class PermissionChecker:
         adopt(table)
 
     def _usable_until(self, node: str, version: int) -> float:
-        """Return the latest simulated time at which ``node`` may still use ``version`` of the user
-        table.
-        """
+        """Return the latest time at which ``node`` may still use ``version`` of the user table."""
         replaced_at = next((x.since for x in self._logged if x.version > version), math.inf)
         return max(replaced_at, self._self_renewed_at[node]) + LEASE_S * CLOCK_MARGIN
 
@@ -119,11 +113,7 @@ class PermissionChecker:
                 self._scheduler.violation("ACL lease too long", details)
 
     def begin_change(self, node: str, rules: Rules) -> Callable[[], None]:
-        """Record the start of an ACL change to ``rules`` on ``node``, and return a function to call
-        on its acknowledgment.
-
-        That function checks that the connected nodes have already adopted the change.
-        """
+        """Return a function that checks, on acknowledgment, that connected nodes have ``rules``."""
         nodes, began, first = self._cluster.nodes, self._scheduler.now, len(self._logged)
         is_change = rules.number or (self._logged and self._logged[-1].rules.number)
         if (server := nodes.get(node)) is None or not is_change:
@@ -148,18 +138,14 @@ class PermissionChecker:
     # -- enforcement
 
     def _tables(self, node: str, since: float) -> list[_Table]:
-        """Return the user tables that ``node`` has had from the simulated time ``since`` until
-        now.
-        """
+        """Return the user tables that ``node`` has had since the time ``since``."""
         history = self._adopted[node]
         return history[max(0, sum(each.since < since for each in history) - 1) :]
 
     def check(
         self, node: str, since: float, needs: Sequence[Need], permitted: bool, request: object
     ) -> None:
-        """Check the decision of ``node`` to permit or deny ``request`` against its user tables
-        since the time ``since``.
-        """
+        """Check a node's decision on ``request`` against its user tables since ``since``."""
         tables = self._tables(node, since)
         self._cluster.counts["ACL decisions checked"] += 1
         if permitted:
@@ -175,18 +161,14 @@ class PermissionChecker:
             )
 
     def check_connection(self, node: str, logged_in_at: float, sent_at: float) -> None:
-        """Report a violation if a connection has served a request although its user was deleted
-        between the login and ``sent_at``.
-        """
+        """Report a served request if the user was deleted between the login and ``sent_at``."""
         for each in self._tables(node, logged_in_at):
             if logged_in_at < each.since < sent_at and not each.rules.number:
                 details = f"{node} deleted the user at {each.since:.6f} s"
                 self._scheduler.violation("connection outlived its user", details)
 
     def on_denied(self, tokens: Iterable[str]) -> None:
-        """Record that the writes with the unique values ``tokens`` were denied, and so must have no
-        effect.
-        """
+        """Record that the writes of ``tokens`` were denied, and so must have no effect."""
         self._denied_tokens.update(tokens)
         self._check_tokens()
 

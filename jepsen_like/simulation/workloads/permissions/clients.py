@@ -87,9 +87,7 @@ _MEMCACHED: Final = (
     ("<W>s", "expire", 0x1C, struct.pack("!I", 60)),
     ("<RW>s", "getex", 0x1D, struct.pack("!I", 60)),
 )
-"""Templates of memcached binary requests, each with the Redis command whose permissions it needs,
-its opcode and its extras.
-"""
+"""Binary requests, as (template, equivalent Redis command, opcode, extras)."""
 _SASL, _AUTH_ERROR = 0x21, 0x20
 _DENIABLE: Final = sorted(
     {each.split()[0].lower() for each in _COMMANDS}
@@ -116,10 +114,7 @@ class _Request(NamedTuple):
 
 
 class PermissionWorkload(SelfCheckingClient):
-    """A workload with an administrator that changes a user's ACL rules, and that user's clients.
-
-    The administrator also writes and publishes under all prefixes.
-    """
+    """The user's clients, and an administrator that also writes and publishes everywhere."""
 
     prefix = PREFIX
 
@@ -133,7 +128,6 @@ class PermissionWorkload(SelfCheckingClient):
         self._tokens = count()
 
     def start(self) -> None:
-        """Start the clients."""
         super().start()
         self._marks.boosted |= BOOSTED_POINTS
         self._host.spawn(self._administer())
@@ -179,11 +173,7 @@ class PermissionWorkload(SelfCheckingClient):
     # -- requests
 
     async def _keep_using(self, use: Callable[[str, list[Any]], Awaitable[None]]) -> None:
-        """Call ``use`` repeatedly, each time with a random node, until the workload stops.
-
-        ``use`` adds the connections that it opens to its list argument, and they are closed
-        afterward.
-        """
+        """Keep calling ``use`` with a random node, and close the connections that it lists."""
         while not self._stopped:
             await self._pause()
             opened: list[PipelinedConnection] = []
@@ -199,10 +189,7 @@ class PermissionWorkload(SelfCheckingClient):
         return not self._stopped and self._random.random() < 0.92
 
     def _request(self, template: str, commands: str, database: int = 0) -> _Request:
-        """Generate a request from ``template``.
-
-        The user may access most of its keys, so that a denial rarely has more than one reason.
-        """
+        """Fill in ``template``, mostly with permitted keys, so that a denial has one reason."""
         keys: list[tuple[str, str]] = []
         channel = ""
 
@@ -230,9 +217,7 @@ class PermissionWorkload(SelfCheckingClient):
         return self._request(template, template.split()[0].lower(), database)
 
     def _check_names(self, node: str, since: float, need: Need, reply: object) -> None:
-        """Check that ``reply`` reveals only the names of keys on which the user has the permission
-        ``need``.
-        """
+        """Check that ``reply`` reveals only the names of keys for which ``need`` is granted."""
         if names := NAME.findall(str(reply)):
             needs = [need._replace(keys=[(need.keys[0][0], name)]) for name in names]
             self._checker.check(node, since, needs, True, f"a reply with the keys {names}")
@@ -301,9 +286,7 @@ class PermissionWorkload(SelfCheckingClient):
                     database = 1 - database if request.args[0] == b"SELECT" else database
 
     def _after_wait(self, since: float, timed_out: bool) -> float:
-        """Return the time from which to check the permissions of a blocking request: shortly before
-        its timeout if it timed out, otherwise ``since``.
-        """
+        """Return when a blocking request needed its permissions: near its timeout, or ``since``."""
         waited_until = since + 0.9 * BLOCK_S
         return waited_until if timed_out and waited_until < self._host.time_s else since
 
@@ -373,10 +356,7 @@ class PermissionWorkload(SelfCheckingClient):
     async def _exchange(
         self, connection: PipelinedConnection, text: str, password: str, headers: str = ""
     ) -> Response:
-        """Send the HTTP request ``text`` and return the response.
-
-        An empty ``password`` selects the default user.
-        """
+        """Send the HTTP request ``text``, as the default user if ``password`` is empty."""
         method, target, body = (*text.split(" ", 2), "")[:3]
         if password:
             credentials = b64encode(f"{USER}:{password}".encode()).decode()

@@ -15,10 +15,7 @@ AREAS: Final = tuple(f"{PREFIX}{letter}:" for letter in "abcd")
 NAME: Final = re.compile(rf"{PREFIX}[a-d]:\w+")
 KEYSPACE_PATTERN: Final = f"__keyspace@0__:{PREFIX}*"
 MARKER: Final = "rules"
-"""Prefix of a key pattern that matches no key.
-
-The pattern ends with a number that identifies the set of rules.
-"""
+"""Prefix of a pattern that matches no key, and ends with the number of the set of rules."""
 
 
 class Need(NamedTuple):
@@ -57,7 +54,6 @@ class ModelSelector(NamedTuple):
         )
 
     def encode(self) -> list[str]:
-        """Return the selector as ACL rules."""
         return [
             *("+@all", "-@admin", *(f"-{name}" for name in self.denied)),
             *(f"%{mode}~{area}{self.wildcard}" for area, mode in self.modes.items()),
@@ -67,7 +63,6 @@ class ModelSelector(NamedTuple):
         ]
 
     def grants(self, need: Need) -> bool:
-        """Return whether this selector has all permissions in ``need``."""
         modes = [(mode, self.modes.get(key[: len(AREAS[0])])) for mode, key in need.keys]
         return (
             need.command not in self.denied
@@ -78,10 +73,7 @@ class ModelSelector(NamedTuple):
 
 
 class Rules(NamedTuple):
-    """One version of the test user's ACL rules.
-
-    The default instance stands for a user that does not exist.
-    """
+    """One version of the test user's rules. The default instance is a user that does not exist."""
 
     number: int = 0
     enabled: bool = False
@@ -102,7 +94,6 @@ class Rules(NamedTuple):
         )
 
     def grants(self, need: Need) -> bool:
-        """Return whether the user has the permissions in ``need``."""
         if need.password:
             return self.enabled and need.password == self.password
         return any(selector.grants(need) for selector in self.selectors)
