@@ -74,16 +74,21 @@ _LINKS: Final = ("reset", "partition-one", "partition-one-way")
 _TRANSACTIONS: Final = (
     "cluster.txn",
     "cluster.replica.lock_table",
-    "compat.redis.evaluation.evaluator",
+    "compat.redis.evaluation",
 )
-_SCRIPTS: Final = ("compat.redis.scripting", "compat.redis.scripting.script_cache", *_TRANSACTIONS)
+_SCRIPTS: Final = ("compat.redis.scripting", *_TRANSACTIONS)
 _MOVES: Final = ("cluster.control", "cluster.replica.manager", "raft.reconfiguration")
 
 TESTERS: Final[Mapping[str, Focus]] = {
     "redis": Focus(
         clients=lambda run: [RedisTester(n, run.cluster, run.target) for n in run.tester_numbers],
         strict=True,
-        code=("compat.redis.server", "server.net", "compat.redis.commands"),
+        code=(
+            "compat.redis.server",
+            "compat.redis.scripting",
+            "server.net",
+            "compat.redis.commands",
+        ),
         faults=(*_FAILOVER, "clients", "clock-jump"),
     ),
     "http": Focus(
@@ -273,7 +278,7 @@ TOPICS: Final[Mapping[str, Focus]] = {
 COLLECTIONS: Final[Mapping[str, Focus]] = dict.fromkeys(
     TYPES,
     Focus(
-        code=("cache.types", "compat.redis.commands", "cache.engine"),
+        code=("cache.types", "compat.redis.commands", "compat.redis.evaluation", "cache.engine"),
         faults=("snapshot", "crash-all", "crash-kill"),
     ),
 )
