@@ -170,11 +170,11 @@ def test_isolated_leader_ends_writes_as_unknown_at_deadline(stage: Stage) -> Non
 @pytest.mark.parametrize("where", ["leader", "follower"])
 def test_full_disk_fails_only_reads_of_expired_keys(stage: Stage, where: str) -> None:
     expiring, others = stage.key_of(0, 100), [stage.key_of(0, 200 + i) for i in range(3)]
-    stage.set(expiring, b"x", ttl_ms=60_000)
+    stage.set(expiring, b"x", ttl_ms=10_000)
     for key in others:
         stage.set(key, b"stays")
     fill(stage, *stage.cluster.names)
-    stage.wait(61.0)
+    stage.wait(11.0)
     node = stage.node(stage.leader(0) if where == "leader" else stage.followers(0)[0])
     reads = [node.read(key, node.now() + 5.0) for key in [others[0], expiring, *others[1:]]]
     results = [stage.result(future) for future in reads]

@@ -64,8 +64,6 @@ def test_sanitizers_report_no_errors(tmp_path: Path, examples: int, selection: s
         "-n0",
         "-p",
         "no:cacheprovider",
-        "-p",
-        "no:schemathesis",
         "--capture=no",
         "--ignore=tests/native/test_sanitizers.py",
         "-m",

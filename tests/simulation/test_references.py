@@ -38,6 +38,13 @@ def parse(path: Path) -> list[ast.AST]:
     return [node for file in files for node in ast.walk(ast.parse(file.read_bytes()))]
 
 
+@pytest.fixture(scope="module", autouse=True)
+def free_syntax_trees() -> Iterator[None]:
+    """The trees would slow down every later garbage collection."""
+    yield
+    parse.cache_clear()
+
+
 def first_arguments(path: Path, method: str) -> set[object]:
     """Return the constants that the code in ``path`` passes as the first argument of ``method``."""
     return {

@@ -60,10 +60,10 @@ def test_full_disks_fail_read_of_expired_key(
     logged.
     """
     key = stage.key_of(0, 100)
-    stage.set(key, b"x", ttl_ms=60_000)
+    stage.set(key, b"x", ttl_ms=10_000)
     fill(stage, *stage.cluster.names)
     assert stage.read(key).value == b"x"
-    stage.wait(61.0)
+    stage.wait(11.0)
     assert stage.read(key).status is Status.STORAGE_FULL
     for name in stage.cluster.names:
         stage.cluster.disks[name].free_bytes = None

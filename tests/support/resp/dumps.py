@@ -13,8 +13,9 @@ def bomb(size: int, longest: int = 264) -> bytes:
     packed, remaining = bytearray(b"\0a"), size - 1
     while remaining >= 9:
         count = min(remaining, longest)
-        packed += bytes((0xE0, count - 9, 0) if count > 8 else (count - 2 << 5, 0))
-        remaining -= count
+        repeats = max(1, (remaining - 9) // count)
+        packed += bytes((0xE0, count - 9, 0) if count > 8 else (count - 2 << 5, 0)) * repeats
+        remaining -= count * repeats
     if remaining:
         packed += bytes((remaining - 1, *b"a" * remaining))
     lengths = payload.length(len(packed)) + payload.length(size)
