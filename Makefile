@@ -2,7 +2,11 @@
 
 VENV := .venv
 BIN := $(VENV)/bin
-PYTHON ?= python3
+# Prefer the distribution's Python. It is built with profile-guided optimization, so CPU-bound work
+# takes up to 40% less time than with a default build from source.
+IS_USABLE := import ensurepip, os, sys, sysconfig; \
+    sys.exit(sys.version_info < (3, 11) or not os.path.exists(sysconfig.get_path("include") + "/Python.h"))
+PYTHON ?= $(shell /usr/bin/python3 -c '$(IS_USABLE)' 2>/dev/null && echo /usr/bin/python3 || echo python3)
 LOG := $(VENV)/install.log
 NATIVE := $(shell find raftcache/native -name '*.[ch]')
 C_FILES := $(shell find raftcache jepsen_like -name '*.[ch]')
@@ -39,7 +43,7 @@ endif
 endif
 
 .DEFAULT_GOAL := help
-.PHONY: help demo test test-integration test-e2e test-nightly sim mutants lint format bench wheel dist docs docs-serve clean
+.PHONY: help demo test test-compat test-integration test-e2e test-nightly sim mutants lint format bench wheel dist docs docs-serve clean
 
 help: ## List the available targets
 	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / { printf "  make %-17s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -53,13 +57,16 @@ demo: $(VENV)/installed ## Start a local three-node cluster (Ctrl-C to stop)
 	    [ $$status -gt 2 ] || echo 'To pass options through make, use DEMO_FLAGS, as in: make demo DEMO_FLAGS="--port 0"'; \
 	    exit $$status; }
 
-test: $(VENV)/installed-dev ## Run the default tests (about 5 minutes)
-	@$(call pytest,not (integration or e2e or nightly))
+test: $(VENV)/installed-dev ## Run the default tests (about 4 minutes)
+	@$(call pytest,not (compat or slow or integration or e2e or nightly))
 
-# These tests spend about 30% of their time waiting for processes, so use an extra worker.
+test-compat: $(VENV)/installed-dev ## Run the tests of the Redis and memcached protocols
+	@$(call pytest,compat and not slow)
+
+# Many of these tests wait for processes, so use an extra worker.
 test-integration: TEST_JOBS = 3
-test-integration: $(VENV)/installed-dev ## Run the tests with real processes, longer simulations and the C sanitizers
-	@$(call pytest,integration)
+test-integration: $(VENV)/installed-dev ## Run the slow tests, those with real processes and the C sanitizers
+	@$(call pytest,integration or (slow and not (e2e or nightly)))
 
 test-e2e: $(VENV)/installed-dev ## Run the tests that need containers, root or third-party clients
 	@$(call pytest,e2e)

@@ -1,7 +1,7 @@
 """Test tiers, distribution over pytest-xdist workers, and Hypothesis settings.
 
-Every test belongs to exactly one tier (docs/development/contributing.md). A test without a tier
-marker belongs to the default tier, which ``make test`` runs.
+Every test belongs to exactly one tier (docs/development/contributing.md). A test without a marker
+belongs to the default tier, which ``make test`` runs.
 """
 
 from __future__ import annotations
@@ -23,6 +23,22 @@ from tests.support import programs  # noqa: E402
 from tests.support.repetitions import EXAMPLES  # noqa: E402
 
 TIERS: Final = frozenset({"integration", "e2e", "nightly"})
+"""Markers that exclude each other, and take precedence over ``compat`` and ``slow``."""
+MARKERS_BY_PATH: Final = {
+    # The default tier keeps a sample of each protocol and of the simulator.
+    "tests/compat/memcached/test_commands.py": None,
+    "tests/compat/redis/server/test_pipelines.py": None,
+    "tests/compat/redis/server/commands/test_collections.py": None,
+    "tests/simulation/test_seeds.py": None,
+    "tests/compat/": "compat",
+    "tests/native/compat/": "compat",
+    "tests/benchmarks/": "slow",
+    "tests/checkers/": "slow",
+    "tests/live/": "slow",
+    "tests/mutants/": "slow",
+    "tests/simulation/": "slow",
+}
+"""The first matching prefix adds its marker to a test that has none of ``TIERS``."""
 SHARED_FIXTURE_DIRS: Final = (
     "tests/docker/",
     "tests/packages/",
@@ -76,9 +92,12 @@ def _tiers(item: pytest.Item) -> frozenset[str]:
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:
-    """Reject a test that has the markers of several tiers."""
+    """Apply ``MARKERS_BY_PATH``, and reject a test that has the markers of several tiers."""
     if len(tiers := _tiers(item)) > 1:
         raise pytest.UsageError(f"{item.nodeid} is in several tiers: {', '.join(sorted(tiers))}")
+    matches = (marker for path, marker in MARKERS_BY_PATH.items() if item.nodeid.startswith(path))
+    if not tiers and (marker := next(matches, None)):
+        item.add_marker(marker)
 
 
 @pytest.hookimpl(wrapper=True)
@@ -101,8 +120,13 @@ def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_runtest_setup(item: pytest.Item) -> None:
-    """Record the tier, so that ``programs`` can reject requests from the default tier."""
-    programs.in_default_tier = not _tiers(item)
+    """Allow external programs only in ``TIERS``."""
+    programs.forbidden = not _tiers(item)
+
+
+def pytest_sessionstart() -> None:
+    """Collect garbage rarely while importing, which creates little of it."""
+    gc.set_threshold(200_000)
 
 
 def pytest_collection_finish() -> None:

@@ -1,4 +1,4 @@
-"""The Hypothesis tests of the default tier, with more examples."""
+"""The Hypothesis tests of the default tier and those marked ``compat`` or ``slow``, run longer."""
 
 from __future__ import annotations
 

@@ -81,6 +81,7 @@ def test_seed_has_no_violations(seed: int) -> None:
     assert not failures, "\n".join(failures)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("seed", "disaster"), [*enumerate(DISASTERS)])
 def test_disaster_preserves_remaining_guarantees(seed: int, disaster: str) -> None:
     outcome, failures = run_seed(seed, disaster=disaster)

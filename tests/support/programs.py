@@ -18,13 +18,13 @@ import pytest
 
 APT_TIMEOUT_S = 1200.0
 """Time limit for apt-get. It is generous, because killing apt-get leaves packages unconfigured."""
-in_default_tier = False
-"""Whether the running test is in the default tier, which must not need external programs."""
+forbidden = False
+"""Whether the running test must not need external programs."""
 
 
 def program(name: str, package: str) -> str:
     """Return the path of ``name``, installing the Debian ``package`` if necessary."""
-    assert not in_default_tier, f"a test that needs {name} must have a tier marker"
+    assert not forbidden, f"a test that needs {name} must be marked integration, e2e or nightly"
     found = shutil.which(name)
     if found is None:
         with apt_lock():

@@ -72,6 +72,8 @@ class ServedNode:
     """
 
     def __init__(self, size: int = 1, **settings: Any) -> None:
+        if size == 1:  # fewer timers make long waits cheaper
+            settings = {"heartbeat_interval": 0.25, "election_timeout": 1.0} | settings
         self._stage = Stage(
             size=size,
             durable=False,
