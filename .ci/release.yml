@@ -36,7 +36,7 @@ jobs:
         with: { persist-credentials: false }
       - uses: actions/setup-python@v6
         with: { python-version: "3.12" }
-      - run: make dist
+      - run: make dist PYTHON=python3
       - name: Check that the tag matches the package version
         if: github.ref_type == 'tag'
         run: test -f "dist/raftcache-${GITHUB_REF_NAME#v}.tar.gz"

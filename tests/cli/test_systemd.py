@@ -82,6 +82,7 @@ def test_systemd_start_completes_while_waiting_for_peers(manager: socket.socket)
     assert harness.advance(10) == ["STOPPING=1", "STATUS=stopping"]
 
 
+@pytest.mark.slow
 def test_systemd_ready_is_resent_if_socket_buffer_was_full(manager: socket.socket) -> None:
     harness = NotifierHarness(manager, "group 1 has not caught up", has_leaders=True)
     harness.advance(600, listening=False)

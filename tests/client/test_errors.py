@@ -141,6 +141,7 @@ def test_discovery_closes_idle_connections_to_removed_member(stub: StubFactory) 
         assert sock.fileno() == -1
 
 
+@pytest.mark.slow
 def test_client_timeout_may_exceed_max_timeout_of_node() -> None:
     with (
         Cluster(1, groups=1, memory=True, default_timeout="5s", max_timeout="5s") as cluster,

@@ -51,6 +51,7 @@ def test_batch_writes_of_one_tick_share_a_log_entry(stage: Stage, where: str) ->
 MAX_LENGTH = 2**23
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("where", ["leader", "follower"])
 def test_log_entry_work_is_bounded(stage: Stage, where: str) -> None:
     """Each one-byte edit may copy a 2 MB value. Edits that do not fit go into later entries, in
@@ -123,6 +124,7 @@ def test_batch_is_shared_by_multi_group_requests(
         assert stage.result(batches[0])[2].version == stage.result(batches[0])[0].version + 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("atomic", [False, True])
 @pytest.mark.parametrize("mix", ["writes", "reads", "both"])
 def test_multi_group_request_creates_no_reference_cycles(
@@ -167,6 +169,7 @@ def test_isolated_leader_ends_writes_as_unknown_at_deadline(stage: Stage) -> Non
     assert {stage.result(f).status for f in reads} == {Status.UNAVAILABLE}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("where", ["leader", "follower"])
 def test_full_disk_fails_only_reads_of_expired_keys(stage: Stage, where: str) -> None:
     expiring, others = stage.key_of(0, 100), [stage.key_of(0, 200 + i) for i in range(3)]

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from raftcache.cache.ops import Delete, Status
 from raftcache.cluster.memory_pressure import RECENT_S
 from raftcache.cluster.overview import STEP_S
@@ -17,6 +19,7 @@ def states(stage: Stage) -> set[tuple[MemoryState, ...]]:
     return {tuple(group.state for group in memory.groups) for memory in views}
 
 
+@pytest.mark.slow
 def test_full_group_is_reported_by_every_node_until_it_has_recovered() -> None:
     stage = small_stage(policy="noeviction", heartbeat_interval=0.5, election_timeout=2.0)
     name = node_without_replica(stage, 1)

@@ -58,6 +58,7 @@ def test_overview_node_is_not_ready_before_first_report(stage: Stage) -> None:
     assert settled_overview(stage, "n2").nodes[0].not_ready_reason is None
 
 
+@pytest.mark.slow
 def test_overview_history_is_bounded() -> None:
     stage = Stage(durable=False, size=1, groups=1)
     stage.wait((STEPS + 5) * STEP_S)

@@ -81,6 +81,7 @@ def replies_of(client: Client, a: str, b: str) -> list[bytes]:
     return client.pipeline(*sent, flush, ("MULTI",), *sent, ("EXEC",), flush, *each, flush, *stale)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("other_group", [0, 1], ids=["one group", "two groups"])
 def test_chunked_commands_have_the_same_replies(
     stage: Stage, monkeypatch: pytest.MonkeyPatch, other_group: int

@@ -63,6 +63,7 @@ def test_follower_that_replayed_first_does_not_stay_ahead(
         assert monitor.max_jump_ms() == pytest.approx(SLOW_S * 1000, rel=0.3)
 
 
+@pytest.mark.slow
 @scenario("remaining-ttl")
 def test_remaining_ttl_decreases_without_writes(guarded: bool) -> None:
     """A client that extends a lock by 5 s adds that to the reported TTL, which must be current."""

@@ -49,6 +49,7 @@ def partition_node(c: RaftCluster, name: str, kind: str) -> None:
         c.held |= {(x, y) for x, y in c.queues if (outward and x == name) or (inward and y == name)}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("names", ["abc", "abcde"])
 @pytest.mark.parametrize("kind", PARTITION_KINDS)
 @pytest.mark.parametrize("lossy", [False, True], ids=["late", "lost"])

@@ -107,12 +107,14 @@ class ThreeNodes:
         return kept
 
 
+@pytest.mark.slow
 @scenario("incarnation-ack")
 def test_node_waits_until_peers_record_its_incarnation(guarded: bool) -> None:
     kept = [ThreeNodes(seed).run_rollback() for seed in range(4)]
     assert all(kept) is guarded
 
 
+@pytest.mark.slow
 @scenario("incarnation-fsync")
 def test_peer_persists_incarnation_before_acknowledging(guarded: bool) -> None:
     kept = [ThreeNodes(seed).run_rollback(slow=True) for seed in range(4)]

@@ -163,6 +163,7 @@ def test_reading_is_adopted_only_if_log_is_prefix_of_leaders() -> None:
         assert b.clock.now_ms() == before, "b's log may diverge from the leader's"
 
 
+@pytest.mark.slow
 @given(st.integers(0, 2**32))
 def test_state_machine_time_never_outruns_real_time(seed: int) -> None:
     """Cover leader changes, crashes, partitions, delays, snapshots and 2% clock drift."""

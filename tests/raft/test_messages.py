@@ -97,6 +97,7 @@ def test_arbitrary_bytes_decode_or_raise_wire_error(body: bytes) -> None:
     decode_all(body)
 
 
+@pytest.mark.slow
 @settings(max_examples=500)
 @given(st.lists(ANY_MESSAGE, min_size=1, max_size=3), st.data())
 def test_corrupt_frame_decodes_or_raises_wire_error(messages: list[Any], data: Any) -> None:

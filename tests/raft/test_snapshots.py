@@ -287,6 +287,7 @@ def test_log_growth_is_bounded_during_stalled_transfer() -> None:
     assert leader.group.snapshots.sent > 1
 
 
+@pytest.mark.slow
 def test_snapshot_is_durable_before_acknowledgment() -> None:
     """Guarantee 4 for snapshots: a power failure must not undo an acknowledged installation."""
     for seed in range(20):

@@ -73,6 +73,7 @@ async def pages() -> AsyncIterator[HugePages]:
     runtime.close()
 
 
+@pytest.mark.slow
 async def test_only_mostly_resident_memory_is_collapsed(pages: HugePages) -> None:
     if "[madvise]" not in Path("/sys/kernel/mm/transparent_hugepage/enabled").read_text():
         pytest.skip("transparent huge pages are enabled for all memory")

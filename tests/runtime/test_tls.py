@@ -72,6 +72,7 @@ def measure_heap_growth() -> int:
     return int(libc.mallinfo2().heap_bytes - before)
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not hasattr(ctypes.CDLL(None), "mallinfo2"), reason="requires glibc 2.33")
 def test_small_messages_do_not_fragment_the_heap() -> None:
     # The free space in the heap of this process would hide the growth.

@@ -573,6 +573,7 @@ def test_snapshot_is_due_after_log_growth(
     assert not log.snapshot_due, "a larger snapshot raises the threshold"
 
 
+@pytest.mark.slow
 def test_snapshot_is_due_if_replay_would_be_slow(machine: StorageHost) -> None:
     """This applies regardless of the size of the log."""
     log = machine.open()
@@ -1178,6 +1179,7 @@ async def test_group_log_works_on_real_files(tmp_path: Path) -> None:
 IDENTITY = DirectoryIdentity(cluster="c", node="n1", layout=BootstrapConfig(("n1",), 4, 1))
 
 
+@pytest.mark.slow
 async def test_second_process_cannot_open_directory(tmp_path: Path) -> None:
     runtime = AsyncioRuntime()
     directory = DataDirectory(runtime, str(tmp_path), IDENTITY)

@@ -358,6 +358,7 @@ def test_crash_at_any_step_of_rewrite_loses_nothing() -> None:
     assert steps >= 5
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("small_logs")
 def test_old_segments_are_kept_while_rewrite_is_unsynced() -> None:
     """A killed process leaves the rewrite in the page cache, and syncing it then fails.

@@ -131,6 +131,7 @@ def test_revoke_by_name_includes_earlier_certificates(cert_directory: CaDirector
     assert revoked == {x509.load_pem_x509_certificate(x.read_bytes()).serial_number for x in files}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("args", "message"),
     [

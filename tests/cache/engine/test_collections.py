@@ -48,6 +48,7 @@ def fill(server: Server, kind: str, count: int, start: int = 0) -> None:
         assert server.call(*ADD[kind].format(f"member{number}").split())[:1] != b"-"
 
 
+@pytest.mark.slow
 @each_type
 def test_snapshot_is_point_in_time_and_equal_for_both_tables(kind: str) -> None:
     servers = new_server(), new_server(table=Table)

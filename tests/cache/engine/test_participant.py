@@ -89,6 +89,7 @@ def random_entry(rng: random.Random, number: int) -> tuple[Any, ...]:
     return tuple(ops)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("policy", ["allkeys-lru", "noeviction"])
 @pytest.mark.parametrize("budget_bytes", [0, 12_000])
 def test_two_phase_commit_is_identical_in_c_and_python(policy: str, budget_bytes: int) -> None:

@@ -73,6 +73,7 @@ def test_restore_skips_expired_keys() -> None:
     assert b"string" not in contents(late)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("key", [b"list", b"set", b"hash", b"zset", b"stream"])
 def test_restore_skips_and_counts_records_of_deleted_key(key: bytes) -> None:
     value, target = contents(filled(1100))[key][0], Server()

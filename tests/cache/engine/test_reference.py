@@ -98,6 +98,7 @@ def test_command_in_wrong_operation_type_is_invalid(op: Execute | Query) -> None
     assert overlay_on(Machine(), 0).evaluate(op) == Result(Status.INVALID)
 
 
+@pytest.mark.slow
 def test_every_operation_type_matches_the_model() -> None:
     model, machine = ReferenceModel(), Machine()
     drawing = EntryGenerator(random.Random(1), model)

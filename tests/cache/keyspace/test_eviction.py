@@ -225,6 +225,7 @@ def test_lru_hits_on_real_trace_match_the_reference(fraction: float) -> None:
     assert machine_hits(trace, "allkeys-lru", budget) == expected
 
 
+@pytest.mark.slow
 def test_lru_hits_on_full_trace_match_the_reference() -> None:
     trace = load_trace()
     costs = trace.costs()
@@ -233,6 +234,7 @@ def test_lru_hits_on_full_trace_match_the_reference() -> None:
     assert machine_hits(trace, "allkeys-lru", budget) == expected
 
 
+@pytest.mark.slow
 def test_reads_are_recorded_regardless_of_cache_turnover() -> None:
     """At 50,000 requests per second, the cache turns over in a fraction of the interval during
     which a quiet cache ignores repeated accesses to a key.

@@ -63,6 +63,7 @@ def finished_frozen_table(machine: Machine) -> object:
     return frozen
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("table_type", [Table, DEFAULT_TABLE])
 @pytest.mark.parametrize(
     "holder", [open_scan, partial_snapshot, finished_snapshot, finished_frozen_table]

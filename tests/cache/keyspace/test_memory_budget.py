@@ -44,6 +44,7 @@ from tests.support.repetitions import EXAMPLES
 each_policy = pytest.mark.parametrize("policy", ALLKEYS)
 
 
+@pytest.mark.slow
 @each_policy
 @settings(deadline=None, max_examples=40)
 @given(
@@ -64,6 +65,7 @@ def test_budget_holds_and_usage_is_accurate(
         assert machine.stats.entries == len(entries)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("policy", sorted(RULES))
 @settings(deadline=None, max_examples=20)
 @given(

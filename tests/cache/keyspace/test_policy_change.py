@@ -48,6 +48,7 @@ def change(machine: Machine, policy: str) -> None:
     machine.apply(LogCommand(0, (), (ConfigOverride(policy=policy),)))
 
 
+@pytest.mark.slow
 @both_tables
 @pytest.mark.parametrize("policy", sorted(set(RULES) - {"allkeys-lru"}))
 def test_policy_change_classifies_bounded_entries_per_log_entry(

@@ -56,6 +56,7 @@ def change_by_rank(random: Random, elements: Elements, model: list[Element]) -> 
         del model[rank:stop]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("by_key", [True, False])
 def test_elements_match_a_list_and_copies_are_independent(elements: Elements, by_key: bool) -> None:
     random = Random(1)

@@ -62,6 +62,7 @@ def assert_blocked(stage: Stage, name: str) -> None:
     assert count_keys(stage) == KEYS
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("size", "durable"), [(2, True), (3, False), (5, True)])
 def test_max_memory_of_one_node_evicts_nothing(size: int, durable: bool) -> None:
     stage = filled_cluster(size, durable=durable)
@@ -87,6 +88,7 @@ def test_max_memory_of_first_node_after_full_restart_evicts_nothing() -> None:
     assert_blocked(stage, "n1")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [1, 2, 3])
 def test_max_memory_of_joining_node_evicts_nothing(size: int) -> None:
     stage, name = filled_cluster(size), f"n{size + 1}"
@@ -120,6 +122,7 @@ def test_max_memory_is_ignored_but_node_is_ready_while_data_fits() -> None:
     assert stage.node("n2").status().pending_settings == ("max_memory",)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("approval", ["majority", "confirmation", "override"])
 def test_max_memory_reduction_takes_effect_with_approval(approval: str) -> None:
     stage = filled_cluster(3)

@@ -115,6 +115,7 @@ def crash_during_bootstrap(seed: int, durable: bool) -> None:
     until_ready(cluster)
 
 
+@pytest.mark.slow
 @MODES
 @pytest.mark.parametrize("seed", range(6))
 def test_bootstrap_completes_after_a_crash(seed: int, durable: bool) -> None:
@@ -128,6 +129,7 @@ def test_bootstrap_completes_after_a_crash_with_many_seeds(durable: bool) -> Non
         crash_during_bootstrap(seed, durable)
 
 
+@pytest.mark.slow
 @MODES
 @pytest.mark.parametrize("new", [("n2", "n3"), ("n3", "n4", "n5")], ids=["one", "two"])
 def test_blank_initial_members_isolated_from_grown_cluster_rejoin(

@@ -96,6 +96,7 @@ BURSTS: dict[str, list[Command]] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", BURSTS)
 def test_burst_into_empty_cluster_is_neither_rejected_nor_evicted(name: str) -> None:
     stage = start()
@@ -105,6 +106,7 @@ def test_burst_into_empty_cluster_is_neither_rejected_nor_evicted(name: str) -> 
     assert CAPACITY // 6 < max(budgets(stage)) < sum(budgets(stage)) <= CAPACITY
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "options", [{"size": 1}, {"size": 5, "replication": 3, "groups": 10}, {"durable": True}]
 )
@@ -154,6 +156,7 @@ def test_impossible_write_evicts_nothing() -> None:
     assert evictions(stage) == 0
 
 
+@pytest.mark.slow
 def test_idle_cluster_logs_nothing() -> None:
     stage = start()
     client = Client(stage, "n1")

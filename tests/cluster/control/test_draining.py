@@ -60,6 +60,7 @@ def test_stop_of_only_initial_member_waits_for_replicas() -> None:
     assert_all_keys(stage, "n1")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("size", "replication"), [(2, 3), (3, 1), (3, 2), (3, 3), (5, 3)])
 def test_rolling_restart_driven_by_readiness_keeps_all_keys(size: int, replication: int) -> None:
     stage = filled_cluster(size, replication)
@@ -70,6 +71,7 @@ def test_rolling_restart_driven_by_readiness_keeps_all_keys(size: int, replicati
     assert_all_keys(stage, "n1")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("delay_s", [0.0, 0.06])
 @pytest.mark.parametrize("size", [3, 5])
 def test_stop_of_two_nodes_preserves_majority(size: int, delay_s: float) -> None:
@@ -107,6 +109,7 @@ def test_stop_of_whole_cluster_does_not_wait(size: int, replication: int) -> Non
     stop(stage, *stage.cluster.names, limit_s=2.0)
 
 
+@pytest.mark.slow
 def test_rolling_restart_with_slow_starts_keeps_all_keys() -> None:
     stage = filled_cluster(3)
     stop(stage, "n1")

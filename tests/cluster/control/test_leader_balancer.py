@@ -14,6 +14,7 @@ from raftcache.cluster.replica.replica import Replica
 from tests.support.cluster.stage import Stage
 
 
+@pytest.mark.slow
 def test_balancer_transfers_many_groups_within_one_interval() -> None:
     """Groups are transferred back to back, not one per interval."""
     stage = Stage(groups=12)
@@ -28,6 +29,7 @@ def test_balancer_transfers_many_groups_within_one_interval() -> None:
         stage.wait(0.05)
 
 
+@pytest.mark.slow
 def test_balancer_backs_off_from_flapping_node() -> None:
     """Each flap costs clients two leader changes.
 

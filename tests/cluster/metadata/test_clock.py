@@ -22,6 +22,7 @@ def jump(stage: Stage, name: str, seconds: float) -> None:
     stage.cluster.wall_offsets[name] += seconds
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seconds", [-7200.0, 30.0, 7200.0])
 @pytest.mark.parametrize("name", ["n1", "n2"])
 def test_cluster_time_ignores_single_wrong_clock(name: str, seconds: float) -> None:
@@ -54,6 +55,7 @@ class UnreadyStage(Stage):
         return len(self.cluster.nodes) == len(self.cluster.names)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [1, 3, 5])
 def test_expiration_time_is_accurate_from_first_write(size: int) -> None:
     for group in range(size):
@@ -71,6 +73,7 @@ def test_cluster_time_agrees_on_nodes_without_group_0() -> None:
     assert max(times) - min(times) < TOLERANCE_S
 
 
+@pytest.mark.slow
 def test_cluster_time_slews_when_majority_steps_back() -> None:
     stage = Stage()
     for name in ("n1", "n2"):

@@ -87,6 +87,7 @@ def test_undecodable_entry_stops_the_replica() -> None:
     assert replica.machine.read(stage.key_of(1)).value == b"new"
 
 
+@pytest.mark.slow
 def test_stopped_replica_serves_no_reads_and_takes_no_snapshots() -> None:
     stage, index = poisoned_cluster(durable=False)
     for name, node in stage.cluster.nodes.items():

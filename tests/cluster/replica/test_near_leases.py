@@ -116,6 +116,7 @@ WRITES = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("commands", WRITES, ids=" ".join)
 def test_write_waits_one_lease_and_delays_no_other_client(
     stage: Stage, commands: list[str]

@@ -134,6 +134,7 @@ def test_reserve_frees_the_entries_of_an_abandoned_follower() -> None:
     assert log_memory(stage) <= reserve.LOW * RESERVE
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("durable", [False, True])
 @pytest.mark.parametrize("retained", [0, RESERVE // 2])
 def test_follower_discards_old_state_only_if_snapshot_does_not_fit(

@@ -108,6 +108,7 @@ def test_forwarded_write_results_are_limited_to_one_response() -> None:
     assert [each.value for each in both[6:]] == [VALUE + b"x"] * 6
 
 
+@pytest.mark.slow
 def test_chunked_read_is_atomic() -> None:
     """A request reads one group at a single point in time, so it never sees half of an atomic
     write.

@@ -128,6 +128,7 @@ def test_transaction_transfers_preserve_total_balance(seed: int, stage: Stage) -
     stage.until(lambda: transactions_settled(stage))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_cross_group_reads_are_atomic(seed: int, stage: Stage) -> None:
     """A token that moves between groups is always seen exactly once, and readers leave no locks."""

@@ -277,6 +277,7 @@ def test_pipeline_of_transactions_and_plain_commands_is_one_epoch(native: bool) 
     assert (epochs.count, epochs.total) == (1, 6)
 
 
+@pytest.mark.slow
 @both_paths
 def test_pipeline_keeps_order_when_its_epoch_runs_out_of_memory(native: bool) -> None:
     stage = Stage(native=native, policy="noeviction")
@@ -314,6 +315,7 @@ def test_client_does_not_wait_for_transaction_of_another_client(native: bool) ->
     assert stranded.replies(1)[0].startswith(b"-CLUSTERDOWN")
 
 
+@pytest.mark.slow
 @both_paths
 @pytest.mark.parametrize("count", [2, 600, 5000])
 def test_del_across_groups_is_atomic(native: bool, count: int) -> None:

@@ -111,6 +111,7 @@ def lock_keys(stage: Stage, is_large: bool = True) -> tuple[bytes, bytes, bytes]
     return one, two, members
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("native", [True, False])
 def test_multi_step_commands_keep_an_extended_timeout(stage: Stage, native: bool) -> None:
     one, two, members = lock_keys(stage)
@@ -122,6 +123,7 @@ def test_multi_step_commands_keep_an_extended_timeout(stage: Stage, native: bool
     assert (reader.unread, mover.unread) == (b"*2\r\n$1\r\n1\r\n$1\r\n2\r\n", b":1\r\n")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("via", ["n1", "n3"])
 @pytest.mark.parametrize("is_large", [True, False])
 def test_only_locks_of_a_large_transaction_extend_timeouts(

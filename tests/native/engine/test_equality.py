@@ -59,6 +59,7 @@ def test_tables_have_same_entries_and_eviction_order(
         compare(policy, budget, keep, parts)
 
 
+@pytest.mark.slow
 @settings(deadline=None, max_examples=2 * EXAMPLES)
 @given(
     policies,
@@ -192,6 +193,7 @@ def compare_overlapping_snapshots(
         assert b"".join(python) == b"".join(native)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds(1, 4))
 def test_eviction_order_of_large_table_matches_python(seed: int) -> None:
     """The queues span several chunks, and snapshots start and finish meanwhile."""

@@ -64,6 +64,7 @@ def test_part_is_inline_up_to_the_threshold(length: int, inline: bool) -> None:
     assert live_blocks() - before == (1 if inline else 2)
 
 
+@pytest.mark.slow
 def test_tables_return_stored_collections_and_free_them(inline_bytes: int) -> None:
     random, before = Random(inline_bytes), live_blocks()
     tables = [core.Table("lru", Ghosts()), Table("lru", Ghosts())]

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import multiprocessing
 
+import pytest
+
 from raftcache.cache import Machine
 from raftcache.cache.ops import Delete, LogCommand, Set
 
@@ -23,6 +25,7 @@ def shrink_then_insert() -> None:
     assert [key for key in keys if machine.read(key).value] == keys[:REMAINING_KEYS]
 
 
+@pytest.mark.slow
 def test_index_accepts_inserts_after_most_keys_are_deleted() -> None:
     """Regression test for an infinite probe loop.
 

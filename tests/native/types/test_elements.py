@@ -90,6 +90,7 @@ def compare(seed: int, steps: int, cleanup: ExitStack) -> None:
     assert live_blocks() == before
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(6))
 def test_elements_match_python(seed: int, cleanup: ExitStack) -> None:
     compare(seed, 3_000, cleanup)

@@ -248,6 +248,7 @@ def test_unauthenticated_connections_are_limited_and_spare_peers() -> None:
     assert {name: net.events[name].history for name in net.names} == before
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("hosts", [1, 100])
 def test_peer_connects_during_connection_flood(hosts: int) -> None:
     """With a 10 ms round trip, more than ``MAX_HANDSHAKES`` connections arrive per handshake."""

@@ -114,6 +114,7 @@ def test_nodes_connect_with_common_auth_method(a: str, b: str, openssl: bool) ->
             assert reason == "the peer has no certificate (peer_cert_file)"
 
 
+@pytest.mark.slow
 @both_tls_backends
 @pytest.mark.parametrize("faulty", ["a", "c"])
 @pytest.mark.parametrize(
@@ -427,6 +428,7 @@ class Traffic:
             assert self._net.events[one].messages(other) == expected
 
 
+@pytest.mark.slow
 @both_tls_backends
 @pytest.mark.parametrize("kind", ["secret", "ca"])
 @pytest.mark.parametrize("pause_s", [0.0, 0.6], ids=["simultaneous", "rolling"])
@@ -452,6 +454,7 @@ def test_nodes_connect_during_each_rotation_step(kind: str, openssl: bool) -> No
         assert all(len(peers.connected_nodes) == 2 for peers in net.peers.values())
 
 
+@pytest.mark.slow
 @both_tls_backends
 @pytest.mark.parametrize("faulty", ["a", "b"])
 @pytest.mark.parametrize("kind", ["secret", "ca", "revoked"])

@@ -115,6 +115,7 @@ def test_cluster_without_users_needs_no_lease(deletes_unknown_user: bool) -> Non
     assert reader.call("GET a") == NULL
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("empty", [False, True])
 @pytest.mark.parametrize("reaches_others", [False, True])
 def test_starting_node_does_not_admit_revoked_clients(empty: bool, reaches_others: bool) -> None:
@@ -166,6 +167,7 @@ def test_users_migrate_with_their_group_to_new_nodes() -> None:
     assert Client(stage, "n2", "app").pipeline("GET a", "GET b") == [NULL, NO_KEY]
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("stale_reads")
 @pytest.mark.parametrize("seed", [1, nightly(4)])
 def test_revoked_permission_never_outlives_lease_under_faults(seed: int) -> None:

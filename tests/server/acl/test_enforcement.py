@@ -72,6 +72,7 @@ def test_every_command_and_endpoint_has_a_sample_call() -> None:
         assert any(f'"op":"{kind.__struct_config__.tag}"' in call for call in calls.HTTP)
 
 
+@pytest.mark.slow
 def test_every_call_succeeds_with_sufficient_permissions() -> None:
     """Otherwise its rejection would prove nothing."""
     expected_failures = {"auth nobody nothing", "exec", "discard", "set <s> 0 0 HUGE"}
@@ -141,6 +142,7 @@ def _property(examples: int) -> None:
     check()
 
 
+@pytest.mark.slow
 def test_acls_are_enforced_on_every_code_path() -> None:
     _property(60)
 
@@ -187,6 +189,7 @@ def test_every_call_on_every_code_path_exhaustive(port: str, code_path: str) -> 
     assert [*_sweep(port, code_path, CALLS[port], code_path)] == []
 
 
+@pytest.mark.slow
 def test_every_call_on_forbidden_key_is_denied_on_a_random_path() -> None:
     draw = random.Random(0)
     attempts = [

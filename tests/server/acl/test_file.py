@@ -92,6 +92,7 @@ async def test_users_file_invalid_content_changes_nothing(file: Path) -> None:
 LIMITED = "user default on ~public:* +@all -@dangerous\n"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("content", "reason"),
     [
@@ -130,6 +131,7 @@ async def test_users_file_without_users_prevents_startup(file: Path) -> None:
             pass
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("setting", "before", "after", "accepted"),
     [

@@ -35,6 +35,7 @@ WRITES = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("warm", [False, True], ids=["cold", "warm"])
 @pytest.mark.parametrize("port", READ)
 def test_password_is_required_for_reads(port: int, warm: bool) -> None:

@@ -39,6 +39,7 @@ def change_while_suspended(stage: Stage, command: str, user: str = "") -> None:
     stage.wait(3)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("native", [False, True])
 @pytest.mark.parametrize("protocol", ["resp", "resp-login", "http", "memcached"])
 def test_suspended_node_rejects_deleted_user(protocol: str, native: bool) -> None:
@@ -150,6 +151,7 @@ def test_user_table_survives_empty_restart_of_group_0(durable: bool) -> None:
     assert_revoked(stage, stage.cluster.names, available=True)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("holder_returns", [True, False])
 def test_forced_recovery_waits_for_holder_of_newer_user_table(holder_returns: bool) -> None:
     stage = with_users(size=4, groups=1, replication=3, dead_node_timeout=12.0)

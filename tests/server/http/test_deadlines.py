@@ -52,6 +52,7 @@ def run(lines: list[str], stall_s: float = 4 * REQUEST_TIMEOUT_S) -> tuple[list[
 WRITES = ["PUT /v1/keys/LAST 1", batch("LAST"), commands(["INCR", "LAST"])]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("write", WRITES)
 @pytest.mark.parametrize(
     "earlier",
@@ -70,6 +71,7 @@ def test_write_times_out_with_its_pipeline(earlier: list[str], write: str) -> No
     assert not applied
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("write", WRITES)
 @pytest.mark.parametrize(
     "earlier",

@@ -109,6 +109,7 @@ async def run_sequentially(http: RunningServer, requests: list[bytes]) -> object
     return found, http.service.stored(b"a")
 
 
+@pytest.mark.slow
 @settings(
     max_examples=200, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture]
 )
@@ -163,6 +164,7 @@ LINES = st.lists(
 )
 
 
+@pytest.mark.slow
 @settings(max_examples=500, deadline=None)
 @given(
     method=st.sampled_from([b"GET", b"HEAD", b"PUT", b"POST", b"DELETE"]),
@@ -215,6 +217,7 @@ async def test_pipelined_requests_execute_in_order(http: RunningServer) -> None:
     wire.close()
 
 
+@pytest.mark.slow
 async def test_pipeline_read_ahead_is_limited_to_backlog(http: RunningServer) -> None:
     http.service.hold()
     wire = await http.connect()

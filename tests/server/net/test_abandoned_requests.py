@@ -29,6 +29,7 @@ CASES = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("port", "request_"), CASES.values(), ids=CASES)
 def test_request_waiting_for_leader_is_dropped_on_disconnect(port: int, request_: bytes) -> None:
     stage = Stage(size=3, groups=1, memcached_bind=f"n1:{MEMCACHED_PORT}")

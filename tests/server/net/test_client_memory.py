@@ -93,6 +93,7 @@ def stage() -> Stage:
     return Stage(size=1, groups=1, durable=False, max_user_pattern_bytes=2**20)
 
 
+@pytest.mark.slow
 def test_client_memory_covers_state_left_by_any_command(stage: Stage) -> None:
     stateful = set()
     for spec in TABLE.values():
@@ -114,6 +115,7 @@ def test_client_memory_covers_queued_commands_and_tracked_keys(stage: Stage, mod
     assert assert_counted(stage, lines, mode) > 100_000
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "lines",
     [
@@ -197,6 +199,7 @@ def test_pipelined_replies_are_rendered_as_the_client_reads(line: str, native: b
         assert tracemalloc.get_traced_memory()[1] < LIMIT
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("line", ["SRANDMEMBER set -400", "HGET hash field", "DUMP long"])
 @pytest.mark.parametrize("size", [1, 3], ids=["local", "forwarded"])
 def test_large_reads_wait_while_unread_copies_fill_the_budget(line: str, size: int) -> None:

@@ -33,6 +33,7 @@ PAGES = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("port", LINES)
 @pytest.mark.parametrize("preamble", [*PREAMBLES.values(), *PAGES], ids=lambda sent: repr(sent[:8]))
 def test_browser_input_is_never_executed(preamble: bytes, port: int) -> None:

@@ -35,6 +35,7 @@ def broken(*_: object) -> None:
     raise ZeroDivisionError("a bug in a front end")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("port", READS)
 def test_reply_failure_affects_only_its_client(port: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """Other clients in the same tick and the node that sent the results are unaffected."""

@@ -110,6 +110,7 @@ def test_idle_clients_stay_without_password(port: int) -> None:
     assert not silent.closed
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("port", READ)
 def test_client_that_stops_reading_is_closed_after_stall_timeout(port: int) -> None:
     """This holds even if it keeps sending."""
@@ -134,6 +135,7 @@ def test_unestablished_clients_of_one_address_do_not_evict_others() -> None:
     assert VALUE in slow.data
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("protected", PROTECTED, ids=["password", "open"])
 @pytest.mark.parametrize("path", sorted({each.path for each in ENDPOINTS}))
 def test_full_node_serves_administrative_endpoints(path: str, protected: bool) -> None:

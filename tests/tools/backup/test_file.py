@@ -115,6 +115,7 @@ def test_reader_stops_decompressing_at_the_frame_limit(
         assert len([*BackupReader(io.BytesIO(b"".join(parts)).read, "it").pages(5_000_000)]) == 1
 
 
+@pytest.mark.slow
 def test_verify_backup_needs_no_cluster() -> None:
     result = raftcache("verify-backup", str(GOLDEN))
     assert (result.returncode, result.stdout.decode()) == (
