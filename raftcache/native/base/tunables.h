@@ -27,7 +27,7 @@
     KNOB(inline_bytes, INLINE_BYTES, 0, 0) \
     /* Larger parts of a collection are stored as trees (``engine/packed.h``). */ \
     KNOB(inline_part_bytes, INLINE_PART_BYTES, 0, 0) \
-    /* Larger sorted sets have an index by name, as in ``sorted_set.py``. */ \
+    /* Larger sorted sets have an index by name, as in ``sorted_sets.py``. */ \
     KNOB(max_unindexed_members, 128, 0, 0) \
     /* Minimum index size, and slots rehashed per insertion (``keyspace/hashtable.h``). */ \
     KNOB(min_index_slots, 64, 4, 1) \

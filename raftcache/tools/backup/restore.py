@@ -86,7 +86,7 @@ def restore(
                 )
             target = _check_target(nodes, reader.header, options)
             requirements, page_limit = (
-                RestoreRequirements(target, reader.header),
+                RestoreRequirements(target),
                 target["max_page_bytes"],
             )
             for page, records in reader.pages(page_limit):
@@ -151,7 +151,7 @@ def _check_target(
 class RestoreRequirements:
     """The capacity and size limits that a cluster needs to restore a backup."""
 
-    def __init__(self, target: Mapping[str, Any], header: BackupHeader) -> None:
+    def __init__(self, target: Mapping[str, Any]) -> None:
         self._slots = SlotMap(target["groups"], target["colocate_prefixes"])
         self._now_ms = target["time_ms"]
         self._bytes: Counter[int] = Counter()

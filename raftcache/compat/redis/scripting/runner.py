@@ -140,14 +140,14 @@ class LuaRunner:
             ),
         )
 
-    def compile(self, script: Script, *, isolated: bool) -> bytes:
-        """Compile a script without running it, and return its SHA-1 as a RESP bulk string.
+    def compile(self, script: Script, *, isolated: bool) -> None:
+        """Compile a script without running it.
 
         Raises:
             CompileError: The source is invalid.
             LimitError: Compiling exceeded a limit.
         """
-        return self.run(script, None, (), False, _NoHost(self._backend), isolated=isolated)
+        self.run(script, None, (), False, _NoHost(self._backend), isolated=isolated)
 
     def run(
         self,

@@ -88,13 +88,14 @@ def check_size(backend: Backend, source: bytes) -> None:
         raise LimitError(f"ERR script of {len(source)} bytes exceeds max_script_bytes ({limit})")
 
 
-def compile_script(session: Session, script: Script) -> Waiting[bytes]:
-    """Return the result of ``LuaRunner.compile`` on this node, or raise ``RedisError``."""
+def _compile(session: Session, script: Script) -> Waiting[None]:
+    """Compile a script on this node, or raise ``RedisError``."""
     backend, isolated = session.backend, not session.user.unrestricted
 
     def run(finish: FinishCallback) -> None:
         try:
-            result = Result(_OK, value=backend.shared(LuaRunner).compile(script, isolated=isolated))
+            backend.shared(LuaRunner).compile(script, isolated=isolated)
+            result = Result(_OK)
         except RedisError as exc:
             status = Status.LIMIT_EXCEEDED if isinstance(exc, LimitError) else Status.NOT_FOUND
             result = Result(status, value=str(exc).encode())
@@ -108,7 +109,6 @@ def compile_script(session: Session, script: Script) -> Waiting[bytes]:
     )
     if checked(result).status is not _OK:
         raise RedisError((result.value or b"").decode())
-    return result.value or b""
 
 
 def _load(session: Session, code: bytes) -> Waiting[Source]:
@@ -117,7 +117,7 @@ def _load(session: Session, code: bytes) -> Waiting[Source]:
     store = session.backend.redis.scripts
     source = store.source_of(code)
     if store.find(source.sha) is None:
-        yield from compile_script(session, parse_script(code, source.sha))
+        yield from _compile(session, parse_script(code, source.sha))
         store.add(source)
     return source
 
@@ -208,7 +208,7 @@ def _render(_source: Source | None, results: Sequence[Result]) -> Rendered:
     return reply if len(reply) <= ZERO_COPY_BYTES else (b"", reply, b"")
 
 
-def check_numkeys(count: int, args: list[bytes]) -> int:
+def _check_numkeys(count: int, args: list[bytes]) -> int:
     """Return ``count``, or raise ``RedisError`` if it is not a valid ``numkeys`` for ``args``."""
     if count > len(args) - 3:
         raise RedisError("ERR Number of keys can't be greater than number of args")
@@ -222,7 +222,7 @@ def check_numkeys(count: int, args: list[bytes]) -> int:
 
 
 def _eval(by_sha: bool, read_only: bool, session: Session, args: list[bytes]) -> Plan:
-    count, text = check_numkeys(integer_argument(args[2]), args), args[1]
+    count, text = _check_numkeys(integer_argument(args[2]), args), args[1]
     if not by_sha:
         check_size(session.backend, text)
     source = session.backend.redis.scripts.find(text.lower() if by_sha else sha_of(text))

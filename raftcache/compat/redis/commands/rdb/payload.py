@@ -154,11 +154,6 @@ class PayloadReader:
         self.version = int.from_bytes(dump[-FOOTER_BYTES:-8], "little")
         self.format = self.take(1)[0]
 
-    @property
-    def at_end(self) -> bool:
-        """Whether only the footer remains."""
-        return self._offset >= self._end
-
     def charge(self, strings: int, size: int = 0) -> None:
         """Count strings and their decoded ``size`` toward the limits, before decoding them."""
         if size > self._max_bytes:

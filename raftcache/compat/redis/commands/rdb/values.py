@@ -91,10 +91,6 @@ def read_collection(reader: PayloadReader) -> Collection:
     return value
 
 
-def _read_count(reader: PayloadReader, strings: int = 1) -> Iterable[int]:
-    return paced(reader.count(strings))
-
-
 def _read_strings(reader: PayloadReader, per_item: int = 1) -> list[bytes]:
     return [reader.string() for _ in paced(range(per_item * len(reader.count(per_item))))]
 
@@ -129,7 +125,7 @@ def _make_sorted_set(scored: Sequence[tuple[bytes, float]]) -> SortedSet:
 
 
 def _read_binary_scores(reader: PayloadReader) -> SortedSet:
-    scored = [(reader.string(), _DOUBLE.unpack(reader.take(8))[0]) for _ in _read_count(reader)]
+    scored = [(reader.string(), _DOUBLE.unpack(reader.take(8))[0]) for _ in paced(reader.count())]
     return _make_sorted_set(scored)
 
 
@@ -154,12 +150,12 @@ _READERS: Final[dict[int, Callable[[PayloadReader], Collection]]] = {
     12: lambda reader: _parse_text_scores(read_ziplist(reader)),
     13: lambda reader: _make_hash(read_ziplist(reader)),
     14: lambda reader: _make_list(
-        [each for _ in _read_count(reader) for each in read_ziplist(reader)]
+        [each for _ in paced(reader.count()) for each in read_ziplist(reader)]
     ),
     16: lambda reader: _make_hash(read_listpack(reader)),
     17: lambda reader: _parse_text_scores(read_listpack(reader)),
     18: lambda reader: _make_list(
-        [each for _ in _read_count(reader) for each in _read_quicklist_node(reader)]
+        [each for _ in paced(reader.count()) for each in _read_quicklist_node(reader)]
     ),
     20: lambda reader: _make_set(read_listpack(reader)),
     **dict.fromkeys((streams.OLDEST, streams.WITH_COUNTS, streams.WITH_ACTIVITY), streams.read),
