@@ -32,6 +32,13 @@ def integer_argument(text: bytes, message: str = NOT_INTEGER) -> int:
     return number
 
 
+def integer_at_least(minimum: int, text: bytes, message: str) -> int:
+    number = parse_integer(text)
+    if number is None or number < minimum:
+        raise RedisError(message)
+    return number
+
+
 def double_argument(text: bytes, message: str = NOT_FLOAT) -> float:
     """Parse a double, which may be infinite, or raise ``RedisError`` with ``message``."""
     number = parse_double(text)

@@ -14,7 +14,12 @@ from raftcache.cache.types.lists import List
 from raftcache.cache.types.meter import charge
 from raftcache.cache.types.runs import paced
 from raftcache.compat.redis.commands import Args, Keys
-from raftcache.compat.redis.commands.arguments import SYNTAX, integer_argument, options
+from raftcache.compat.redis.commands.arguments import (
+    SYNTAX,
+    integer_argument,
+    integer_at_least,
+    options,
+)
 from raftcache.compat.redis.commands.replies import NULL_ARRAY, Array, Reply
 from raftcache.compat.redis.commands.spec import CommandSpec
 
@@ -39,13 +44,6 @@ def _search(
             args.spend(1)
             yield rank
             start, stop = (start, rank) if reverse else (rank + 1, stop)
-
-
-def _parse_at_least(minimum: int, text: bytes, message: str) -> int:
-    number = integer_argument(text, message)
-    if number < minimum:
-        raise RedisError(message)
-    return number
 
 
 def _parse_signed(text: bytes) -> int:
@@ -98,7 +96,9 @@ def _parse_pop(args: Args) -> int | None:
     if len(args) > 1:
         raise RedisError(f"ERR wrong number of arguments for '{args.name}' command")
     return (
-        _parse_at_least(0, args[0], "ERR value is out of range, must be positive") if args else None
+        integer_at_least(0, args[0], "ERR value is out of range, must be positive")
+        if args
+        else None
     )
 
 
@@ -132,14 +132,14 @@ class ListPopArgs(NamedTuple):
 
 def parse_mpop(argv: Sequence[bytes]) -> ListPopArgs:
     """Parse ``numkeys key [key ...] LEFT | RIGHT [COUNT count]``."""
-    end = 1 + _parse_at_least(1, argv[0], "ERR numkeys should be greater than 0")
+    end = 1 + integer_at_least(1, argv[0], "ERR numkeys should be greater than 0")
     if end >= len(argv):
         raise RedisError(SYNTAX)
     left, count = is_left(argv[end]), 0
     for option, value in options(argv[end + 1 :]):
         if option != b"COUNT" or count:
             raise RedisError(SYNTAX)
-        count = _parse_at_least(1, value, "ERR count should be greater than 0")
+        count = integer_at_least(1, value, "ERR count should be greater than 0")
     return ListPopArgs(argv[1:end], left, count or 1)
 
 
@@ -330,11 +330,11 @@ def _parse_search(args: Args) -> _LposOptions:
                 )
         elif option == b"COUNT":
             search = search._replace(
-                matches=_parse_at_least(0, value, "ERR COUNT can't be negative")
+                matches=integer_at_least(0, value, "ERR COUNT can't be negative")
             )
         elif option == b"MAXLEN":
             search = search._replace(
-                maxlen=_parse_at_least(0, value, "ERR MAXLEN can't be negative")
+                maxlen=integer_at_least(0, value, "ERR MAXLEN can't be negative")
             )
         else:
             raise RedisError(SYNTAX)

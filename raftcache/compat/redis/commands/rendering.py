@@ -9,6 +9,7 @@ from raftcache.cache.errors import LimitError, RedisError, TooLargeError
 from raftcache.cache.memory_errors import describe_memory_error
 from raftcache.cache.ops import LIMITS, VALUE_TOO_LONG, Result, Status
 from raftcache.compat.redis.commands.context import WRONG_TYPE
+from raftcache.server.net.output_buffer import ZERO_COPY_BYTES
 
 OK: Final = b"+OK\r\n"
 NULL: Final = (b"$-1\r\n", b"_\r\n")
@@ -18,8 +19,6 @@ ONE: Final = b":1\r\n"
 
 Rendered = bytes | tuple[bytes, ...]
 """An encoded reply. In a tuple, odd indexes hold large values, which are not copied."""
-ZERO_COPY_BYTES: Final = 64 * 1024
-"""Size above which a value is sent without copying."""
 
 
 def simple(text: str) -> bytes:

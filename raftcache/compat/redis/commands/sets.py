@@ -7,11 +7,10 @@ from functools import partial
 from itertools import chain, islice
 
 from raftcache.cache.errors import RedisError
-from raftcache.cache.types.integers import parse_integer
 from raftcache.cache.types.runs import paced
 from raftcache.cache.types.sets import Set
 from raftcache.compat.redis.commands import Args, Keys
-from raftcache.compat.redis.commands.arguments import SYNTAX, options
+from raftcache.compat.redis.commands.arguments import SYNTAX, integer_at_least, options
 from raftcache.compat.redis.commands.replies import Array, Members, Reply
 from raftcache.compat.redis.commands.sampling import (
     cursor_argument,
@@ -125,18 +124,13 @@ def srandmember(members: Set, args: Args, count: int | None) -> Reply:
     return Array(count, (members.at(rank)[0] for rank in ranks))
 
 
-def _parse_at_least(minimum: int, text: bytes, message: str) -> int:
-    number = parse_integer(text)
-    if number is None or number < minimum:
-        raise RedisError(message)
-    return number
-
-
 def _parse_pop_count(args: Args) -> int | None:
     if len(args) > 1:
         raise RedisError(SYNTAX)
     return (
-        _parse_at_least(0, args[0], "ERR value is out of range, must be positive") if args else None
+        integer_at_least(0, args[0], "ERR value is out of range, must be positive")
+        if args
+        else None
     )
 
 
@@ -251,7 +245,7 @@ def combine_and_store(keys: Keys, args: Args) -> int:
 
 
 def _parse_numkeys(argv: Sequence[bytes]) -> list[bytes]:
-    count = _parse_at_least(1, argv[0], "ERR numkeys should be greater than 0")
+    count = integer_at_least(1, argv[0], "ERR numkeys should be greater than 0")
     if count >= len(argv):
         raise RedisError("ERR Number of keys can't be greater than number of args")
     return list(argv[1 : count + 1])
@@ -271,6 +265,6 @@ def sintercard(keys: Keys, args: Args) -> int:
     for option, text in options(args[len(names) + 1 :]):
         if option != b"LIMIT":
             raise RedisError(SYNTAX)
-        limit = _parse_at_least(0, text, "ERR LIMIT can't be negative")
+        limit = integer_at_least(0, text, "ERR LIMIT can't be negative")
     common = _intersect([keys.read(name, Set) for name in dict.fromkeys(names)])
     return sum(1 for _ in islice(common, limit or None))

@@ -15,7 +15,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
-from typing import Any, Final, Protocol
+from typing import Any, Final
 
 import structlog
 from msgspec.structs import replace
@@ -31,7 +31,6 @@ from raftcache.cache.ops import (
     LIMITS,
     Atomic,
     Effects,
-    Eval,
     Export,
     Idempotent,
     Inspect,
@@ -63,7 +62,7 @@ from raftcache.compat.redis.evaluation.cross_group_overlay import (
     ReadFailedError,
     sleep,
 )
-from raftcache.compat.redis.evaluation.overlay import Overlay
+from raftcache.compat.redis.evaluation.evaluator import EvaluatorHost
 from raftcache.runtime.buggify import buggify, mark
 
 SHARED_S: Final = 0.02
@@ -81,16 +80,6 @@ _TRANSIENT: Final = INDETERMINATE | {Status.OK, Status.ABORTED}
 _log: Any = structlog.get_logger("raftcache.cluster")
 
 
-class EvaluationHost(Protocol):
-    """The node interface that a cross-group evaluation requires."""
-
-    run_script: Callable[[Eval, Overlay], Result]
-
-    def wall(self) -> float:
-        """Return the Unix time in seconds."""
-        ...
-
-
 class CrossGroupCommandEvaluator(CrossGroupEvaluator):
     """The evaluator of commands and scripts whose keys span groups. Each node has one.
 
@@ -103,7 +92,7 @@ class CrossGroupCommandEvaluator(CrossGroupEvaluator):
         self,
         transactions: Transactions,
         replicas: Mapping[int, Replica],
-        host: EvaluationHost,
+        host: EvaluatorHost,
         near_prefixes: tuple[bytes, ...] = (),
     ) -> None:
         self.transactions, self.replicas = transactions, replicas

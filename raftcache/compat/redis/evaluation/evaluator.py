@@ -100,6 +100,10 @@ class EvaluatorHost(Protocol):
     run_script: Callable[[Eval, Overlay], Result]
     reply_builder: ReplyBuilder
 
+    def wall(self) -> float:
+        """Return the cluster time in seconds."""
+        ...
+
 
 class Serving(Protocol):
     """Serves blocked clients during the evaluation of one log entry."""

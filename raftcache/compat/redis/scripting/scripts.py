@@ -31,7 +31,6 @@ from raftcache.compat.redis.server.plans import (
 )
 from raftcache.compat.redis.server.replies import (
     OK,
-    ZERO_COPY_BYTES,
     RedisError,
     Rendered,
     array,
@@ -42,6 +41,7 @@ from raftcache.compat.redis.server.replies import (
 from raftcache.compat.redis.server.session import Session
 from raftcache.server.acl import User
 from raftcache.server.acl.rules import pack
+from raftcache.server.net.output_buffer import ZERO_COPY_BYTES
 
 _command = partial(CommandSpec, "scripting")
 _CALL_FLAGS: Final = "noscript stale skip_monitor no_mandatory_keys movablekeys"

@@ -19,7 +19,6 @@ from raftcache.compat.redis.commands.rendering import TOO_LONG as TOO_LONG
 from raftcache.compat.redis.commands.rendering import UNAVAILABLE as UNAVAILABLE
 from raftcache.compat.redis.commands.rendering import VALUES_TOO_LARGE as VALUES_TOO_LARGE
 from raftcache.compat.redis.commands.rendering import ZERO as ZERO
-from raftcache.compat.redis.commands.rendering import ZERO_COPY_BYTES as ZERO_COPY_BYTES
 from raftcache.compat.redis.commands.rendering import Rendered as Rendered
 from raftcache.compat.redis.commands.rendering import array as array
 from raftcache.compat.redis.commands.rendering import array_of as array_of

@@ -13,7 +13,11 @@ from raftcache.cache.types.member_map import page
 from raftcache.cache.types.runs import paced, release
 from raftcache.cache.types.sorted_sets import SCORE_BYTES, Scored, SortedSet, unpack_score
 from raftcache.compat.redis.commands import Args, Keys, sampling
-from raftcache.compat.redis.commands.arguments import SYNTAX, double_argument, integer_argument
+from raftcache.compat.redis.commands.arguments import (
+    SYNTAX,
+    double_argument,
+    integer_at_least,
+)
 from raftcache.compat.redis.commands.replies import NULL_ARRAY, Array, Pairs, Reply, format_double
 from raftcache.compat.redis.commands.sorted_sets.common import command, members_reply
 
@@ -194,17 +198,12 @@ def pop(
     return popped
 
 
-def _parse_at_least(minimum: int, text: bytes, message: str) -> int:
-    number = integer_argument(text, message)
-    if number < minimum:
-        raise RedisError(message)
-    return number
-
-
 def _parse_count(args: Args) -> int:
     if len(args) > 1:
         raise RedisError(SYNTAX)
-    return _parse_at_least(0, args[0], "ERR value is out of range, must be positive") if args else 1
+    return (
+        integer_at_least(0, args[0], "ERR value is out of range, must be positive") if args else 1
+    )
 
 
 _pop_command = partial(command, key_flags="RW access delete")
@@ -241,13 +240,13 @@ class SortedSetPopArgs(NamedTuple):
     @classmethod
     def parse(cls, argv: Sequence[bytes]) -> SortedSetPopArgs:
         """Parse ``numkeys key [key ...] MIN | MAX [COUNT count]``."""
-        end = 1 + _parse_at_least(1, argv[0], "ERR numkeys should be greater than 0")
+        end = 1 + integer_at_least(1, argv[0], "ERR numkeys should be greater than 0")
         if end >= len(argv) or argv[end].upper() not in (b"MIN", b"MAX"):
             raise RedisError(SYNTAX)
         limit, rest = 1, argv[end + 1 :]
         if len(rest) >= 2 and rest[0].upper() == b"COUNT":
             limit, rest = (
-                _parse_at_least(1, rest[1], "ERR count should be greater than 0"),
+                integer_at_least(1, rest[1], "ERR count should be greater than 0"),
                 rest[2:],
             )
         if rest:
