@@ -13,7 +13,7 @@ The extension is one translation unit: ``module.c`` defines the module and inclu
 
 - ``protocol/``: the fast path. ``http.h`` parses common requests; ``dispatch.h`` turns them into
   batches and results into replies; ``client.h`` is one connection and ``fastpath.h`` the batches of
-  one listener; ``snapshot_read.h`` reads keys of several groups atomically.
+  one listener.
 - ``engine/``: ``command_batch.h`` and ``results.h`` encode operations and results; ``apply.h``,
   ``collections.h``, ``transaction.h`` and ``sessions.h`` apply them; ``effects.h`` installs
   effects; ``packed.h`` stores collections in entries; ``participant.h`` and ``locks.h`` serve
@@ -30,8 +30,9 @@ The extension is one translation unit: ``module.c`` defines the module and inclu
 - ``compat/``: the counterparts of ``raftcache.compat``, which the extension never imports.
   ``resp.h``, ``memcached.h`` and ``script_calls.h`` parse commands; ``fallback.h`` interleaves
   those that Python translates; ``commands.h``, ``bitops.h`` and ``overlay.h`` evaluate them;
-  ``replies.h`` encodes replies; ``lua_watchdog.h`` limits scripts in the node's process, and
-  ``lua_bridge.h`` implements their most common calls.
+  ``snapshot_read.h`` reads keys of several groups atomically; ``replies.h`` encodes replies;
+  ``lua_watchdog.h`` limits scripts in the node's process, and ``lua_bridge.h`` implements their
+  most common calls.
 """
 
 from __future__ import annotations

@@ -26,7 +26,7 @@ from prometheus_client.core import (
 from prometheus_client.exposition import CONTENT_TYPE_LATEST
 from prometheus_client.registry import Collector
 
-from raftcache.cluster.status_schema import ClusterStatus, GroupMemory, GroupStatus, MemoryStatus
+from raftcache.cluster.status_schema import ClusterStatus, GroupMemory, GroupStatus
 from raftcache.cluster.watch.watchers import ResyncReason
 from raftcache.runtime.counters import (
     RECACHE_OUTCOMES,
@@ -486,27 +486,6 @@ def _memory_metrics(status: ClusterStatus) -> Iterable[Metric]:
             if group.limit_bytes:  # otherwise no leader has reported the group yet
                 metric.add_metric([str(group.id)], read(group))
         yield metric
-
-
-def fullest_group_fields(memory: MemoryStatus) -> dict[str, str | int]:
-    """Return the fields of ``INFO`` that describe the fullest group."""
-    group = memory.groups[memory.fullest_group]
-    return {
-        "fullest_group": group.id,
-        "fullest_group_state": group.state,
-        "fullest_group_used_bytes": group.bytes,
-        "fullest_group_non_evictable_bytes": group.pinned_bytes,
-        "fullest_group_limit_bytes": group.limit_bytes,
-    }
-
-
-def memory_event_fields(memory: MemoryStatus) -> dict[str, int]:
-    """Return the fields of ``INFO`` that count evictions and out-of-memory rejections."""
-    return {
-        "oom_rejected_writes": memory.node_rejected_writes,
-        "cluster_oom_rejected_writes": sum(group.rejected_writes for group in memory.groups),
-        "cluster_evicted_keys": sum(group.evictions for group in memory.groups),
-    }
 
 
 def _group_counter_metrics(groups: Mapping[int, GroupMetrics]) -> Iterable[Metric]:

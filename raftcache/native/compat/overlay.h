@@ -17,6 +17,70 @@
 #define KEY_STEPS 3
 #define MAX_VALUE_BYTES ((size_t)1 << 30)
 
+/* -- collection commands */
+
+/* Point ``call->parts`` at those of ``collection``. Returns false unless it is a ``kind`` with C parts. */
+static int bind_parts(Call *call, const CollectionType *kind, PyObject *collection)
+{
+    if (Py_TYPE(collection) != kind->type)
+        return 0;
+    for (size_t i = 0; i < kind->slots; i++) {
+        PyObject *part = *slot_in(collection, kind, i);
+        if (part == NULL || !Py_IS_TYPE(part, &ElementsType))
+            return 0;
+        call->parts[i] = &((Elements *)part)->tree;
+    }
+    return 1;
+}
+
+/* Return the collection command with the lowercase ``name``, or NULL if C does not implement it. */
+static const CallSpec *find_call(const char *name)
+{
+    for (const CallSpec *spec = CALLS; spec < CALLS + CALL_COUNT; spec++)
+        if (spec->name[0] == name[0] && strcmp(spec->name, name) == 0)
+            return spec;
+    return NULL;
+}
+
+/* Return the text of a command's ``name``, or an empty string if it is not a valid name. */
+static const char *command_name(PyObject *name)
+{
+    int valid = PyUnicode_Check(name) && PyUnicode_IS_COMPACT_ASCII(name)
+        && strlen(PyUnicode_DATA(name)) == (size_t)PyUnicode_GET_LENGTH(name);
+    return valid ? PyUnicode_DATA(name) : "";
+}
+
+/* Run a collection command with the tuple ``args`` on ``old``, which is the key's value or NULL. The caller sets
+ * ``call->now_ms`` and ``call->resp2``, and must charge ``call->cost``.
+ *
+ * Returns the resulting collection, which is a copy if the command writes, and sets ``reply`` to the encoded reply.
+ * Returns NULL if the command requires Python, and on a Python error. */
+static PyObject *run_command(Call *call, const CallSpec *spec, PyObject *args, PyObject *old, PyObject **reply)
+{
+    if (!PyTuple_Check(args) || PyTuple_GET_SIZE(args) > MAX_ARGS)
+        return NULL;
+    for (call->count = 0; call->count < (size_t)PyTuple_GET_SIZE(args); call->count++)
+        if (!as_key(PyTuple_GET_ITEM(args, call->count), &call->args[call->count]))
+            return NULL;
+    const CollectionType *kind = &collection_types[spec->type];
+    if (kind->type == NULL || !spec->is_supported(call) || (old != NULL && kind_of(old) != kind))
+        return NULL;
+    call->cost = (Cost){call->count / ARGUMENTS_PER_STEP, 0}, call->reply = call->scratch = (Buffer){0};
+    PyObject *value = old != NULL && spec->effect == READS ? Py_NewRef(old) : copy_parts(kind, old, NULL);
+    if (value == NULL)
+        return NULL;
+    call->declined = !bind_parts(call, kind, value) || !is_supported_value(call, spec->type)
+        || (spec->is_short != NULL && !spec->is_short(call));
+    if (!call->declined && !spec->execute(call) && !PyErr_Occurred())
+        PyErr_NoMemory();
+    if (PyErr_Occurred() || call->declined || (*reply = as_bytes(span_of(&call->reply))) == NULL)
+        Py_CLEAR(value);
+    call->cost.bytes += call->reply.used;
+    free_buffer(&call->reply);
+    free_buffer(&call->scratch);
+    return value;
+}
+
 /* -- layout of the Python objects */
 
 #define SLOT_ENUM(constant, name) constant,

@@ -223,7 +223,7 @@ typedef struct {
     uint32_t command_count, operation_count;
     /* 1-based index of the open ``Atomic`` that receives operations, or 0 outside a transaction. */
     uint32_t transaction;
-    /* Whether the pipeline is read-only and includes a cross-group read (``protocol/snapshot_read.h``). */
+    /* Whether the pipeline is read-only and includes a cross-group read (``compat/snapshot_read.h``). */
     int snapshot_read;
     /* Whether all operations must belong to one group (``OpsPlan.confined``). */
     int confined;

@@ -5,7 +5,7 @@
 
 #include "http.h"
 #include "../compat/memcached.h"
-#include "snapshot_read.h"
+#include "../compat/snapshot_read.h"
 #include "../compat/fallback.h"
 
 /* Number of statistics counters, enough for every protocol. */

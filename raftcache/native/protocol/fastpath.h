@@ -43,7 +43,7 @@ typedef struct {
             PyObject *plan, *render;
             /* RESP: ``registry.needs_evaluation``, for the operations that ``plan`` returns. */
             PyObject *needs_evaluation;
-            /* RESP, for ``protocol/snapshot_read.h``: ``known_versions()`` returns a list with a version for each
+            /* RESP, for ``compat/snapshot_read.h``: ``known_versions()`` returns a list with a version for each
              * group. ``fall_back(client, text)`` hands already parsed commands back to Python. */
             PyObject *known_versions, *fall_back;
             PyObject *at_end_of_tick, *now;

@@ -41,7 +41,7 @@ _BATCH_KINDS: Final = (
 """The kinds of batches per group, in the order of ``native/protocol/fastpath.h``."""
 RETRY_WITHIN_S: Final = 0.05
 """The fast path retries a cross-group read that fails within this time, with a full timeout. Python
-retries later failures (see ``native/protocol/snapshot_read.h``).
+retries later failures (see ``native/compat/snapshot_read.h``).
 """
 
 Deferred = tuple[bytes, LazyReply, bytes]

@@ -31,7 +31,6 @@ from raftcache.compat.redis.server.session import Session
 from raftcache.native import ENABLED
 from raftcache.runtime.counters import Histogram
 from raftcache.runtime.process import resident_bytes, system_bytes
-from raftcache.server.metrics import fullest_group_fields, memory_event_fields
 
 _command = partial(CommandSpec, "server")
 
@@ -90,7 +89,7 @@ def _sections(session: Session) -> dict[str, dict[str, object]]:
         "Clients": _clients(session),
         "Memory": _memory(backend, status.groups, status.policy) | _memory_pressure(status.memory),
         "Persistence": _persistence(backend, status.groups),
-        "Stats": _statistics(backend, status.groups) | memory_event_fields(status.memory),
+        "Stats": _statistics(backend, status.groups) | _memory_event_fields(status.memory),
         "Replication": _replication(session)
         | {
             "connected_slaves": 0,
@@ -172,7 +171,7 @@ def _memory_pressure(memory: MemoryStatus) -> dict[str, object]:
     fields: dict[str, object] = {}
     if bound := memory.resident_bound_bytes:
         fields = {"used_memory_rss_bound": bound, "used_memory_rss_bound_human": format_size(bound)}
-    return fields | fullest_group_fields(memory)
+    return fields | _fullest_group_fields(memory)
 
 
 def format_size(size: int) -> str:
@@ -198,6 +197,25 @@ def _persistence(backend: Backend, groups: Sequence[GroupStatus]) -> dict[str, o
             else "err",
         }
     return fields
+
+
+def _fullest_group_fields(memory: MemoryStatus) -> dict[str, str | int]:
+    group = memory.groups[memory.fullest_group]
+    return {
+        "fullest_group": group.id,
+        "fullest_group_state": group.state,
+        "fullest_group_used_bytes": group.bytes,
+        "fullest_group_non_evictable_bytes": group.pinned_bytes,
+        "fullest_group_limit_bytes": group.limit_bytes,
+    }
+
+
+def _memory_event_fields(memory: MemoryStatus) -> dict[str, int]:
+    return {
+        "oom_rejected_writes": memory.node_rejected_writes,
+        "cluster_oom_rejected_writes": sum(group.rejected_writes for group in memory.groups),
+        "cluster_evicted_keys": sum(group.evictions for group in memory.groups),
+    }
 
 
 def _statistics(backend: Backend, groups: Sequence[GroupStatus]) -> dict[str, object]:

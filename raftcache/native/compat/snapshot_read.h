@@ -12,7 +12,7 @@
 
 #pragma once
 
-#include "fastpath.h"
+#include "../protocol/fastpath.h"
 
 /* Number of attempts before the read falls back to Python. */
 #define MAX_FASTPATH_ATTEMPTS 3
