@@ -54,13 +54,13 @@ def build(command: str | None) -> typer.Typer:
         force_recovery,
         init,
         keys,
+        migrate,
         ready,
         remove_node,
         serve,
         skip_entry,
         status,
     )
-    from raftcache.cli.migrate import command as migration
     from raftcache.cli.options import reports_usage_errors
 
     def root(
@@ -94,7 +94,7 @@ def build(command: str | None) -> typer.Typer:
     skip_entry.add_to(app)
     backup.add_to(app)
     keys.add_to(app)
-    migration.add_to(app)
+    migrate.add_to(app)
     bench.add_to(app)
     certs.add_to(app)
     for registered in app.registered_commands:

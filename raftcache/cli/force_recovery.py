@@ -14,7 +14,6 @@ from raftcache.cli.remove_node import RETRY_TIMEOUT_S, RejectedError, Removal, f
 from raftcache.cli.status import (
     POLL_INTERVAL_S,
     ClusterView,
-    fetch_cluster_status,
     fetch_member_views,
     replica_of,
 )
@@ -231,7 +230,7 @@ def _collect_status(
     """
     deadline = time.monotonic() + ELECTION_WAIT_S
     while True:
-        queried = fetch_cluster_status([url])[1]
+        queried = http_client.fetch_cluster_status([url])[1]
         if lost is None:
             survivors = {
                 name: view

@@ -15,7 +15,7 @@ from urllib.parse import quote
 import typer
 
 from raftcache.cli.options import UrlsOption, with_connection_options
-from raftcache.cli.status import POLL_INTERVAL_S, ClusterView, fetch_cluster_status
+from raftcache.cli.status import POLL_INTERVAL_S, ClusterView
 from raftcache.tools import formatting, http_client
 from raftcache.tools.formatting import format_list, pluralize
 
@@ -139,7 +139,7 @@ class Removal:
 
     def fetch_status(self) -> ClusterView:
         """Fetch the cluster status from any node. Raise ``UnavailableError`` if none responds."""
-        url, view = fetch_cluster_status(self._urls)
+        url, view = http_client.fetch_cluster_status(self._urls)
         members = [http_client.member_url(member, url) for member in view["members"]]
         self._urls = [*dict.fromkeys([url, *self._urls, *members])]
         return view

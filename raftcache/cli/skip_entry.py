@@ -13,7 +13,6 @@ from raftcache.cli.remove_node import fail
 from raftcache.cli.status import (
     POLL_INTERVAL_S,
     ClusterView,
-    fetch_cluster_status,
     fetch_member_views,
 )
 from raftcache.tools import http_client
@@ -101,7 +100,7 @@ def skip_entry(
 
 def _stopped_replicas(urls: list[str], group: int) -> dict[str, ClusterView]:
     """Return the stopped replicas of ``group``, keyed by node URL."""
-    queried_url, queried = fetch_cluster_status(urls)
+    queried_url, queried = http_client.fetch_cluster_status(urls)
     nodes, _ = fetch_member_views(queried, queried_url)
     return {
         queried_url if member["self"] else http_client.member_url(member, queried_url): replica

@@ -62,7 +62,7 @@ def status(
     urls, healthy_since = http_client.base_urls(url), math.inf
     while True:
         try:
-            queried_url, queried = fetch_cluster_status(urls)
+            queried_url, queried = http_client.fetch_cluster_status(urls)
             nodes, errors = fetch_member_views(queried, queried_url)
             ok = is_healthy(queried, nodes) and not (wait_s and is_changing(nodes))
             code = 0 if ok else http_client.EXIT_FAILURE
@@ -84,14 +84,6 @@ def status(
     else:
         print_status(queried, nodes, errors)
     raise typer.Exit(code)
-
-
-def fetch_cluster_status(urls: Sequence[str]) -> tuple[str, ClusterView]:
-    """Return the URL and the cluster status of the first node that responds."""
-    response = http_client.request(urls, "GET", "/v1/cluster", timeout_s=3)
-    if response.status != 200:
-        raise http_client.UnavailableError(f"{response.url}: {response.detail}")
-    return response.url, response.json
 
 
 def is_healthy(queried: ClusterView, nodes: Mapping[str, ClusterView | None]) -> bool:

@@ -422,3 +422,11 @@ def request(
             return response
         failures.append(f"{url}: {response.detail}")
     raise UnavailableError("\n".join(failures if reached else [*failures, NO_CLUSTER_HINT]))
+
+
+def fetch_cluster_status(urls: Sequence[str]) -> tuple[str, Mapping[str, Any]]:
+    """Return the URL and the cluster status of the first node that responds."""
+    response = request(urls, "GET", "/v1/cluster", timeout_s=3)
+    if response.status != 200:
+        raise UnavailableError(f"{response.url}: {response.detail}")
+    return response.url, response.json

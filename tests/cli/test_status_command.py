@@ -17,6 +17,7 @@ from raftcache.cli.status import (
     placement_notes,
     print_status,
 )
+from raftcache.tools import http_client
 from tests.support.cli.cluster_views import MOVE, replica, view_of
 
 
@@ -193,9 +194,7 @@ def test_status_tolerates_leadership_transfer_but_not_lasting_failure(
     ready = view_of("n1", ["n1"], members="n1", groups=[replica(0, "n1")])
     transferring = ready | {"ready": False, "not_ready_reason": "group 0 has no known leader"}
     responses = iter([transferring] * unhealthy_polls)
-    monkeypatch.setattr(
-        status_command, "fetch_cluster_status", lambda _: ("", next(responses, ready))
-    )
+    monkeypatch.setattr(http_client, "fetch_cluster_status", lambda _: ("", next(responses, ready)))
     with pytest.raises(typer.Exit) as exited:
         status_command.status(as_json=True)
     assert exited.value.exit_code == exit_code

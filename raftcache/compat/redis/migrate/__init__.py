@@ -1,5 +1,6 @@
 """Live migration between two servers that use the Redis protocol (docs/operate/migration.md).
 
+- ``session``: one run of ``raftcache import`` or ``export``, with its output and exit status.
 - ``mirror``: copies all keys, follows changes, and verifies the result.
 - ``changes``: tracks which keys have changed at the source.
 - ``values``: the commands that read and write a value of each type.

@@ -12,8 +12,8 @@ from typing import Final
 import msgspec
 
 from raftcache.cache.ops import Result, Status
-from raftcache.cli.migrate.session import EXIT_INTERRUPTED
 from raftcache.compat.memcached import operations as memcached
+from raftcache.compat.redis.migrate.session import EXIT_INTERRUPTED
 from raftcache.runtime.fatal import EXIT_STATUS as EXIT_FATAL
 from raftcache.server.http.api.batch import BatchResult
 from raftcache.server.http.problems import (

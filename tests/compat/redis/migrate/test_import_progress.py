@@ -6,9 +6,9 @@ import contextlib
 
 import pytest
 
-from raftcache.cli.migrate.session import _format_progress
 from raftcache.compat.redis.migrate import servers
 from raftcache.compat.redis.migrate.mirror import Mirror
+from raftcache.compat.redis.migrate.session import _format_progress
 from tests.support.processes.servers import running
 
 

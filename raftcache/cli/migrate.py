@@ -1,37 +1,13 @@
-"""Options of the ``import`` and ``export`` commands. ``session`` runs the migration."""
+"""The ``import`` and ``export`` commands, which run ``compat.redis.migrate.session``."""
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated, Final
 
 import typer
 
 from raftcache.cli.options import UrlsOption, with_connection_options
-
-EXIT_SOURCE_CHANGING: Final = 4
-"""The source was still receiving writes, so the target may be missing the latest changes."""
-
-
-@dataclass(frozen=True, slots=True)
-class MigrationOptions:
-    is_import: bool
-    """Whether raftcache is the target."""
-    external: str
-    """URL of the external server, or the path of an RDB file."""
-    nodes: list[str] | None
-    """Redis URLs of raftcache nodes, or None to discover them from ``urls``."""
-    urls: list[str] | None
-    once: bool
-    idle_s: float | None
-    replace: bool
-    merge: bool
-    compare: bool
-    retry_timeout_s: float
-    tls_files: tuple[Path | None, Path | None, Path | None]
-    """CA file, certificate and private key for the external server."""
-    program: str | None = None
 
 
 def _flag(name: str, text: str) -> typer.models.OptionInfo:
@@ -127,8 +103,11 @@ def import_(
     if the migration is rejected; 3 if a server is unreachable; 4 if the source is still receiving
     writes.
     """
+    from raftcache.compat.redis.migrate.session import MigrationOptions, run
+
     flags = once, idle_s, replace, merge, compare, retry_timeout_s
-    _run(MigrationOptions(True, source, nodes, url, *flags, (cacert, cert, key), program))
+    options = MigrationOptions(True, source, nodes, url, *flags, (cacert, cert, key), program)
+    raise typer.Exit(run(options))
 
 
 def export(
@@ -151,13 +130,8 @@ def export(
 
     The procedure and exit statuses are the same as for `raftcache import`.
     """
+    from raftcache.compat.redis.migrate.session import MigrationOptions, run
+
     flags = once, idle_s, replace, merge, compare, retry_timeout_s
-    _run(MigrationOptions(False, target, nodes, url, *flags, (cacert, cert, key)))
-
-
-def _run(options: MigrationOptions) -> None:
-    if options.replace and (options.merge or options.compare):
-        raise typer.BadParameter("--replace cannot be combined with --merge or --compare")
-    from raftcache.cli.migrate import session
-
-    raise typer.Exit(session.run(options))
+    options = MigrationOptions(False, target, nodes, url, *flags, (cacert, cert, key))
+    raise typer.Exit(run(options))

@@ -10,14 +10,13 @@ import signal
 import ssl
 import sys
 import time
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, NamedTuple
 from urllib.parse import parse_qs, unquote, urlsplit
 
 import typer
 
-from raftcache.cli.migrate.command import EXIT_SOURCE_CHANGING, MigrationOptions
-from raftcache.cli.status import fetch_cluster_status
 from raftcache.compat.redis.migrate import rdb_file
 from raftcache.compat.redis.migrate.mirror import (
     ComparisonResult,
@@ -41,11 +40,33 @@ ROUND_INTERVAL_S: Final = 0.05
 """Pause between checks for changes on the source."""
 LOG_INTERVAL_S: Final = 5.0
 """Interval between progress lines if the output is not a terminal."""
+EXIT_SOURCE_CHANGING: Final = 4
+"""The source was still receiving writes, so the target may be missing the latest changes."""
 EXIT_INTERRUPTED: Final = 130
 _SCHEMES: Final = {"redis": False, "rediss": True, "valkey": False, "valkeys": True, "unix": False}
 """Supported URL schemes, and whether each uses TLS."""
 _REDIS_AUTH_HINT: Final = "set REDIS_PASSWORD, and REDIS_USERNAME for a non-default user"
 _RAFTCACHE_AUTH_HINT: Final = "set RAFTCACHE_PASSWORD, and --user for a non-default user"
+
+
+@dataclass(frozen=True, slots=True)
+class MigrationOptions:
+    is_import: bool
+    """Whether raftcache is the target."""
+    external: str
+    """URL of the external server, or the path of an RDB file."""
+    nodes: list[str] | None
+    """Redis URLs of raftcache nodes, or None to discover them from ``urls``."""
+    urls: list[str] | None
+    once: bool
+    idle_s: float | None
+    replace: bool
+    merge: bool
+    compare: bool
+    retry_timeout_s: float
+    tls_files: tuple[Path | None, Path | None, Path | None]
+    """CA file, certificate and private key for the external server."""
+    program: str | None = None
 
 
 class MigrationEndpoint(NamedTuple):
@@ -89,6 +110,8 @@ class RedisUrl(NamedTuple):
 
 def run(migration: MigrationOptions) -> int:
     """Run the migration and return the exit status."""
+    if migration.replace and (migration.merge or migration.compare):
+        raise typer.BadParameter("--replace cannot be combined with --merge or --compare")
     display = Display()
     gc.set_threshold(100_000)  # replies create many small objects but no cycles
     try:
@@ -181,7 +204,7 @@ def _cluster_endpoint(migration: MigrationOptions) -> MigrationEndpoint:
 
 def _redis_urls(migration: MigrationOptions) -> list[str]:
     """Return the members' Redis URLs: only those with TLS if the status was fetched over HTTPS."""
-    queried_url, status = fetch_cluster_status(http_client.base_urls(migration.urls))
+    queried_url, status = http_client.fetch_cluster_status(http_client.base_urls(migration.urls))
     members = sorted(status["members"], key=lambda x: (not x["self"], not x["connected"]))
     scheme, port = (
         ("rediss:", "TLS port") if queried_url.startswith("https:") else ("redis", "port")
