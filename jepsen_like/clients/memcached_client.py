@@ -8,12 +8,7 @@ from typing import Any, Final
 
 from jepsen_like.clients.connection import RequestConnection
 from jepsen_like.clients.http_client import VersionCache
-from jepsen_like.clients.memcached_protocol import (
-    Lines,
-    ReplyReader,
-    TextRequest,
-    raise_failure,
-)
+from jepsen_like.clients.memcached_protocol import Lines, ReplyReader, TextRequest, raise_failure
 from jepsen_like.clients.target import OutcomeUnknown, Rejected
 
 NOT_A_NUMBER: Final = b"CLIENT_ERROR cannot increment or decrement non-numeric value"

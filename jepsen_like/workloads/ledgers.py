@@ -21,13 +21,7 @@ from typing import Any, Final
 
 from jepsen_like.clients.connection import PipelinedConnection
 from jepsen_like.clients.host import ClientHost
-from jepsen_like.clients.resp import (
-    NOT_APPLIED_CODES,
-    UNCERTAIN,
-    Error,
-    RespReader,
-    encode_command,
-)
+from jepsen_like.clients.resp import NOT_APPLIED_CODES, UNCERTAIN, Error, RespReader, encode_command
 from jepsen_like.clients.target import OutcomeUnknown
 
 CLIENTS: Final = 4

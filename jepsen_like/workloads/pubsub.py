@@ -21,11 +21,7 @@ from itertools import chain, islice
 from typing import Any, Final, NamedTuple
 
 from jepsen_like.clients.host import ClientHost
-from jepsen_like.clients.resp import (
-    Args,
-    Error,
-    Null,
-)
+from jepsen_like.clients.resp import Args, Error, Null
 from jepsen_like.clients.resp_client import PushConnection
 from jepsen_like.clients.target import OutcomeUnknown, Rejected
 from jepsen_like.workloads.self_checking import DRIFT, SelfCheckingClient

@@ -16,14 +16,9 @@ from dataclasses import dataclass, field
 from itertools import chain
 from typing import Final
 
-from jepsen_like.clients.connection import (
-    RequestConnection,
-)
+from jepsen_like.clients.connection import RequestConnection
 from jepsen_like.clients.host import HANG_S, ClientHost
-from jepsen_like.clients.resp import (
-    Error,
-    RespReader,
-)
+from jepsen_like.clients.resp import Error, RespReader
 from jepsen_like.clients.resp_client import Command, send_pipeline
 from jepsen_like.clients.target import OutcomeUnknown, Rejected
 from raftcache.server.acl.rules import unpack_all

@@ -11,12 +11,7 @@ import typer
 
 from raftcache.cli.options import with_connection_options
 from raftcache.cli.remove_node import RETRY_TIMEOUT_S, RejectedError, Removal, fail
-from raftcache.cli.status import (
-    POLL_INTERVAL_S,
-    ClusterView,
-    fetch_member_views,
-    replica_of,
-)
+from raftcache.cli.status import POLL_INTERVAL_S, ClusterView, fetch_member_views, replica_of
 from raftcache.tools import http_client
 from raftcache.tools.formatting import format_list, pluralize
 

@@ -10,11 +10,7 @@ import typer
 
 from raftcache.cli.options import UrlsOption, with_connection_options
 from raftcache.cli.remove_node import fail
-from raftcache.cli.status import (
-    POLL_INTERVAL_S,
-    ClusterView,
-    fetch_member_views,
-)
+from raftcache.cli.status import POLL_INTERVAL_S, ClusterView, fetch_member_views
 from raftcache.tools import http_client
 
 RESUME_TIMEOUT_S: Final = 30.0

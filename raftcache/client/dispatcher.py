@@ -20,13 +20,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from raftcache.client.connection import AttemptError, Connection, Node, Response
 from raftcache.client.drivers import Driver, back_off
-from raftcache.client.errors import (
-    Error,
-    NotApplied,
-    OutcomeUnknown,
-    Unavailable,
-    Unreachable,
-)
+from raftcache.client.errors import Error, NotApplied, OutcomeUnknown, Unavailable, Unreachable
 from raftcache.client.options import (
     DEFAULT_MAX_CONNECTIONS,
     DEFAULT_TIMEOUT_S,

@@ -17,12 +17,7 @@ from raftcache.cluster.memory_pressure import MemoryPressure
 from raftcache.cluster.messages import GroupStatistics, NodeStatistics, broadcast
 from raftcache.cluster.replica.manager import ReplicaOwner
 from raftcache.cluster.status import StatusReporter
-from raftcache.cluster.status_schema import (
-    GroupOverview,
-    History,
-    NodeOverview,
-    Overview,
-)
+from raftcache.cluster.status_schema import GroupOverview, History, NodeOverview, Overview
 from raftcache.runtime.counters import SECONDS, quantile
 
 STEP_S: Final = 2.0

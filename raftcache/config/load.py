@@ -9,10 +9,7 @@ from pathlib import Path
 from typing import Any, Final, cast
 
 from pydantic import BaseModel, ValidationError
-from pydantic_settings import (
-    EnvSettingsSource,
-    TomlConfigSettingsSource,
-)
+from pydantic_settings import EnvSettingsSource, TomlConfigSettingsSource
 
 from raftcache.config.settings import Settings
 from raftcache.config.tuning import Tuning

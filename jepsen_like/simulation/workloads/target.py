@@ -15,12 +15,7 @@ from jepsen_like.clients.host import HANG_S, ClientHost
 from jepsen_like.clients.http_client import VersionCache
 from jepsen_like.clients.protocols import PROTOCOLS
 from jepsen_like.clients.target import OPERATIONS, Client, OutcomeUnknown, Rejected, RequestTimeout
-from jepsen_like.simulation.cluster import (
-    CLIENTS,
-    PORTS,
-    READONLY_STALENESS_S,
-    Cluster,
-)
+from jepsen_like.simulation.cluster import CLIENTS, PORTS, READONLY_STALENESS_S, Cluster
 from jepsen_like.simulation.env.process import Process
 from raftcache.cluster.replica.evaluator import BUSY_S
 from raftcache.cluster.slots import SlotMap

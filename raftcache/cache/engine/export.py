@@ -7,22 +7,14 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from raftcache.cache.engine.apply import (
-    Effect,
-    Evaluated,
-    read_entry,
-)
+from raftcache.cache.engine.apply import Effect, Evaluated, read_entry
 from raftcache.cache.engine.cost import ENTRY_WORK
 from raftcache.cache.engine.fiber import in_steps
 from raftcache.cache.engine.long_replies import CollectionReply, LongReplies
 from raftcache.cache.engine.registry import operation
 from raftcache.cache.keyspace.store import Cache
 from raftcache.cache.keyspace.table import Entry
-from raftcache.cache.ops import (
-    Export,
-    Result,
-    Status,
-)
+from raftcache.cache.ops import Export, Result, Status
 from raftcache.cache.types.collection import pack
 
 _IMMEDIATE_EXPORT_BYTES: Final = 256 * 1024

@@ -10,13 +10,7 @@ from collections.abc import Sequence
 from typing import Any, Final
 
 from raftcache.cache.databases import database_of
-from raftcache.cache.ops import (
-    Append,
-    Expire,
-    Incr,
-    Move,
-    Set,
-)
+from raftcache.cache.ops import Append, Expire, Incr, Move, Set
 
 Event = tuple[str, bytes]
 """An event name and the key that it applies to."""

@@ -7,12 +7,8 @@ from typing import NamedTuple, Protocol
 
 from raftcache.cache import Machine
 from raftcache.cache.keyspace.table import DEFAULT_TABLE, AnyTable
-from raftcache.cache.ops import (
-    Configure,
-)
-from raftcache.cluster.batches import (
-    MAX_SHARED_BATCH_BYTES,
-)
+from raftcache.cache.ops import Configure
+from raftcache.cluster.batches import MAX_SHARED_BATCH_BYTES
 from raftcache.cluster.replica.demand import BudgetSource, DemandTracker
 from raftcache.cluster.replica.evaluator import Evaluator
 from raftcache.cluster.replica.lock_table import LockTable
@@ -25,9 +21,7 @@ from raftcache.raft.clock import GroupClock
 from raftcache.raft.group import RaftGroup
 from raftcache.raft.options import RaftOptions
 from raftcache.raft.transport.peers import Peers
-from raftcache.runtime.cluster_version import (
-    ReleaseError,
-)
+from raftcache.runtime.cluster_version import ReleaseError
 from raftcache.runtime.counters import GroupMetrics
 from raftcache.runtime.effects import Runtime
 

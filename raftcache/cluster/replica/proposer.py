@@ -29,11 +29,7 @@ from raftcache.cache.ops import (
     Stage,
     Status,
 )
-from raftcache.cluster.batches import (
-    Batch,
-    can_be_declined,
-    sub_batch,
-)
+from raftcache.cluster.batches import Batch, can_be_declined, sub_batch
 from raftcache.cluster.replica.demand import entry_overhead
 from raftcache.cluster.replica.interfaces import ReplicaHost, ReplicaState
 from raftcache.cluster.replica.settings_writer import SettingsWriter

@@ -12,13 +12,8 @@ from functools import partial
 from typing import Final
 
 from raftcache.cache.command_batch import CommandBatch, Results
-from raftcache.cache.ops import (
-    Result,
-    Status,
-)
-from raftcache.cluster.batches import (
-    Batch,
-)
+from raftcache.cache.ops import Result, Status
+from raftcache.cluster.batches import Batch
 from raftcache.cluster.messages import BatchKind, Touches, payload
 from raftcache.cluster.replica.interfaces import ReplicaHost, ReplicaState
 from raftcache.cluster.replica.proposer import Proposer

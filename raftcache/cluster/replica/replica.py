@@ -15,14 +15,8 @@ from raftcache.cache import Machine, SnapshotRestorer
 from raftcache.cache.command_batch import CommandBatch, Results
 from raftcache.cache.engine.fiber import in_steps
 from raftcache.cache.keyspace.table import AnyTable
-from raftcache.cache.ops import (
-    Result,
-    Status,
-)
-from raftcache.cluster.batches import (
-    MUTATING_KINDS,
-    Batch,
-)
+from raftcache.cache.ops import Result, Status
+from raftcache.cluster.batches import MUTATING_KINDS, Batch
 from raftcache.cluster.messages import BatchKind
 from raftcache.cluster.replica.demand import DemandTracker
 from raftcache.cluster.replica.evaluator import BUSY_S, Evaluator

@@ -6,12 +6,8 @@ from msgspec.structs import replace
 
 from raftcache.cache.command_batch import CommandBatch, Results
 from raftcache.cache.engine.state_machine import merge_settings
-from raftcache.cache.ops import (
-    Configure,
-)
-from raftcache.cluster.batches import (
-    Batch,
-)
+from raftcache.cache.ops import Configure
+from raftcache.cluster.batches import Batch
 from raftcache.cluster.messages import BatchKind
 from raftcache.cluster.replica.demand import usage
 from raftcache.cluster.replica.interfaces import ReplicaHost, ReplicaState

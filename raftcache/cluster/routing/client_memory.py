@@ -25,16 +25,7 @@ from sys import getrefcount
 from typing import Final, NamedTuple
 
 from raftcache.cache.command_batch import Results
-from raftcache.cache.ops import (
-    Atomic,
-    Call,
-    Eval,
-    Export,
-    ReadUnchanged,
-    Result,
-    Scan,
-    Status,
-)
+from raftcache.cache.ops import Atomic, Call, Eval, Export, ReadUnchanged, Result, Scan, Status
 from raftcache.cluster.batches import MUTATING_KINDS, Batch, ClientRequest
 from raftcache.runtime.buggify import buggify, mark
 

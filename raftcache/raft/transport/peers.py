@@ -25,11 +25,7 @@ from raftcache.raft.messages import GroupMessage, Message, WireError
 from raftcache.raft.transport.addresses import AddressBook
 from raftcache.raft.transport.handshake import Handshake
 from raftcache.raft.transport.identity import Membership, MembershipState
-from raftcache.raft.transport.link import (
-    HANDSHAKE_TIMEOUT_S,
-    NOT_CONNECTED_REASON,
-    PeerLink,
-)
+from raftcache.raft.transport.link import HANDSHAKE_TIMEOUT_S, NOT_CONNECTED_REASON, PeerLink
 from raftcache.raft.transport.secure_stream import PeerAuthError
 from raftcache.runtime import cluster_version
 from raftcache.runtime.addresses import describe_address_error

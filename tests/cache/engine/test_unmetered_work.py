@@ -11,15 +11,7 @@ from raftcache.cache.command_batch import CommandBatch, encode_entry
 from raftcache.cache.engine import state_machine
 from raftcache.cache.errors import LimitError
 from raftcache.cache.keyspace.table import DEFAULT_TABLE, AnyTable, Table
-from raftcache.cache.ops import (
-    POSTPONED,
-    Append,
-    Atomic,
-    Get,
-    LogCommand,
-    Set,
-    Status,
-)
+from raftcache.cache.ops import POSTPONED, Append, Atomic, Get, LogCommand, Set, Status
 from raftcache.cache.types.hashes import Hash
 from raftcache.cache.types.meter import Meter, charge
 from raftcache.compat.redis.commands import COMMANDS_BY_NAME, Args, operation_for

@@ -13,14 +13,7 @@ from raftcache.cache.databases import PREFIXES
 from raftcache.cache.keyspace.eviction import DEFAULT_POLICY
 from raftcache.cache.keyspace.protection import BUILT_IN_NAMES, BUILT_IN_PREFIXES
 from raftcache.cache.keyspace.table import DEFAULT_TABLE, Table
-from raftcache.cache.ops import (
-    ConfigOverride,
-    Configure,
-    Expire,
-    LogCommand,
-    Set,
-    Status,
-)
+from raftcache.cache.ops import ConfigOverride, Configure, Expire, LogCommand, Set, Status
 from raftcache.compat.redis.commands import COMMANDS_BY_NAME, operation_for
 from raftcache.config import Settings
 from raftcache.runtime.cluster_version import CLUSTER_VERSION

@@ -6,17 +6,7 @@ import pytest
 
 from raftcache.cache.engine.fiber import wait
 from raftcache.cache.engine.reply_limit import REPLY_TOO_LARGE
-from raftcache.cache.ops import (
-    Atomic,
-    Condition,
-    Eval,
-    Get,
-    Incr,
-    Match,
-    Result,
-    Set,
-    Status,
-)
+from raftcache.cache.ops import Atomic, Condition, Eval, Get, Incr, Match, Result, Set, Status
 from raftcache.cluster.batches import ExtensibleDeadline
 from raftcache.cluster.txn import coordinator
 from raftcache.cluster.txn.coordinator import cause_of

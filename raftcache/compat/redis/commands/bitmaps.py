@@ -24,9 +24,7 @@ from raftcache.compat.redis.commands.encodings.bitfield import (
     read_integer,
     windows_of,
 )
-from raftcache.compat.redis.commands.rendering import (
-    TOO_LONG,
-)
+from raftcache.compat.redis.commands.rendering import TOO_LONG
 from raftcache.compat.redis.commands.spec import MAX_NAMES, ONE_KEY, READ, WRITE, CommandSpec
 from raftcache.native import ENABLED, core
 

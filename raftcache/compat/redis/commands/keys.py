@@ -8,14 +8,7 @@ from typing import Final
 
 from raftcache.cache.databases import PREFIXES
 from raftcache.cache.errors import RedisError
-from raftcache.cache.ops import (
-    Condition,
-    Expire,
-    Match,
-    Move,
-    Result,
-    Status,
-)
+from raftcache.cache.ops import Condition, Expire, Match, Move, Result, Status
 from raftcache.cache.types.collection import type_name
 from raftcache.compat.redis.commands.arguments import (
     SYNTAX,

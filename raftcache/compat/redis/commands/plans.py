@@ -8,11 +8,7 @@ from typing import Protocol
 from raftcache.cache.databases import PREFIXES, database_of
 from raftcache.cache.errors import LimitError, RedisError
 from raftcache.cache.ops import Get, Inspect, Read, Result, Status, Write
-from raftcache.compat.redis.commands.rendering import (
-    Rendered,
-    checked,
-    join_chunks,
-)
+from raftcache.compat.redis.commands.rendering import Rendered, checked, join_chunks
 from raftcache.config.limits import Limits
 from raftcache.server.net.output_buffer import ZERO_COPY_BYTES
 

@@ -17,11 +17,7 @@ from itertools import chain
 from math import copysign, isinf
 from typing import Any, Final, NamedTuple
 
-from raftcache.cache.engine.long_replies import (
-    CHUNK_BYTES,
-    CHUNK_ELEMENTS,
-    EncodedReply,
-)
+from raftcache.cache.engine.long_replies import CHUNK_BYTES, CHUNK_ELEMENTS, EncodedReply
 from raftcache.cache.types.meter import charge
 from raftcache.native import ENABLED, core
 

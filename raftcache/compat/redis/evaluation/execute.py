@@ -14,13 +14,7 @@ from typing import Any, Final
 from msgspec.structs import replace
 
 from raftcache.cache.databases import PREFIXES, database_of
-from raftcache.cache.engine.apply import (
-    Effect,
-    Evaluated,
-    deadline_of,
-    failed,
-    overwrite_value,
-)
+from raftcache.cache.engine.apply import Effect, Evaluated, deadline_of, failed, overwrite_value
 from raftcache.cache.engine.fiber import in_steps
 from raftcache.cache.engine.long_replies import CollectionReply, LongReplies, ReplySink
 from raftcache.cache.engine.registry import operation, spec_of
@@ -29,25 +23,11 @@ from raftcache.cache.errors import LimitError, RedisError
 from raftcache.cache.keyspace.notifications import Event, with_implicit_events
 from raftcache.cache.keyspace.store import Cache
 from raftcache.cache.keyspace.table import Edit, Entry, new_entry
-from raftcache.cache.ops import (
-    Call,
-    Delete,
-    Execute,
-    ExecuteMany,
-    Query,
-    Result,
-    Set,
-    Status,
-)
+from raftcache.cache.ops import Call, Delete, Execute, ExecuteMany, Query, Result, Set, Status
 from raftcache.cache.types.collection import Value, length_of
 from raftcache.cache.types.meter import Meter, charge
 from raftcache.compat.redis.commands import COMMANDS_BY_NAME, CommandSpec, StringUpdate
-from raftcache.compat.redis.commands.context import (
-    WRONG_TYPE,
-    Args,
-    Keys,
-    require_type,
-)
+from raftcache.compat.redis.commands.context import WRONG_TYPE, Args, Keys, require_type
 from raftcache.compat.redis.commands.replies import (
     Reply,
     encode_chunks,

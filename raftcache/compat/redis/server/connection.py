@@ -48,10 +48,7 @@ from raftcache.compat.redis.server.backend import Backend
 from raftcache.compat.redis.server.commands.admin.pause import Pause
 from raftcache.compat.redis.server.commands.admin.slowlog import SlowLog
 from raftcache.compat.redis.server.commands.after_commit import PublishingPlan
-from raftcache.compat.redis.server.commands.pubsub import (
-    publish_messages,
-    subscriptions_allowed,
-)
+from raftcache.compat.redis.server.commands.pubsub import publish_messages, subscriptions_allowed
 from raftcache.compat.redis.server.commands.transactions import atomic_steps
 from raftcache.compat.redis.server.dispatch import delayed_error
 from raftcache.compat.redis.server.dispatch import plan as plan_of

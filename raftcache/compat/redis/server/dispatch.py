@@ -11,11 +11,7 @@ from raftcache.cache.ops import Result, Status
 from raftcache.compat.redis.commands.spec import MAX_ATOMIC_KEYS, PAIRS, TABLE, CommandSpec
 from raftcache.compat.redis.scripting import scripts
 from raftcache.compat.redis.server import permissions
-from raftcache.compat.redis.server.commands import (
-    connection,
-    pubsub,
-    transactions,
-)
+from raftcache.compat.redis.server.commands import connection, pubsub, transactions
 from raftcache.compat.redis.server.commands.admin import (
     acl,
     cluster,
@@ -30,10 +26,7 @@ from raftcache.compat.redis.server.commands.admin import (
 from raftcache.compat.redis.server.commands.admin import command as introspection
 from raftcache.compat.redis.server.commands.keyspace import keys, scan
 from raftcache.compat.redis.server.commands.keyspace.blocking import plan_standalone
-from raftcache.compat.redis.server.commands.transactions import (
-    across_groups,
-    describe_size_limit,
-)
+from raftcache.compat.redis.server.commands.transactions import across_groups, describe_size_limit
 from raftcache.compat.redis.server.parser import ARGUMENT_BYTES
 from raftcache.compat.redis.server.plans import CHUNK_KEYS, OpsPlan, Plan, RestartTimeout, Steps
 from raftcache.compat.redis.server.replies import (

@@ -16,12 +16,7 @@ from raftcache.cache.ops import (
     Set,
     Status,
 )
-from raftcache.compat.redis.commands import (
-    COMMANDS_BY_NAME,
-    Args,
-    CommandSpec,
-    StringUpdate,
-)
+from raftcache.compat.redis.commands import COMMANDS_BY_NAME, Args, CommandSpec, StringUpdate
 from tests.support.cache import overlay
 
 

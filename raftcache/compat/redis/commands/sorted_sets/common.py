@@ -5,10 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from functools import partial
 
-from raftcache.cache.types.sorted_sets import (
-    Scored,
-    SortedSet,
-)
+from raftcache.cache.types.sorted_sets import Scored, SortedSet
 from raftcache.compat.redis.commands import Args, Keys
 from raftcache.compat.redis.commands.replies import Array, Pairs, Reply
 from raftcache.compat.redis.commands.spec import CommandSpec

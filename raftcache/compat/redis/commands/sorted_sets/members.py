@@ -13,11 +13,7 @@ from raftcache.cache.types.member_map import page
 from raftcache.cache.types.runs import paced, release
 from raftcache.cache.types.sorted_sets import SCORE_BYTES, Scored, SortedSet, unpack_score
 from raftcache.compat.redis.commands import Args, Keys, sampling
-from raftcache.compat.redis.commands.arguments import (
-    SYNTAX,
-    double_argument,
-    integer_at_least,
-)
+from raftcache.compat.redis.commands.arguments import SYNTAX, double_argument, integer_at_least
 from raftcache.compat.redis.commands.replies import NULL_ARRAY, Array, Pairs, Reply, format_double
 from raftcache.compat.redis.commands.sorted_sets.common import command, members_reply
 

@@ -11,11 +11,7 @@ from raftcache.compat.redis.commands import Args, Keys
 from raftcache.compat.redis.commands.arguments import SYNTAX, integer_argument
 from raftcache.compat.redis.commands.replies import NULL_ARRAY, Array, Reply
 from raftcache.compat.redis.commands.spec import CommandSpec
-from raftcache.compat.redis.commands.streams.common import (
-    existing_group,
-    range_reply,
-    reply_for_id,
-)
+from raftcache.compat.redis.commands.streams.common import existing_group, range_reply, reply_for_id
 from raftcache.compat.redis.commands.streams.groups import named_group, subcommand_error
 from raftcache.compat.redis.commands.streams.ids import format_id, parse_end, parse_start
 

@@ -7,10 +7,7 @@ from typing import Final
 
 from raftcache.compat.redis.commands.spec import SERVER, CommandSpec
 from raftcache.compat.redis.server.plans import Plan
-from raftcache.compat.redis.server.replies import (
-    EMPTY,
-    RedisError,
-)
+from raftcache.compat.redis.server.replies import EMPTY, RedisError
 from raftcache.compat.redis.server.session import Session
 
 _command = partial(CommandSpec, "server")

@@ -16,9 +16,7 @@ from raftcache.cache.ops import (
     Status,
 )
 from raftcache.cache.types.integers import parse_integer
-from raftcache.compat.redis.commands.arguments import (
-    check_flush,
-)
+from raftcache.compat.redis.commands.arguments import check_flush
 from raftcache.compat.redis.commands.keys import render_found_count, sum_replies
 from raftcache.compat.redis.commands.spec import (
     ALL_KEYS,
