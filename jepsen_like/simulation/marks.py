@@ -24,6 +24,7 @@ ALWAYS_ENABLED: Final = {
     "wait queues dropped": 0.05,
     "all keys invalidated during a command": 0.03,
     "too many changes to report": 0.005,
+    "history page delayed": 0.01,
     "whole near cache revoked": 0.2,
     "script run again in a worker": 0.15,
     "entry applied in small steps": 0.5,

@@ -584,7 +584,8 @@ class Recorder:
         """
         reader, history = recording.readers[node], self.history(recording.group)
         after = start = reader.request.after
-        if reader.answered or self._peers.congested(node):
+        congested = self._peers.congested(node) or buggify("history page delayed")
+        if reader.answered or congested:
             return
         if start is None or start not in history:
             if confirmed is None or confirmed.after != after:
