@@ -23,7 +23,7 @@ from tests.support import programs  # noqa: E402
 from tests.support.repetitions import EXAMPLES  # noqa: E402
 
 TIERS: Final = frozenset({"integration", "e2e", "nightly"})
-"""Markers that exclude each other, and take precedence over ``compat`` and ``slow``."""
+"""Mutually exclusive markers, which take precedence over ``compat`` and ``slow``."""
 MARKERS_BY_PATH: Final = {
     # The default tier keeps a sample of each protocol and of the simulator.
     "tests/compat/memcached/test_commands.py": None,
