@@ -19,7 +19,7 @@ _program = Program(("2000000", "64000000", "32000000", "7.2.4", ""))
 
 
 def _run(source: bytes, keys: list[bytes] | None, arguments: list[bytes]) -> bytes:
-    request = msgspec.msgpack.encode((source, b"sha", False, keys, arguments, True, 1))
+    request = msgspec.msgpack.encode((source, b"sha", keys, arguments, True, 1))
     return _program(request, lambda query: b"$1\r\n1\r\n")
 
 
