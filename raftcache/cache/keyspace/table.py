@@ -283,6 +283,10 @@ class Table:
         entry = self.entries.get(key)
         return None if entry is None else _unpacked(entry)
 
+    def versions(self, keys: list[bytes]) -> dict[bytes, int]:
+        """Return the version that ``find`` reports for each key, or 0, without copying values."""
+        return {key: entry.version if (entry := self.entries.get(key)) else 0 for key in keys}
+
     def get(self, key: bytes) -> Entry | None:
         """Return the entry of ``key``, or None if it is missing or expired."""
         entry = self.entries.get(key)

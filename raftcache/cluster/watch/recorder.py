@@ -434,8 +434,7 @@ class Recorder:
         self._collect_events(recording)
         if index <= self.history(replica.id).end.index:
             return
-        find = replica.machine.cache.table.find
-        versions = {key: 0 if (entry := find(key)) is None else entry.version for key in keys}
+        versions = replica.machine.cache.table.versions(keys)
         encoded = encode(versions) if versions else b""
         repeated = _encode_repeated(keys) if len(versions) < len(keys) else b""
         position = _position(replica, index)

@@ -122,6 +122,26 @@ static PyObject *table_find(Table *table, PyObject *object)
     return entry == NULL ? Py_NewRef(Py_None) : as_entry(entry);
 }
 
+static PyObject *table_versions(Table *table, PyObject *keys)
+{
+    if (!PyList_Check(keys))
+        return PyErr_Format(PyExc_TypeError, "expected a list");
+    PyObject *versions = PyDict_New();
+    for (Py_ssize_t i = 0; versions != NULL && i < PyList_GET_SIZE(keys); i++) {
+        PyObject *object = Py_NewRef(PyList_GET_ITEM(keys, i)), *version = NULL;
+        Span key;
+        if (as_key(object, &key)) {
+            Entry *entry = find_entry(table, key);
+            version = PyLong_FromUnsignedLongLong(entry == NULL ? 0 : entry->version);
+        }
+        if (version == NULL || PyDict_SetItem(versions, object, version) < 0)
+            Py_CLEAR(versions);
+        Py_XDECREF(version);
+        Py_DECREF(object);
+    }
+    return versions;
+}
+
 static PyObject *table_random_key(Table *table, PyObject *argument)
 {
     size_t draw = PyLong_AsUnsignedLongLongMask(argument);
@@ -496,6 +516,7 @@ static PyMethodDef table_methods[] = {
     {"databases", (PyCFunction)table_databases, METH_NOARGS, NULL},
     {"get", (PyCFunction)table_get, METH_O, NULL},
     {"find", (PyCFunction)table_find, METH_O, NULL},
+    {"versions", (PyCFunction)table_versions, METH_O, NULL},
     {"random_key", (PyCFunction)table_random_key, METH_O, NULL},
     {"oldest", (PyCFunction)table_oldest, METH_NOARGS, NULL},
     {"store", FAST(table_store), NULL},

@@ -130,6 +130,10 @@ def compare(
         assert snapshot_of(python) == snapshot_of(native)
         assert python.next_deadline_ms() == native.next_deadline_ms()
         assert python.cache.table.databases() == native.cache.table.databases()
+        versions = {b"never written": 0}
+        versions |= {key: entry.version for key, entry in python.cache.table.entries.items()}
+        for machine in (python, native):
+            assert machine.cache.table.versions([*versions] * 2) == versions
         for key in python.cache.table.entries:
             assert python.read(key) == native.read(key)
 
