@@ -49,7 +49,6 @@ KNOBS: Final[dict[str, dict[str, float]]] = {
     "cache.keyspace.eviction": {"_SLACK": 0},
     "cache.engine.records": {"PAGE_ROWS": 16},
     "cache.engine.state_machine": {"MAX_APPLIED_WORK": 500, "MAX_READ_WORK": 1},
-    "compat.redis.commands.replies": {"CHUNK_ELEMENTS": 24},
     "cache.keyspace.scan": {"SLICE_KEYS": 5, "_SLACK": 0},
     "cache.engine.snapshot": {
         "FRAME_ENTRIES": 10,
@@ -148,7 +147,6 @@ KNOBS: Final[dict[str, dict[str, float]]] = {
 ``MAX_ATOMIC_OPERATIONS`` must be at least 5, or simulated HTTP batches would be split.
 """
 RARELY_REACHED_MODULES: Final = (
-    "compat.redis.commands.replies",
     "cache.engine.staging",
     "cache.engine.state_machine",
     "cache.keyspace.scan",
@@ -212,6 +210,7 @@ SHARED_KNOBS: Final[tuple[tuple[str, str, str, tuple[int, ...]], ...]] = (
     ("cache.types.sets", "Set.max_small_members", "max_small_members", (1, 3)),
     ("cache.types.sets", "MAX_INTSET_ENTRIES", "max_intset_members", (1, 3)),
     (_SORTED_SET, "SMALL_MEMBERS MAX_UNINDEXED_MEMBERS", "max_unindexed_members", (2,)),
+    ("cache.engine.long_replies compat.redis.commands.replies", "CHUNK_ELEMENTS", "", (24,)),
     ("compat.redis.commands.lists", "SEARCH_CHUNK", "", (2,)),
     ("cache.types.streams", "NODE_ENTRIES", "node_entries", (2,)),
     ("cache.types.streams", "NODE_BYTES", "node_bytes", (100,)),

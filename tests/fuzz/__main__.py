@@ -6,6 +6,7 @@ import argparse
 import random
 from pathlib import Path
 
+import raftcache.compat.install  # noqa: F401  (declares all commands and endpoints)
 from tests.fuzz.fuzzer import cpu_time_limit, fuzz, target, target_names
 
 

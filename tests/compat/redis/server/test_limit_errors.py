@@ -9,7 +9,7 @@ from typing import Final
 import aiohttp
 import pytest
 
-from raftcache.cache.engine import reply_limit
+from raftcache.cache.engine import long_replies, reply_limit
 from raftcache.cache.keyspace.store import Cache
 from raftcache.cache.types.meter import UNLIMITED
 from raftcache.cluster.txn import slices
@@ -319,6 +319,7 @@ async def pipelined(wire: Wire, transactions: Sequence[Sequence[CommandArgs]]) -
 def small_reply_chunks(monkeypatch: pytest.MonkeyPatch) -> None:
     """Lower the limits on reply elements so that lists of about 1,000 elements reach them."""
     monkeypatch.setattr(replies, "CHUNK_ELEMENTS", 16)
+    monkeypatch.setattr(long_replies, "CHUNK_ELEMENTS", 16)
     monkeypatch.setattr(reply_limit, "EAGER_ELEMENTS", 50)
 
 
