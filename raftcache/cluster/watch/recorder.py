@@ -184,11 +184,14 @@ class Recorder:
         """Return whether all groups deliver ``interest``, which ``set_feed`` received at ``since``.
 
         A copied history must have caught up, so that old changes are not replayed to a new client.
+        That requires a leader. ``KEYS`` waits only briefly, because replayed keys are harmless.
         """
+        keys_only = Interest.EVENTS not in interest
+        overdue = keys_only and self._now() - since > CONFIRM_INTERVAL_S
         return all(
-            each.fresh_at >= since
+            each.fresh_at >= since or (overdue and each.source)
             if each.replica is None
-            else each.collects_events or Interest.EVENTS not in interest
+            else each.collects_events or keys_only
             for each in self._recordings.values()
         )
 
@@ -339,6 +342,8 @@ class Recorder:
             mark("change history restarted")
             self._listener.on_restart(recording.group)
             self._report_missed(recording, missed)
+        else:  # clients may have cached keys already (see ``delivers``)
+            self._report_missed(recording, Interest.KEYS)
 
     def _set_fresh(self, recording: _Recording, fresh_at: float) -> None:
         if fresh_at >= recording.fresh_at:

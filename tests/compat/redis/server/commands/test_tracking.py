@@ -119,6 +119,20 @@ def test_noloop_invalidates_key_that_one_entry_changes_twice(stage: Stage) -> No
         assert client.unread == invalidation(b"k")
 
 
+def test_tracking_starts_while_remote_group_has_no_leader() -> None:
+    stage = Stage(durable=True, size=5, groups=1, replication=3)
+    _, *crashed = (name for name in stage.cluster.names if stage.node(name).replicas)
+    node = next(name for name in stage.cluster.names if not stage.node(name).replicas)
+    for name in crashed:
+        stage.cluster.crash(name, power=False)
+    stage.wait(2.0)
+    stage.node(node).redis.feeds._staleness_s = 60.0
+    client = tracker(stage, node)
+    for name in crashed:
+        stage.cluster.start(name)
+    stage.until(lambda: client.unread == INVALIDATE_ALL)  # the feed can begin after a read
+
+
 def test_invalidation_during_read_follows_reply() -> None:
     stage = Stage(durable=False, groups=1)
     client = tracker(stage, stage.leader(0))
