@@ -28,10 +28,7 @@ from raftcache.runtime.buggify import mark
 
 
 class KeyListener(Protocol):
-    """Receiver of key invalidations for client-side caching (``CLIENT TRACKING``).
-
-    See ``compat.redis.server.commands.tracking``.
-    """
+    """Receiver of key invalidations for ``CLIENT TRACKING``."""
 
     def on_keys(self, versions: Versions) -> None:
         """Handle the changes of a log entry. A version may be ``MULTIPLE_VERSIONS``."""
@@ -57,18 +54,10 @@ class ChangeFeeds:
         self._replicas, self._reports, self._subscriptions = host.replicas, reports, subscriptions
         heartbeat_s = settings.heartbeat_interval
         self._staleness_s = max(settings.readonly_staleness, 4 * heartbeat_s) - heartbeat_s
-        """Seconds after which a change feed (a group's stream of key changes) counts as stale, so
-        that clients must invalidate their caches.
-
-        Staleness is only checked periodically, so the limit is one heartbeat interval less than the
-        allowed staleness.
-        """
+        """The allowed staleness, less one heartbeat because it is only checked periodically."""
         self.key_listeners: dict[KeyListener, None] = {}
         self._reserved: list[Interest] = []
-        """The kinds of key changes to keep receiving for clients that are about to subscribe.
-
-        There is one item per active ``reserve`` block.
-        """
+        """One item per active ``reserve`` block."""
         self._waiting: list[tuple[Interest, float, float, FinishCallback]] = []
         self._requested = Interest.NONE
         self._empty_at = self._now()
@@ -82,19 +71,10 @@ class ChangeFeeds:
 
     @contextmanager
     def reserve(self, interest: Interest) -> Iterator[Callable[[float, FinishCallback], None]]:
-        """Keep the change feeds (per-group streams of key changes) open for a client that is about
-        to subscribe.
+        """Keep the feeds open for a client that is about to subscribe, and yield ``_wait``.
 
-        Register the client's listener in the same event-loop callback that leaves the ``with``
-        block. Otherwise a timer can close the unused feeds in between. Changes may be missed while
-        a feed is closed, so reopening it would invalidate the client's cache.
-
-        Args:
-            interest: The kinds of changes that the client needs.
-
-        Yields:
-            A function that takes a deadline and a callback. It invokes the callback once the feeds
-            of all groups deliver those kinds of changes.
+        Register the listener in the callback that leaves the ``with`` block. Otherwise a timer can
+        close the feeds in between, and reopening them invalidates the client's cache.
         """
         self._reserved.append(interest)
         try:
@@ -103,11 +83,7 @@ class ChangeFeeds:
             self._reserved.remove(interest)
 
     def _wait(self, interest: Interest, deadline: float, finish: FinishCallback) -> None:
-        """Subscribe to the kinds of key changes in ``interest``, in all groups.
-
-        ``finish`` is called with ``OK`` once the subscription is active in every group, or with
-        ``UNAVAILABLE`` at ``deadline``.
-        """
+        """Call ``finish`` once all groups deliver ``interest``, or fail at ``deadline``."""
         self._waiting.append((interest, self._now(), deadline, finish))
         self._request()
         self.on_progress()
