@@ -73,7 +73,7 @@ class RaftGroup:
         """Voters in the current configuration, with the preferred leader first."""
         self.other_voters: tuple[str, ...] = ()
         self.majority = 1
-        self.runtime = network.runtime
+        self.runtime = self._runtime = network.runtime
         self.options = options
         self.log = log
         self.machine = machine

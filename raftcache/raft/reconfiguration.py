@@ -41,6 +41,7 @@ class Reconfiguration:
     def __init__(self, group: RaftGroup) -> None:
         self._group = group
         self._log = group.log
+        self._runtime = group.runtime
         self.learner: str | None = None
         self._target: tuple[str, ...] | None = None
         self._round_index, self._round_started_at = 0, NEVER

@@ -9,13 +9,22 @@ from __future__ import annotations
 import functools
 import os
 from collections.abc import Callable
-from typing import Any, Concatenate, Final, ParamSpec, TypeVar
+from typing import TYPE_CHECKING, Concatenate, Final, ParamSpec, Protocol, TypeVar
 
 import structlog
+
+if TYPE_CHECKING:
+    from raftcache.runtime.effects import Runtime
 
 EXIT_STATUS: Final = 70
 """``EX_SOFTWARE`` from ``sysexits.h``."""
 
+
+class _HasRuntime(Protocol):
+    _runtime: Runtime
+
+
+_Self = TypeVar("_Self", bound=_HasRuntime)
 _P = ParamSpec("_P")
 _R = TypeVar("_R")
 
@@ -29,12 +38,12 @@ def exit_process(event: str, error: BaseException, **fields: object) -> None:
 
 
 def aborts_on_error(
-    method: Callable[Concatenate[Any, _P], _R],
-) -> Callable[Concatenate[Any, _P], _R]:
+    method: Callable[Concatenate[_Self, _P], _R],
+) -> Callable[Concatenate[_Self, _P], _R]:
     """Decorate a method so that any exception calls ``self._runtime.abort``."""
 
     @functools.wraps(method)
-    def guarded(self: Any, /, *args: _P.args, **kwargs: _P.kwargs) -> _R:
+    def guarded(self: _Self, /, *args: _P.args, **kwargs: _P.kwargs) -> _R:
         try:
             return method(self, *args, **kwargs)
         except Exception as error:
