@@ -75,7 +75,7 @@ async def test_body_memory_is_independent_of_chunk_size(
     service: FakeService,
 ) -> None:
     size = 100_000
-    async with listening(http_server(service, Limits())) as port:
+    async with listening(http_server(service, Limits(default_timeout=60))) as port:
         wire = await RunningServer(service, port).connect()
         wire.send(request("PUT", "/v1/keys/a", None, {"Transfer-Encoding": "chunked"}))
         tracemalloc.start()

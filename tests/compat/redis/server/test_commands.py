@@ -55,7 +55,7 @@ async def test_cached_cluster_layout_is_current(
     all_slots = b"*1\r\n*3\r\n:0\r\n:16383\r\n*4\r\n$9\r\n127.0.0.1\r\n:%d\r\n" % served.port
     assert (await served.call("CLUSTER", "SLOTS")).startswith(all_slots)
     with monkeypatch.context() as patch:
-        patch.setattr(served.node, "advertised_leader", lambda group: None)
+        patch.setattr(served.node.balancer, "advertised_leader", lambda group: None)
         for subcommand in ("SLOTS", "SHARDS", "NODES"):
             reply = await served.call("CLUSTER", subcommand)
             assert reply == b"-CLUSTERDOWN no group has a known leader\r\n"
