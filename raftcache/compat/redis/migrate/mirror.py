@@ -63,9 +63,7 @@ MAX_SKEW_MS: Final = 1000
 
 T = TypeVar("T")
 Key = tuple[int, bytes]
-"""A (database number, key name) pair. A Redis function library is represented as (``LIBRARIES``,
-library name).
-"""
+"""A (database number, key name) pair, or (``LIBRARIES``, name) for a function library."""
 LIBRARIES: Final = -1
 
 
@@ -571,7 +569,10 @@ class Mirror:
             del self.skipped[key]
         for library in reply:
             name = library[library.index(b"library_name") + 1]
-            self.skipped[LIBRARIES, name] = "raftcache does not support Redis Functions; use EVAL"
+            self.skipped[LIBRARIES, name] = (
+                "raftcache does not support Redis Functions; use EVAL, and remove the library from"
+                " the source with FUNCTION DELETE"
+            )
 
 
 def format_key(key: Key) -> str:

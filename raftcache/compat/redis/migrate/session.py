@@ -289,7 +289,7 @@ async def _migrate(
     )
     if mirror.skipped:
         key, reason = next(iter(mirror.skipped.items()))
-        count = pluralize(len(mirror.skipped), "key")
+        count = pluralize(len(mirror.skipped), "item")
         display.log(
             f"Skipped {count} (listed at the end). The first is {format_key(key)}: {reason}"
         )
