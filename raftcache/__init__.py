@@ -4,23 +4,8 @@ Keys are partitioned across several Raft groups. Each group replicates a determi
 (eviction, TTLs, versions and idempotent writes) through PySyncObj. All writes, and by default all
 reads, are linearizable. Eviction and expiration are part of the replicated state.
 
-A package may import only those listed after it; ``make lint`` enforces the order.
-
-- ``cli``: the ``raftcache`` command.
-- ``testing``: local clusters and the pytest plugin.
-- ``tools``: client-side administration, such as backup, migration and load generation.
-- ``node``: assembles one node from the packages below.
-- ``django``: the cache backend for Django.
-- ``client``: the Python client, whose names this package exports. It imports no server code.
-- ``server``: the HTTP, Redis and memcached front ends.
-- ``cluster``: sharding, routing and cluster management.
-- ``storage``: the data directory, with the write-ahead log and snapshots.
-- ``raft``: replicates a log of bytes.
-- ``cache``: the replicated state machine.
-- ``native``: the C extension.
-- ``config``: settings.
-- ``runtime``: time, randomness, network and disk, which the simulator replaces.
-- ``units``: parsing and formatting of durations and sizes.
+Applications use ``Client`` or ``AsyncClient``. The "Code layout" page of the documentation
+describes the subpackages and the modules ``node``, ``django`` and ``units``.
 """
 
 from typing import TYPE_CHECKING

@@ -18,7 +18,8 @@ This page lists all settings of a node. To generate the configuration of a new c
 
 ## Settings for a first deployment
 
-The defaults of the other settings suit most clusters.
+The defaults of the other settings suit most clusters. After starting the nodes for the first time,
+run [`raftcache bootstrap`](../operate/bootstrap.md).
 """
 _FIRST_SETTINGS: Final = {
     "node": "A unique ID for each node",
