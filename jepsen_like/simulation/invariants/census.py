@@ -14,7 +14,7 @@ import sys
 import types
 from array import array
 from collections import deque
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from functools import cache, partial
 from typing import Any, Final, NamedTuple
 
@@ -126,7 +126,6 @@ class _Layout:
 
     def __init__(self, kind: type, project_bases: list[type]) -> None:
         self.name = project_bases[0].__name__
-        self._last_names: list[str] = []
         declared = [
             n
             for base in project_bases
@@ -144,26 +143,12 @@ class _Layout:
 
     def attributes(self, obj: object) -> list[tuple[str, Any]]:
         found = [(name, getattr(obj, name, None)) for name in self._fields]
-        found += self._dict_items(obj)
+        found += getattr(obj, "__dict__", {}).items()
         return (
             found
             if self._included is None
             else [pair for pair in found if pair[0] in self._included]
         )
-
-    def _dict_items(self, obj: object) -> Iterable[tuple[str, Any]]:
-        """Return the items of ``obj.__dict__``.
-
-        In CPython 3.11, reading ``__dict__`` slows down every later use of the object. The names of
-        the last instance are therefore reused if they account for all references of ``obj``.
-        """
-        values = [getattr(obj, name, None) for name in self._last_names]
-        if [*map(id, values), id(type(obj))] == [*map(id, gc.get_referents(obj))]:
-            return zip(self._last_names, values, strict=True)
-        attributes: dict[str, Any] = getattr(obj, "__dict__", {})
-        # Reading a cached property of the next instance would compute it.
-        self._last_names = [name for name in attributes if not hasattr(type(obj), name)]
-        return attributes.items()
 
     def is_gauge(self, name: str) -> bool:
         return name in self._decremented or name.removeprefix("_") in GAUGES
