@@ -56,6 +56,7 @@ async def test_cached_cluster_layout_is_current(
     assert (await served.call("CLUSTER", "SLOTS")).startswith(all_slots)
     with monkeypatch.context() as patch:
         patch.setattr(served.node.balancer, "advertised_leader", lambda group: None)
+        patch.setattr(served.node, "is_isolated", lambda: True)
         for subcommand in ("SLOTS", "SHARDS", "NODES"):
             reply = await served.call("CLUSTER", subcommand)
             assert reply == b"-CLUSTERDOWN no group has a known leader\r\n"

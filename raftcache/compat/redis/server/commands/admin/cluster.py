@@ -5,7 +5,9 @@ sending ``CLUSTER SLOTS``, ``CLUSTER SHARDS``, ``CLUSTER NODES``, ``READONLY`` o
 then receives ``MOVED`` when it uses the wrong node.
 
 The leader of a slot's group is reported as the slot's primary (see ``advertised_leader``),
-and the group's other nodes are reported as its replicas.
+and the group's other nodes are reported as its replicas. During an election, a connected replica
+takes the leader's place, and holds or redirects requests. A reply thus always covers all slots:
+redis-py merges partial replies of several nodes, and raises an exception if they conflict.
 """
 
 from __future__ import annotations
@@ -15,7 +17,6 @@ from collections.abc import Sequence
 from functools import partial
 from typing import Final
 
-from raftcache.cluster.service import Service
 from raftcache.cluster.status_schema import ClusterStatus
 from raftcache.compat.redis.commands.arguments import integer_argument
 from raftcache.compat.redis.commands.spec import CommandSpec
@@ -72,7 +73,7 @@ def cluster(session: Session, args: list[bytes]) -> Plan:
     if name == b"MYID":
         return bulk(node_id(status.node).encode())
     if name == b"INFO":
-        slots_ok = ClusterLayout(session.backend, session.tls).slots_with_leader
+        slots_ok = ClusterLayout(session.backend, session.tls).available_slots
         return verbatim(_info(status, slots_ok).encode(), session.resp3)
     if name in (b"COUNTKEYSINSLOT", b"GETKEYSINSLOT"):
         slot = integer_argument(args[2])
@@ -98,9 +99,9 @@ class LayoutCache:
         """(layout fingerprint, reply) pairs, by subcommand, RESP3 flag and TLS flag."""
 
     def reply(self, name: bytes, resp3: bool, tls: bool) -> bytes:
-        """Return the reply to a topology subcommand, or fail if no leader is known."""
+        """Return the reply to a topology subcommand, or fail if no group is available."""
         topology = ClusterLayout(self._backend, tls)
-        if not topology.slots_with_leader:
+        if not topology.available_slots:
             reason = self._backend.service.not_ready_reason() or "no group has a known leader"
             raise RedisError(f"CLUSTERDOWN {reason}")
         fingerprint, cached = self._replies.get((name, resp3, tls), (None, b""))
@@ -121,7 +122,7 @@ def node_id(name: str) -> str:
 
 
 def _info(status: ClusterStatus, slots_ok: int) -> str:
-    """Format ``CLUSTER INFO``. ``slots_ok`` is the number of slots with a known leader."""
+    """Format ``CLUSTER INFO``."""
     fields = {
         "cluster_state": "ok" if status.ready else "fail",
         "cluster_slots_assigned": SLOTS,
@@ -142,28 +143,26 @@ class ClusterLayout:
     def __init__(self, backend: Backend, tls: bool) -> None:
         self._tls = tls
         self._status = status = backend.service.status()
-        self._addresses, self._placement = backend.addresses(tls), backend.topology.placement
-        self._nodes = [
-            self._leader_first(self._advertised_leader(backend.service, group), nodes)
-            for group, nodes in enumerate(backend.topology.placement)
-        ]
-        """Each group's nodes, advertised leader first. Empty if the leader is unknown."""
+        self._addresses = backend.addresses(tls)
+        self._nodes: list[list[str]] = []
+        """Each group's nodes, primary first."""
+        self._available: list[bool] = []
+        """Whether each group has a leader, or enough connected replicas to elect one."""
+        isolated = backend.service.is_isolated()
+        for group, nodes in enumerate(backend.topology.placement):
+            leader = backend.service.balancer.advertised_leader(group)
+            reachable = [*filter(self._is_connected, nodes)]
+            can_elect = 2 * len(reachable) > len(nodes) and not isolated
+            self._available.append(leader is not None or can_elect)
+            primary = leader or next(iter(reachable or nodes), None)
+            self._nodes.append(self._leader_first(primary, nodes))
         connected = [(m.id, m.connected) for m in status.members]
         self.fingerprint = (self._nodes, connected, self._addresses)
 
-    def _advertised_leader(self, service: Service, group: int) -> str | None:
-        leader = service.balancer.advertised_leader(group)
-        hosted = {g.id for g in self._status.groups}
-        if leader is None and self._status.ready and group not in hosted:
-            # This node has no replica of the group and has not routed a request to it yet.
-            # Advertise any connected replica, which will redirect clients if necessary.
-            return next(filter(self._is_connected, self._placement[group]), None)
-        return leader
-
     @property
-    def slots_with_leader(self) -> int:
+    def available_slots(self) -> int:
         slots = self._status.slot_ranges
-        return sum(last + 1 - first for first, last, group in slots if self._nodes[group])
+        return sum(last + 1 - first for first, last, group in slots if self._available[group])
 
     def _leader_first(self, leader: str | None, nodes: Sequence[str]) -> list[str]:
         if leader is None:

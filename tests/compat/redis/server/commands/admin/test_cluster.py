@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import pytest
+
+from jepsen_like.clients.resp import RespReader
 from raftcache.cache.keyspace.hash_slots import slot_of
 from raftcache.compat.redis.server.replies import bulk
 from tests.support.cluster.stage import Stage
@@ -53,6 +56,19 @@ def test_cluster_aware_pipeline_is_redirected_per_key() -> None:
         )
         assert client.routed - before == 3 * len(local_keys)
     assert total > 2
+
+
+@pytest.mark.parametrize(("size", "groups"), [(3, 1), (3, 2), (5, 2)])
+def test_cluster_slots_covers_all_slots_during_election(size: int, groups: int) -> None:
+    stage = Stage(durable=False, size=size, groups=groups, replication=3, leader_placement="spread")
+    first, second = (x for x in stage.followers(0) if 0 in stage.node(x).replicas)
+    stage.cluster.network.delay(first, second, 0.1)  # so that the election outlasts the requests
+    stage.cluster.crash(stage.leader(0), power=False)
+    stage.until(lambda: stage.node(first).topology.leaders[0] is None)
+    for name in stage.cluster.nodes:
+        (ranges,) = RespReader().feed(Client(stage, name).pipeline(("CLUSTER", "SLOTS"))[0])
+        assert sum(high + 1 - low for low, high, *_ in ranges) == 16384
+    assert stage.cluster.leader(0) is None
 
 
 def test_stackexchange_redis_sees_cluster_support_disabled() -> None:
