@@ -63,6 +63,7 @@ from raftcache.cluster.status import StatusReporter
 from raftcache.cluster.status_schema import ClusterStatus
 from raftcache.cluster.topology import Topology
 from raftcache.cluster.txn.coordinator import Transactions, combine_atomic, split_result
+from raftcache.cluster.txn.resolver import Resolver
 from raftcache.cluster.txn.sequencer import Sequencer
 from raftcache.cluster.watch.watchers import Watches
 from raftcache.config import Settings, split_address
@@ -183,6 +184,7 @@ class Node:
         self.transactions = Transactions(runtime, topology.slots, self.replicas, self.router)
         self.sequencer = Sequencer(self.transactions, self.holders.prefixes)
         self.router.forwarder.to_sequencer = self.sequencer.submit
+        self.router.resolver = Resolver(self.transactions, self.clock)
         self.backups = BackupCoordinator(runtime, peers, topology, self.replicas, settings)
         manager = self.replica_manager
         self.reserve = MemoryReserve(runtime, settings, manager.replicas, manager.deleted)

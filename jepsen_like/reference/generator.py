@@ -177,7 +177,9 @@ class EntryGenerator:
         """Wrap ``ops`` in a ``Prepare``, which a later log entry commits or aborts."""
         until_ms = self._model.time_ms + 2000
         part = Atomic(tuple(ops), independent=True)
-        return Prepare(b"txn%d" % self._rng.getrandbits(32), ((0, until_ms),), until_ms, part)
+        txn, stamp = b"txn%d" % self._rng.getrandbits(32), self._model.fence + 1
+        stamps = self._rng.choice((None, None, (stamp, stamp), (stamp - 1, stamp)))
+        return Prepare(txn, ((0, until_ms),), until_ms, part, stamps=stamps)
 
     def _race(self) -> Iterator[Sequence[Op]]:
         """Yield entries in which a key changes between evaluation and applying the effects."""

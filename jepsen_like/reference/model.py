@@ -24,6 +24,7 @@ from itertools import chain, repeat
 from typing import Any, Final, NamedTuple
 
 import mmh3
+from msgspec import msgpack
 from msgspec.structs import astuple, replace
 
 from jepsen_like.reference.calls import (
@@ -44,6 +45,7 @@ from jepsen_like.reference.sizes import (
     value_bytes,
 )
 from raftcache.cache.databases import database_of, name_of
+from raftcache.cache.engine import vote_receipts
 from raftcache.cache.engine.records import Record, StringRecord, decode_page
 from raftcache.cache.engine.registry import OPERATIONS
 from raftcache.cache.engine.reply_limit import REPLY_TOO_LARGE
@@ -75,6 +77,7 @@ from raftcache.cache.ops import (
     Execute,
     Expire,
     Export,
+    Fence,
     Forget,
     Get,
     Idempotent,
@@ -236,6 +239,9 @@ class ReferenceModel:
         """Cross-group transactions for which this group has voted yes, by ``Prepare.txn``."""
         self.outcomes: dict[bytes, tuple[int, bool]] = {}
         """``(until_ms, committed)`` of each transaction that aborted or committed in all groups."""
+        self.receipts: dict[bytes, vote_receipts.VoteReceipt] = {}
+        """Vote receipts, oldest first. Their encoding is taken from the production code."""
+        self.fence = self.receipt_horizon = 0
         self.removed_versions: dict[int, int] = {}
         """Highest version of any removed entry, by ``cell_of`` its key. See ``absent_since``."""
         self.cleared = 0
@@ -467,6 +473,13 @@ class ReferenceModel:
 
     def _drop_outcomes(self) -> None:
         """Drop the oldest transaction outcomes whose voting deadline has passed."""
+        size = sum([each.cost for each in self.receipts.values()])
+        for each in [*self.receipts.values()]:
+            expired = each.time_ms + vote_receipts.RETENTION_MS <= self.time_ms
+            if not expired and size <= vote_receipts.MAX_BYTES:
+                break
+            size -= self.receipts.pop(each.txn).cost
+            self.receipt_horizon = max(self.receipt_horizon, *each.stamps)
         while self.outcomes and next(iter(self.outcomes.values()))[0] < self.time_ms:
             del self.outcomes[next(iter(self.outcomes))]
 
@@ -618,8 +631,19 @@ class ReferenceModel:
                     if op.until_ms < self.time_ms:
                         return Result(Status.NOT_FOUND)
                     self.outcomes[op.txn] = min(op.until_ms, self.time_ms + max_ahead_ms()), False
-                yes = op.txn in self.prepared or self.outcomes[op.txn][1]
-                return Result(Status.OK if yes else Status.ABORTED)
+                if op.txn in self.prepared:
+                    self._add_receipt(op.txn)
+                elif not self.outcomes[op.txn][1]:
+                    return Result(Status.ABORTED, number=self.time_ms)
+                return self._yes_vote(op.txn) if op.with_result else Result(Status.OK)
+            case Fence():
+                self.fence = max(self.fence, op.last)
+                found = [
+                    each
+                    for each in self.receipts.values()
+                    if not (each.stamps[1] < op.first or each.stamps[0] > op.last)
+                ]
+                return Result(Status.OK, value=msgpack.encode(found), number=self.receipt_horizon)
             case Decide():
                 self._decide(op)
                 return Result(Status.OK)
@@ -681,14 +705,14 @@ class ReferenceModel:
         """Vote by applying the operations and rolling them back. A yes vote saves the writes."""
         for txn in op.unlocks:
             self._decide(Decide(txn, 0, True))
-        if op.txn in self.prepared:
-            return self.prepared[op.txn].result
-        if op.txn in self.outcomes and self.outcomes[op.txn][1]:
-            return Result(Status.UNKNOWN)
+        if op.txn in self.prepared or (op.txn in self.outcomes and self.outcomes[op.txn][1]):
+            return self._yes_vote(op.txn)
         in_time = self.time_ms <= op.until_ms <= self.time_ms + max_ahead_ms()
         if op.txn in self.outcomes or not in_time:
             return Result(Status.ABORTED, number=self.time_ms)
         self.outcomes[op.txn] = op.until_ms, False
+        if op.stamps is not None and op.stamps[0] <= self.fence:
+            return Result(Status.ABORTED, number=self.time_ms, token=self.fence)
         if any(transaction.locked & locks_of(op) for transaction in self.prepared.values()):
             return Result(Status.ABORTED, number=self.time_ms)
         if op.session is not None and not 0 <= op.session[1] <= INT64_MAX:
@@ -724,7 +748,23 @@ class ReferenceModel:
         del self.outcomes[op.txn]
         events = self._events if {"K", "E"} & {*self.settings.events} else []
         self.prepared[op.txn] = PreparedTransaction(op, result, writes, events)
+        if op.stamps is not None:
+            self._add_receipt(op.txn, op.stamps, op.manifest)
         return result
+
+    def _add_receipt(self, txn: bytes, *fields: Any) -> None:
+        parts = vote_receipts.encode_retained(self.prepared[txn].result.parts)
+        self.receipts.setdefault(txn, vote_receipts.VoteReceipt(txn, self.time_ms, parts, *fields))
+
+    def _yes_vote(self, txn: bytes) -> Result:
+        """Return the result of an earlier yes vote, as far as it was retained."""
+        if txn in self.prepared:
+            return self.prepared[txn].result
+        if txn in self.receipts:
+            parts = vote_receipts.decode_retained(self.receipts[txn].parts)
+            if all(each.status is not Status.UNKNOWN for each in parts):
+                return Result(Status.OK, parts=parts)
+        return Result(Status.UNKNOWN)
 
     def _vote_on_effects(self, op: Effects, evaluated: tuple[Result, bytes] | None) -> Result:
         """Tentatively apply the effects in a ``Prepare``, and return the vote."""

@@ -522,6 +522,8 @@ class SimNode(Node):
     ) -> None:
         """Submit ``ops``, but sometimes let a two-phase commit step time out and arrive late."""
         is_step = type(ops) is tuple and ops and type(ops[0]) in (Decide, QueryVote)
+        # A query for a result has the deadline of a client, so it cannot time out early.
+        is_step = is_step and not getattr(ops[0], "with_result", False)
         if is_step and self._sim.delays_commit_step():
             deadline, finish = args
             late = partial(submit, ops, deadline, lambda results: None, **options)

@@ -741,6 +741,13 @@ class Prepare(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=17):
     The group commits that transaction, which releases its locks, directly before it votes. No write
     can therefore come between the two transactions.
     """
+    stamps: tuple[int, int] | None = None
+    """The lowest and highest stamp of the forwarded transactions in the commit, if it has any.
+
+    If a ``Fence`` has reached the lowest, the vote is ``ABORTED`` with the fence as ``token``.
+    """
+    manifest: bytes = b""
+    """Opaque data for the vote receipt (see ``cluster.txn.manifests``)."""
 
 
 class QueryVote(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=18):
@@ -748,6 +755,8 @@ class QueryVote(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=18):
 
     txn: bytes
     until_ms: int
+    with_result: bool = False
+    """Whether to return the result of a repeated ``Prepare``, instead of only the status."""
 
 
 class Decide(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=19):
@@ -762,6 +771,17 @@ class Forget(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=20):
     """Discard this group's prepare records of transactions that all participants have committed."""
 
     txns: tuple[bytes, ...]
+
+
+class Fence(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=21):
+    """Vote no from now on for stamps up to ``last`` (see ``cluster.txn.resolver``).
+
+    The result's ``value`` has the vote receipts for the stamps from ``first`` to ``last``. They are
+    complete only for stamps above its ``number``.
+    """
+
+    first: int
+    last: int
 
 
 class ReadUnchanged(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=22):
@@ -795,7 +815,7 @@ class WriteUsers(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=71)
     value: bytes
 
 
-TwoPhaseCommit = Prepare | QueryVote | Decide | Forget
+TwoPhaseCommit = Prepare | QueryVote | Decide | Forget | Fence
 """The steps of a cross-group transaction. Each step is idempotent."""
 Read = Get | Query | Export | AcquireLease | ReadUnchanged | Count | Scan | RandomKey | Frequency
 Write = (

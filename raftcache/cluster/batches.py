@@ -36,7 +36,7 @@ from raftcache.cache.ops import (
     SetMany,
     Status,
 )
-from raftcache.cluster.messages import BatchKind
+from raftcache.cluster.messages import BatchKind, Ticket
 from raftcache.raft.proposals import ProposalOutcome
 from raftcache.runtime.callbacks import for_each
 
@@ -236,6 +236,7 @@ class Batch:
         "sent_to",
         "size",
         "target",
+        "ticket",
         "waiting_since",
         "working",
     )
@@ -283,6 +284,8 @@ class Batch:
         """The node to which the batch was last forwarded."""
         self.sent_at = 0.0
         """When the batch was forwarded, or the last chunk of its results arrived."""
+        self.ticket: Ticket | None = None
+        """Identifies the current attempt, if it goes to another node's sequencer."""
         self.waiting_since = 0.0
         """When the batch began to wait for locked keys, or 0."""
         self.partial: list[Result] = []
@@ -449,7 +452,7 @@ def size_of(op: Op) -> int:
     if isinstance(op, Atomic):
         return sum(map(size_of, op.ops)) + sum(len(key) for key, _ in op.watched)
     if isinstance(op, Prepare):
-        return size_of(op.part)
+        return size_of(op.part) + len(op.manifest)
     if isinstance(op, Effects):
         return sum(map(change_bytes, op.changes)) + sum(len(key) for key, _ in op.reads)
     if isinstance(op, ReadUnchanged | DeleteMany):

@@ -34,6 +34,15 @@ class BatchKind(enum.IntEnum):
     """Linearizable reads at the leader that request leases for a near cache."""
 
 
+class Ticket(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """The identity of one attempt to forward a ``SEQUENCE`` batch (see ``txn.resolver``)."""
+
+    stamp: int
+    """The cluster time in microseconds, strictly increasing per sender."""
+    sender: int
+    """A random ID of the sending process."""
+
+
 class Forward(msgspec.Struct, array_like=True, gc=False, tag=0):
     """A batch of operations forwarded to another node's replica.
 
@@ -61,6 +70,7 @@ class Forward(msgspec.Struct, array_like=True, gc=False, tag=0):
 
     They hold the operations if ``ops`` is empty, and otherwise the last operation's chunks.
     """
+    ticket: Ticket | None = None
 
 
 class ForwardReply(msgspec.Struct, array_like=True, gc=False, tag=1):

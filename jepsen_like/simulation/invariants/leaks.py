@@ -36,6 +36,7 @@ from jepsen_like.simulation.cluster import (
 from jepsen_like.simulation.env.disk import SimDisk
 from jepsen_like.simulation.invariants.census import Holding, census
 from raftcache.cache.databases import DATABASES
+from raftcache.cache.engine import vote_receipts
 from raftcache.cache.keyspace import eviction, refresh_leases, table
 from raftcache.cache.ops import Clear, Delete
 from raftcache.cache.types.btree import free_dropped
@@ -165,6 +166,8 @@ ALLOWED: Final[dict[str, Bound]] = {
     # State that outlives keys, each with its own limit.
     "Sessions.table": lambda _, sessions: sessions.max_idempotency_keys,
     "ExactlyOnce._idle": lambda *_: exactly_once.MAX_IDLE_SESSIONS,
+    "VoteReceipts.table": lambda *_: vote_receipts.MAX_BYTES,
+    "VoteReceipts.bytes": lambda _, receipts: sum(each.cost for each in receipts.table.values()),
     "RefreshLeases.table": lambda *_: refresh_leases.MAX_LEASES,
     "Table.removals": lambda *_: table.REMOVAL_BUCKETS,
     "Table._databases|Table._expiring": lambda *_: DATABASES,

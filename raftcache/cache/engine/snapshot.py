@@ -47,6 +47,7 @@ Frame kinds and their payloads:
    placeholders: a list of [index, ``collection.Chunk``].
 10. The ACL user table (``Cache.users``), if it is not empty.
 11. One ``ops.Stage`` of the effects that are being logged in several entries (``Cache.staged``).
+12. Vote receipts: [fence, horizon, a list of ``VoteReceipt``].
 
 Later releases must be able to read this version, and any format change requires a new version
 number. Entries are stored as columns so that the per-entry work happens in MessagePack's C code.
@@ -65,6 +66,7 @@ from msgspec.structs import astuple, replace
 
 from raftcache.cache.engine.participant import Participant, PreparedTransaction
 from raftcache.cache.engine.sessions import Sessions
+from raftcache.cache.engine.vote_receipts import VoteReceipt
 from raftcache.cache.keyspace.eviction import Ghosts
 from raftcache.cache.keyspace.refresh_leases import RefreshLease
 from raftcache.cache.keyspace.store import Cache, EvictionRule
@@ -85,6 +87,7 @@ VERSION: Final = 1
 HEADER, ENTRIES, GHOSTS, SESSIONS, END, PINNED, TRANSACTIONS, MISSING_KEYS, ELEMENTS = range(1, 10)
 USERS: Final = 10
 STAGED: Final = 11
+VOTE_RECEIPTS: Final = 12
 CHUNK_BYTES: Final = 256 * 1024
 
 _FRAME_BYTES: Final = 128 * 1024
@@ -102,6 +105,7 @@ _encoder = msgspec.msgpack.Encoder()
 Row = TypeVar("Row")
 _SessionColumns = tuple[list[bytes], list[bytes], list[int]]
 _TransactionRows = tuple[list[tuple[bytes, PreparedTransaction]], list[tuple[bytes, int, bool]]]
+_ReceiptRows = tuple[int, int, list[VoteReceipt]]
 _MissingKeyRows = tuple[int, list[tuple[int, int]], list[tuple[int, RefreshLease]]]
 
 
@@ -166,6 +170,8 @@ def write(state: MachineState) -> Iterator[bytes]:
     )
     prepared = DictCopy(state.participant.prepared)
     outcomes = DictCopy(state.participant.outcomes)
+    receipts = state.participant.receipts
+    vote_receipts = receipts.fence, receipts.horizon, [*receipts.table.values()]
     missing_keys = (
         table.cleared,
         sorted(table.removals.items()),
@@ -195,6 +201,8 @@ def write(state: MachineState) -> Iterator[bytes]:
             yield USERS, users
         for stage in staged:
             yield STAGED, stage
+        if any(vote_receipts):
+            yield VOTE_RECEIPTS, vote_receipts
 
     return _encode_frames(frames())
 
@@ -400,6 +408,11 @@ class SnapshotReader:
                 self._participant.restore(txn, _with_values(transaction, values))
             for txn, until_ms, committed in outcomes:
                 self._participant.outcomes[txn] = until_ms, committed
+        elif kind == VOTE_RECEIPTS:
+            receipts = self._participant.receipts
+            receipts.fence, receipts.horizon, rows = _decode(payload, _ReceiptRows)
+            for receipt in rows:
+                receipts.add(receipt)
         elif kind == MISSING_KEYS:
             table = self._cache.table
             table.cleared, removals, leases = _decode(payload, _MissingKeyRows)

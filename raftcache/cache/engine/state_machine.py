@@ -62,6 +62,7 @@ from raftcache.cache.ops import (
     Effects,
     Expire,
     Export,
+    Fence,
     Forget,
     Frequency,
     Get,
@@ -366,7 +367,7 @@ class Machine:
         self.cache.expire_some()
         if self.sessions.table:
             self.sessions.expire_some(self.cache.time_ms)
-        if self.participant.outcomes:
+        if self.participant.outcomes or self.participant.receipts.table:
             self.participant.expire(self.cache.time_ms)
 
     def _execute_or_postpone(self, op: Any, needed: bool) -> Result:
@@ -498,6 +499,8 @@ class Machine:
                 return self.participant.decide(self.cache, self.sessions, op)
             case Forget():
                 return self.participant.forget(op)
+            case Fence():
+                return self.participant.receipts.raise_fence(op)
             case Clear():
                 if op.database >= 0 and self.cache.size_of(op.database) < len(self.cache):
                     return Result(Status.PRECONDITION_FAILED)

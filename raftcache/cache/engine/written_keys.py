@@ -14,6 +14,7 @@ from raftcache.cache.ops import (
     Decide,
     Effects,
     Execute,
+    Fence,
     Forget,
     Idempotent,
     Prepare,
@@ -36,7 +37,7 @@ _CHANGE_NO_KEY: Final = frozenset(
     (
         *Read.__args__,
         *(Configure, ConfigOverride, RaiseVersion, WriteUsers),
-        *(TakeRefreshLease, RevokeRefreshLeases, Stage, QueryVote, Forget),
+        *(TakeRefreshLease, RevokeRefreshLeases, Stage, QueryVote, Forget, Fence),
         Decide,  # the changes count as those of the ``Prepare``, which locks their keys
     )
 )

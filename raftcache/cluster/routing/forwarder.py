@@ -156,6 +156,7 @@ class Forwarder:
             max(1, int((batch.deadline - self._runtime.now()) * 1000)) if batch.deadline else 0,
             tuple(batch.pipeline_lengths()),
             max(0, int((batch.extensible_until - batch.deadline) * 1000)),
+            ticket=batch.ticket,
         )
         if fragments is not None and self._peers.connected(node):
             self._queue(node, self._forward_in_fragments(message, fragments, batch))
@@ -342,6 +343,7 @@ class Forwarder:
             target=message.target,
         )
         batch.needs_leader = True
+        batch.ticket = message.ticket
         if message.extension_ms:
             batch.extensible_until = batch.deadline + message.extension_ms / 1000
         try:
@@ -396,9 +398,8 @@ class Forwarder:
         """Pass another node's transactions to the sequencer, or reject them if this node no longer
         leads group 0.
 
-        Once group 0 has a new leader, the sender reports an unknown outcome to its clients. Without
-        this check, a former leader that resumes after a pause would overwrite what those clients
-        have written since.
+        A sender that has timed out or failed sends no ``Fence``. Without this check, a former
+        leader that resumes after a pause would overwrite what the clients have written since.
         """
         if is_leader:
             self.to_sequencer(batch)

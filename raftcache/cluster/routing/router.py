@@ -29,7 +29,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from itertools import accumulate, islice
-from typing import Any, Final
+from typing import Any, Final, Protocol
 
 from raftcache.cache.command_batch import LIGHT, CommandBatch, Results, total_value_bytes
 from raftcache.cache.engine.registry import needs_evaluation
@@ -69,7 +69,7 @@ from raftcache.cluster.batches import (
     split_pipelines,
 )
 from raftcache.cluster.dispatch import NodeEvent, handles
-from raftcache.cluster.messages import BatchKind, Forward, ForwardReply
+from raftcache.cluster.messages import BatchKind, Forward, ForwardReply, Ticket
 from raftcache.cluster.packing import has_chunks
 from raftcache.cluster.replica.replica import Replica
 from raftcache.cluster.routing.client_memory import ClientMemory
@@ -108,8 +108,18 @@ _STORAGE_FULL: Final = Result(Status.STORAGE_FULL)
 _CHANGED: Final = Result(Status.PRECONDITION_FAILED)
 
 
+class TransactionResolver(Protocol):
+    """See ``txn.resolver.Resolver``."""
+
+    def new_ticket(self) -> Ticket | None: ...
+
+    def resolve(self, batch: Batch, reported: Sequence[Result]) -> None: ...
+
+
 class Router:
     """The request router of a node."""
+
+    resolver: TransactionResolver
 
     def __init__(
         self,
@@ -235,7 +245,6 @@ class Router:
             batch = Batch(0, _SEQUENCE, self._attempt_ended, deadline)
             self._allow_extension(batch)
             batch.add(ClientRequest(count, deadline, finish), range(count), ops, size)
-            batch.idempotent = count == 1 and type(ops[0]) is Idempotent
             self.outstanding[batch] = None
             self._dispatch(batch)
 
@@ -363,7 +372,8 @@ class Router:
             return
         if batch.kind is _SEQUENCE:
             node = None if buggify("second sequencer") else self.leaders.select_sequencer()
-            if node is None or not self.forwarder.send(node, batch):
+            batch.ticket = None if node is None else self.resolver.new_ticket()
+            if node is None or batch.ticket is None or not self.forwarder.send(node, batch):
                 self._park(batch)
             return
         replica = self._replica_for(batch)
@@ -387,7 +397,7 @@ class Router:
         Cross-group transactions do not wait for group 0, but go to this node's own sequencer.
         """
         if batch.kind is _SEQUENCE:
-            batch.sent_to = ""
+            batch.sent_to, batch.ticket = "", None
             self.forwarder.to_sequencer(batch)
         elif self.leaders.no_leader_expected(batch.group) or buggify(
             "batch fails instead of waiting for leader"
@@ -426,6 +436,8 @@ class Router:
             self._finish_all(batch, _UNKNOWN if batch.maybe_applied else ENCODED_TOO_LARGE)
         elif outcome is ProposalOutcome.BUSY and not batch.maybe_applied:
             self._finish_all(batch, DECLINED)
+        elif outcome is ProposalOutcome.UNKNOWN and batch.kind is _SEQUENCE:
+            self.resolver.resolve(batch, results)
         elif outcome is ProposalOutcome.AT_LEADER:
             batch.needs_leader = True
             self._dispatch(batch)

@@ -52,6 +52,7 @@ from raftcache.cluster.dispatch import NodeEvent, handles
 from raftcache.cluster.replica.replica import Replica
 from raftcache.cluster.routing.router import Router
 from raftcache.cluster.slots import SlotMap
+from raftcache.cluster.txn.manifests import ForwardedRuns
 from raftcache.cluster.txn.slices import Slice, is_long, merge_results, split_into_slices
 from raftcache.runtime.buggify import buggify, mark
 from raftcache.runtime.effects import Runtime
@@ -82,6 +83,7 @@ MAX_EXTRA_LIFETIMES: Final = 10.5
 """Maximum extension, in ``LIFETIME_MS``. The total must stay below ``MAX_AHEAD_MS``."""
 TXN_BYTES: Final = 16
 
+_UNKNOWN: Final = Result(Status.UNKNOWN)
 INDETERMINATE: Final = frozenset((Status.UNKNOWN, Status.RESPONSE_TOO_LARGE))
 """Result statuses of a ``Prepare`` that leave open whether the group voted yes."""
 _NOT_A_REJECTION: Final = INDETERMINATE | {Status.OK, Status.CREATED, Status.ABORTED}
@@ -112,6 +114,8 @@ class Transactions:
         """The last reported key version counter of each group."""
         self.coordinated: set[bytes] = set()
         """Transactions that this node is working on, which ``_recover_overdue`` skips."""
+        self.fence = 0
+        """The highest fence that a group has reported in a vote (see ``resolver``)."""
         self._committed: dict[int, list[bytes]] = {}
         """Votes that each group may discard, because all participants have applied them."""
 
@@ -121,6 +125,7 @@ class Transactions:
         deadline: float,
         finish: FinishCallback,
         on_end: Callable[[], None] | None = None,
+        forwarded: ForwardedRuns | None = None,
     ) -> None:
         """Coordinate the transaction ``op`` on this node. Its keys may span several groups.
 
@@ -131,7 +136,7 @@ class Transactions:
             on_end: Given by the sequencer. Called after ``finish``, once the groups have released
                 the transaction's locks or have failed to confirm that.
         """
-        Coordinator(self, op, deadline, finish, on_end).begin()
+        Coordinator(self, op, deadline, finish, on_end, forwarded).begin()
 
     # -- group clocks and versions
 
@@ -272,6 +277,8 @@ class Transactions:
             overdue_ms = min(max(overdue_ms, extended_ms), transaction.until_ms + RECOVER_MS)
             if txn in self.coordinated:
                 continue
+            if replica.machine.participant.receipts.is_fenced(vote_id):
+                overdue_ms = now_ms  # another node has lost contact with the coordinator
             if now_ms >= overdue_ms or buggify("transaction recovered early"):
                 if transaction.committed:  # other groups may have discarded their votes
                     self.decide(txn, voters, commit=True)
@@ -293,8 +300,10 @@ class Coordinator:
         deadline: float,
         finish: FinishCallback,
         on_end: Callable[[], None] | None = None,
+        forwarded: ForwardedRuns | None = None,
     ) -> None:
         self._owner = owner
+        self._forwarded = forwarded or ForwardedRuns()
         self._op = op
         self._deadline = deadline
         self._deliver, self._on_end = finish, on_end
@@ -346,7 +355,9 @@ class Coordinator:
     def _execute(self) -> None:
         """Execute the transaction with the cheapest protocol that suits its operations."""
         owner, groups = self._owner, [each.group for each in self._slices]
-        if len(groups) == 1 and (self._atomic.ops or self._session is not None):
+        if self._forwarded.runs and not self._read_only:  # only a vote leaves a receipt
+            self._prepare(sequential=self._long or buggify("sequential transaction"))
+        elif len(groups) == 1 and (self._atomic.ops or self._session is not None):
             owner.router.submit((self._op,), self._deadline, self._finish, group=groups[0])
         elif self._read_only and self._session is None and not self._long:
             self._read()
@@ -412,7 +423,6 @@ class Coordinator:
         owner, txn = self._owner, self._owner.runtime.random.randbytes(TXN_BYTES)
         groups = [each.group for each in self._slices]
         voters = owner.voters(groups, self._extra_s)
-        owner.coordinated.add(txn)
         requests: list[tuple[int, Prepare]] = []
         # Slices that vote in parallel get equal shares of the reply limit. In sequential mode,
         # ``Round`` gives each slice what the earlier ones have left.
@@ -443,25 +453,27 @@ class Coordinator:
             float(self._deadline), owner.runtime.now() + ATTEMPT_TIMEOUT_S + self._extra_s
         )
         on_votes = partial(self._on_votes, txn, voters, sequential)
-        Round(owner.router, requests, attempt_deadline, on_votes, sequential=sequential).begin()
+        attached = self._forwarded.attach(requests, [each.indexes for each in self._slices])
+        ballot = Ballot(owner, attached, self._forwarded, self._deadline, on_votes)
+        ballot.begin(attempt_deadline, sequential=sequential)
 
     def _on_votes(
         self, txn: bytes, voters: TransactionVoters, sequential: bool, votes: Sequence[Result]
     ) -> None:
         """Commit, abort or retry. Sequential ``votes`` end at the first rejection."""
         mark("votes on a transaction received")
-        owner = self._owner
-        if buggify("vote reply lost"):
-            votes = [*votes[:-1], Result(Status.UNKNOWN)]
+        owner, commit = self._owner, self._forwarded.committed
         owner.note_votes(voters, votes)
-        commit = outcome_of(voters, votes)
         if commit is None:
             self._pending += 1
             owner.recover(txn, voters, self._count_down)
             self._finish((Result(Status.UNAVAILABLE if self._read_only else Status.UNKNOWN),))
             return
         self._decide(txn, voters, commit=commit)
-        self._conclude(votes, commit, sequential)
+        if self._forwarded.fenced:
+            self._finish((Result(Status.UNAVAILABLE),))
+        else:
+            self._conclude(votes, commit, sequential)
 
     def _conclude(self, votes: Sequence[Result], commit: bool, sequential: bool) -> None:
         """Deliver the result or retry, depending on the votes."""
@@ -472,7 +484,7 @@ class Coordinator:
         # Committed, now or by an earlier attempt of the same session.
         if commit and self._long:
             results: list[Result] = []
-            self._merge(merge_results(self._atomic, self._slices, votes, results), results)
+            self._merge(self._merge_steps(votes, results), results)
         elif commit or statuses == {Status.CREATED}:
             self._finish((Result(Status.OK, parts=self._results(votes)),))
         # A slice has exceeded its share of the reply limit, but the whole may still fit.
@@ -499,9 +511,13 @@ class Coordinator:
 
     def _results(self, replies: Sequence[Result]) -> tuple[Result, ...]:
         results: list[Result] = []
-        for _ in merge_results(self._atomic, self._slices, replies, results):
+        for _ in self._merge_steps(replies, results):
             pass
         return tuple(results)
+
+    def _merge_steps(self, replies: Sequence[Result], results: list[Result]) -> Iterator[None]:
+        indexes = [each.indexes for each in self._slices]
+        return merge_results(len(self._atomic.ops), indexes, replies, results)
 
     def _merge(self, steps: Iterator[None], results: list[Result]) -> None:
         """Run ``steps`` over several ticks, and deliver the ``results`` that it fills in."""
@@ -515,6 +531,71 @@ class Coordinator:
     def _decide(self, txn: bytes, voters: TransactionVoters, *, commit: bool) -> None:
         self._pending += 1
         self._owner.decide(txn, voters, commit=commit, then=self._count_down)
+
+
+class Ballot:
+    """The voting phase of one attempt. It queries a missing vote until the clients' ``deadline``.
+
+    The outcome is stored in ``forwarded`` before ``finish`` receives the votes.
+    """
+
+    def __init__(
+        self,
+        owner: Transactions,
+        requests: Sequence[tuple[int, Prepare]],
+        forwarded: ForwardedRuns,
+        deadline: float,
+        finish: FinishCallback,
+    ) -> None:
+        self._owner, self._requests, self._forwarded = owner, requests, forwarded
+        self._deadline, self._finish = float(deadline), finish
+        self._voters = requests[0][1].groups
+
+    def begin(self, attempt_deadline: float, *, sequential: bool = False) -> None:
+        owner, on_votes = self._owner, partial(self._on_votes, attempt_deadline)
+        owner.coordinated.add(self._requests[0][1].txn)
+        Round(
+            owner.router, self._requests, attempt_deadline, on_votes, sequential=sequential
+        ).begin()
+
+    def _on_votes(self, attempt_deadline: float, received: Sequence[Result]) -> None:
+        votes = [*received]
+        if len(votes) < len(self._voters):
+            self._end(votes)
+            return
+        if buggify("vote reply lost"):
+            votes[-1] = _UNKNOWN
+        if self._owner.runtime.now() > attempt_deadline:
+            # After its voting deadline, a group also rejects a transaction that it has committed.
+            votes = [
+                _UNKNOWN if vote.status is Status.ABORTED and vote.number > until_ms else vote
+                for vote, (_, until_ms) in zip(votes, self._voters, strict=True)
+            ]
+        missing = [index for index, vote in enumerate(votes) if vote.status is Status.UNKNOWN]
+        in_doubt = missing and outcome_of(self._voters, votes) is None
+        # Other nodes resolve their own transactions. They may reach a group that this node cannot.
+        if not (in_doubt and self._forwarded.has_local_clients):
+            self._end(votes)
+            return
+        queries = [
+            (group, QueryVote(prepare.txn, prepare.until_ms, with_result=True))
+            for group, prepare in (self._requests[index] for index in missing)
+        ]
+        on_queried = partial(self._on_queried, votes, missing)
+        Round(self._owner.router, queries, self._deadline, on_queried).begin()
+
+    def _on_queried(self, votes: list[Result], missing: list[int], found: Sequence[Result]) -> None:
+        for index, vote in zip(missing, found, strict=True):
+            if vote.status in (Status.OK, Status.ABORTED):
+                votes[index] = vote
+        self._end(votes)
+
+    def _end(self, votes: Sequence[Result]) -> None:
+        fence = max((vote.token for vote in votes if vote.status is Status.ABORTED), default=0)
+        self._owner.fence = max(self._owner.fence, fence)
+        self._forwarded.fenced = fence > 0
+        self._forwarded.committed = outcome_of(self._voters, votes)
+        self._finish(votes)
 
 
 class Round:

@@ -36,10 +36,11 @@ from raftcache.cache.ops import (
 )
 from raftcache.cluster.batches import DECLINED, FinishCallback
 from raftcache.cluster.slots import SlotMap
-from raftcache.cluster.txn.coordinator import Coordinator, Transactions, TransactionVoters
+from raftcache.cluster.txn.coordinator import Coordinator, Transactions
 from raftcache.cluster.txn.evaluator import needs_all_groups
+from raftcache.cluster.txn.manifests import ForwardedRuns
 from raftcache.cluster.txn.slices import split_by_group
-from raftcache.runtime.buggify import buggify, mark
+from raftcache.runtime.buggify import mark
 
 _OK: Final = Status.OK
 _STORED: Final = Result(Status.OK)
@@ -144,6 +145,7 @@ class Epoch(Coordinator):
         deadline: float,
         finish: FinishCallback,
         on_end: Callable[[], None],
+        forwarded: ForwardedRuns,
     ) -> None:
         # If the replies together are within the smallest limit, each is within its own.
         limit = owner.router.limits.max_response_bytes
@@ -152,7 +154,9 @@ class Epoch(Coordinator):
             ops += member.parts or ()
             if type(member.op) is Atomic and 0 < member.op.max_reply_bytes < limit:
                 limit = member.op.max_reply_bytes
-        super().__init__(owner, Atomic(tuple(ops), True, (), limit), deadline, finish, on_end)
+        forwarded.is_epoch = True
+        atomic = Atomic(tuple(ops), True, (), limit)
+        super().__init__(owner, atomic, deadline, finish, on_end, forwarded)
         self._members = members
 
     def begin(self) -> None:
@@ -160,15 +164,8 @@ class Epoch(Coordinator):
         self._slices = split_by_group(self._atomic.ops, self._owner.slots.groups_of)
         self._prepare(sequential=False)
 
-    def _on_votes(
-        self, txn: bytes, voters: TransactionVoters, sequential: bool, votes: Sequence[Result]
-    ) -> None:
-        mark("votes on a transaction epoch received")
-        if votes[-1].status is _OK and buggify("reply to a shared prepare dropped"):
-            votes = [*votes[:-1], Result(Status.UNKNOWN)]
-        super()._on_votes(txn, voters, sequential, votes)
-
     def _conclude(self, votes: Sequence[Result], commit: bool, sequential: bool) -> None:
+        mark("votes on a transaction epoch received")
         if not commit:
             causes = (vote.status for vote in votes if vote.status not in _TRANSIENT)
             status = next(causes, Status.ABORTED)

@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any
 
+from msgspec.structs import replace
+
 from raftcache.cache.engine.registry import keys_used, spec_of
 from raftcache.cache.ops import (
     Atomic,
@@ -17,8 +19,10 @@ from raftcache.cache.ops import (
     SetMany,
     Status,
 )
+from raftcache.cluster import packing
 from raftcache.cluster.batches import FinishCallback
 from raftcache.cluster.slots import SlotMap
+from raftcache.cluster.txn.manifests import ForwardedRuns
 from raftcache.cluster.txn.slices import SINGLE_KEY
 
 Renew = Callable[[float], float]
@@ -46,6 +50,16 @@ def needs_all_groups(op: Any, slots: SlotMap) -> bool:
     )
 
 
+def final_result(op: Any, result: Result) -> Result:
+    """Convert the result of evaluating ``op`` to the form that its submitter receives."""
+    return packing.pack_result(result) if type(op) is Packed else without_versions(result)
+
+
+def without_versions(result: Result) -> Result:
+    """Clear the versions and fencing tokens, which are provisional in an evaluation."""
+    return replace(result, version=0, token=0, parts=tuple(map(without_versions, result.parts)))
+
+
 class CrossGroupEvaluator:
     """An evaluator of the operations that satisfy ``needs_all_groups``.
 
@@ -59,6 +73,7 @@ class CrossGroupEvaluator:
         finish: FinishCallback,
         on_end: Callable[[], None],
         renew: Renew,
+        forwarded: ForwardedRuns,
     ) -> None:
         """Evaluate and commit one or more operations from the start of ``ops``, in order.
 
@@ -71,6 +86,7 @@ class CrossGroupEvaluator:
                 near-cacheable key, its result is ``LOCKED`` and it must be evaluated alone.
             on_end: Called after ``finish``, once the groups have released their locks or have
                 failed to confirm that.
+            forwarded: Must be attached to every ``Prepare`` that has effects.
         """
         finish([Result(Status.INVALID)] * len(ops))
         on_end()

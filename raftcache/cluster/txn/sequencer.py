@@ -8,6 +8,7 @@ waits without locks, so that it delays no transaction on other groups.
 
 Only performance depends on there being a single sequencer, because the groups' locks and votes
 protect every transaction. A node that cannot reach the leader of group 0 uses its own sequencer.
+If the sequencer fails, each sender determines the outcome of its transactions (see ``resolver``).
 """
 
 from __future__ import annotations
@@ -32,6 +33,7 @@ from raftcache.cluster.dispatch import NodeEvent, handles
 from raftcache.cluster.txn.coordinator import STEP_TIMEOUT_S, Transactions, split_result
 from raftcache.cluster.txn.epochs import Epoch, Member
 from raftcache.cluster.txn.evaluator import CrossGroupEvaluator, needs_all_groups
+from raftcache.cluster.txn.manifests import ForwardedRuns, Run
 from raftcache.cluster.txn.slices import SLICE_BYTES, has_more_keys, is_long
 from raftcache.raft.proposals import ProposalOutcome
 from raftcache.runtime.buggify import buggify, mark
@@ -101,13 +103,15 @@ def suits_sequencer(op: Atomic) -> bool:
 class _Submission:
     """A batch of transactions from the router, and the results so far."""
 
-    __slots__ = ("batch", "expires_at", "remaining", "reply_bytes", "results", "shared")
+    __slots__ = ("batch", "expires_at", "in_doubt", "remaining", "reply_bytes", "results", "shared")
 
     def __init__(self, batch: Batch, now: float) -> None:
         self.batch, self.remaining = batch, len(batch.ops)
         self.results, self.reply_bytes = [_UNAVAILABLE] * self.remaining, 0
         self.shared = len(batch.pipelines) > 1
         """Whether the batch has several clients, which all get their results together."""
+        self.in_doubt = False
+        """Whether a vote is missing that the sender of the batch may be able to obtain."""
         self.expires_at = batch.deadline - _expiry_margin_s(batch.deadline - now)
 
     @property
@@ -125,7 +129,7 @@ class _Submission:
 class _Pipeline:
     """The transactions of one client, which take effect in order."""
 
-    __slots__ = ("index", "members", "running", "since", "submission")
+    __slots__ = ("index", "members", "recorded", "running", "since", "submission")
 
     def __init__(
         self, submission: _Submission, index: int, members: list[Member], now: float
@@ -133,6 +137,8 @@ class _Pipeline:
         self.submission, self.members = submission, members
         self.index = index
         """Index in the batch of the pipeline's first transaction that has no result yet."""
+        self.recorded = index
+        """Index in the batch of the first transaction whose result is in no vote receipt."""
         self.running = 0
         """Number of transactions at the start of ``members`` that are being executed."""
         self.since = now
@@ -142,11 +148,12 @@ class _Pipeline:
 class _Commit:
     """A set of transactions that share one two-phase commit."""
 
-    __slots__ = ("decided_at", "keys", "members", "pipelines", "size")
+    __slots__ = ("decided_at", "forwarded", "keys", "members", "pipelines", "size")
 
     def __init__(self) -> None:
         self.pipelines: list[_Pipeline] = []
         self.members: list[Member] = []
+        self.forwarded = ForwardedRuns()
         self.keys: list[Lockable] = []
         """The keys that this commit may still have locked. A key can occur more than once."""
         self.size = 0
@@ -158,6 +165,19 @@ class _Commit:
     def deadline(self) -> float:
         """The latest deadline. A client whose deadline passes earlier gets ``UNKNOWN``."""
         return max(each.submission.expires_at for each in self.pipelines)
+
+    def list_forwarded(self) -> None:
+        """Fill in ``forwarded``, once all members have joined."""
+        start = 0
+        for pipeline in self.pipelines:
+            submission, index, count = pipeline.submission, pipeline.index, pipeline.running
+            if (ticket := submission.batch.ticket) is not None:
+                earlier = submission.results[pipeline.recorded : index]
+                self.forwarded.runs.append(Run(ticket, index, count, start, len(earlier)))
+                self.forwarded.earlier += earlier
+            for member in pipeline.members[:count]:
+                start += 1 if member.parts is None else len(member.parts)
+        self.forwarded.has_local_clients = len(self.forwarded.runs) < len(self.pipelines)
 
 
 class Sequencer:
@@ -202,6 +222,9 @@ class Sequencer:
 
         The batch's status is ``APPLIED`` even if operations fail. Each has its own result.
         """
+        if self._is_fenced(batch):
+            batch.end_attempt(ProposalOutcome.NOT_APPLIED)
+            return
         now, slots = self._runtime.now(), self._slots
         members = [Member(op, slots, len(batch.ops) == 1) for op in batch.ops]
         for member in members if (prefixes := self._near_prefixes) else ():
@@ -249,12 +272,17 @@ class Sequencer:
             submission = pipeline.submission
             if submission.batch.finished or now >= submission.expires_at:
                 self._complete(pipeline, [_UNAVAILABLE] * len(pipeline.members))
+            elif submission.in_doubt or self._is_fenced(submission.batch):
+                self._complete(pipeline, [_LOCKED] * len(pipeline.members))
             elif submission.reply_bytes > self._router.limits.max_response_bytes:
                 self._complete(pipeline, [POSTPONED] * len(pipeline.members))
             elif collecting or pipeline.members[0].parts is None:
                 waiting.append(pipeline)
         if waiting:
             self._start(waiting, now)
+
+    def _is_fenced(self, batch: Batch) -> bool:
+        return batch.ticket is not None and batch.ticket.stamp <= self._transactions.fence
 
     def _may_start_epoch(self) -> bool:
         """Return whether the next epoch may start.
@@ -314,6 +342,7 @@ class Sequencer:
         commits = dict.fromkeys(each for each in (epoch, evaluation, *alone) if each.members)
         self._running |= commits
         for commit in commits:
+            commit.list_forwarded()
             if commit is epoch:
                 self._run_epoch(commit)
             elif commit.members[0].evaluated:
@@ -398,7 +427,8 @@ class Sequencer:
         self._end_epoch()
         self._epoch = commit, self._runtime.call_later(EPOCH_TIMEOUT_S, self._end_epoch)
         finish, on_end = partial(self._on_epoch_result, commit), partial(self._on_unlocked, commit)
-        Epoch(self._transactions, commit.members, commit.deadline, finish, on_end).begin()
+        members, forwarded = commit.members, commit.forwarded
+        Epoch(self._transactions, members, commit.deadline, finish, on_end, forwarded).begin()
 
     def _on_epoch_result(self, commit: _Commit, results: Sequence[Result]) -> None:
         result = results[0]
@@ -435,7 +465,9 @@ class Sequencer:
 
         ops, on_end = [each.op for each in commit.members], partial(self._on_unlocked, commit)
         as_deadline = ExtensibleDeadline if commit.pipelines[0].submission.extensible else float
-        self.evaluator.begin(ops, as_deadline(commit.deadline), finish, on_end, renew)
+        self.evaluator.begin(
+            ops, as_deadline(commit.deadline), finish, on_end, renew, commit.forwarded
+        )
 
     def _run_alone(self, commit: _Commit) -> None:
         (member,) = commit.members
@@ -451,17 +483,25 @@ class Sequencer:
 
         # The failure of a single operation, such as ``SET NX``, is its result.
         op = member.op if is_transaction else Atomic((member.op,), len(member.keys) == 1)
-        self._transactions.begin(op, commit.deadline, finish, partial(self._on_unlocked, commit))
+        on_end = partial(self._on_unlocked, commit)
+        self._transactions.begin(op, commit.deadline, finish, on_end, commit.forwarded)
 
     def _on_results(self, commit: _Commit, results: Sequence[Result]) -> None:
         """Record the results of ``commit``. Transactions without a result wait again."""
-        start = 0
+        start, committed = 0, commit.forwarded.committed
+        if commit.forwarded.fenced:
+            mark("commit rejected by a fence")
+            results = ()
         if not results or results[0].status is not Status.UNKNOWN:
             commit.decided_at = self._runtime.now()
         for pipeline in commit.pipelines:
             count, pipeline.running = pipeline.running, 0
             if start < len(results):
+                if committed is None and pipeline.submission.batch.ticket is not None:
+                    pipeline.submission.in_doubt = True
                 self._complete(pipeline, results[start : start + count])
+                if committed:
+                    pipeline.recorded = pipeline.index
             start += count
         self._schedule()
 
@@ -477,7 +517,5 @@ class Sequencer:
             self._schedule()
         if submission.remaining:
             return
-        batch, results = submission.batch, submission.results
-        if batch.maybe_applied:  # the attempt of another sequencer may still commit
-            results = [x if x.status is Status.OK else _UNKNOWN for x in results]
-        batch.end_attempt(ProposalOutcome.APPLIED, Results(results))
+        outcome = ProposalOutcome.UNKNOWN if submission.in_doubt else ProposalOutcome.APPLIED
+        submission.batch.end_attempt(outcome, Results(submission.results))

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from array import array
 from collections import defaultdict
-from collections.abc import Callable, Generator, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from itertools import starmap
 from typing import Final
 
@@ -162,18 +162,20 @@ def can_be_split(ops: Sequence[Simple], independent: bool) -> bool:
 
 
 def merge_results(
-    op: Atomic, slices: Sequence[Slice], replies: Sequence[Result], results: list[Result]
+    count: int, indexes: Iterable[Sequence[int]], replies: Sequence[Result], results: list[Result]
 ) -> Iterator[None]:
-    """Fill the empty ``results`` with one result per operation, yielding after each slice.
+    """Fill the empty ``results`` for ``count`` operations, yielding after each slice.
+
+    ``indexes`` has the ``Slice.indexes`` of each reply.
 
     After a rejection, only the rejecting slices contribute, and other operations are ``ABORTED``.
     An operation that spans several slices gets its first failing result.
     """
-    results += [Result(Status.ABORTED)] * len(op.ops)
+    results += [Result(Status.ABORTED)] * count
     done = all(reply.status <= Status.CREATED for reply in replies)
-    for each, reply in zip(slices, replies, strict=False):
+    for each, reply in zip(indexes, replies, strict=False):
         if done or reply.status is not Status.OK:
-            for index, result in zip(each.indexes, reply.parts, strict=False):
+            for index, result in zip(each, reply.parts, strict=False):
                 if done and results[index].status is Status.OK is result.status:
                     results[index] = Result(Status.OK)  # the parts have different versions
                 elif results[index].status in _REPLACEABLE:

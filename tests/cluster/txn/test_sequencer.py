@@ -8,7 +8,6 @@ from raftcache.cache.engine.fiber import wait
 from raftcache.cache.engine.reply_limit import REPLY_TOO_LARGE
 from raftcache.cache.ops import Atomic, Condition, Eval, Get, Incr, Match, Result, Set, Status
 from raftcache.cluster.batches import ExtensibleDeadline
-from raftcache.cluster.txn import coordinator
 from raftcache.cluster.txn.coordinator import cause_of
 from raftcache.compat.redis.commands import COMMANDS_BY_NAME, operation_for
 from raftcache.compat.redis.evaluation.overlay import Overlay
@@ -50,8 +49,10 @@ def test_paused_sequencer_drops_transaction_that_its_sender_gave_up(stage: Stage
     )
     process = stage.node(sequencer).process
     process.pause()
-    result = run_transaction(stage, Atomic(tuple(Set(key, b"old") for key in keys)), via)
-    assert result.status is Status.UNKNOWN
+    node = stage.node(via)
+    future = node.batch([Set(key, b"old") for key in keys], node.now() + 0.1, atomic=True)
+    assert stage.result(future)[0].status is Status.UNKNOWN
+    stage.wait(1.0)
     assert run_transaction(stage, Atomic((Set(keys[0], b"new"),)), via).status is Status.OK
     process.resume(timers_last=True)
     stage.wait(3.0)
@@ -340,12 +341,3 @@ def test_mget_in_one_group_waits_as_a_whole_for_a_locked_key(
     for node in stage.cluster.nodes.values():
         node.peers.groups[1] = node.replicas[1].raft.on_message
     assert client.replies(1)[0].startswith(b"*2\r\n$3\r\nnew\r\n")
-
-
-def test_epoch_with_unknown_outcome_is_not_repeated(
-    stage: Stage, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(coordinator, "buggify", lambda name: name == "vote reply lost")
-    one, two = stage.key_of(0), stage.key_of(1)
-    assert run_transaction(stage, increments(one, two)).status is Status.UNKNOWN
-    assert (stage.read(one).value, stage.read(two).value) == (b"1", b"1")

@@ -46,15 +46,20 @@ from raftcache.cluster.txn import coordinator
 from raftcache.cluster.txn.coordinator import (
     INDETERMINATE,
     TXN_BYTES,
+    Ballot,
     Coordinator,
-    Round,
     Transactions,
     TransactionVoters,
     extra_time_s,
-    outcome_of,
     votes_of,
 )
-from raftcache.cluster.txn.evaluator import CrossGroupEvaluator, Renew
+from raftcache.cluster.txn.evaluator import (
+    CrossGroupEvaluator,
+    Renew,
+    final_result,
+    without_versions,
+)
+from raftcache.cluster.txn.manifests import ForwardedRuns
 from raftcache.cluster.txn.slices import SLICE_BYTES, SLICE_KEYS
 from raftcache.compat.redis.evaluation.cross_group_overlay import (
     ClusterOverlay,
@@ -106,14 +111,12 @@ class CrossGroupCommandEvaluator(CrossGroupEvaluator):
         finish: FinishCallback,
         on_end: Callable[[], None],
         renew: Renew,
+        forwarded: ForwardedRuns,
     ) -> None:
         def run() -> None:
-            evaluation = _Evaluation(self, ops, deadline, renew)
+            evaluation = _Evaluation(self, ops, deadline, renew, forwarded)
             try:
-                results = [
-                    packing.pack_result(result) if type(op) is Packed else _without_versions(result)
-                    for op, result in zip(ops, evaluation.run(), strict=False)
-                ]
+                results = [*map(final_result, ops, evaluation.run())]
             except Exception:
                 _log.exception("cross-group evaluation failed")
                 results = [Result(Status.INVALID)]
@@ -145,9 +148,14 @@ class _Evaluation:
     """One cross-group evaluation, with its retries. All methods except ``end`` run in a fiber."""
 
     def __init__(
-        self, owner: CrossGroupCommandEvaluator, ops: Sequence[Any], deadline: float, renew: Renew
+        self,
+        owner: CrossGroupCommandEvaluator,
+        ops: Sequence[Any],
+        deadline: float,
+        renew: Renew,
+        forwarded: ForwardedRuns,
     ) -> None:
-        self._renew = renew
+        self._renew, self._forwarded = renew, forwarded
         self._owner, self._transactions = owner, owner.transactions
         self._runtime, self._deadline = owner.transactions.runtime, deadline
         first = ops[0]
@@ -358,24 +366,24 @@ class _Evaluation:
         ]
         if (op := self._idempotent) is not None:
             index = groups.index(home[0]) if results[0].status is Status.OK else -1
-            evaluated = _without_versions(results[0]), fingerprint(op.op)
+            evaluated = without_versions(results[0]), fingerprint(op.op)
             prepare = replace(requests[index][1], session=(op.session, op.seq), evaluated=evaluated)
             requests[index] = home[0], prepare
         # The voting deadlines are fixed, so the deadline of an attempt is not extensible.
         deadline = min(float(self._deadline), self._runtime.now() + coordinator.ATTEMPT_TIMEOUT_S)
-        transactions.coordinated.add(txn)
-        votes: Sequence[Result] = wait(
-            lambda finish: Round(transactions.router, requests, deadline + extra_s, finish).begin()
-        )
+        forwarded = self._forwarded
+        attached = forwarded.attach(requests, evaluated=results)
+        ballot = partial(Ballot, transactions, attached, forwarded, self._deadline)
+        votes: Sequence[Result] = wait(lambda finish: ballot(finish).begin(deadline + extra_s))
         if len(votes) == len(voters):
             transactions.note_votes(voters, votes)
-        if buggify("vote reply lost"):
-            votes = [*votes[:-1], _UNKNOWN]
         self._pending += 1
-        if (commit := outcome_of(voters, votes)) is None:
+        if (commit := forwarded.committed) is None:
             transactions.recover(txn, voters, self._count_down)
             return [_UNKNOWN] * len(results)
         transactions.decide(txn, voters, commit=commit, then=self._count_down)
+        if forwarded.fenced:
+            return [_UNAVAILABLE]
         return results if commit else self._rejection(votes)
 
     def _rejection(self, votes: Sequence[Result]) -> Sequence[Result] | None:
@@ -421,8 +429,3 @@ class _LockingRead(Coordinator):
             self.held = txn, voters
         else:
             self._owner.decide(txn, voters, commit=False)
-
-
-def _without_versions(result: Result) -> Result:
-    """Clear the versions and fencing tokens, which are provisional in this evaluation."""
-    return replace(result, version=0, token=0, parts=tuple(map(_without_versions, result.parts)))

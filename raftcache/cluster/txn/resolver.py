@@ -1,0 +1,178 @@
+"""Resolution of transactions whose results did not come back from another node's sequencer.
+
+1. Each attempt to forward a batch has a ``Ticket``, whose *stamp* is the cluster time.
+2. A ``Prepare`` with forwarded transactions carries the range of their stamps and a manifest. A
+   group that votes yes retains both with its results (see ``cache.engine.vote_receipts``).
+3. If the reply is lost, the sender logs a ``Fence`` in every group, because a script may have used
+   any of them. The group returns its receipts, and from then on votes no on stamps up to the fence.
+4. The sender now knows every yes vote that the attempt will ever get. A commit with all of its
+   votes has been applied, and its receipts yield the results. The router resubmits the rest.
+
+A transaction that was rejected or only read may leave no receipt. Repeating it is correct unless a
+later one of its pipeline has committed, so that one's manifest includes the earlier result.
+
+The outcome stays unknown if a group is unavailable, has discarded a receipt with the same or a
+higher stamp, or did not retain a large result. Safety does not depend on the clock (Liskov, Shrira
+and Wroclawski, "Efficient at-most-once messages based on synchronized clocks", TOCS 1991). A fence
+also rejects the older batches of other nodes, which the sequencer returns to their senders.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterator, Mapping, Sequence
+from functools import partial
+from itertools import islice
+from typing import Any, Final
+
+from raftcache.cache.command_batch import Results
+from raftcache.cache.engine.vote_receipts import VoteReceipt, decode_receipts, decode_retained
+from raftcache.cache.ops import Atomic, Fence, Idempotent, Result, Status
+from raftcache.cluster.batches import DEADLINE_TOLERANCE_S, Batch
+from raftcache.cluster.messages import Ticket
+from raftcache.cluster.metadata.clock import ClusterClock
+from raftcache.cluster.txn.coordinator import STEP_TIMEOUT_S, TXN_BYTES, Round, Transactions
+from raftcache.cluster.txn.epochs import Member
+from raftcache.cluster.txn.evaluator import final_result
+from raftcache.cluster.txn.manifests import Manifest, decode_manifest
+from raftcache.cluster.txn.slices import merge_results
+from raftcache.raft.proposals import ProposalOutcome
+from raftcache.runtime.buggify import mark
+from raftcache.runtime.effects import Cancellable
+
+_UNKNOWN: Final = Result(Status.UNKNOWN)
+_UNAVAILABLE: Final = Result(Status.UNAVAILABLE)
+_LOCKED: Final = Result(Status.LOCKED)
+
+
+class _Attempt:
+    """A forwarded batch with an unknown outcome."""
+
+    def __init__(self, batch: Batch, reported: Sequence[Result]) -> None:
+        self.batch = batch
+        self.ops: list[Any] = [*batch.ops]
+        self.reported = [*reported] or [_UNKNOWN] * len(self.ops)
+        self.timer: Cancellable | None = None
+        self.found: dict[int, Result] = {}
+        """The results in the receipts, by index in the batch."""
+
+    def end(self, default: Result) -> None:
+        """Deliver the results, with ``default`` for those that are neither reported nor found."""
+        if self.timer is not None:
+            self.timer.cancel()
+            self.timer = None
+        if self.batch.finished:
+            return
+        results = []
+        for index, disconnected in enumerate(self.batch.disconnected_flags()):
+            result = self.reported[index]
+            if result.status is Status.UNKNOWN:
+                result = self.found.get(index, default)
+            results.append(_UNAVAILABLE if disconnected and result == _LOCKED else result)
+        self.batch.end_attempt(ProposalOutcome.APPLIED, Results(results))
+
+
+class Resolver:
+    """Issues a node's tickets, and resolves its forwarded transactions."""
+
+    def __init__(self, transactions: Transactions, clock: ClusterClock) -> None:
+        self._runtime, self._router = transactions.runtime, transactions.router
+        self._slots, self._clock = transactions.slots, clock
+        self._sender = self._runtime.random.getrandbits(63)
+        self._last_stamp = 0
+        self._waiting: dict[Ticket, _Attempt] = {}
+        """The attempts that will share the next ``Fence``."""
+
+    def new_ticket(self) -> Ticket | None:
+        """Return a ticket, or None while the cluster time is unknown."""
+        if not self._clock.known:
+            return None
+        self._last_stamp = max(self._last_stamp + 1, self._clock.now_us())
+        return Ticket(self._last_stamp, self._sender)
+
+    def resolve(self, batch: Batch, reported: Sequence[Result]) -> None:
+        """End the attempt of ``batch`` as ``APPLIED``, with ``LOCKED`` for what was not applied.
+
+        ``reported`` is empty unless the sequencer has replied with some results ``UNKNOWN``.
+        """
+        assert batch.ticket is not None
+        batch.in_flight_write = True
+        if not self._waiting:
+            self._runtime.call_soon(self._send_fence)
+        attempt = self._waiting[batch.ticket] = _Attempt(batch, reported)
+        if reported:  # a timeout in the router would lose the known results
+            delay_s = batch.deadline - DEADLINE_TOLERANCE_S - self._runtime.now()
+            attempt.timer = self._runtime.call_later(max(delay_s, 0.0), attempt.end, _UNKNOWN)
+
+    def _send_fence(self) -> None:
+        attempts, self._waiting = self._waiting, {}
+        stamps = [ticket.stamp for ticket in attempts]
+        fence = Fence(min(stamps), max(stamps))
+        steps = [(group, fence) for group in range(self._slots.groups)]
+        latest = max(float(each.batch.deadline) for each in attempts.values())
+        deadline = max(latest, self._runtime.now() + STEP_TIMEOUT_S)
+        Round(self._router, steps, deadline, partial(self._on_fenced, attempts)).begin()
+
+    def _on_fenced(self, attempts: Mapping[Ticket, _Attempt], replies: Sequence[Result]) -> None:
+        commits: dict[bytes, list[VoteReceipt]] = defaultdict(list)
+        available = [reply for reply in replies if reply.status is Status.OK]
+        for reply in available:
+            for receipt in decode_receipts(reply.value or b""):
+                commits[receipt.txn[:TXN_BYTES]].append(receipt)
+        for receipts in commits.values():
+            self._collect(attempts, receipts)
+        for ticket, attempt in attempts.items():
+            if _UNKNOWN in attempt.found.values():
+                mark("transaction reply too large for its receipt")
+            if len(available) < len(replies):
+                attempt.end(_UNKNOWN)
+            elif any(ticket.stamp <= reply.number for reply in replies):
+                mark("transaction receipts discarded")
+                attempt.end(_UNKNOWN)
+            else:
+                expired = attempt.batch.deadline <= self._runtime.now()
+                attempt.end(_UNAVAILABLE if expired else _LOCKED)
+
+    def _collect(self, attempts: Mapping[Ticket, _Attempt], receipts: list[VoteReceipt]) -> None:
+        """Add the results of one commit to ``attempts``, if all of its votes were yes."""
+        manifests = [decode_manifest(each.manifest) for each in receipts]
+        head = max(manifests, key=lambda each: each.votes)
+        if len(receipts) != head.votes:
+            return
+        if not any(run.ticket in attempts for run in head.runs):
+            return
+        mark("results of forwarded transactions recovered from receipts")
+        parts = decode_retained(head.evaluated) if head.evaluated else _merge(receipts, manifests)
+        earlier = iter(decode_retained(head.earlier))
+        for run in head.runs:
+            results = [*islice(earlier, run.earlier)]
+            if (attempt := attempts.get(run.ticket)) is not None:
+                ops = attempt.ops[run.index : run.index + run.count]
+                results += self._results(head, ops, iter(parts[run.start :]))
+                attempt.found.update(enumerate(results, run.index - run.earlier))
+
+    def _results(self, head: Manifest, ops: list[Any], parts: Iterator[Result]) -> Iterator[Result]:
+        """Yield the results that the sequencer would have returned for a run."""
+        if head.evaluated:  # an evaluation may have ended before the end of the run
+            yield from map(final_result, ops, parts)
+            return
+        for op in ops:
+            if head.is_epoch:
+                member = Member(op, self._slots)
+                own = tuple(islice(parts, len(member.parts or ())))
+                result = member.result(own)
+            else:
+                own = tuple(parts)
+                is_transaction = isinstance(op, Atomic | Idempotent)
+                result = Result(Status.OK, parts=own) if is_transaction else own[0]
+            yield _UNKNOWN if _UNKNOWN in own else result
+
+
+def _merge(receipts: Sequence[VoteReceipt], manifests: Sequence[Manifest]) -> Sequence[Result]:
+    """Return the result of each operation of a commit."""
+    indexes = [each.indexes for each in manifests]
+    votes = [Result(Status.OK, parts=decode_retained(each.parts)) for each in receipts]
+    results: list[Result] = []
+    for _ in merge_results(len(set().union(*indexes)), indexes, votes, results):
+        pass
+    return results

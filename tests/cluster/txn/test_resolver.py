@@ -1,0 +1,212 @@
+"""Definite results for cross-group transactions during a failover, in virtual time."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+
+from raftcache.cache.engine import vote_receipts
+from raftcache.cache.ops import Atomic, Get, Idempotent, Incr, Prepare, Result, Set, Status
+from raftcache.cluster.batches import Batch
+from raftcache.cluster.txn import coordinator
+from raftcache.native import ENABLED
+from tests.support.cluster.stage import Stage
+from tests.support.cluster.transactions import (
+    run_transaction,
+    start_transaction,
+    transactions_settled,
+)
+from tests.support.resp.simulated_client import Client, front_end
+
+BOTH = "redis.call('INCR',KEYS[1]);return(redis.call('INCR',KEYS[2]))"
+UNDECLARED = "redis.call('INCR',KEYS[1]);return(redis.call('INCR',ARGV[1]))"
+READ = "return(redis.call('EXISTS',KEYS[1],KEYS[2]))"
+PIPELINES = {
+    "MULTI|INCR a|RPUSH b x|EXEC": "+OK +QUEUED +QUEUED *2 :1 :1",
+    "WATCH a|MULTI|INCR a|INCR b|EXEC": "+OK +OK +QUEUED +QUEUED *2 :1 :1",
+    "MULTI|INCR c|MSET a 1 b 1|INCR b|EXEC": "+OK +QUEUED +QUEUED +QUEUED *3 :1 +OK :2",
+    "MSET a 1 b 1": "+OK",
+    "MSETNX a 1 b 1": ":1",
+    "GET a|MSET a 0 b 5|INCR a|INCR c|DEL b c": "$-1 +OK :1 :1 :2",
+    "MSET a 1 b 1|MSETNX b 2 c 2|DEL b c|MSETNX c 3|MSET a 1 b 1": "+OK :0 :1 :1 +OK",
+    "INCR b|RENAME b a": ":1 +OK",
+    f"EVAL {BOTH} 2 a b": ":1",
+    f"EVAL {UNDECLARED} 1 a b": ":1",
+    f"EVAL_RO {READ} 2 a b|MSET a 0 b 0|EVAL {BOTH} 2 a b|EVAL_RO {READ} 2 a b": ":0 +OK :1 :2",
+}
+"""Commands that leave ``a`` at 1, and their replies. ``b`` is not in the group of the others."""
+
+
+def increments(stage: Stage, number: int = 0) -> Atomic:
+    return Atomic(tuple(Incr(stage.key_of(group, number)) for group in (0, 1)))
+
+
+def numbers(result: Result) -> list[int]:
+    assert result.status is Status.OK
+    return [part.number for part in result.parts]
+
+
+def start_clients(stage: Stage, via: str, native: bool) -> Callable[[], None]:
+    """Start every kind of transaction, and return a function that checks the results."""
+    server, clients = front_end(stage, via, native), []
+    for number, pipeline in enumerate(PIPELINES, start=10):
+        keys = {"a": (0, number), "b": (1, number), "c": (0, number + 20)}
+        commands = [
+            tuple(stage.key_of(*keys[x]) if x in keys else x for x in command.split())
+            for command in pipeline.split("|")
+        ]
+        clients.append((Client(stage, via, server), pipeline, stage.key_of(0, number)))
+        clients[-1][0].send(*commands)
+    ops = increments(stage), Idempotent(b"key", 1, increments(stage, 1))
+    batches = [start_transaction(stage, op, via) for op in ops]
+
+    def check() -> None:
+        for client, pipeline, _ in clients:
+            replies = b"".join(client.replies(pipeline.count("|") + 1))
+            assert replies.decode().split() == PIPELINES[pipeline].split(), pipeline
+        stage.until(lambda: all(batches))
+        assert [numbers(result) for (result,) in batches] == [[1, 1], [1, 1]]
+        assert {stage.read(key, via).value for _, _, key in clients} == {b"1"}
+
+    return check
+
+
+def withhold_replies(stage: Stage) -> None:
+    """Make the sequencer execute forwarded batches without replying."""
+    node = stage.node(stage.leader(0))
+
+    def submit(batch: Batch) -> None:
+        batch._attempt_ended = lambda *_: None
+        node.sequencer.submit(batch)
+
+    node.router.forwarder.to_sequencer = submit
+
+
+def withhold_prepares(stage: Stage, name: str, group: int) -> list[Callable[[], None]]:
+    """Keep a node from sending ``Prepare`` to ``group``. Each returned callback sends one."""
+    router, held = stage.node(name).router, list[Callable[[], None]]()
+    original = router.submit
+
+    def submit(ops: Any, *args: Any, **options: Any) -> None:
+        if type(ops[0]) is Prepare and options["group"] == group:
+            held.append(lambda: original(ops, *args, **options))
+        else:
+            original(ops, *args, **options)
+
+    router.submit = submit
+    return held
+
+
+def after_lost_reply(stage: Stage, *ops: Atomic) -> list[Result]:
+    """Return the results of a pipeline whose sequencer fails just before its reply."""
+    node, results = stage.node(stage.followers(0)[0]), list[Result]()
+    withhold_replies(stage)
+    node.sequence(ops, node.now() + 5.0, results.extend)
+    stage.wait(0.2)
+    stage.isolate(stage.leader(0))
+    stage.until(lambda: bool(results))
+    return results
+
+
+@pytest.mark.parametrize("native", sorted({False, ENABLED}))
+@pytest.mark.parametrize("size", [3, 5])
+def test_resolver_recovers_replies_of_committed_transactions(native: bool, size: int) -> None:
+    stage = Stage(size=size, replication=3)
+    via = min(stage.followers(0), key=lambda name: 0 in stage.node(name).replicas)
+    assert (0 in stage.node(via).replicas) == (size == 3)
+    withhold_replies(stage)
+    check = start_clients(stage, via, native)
+    stage.wait(0.3)
+    assert stage.read(stage.key_of(0), via).value == b"1"
+    stage.isolate(stage.leader(0))
+    check()
+
+
+@pytest.mark.parametrize("group", [0, 1])
+@pytest.mark.parametrize("votes", [0, 1, 6])
+@pytest.mark.parametrize("fault", ["kill", "freeze", "partition"])
+def test_failover_is_invisible(stage: Stage, group: int, votes: int, fault: str) -> None:
+    stage.lead(0, "n1")
+    stage.lead(1, "n2")
+    victim = stage.leader(group)
+    check = start_clients(stage, "n3", ENABLED)
+    receipts = stage.node(victim).replicas[group].machine.participant.receipts
+    stage.until(lambda: len(receipts.table) >= votes)
+    if fault == "kill":
+        stage.cluster.crash(victim, power=False)
+    elif fault == "freeze":
+        stage.node(victim).process.pause()
+    else:
+        stage.isolate(victim)
+    check()
+
+
+def test_fence_rejects_delayed_prepare_of_former_sequencer(stage: Stage) -> None:
+    stage.lead(0, "n1")
+    held = [withhold_prepares(stage, "n1", group) for group in (0, 1)]
+    results = start_transaction(stage, increments(stage), "n3")
+    stage.until(lambda: all(held))
+    stage.node("n1").process.pause()
+    stage.until(lambda: bool(results) and transactions_settled(stage))
+    assert numbers(results[0]) == [1, 1]
+    stage.node("n1").process.resume(timers_last=True)
+    for (send,) in held:
+        send()
+    stage.wait(1.0)
+    assert stage.node("n1").transactions.fence
+    assert [stage.read(stage.key_of(group)).value for group in (0, 1)] == [b"1", b"1"]
+
+
+def test_resolver_repeats_transaction_that_lacks_a_vote(stage: Stage) -> None:
+    withhold_prepares(stage, stage.leader(0), 1)
+    assert [*map(numbers, after_lost_reply(stage, increments(stage)))] == [[1, 1]]
+
+
+def test_resolver_keeps_rejection_that_precedes_a_commit(stage: Stage) -> None:
+    one, two = stage.key_of(0), stage.key_of(1)
+    stage.set(one, b"text")
+    results = after_lost_reply(stage, increments(stage), Atomic((Set(one, b"5"), Set(two, b"5"))))
+    assert [each.status for each in results] == [Status.NOT_AN_INTEGER, Status.OK]
+
+
+def test_resolver_recovers_single_group_transaction_of_a_pipeline(stage: Stage) -> None:
+    results = after_lost_reply(stage, increments(stage), Atomic((Incr(stage.key_of(1)),)))
+    assert [*map(numbers, results)] == [[1, 1], [2]]
+
+
+def test_resolver_reports_unknown_after_receipts_were_discarded(
+    stage: Stage, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(vote_receipts, "MAX_BYTES", 0)
+    assert after_lost_reply(stage, increments(stage)) == [Result(Status.UNKNOWN)]
+
+
+def test_oversized_reply_affects_no_other_transaction_of_its_epoch(stage: Stage) -> None:
+    large, ops = stage.key_of(1, 1), increments(stage).ops
+    stage.set(large, bytes(vote_receipts.MAX_RESULT_BYTES + 1))
+    first, second = after_lost_reply(stage, Atomic((*ops, Get(large)), True), Atomic(ops, True))
+    assert (first.status, numbers(second)) == (Status.UNKNOWN, [2, 2])
+
+
+@pytest.mark.parametrize("via", ["n1", "n2"])
+def test_missing_vote_is_resolved(stage: Stage, monkeypatch: pytest.MonkeyPatch, via: str) -> None:
+    stage.lead(0, "n1")
+    monkeypatch.setattr(coordinator, "buggify", lambda name: name == "vote reply lost")
+    assert numbers(run_transaction(stage, increments(stage), via)) == [1, 1]
+
+
+def test_coordinator_gets_results_after_recovery_has_finished(stage: Stage) -> None:
+    stage.lead(0, "n1")
+    stage.lead(1, "n2")
+    node, results = stage.node("n3"), list[Result]()
+    on_reply, node.router.forwarder.on_reply = node.router.forwarder.on_reply, lambda *_: None
+    node.transactions.begin(increments(stage), node.now() + 5.0, results.extend)
+    stage.until(lambda: not transactions_settled(stage))
+    stage.until(lambda: transactions_settled(stage))
+    node.router.forwarder.on_reply = on_reply
+    for name in ("n1", "n2"):
+        node.router.on_down(name)
+    stage.until(lambda: bool(results))
+    assert numbers(results[0]) == [1, 1]
