@@ -177,8 +177,8 @@ class EntryGenerator:
         """Wrap ``ops`` in a ``Prepare``, which a later log entry commits or aborts."""
         until_ms = self._model.time_ms + 2000
         part = Atomic(tuple(ops), independent=True)
-        txn, stamp = b"txn%d" % self._rng.getrandbits(32), self._model.fence + 1
-        stamps = self._rng.choice((None, None, (stamp, stamp), (stamp - 1, stamp)))
+        txn, fence = b"txn%d" % self._rng.getrandbits(32), self._model.fence
+        stamps = self._rng.choice((None, None, (2**62, 2**62), (fence, 2**62)))
         return Prepare(txn, ((0, until_ms),), until_ms, part, stamps=stamps)
 
     def _race(self) -> Iterator[Sequence[Op]]:

@@ -479,7 +479,7 @@ class ReferenceModel:
             if not expired and size <= vote_receipts.MAX_BYTES:
                 break
             size -= self.receipts.pop(each.txn).cost
-            self.receipt_horizon = max(self.receipt_horizon, *each.stamps)
+            self.receipt_horizon = max(self.receipt_horizon, each.stamps[1])
         while self.outcomes and next(iter(self.outcomes.values()))[0] < self.time_ms:
             del self.outcomes[next(iter(self.outcomes))]
 

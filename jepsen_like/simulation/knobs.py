@@ -47,6 +47,7 @@ KNOBS: Final[dict[str, dict[str, float]]] = {
     "compat.redis.commands.bitmaps": {"_CHUNK_BYTES": 2},
     "compat.redis.commands.rdb.payload": {"_CHECKED_BYTES": 8},
     "cache.keyspace.eviction": {"_SLACK": 0},
+    "cache.engine.vote_receipts": {"MAX_BYTES": 4_000, "MAX_RESULT_BYTES": 100},
     "cache.engine.records": {"PAGE_ROWS": 16},
     "cache.engine.state_machine": {"MAX_APPLIED_WORK": 500, "MAX_READ_WORK": 1},
     "cache.keyspace.scan": {"SLICE_KEYS": 5, "_SLACK": 0},

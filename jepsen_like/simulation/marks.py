@@ -17,7 +17,8 @@ PROBABILITIES: Final = (0.01, 0.1, 0.5)
 ALWAYS_ENABLED: Final = {
     "transaction participants get zero reply size limit": 0.5,
     "cross-group evaluation pauses after a read": 0.5,
-    "vote reply lost": 0.35,
+    "vote reply lost": 0.2,
+    "results of the sequencer lost": 0.1,
     "effects made to fail validation": 0.2,
     "outcome for blocked clients reported as unknown": 0.4,
     "key in a pipeline presumed locked": 0.3,

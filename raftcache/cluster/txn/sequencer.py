@@ -517,5 +517,8 @@ class Sequencer:
             self._schedule()
         if submission.remaining:
             return
+        if submission.batch.ticket is not None and buggify("results of the sequencer lost"):
+            submission.batch.end_attempt(ProposalOutcome.UNKNOWN)
+            return
         outcome = ProposalOutcome.UNKNOWN if submission.in_doubt else ProposalOutcome.APPLIED
         submission.batch.end_attempt(outcome, Results(submission.results))

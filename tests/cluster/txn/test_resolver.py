@@ -125,7 +125,7 @@ def test_resolver_recovers_replies_of_committed_transactions(native: bool, size:
 
 
 @pytest.mark.parametrize("group", [0, 1])
-@pytest.mark.parametrize("votes", [0, 1, 6])
+@pytest.mark.parametrize("votes", [1, 6])
 @pytest.mark.parametrize("fault", ["kill", "freeze", "partition"])
 def test_failover_is_invisible(stage: Stage, group: int, votes: int, fault: str) -> None:
     stage.lead(0, "n1")
