@@ -28,7 +28,7 @@ from raftcache.cache.ops import (
     Write,
 )
 from raftcache.cluster.backup.coordinator import BackupCoordinator
-from raftcache.cluster.batches import Callers, FinishCallback
+from raftcache.cluster.batches import Caller, Callers, FinishCallback
 from raftcache.cluster.control.agreement import SettingsAgreement
 from raftcache.cluster.control.bootstrap import Bootstrap
 from raftcache.cluster.control.controller import Controller
@@ -180,6 +180,7 @@ class Node:
         runtime, peers, topology, settings = self.runtime, self.peers, self.topology, self.settings
         self.router = Router(runtime, peers, topology, self.replicas, self.group_metrics, settings)
         self.client_memory = self.router.memory
+        self.revocations = self.router.revocations
         self.router.rejections.would_fit = self.budgets.would_fit
         self.transactions = Transactions(runtime, topology.slots, self.replicas, self.router)
         self.sequencer = Sequencer(self.transactions, self.holders.prefixes)
@@ -513,8 +514,11 @@ class Node:
         group: int | None = None,
         consistency: Consistency = Consistency.LINEARIZABLE,
         max_staleness: float | None = None,
+        caller: Caller | None = None,
     ) -> None:
-        self.router.submit(ops, deadline, finish, group, max_staleness, _READ_KINDS[consistency])
+        self.router.submit(
+            ops, deadline, finish, group, max_staleness, _READ_KINDS[consistency], caller=caller
+        )
 
     def submit_batch(
         self,
@@ -534,13 +538,23 @@ class Node:
         self.transactions.note_version(group, results[len(results) - 1].version)
         finish(results)
 
-    def atomically(self, op: Atomic | Idempotent, deadline: float, finish: FinishCallback) -> None:
-        self.sequencer.atomically(op, deadline, finish)
+    def atomically(
+        self,
+        op: Atomic | Idempotent,
+        deadline: float,
+        finish: FinishCallback,
+        caller: Caller | None = None,
+    ) -> None:
+        self.sequencer.atomically(op, deadline, finish, caller)
 
     def sequence(
-        self, ops: Sequence[Read | Write], deadline: float, finish: FinishCallback
+        self,
+        ops: Sequence[Read | Write],
+        deadline: float,
+        finish: FinishCallback,
+        caller: Caller | None = None,
     ) -> None:
-        self.router.sequence(ops, deadline, finish)
+        self.router.sequence(ops, deadline, finish, caller)
 
     def _attempt_once(self, op: Idempotent, finish: FinishCallback) -> None:
         deadline = self.now() + self.settings.default_timeout
@@ -565,9 +579,11 @@ class Node:
 
         return future, finish
 
-    def write(self, op: Write, deadline: float) -> asyncio.Future[Result]:
+    def write(
+        self, op: Write, deadline: float, caller: Caller | None = None
+    ) -> asyncio.Future[Result]:
         future, finish = self._future()
-        self.submit((op,), deadline, finish)
+        self.submit((op,), deadline, finish, caller=caller)
         return future
 
     def read(
@@ -576,14 +592,20 @@ class Node:
         deadline: float,
         consistency: Consistency = Consistency.LINEARIZABLE,
         max_staleness: float | None = None,
+        caller: Caller | None = None,
     ) -> asyncio.Future[Result]:
         future, finish = self._future()
         options: Any = {"consistency": consistency, "max_staleness": max_staleness}
-        self.submit((Get(key),), deadline, finish, **options)
+        self.submit((Get(key),), deadline, finish, caller=caller, **options)
         return future
 
     def batch(
-        self, ops: Sequence[Get | Write], deadline: float, *, atomic: bool = False
+        self,
+        ops: Sequence[Get | Write],
+        deadline: float,
+        *,
+        atomic: bool = False,
+        caller: Caller | None = None,
     ) -> asyncio.Future[list[Result]]:
         future: asyncio.Future[list[Result]] = self.runtime.future()
 
@@ -594,10 +616,10 @@ class Node:
         if atomic and len(ops) > 1:
             combined, count = combine_atomic(ops, self.router.limits.max_response_bytes), len(ops)
             self.atomically(
-                combined, deadline, lambda results: finish(split_result(results[0], count))
+                combined, deadline, lambda results: finish(split_result(results[0], count)), caller
             )
         else:
-            self.submit(ops, deadline, finish)
+            self.submit(ops, deadline, finish, caller=caller)
         return future
 
     def is_isolated(self) -> bool:

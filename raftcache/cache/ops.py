@@ -874,6 +874,9 @@ VALUE_TOO_LONG: Final = Result(
     Status.LIMIT_EXCEEDED, value=b"ERR string exceeds maximum allowed size (proto-max-bulk-len)"
 )
 """Result of an ``Append`` that would make a value longer than its ``max_bytes``."""
+REVOKED: Final = Result(Status.UNAVAILABLE, number=1)
+"""Result of an operation whose authorization ended before it started."""
+REVOKED_REASON: Final = "The user's permissions have changed or cannot be confirmed"
 PIPELINE_FULL: Final = Result(
     Status.LIMIT_EXCEEDED,
     value=b"ERR the earlier replies to the pipeline are too large (max_response_bytes); this"

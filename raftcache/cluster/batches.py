@@ -105,11 +105,19 @@ class PartialResults(RenewedResults):
         self.indexes = indexes
 
 
+class Caller(Protocol):
+    """The client on whose behalf an operation is submitted."""
+
+    disconnected: bool
+    revoked: bool
+    """Whether its requests in progress have lost their authorization (``routing.revocation``)."""
+
+
 class Callers(Protocol):
     """The clients whose operations the fast path has put into one batch."""
 
-    def disconnected(self) -> Sequence[bool]:
-        """Return, for each operation, whether its client has disconnected."""
+    def clients(self) -> Sequence[Caller]:
+        """Return the client of each operation."""
         ...
 
     def pipeline_lengths(self) -> list[int]:
@@ -132,16 +140,20 @@ class ClientRequest:
         "_count",
         "_renewed",
         "_results",
+        "caller",
         "deadline",
         "disconnected",
         "finish",
         "held_bytes",
     )
 
-    def __init__(self, count: int, deadline: float, finish: FinishCallback) -> None:
+    def __init__(
+        self, count: int, deadline: float, finish: FinishCallback, caller: Caller | None = None
+    ) -> None:
         self.deadline = deadline
         self._count = count
         self.finish = finish
+        self.caller = caller
         self.disconnected = False
         self.held_bytes = 0
         """Bytes of replies buffered while the remaining operations are postponed."""
@@ -156,6 +168,9 @@ class ClientRequest:
     def disconnected_flags(self, indexes: Sequence[int]) -> list[bool]:
         """Return, for each operation at ``indexes``, whether its client has disconnected."""
         return [self.disconnected] * len(indexes)
+
+    def callers_at(self, indexes: Sequence[int]) -> Sequence[Caller | None]:
+        return [self.caller] * len(indexes)
 
     def renew(self, deadline: float) -> None:
         """Extend the deadline."""
@@ -195,8 +210,11 @@ class SharedRequest(ClientRequest):
         return 0 < self._delivered < self._count
 
     def disconnected_flags(self, indexes: Sequence[int]) -> list[bool]:
-        disconnected = self.callers.disconnected()
-        return [disconnected[index] for index in indexes]
+        return [caller.disconnected for caller in self.callers_at(indexes)]
+
+    def callers_at(self, indexes: Sequence[int]) -> Sequence[Caller]:
+        clients = self.callers.clients()
+        return [clients[index] for index in indexes]
 
     def add_results(self, indexes: Sequence[int], results: Sequence[Result]) -> None:
         self._delivered += len(indexes)
@@ -232,6 +250,7 @@ class Batch:
         "partial",
         "parts",
         "pipelines",
+        "recalled",
         "sent_at",
         "sent_to",
         "size",
@@ -273,6 +292,8 @@ class Batch:
         """
         self.finished = False
         """Whether the results have been delivered to the requests."""
+        self.recalled = False
+        """Whether the current attempt must end early (see ``routing.revocation``)."""
         self.idempotent = kind not in MUTATING_KINDS
         """Whether the batch can be retried after an unknown outcome."""
         self.needs_leader = kind not in _FOLLOWER_KINDS
@@ -292,8 +313,8 @@ class Batch:
         """Results received so far from the node to which the batch was forwarded."""
 
     def is_abandoned(self, now: float) -> bool:
-        """Return whether the batch is finished or past its deadline, and so must not be applied."""
-        return self.finished or 0 < self.deadline <= now
+        """Return whether no further operation of the batch may be applied."""
+        return self.finished or self.recalled or 0 < self.deadline <= now
 
     def extend(self, deadline: float) -> None:
         """Extend the deadline of the batch and its requests, up to the limit that each allows."""
@@ -344,9 +365,17 @@ class Batch:
             for each in request.disconnected_flags(indexes)
         ]
 
+    def revoked_flags(self) -> Sequence[bool]:
+        """Return, for each operation, whether its caller is revoked."""
+        return [
+            caller is not None and caller.revoked
+            for request, indexes, _ in self.parts
+            for caller in request.callers_at(indexes)
+        ]
+
     def end_attempt(self, outcome: ProposalOutcome, results: Results = _NO_RESULTS) -> None:
         """Report the outcome of the current attempt."""
-        self.working = False
+        self.working = self.recalled = False
         self._attempt_ended(self, outcome, results)
 
     def deliver(self, results: Sequence[Result]) -> None:

@@ -671,6 +671,14 @@ class UsersAck(msgspec.Struct, array_like=True, gc=False, tag=71):
     """Acknowledgment that the sender has reloaded the user table."""
 
     round: int
+    draining: bool = False
+    """Whether a second acknowledgment follows, once the revoked requests have ended."""
+
+
+class Recall(msgspec.Struct, array_like=True, gc=False, tag=74):
+    """Request to start no further operation of forwarded batches, and to reply to them."""
+
+    ids: list[int]
 
 
 class UsersRequest(msgspec.Struct, array_like=True, gc=False, tag=72):
@@ -835,6 +843,7 @@ Message = (
     | ListConfirmed
     | UsersChanged
     | UsersAck
+    | Recall
     | UsersRequest
     | UsersReply
     | TimeRequest

@@ -17,7 +17,7 @@ from typing import Protocol
 from raftcache.cache.command_batch import CommandBatch
 from raftcache.cache.ops import Atomic, Get, Idempotent, Read, Result, Status, Write
 from raftcache.cluster.backup.coordinator import BackupCoordinator
-from raftcache.cluster.batches import Callers, FinishCallback
+from raftcache.cluster.batches import Caller, Callers, FinishCallback
 from raftcache.cluster.control.bootstrap import Bootstrap
 from raftcache.cluster.control.budgets import Budgets
 from raftcache.cluster.control.decommission import RemovalClient
@@ -30,6 +30,7 @@ from raftcache.cluster.replica.manager import ReplicaManager
 from raftcache.cluster.replica.near_holders import NearHolders
 from raftcache.cluster.routing.client_memory import ClientMemory
 from raftcache.cluster.routing.exactly_once import ExactlyOnce
+from raftcache.cluster.routing.revocation import Revocations
 from raftcache.cluster.status import StatusReporter
 from raftcache.cluster.status_schema import ClusterStatus
 from raftcache.cluster.topology import Topology
@@ -55,7 +56,8 @@ class Consistency(enum.Enum):
 class Service(Protocol):
     """The operations that a node offers to its front ends.
 
-    Every ``deadline`` is a value of the monotonic clock (``now``), in seconds.
+    Every ``deadline`` is a value of the monotonic clock (``now``), in seconds. A request on behalf
+    of a client must name it as ``caller``, so that a revocation cancels the request.
     """
 
     name: str
@@ -68,6 +70,7 @@ class Service(Protocol):
     client_memory: ClientMemory
     exactly_once: ExactlyOnce
     holders: NearHolders
+    revocations: Revocations
     users: UserStore
     watches: Watches
 
@@ -94,7 +97,9 @@ class Service(Protocol):
         """Return a random 63-bit integer."""
         ...
 
-    def write(self, op: Write, deadline: float) -> asyncio.Future[Result]:
+    def write(
+        self, op: Write, deadline: float, caller: Caller | None = None
+    ) -> asyncio.Future[Result]:
         """Submit a write. The future completes after the write is committed and applied."""
         ...
 
@@ -104,12 +109,18 @@ class Service(Protocol):
         deadline: float,
         consistency: Consistency = Consistency.LINEARIZABLE,
         max_staleness: float | None = None,
+        caller: Caller | None = None,
     ) -> asyncio.Future[Result]:
         """Read ``key``. ``max_staleness`` bounds the age of a ``STALE`` read, in seconds."""
         ...
 
     def batch(
-        self, ops: Sequence[Get | Write], deadline: float, *, atomic: bool = False
+        self,
+        ops: Sequence[Get | Write],
+        deadline: float,
+        *,
+        atomic: bool = False,
+        caller: Caller | None = None,
     ) -> asyncio.Future[list[Result]]:
         """Submit several operations and return their results in the same order.
 
@@ -131,6 +142,7 @@ class Service(Protocol):
         group: int | None = None,
         consistency: Consistency = Consistency.LINEARIZABLE,
         max_staleness: float | None = None,
+        caller: Caller | None = None,
     ) -> None:
         """Submit operations and call ``finish`` once with the results, possibly before returning.
 
@@ -165,12 +177,22 @@ class Service(Protocol):
         """
         ...
 
-    def atomically(self, op: Atomic | Idempotent, deadline: float, finish: FinishCallback) -> None:
+    def atomically(
+        self,
+        op: Atomic | Idempotent,
+        deadline: float,
+        finish: FinishCallback,
+        caller: Caller | None = None,
+    ) -> None:
         """Apply ``op`` atomically, even across groups. ``finish`` receives one result."""
         ...
 
     def sequence(
-        self, ops: Sequence[Read | Write], deadline: float, finish: FinishCallback
+        self,
+        ops: Sequence[Read | Write],
+        deadline: float,
+        finish: FinishCallback,
+        caller: Caller | None = None,
     ) -> None:
         """Apply each of ``ops`` atomically and in order, even if its keys span several groups.
 
@@ -203,6 +225,7 @@ def submit_to_groups(
     deadline: float,
     finish: FinishCallback,
     max_staleness: float | None = None,
+    caller: Caller | None = None,
 ) -> None:
     """Submit a keyless operation to ``groups``. ``finish`` receives their results in order."""
     remaining = len(groups)
@@ -219,13 +242,21 @@ def submit_to_groups(
 
     for index, group in enumerate(groups):
         done = partial(on_result, index)
-        service.submit((op,), deadline, done, group=group, max_staleness=max_staleness)
+        service.submit(
+            (op,), deadline, done, group=group, max_staleness=max_staleness, caller=caller
+        )
 
 
 def results_from_groups(
-    service: Service, op: Read | Write, groups: Sequence[int], deadline: float
+    service: Service,
+    op: Read | Write,
+    groups: Sequence[int],
+    deadline: float,
+    caller: Caller | None = None,
 ) -> asyncio.Future[Sequence[Result]]:
     """Submit ``op`` to each of ``groups``, and return a future with one result per group."""
     future: asyncio.Future[Sequence[Result]] = asyncio.get_running_loop().create_future()
-    submit_to_groups(service, op, groups, deadline, partial(set_result_if_pending, future))
+    submit_to_groups(
+        service, op, groups, deadline, partial(set_result_if_pending, future), caller=caller
+    )
     return future

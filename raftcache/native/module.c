@@ -27,7 +27,7 @@ static PyMemberDef callers_members[] = {
 };
 
 static PyMethodDef callers_methods[] = {
-    {"disconnected", (PyCFunction)callers_disconnected, METH_NOARGS, NULL},
+    {"clients", (PyCFunction)callers_clients, METH_NOARGS, NULL},
     {"pipeline_lengths", (PyCFunction)callers_pipeline_lengths, METH_NOARGS, NULL},
     {"select", (PyCFunction)callers_select, METH_O, NULL},
     {"pipelines", (PyCFunction)callers_pipelines, METH_NOARGS, NULL},

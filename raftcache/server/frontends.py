@@ -30,7 +30,6 @@ class FrontEnds:
         self._settings = settings
         access = Access(settings.password, metrics.auth_failures)
         access.attach(service, from_log=settings.users_file is None)
-        access.listeners.append(service.watches.interrupt_all)
         self._users_file = None
         if settings.users_file is not None:
             self._users_file = watch_users(service.runtime, settings, access)

@@ -199,6 +199,7 @@ class StateChecker:
         ops: Sequence[Any],
         deadline: float,
         finish: Callable[[Sequence[Result]], None],
+        *args: Any,
     ) -> None:
         """Instrument a request to the sequencer.
 
@@ -216,7 +217,7 @@ class StateChecker:
             self._read_sets.on_results(node, ended, results, began)
             finish(results)
 
-        sequence(ops, deadline, finished)
+        sequence(ops, deadline, finished, *args)
 
     def _atomically(
         self,
@@ -225,6 +226,7 @@ class StateChecker:
         op: Any,
         deadline: float,
         finish: Callable[[Sequence[Result]], None],
+        *args: Any,
     ) -> None:
         self._at_most_once.on_submitted((op,))
         began = self._cluster.scheduler.now
@@ -238,7 +240,7 @@ class StateChecker:
                 self.groups[groups.pop()].on_result(node, op, results[0])
             finish(results)
 
-        atomically(op, deadline, finished)
+        atomically(op, deadline, finished, *args)
 
     def _submit(
         self,

@@ -7,7 +7,7 @@ Every node authorizes its clients with a local copy, which it also saves in its 
 the leader replies after a linearizable read. The copy is then valid (``current``) for
 ``acl_lease``, measured from the *sending* of that request. Input from clients is processed only
 after ``check_lease``. A node that changes the table notifies all other nodes and waits until they
-have reloaded it.
+have reloaded it and have drained the requests that it revokes (see ``routing.revocation``).
 
 **Loss of the log.** Group 0 may restart empty, or return to an older state in a forced recovery.
 Each table therefore has a version, and a node never replaces its copy with an older one. After such
@@ -162,6 +162,8 @@ class UserStore:
         self._round = 0
         self._unacknowledged: dict[str, asyncio.Future[None]] = {}
         """Peers that have not yet acknowledged this node's latest change to the user table."""
+        self._draining: dict[str, asyncio.Future[None]] = {}
+        """Nodes that have acknowledged that change, but still have revoked requests."""
 
     # -- the lease
 
@@ -260,6 +262,8 @@ class UserStore:
     @handles(NodeEvent.PEER_DOWN)
     def on_down(self, node: str) -> None:
         self._peer_versions.pop(node, None)
+        if node in self._draining:
+            set_result_if_pending(self._draining[node], None)
 
     def _note_version(self, node: str, version: int) -> None:
         self._peer_versions[node] = version
@@ -470,10 +474,18 @@ class UserStore:
             peers.send(node, payload(UsersChanged(self._round)))
         self._has_users = True
         await self._refresh(self._runtime.now() + self._lease_s)
-        for future in self._unacknowledged.values():
+        await self._wait_for(self._unacknowledged, deadline)
+        revocations = self._router.revocations
+        drained = self._draining[self._topology.node] = self._runtime.future()
+        revocations.when_drained(partial(set_result_if_pending, drained, None))
+        await self._wait_for(self._draining, self._now() + revocations.timeout_s + ACK_TIMEOUT_S)
+
+    async def _wait_for(self, futures: dict[str, asyncio.Future[None]], deadline: float) -> None:
+        """Wait for ``futures`` until ``deadline``, then remove them."""
+        for future in futures.values():
             with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(future, deadline - self._runtime.now())
-        self._unacknowledged = {}
+                await asyncio.wait_for(future, deadline - self._now())
+        futures.clear()
 
     @handles(UsersChanged)
     def on_changed(self, node: str, message: UsersChanged) -> None:
@@ -483,11 +495,23 @@ class UserStore:
 
         def acknowledge(confirmed: bool) -> None:
             if confirmed:
-                self._peers.send(node, payload(UsersAck(message.round)))
+                revocations = self._router.revocations
+                self._peers.send(node, payload(UsersAck(message.round, revocations.draining)))
+                if revocations.draining:
+                    revocations.when_drained(partial(self._send_drained, node, message.round))
 
         self._read(self._now() + self._lease_s, acknowledge)
 
+    def _send_drained(self, node: str, round_number: int) -> None:
+        self._peers.send(node, payload(UsersAck(round_number)))
+
     @handles(UsersAck)
     def on_ack(self, node: str, message: UsersAck) -> None:
-        if message.round == self._round and node in self._unacknowledged:
+        if message.round != self._round:
+            return
+        if node in self._draining:
+            set_result_if_pending(self._draining[node], None)
+        elif node in self._unacknowledged:
+            if message.draining:
+                self._draining[node] = self._runtime.future()
             set_result_if_pending(self._unacknowledged[node], None)

@@ -308,7 +308,7 @@ class Proposer:
         for_each(waiting, lambda batch: batch.end_attempt(outcome))
 
     def expire_queued(self) -> None:
-        """Drop timed-out batches, which the router's queue limits no longer count."""
+        """Drop recalled batches, and timed-out ones, which the router's limits no longer count."""
         now = self._runtime.now()
         for queue in (self._small, self._large, self._replica.evaluator.prepares):
             if abandoned := [batch for batch in queue if batch.is_abandoned(now)]:

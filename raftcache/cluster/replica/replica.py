@@ -368,8 +368,7 @@ class Replica:
             self.locks.expire_waiters()
         self.isolated(self.leases.on_timer)
         self.isolated(self.evaluator.on_timer)
-        if self.applying or self.evaluator.started:
-            self.isolated(self.proposer.expire_queued)
+        self.isolated(self.proposer.expire_queued)
         if (self.applying or self.evaluator.active) and self.busy:
             self.proposer.decline_votes()
         if not self.raft.is_leader:

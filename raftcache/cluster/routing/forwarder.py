@@ -36,6 +36,7 @@ from raftcache.cluster.messages import (
     ForwardReply,
     Fragment,
     InProgress,
+    Recall,
     payload,
 )
 from raftcache.cluster.replica.replica import Replica
@@ -216,6 +217,23 @@ class Forwarder:
             if batch is not None and batch.sent_to == node:
                 batch.sent_at = now
                 batch.extend(now + self._timeout_s)
+
+    def send_recalls(self) -> None:
+        """Notify the recipients of the recalled batches. A notice may overtake a large batch."""
+        recalls: dict[str, list[int]] = {}
+        for message_id, batch in self._sent.items():
+            if batch.recalled:
+                recalls.setdefault(batch.sent_to, []).append(message_id)
+        for node, ids in recalls.items():
+            self._peers.send(node, payload(Recall(ids)))
+
+    @handles(Recall)
+    def on_recall(self, node: str, message: Recall) -> None:
+        ids = set(message.ids)
+        for batch, (sender, _, message_id) in self._serving.items():
+            if sender == node and message_id in ids:
+                mark("forwarded batch recalled")
+                batch.recalled = True
 
     def on_reply(self, node: str, message: ForwardReply) -> None:
         """Process a reply or a chunk of one. Raises ``WireError`` if it is invalid."""

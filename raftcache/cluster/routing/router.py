@@ -37,6 +37,7 @@ from raftcache.cache.ops import (
     NOT_APPLIED,
     PIPELINE_FULL,
     POSTPONED,
+    REVOKED,
     AcquireLease,
     Get,
     Idempotent,
@@ -57,6 +58,7 @@ from raftcache.cluster.batches import (
     MUTATING_KINDS,
     PIPELINED_KINDS,
     Batch,
+    Caller,
     Callers,
     ClientRequest,
     ExtensibleDeadline,
@@ -76,12 +78,13 @@ from raftcache.cluster.routing.client_memory import ClientMemory
 from raftcache.cluster.routing.forwarder import Forwarder
 from raftcache.cluster.routing.leader_hints import LeaderHints
 from raftcache.cluster.routing.rejections import MemoryRejections
+from raftcache.cluster.routing.revocation import Revocations
 from raftcache.cluster.topology import Topology
 from raftcache.config.limits import Limits
 from raftcache.raft.batching import Linger
 from raftcache.raft.proposals import ProposalOutcome
 from raftcache.raft.transport.peers import Peers
-from raftcache.runtime.buggify import buggify
+from raftcache.runtime.buggify import buggify, mark
 from raftcache.runtime.callbacks import for_each, reraise
 from raftcache.runtime.counters import GroupMetrics
 from raftcache.runtime.effects import Runtime
@@ -136,6 +139,7 @@ class Router:
         self._metrics = metrics
         self.limits = limits
         self.leaders = LeaderHints(runtime, peers, topology, replicas)
+        self.revocations = Revocations(runtime, self)
         self.rejections = MemoryRejections(metrics)
         self._linger = Linger(runtime, self._schedule)
         """Delays forwarding after each reply, to collect the same clients' next requests."""
@@ -172,8 +176,12 @@ class Router:
         group: int | None = None,
         max_staleness: float | None = None,
         read_kind: BatchKind = BatchKind.READ,
+        caller: Caller | None = None,
     ) -> None:
         """See ``Service.submit``. ``read_kind`` applies to groups that are only read."""
+        if caller is not None and caller.revoked:
+            finish([REVOKED] * len(ops))
+            return
         if deadline <= self._runtime.now():
             # The request expired before it got here, and the client may have given up.
             finish([_UNAVAILABLE] * len(ops))
@@ -189,7 +197,7 @@ class Router:
             finish([_UNAVAILABLE] * count)
             return
         self.total_operations += 0 if is_step else count
-        request = ClientRequest(count, deadline, finish)
+        request = ClientRequest(count, deadline, finish, caller)
         if max_staleness is not None:
             read_kind = _STALE_READ
         parts = self._indexes_by_group(keys, request) if group is None else {group: range(count)}
@@ -230,11 +238,17 @@ class Router:
         self._dispatch(batch)
 
     def sequence(
-        self, ops: Sequence[Read | Write], deadline: float, finish: FinishCallback
+        self,
+        ops: Sequence[Read | Write],
+        deadline: float,
+        finish: FinishCallback,
+        caller: Caller | None = None,
     ) -> None:
         """See ``Service.sequence``. A separate batch avoids waiting for other clients."""
         count, size = len(ops), sum(map(size_of, ops))
-        if size > self.limits.max_frame:
+        if caller is not None and caller.revoked:
+            finish([REVOKED] * count)
+        elif size > self.limits.max_frame:
             finish([ENCODED_TOO_LARGE] * count)
         elif deadline <= self._runtime.now() or self._full(count, size):
             finish([_UNAVAILABLE] * count)
@@ -244,7 +258,7 @@ class Router:
             self.bytes += size
             batch = Batch(0, _SEQUENCE, self._attempt_ended, deadline)
             self._allow_extension(batch)
-            batch.add(ClientRequest(count, deadline, finish), range(count), ops, size)
+            batch.add(ClientRequest(count, deadline, finish, caller), range(count), ops, size)
             self.outstanding[batch] = None
             self._dispatch(batch)
 
@@ -368,7 +382,7 @@ class Router:
 
     def _dispatch(self, batch: Batch) -> None:
         """Submit the batch to the local replica, forward it or park it."""
-        if batch.finished:
+        if batch.finished or (self.revocations.draining and self._drop_revoked(batch)):
             return
         if batch.kind is _SEQUENCE:
             node = None if buggify("second sequencer") else self.leaders.select_sequencer()
@@ -483,6 +497,7 @@ class Router:
         request, indexes = owners[span[0]][0], [owners[position][1] for position in span]
         ops: list[Any] = [batch.ops[position] for position in span]
         group, maybe_applied = batch.group, batch.maybe_applied
+        (caller,) = request.callers_at(indexes[:1])
         as_deadline = ExtensibleDeadline if batch.extensible_until else float
 
         def deliver(indexes: Sequence[int], results: Sequence[Result]) -> None:
@@ -497,10 +512,11 @@ class Router:
                 return
             if len(ops) > 1:
                 request.renew(deadline := self._runtime.now() + self.limits.default_timeout)
-                self.submit(ops[1:], as_deadline(deadline), partial(deliver, indexes[1:]), group)
+                on_rest = partial(deliver, indexes[1:])
+                self.submit(ops[1:], as_deadline(deadline), on_rest, group, caller=caller)
             deliver(indexes[:1], results)
 
-        self.sequence(ops[:1], as_deadline(batch.deadline), on_first)
+        self.sequence(ops[:1], as_deadline(batch.deadline), on_first, caller)
 
     def _give_up(self, batch: Batch) -> None:
         """Fail the batch without retrying and without waiting for the current attempt."""
@@ -575,6 +591,32 @@ class Router:
         self._call_guarded(
             lambda: for_each(done, lambda each: each[0].add_results(each[1], each[2]))
         )
+
+    # -- revocation
+
+    def cancel_revoked(self, *, give_up: bool) -> bool:
+        """Drop or recall the revoked operations, and return whether there were any."""
+        revoked = [batch for batch in self.outstanding if any(batch.revoked_flags())]
+        for batch in revoked:
+            if batch.finished:
+                continue
+            if give_up:
+                self._give_up(batch)
+            elif not batch.in_flight_write:
+                self._drop_revoked(batch)
+            elif not batch.maybe_applied:
+                batch.recalled = True
+        self.forwarder.send_recalls()
+        return bool(revoked)
+
+    def _drop_revoked(self, batch: Batch) -> bool:
+        """Fail the revoked operations and resubmit the others, or return False to keep all."""
+        retry = [not each for each in batch.revoked_flags()]
+        if all(retry) or batch.maybe_applied:
+            return False
+        mark("queued operations of a revoked client dropped")
+        self._finish_some(batch, [REVOKED] * len(retry), retry)
+        return True
 
     # -- peer events and timers
 

@@ -42,6 +42,7 @@ from raftcache.cache.ops import (
 )
 from raftcache.cluster.batches import (
     DECLINED,
+    Caller,
     ExtensibleDeadline,
     FinishCallback,
     RenewedResults,
@@ -126,6 +127,7 @@ class Transactions:
         finish: FinishCallback,
         on_end: Callable[[], None] | None = None,
         forwarded: ForwardedRuns | None = None,
+        caller: Caller | None = None,
     ) -> None:
         """Coordinate the transaction ``op`` on this node. Its keys may span several groups.
 
@@ -136,7 +138,9 @@ class Transactions:
             on_end: Given by the sequencer. Called after ``finish``, once the groups have released
                 the transaction's locks or have failed to confirm that.
         """
-        Coordinator(self, op, deadline, finish, on_end, forwarded).begin()
+        coordinator = Coordinator(self, op, deadline, finish, on_end, forwarded)
+        coordinator.caller = caller
+        coordinator.begin()
 
     # -- group clocks and versions
 
@@ -289,6 +293,7 @@ class Transactions:
 class Coordinator:
     """The coordinator of one transaction, which retries until a final result or the deadline."""
 
+    caller: Caller | None = None
     hold_ms = 0
     """Extra time in milliseconds before a leader may recover the transaction (``Prepare.hold_ms``).
     """
@@ -358,7 +363,9 @@ class Coordinator:
         if self._forwarded.runs and not self._read_only:  # only a vote leaves a receipt
             self._prepare(sequential=self._long or buggify("sequential transaction"))
         elif len(groups) == 1 and (self._atomic.ops or self._session is not None):
-            owner.router.submit((self._op,), self._deadline, self._finish, group=groups[0])
+            owner.router.submit(
+                (self._op,), self._deadline, self._finish, group=groups[0], caller=self.caller
+            )
         elif self._read_only and self._session is None and not self._long:
             self._read()
         else:
@@ -392,7 +399,9 @@ class Coordinator:
             if attempt < READ_ATTEMPTS:
                 self._read(attempt + 1)
             elif self._on_end is None:  # the sequencer orders the read among the writes
-                self._owner.router.sequence((self._op,), self._deadline, self._on_sequenced)
+                self._owner.router.sequence(
+                    (self._op,), self._deadline, self._on_sequenced, self.caller
+                )
             else:
                 self._prepare(sequential=False)
             return

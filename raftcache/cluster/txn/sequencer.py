@@ -20,11 +20,12 @@ from typing import Final
 from raftcache.cache.command_batch import Results, total_value_bytes
 from raftcache.cache.engine.participant import Lockable, all_keys
 from raftcache.cache.engine.written_keys import written_keys
-from raftcache.cache.ops import POSTPONED, Atomic, Get, Idempotent, Inspect, Result, Status
+from raftcache.cache.ops import POSTPONED, REVOKED, Atomic, Get, Idempotent, Inspect, Result, Status
 from raftcache.cluster.batches import (
     DEADLINE_TOLERANCE_S,
     DECLINED,
     Batch,
+    Caller,
     ExtensibleDeadline,
     FinishCallback,
     size_of,
@@ -202,7 +203,13 @@ class Sequencer:
         """Whether any transaction is waiting or in progress."""
         return bool(self._pipelines or self._running)
 
-    def atomically(self, op: Atomic | Idempotent, deadline: float, finish: FinishCallback) -> None:
+    def atomically(
+        self,
+        op: Atomic | Idempotent,
+        deadline: float,
+        finish: FinishCallback,
+        caller: Caller | None = None,
+    ) -> None:
         """See ``Service.atomically``.
 
         This node coordinates a single-group, large or read-only transaction itself, unless it must
@@ -213,9 +220,14 @@ class Sequencer:
         if needs_all_groups(atomic, self._slots) or (
             suits_sequencer(atomic) and len({*self._slots.groups_of(all_keys(atomic))}) > 1
         ):
-            self._router.sequence((op,), deadline, finish)
+            self._router.sequence((op,), deadline, finish, caller)
+        elif caller is not None and caller.revoked:
+            finish((REVOKED,))
         else:
-            self._transactions.begin(op, deadline, partial(self._router.rejections.deliver, finish))
+            if caller is not None:
+                finish = self._router.revocations.track(caller, finish)
+            deliver = partial(self._router.rejections.deliver, finish)
+            self._transactions.begin(op, deadline, deliver, caller=caller)
 
     def submit(self, batch: Batch) -> None:
         """Execute each operation of ``batch`` atomically, and each client's operations in order.
@@ -272,7 +284,11 @@ class Sequencer:
             submission = pipeline.submission
             if submission.batch.finished or now >= submission.expires_at:
                 self._complete(pipeline, [_UNAVAILABLE] * len(pipeline.members))
-            elif submission.in_doubt or self._is_fenced(submission.batch):
+            elif (
+                submission.in_doubt
+                or submission.batch.recalled
+                or self._is_fenced(submission.batch)
+            ):
                 self._complete(pipeline, [_LOCKED] * len(pipeline.members))
             elif submission.reply_bytes > self._router.limits.max_response_bytes:
                 self._complete(pipeline, [POSTPONED] * len(pipeline.members))

@@ -96,12 +96,6 @@ class Scope(NamedTuple):
     name: bytes
     """A key or a key prefix, in stored form. A prefix matches only keys of its own database."""
     is_prefix: bool = False
-    permissions: bytes = b""
-    """A fingerprint of the permissions that filter the keys, or empty if all keys are included.
-
-    A cursor is valid only with the same fingerprint, because a client that has gained a permission
-    has missed the earlier changes to those keys.
-    """
 
 
 class TooManyWatchersError(Exception):
@@ -123,7 +117,6 @@ class _Topic:
     scope: Scope
     groups: range
     context: bytes
-    may_read: Callable[[bytes], bool] | None
     watchers: int = 0
     idle: dict[Watcher, None] = field(default_factory=dict)
     """The watchers that have received all queued events and are waiting for the next one."""
@@ -147,12 +140,10 @@ def _size_of(event: WatchEvent) -> int:
 
 
 def _includes(topic: _Topic, key: bytes) -> bool:
-    name, is_prefix, _ = topic.scope
+    name, is_prefix = topic.scope
     if not is_prefix:
         return key == name
-    if not key.startswith(name) or database_of(key) != database_of(name):
-        return False
-    return topic.may_read is None or topic.may_read(key)
+    return key.startswith(name) and database_of(key) == database_of(name)
 
 
 class Watcher:
@@ -162,13 +153,12 @@ class Watcher:
         self,
         owner: Watches,
         scope: Scope,
-        may_read: Callable[[bytes], bool] | None,
         cursor: bytes | None,
         *,
         is_stream: bool,
     ) -> None:
         self._owner = owner
-        self.scope, self.may_read, self.is_stream = scope, may_read, is_stream
+        self.scope, self.is_stream = scope, is_stream
         self.groups = owner.groups_of(scope)
         self.opened_at = owner.now()
         self.ended = False
@@ -182,7 +172,7 @@ class Watcher:
         """The position in each group up to which changes have been replayed."""
         self._replay: list[tuple[int, LogPosition]] = []
         """The groups that remain to be replayed, each with the position at which to stop."""
-        self._progress_due = self._interrupted = False
+        self._progress_due = False
         self._checked_at = self.opened_at
         self._wakeup: asyncio.Future[None] | None = None
 
@@ -232,10 +222,10 @@ class Watcher:
     def _has_work(self) -> bool:
         queued = self._topic is not None and self._next < self._topic.end
         pending = self._resync or self._replay or self._progress_due
-        return bool(queued or pending or self.ended or self._interrupted)
+        return bool(queued or pending or self.ended)
 
     async def wait(self) -> None:
-        """Wait until there may be events, the stream has ended, or ``interrupt`` is called."""
+        """Wait until there may be events, or the stream has ended."""
         owner = self._owner
         self._wakeup = owner.runtime.future()
         if self._has_work:
@@ -249,14 +239,9 @@ class Watcher:
                 owner.schedule(self, first=True)
                 await self._wakeup
         finally:
-            self._wakeup, self._interrupted = None, False
+            self._wakeup = None
             if self._topic is not None:
                 self._topic.idle.pop(self, None)
-
-    def interrupt(self) -> None:
-        """Make the current or next ``wait`` return."""
-        self._interrupted = True
-        self._owner.schedule(self)
 
     def poll(self) -> None:
         """Wake the watcher if it has events, and end it if this node is too stale."""
@@ -364,7 +349,7 @@ class Watches:
         self._watchers: dict[Watcher, None] = {}
         self._starting: dict[int, dict[Watcher, None]] = {}
         """The watchers that have not started, by the group that they wait for."""
-        self._topics: dict[tuple[bytes, bool, bytes], _Topic] = {}
+        self._topics: dict[tuple[bytes, bool], _Topic] = {}
         self._prefixes: PrefixIndex[_Topic] = PrefixIndex()
         self._scheduled: OrderedDict[Watcher, None] = OrderedDict()
         self._polling = False
@@ -372,25 +357,18 @@ class Watches:
 
     # -- clients
 
-    def open(
-        self,
-        scope: Scope,
-        cursor: str | None = None,
-        may_read: Callable[[bytes], bool] | None = None,
-    ) -> Watcher:
+    def open(self, scope: Scope, cursor: str | None = None) -> Watcher:
         """Open a stream of the changes to the keys in ``scope``.
 
         Args:
             cursor: The cursor of the last event that the client received, from any node.
-            may_read: Selects the keys of a prefix to include. All streams with the same
-                ``scope.permissions`` must select the same keys.
 
         Raises:
             MalformedCursorError: ``cursor`` does not have the syntax of a cursor.
             TooManyWatchersError: The node has reached ``max_watchers``.
         """
         parsed = None if cursor is None else parse_cursor(cursor)
-        return self._add(Watcher(self, scope, may_read, parsed, is_stream=True))
+        return self._add(Watcher(self, scope, parsed, is_stream=True))
 
     async def read_when_changed(
         self,
@@ -412,18 +390,13 @@ class Watches:
             TooManyWatchersError: The node has reached ``max_watchers``.
         """
         while True:
-            watcher = self._add(Watcher(self, Scope(key), None, None, is_stream=False))
+            watcher = self._add(Watcher(self, Scope(key), None, is_stream=False))
             with closing(watcher):
                 while not watcher.ended:
                     await watcher.wait()
                     watcher.take()
                     if not is_unchanged(result := await read()):
                         return result
-
-    def interrupt_all(self) -> None:
-        """Wake all watchers, so that their front ends can check their permissions again."""
-        for watcher in self._watchers:
-            watcher.interrupt()
 
     def groups_of(self, scope: Scope) -> range:
         """Return the groups that can store keys of ``scope``."""
@@ -477,7 +450,7 @@ class Watches:
         scope = watcher.scope
         if scope not in self._topics:
             context = context_of(self._peers.membership.cluster_id, *scope)
-            self._topics[scope] = _Topic(scope, watcher.groups, context, watcher.may_read)
+            self._topics[scope] = _Topic(scope, watcher.groups, context)
             if scope.is_prefix:
                 self._prefixes.add(scope.name, self._topics[scope])
         return self._topics[scope]
@@ -491,7 +464,7 @@ class Watches:
         matched = self._match_prefixes(versions) if self._prefixes else {}
         for key, version in versions.items():
             # A plain tuple equals the ``Scope`` of the key, and is much faster to create.
-            if (topic := topics.get((key, False, b""))) is not None:
+            if (topic := topics.get((key, False))) is not None:
                 matched[topic] = [(key, version)]
         bodies: dict[range, bytes] = {}
         for topic, changes in matched.items():
@@ -516,7 +489,7 @@ class Watches:
         return matched
 
     def _resync_prefixes(self, sorted_keys: list[bytes]) -> None:
-        for (name, is_prefix, _), topic in self._topics.items():
+        for (name, is_prefix), topic in self._topics.items():
             first = bisect_left(sorted_keys, name)
             if is_prefix and first < len(sorted_keys) and sorted_keys[first].startswith(name):
                 self._resync(topic, ResyncReason.SLOW)

@@ -6,10 +6,11 @@ import asyncio
 from collections.abc import Sequence
 
 from raftcache.cache.ops import Clear, Read, Result, Write, mark_indeterminate
-from raftcache.cluster.batches import FinishCallback
+from raftcache.cluster.batches import Caller, FinishCallback
 from raftcache.cluster.service import submit_to_groups
 from raftcache.compat.memcached.counters import MemcachedCounters
 from raftcache.runtime.counters import FrontEndCounters
+from raftcache.server.acl import Login
 from raftcache.server.net.context import ServerContext
 
 
@@ -21,6 +22,13 @@ class MemcachedBackend:
         self.counters = MemcachedCounters(self.service.now(), metrics)
         self._flush_timers: list[asyncio.TimerHandle] = []
         """Holds at most one timer."""
+        self.flush_login: Login | None = None
+        """The login of the client that sent the latest ``flush_all``."""
+        context.access.listeners.append(self._on_users_changed)
+
+    def _on_users_changed(self) -> None:
+        if (login := self.flush_login) and not self.context.access.latest(login).covers(login):
+            self.schedule_flush(None)
 
     def schedule_flush(self, delay_s: float | None) -> None:
         """Replace any scheduled flush with one after ``delay_s``, or cancel it if None."""
@@ -38,6 +46,7 @@ class MemcachedBackend:
         ops: Sequence[Read | Write],
         received_at: float,
         finish: FinishCallback,
+        caller: Caller | None = None,
     ) -> None:
         """Submit ``ops`` with a timeout that starts at ``received_at``.
 
@@ -45,12 +54,17 @@ class MemcachedBackend:
         """
         deadline = received_at + self.limits.default_timeout
         if not isinstance(ops[0], Clear):
-            self.service.submit(ops, deadline, finish)
+            self.service.submit(ops, deadline, finish, caller=caller)
             return
 
         def on_cleared(results: Sequence[Result]) -> None:
             finish([max(mark_indeterminate(results), key=lambda result: result.status)])
 
         submit_to_groups(
-            self.service, ops[0], range(self.service.topology.groups), deadline, on_cleared
+            self.service,
+            ops[0],
+            range(self.service.topology.groups),
+            deadline,
+            on_cleared,
+            caller=caller,
         )

@@ -21,6 +21,7 @@ from raftcache.compat.memcached import binary, meta, text
 from raftcache.compat.memcached.backend import MemcachedBackend
 from raftcache.compat.memcached.operations import (
     FORBIDDEN,
+    REVOKED_ERROR,
     UNAVAILABLE,
     MemcachedError,
     Operations,
@@ -128,6 +129,11 @@ class Call:
             _log.exception("command failed")
             self._fail("SERVER_ERROR internal error; see the node's log for details")
 
+    def revoke(self) -> None:
+        """Fail the command, which must not have submitted an operation."""
+        self.ops, self.exclusive = (), False
+        self._fail(REVOKED_ERROR)
+
     def on_results(self, results: Sequence[Result]) -> None:
         self._counters.count_keys(self.name, self.cas, self.ops, results)
         self.advance(results)
@@ -203,6 +209,11 @@ class MemcachedConnection(ClientConnection):
         self._started = 0.0
         """Time at which the current batch started, on the monotonic clock."""
 
+    def revoke(self) -> None:
+        super().revoke()
+        if self._next is not None:
+            self._next.revoke()
+
     def feed(self, data: bytes) -> None:
         self._parser.feed(data)
 
@@ -258,15 +269,15 @@ class MemcachedConnection(ClientConnection):
         else:
             credentials = None
         if credentials is not None:
-            self.access.log_in(
-                *credentials, self, partial(self._finish_login, frame, credentials[0])
-            )
+            self.access.log_in(*credentials, self, partial(self._finish_login, frame, *credentials))
         else:
             self._send_reply(binary.auth_reply(frame, False) if frame else (_UNAUTHENTICATED,))
 
-    def _finish_login(self, frame: Frame | None, name: bytes, outcome: User | LoginFailure) -> None:
+    def _finish_login(
+        self, frame: Frame | None, name: bytes, password: bytes, outcome: User | LoginFailure
+    ) -> None:
         if isinstance(outcome, User):
-            self.log_in(outcome)
+            self.log_in(outcome, password)
             self._backend.context.audit.login(self, name)
             self._send_reply(binary.auth_reply(frame, True) if frame else (b"STORED\r\n",))
         elif outcome is LoginFailure.INVALID_CREDENTIALS:
@@ -337,6 +348,8 @@ class MemcachedConnection(ClientConnection):
             self._calls.append(call)
             size += call.size
             if call.exclusive:
+                if call.name == b"flush_all":
+                    self._backend.flush_login = self.logins[-1]
                 call.advance(())
                 return
             if type(call.ops) is Probe:
@@ -364,7 +377,7 @@ class MemcachedConnection(ClientConnection):
         if waiting:
             ops = [op for call in waiting for op in call.ops]
             self.pending_finish = partial(self._on_results, waiting)
-            self._backend.submit(ops, self.arrival.since, self.pending_finish)
+            self._backend.submit(ops, self.arrival.since, self.pending_finish, self)
             return
         now, calls = self.now(), self._calls
         if now < self.arrival.since + self._backend.limits.default_timeout - DEADLINE_TOLERANCE_S:

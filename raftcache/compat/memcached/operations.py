@@ -16,6 +16,8 @@ from raftcache.cache.memory_errors import MEMORY_ERRORS, describe_memory_error
 from raftcache.cache.ops import (
     INT64_MAX,
     INT64_MIN,
+    REVOKED,
+    REVOKED_REASON,
     VALUE_TOO_LONG,
     Append,
     Atomic,
@@ -48,6 +50,7 @@ MAX_KEY_BYTES: Final = 250
 BAD_LINE: Final = "CLIENT_ERROR bad command line format"
 NOT_A_NUMBER: Final = "CLIENT_ERROR cannot increment or decrement non-numeric value"
 UNAVAILABLE: Final = "SERVER_ERROR cluster unavailable; the command was not applied"
+REVOKED_ERROR: Final = f"{UNAVAILABLE}: {REVOKED_REASON}"
 FORBIDDEN: Final = "CLIENT_ERROR NOPERM"
 """Prefix of permission errors."""
 OUT_OF_MEMORY: Final = "SERVER_ERROR out of memory storing object"
@@ -108,6 +111,8 @@ def checked(result: Result) -> Result:
         error = TOO_LARGE if result == VALUE_TOO_LONG else _ERRORS[result.status]
         if result.status in MEMORY_ERRORS:
             error = f"{error}: {describe_memory_error(result)}"
+        elif result == REVOKED:
+            error = REVOKED_ERROR
         raise MemcachedError(error)
     return result
 

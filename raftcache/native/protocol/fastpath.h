@@ -15,7 +15,7 @@ enum { READ_BATCH, WRITE_BATCH, IDEMPOTENT_BATCH, EVALUATED_BATCH, SEQUENCED_BAT
 
 static PyTypeObject FastPathType, CallersType;
 
-/* A client that awaits one result. It is outside the ``CommandBatch``, since routing needs only ``disconnected``. */
+/* A client that awaits one result. It is outside the ``CommandBatch``, which is sent to other nodes. */
 typedef struct {
     Client *client;
     /* Index of the operation in the client's pipeline. */
@@ -112,13 +112,13 @@ static int add_caller(Callers *callers, Client *client, uint32_t operation)
     return 1;
 }
 
-/* Return a list that shows for each operation whether its client has disconnected. */
-static PyObject *callers_disconnected(Callers *callers, PyObject *unused)
+/* Return a list with the client of each operation. */
+static PyObject *callers_clients(Callers *callers, PyObject *unused)
 {
-    PyObject *flags = PyList_New((Py_ssize_t)callers->count);
-    for (uint32_t i = 0; flags != NULL && i < callers->count; i++)
-        PyList_SET_ITEM(flags, (Py_ssize_t)i, PyBool_FromLong(callers->callers[i].client->disconnected));
-    return flags;
+    PyObject *clients = PyList_New((Py_ssize_t)callers->count);
+    for (uint32_t i = 0; clients != NULL && i < callers->count; i++)
+        PyList_SET_ITEM(clients, (Py_ssize_t)i, Py_NewRef(callers->callers[i].client));
+    return clients;
 }
 
 /* Return a list with the number of operations per client, in batch order. */

@@ -14,7 +14,7 @@
 permissions that a Redis command requires.
 """
 
-from raftcache.server.acl.access import Access, LoginFailure
+from raftcache.server.acl.access import Access, Login, LoginFailure
 from raftcache.server.acl.user import (
     ALL_DATABASES,
     ANY,
@@ -32,6 +32,7 @@ __all__ = [
     "WRITE",
     "Access",
     "Denial",
+    "Login",
     "LoginFailure",
     "RequiredPermissions",
     "User",

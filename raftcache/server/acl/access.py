@@ -12,7 +12,7 @@ import enum
 import math
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from raftcache.server.acl.passwords import AuthAttempt, PasswordVerifier, digest_of
 from raftcache.server.acl.rules import unpack_all
@@ -32,6 +32,21 @@ class LoginFailure(enum.Enum):
     """The password hashing queue is full."""
     UNAVAILABLE = enum.auto()
     """The credentials cannot be checked, because the node's user table may be out of date."""
+
+
+class Login(NamedTuple):
+    """A user, and the credentials with which a client has authenticated as that user."""
+
+    user: User
+    digest: bytes | None = None
+    """The digest of the password, if the client sent one."""
+    certificate_names: tuple[str, ...] = ()
+    valid: bool = True
+    """Whether the credentials are still accepted."""
+
+    def covers(self, earlier: Login) -> bool:
+        """Return whether the requests that were authorized under ``earlier`` may continue."""
+        return self.user.covers(earlier.user) and (self.valid or not earlier.valid)
 
 
 class Access(AuthThrottle):
@@ -90,10 +105,17 @@ class Access(AuthThrottle):
         for listener in self.listeners:
             listener()
 
-    def latest(self, user: User) -> User:
-        """Return the current definition of ``user``, which has no permissions if it was deleted."""
-        found = self.users.get(user.name)
-        return found if found and found.identity == user.identity else User(user.name)
+    def latest(self, login: Login) -> Login:
+        """Return ``login`` under the current table. A deleted user has no permissions."""
+        user = self.users.get(login.user.name)
+        if user is None or user.identity != login.user.identity:
+            user = User(login.user.name)
+        if login.digest is None:
+            valid = self.implicit_user(login.certificate_names) is user
+        else:
+            matches = self._verifier.check_cached(login.digest, user.passwords)
+            valid = user.enabled and (user.no_password or bool(matches))
+        return login._replace(user=user, valid=valid)
 
     def _with_settings(self, default: User) -> User:
         if not default.configured:

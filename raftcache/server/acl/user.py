@@ -8,7 +8,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
-from functools import cached_property
+from functools import cached_property, lru_cache
 from itertools import filterfalse
 from typing import Final, NamedTuple
 
@@ -121,6 +121,23 @@ class Selector:
         names = {"@all", command, command.partition("|")[0], *categories, *extra_names}
         return next(rule for rule in reversed(self.commands) if rule[1:] in names)[0] == "+"
 
+    def covers(self, other: Selector) -> bool:
+        """Return whether this grants all that ``other`` does. Patterns are compared literally."""
+        modes = dict(self.keys)
+        databases = ALL_DATABASES if other.databases is None else (*other.databases,)
+        required = RequiredPermissions("", databases=databases, patterns=other.channels)
+        calls = [(name, "") for name in COMMAND_CATEGORIES]
+        calls += [rule[1:].partition("|")[::2] for rule in other.commands if "|" in rule]
+        return (
+            self.denial(required) is None
+            and all(self.has_all_keys(x) or modes.get(key, 0) & x == x for key, x in other.keys)
+            and all(
+                self.allows(name, argument.encode("latin-1"))
+                for name, argument in calls
+                if other.allows(name, argument.encode("latin-1"))
+            )
+        )
+
     def hidden_keys(self, keys: Iterable[bytes], database: int) -> Iterable[bytes]:
         """Return the members of ``keys`` on which this selector grants no permission."""
         applies = self.databases is None or database in self.databases
@@ -207,6 +224,10 @@ class User:
             denials.append(denial)
         return closest_denial(denials)
 
+    def covers(self, other: User) -> bool:
+        """Return whether this user certainly has all permissions of ``other``."""
+        return self.selectors == other.selectors or _covers(self.selectors, other.selectors)
+
     def can_see(self, key: bytes, database: int) -> bool:
         """Return whether the user has any permission on ``key``, and so may see its name."""
         return self.unrestricted or bool(self.visible_keys([key], database))
@@ -216,6 +237,11 @@ class User:
         for selector in self.selectors:
             hidden = selector.hidden_keys(hidden, database)
         return [*filterfalse(hidden_set.__contains__, keys)] if (hidden_set := {*hidden}) else keys
+
+
+@lru_cache(maxsize=256)  # each connection of a user makes the same comparison
+def _covers(selectors: tuple[Selector, ...], others: tuple[Selector, ...]) -> bool:
+    return all(x in selectors or any(each.covers(x) for each in selectors) for x in others)
 
 
 DEFAULT_USER: Final = User(DEFAULT, enabled=True, configured=True, selectors=(ALL_PERMISSIONS,))

@@ -32,21 +32,21 @@ async def authenticate(request: web.Request) -> None:
     access = context.access
     authorization = request.headers.get("Authorization", "").encode("utf-8", "surrogateescape")
     if not authorization or access.ignores(authorization):
-        user = access.implicit_user(connection.certificate_names)
+        user, password = access.implicit_user(connection.certificate_names), None
         if user is None and not access.current:
             raise problem_for_result(Result(Status.UNAVAILABLE))
         if user is None:
             text = f"Authentication is required. {_AUTH_HINT}"
             raise ProblemError(ProblemType.UNAUTHORIZED, text, headers={"WWW-Authenticate": _BASIC})
     else:
-        user = await _verify_credentials(request, authorization)
+        user, password = await _verify_credentials(request, authorization)
         if authorization != connection.authorization:
             context.audit.login(connection, user.name)
-    connection.log_in(user)
+    connection.log_in(user, password)
     connection.authorization = authorization
 
 
-async def _verify_credentials(request: web.Request, authorization: bytes) -> User:
+async def _verify_credentials(request: web.Request, authorization: bytes) -> tuple[User, bytes]:
     connection, context = connection_of(request), server_of(request).context
     access = context.access
     name, password = access.credentials(authorization) or (b"", b"")
@@ -58,7 +58,7 @@ async def _verify_credentials(request: web.Request, authorization: bytes) -> Use
         if isinstance(outcome, User):  # the user table may have changed meanwhile
             outcome = access.check_credentials(name, password) or LoginFailure.INVALID_CREDENTIALS
     if isinstance(outcome, User):
-        return outcome
+        return outcome, password
     if outcome is LoginFailure.UNAVAILABLE:
         raise problem_for_result(Result(Status.UNAVAILABLE))
     if outcome is LoginFailure.BUSY:

@@ -14,7 +14,14 @@ from raftcache.server.http.endpoint import ENDPOINT, Endpoint
 from raftcache.server.http.login import authenticate, wait_for_user_table
 from raftcache.server.http.problems import ProblemError, ProblemType, bad_request
 from raftcache.server.http.query import TimeoutQuery, parse_query, split_target
-from raftcache.server.http.request import authorize, connection_of, deadline_of, server_of, user_of
+from raftcache.server.http.request import (
+    authorize,
+    connection_of,
+    deadline_of,
+    reject_if_revoked,
+    server_of,
+    user_of,
+)
 from raftcache.server.http.transport.connection import disconnect_problem
 from raftcache.server.http.transport.protocol import handler_of
 from raftcache.server.net.connection import DisconnectReason
@@ -120,11 +127,26 @@ async def control_access(request: web.Request, handler: Handler) -> web.StreamRe
         if not connection.access.current:
             await wait_for_user_table(request, endpoint.needs_current_users, _deadline(request))
         await authenticate(request)
+        connection.reset_revocation()
         authorize(request)
     if endpoint.accesses_data and not connection.claim_regular_slot():
         raise disconnect_problem(DisconnectReason.TOO_MANY_CLIENTS)
     request[_ADMITTED] = endpoint
-    return await handler(request)
+    try:
+        response = await handler(request)
+        if endpoint.needs_current_users and endpoint.method == "GET" and not response.prepared:
+            reject_if_revoked(request)
+    except ProblemError as problem:
+        if (
+            connection.revoked
+            and endpoint.requires_auth
+            and problem.kind is ProblemType.UNAVAILABLE
+        ):
+            # Return 401 or 403 if a retry would.
+            await authenticate(request)
+            authorize(request)
+        raise
+    return response
 
 
 def _deadline(request: web.Request) -> float:

@@ -16,7 +16,7 @@ from aiohttp import web
 from msgspec import Meta
 
 from raftcache.cache.memory_errors import MEMORY_ERRORS, describe_memory_error
-from raftcache.cache.ops import Result, Status
+from raftcache.cache.ops import REVOKED, REVOKED_REASON, Result, Status
 
 TYPE_PREFIX: Final = "urn:raftcache:problem:"
 
@@ -313,6 +313,8 @@ def problem_for_result(result: Result, headers: Mapping[str, str] = {}) -> Probl
     kind, detail = _FAILURES[result.status]
     if result.status in MEMORY_ERRORS:
         detail = describe_memory_error(result)
+    elif result == REVOKED:
+        detail = f"{REVOKED_REASON}. Nothing was applied; retry the request."
     if kind in (ProblemType.UNAVAILABLE, ProblemType.STORAGE_FULL):
         headers = {"Retry-After": str(RETRY_AFTER_S), **headers}
     version = result.version if kind is ProblemType.PRECONDITION_FAILED else 0

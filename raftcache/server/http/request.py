@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Final
 
 from aiohttp import StreamReader, web
 
-from raftcache.cache.ops import INT64_MAX, Read, Result, Status, Write
+from raftcache.cache.ops import INT64_MAX, REVOKED, Read, Result, Status, Write
 from raftcache.server.acl import RequiredPermissions, User
 from raftcache.server.acl.user import DEFAULT, denial_message
 from raftcache.server.http.endpoint import ENDPOINT
@@ -38,6 +38,13 @@ def connection_of(request: web.Request) -> HttpConnection:
     return handler_of(request).connection
 
 
+def caller_of(request: web.Request) -> HttpConnection:
+    """Return the ``caller`` for the request's operations, after checking the ACL lease."""
+    connection = connection_of(request)
+    connection.access.check_lease()
+    return connection
+
+
 def server_of(request: web.Request) -> HttpServer:
     return handler_of(request).connection.server
 
@@ -55,6 +62,12 @@ def authorize(request: web.Request) -> None:
         raise problem_for_result(Result(Status.UNAVAILABLE))
     if not user_of(request).unrestricted:
         require(request, request[ENDPOINT].required_permissions(lambda: key_of(request)))
+
+
+def reject_if_revoked(request: web.Request) -> None:
+    """Raise ``ProblemError`` if the request has been revoked. Nothing may have been applied."""
+    if caller_of(request).revoked:
+        raise problem_for_result(REVOKED)
 
 
 def require(request: web.Request, *required: RequiredPermissions) -> None:
@@ -150,7 +163,7 @@ async def execute(request: web.Request, operation: Read | Write, deadline: float
             future.set_result(results[0])
 
     connection.pending_finish = finish
-    service.submit((operation,), deadline, finish)
+    service.submit((operation,), deadline, finish, caller=caller_of(request))
     result = await future
     connection.pending_finish = None
     # Many clients may get results in one tick; defer some of them to later ticks.
@@ -184,8 +197,7 @@ async def read_body(
         body = stream.read_nowait()
     else:
         body = await _receive_body(stream, limit, too_large, timeout_s)
-    # The permission may have been revoked while the body was in transit.
-    authorize(request)
+    reject_if_revoked(request)
     return body
 
 
@@ -239,17 +251,17 @@ def reject_content_codings(request: web.Request) -> None:
 async def long_lived(request: web.Request, timeout_s: float | None = None) -> AsyncIterator[None]:
     """Run a block that may wait indefinitely, such as a long poll or the loop of an event stream.
 
-    The block is interrupted at its current ``await`` when ``timeout_s`` has passed, the node starts
-    to shut down, or the client closes its side of the connection. For a ``HEAD`` request whose
-    response has begun, it is interrupted at once. The handler then continues after the block and
-    should return its response. If the connection is lost, the whole handler is cancelled instead.
+    The block is interrupted at its current ``await`` when ``timeout_s`` has passed, the request is
+    revoked, the node starts to shut down, or the client closes its side of the connection. For a
+    ``HEAD`` request whose response has begun, it is interrupted at once. The handler then continues
+    after the block and should return its response. If the connection is lost, the whole handler is
+    cancelled instead.
 
-    Time in the block does not count toward the request's latency in the metrics. Permissions can be
-    revoked meanwhile, so call ``authorize`` before sending data.
+    Time in the block does not count toward the request's latency in the metrics.
     """
     handler, connection = handler_of(request), connection_of(request)
     head_sent = request.method == "HEAD" and handler.status != 0
-    ended = connection.disconnected or connection.server.draining or head_sent
+    ended = connection.disconnected or connection.revoked or connection.server.draining or head_sent
     wait, started = asyncio.timeout(0 if ended else timeout_s), connection.now()
     try:
         async with wait:

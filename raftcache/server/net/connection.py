@@ -8,7 +8,8 @@ to ``MAX_BACKLOG_BYTES`` unless the client is still writing its pipeline. All bu
 the shared client memory budget (``limits.ClientMemoryBudget``).
 
 - **Users**: the protocol checks each request against ``user`` before it creates an operation. Lower
-  layers do not know the user.
+  layers do not know the user. If it loses a permission or the client's credentials,
+  ``on_users_changed`` revokes all requests in progress (see ``cluster.routing.revocation``).
 - **Push messages** are sent with ``push``, after the pending replies, or with ``send_message``,
   which does not wait for them.
 - **Blocking commands** are long-running requests; ``on_client_eof`` signals that the client may no
@@ -28,7 +29,8 @@ from typing import TYPE_CHECKING, Any, Final, cast
 import structlog
 
 from raftcache.cluster.batches import FinishCallback
-from raftcache.server.acl import User
+from raftcache.server.acl import Login, User
+from raftcache.server.acl.passwords import digest_of
 from raftcache.server.acl.user import Selector
 from raftcache.server.net.arrival import ArrivalTracker
 from raftcache.server.net.fastpath import Client
@@ -84,6 +86,10 @@ class ClientConnection(Client):
         self.access = context.access
         self.user: User | None = None
         """The ACL user of this connection, or None if the client has yet to authenticate."""
+        self.logins: list[Login] = []
+        """The logins of the requests in progress, latest last. A pipeline can switch users."""
+        self.revoked = False
+        """Implements ``Caller``. It stays set until the requests in progress have ended."""
         self._logged_in = False
         """Whether the client has authenticated with a password."""
         self._user_confirmed = False
@@ -235,10 +241,20 @@ class ClientConnection(Client):
         """Whether the client has authenticated or does not need to."""
         return self.user is not None
 
-    def log_in(self, user: User | None) -> None:
+    def log_in(self, user: User | None, password: bytes | None = None) -> None:
         """Set the user, and disable the fast path until the next ``update_fastpath``."""
         self.user, self._logged_in, self._user_confirmed = user, True, self.access.current
         self.fastpath_eligible = False
+        if not self.busy:
+            self.logins.clear()
+        if user is not None:
+            digest = None if password is None else digest_of(password)
+            self.logins.append(Login(user, digest, self.certificate_names))
+
+    def reset_revocation(self) -> None:
+        """Forget the authorization of earlier requests, all of which must have ended."""
+        self.revoked = False
+        del self.logins[:-1]
 
     def log_out(self) -> None:
         """Revert to ``Access.implicit_user``."""
@@ -258,6 +274,20 @@ class ClientConnection(Client):
             self.fastpath.lease_until = valid_until
 
     def on_users_changed(self) -> None:
+        """Apply a change to the user table or the ACL lease, also after a disconnection."""
+        earlier, self.logins = self.logins, [*map(self.access.latest, self.logins)]
+        lease_expired = self._user_confirmed and not self.access.current
+        if lease_expired or not all(map(Login.covers, self.logins, earlier)):
+            self.revoke()
+        self.update_user()
+
+    def revoke(self) -> None:
+        """Cancel the requests that have been authorized but have not ended."""
+        self.revoked, self.fastpath_eligible = True, False
+        if self.busy or self.pending_operations:
+            self.server.context.service.revocations.begin()
+
+    def update_user(self) -> None:
         """Update the connection's ACL user after the user table has changed.
 
         Close the connection if its user was deleted. Also close it if the client authenticated
@@ -366,6 +396,7 @@ class ClientConnection(Client):
             self.python_has_input = True  # the fast path calls back when its operations complete
             self.arrival.record(self.now())
             return
+        self.reset_revocation()
         self.begin()
         if not (self.busy or writer or self._resume_scheduled):
             self._on_idle()
@@ -389,7 +420,7 @@ class ClientConnection(Client):
         Call this only while no request is in flight. The fast path stays off in the middle of a
         request, because the remaining bytes could look like commands.
         """
-        ineligible = self.reserved or self.input_stopped or self.mid_request
+        ineligible = self.revoked or self.reserved or self.input_stopped or self.mid_request
         user = self.user
         if user is None or ineligible or not (self._writer.writable and self.access.current):
             self.fastpath_eligible = False

@@ -9,6 +9,7 @@ import os
 import socket
 import stat
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
+from weakref import WeakKeyDictionary
 
 from raftcache.native import core
 from raftcache.runtime.counters import Traffic
@@ -32,6 +33,8 @@ class Server(Generic[C]):
         self.context, self.traffic = context, traffic
         self.connections: dict[C, None] = traffic.connections
         """Open connections, oldest first. The dictionary serves as an ordered set."""
+        self.departed: WeakKeyDictionary[C, None] = WeakKeyDictionary()
+        """Closed connections, as long as their requests in progress refer to them."""
         self.fastpath: core.FastPath | None = None
         context.access.listeners.append(self._on_users_changed)
         self._empty = asyncio.Event()
@@ -84,12 +87,14 @@ class Server(Generic[C]):
     def unregister(self, connection: C) -> None:
         """Release the slot of a connection that is closed or closing."""
         self.connections.pop(connection, None)
+        if connection.busy or connection.pending_operations:
+            self.departed[connection] = None
         self.context.clients.release(connection)
         if not self.connections:
             self._empty.set()
 
     def _on_users_changed(self) -> None:
-        for connection in list(self.connections):
+        for connection in [*self.connections, *self.departed]:
             connection.on_users_changed()
 
     @property

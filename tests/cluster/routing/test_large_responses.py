@@ -200,9 +200,9 @@ def test_coalesced_transactions_apply_once_when_reply_buffer_is_full(
     monkeypatch.setattr(node.router.forwarder, "_max_buffered_bytes", 1)
     atomically = node.atomically
 
-    def after_a_read(op: Atomic, deadline: float, finish: Any) -> None:
+    def after_a_read(op: Atomic, deadline: float, *args: Any) -> None:
         node.batch([Get(b"large"), Delete(b"missing")], deadline)
-        atomically(op, deadline, finish)
+        atomically(op, deadline, *args)
 
     monkeypatch.setattr(node, "atomically", after_a_read)
     first = Client(stage, name)

@@ -92,18 +92,19 @@ def test_watchers_are_limited_and_released_on_disconnect() -> None:
     assert stage.node().watches.counters.watchers == {"stream": 0, "read": 0}
 
 
-def test_permissions_filter_streams_and_end_requests_when_changed() -> None:
+def test_watch_requires_permission_on_whole_prefix_until_it_ends() -> None:
     env = World(native=False)
     stage = env.stage
     env.set_user("user", ["+get", "%R~a:*", "%W~b:*"])
-    assert PendingRequest(stage, "n2", "/v1/watch?key=b:s", AS_USER).status() == 403
-    stream = watch(stage, "n2", "prefix=", AS_USER)
+    for query in ("key=b:s", "prefix=", "prefix=a", "prefix=b:"):
+        assert PendingRequest(stage, "n2", f"/v1/watch?{query}", AS_USER).status() == 403
+    stream = watch(stage, "n2", "prefix=a:", AS_USER)
     reader = PendingRequest(stage, "n2", "/v1/keys/a:none?wait=60s", AS_USER)
     env.run_as_admin(["MSET", "a:s", "v", "b:s", "v"], ["SET", "b:n", "v"])
     assert [[*each] for each in stream.summary()] == [[b"a:s"]]
     env.set_user("user", ["+get", "~b:*"])
     assert (stream.summary(0.1), stream.ended, reader.status(0.1)) == ([], True, 403)
-    assert resume(stage, "n2", "prefix=", stream.cursor, AS_USER).summary() == ["invalid-cursor"]
+    assert resume(stage, "n2", "prefix=a:", stream.cursor, AS_USER).status() == 403
 
 
 def test_shutdown_ends_streams_and_blocking_reads() -> None:

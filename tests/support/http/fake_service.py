@@ -24,6 +24,7 @@ from raftcache.cache.ops import (
     Write,
     encode_keys,
 )
+from raftcache.cluster.batches import Caller
 from raftcache.cluster.control.bootstrap import BootstrapResult
 from raftcache.cluster.control.decommission import check_members
 from raftcache.cluster.messages import RemoveReply, RemoveRequest
@@ -134,7 +135,9 @@ class FakeService:
         found = list(filter(matcher(op.pattern, op.slot, op.database), keys))
         return Result(Status.OK, value=encode_keys(found), number=position)
 
-    def write(self, op: Write, deadline: float) -> asyncio.Future[Result]:
+    def write(
+        self, op: Write, deadline: float, caller: Caller | None = None
+    ) -> asyncio.Future[Result]:
         self.writes.append((op, deadline))
         return self._result_future(self._apply(op))
 
@@ -144,6 +147,7 @@ class FakeService:
         deadline: float,
         consistency: Consistency = Consistency.LINEARIZABLE,
         max_staleness: float | None = None,
+        caller: Caller | None = None,
     ) -> asyncio.Future[Result]:
         self.reads.append((key, deadline, consistency, max_staleness))
         return self._result_future(self._apply(Get(key)))
@@ -156,6 +160,7 @@ class FakeService:
         *,
         group: int | None = None,
         max_staleness: float | None = None,
+        caller: Caller | None = None,
     ) -> None:
         (op,) = ops
         if isinstance(op, Get):
@@ -175,7 +180,12 @@ class FakeService:
         """Do nothing: no operation waits for a leader here."""
 
     def batch(
-        self, ops: Sequence[Get | Write], deadline: float, *, atomic: bool = False
+        self,
+        ops: Sequence[Get | Write],
+        deadline: float,
+        *,
+        atomic: bool = False,
+        caller: Caller | None = None,
     ) -> asyncio.Future[list[Result]]:
         self.batches.append((list(ops), atomic))
         future: asyncio.Future[list[Result]] = self._loop.create_future()

@@ -404,7 +404,8 @@ class PermissionWorkload(SelfCheckingClient):
     async def _watch(self, node: str, opened: list[Any]) -> None:
         connection = PipelinedConnection(node, EventStreamParser())
         opened.append(await self._host.open(connection, "http"))
-        scope = self._random.choice((f"prefix={PREFIX}", f"key={self._random.choice(AREAS)}s"))
+        area = self._random.choice(AREAS)
+        scope = self._random.choice((f"prefix={PREFIX}", f"prefix={area}", f"key={area}s"))
         password = self._rules.password or "password"
         connection.write(
             f"GET /v1/watch?{scope} HTTP/1.1\r\nHost: a\r\nConnection: close\r\n"

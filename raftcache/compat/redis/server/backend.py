@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 
 from raftcache.cache.keyspace.hash_slots import slot_of
 from raftcache.cache.ops import Read, Write
-from raftcache.cluster.batches import ExtensibleDeadline, FinishCallback, key_of
+from raftcache.cluster.batches import Caller, ExtensibleDeadline, FinishCallback, key_of
 from raftcache.cluster.service import submit_to_groups
 from raftcache.compat.redis.components import RedisComponents
 from raftcache.compat.redis.server.replies import RedisError, error
@@ -179,10 +179,11 @@ class Backend:
         deadline: float,
         finish: FinishCallback,
         stale: bool = False,
+        caller: Caller | None = None,
     ) -> None:
         """Submit operations on keys. ``stale`` allows reads within the configured staleness."""
         staleness = self._max_staleness_s if stale else None
-        self.service.submit(ops, deadline, finish, max_staleness=staleness)
+        self.service.submit(ops, deadline, finish, max_staleness=staleness, caller=caller)
 
     def submit_to_groups(
         self,
@@ -191,7 +192,8 @@ class Backend:
         deadline: float,
         finish: FinishCallback,
         stale: bool = False,
+        caller: Caller | None = None,
     ) -> None:
         """Submit ``op`` to each of ``groups``, and call ``finish`` with one result per group."""
         staleness = self._max_staleness_s if stale else None
-        submit_to_groups(self.service, op, groups, deadline, finish, staleness)
+        submit_to_groups(self.service, op, groups, deadline, finish, staleness, caller)

@@ -28,7 +28,6 @@ from raftcache.cache.ops import (
     Packed,
     Read,
     Result,
-    Status,
     Write,
     mark_indeterminate,
 )
@@ -36,6 +35,7 @@ from raftcache.cluster.batches import RenewedResults, final_deadline
 from raftcache.cluster.messages import Publication
 from raftcache.cluster.txn.epochs import Member
 from raftcache.cluster.txn.sequencer import TIMEOUTS, near_deadline, reached_deadline
+from raftcache.compat.redis.commands.rendering import REVOKED_ERROR
 from raftcache.compat.redis.commands.spec import TABLE, CommandSpec
 from raftcache.compat.redis.scripting.outcomes import (
     MAY_HOLD_SCRIPTS,
@@ -105,8 +105,8 @@ TIMEOUT_ERRORS: Final = (b"-CLUSTERDOWN ", b"-UNCERTAIN ", b"-TRYAGAIN ")
 _HTTP_MARKERS: Final = (b"POST", b"HOST:")
 """Commands that reveal an HTTP request, whose body must not run (see ``cross_protocol``)."""
 
-PlannedCommand = tuple[list[str], OpsPlan, User | None, "Connection"]
-"""The names of a command or a transaction's commands, its plan, its user and its connection."""
+PlannedCommand = tuple[list[str], OpsPlan, "Connection"]
+"""The names of a command or a transaction's commands, its plan and its connection."""
 
 _log: Any = structlog.get_logger("raftcache.compat.redis.server")
 
@@ -171,7 +171,7 @@ class ReplyAllowance:
 class PendingReply:
     """A command's reply, rendered from its results only when the client is ready to receive it."""
 
-    __slots__ = ("_allowance", "_backend", "_plan", "_results", "unfinished", "user")
+    __slots__ = ("_allowance", "_backend", "_plan", "_results", "unfinished")
 
     def __init__(
         self,
@@ -187,12 +187,10 @@ class PendingReply:
             allowance,
         )
         self.unfinished = False
-        self.user: User | None = None
-        """The authorized user, which must be unchanged when operations are resubmitted."""
 
-    def wait_for_returned(self, user: User | None) -> None:
+    def wait_for_returned(self) -> None:
         """Set ``unfinished`` if any operation must be resubmitted."""
-        self.unfinished, self.user = PIPELINE_FULL in self._results, user
+        self.unfinished = PIPELINE_FULL in self._results
 
     @property
     def returned(self) -> list[Read | Write]:
@@ -204,7 +202,7 @@ class PendingReply:
     def complete(self, results: Iterator[Result]) -> None:
         """Replace each ``PIPELINE_FULL`` result with the next of ``results``."""
         self._results = [next(results) if x == PIPELINE_FULL else x for x in self._results]
-        self.wait_for_returned(self.user)
+        self.wait_for_returned()
 
     def record_messages(self, session: Session) -> None:
         """Queue the Pub/Sub messages of a transaction, if it has any."""
@@ -301,9 +299,43 @@ class Connection(ClientConnection):
         if self.session.blocked is not None:
             self.session.blocked.on_closing()
 
-    def on_users_changed(self) -> None:
-        """Recheck a blocked command, and disconnect if push messages are no longer allowed."""
-        super().on_users_changed()
+    def revoke(self) -> None:
+        super().revoke()
+        if self._first_plan is not None:
+            self._save_plan(*self._first_plan)
+
+    def _save_plan(self, command: CommandSpec | None, plan: Plan) -> None:
+        """Set ``_first_plan``. It outlives ``revoked``, so a revocation must replace it."""
+        if self.revoked and not (isinstance(plan, bytes) or (command and command.no_auth)):
+            plan = error(REVOKED_ERROR)
+        self._first_plan = command, plan
+
+    def kill(self) -> None:
+        """Implement ``CLIENT KILL``."""
+        self.revoke()
+        self._drain_blocked()
+        self.stop_input()
+        self.abort()
+
+    def update_user(self) -> None:
+        if self.allowance is not None and not self.logins[-1].valid:
+            self.user = User(self.session.user.name)  # an HTTP request ends with its credentials
+        else:
+            super().update_user()
+        self._check_pushes()
+        if (blocked := self.session.blocked) is not None:
+            # A command can wait for days, so it continues if its own permissions remain.
+            self.revoked = blocked.users_changed() or (self.revoked and self.input_stopped)
+            self._drain_blocked()
+
+    def _drain_blocked(self) -> None:
+        """Make the revocation wait until no leader can pop an element for this client."""
+        session, blocked = self.session, self.session.blocked
+        if self.revoked and blocked is not None:
+            self._backend.service.revocations.begin(lambda: session.blocked is not blocked)
+
+    def _check_pushes(self) -> None:
+        """Disconnect the client if its push messages are no longer allowed."""
         session, monitors = self.session, self._backend.monitors
         is_monitor = monitors is not None and session in monitors
         receives_pushes = (
@@ -316,8 +348,6 @@ class Connection(ClientConnection):
         ):
             self.stop_input()
             self.abort()
-        if session.blocked is not None:
-            session.blocked.users_changed()
 
     # -- input
 
@@ -387,7 +417,7 @@ class Connection(ClientConnection):
         """
         session, first = self.session, commands[0]
         if first[0] in _EVALSHA and (cached := plan_cached_script(session, first)):
-            return (["evalsha"], cached, self.user, self), cached.ops, cached.confined
+            return (["evalsha"], cached, self), cached.ops, cached.confined
         counters, names = self._backend.counters, []
         if self._tick.exhausted:
             return None
@@ -405,9 +435,9 @@ class Connection(ClientConnection):
         plan = plan_of(session, first)[1] if len(names) == 1 else self._plan_exec(commands)
         counters.routed, session.last_command = routed, names[-1]
         if isinstance(plan, OpsPlan):
-            return (names, plan, self.user, self), plan.ops, plan.confined
+            return (names, plan, self), plan.ops, plan.confined
         if isinstance(plan, bytes) and len(names) == 1:
-            return (names, OpsPlan((), lambda _: plan), self.user, self), (), False
+            return (names, OpsPlan((), lambda _: plan), self), (), False
         return None
 
     def _plan_exec(self, commands: list[list[bytes]]) -> Plan | None:
@@ -550,10 +580,10 @@ class Connection(ClientConnection):
         elif exclusive is not None:
             self._run_exclusive(session, exclusive)
         elif sequenced:
-            backend.service.sequence(ops, self._deadline, self._finish)
+            backend.service.sequence(ops, self._deadline, self._finish, self)
         elif ops:
             self.pending_finish = self._finish
-            backend.submit(ops, self._deadline, self._finish, read_only)
+            backend.submit(ops, self._deadline, self._finish, read_only, self)
         else:
             self._finish(())
 
@@ -596,7 +626,7 @@ class Connection(ClientConnection):
 
     def _on_planned(self, command: CommandSpec | None, plan: Plan) -> None:
         """Start a new batch with a command whose ``PendingPlan`` has completed."""
-        self._first_plan = command, plan
+        self._save_plan(command, plan)
         self._backend.call_soon(self._resume_after_pause)
 
     def _wait_for_unpause(self, pause: Pause, commands: list[list[bytes]]) -> None:
@@ -646,7 +676,7 @@ class Connection(ClientConnection):
         elif isinstance(plan, OpsPlan):
             self._replies = [OpsPlan(plan.ops, _render_nothing) if self._muted else plan]
             self.pending_finish = self._finish
-            self._backend.submit(plan.ops, self._deadline, self._finish, session.read_only)
+            self._backend.submit(plan.ops, self._deadline, self._finish, session.read_only, self)
         elif isinstance(plan, Publication):
             self._step(session, _publish_steps(session, [(plan, False)]), None)
         else:
@@ -714,17 +744,17 @@ class Connection(ClientConnection):
         elif isinstance(step, AcrossGroups):
             reads = False
             if isinstance(step.op, Packed):
-                backend.service.sequence((step.op,), self._deadline, finish)
+                backend.service.sequence((step.op,), self._deadline, finish, self)
             else:
-                backend.service.atomically(step.op, self._deadline, finish)
+                backend.service.atomically(step.op, self._deadline, finish, self)
         elif isinstance(step, InGroups):
             reads = isinstance(step.op, Read)
             backend.submit_to_groups(
-                step.op, step.groups, self._deadline, finish, session.read_only
+                step.op, step.groups, self._deadline, finish, session.read_only, self
             )
         else:
             reads = isinstance(step[0], Read)
-            backend.submit(step, self._deadline, finish, session.read_only)
+            backend.submit(step, self._deadline, finish, session.read_only, self)
 
     def _finish_exclusive(self, reply: bytes) -> None:
         if self._continuation is not None:
@@ -759,15 +789,10 @@ class Connection(ClientConnection):
 
         self.busy, self.pending_finish = True, finish
         self.access.check_lease()
-        if self.access.current and replies[0].user == self.user:
-            if all(backend.in_one_group(all_keys(op)) for op in ops):
-                backend.submit(ops, deadline, finish)
-            else:
-                backend.service.sequence(ops, deadline, finish)
-        # The client controls how long the resubmission is delayed, so its permissions may have been
-        # revoked in the meantime.
+        if all(backend.in_one_group(all_keys(op)) for op in ops):
+            backend.submit(ops, deadline, finish, caller=self)
         else:
-            backend.call_soon(finish, [Result(Status.UNAVAILABLE)] * len(ops))
+            backend.service.sequence(ops, deadline, finish, self)
 
     def _restart_timeout(self, results: Sequence[Result], deadline: float) -> None:
         """Restart the timeout of the pending commands, unless ``results`` came at ``deadline``."""
@@ -780,6 +805,8 @@ class Connection(ClientConnection):
         backend, now = self._backend, self.now()
         seconds, self.session.blocked_s = now - self._started_at - self.session.blocked_s, 0.0
         self._restart_timeout(results, self._deadline)
+        if self.revoked:
+            self._check_pushes()  # the command may have subscribed since the revocation
         for name, count in self._counts.items():
             backend.counters.observe(name, seconds, count)
         if self._batch:
@@ -803,7 +830,7 @@ class Connection(ClientConnection):
                     record_outcomes(self.session, reply.ops, results[start:offset])
                     pending.record_messages(self.session)
                 if resubmits:
-                    pending.wait_for_returned(self.user)
+                    pending.wait_for_returned()
                 replies.append(pending)
         self._batch, self._counts, self._replies = [], {}, []
         if not self._commands:

@@ -90,16 +90,16 @@ class RedisFastPath(FastPath):
         )
         assert isinstance(ops_plan, OpsPlan)
         pending = PendingReply(standalone(ops_plan), results, self._backend)
-        pending.wait_for_returned(client.user)
+        pending.wait_for_returned()
         return _defer_if_needed(pending) or join_chunks(pending.render())
 
     def _render(self, planned: PlannedCommand, results: list[Result]) -> Rendered | Deferred:
         """Encode the reply to a command that ``Connection.plan`` added to a fast-path batch."""
-        counters, (names, ops_plan, user, client) = self._backend.counters, planned
+        counters, (names, ops_plan, client) = self._backend.counters, planned
         for name in names:
             counters.observe(name, self.seconds)
         pending = PendingReply(ops_plan, results, self._backend)
-        pending.wait_for_returned(user)
+        pending.wait_for_returned()
         if ops_plan.ops and type(ops_plan.ops[0]) in MAY_HOLD_SCRIPTS:
             record_outcomes(client.session, ops_plan.ops, results)
             pending.record_messages(client.session)

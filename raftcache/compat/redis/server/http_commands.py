@@ -35,6 +35,7 @@ from raftcache.server.http.request import (
     connection_of,
     read_body,
     reject_content_codings,
+    reject_if_revoked,
     require,
     server_of,
     session_of,
@@ -161,6 +162,7 @@ async def commands(request: web.Request, query: Query) -> web.Response:
         require(
             request, *TRANSACTION_PERMISSIONS
         )  # otherwise the commands would run non-atomically
+    reject_if_revoked(request)
     client = InternalClient(
         cast(RespServer, server.context.servers["resp"]), connection_of(request)
     )

@@ -45,6 +45,7 @@ class InternalClient(asyncio.Transport):
         connection.allowance = self._allowance
         connection.connection_made(self)
         connection.log_in(client.user)
+        connection.logins = client.logins[-1:]
         self.session = connection.session
         self.session.resp3 = True
 

@@ -179,6 +179,10 @@ class Session:
         connection = self.connection
         return self.effective_user if connection is None else connection.user or ANONYMOUS_USER
 
+    @property
+    def revoked(self) -> bool:
+        return self.connection is not None and self.connection.revoked
+
     def wall(self) -> float:
         return self.backend.service.wall()
 

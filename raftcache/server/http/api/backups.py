@@ -22,6 +22,7 @@ from raftcache.cache.databases import DATABASES, name_of
 from raftcache.cache.engine.records import Record, decode_page, encode_page, longest_value
 from raftcache.cache.memory_errors import group_name
 from raftcache.cache.ops import (
+    REVOKED,
     Count,
     Idempotent,
     RaiseVersion,
@@ -50,9 +51,11 @@ from raftcache.server.http.problems import (
 )
 from raftcache.server.http.query import Query, TimeoutQuery
 from raftcache.server.http.request import (
+    caller_of,
     deadline_of,
     read_body,
     reject_content_codings,
+    reject_if_revoked,
     require,
     scope_to_user,
     server_of,
@@ -329,6 +332,9 @@ async def begin_backup(request: web.Request, query: TimeoutQuery) -> web.Respons
     service = server_of(request).service
     with _as_problems():
         snapshot = await service.backups.begin(deadline_of(request, query))
+    if caller_of(request).revoked:
+        service.backups.broadcast_step(snapshot.backup, BackupStep.DROP)
+        raise problem_for_result(REVOKED)
     saved, table = None, users.UserTable.decode(snapshot.groups[users.GROUP].users)
     if _is_allowed(request, "acl|list"):
         stored = table.value
@@ -631,7 +637,7 @@ async def restore_users(request: web.Request, query: UsersQuery) -> web.Response
 
     async def merge(before: users.UserTable) -> bytes:
         # Check again, or a queued restore could undo the revocation of its own user.
-        require(request, *required)
+        reject_if_revoked(request)
         value: bytes = await service.runtime.in_thread(partial(edit, before.value))
         if value != before.value and _users_version(before) > query.version and not query.overwrite:
             text = (
@@ -685,7 +691,7 @@ async def _submit_to_groups(
     service, futures = server_of(request).service, []
     for group, ops in ops_by_group.items():
         future: asyncio.Future[Sequence[Result]] = service.runtime.future()
-        service.submit(ops, deadline, future.set_result, group=group)
+        service.submit(ops, deadline, future.set_result, group=group, caller=caller_of(request))
         futures.append(future)
     results = [result for future in futures for result in await asyncio.shield(future)]
     failed = [result for result in results if result.status is not Status.OK]

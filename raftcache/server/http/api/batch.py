@@ -39,6 +39,7 @@ from raftcache.server.http.endpoint import AUTHORIZED_BY_HANDLER, Content, endpo
 from raftcache.server.http.problems import BODY_PROBLEMS, ProblemError, ProblemType, http_status_of
 from raftcache.server.http.query import TimeoutQuery
 from raftcache.server.http.request import (
+    caller_of,
     deadline_of,
     read_body,
     reject_content_codings,
@@ -210,10 +211,10 @@ async def batch(request: web.Request, query: BatchQuery) -> web.Response:
         ops = make_idempotent(ops, session, sequence_of(request))
     results: list[Result] = []
     if atomic and ops:
-        results = await service.batch(ops, deadline, atomic=True)
+        results = await service.batch(ops, deadline, atomic=True, caller=caller_of(request))
     else:
         async for chunk in _chunks(len(ops), service.tick):
-            chunk_results = await service.batch(ops[chunk], deadline, atomic=False)
+            chunk_results = await service.batch(ops[chunk], deadline, caller=caller_of(request))
             results += chunk_results
             if session is not None and any(each.status in _RETRYABLE for each in chunk_results):
                 # The client will retry the whole batch; stop here to preserve the order.

@@ -46,6 +46,7 @@ from raftcache.server.http.problems import (
 )
 from raftcache.server.http.query import Duration, TimeoutQuery, check_ttl
 from raftcache.server.http.request import (
+    caller_of,
     deadline_of,
     execute,
     key_of,
@@ -325,11 +326,13 @@ async def get(request: web.Request, query: ReadQuery) -> web.Response:
         require_on_keys(request, "set", (key,))
     if query.consistency == "stale":
         max_staleness_s = None if query.max_staleness is None else query.max_staleness / 1000
-        result = await service.read(key, deadline, Consistency.STALE, max_staleness_s)
+        result = await service.read(
+            key, deadline, Consistency.STALE, max_staleness_s, caller=caller_of(request)
+        )
     elif query.max_staleness is not None:
         raise bad_request("max_staleness requires consistency=stale.")
     elif query.consistency == "lease":
-        result = await service.read(key, deadline, Consistency.LEASE)
+        result = await service.read(key, deadline, Consistency.LEASE, caller=caller_of(request))
     elif query.wait:
         result = await read_blocking(request, query, key, query.wait)
     elif query.holder is not None:
@@ -337,7 +340,9 @@ async def get(request: web.Request, query: ReadQuery) -> web.Response:
     else:
         result = await execute(request, Get(key), deadline)
     if early_ms and _needs_recaching(result, early_ms):
-        lease = await service.write(TakeRefreshLease(key, result.version, early_ms), deadline)
+        lease = await service.write(
+            TakeRefreshLease(key, result.version, early_ms), deadline, caller=caller_of(request)
+        )
         # If the write fails, it is better for two clients to recompute the value than none.
         another = lease.status is Status.PRECONDITION_FAILED
         headers[RECACHE] = "pending" if another else "granted"

@@ -33,7 +33,14 @@ from raftcache.server.http.problems import (
     problem_for_result,
 )
 from raftcache.server.http.query import Duration, TimeoutQuery
-from raftcache.server.http.request import deadline_of, require, server_of, timeout_of, user_of
+from raftcache.server.http.request import (
+    caller_of,
+    deadline_of,
+    require,
+    server_of,
+    timeout_of,
+    user_of,
+)
 from raftcache.server.http.responses import json_response
 from raftcache.server.net.scan import VisibleScan
 from raftcache.server.permissions import permissions_for_keys
@@ -200,7 +207,7 @@ async def list_(request: web.Request, query: ListQuery) -> web.Response:
         )
         while not complete:
             (result,) = await results_from_groups(
-                service, Scan(page.position, count, pattern), (group,), deadline
+                service, Scan(page.position, count, pattern), (group,), deadline, caller_of(request)
             )
             if result.status is not Status.OK:
                 raise problem_for_result(result)
@@ -245,7 +252,8 @@ class _ValueReader:
         if not user.unrestricted:
             required = zip(keys, permissions_for_keys("get", keys), strict=True)
             keys = [key for key, permissions in required if user.denial(permissions) is None]
-        results = await server.service.batch([*map(Get, keys)], self._deadline) if keys else []
+        reads, caller = [*map(Get, keys)], caller_of(self._request)
+        results = await server.service.batch(reads, self._deadline, caller=caller) if keys else []
         found: list[bytes] = []
         for key, result in zip(keys, results, strict=True):
             if result.status is Status.NOT_FOUND:
@@ -374,7 +382,9 @@ async def flush(request: web.Request, query: TimeoutQuery) -> web.Response:
     """
     service = server_of(request).service
     groups = range(service.topology.groups)
-    results = await results_from_groups(service, Clear(), groups, deadline_of(request, query))
+    results = await results_from_groups(
+        service, Clear(), groups, deadline_of(request, query), caller_of(request)
+    )
     failed = [result for result in results if result.status is not Status.OK]
     if not failed:
         return web.Response(status=204)

@@ -39,6 +39,11 @@ LEASE_HEADER: Final[Json] = {
         "schema": {"type": "string", "pattern": "^[0-9]+ [0-9]+ (-1|[0-9]+)$"},
     }
 }
+_USER_MODIFIED: Final = WSCloseCode.POLICY_VIOLATION, "The user was modified. Reconnect."
+_CUT_OFF: Final = (
+    WSCloseCode.TRY_AGAIN_LATER,
+    "The node cannot reach the cluster. Connect to another node.",
+)
 HolderId = Annotated[str, Meta(pattern=r"^[0-9a-f]{32}\.[!-~]{1,253}$")]
 
 
@@ -70,7 +75,7 @@ async def leases(request: web.Request, query: Query) -> web.WebSocketResponse:
     means all keys. The client drops these copies, ignores the leases of their reads in flight, and
     returns the number in `ack`. Once it has stopped using all copies, it can set `release` to
     `true`. Keys and prefixes are in base64. The connection is closed if the node stops or is cut
-    off, or if the user is modified.
+    off, or if the user loses a permission or its credentials.
     """
     socket = web.WebSocketResponse(
         timeout=0,
@@ -101,8 +106,11 @@ async def leases(request: web.Request, query: Query) -> web.WebSocketResponse:
                 code, reason = await _receive(request, socket, holder)
         finally:
             sender.cancel()
-    if not connection_of(request).keeps_up:
-        connection_of(request).abort()  # the client would delay a shutdown by not reading the end
+    connection = connection_of(request)
+    if connection.revoked:
+        code, reason = _USER_MODIFIED if connection.access.current else _CUT_OFF
+    if not connection.keeps_up:
+        connection.abort()  # the client would delay a shutdown by not reading the end
     await socket.close(code=code, message=reason.encode(), drain=False)
     if (error := socket.exception()) is not None:
         # The tracebacks would form reference cycles with the socket.
@@ -122,7 +130,7 @@ async def _receive(
     request: web.Request, socket: web.WebSocketResponse, holder: Holder
 ) -> tuple[WSCloseCode, str]:
     """Handle the client's messages. Return the code and the reason for closing the connection."""
-    connection, user, service = connection_of(request), user_of(request), server_of(request).service
+    service = server_of(request).service
     async for frame in socket:
         if frame.type is WSMsgType.PING:
             await socket.pong(frame.data)
@@ -138,14 +146,8 @@ async def _receive(
                 expected = 'Expected {"ack": NUMBER} for a pending revocation or {"release": true}.'
                 return WSCloseCode.POLICY_VIOLATION, expected
             continue
-        connection.access.check_lease()
-        if connection.user != user:
-            return WSCloseCode.POLICY_VIOLATION, "The user was modified. Reconnect."
-        if not connection.access.current or service.is_isolated():
-            return (
-                WSCloseCode.TRY_AGAIN_LATER,
-                "The node cannot reach the cluster. Connect to another node.",
-            )
+        if service.is_isolated():
+            return _CUT_OFF
         if service.tick.exhausted:
             await service.tick.pause()
     return WSCloseCode.OK, ""

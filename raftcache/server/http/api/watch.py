@@ -7,7 +7,6 @@ encodes the events (HTML Standard, section 9.2).
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable
 from typing import Annotated, Final
 
 import msgspec
@@ -18,10 +17,9 @@ from raftcache.cache.databases import database_of, name_of
 from raftcache.cache.ops import Get, Result, Status
 from raftcache.cluster.watch.cursors import MalformedCursorError
 from raftcache.cluster.watch.watchers import Scope, TooManyWatchersError, Watcher, WatchEvent
-from raftcache.server.acl import READ, RequiredPermissions, User
+from raftcache.server.acl import READ, RequiredPermissions
 from raftcache.server.http.conditions import read_status
 from raftcache.server.http.endpoint import CACHE_CONTROL, Content, Json, endpoint
-from raftcache.server.http.login import authenticate
 from raftcache.server.http.problems import (
     RETRY_AFTER_S,
     ProblemError,
@@ -31,7 +29,6 @@ from raftcache.server.http.problems import (
 )
 from raftcache.server.http.query import TimeoutQuery, check_key
 from raftcache.server.http.request import (
-    authorize,
     connection_of,
     deadline_of,
     execute,
@@ -40,7 +37,6 @@ from raftcache.server.http.request import (
     require_on_keys,
     server_of,
     timeout_of,
-    user_of,
 )
 
 _STREAM_HEADERS: Final = {
@@ -91,11 +87,13 @@ async def watch(request: web.Request, query: WatchQuery) -> web.StreamResponse:
     Streams server-sent events, each with a cursor as its `id`. After a `resync` event, read the
     keys again: every later change follows, once and in order within its group, until the next
     `resync`. A `change` event lists keys with their new versions, where 0 means removed. A
-    `progress` event is sent every second while the node is up to date. Keys that the user may not
-    read are omitted. The stream ends if the node stops or is cut off, or if the user is modified.
-    `timeout` applies only to the start of the stream.
+    `progress` event is sent every second while the node is up to date. The stream ends if the node
+    stops or is cut off, or if the user loses a permission or its credentials. `timeout` applies
+    only to the start of the stream.
+
+    The user needs read permission on all keys that can start with the prefix.
     """
-    connection, user = connection_of(request), user_of(request)
+    connection = connection_of(request)
     timeout_s = deadline_of(request, query) - connection.now()
     with contextlib.closing(_open(request, query)) as watcher:
         async with long_lived(request, timeout_s):
@@ -108,9 +106,6 @@ async def watch(request: web.Request, query: WatchQuery) -> web.StreamResponse:
         async with long_lived(request):
             while not watcher.ended:
                 await watcher.wait()
-                connection.access.check_lease()
-                if not connection.access.current or connection.user != user:
-                    break
                 if events := watcher.take():
                     await response.write(b"".join(map(encode_event, events)))
     if not connection.keeps_up:
@@ -120,7 +115,7 @@ async def watch(request: web.Request, query: WatchQuery) -> web.StreamResponse:
 
 def _open(request: web.Request, query: WatchQuery) -> Watcher:
     """Validate and authorize a watch request, and return its watcher."""
-    server, user, may_read = server_of(request), user_of(request), None
+    server = server_of(request)
     if (query.key is None) == (query.prefix is None):
         raise bad_request("Specify either key or prefix. Use prefix= to watch all keys.")
     name = (query.key or query.prefix or "").encode("utf-8", "surrogateescape")
@@ -128,15 +123,12 @@ def _open(request: web.Request, query: WatchQuery) -> Watcher:
         check_key(name, server.limits)
     if query.key is not None:
         require_on_keys(request, "get", (name,))
-        scope = Scope(name)
-    elif user.unrestricted:
-        scope = Scope(name, is_prefix=True)
     else:
-        require(request, RequiredPermissions("get", databases=(database_of(name),)))
-        scope, may_read = Scope(name, True, _fingerprint(user)), _read_filter(user)
+        prefixes, databases = ((READ, name_of(name)),), (database_of(name),)
+        require(request, RequiredPermissions("get", databases=databases, key_prefixes=prefixes))
     cursor = request.headers.get("Last-Event-ID") or query.cursor or None
     try:
-        return server.service.watches.open(scope, cursor, may_read)
+        return server.service.watches.open(Scope(name, is_prefix=query.key is None), cursor)
     except MalformedCursorError:
         raise bad_request(
             "The cursor is malformed. Send the id of an event unchanged, or omit it to start a new"
@@ -144,25 +136,6 @@ def _open(request: web.Request, query: WatchQuery) -> Watcher:
         ) from None
     except TooManyWatchersError:
         raise _too_many_watchers() from None
-
-
-def _fingerprint(user: User) -> bytes:
-    """Return a value that is equal only for users who may read the same keys."""
-    rules = [
-        (each.allows("get"), each.keys, each.databases and sorted(each.databases))
-        for each in user.selectors
-    ]
-    return repr(rules).encode()
-
-
-def _read_filter(user: User) -> Callable[[bytes], bool]:
-    """Return a function that tests whether ``user`` may read a key, given in stored form."""
-
-    def may_read(key: bytes) -> bool:
-        required = RequiredPermissions("get", ((READ, (name_of(key),)),), (database_of(key),))
-        return user.denial(required) is None
-
-    return may_read
 
 
 def _too_many_watchers() -> ProblemError:
@@ -206,8 +179,7 @@ async def read_blocking(
     ``If-None-Match`` header, 404. The wait also ends when the node begins to shut down.
 
     Raises:
-        ProblemError: The wait is too long, the node has too many watchers, or the user has lost its
-            permission in the meantime.
+        ProblemError: The wait is too long, or the node has too many watchers.
     """
     server = server_of(request)
     if wait_ms > server.limits.max_wait * 1000:
@@ -220,11 +192,7 @@ async def read_blocking(
         return result.status is Status.NOT_FOUND and "If-None-Match" not in request.headers
 
     async def read() -> Result:
-        result = await execute(request, Get(key), server.service.now() + timeout_of(request, query))
-        server.context.access.check_lease()
-        await authenticate(request)
-        authorize(request)
-        return result
+        return await execute(request, Get(key), server.service.now() + timeout_of(request, query))
 
     result = await execute(request, Get(key), deadline_of(request, query))
     if not is_unchanged(result):

@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING, Final
 
 from raftcache.cluster.txn.sequencer import near_deadline
 from raftcache.runtime.buggify import buggify
-from raftcache.server.acl import User
 from raftcache.server.http.problems import ProblemError, ProblemType
 from raftcache.server.http.request import session_scope
 from raftcache.server.http.responses import encode_response
@@ -75,15 +74,18 @@ class HttpConnection(ClientConnection):
         super().log_out()
         self.authorization = b"" if self.access.current else None
 
-    def on_users_changed(self) -> None:
+    def revoke(self) -> None:
+        super().revoke()
+        self.end_wait()
+
+    def update_user(self) -> None:
         """Require the next request to authenticate again, because the ACL users have changed.
 
         The connection stays open, because a proxy may use it for requests of several users.
         """
         self.authorization, self.fastpath_eligible = None, False
-        if (before := self.user) is not None:
-            user = self.access.users.get(before.name)
-            self.user = user if user and user.identity == before.identity else User(before.name)
+        if self.user is not None:
+            self.user = self.logins[-1].user
 
     # -- reading
 
@@ -263,6 +265,9 @@ class HttpConnection(ClientConnection):
 
     def write_through(self, data: bytes) -> None:
         """Write part of a stream to the socket. Earlier responses must have been written."""
+        self.access.check_lease()
+        if self.revoked and self._handler is not None and self._handler.wait is not None:
+            return  # ``end_wait`` takes effect only in a later tick
         assert self.transport is not None
         self.server.traffic.sent_bytes += len(data)
         self.transport.write(data)

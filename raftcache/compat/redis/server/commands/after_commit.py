@@ -10,15 +10,18 @@ from __future__ import annotations
 from collections.abc import Generator, Sequence
 from itertools import groupby
 from operator import add
-from typing import Any
+from typing import Any, Final
 
 from raftcache.cache.ops import Eval, Result
 from raftcache.cluster.messages import Publication
+from raftcache.compat.redis.commands.rendering import REVOKED_ERROR
 from raftcache.compat.redis.scripting.outcomes import Outcome, complete_outcomes
 from raftcache.compat.redis.server.commands.pubsub import publish_messages
 from raftcache.compat.redis.server.plans import ChainedPlan, OpsPlan, Plan, Steps
 from raftcache.compat.redis.server.replies import DelayedError, RedisError, Rendered, error, integer
 from raftcache.compat.redis.server.session import Session
+
+_REVOKED: Final = error(REVOKED_ERROR)
 
 
 class PublishingPlan(OpsPlan):
@@ -99,7 +102,9 @@ class AfterCommit:
         session, replies = self._session, list[bytes]()
         for kind, group in groupby(self._items if before else (), type):
             items: list[Any] = [*group]
-            if kind is Publication:
+            if kind is Publication and session.revoked:
+                replies += [_REVOKED] * len(items)
+            elif kind is Publication:
                 replies += yield from publish_messages(session, items)
             elif kind is Eval:
                 scripts = {*map(id, items)}
@@ -107,7 +112,7 @@ class AfterCommit:
                 yield from complete_outcomes(session, count)
             else:
                 for steps in items:
-                    replies.append((yield from _reply_of(steps)))
+                    replies.append(_REVOKED if session.revoked else (yield from _reply_of(steps)))
         return b"".join(part + each for part, each in zip(before, replies, strict=True)) + last
 
 

@@ -162,7 +162,7 @@ def _log_in(
 
     def reply(outcome: User | LoginFailure) -> bytes:
         if isinstance(outcome, User):
-            connection.log_in(outcome)
+            connection.log_in(outcome, password)
             context.audit.login(connection, name)
             return on_success()
         if outcome is not LoginFailure.INVALID_CREDENTIALS:
@@ -427,7 +427,7 @@ def _kill(session: Session, args: list[bytes]) -> Plan:
     if len(args) == 3:
         if not _disconnect_matching(session, [_by_address(args[2])]):
             raise RedisError("ERR No such client")
-        return OK
+        return reply_when_drained(session, OK)
     filters: dict[bytes, ClientFilter] = {}  # if an option is repeated, the last one wins
     skip_self = True
     for option, value in options(args[2:]):
@@ -439,7 +439,18 @@ def _kill(session: Session, args: list[bytes]) -> Plan:
             raise RedisError(SYNTAX)
     if skip_self:
         filters[b"SKIPME"] = lambda each: each is not session
-    return integer(_disconnect_matching(session, filters.values()))
+    return reply_when_drained(session, integer(_disconnect_matching(session, filters.values())))
+
+
+def reply_when_drained(session: Session, reply: Plan) -> Plan:
+    """Return ``reply`` once the node's revoked requests have ended."""
+    revocations = session.backend.service.revocations
+
+    def wait() -> Steps:
+        yield DeferredPlan(lambda _, finish: revocations.when_drained(partial(finish, ())))
+        return reply
+
+    return wait() if revocations.draining else reply
 
 
 def _by_address(address: bytes) -> ClientFilter:
@@ -480,15 +491,16 @@ def _by_type(name: bytes) -> ClientFilter:
 
 def _disconnect_matching(session: Session, filters: Iterable[ClientFilter]) -> int:
     """Disconnect and count the matching clients. If the caller matches, it gets its reply first."""
-    matching = [
-        each for each in session.backend.sessions() if all(predicate(each) for predicate in filters)
-    ]
-    for each in matching:
-        if each is session:
-            session.closing = True
-        elif each.connection is not None:
-            each.connection.abort()
-    return len(matching)
+    assert session.connection is not None
+    server, count = session.connection.server, 0
+    for each in [*server.connections, *server.departed]:
+        if all(predicate(each.session) for predicate in filters):
+            count += each in server.connections
+            if each.session is session:
+                session.closing = True
+            else:
+                each.kill()
+    return count
 
 
 def _list_clients(session: Session, matches: ClientFilter) -> Plan:

@@ -19,9 +19,11 @@ from raftcache.cache.ops import Result, Status
 from raftcache.cluster.batches import FinishCallback
 from raftcache.cluster.metadata.users import MAX_BYTES, UserTable
 from raftcache.compat.redis.commands.arguments import integer_argument
+from raftcache.compat.redis.commands.rendering import REVOKED_ERROR
 from raftcache.compat.redis.commands.spec import MAX_NAMES, SERVER, TABLE, CommandSpec
 from raftcache.compat.redis.server import permissions
 from raftcache.compat.redis.server.commands.admin.command import names_in_category, set_of
+from raftcache.compat.redis.server.commands.connection import reply_when_drained
 from raftcache.compat.redis.server.plans import DeferredPlan, Plan, Steps
 from raftcache.compat.redis.server.replies import (
     INTERNAL_ERROR,
@@ -36,7 +38,7 @@ from raftcache.compat.redis.server.replies import (
     mapping,
 )
 from raftcache.compat.redis.server.session import Session
-from raftcache.server.acl import RequiredPermissions, User, rules
+from raftcache.server.acl import User, rules
 from raftcache.server.acl.audit import AclLogEntry
 from raftcache.server.acl.categories import CATEGORIES
 from raftcache.server.acl.passwords import SALT_BYTES
@@ -277,9 +279,8 @@ def _change(
 
     def compute_users(before: UserTable) -> Awaitable[bytes]:
         # Check again, or a queued change could undo the revocation of its own user.
-        if denial := backend.context.access.latest(actor).denial(RequiredPermissions(action)):
-            permissions.log_denial(session, denial, "toplevel")
-            raise RedisError(f"NOPERM {denial_message(actor, denial)}")
+        if session.revoked:
+            raise RedisError(REVOKED_ERROR)
         return backend.service.runtime.in_thread(partial(edit_packed, before.value))
 
     async def change(deadline: float) -> bytes:
@@ -313,7 +314,7 @@ def _load(session: Session) -> Steps:
             context.audit.change(session.connection, actor, "acl|load")
         return OK
 
-    return (yield from _run_async(session, load))
+    return reply_when_drained(session, (yield from _run_async(session, load)))
 
 
 def _run_async(session: Session, work: Callable[[float], Awaitable[bytes]]) -> Steps:

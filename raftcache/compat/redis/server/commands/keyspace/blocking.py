@@ -153,10 +153,11 @@ class BlockedCommand:
         self._unblocked = _UNBLOCKED if with_error else NULL_ARRAY[self._session.resp3]
         self._interrupt()
 
-    def users_changed(self) -> None:
-        """Unblock the client if it is no longer allowed to run its command."""
-        if self._denial_reply() is not None:
+    def users_changed(self) -> bool:
+        """Unblock the client and return True if it is no longer allowed to run its command."""
+        if denied := self._denial_reply() is not None:
             self._interrupt()
+        return denied
 
     def _denial_reply(self) -> bytes | None:
         session, name = self._session, self._spec.name.upper().encode()

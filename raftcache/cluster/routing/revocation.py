@@ -1,0 +1,83 @@
+"""Cancellation of the requests whose authorization has ended.
+
+A front end sets ``Caller.revoked`` and calls ``Revocations.begin``. The router then rejects that
+caller's new operations, and removes its other operations from the outstanding batches:
+
+- A batch that cannot have taken effect is replaced by one with only the other callers' operations.
+- A write in flight is *recalled*: its leader or sequencer starts no further operation, and returns
+  the results so far. The rest of the batch is then replaced in the same way.
+- A batch with an unknown outcome is resolved first.
+
+An ACL change or ``CLIENT KILL`` returns only once the node is *drained*, that is, when no revoked
+operation is outstanding. A queue that ignores a recall therefore only delays that reply.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING, Final
+
+from raftcache.cache.ops import Result, Status
+from raftcache.cluster.batches import Caller, FinishCallback
+from raftcache.runtime.callbacks import for_each
+from raftcache.runtime.effects import Runtime
+
+if TYPE_CHECKING:
+    from raftcache.cluster.routing.router import Router
+
+POLL_INTERVAL_S: Final = 0.01
+
+
+class Revocations:
+    """The revoked requests of one node."""
+
+    def __init__(self, runtime: Runtime, router: Router) -> None:
+        self._runtime, self._router = runtime, router
+        self.timeout_s = router.limits.default_timeout + router.limits.max_command_time
+        """Time after which the remaining operations end with an unknown outcome."""
+        self.draining = False
+        self._just_begun = False
+        """Whether ``begin`` ran since the last poll. The fast path may not have submitted yet."""
+        self._transactions: dict[object, tuple[Caller, FinishCallback]] = {}
+        self._conditions: list[Callable[[], bool]] = []
+        self._waiting: list[Callable[[], None]] = []
+
+    def begin(self, is_done: Callable[[], bool] | None = None) -> None:
+        """Drain the revoked callers. ``is_done`` covers a caller's work outside the router."""
+        if is_done is not None:
+            self._conditions.append(is_done)
+        self._just_begun = True
+        if not self.draining:
+            self.draining = True
+            deadline = self._runtime.now() + self.timeout_s
+            self._runtime.call_soon(self._poll, deadline)
+
+    def when_drained(self, callback: Callable[[], None]) -> None:
+        if self.draining:
+            self._waiting.append(callback)
+        else:
+            callback()
+
+    def track(self, caller: Caller, finish: FinishCallback) -> FinishCallback:
+        """Wrap the callback of a transaction, whose steps have no caller, so that it is drained."""
+        token = object()
+        self._transactions[token] = caller, finish
+        return lambda results: self._end_transaction(token, results)
+
+    def _end_transaction(self, token: object, results: Sequence[Result]) -> None:
+        if token in self._transactions:
+            _, finish = self._transactions.pop(token)
+            finish(results)
+
+    def _poll(self, deadline: float) -> None:
+        overdue = self._runtime.now() >= deadline
+        has_batches = self._router.cancel_revoked(give_up=overdue)
+        tokens = [token for token, (caller, _) in self._transactions.items() if caller.revoked]
+        self._conditions = [is_done for is_done in self._conditions if not is_done()]
+        if self._just_begun or ((has_batches or tokens or self._conditions) and not overdue):
+            self._just_begun = False
+            self._runtime.call_later(POLL_INTERVAL_S, self._poll, deadline)
+            return
+        waiting, self._waiting, self._conditions, self.draining = self._waiting, [], [], False
+        for_each(tokens, lambda token: self._end_transaction(token, (Result(Status.UNKNOWN),)))
+        for_each(waiting, lambda callback: callback())
