@@ -236,7 +236,6 @@ class AsyncClient(AsyncNamespace[bytes]):
         encoded = [{"$base64": to_base64(_argument(each))} for each in arguments]
         retry = Retry.REPEATABLE if idempotent else Retry.NEVER
         request = json_request(retry, b"/v1/commands", encoded)
-        request.accepts_timeout = False
         request.timeout = None if timeout is None else seconds(timeout, "timeout")
         return _reply((await self._send(request)).json()["result"])
 

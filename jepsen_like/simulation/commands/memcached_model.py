@@ -377,8 +377,8 @@ def _meta_set(state: KeyspaceState, request: TextRequest, actual: Lines) -> bool
     new = _new_entry(
         state, request.value or b"", meta.int_flag(b"F") or 0, meta.int_flag(b"T") or 0
     )
-    _check_size(state, meta.key, new.value, deletes=True)
     verb, cas = MODES[meta.flags.get(b"M", b"S")], meta.int_flag(b"C")
+    _check_size(state, meta.key, new.value, deletes=verb == b"set" and cas is None)
     invalidating_cas = cas if b"I" in meta.flags and verb == b"set" else None
     if invalidating_cas is not None:
         _check_stale(new.flags)
@@ -550,7 +550,7 @@ def _binary_write(state: KeyspaceState, opcode: Opcode, request: Frame) -> Frame
     if verb in MODES.values():
         flags, exptime = struct.unpack("!II", request.extras or bytes(8))
         new = _new_entry(state, request.value, flags, exptime)
-        _check_size(state, key, new.value, deletes=verb == b"set")
+        _check_size(state, key, new.value, deletes=verb == b"set" and cas is None)
         status = _store(state, b"set" if cas and verb == b"add" else verb, key, new, cas)
         if status == NOT_STORED:
             status = {b"add": EXISTS, b"replace": NOT_FOUND}.get(verb, status)

@@ -14,10 +14,11 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Iterator
+from itertools import chain
 from typing import Annotated, Any, ClassVar, Final
 
 import msgspec
-from msgspec import Meta
+from msgspec import Meta, Raw
 
 from raftcache.cache.engine.apply import MAX_FLAGS
 from raftcache.cache.engine.cost import ENTRY_WORK
@@ -35,6 +36,8 @@ from raftcache.cache.types.streams import ID_BYTES, pack_id, unpack_id
 
 MAX_ROWS: Final = 1024
 """Maximum number of rows in a page, fixed by the backup format. A string counts as one row."""
+MAX_PAGE_BYTES: Final = 1024 * 1024
+"""Maximum encoded size of a page with several rows. It bounds the elements to decode."""
 PAGE_ROWS: Final = MAX_ROWS
 PAGE_BYTES: Final = 512 * 1024
 """Limits on a page that is written. A page with a single row may exceed the byte limit."""
@@ -162,7 +165,7 @@ class StreamEntryRow(_Array, tag="entry"):
     """A stream entry, with alternating fields and values. Entries are ordered by ID."""
 
     id: _Id
-    fields: Annotated[list[bytes], Meta(min_length=2)]
+    fields: Annotated[list[bytes], Meta(min_length=2, max_length=2 * streams.MAX_ENTRY_FIELDS)]
 
 
 class StreamGroupRow(_Array, tag="group"):
@@ -266,12 +269,30 @@ _RECORD_OF: Final[dict[type, Any]] = {each.kind: each for each in Record.__args_
 StoredKey = tuple[bytes, Value, int, int]
 """A key, its value, its expiration as a Unix time in milliseconds (0 for none), and its flags."""
 
+
+class _SingleRow(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
+    """The outline of any record with at most one row."""
+
+    tag: str
+    key: Raw
+    expires_ms: int
+    value_or_size: Raw
+    flags_or_before: int = 0
+    rows: Annotated[tuple[Raw, ...], Meta(max_length=1)] = ()
+
+
+_decode_single_row: Final = msgspec.msgpack.Decoder(tuple[_SingleRow]).decode
 encode_page: Final = msgspec.msgpack.Encoder().encode
 _decode_page: Final = msgspec.msgpack.Decoder(Annotated[list[Record], _ROWS]).decode
 
 
 def decode_page(page: bytes) -> list[Record]:
-    """Decode a page. Raise ``ValueError`` if it is malformed or exceeds ``MAX_ROWS``."""
+    """Decode a page. Raise ``ValueError`` if it is malformed or exceeds a limit."""
+    if len(page) > MAX_PAGE_BYTES:
+        try:
+            _decode_single_row(page)
+        except (msgspec.MsgspecError, RecursionError):
+            raise ValueError(f"page exceeds {MAX_PAGE_BYTES} bytes and is not one row") from None
     try:
         records: list[Record] = _decode_page(page)
     except (msgspec.MsgspecError, RecursionError) as error:
@@ -297,7 +318,7 @@ def longest_value(record: Record) -> int:
     elif isinstance(record, SortedSetRecord):
         values = (member for member, _ in record.rows)
     elif isinstance(record, StreamRecord):
-        values = (x for row in record.rows if isinstance(row, StreamEntryRow) for x in row.fields)
+        values = chain(*(row.fields for row in record.rows if isinstance(row, StreamEntryRow)))
     else:
         values = record.rows
     return max(map(len, values), default=0)

@@ -27,6 +27,7 @@ from typing import Final, NamedTuple
 
 from msgspec import msgpack
 
+from raftcache.cache.errors import LimitError
 from raftcache.cache.ops import INT64_MAX
 from raftcache.cache.types.btree import Elements, walk, walk_keys
 from raftcache.cache.types.collection import Collection
@@ -37,6 +38,8 @@ ID_BYTES: Final = 16
 MAX_ID: Final = 2**128 - 1
 MAX_NAME_BYTES: Final = 1024
 """Limits group and consumer names, because every pending entry stores both."""
+MAX_ENTRY_FIELDS: Final = 65_536
+"""An entry is decoded in one step, by reads as well as by backups and restores."""
 NODE_ENTRIES: Final = 100
 NODE_BYTES: Final = 4096
 """Limits of a Redis stream node, for imitating approximate trimming."""
@@ -148,6 +151,11 @@ class Stream(Collection, name="stream", number=5, queue=True):
 
     def append(self, entry_id: int, fields: Sequence[bytes]) -> None:
         """Append an entry without updating the header."""
+        if len(fields) > 2 * MAX_ENTRY_FIELDS:
+            raise LimitError(
+                f"ERR a stream entry can have at most {MAX_ENTRY_FIELDS} fields; split it into"
+                " several entries"
+            )
         self.entries.insert(len(self), pack_id(entry_id), msgpack.encode(fields))
 
     def all_entries(self) -> Iterator[tuple[int, list[bytes]]]:

@@ -119,7 +119,7 @@ def is_sasl(frame: Frame | None) -> bool:
 
 def credentials(command: MemcachedCommand, frame: Frame) -> tuple[bytes, bytes] | None:
     """Return the user name and password of a valid SASL ``PLAIN`` request (RFC 4616)."""
-    parts = command.value.split(b"\0")
+    parts = command.value.split(b"\0", 3)
     if frame.opcode != _AUTHENTICATE or frame.key != b"PLAIN" or len(parts) != 3:
         return None
     return parts[1], parts[2]
@@ -140,6 +140,8 @@ def run(backend: MemcachedBackend, command: MemcachedCommand) -> Steps:
     handler = _COMMANDS.get(command.args[0])
     if handler is None:
         raise MemcachedError("ERROR")
+    if handler is not _store and (command.value or command.error):
+        raise MemcachedError(BAD_LINE)
     return (yield from handler(backend, command, frame))
 
 
@@ -180,7 +182,7 @@ def _store(backend: MemcachedBackend, command: MemcachedCommand, frame: Frame) -
         mode = b"S" if frame.cas else mode
     if flags > MAX_FLAGS:
         raise MemcachedError(BAD_LINE)
-    if command.error == TOO_LARGE and verb == b"set":
+    if command.error == TOO_LARGE and verb == b"set" and not frame.cas:
         yield from discard(name)
     if command.error:
         raise MemcachedError(command.error)
@@ -210,6 +212,8 @@ def _incr_decr(backend: MemcachedBackend, command: MemcachedCommand, frame: Fram
 
 
 def _delete(backend: MemcachedBackend, command: MemcachedCommand, frame: Frame) -> Steps:
+    if frame.extras:
+        raise MemcachedError(BAD_LINE)
     condition = Condition(Match.VERSION_IN, (frame.cas,)) if frame.cas else None
     (result,) = yield (Delete(validate_key(frame.key), condition),)
     if checked(result).status is Status.OK:
@@ -218,6 +222,8 @@ def _delete(backend: MemcachedBackend, command: MemcachedCommand, frame: Frame) 
 
 
 def _flush(backend: MemcachedBackend, command: MemcachedCommand, frame: Frame) -> Steps:
+    if frame.key or frame.cas:
+        raise MemcachedError(BAD_LINE)
     (delay,) = _extras(frame, "!I") if frame.extras else (0,)
     yield from flush(backend, parse_expiry(b"%d" % delay))
     return _success_reply(frame)
@@ -245,7 +251,7 @@ def _stats(backend: MemcachedBackend, command: MemcachedCommand, frame: Frame) -
 
 def _quit(backend: MemcachedBackend, command: MemcachedCommand, frame: Frame) -> Steps:
     """Handle ``Quit``. The connection closes after the reply."""
-    if frame.extras or frame.key or command.value:
+    if frame.extras or frame.key:
         raise MemcachedError(BAD_LINE)
     return _success_reply(frame)
     yield

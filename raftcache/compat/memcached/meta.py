@@ -186,7 +186,7 @@ def _store(backend: MemcachedBackend, command: MemcachedCommand) -> Steps:
     expiration, cas = request.get(b"T", parse_expiry) or Expiry(), request.get(b"C", parse_number)
     flags: int = request.get(b"F", partial(parse_number, maximum=MAX_FLAGS)) or 0
     mode = request.mode("ms", b"SEAPR")
-    if command.error == TOO_LARGE:
+    if command.error == TOO_LARGE and mode == b"S" and cas is None:
         yield from discard(request.key)
     if command.error:
         raise MemcachedError(command.error)

@@ -147,8 +147,8 @@ class MemcachedParser:
 
     def _drop(self, size: int) -> None:
         """Discard the next ``size`` bytes, whether buffered or yet to arrive."""
-        rest, self._to_discard, self._data = bytes(self._data), size, bytearray()
-        self.feed(rest)
+        self._to_discard = max(0, size - len(self._data))
+        del self._data[:size]
 
     def _take(self, size: int) -> bytes:
         with memoryview(self._data) as view, view[:size] as part:

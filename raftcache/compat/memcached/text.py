@@ -112,8 +112,10 @@ def _delete(backend: MemcachedBackend, command: MemcachedCommand) -> Steps:
 
 def _flush_all(backend: MemcachedBackend, command: MemcachedCommand) -> Steps:
     """Handle ``flush_all [delay]``."""
-    arg = command.args[1] if len(command.args) > 1 else b"noreply"
-    expiration = Expiry() if arg == b"noreply" else parse_expiry(arg, BAD_EXPTIME)
+    delay = command.args[1 : -1 if command.args[-1] == b"noreply" else None]
+    if len(delay) > 1:
+        raise MemcachedError(BAD_LINE)
+    expiration = parse_expiry(delay[0], BAD_EXPTIME) if delay else Expiry()
     yield from flush(backend, expiration)
     return (b"OK\r\n",)
 

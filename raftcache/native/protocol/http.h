@@ -24,6 +24,7 @@ static const char *const FALLBACK_FIELDS[] = {
     "content-range",     "origin",           "sec-fetch-site",
     "upgrade",           "content-location", "etag",
     "max-forwards",      "server",           "sec-websocket-key1",
+    "if-modified-since", "if-unmodified-since",
 };
 
 /* Common header fields that must not be repeated (RFC 9110, section 5.3). */

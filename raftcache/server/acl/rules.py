@@ -24,6 +24,8 @@ MAX_PASSWORDS: Final = 16
 MAX_NAME_BYTES: Final = 256
 MAX_USER_BYTES: Final = 8 * 1024
 """Maximum size of one user's rules, as formatted by ``ACL LIST``."""
+MAX_RULES: Final = 4096
+"""Limits the rules in one change of a user, because applying them takes quadratic time."""
 
 _SYNTAX: Final = "Syntax error"
 _UNKNOWN: Final = "Unknown command or category name in ACL"
@@ -87,9 +89,11 @@ def check_name(name: bytes) -> None:
         raise RuleError(f"Usernames must be 1 to {MAX_NAME_BYTES} bytes long")
 
 
-def with_rules(user: User, rules: Iterable[bytes], hasher: PasswordHasher | None = None) -> User:
+def with_rules(user: User, rules: Sequence[bytes], hasher: PasswordHasher | None = None) -> User:
     """Return a copy of ``user`` with ``rules`` applied, or raise ``RuleError``."""
     hasher = hasher or PasswordHasher()
+    if len(b" ".join(rules).split(None, MAX_RULES)) > MAX_RULES:
+        raise RuleError(f"At most {MAX_RULES} rules can be applied to a user at a time")
     for rule in _merge_selectors(rules):
         try:
             user = _with_rule(user, rule, hasher)

@@ -15,6 +15,7 @@ Modules, in the order of the request path:
 - ``request``, ``query``, ``conditions``: access to the parts of a request.
 - ``responses``: response helpers. ``problems``: errors as problem documents.
 - ``validation``: error messages for invalid parameters and JSON bodies.
+- ``json_limits``: limits on a JSON body before it is decoded.
 - ``origins``: protection against cross-site requests and DNS rebinding.
 """
 

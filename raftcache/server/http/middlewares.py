@@ -18,6 +18,7 @@ from raftcache.server.http.request import (
     authorize,
     connection_of,
     deadline_of,
+    reject_body,
     reject_if_revoked,
     server_of,
     user_of,
@@ -32,6 +33,15 @@ CLIENT_CLOSED_REQUEST: Final = 499
 
 _ADMITTED: Final = web.RequestKey("admitted", Endpoint)
 """The endpoint of a request that has passed access control."""
+_RESTRICTING_HEADERS: Final = (
+    "If-Match",
+    "If-None-Match",
+    "If-Modified-Since",
+    "If-Unmodified-Since",
+    "Idempotency-Key",
+    "Idempotency-Sequence",
+)
+"""Headers that restrict when a write is applied."""
 _METHOD_ORDER: Final = ("GET", "HEAD", "PUT", "DELETE", "POST", "PATCH", "OPTIONS")
 
 _log: Any = structlog.get_logger("raftcache.server.http")
@@ -114,8 +124,8 @@ async def check_origin(request: web.Request, handler: Handler) -> web.StreamResp
     """Reject requests that a page of another site may have sent."""
     if request[ENDPOINT].requires_auth:
         connection = connection_of(request)
-        hosts = connection.server.hosts
-        hosts.check(request.method, request.raw_path, request.headers, connection.tls)
+        hosts, linkable = connection.server.hosts, request[ENDPOINT].linkable
+        hosts.check(request.raw_path, request.headers, tls=connection.tls, linkable=linkable)
     return await handler(request)
 
 
@@ -159,6 +169,20 @@ def _deadline(request: web.Request) -> float:
 
 
 @web.middleware
+async def reject_undeclared(request: web.Request, handler: Handler) -> web.StreamResponse:
+    """Reject a body, or a restriction on a write, that the endpoint would ignore."""
+    endpoint = request[ENDPOINT]
+    for name in () if endpoint.method == "GET" else _RESTRICTING_HEADERS:
+        if name in request.headers and all(x["name"] != name for x in endpoint.request_headers):
+            raise bad_request(
+                f"This endpoint does not support {name}, so nothing was applied. Omit the header."
+            )
+    if endpoint.body is None:
+        await reject_body(request)
+    return await handler(request)
+
+
+@web.middleware
 async def audit(request: web.Request, handler: Handler) -> web.StreamResponse:
     """Record an administrative request in the audit log if it was, or may have been, applied.
 
@@ -192,6 +216,7 @@ MIDDLEWARES: Final = (
     identify_endpoint,
     check_origin,
     control_access,
+    reject_undeclared,
     audit,
 )
 """All middlewares, outermost first."""

@@ -73,9 +73,12 @@ class AllowedHosts:
         return True
 
     def check(
-        self, method: str, target: str, headers: CIMultiDictProxy[str], tls: bool = False
+        self, target: str, headers: CIMultiDictProxy[str], *, tls: bool, linkable: bool
     ) -> None:
-        """Raise ``ProblemError`` if the request may have been sent by a page of another site."""
+        """Raise ``ProblemError`` if the request may have been sent by a page of another site.
+
+        ``linkable`` means that a user may follow a link from another site to the endpoint.
+        """
         # The host in an absolute-form target overrides the header (RFC 9112 section 3.2.2).
         for host in (headers.get("Host", ""), host_of(target)):
             if not self.allows(host.encode("utf-8", "surrogateescape")):
@@ -84,14 +87,14 @@ class AllowedHosts:
                     f"The host {host[:80]!r} is not allowed. To allow it, add it to allowed_hosts"
                     " on this node.",
                 )
-        if not _same_origin(method, headers, tls):
+        if not _same_origin(headers, tls, linkable):
             raise ProblemError(
                 ProblemType.CROSS_ORIGIN,
-                "Cross-origin requests are not allowed, except for following a link.",
+                "Cross-origin requests are not allowed, except for links to pages outside /v1/.",
             )
 
 
-def _same_origin(method: str, headers: CIMultiDictProxy[str], tls: bool) -> bool:
+def _same_origin(headers: CIMultiDictProxy[str], tls: bool, linkable: bool) -> bool:
     """Return whether a request passes the cross-origin check.
 
     The rules are those of Go's ``http.CrossOriginProtection``, but they apply to reads as well as
@@ -110,6 +113,4 @@ def _same_origin(method: str, headers: CIMultiDictProxy[str], tls: bool) -> bool
         return True
     # A user followed a link: the user sees the response, but the linking page does not.
     is_navigation = headers.get("Sec-Fetch-Mode") == "navigate"
-    return (
-        is_navigation and method in ("GET", "HEAD") and headers.get("Sec-Fetch-Dest") == "document"
-    )
+    return is_navigation and linkable and headers.get("Sec-Fetch-Dest") == "document"

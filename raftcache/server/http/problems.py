@@ -17,9 +17,12 @@ from msgspec import Meta
 
 from raftcache.cache.memory_errors import MEMORY_ERRORS, describe_memory_error
 from raftcache.cache.ops import REVOKED, REVOKED_REASON, Result, Status
+from raftcache.server.http.validation import shorten
 
 TYPE_PREFIX: Final = "urn:raftcache:problem:"
 
+MAX_DETAIL_LENGTH: Final = 2000
+"""Limits the characters in ``detail``, which may quote the request."""
 RETRY_AFTER_S: Final = 1
 """An election takes well under 1 second, so a new leader is expected by then."""
 
@@ -188,6 +191,7 @@ class ProblemError(Exception):
         deleted: int | None = None,
         max_timeout_ms: int | None = None,
     ) -> None:
+        detail = shorten(detail, MAX_DETAIL_LENGTH)
         super().__init__(detail)
         self.kind = kind
         # The detail may quote a header that is not valid UTF-8.

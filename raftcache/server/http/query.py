@@ -21,6 +21,7 @@ from raftcache.server.http.problems import ProblemError, ProblemType, bad_reques
 from raftcache.server.http.validation import describe_parameter_error
 from raftcache.units import DURATION_PATTERN, parse_duration_ms
 
+_BINARY_PARAMETERS: Final = ("key", "prefix")
 _BAD_ESCAPE: Final = re.compile(rb"%(?![0-9A-Fa-f]{2})")
 
 
@@ -80,6 +81,9 @@ def parse_query(raw: str, kind: type[QueryT]) -> QueryT:
         # msgspec converts the text ``null``, which would silently drop a condition or a TTL.
         if getattr(query, name) is None:
             raise bad_request(f"The query parameter {name!r} must not be null. Omit it instead.")
+        # The ``$`` of a pattern would accept a final line break, and surrogates cannot be encoded.
+        if name not in _BINARY_PARAMETERS and not found[name].isprintable():
+            raise bad_request(f"The query parameter {name!r} must be printable UTF-8 text.")
     return query
 
 

@@ -18,6 +18,7 @@ from raftcache.server.http.problems import (
     ProblemError,
     ProblemType,
     bad_request,
+    malformed,
     problem_for_result,
 )
 from raftcache.server.http.query import TimeoutQuery, parse_key
@@ -30,6 +31,9 @@ if TYPE_CHECKING:
 
 _RESPONSE_COST_S: Final = 0.0002
 """Estimated time to build and queue the response to a single operation."""
+_NO_BODY: Final = (
+    "This endpoint takes no body, so nothing was applied. Pass parameters in the query string."
+)
 _VISIBLE_ASCII: Final = re.compile(r"[\x21-\x7e]+")
 _SEQUENCE: Final = re.compile(r"0|[1-9][0-9]{0,18}")
 
@@ -180,6 +184,7 @@ async def read_body(
     Use this instead of ``request.read()``. The connection passes a large body to aiohttp, and sends
     100 Continue, only when this function requests it.
     """
+    _reject_content_codings(request)
     length = int(request.headers.get("Content-Length", "0"))
     if length > limit:
         raise _size_error(too_large, limit)
@@ -201,6 +206,14 @@ async def read_body(
     return body
 
 
+async def reject_body(request: web.Request) -> None:
+    """Raise ``ProblemError`` unless the body is empty. Some clients send an empty chunked one."""
+    if "Transfer-Encoding" in request.headers:
+        await read_body(request, 0, ProblemType.BAD_REQUEST, TimeoutQuery())
+    elif int(request.headers.get("Content-Length", "0")):
+        raise bad_request(_NO_BODY)
+
+
 async def _receive_body(
     stream: StreamReader, limit: int, too_large: ProblemType, timeout_s: float
 ) -> bytes:
@@ -215,6 +228,8 @@ async def _receive_body(
             raise problem
         return bytes(body)
     except TimeoutError:
+        if not limit:
+            raise malformed(_NO_BODY) from None
         raise ProblemError(
             ProblemType.REQUEST_TIMEOUT,
             f"Timed out reading the body after {timeout_s:g} seconds. Nothing was applied."
@@ -226,11 +241,13 @@ async def _receive_body(
 
 
 def _size_error(kind: ProblemType, limit: int) -> ProblemError:
+    if not limit:
+        return bad_request(_NO_BODY)
     text = f"The body exceeds the limit of {limit} bytes. Nothing was applied."
     return ProblemError(kind, text, close=True)
 
 
-def reject_content_codings(request: web.Request) -> None:
+def _reject_content_codings(request: web.Request) -> None:
     """Reject ``Content-Encoding`` and ``Content-Range`` (RFC 9110 sections 15.5.16 and 14.5).
 
     Values are stored without headers, so the encoding would be lost.

@@ -44,7 +44,6 @@ class HttpServer(Server[HttpConnection]):
         """Bounds the memory of responses being encoded, which no client is charged for."""
         self.application = _shared_application()
         """The aiohttp application. It can be replaced until the first request."""
-        self.draining = False
         self._metrics_page, self._metrics_expiry = (b"", ""), -math.inf
         self.hosts = hosts or AllowedHosts()
         context.clients.close_idle = self._close_idle_connections

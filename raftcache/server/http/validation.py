@@ -25,6 +25,13 @@ _FINAL_SURROGATE: Final = re.compile(rb'[^\\](?:\\\\)*\\u(?i:d[89ab][0-9a-f]{2})
 """Matches an unpaired high surrogate near the end of a JSON string."""
 _MAX_QUOTED: Final = 40
 """Number of characters of an invalid value that an error message quotes."""
+_MAX_REASON: Final = 300
+"""Limits the characters of a decoder's message, which quotes unknown fields and tags in full."""
+
+
+def shorten(text: str, limit: int) -> str:
+    """Omit the middle of a long message, because its end has the location or the outcome."""
+    return text if len(text) <= limit else f"{text[: limit // 2]}...{text[-limit // 2 :]}"
 
 
 def describe_parameter_error(name: str, kind: Any, text: str, error: Exception) -> str:
@@ -61,19 +68,21 @@ def _expected_form(kind: types.Type) -> str | None:
 
 def describe_json_error(error: Exception, body: bytes, item: str) -> str:
     """Explain a decoding error in a clause. ``item`` is the noun for a list element."""
+    text = shorten(str(error), _MAX_REASON)
     if not isinstance(error, msgspec.ValidationError):
         # msgspec reports truncation if fewer than 6 bytes follow a high surrogate.
         if isinstance(error, msgspec.DecodeError) and (
-            "surrogate" in str(error)
-            or ("truncated" in str(error) and _FINAL_SURROGATE.search(body[-64:]))
+            "surrogate" in text
+            or "end of hex escape" in text
+            or ("truncated" in text and _FINAL_SURROGATE.search(body[-64:]))
         ):
             return (
                 r"a string contains a lone surrogate escape (\ud800 to \udfff), which is not valid"
                 " Unicode. Send complete surrogate pairs, and use base64 for binary data"
             )
-        return str(error)
-    located = _LOCATION.fullmatch(str(error))
-    reason, path = located.groups() if located else (str(error), "")
+        return text
+    located = _LOCATION.fullmatch(text)
+    reason, path = located.groups() if located else (text, "")
     places = []
     if in_item := _ITEM_PATH.fullmatch(path):
         places, path = [f"{item} {in_item[1]}"], in_item[2]

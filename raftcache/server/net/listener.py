@@ -37,6 +37,7 @@ class Server(Generic[C]):
         """Closed connections, as long as their requests in progress refer to them."""
         self.fastpath: core.FastPath | None = None
         context.access.listeners.append(self._on_users_changed)
+        self.draining = False
         self._empty = asyncio.Event()
         self._listeners: list[asyncio.Server] = []
         self._paths: list[str] = []
@@ -127,6 +128,7 @@ class Server(Generic[C]):
     async def drain(self, timeout_s: float) -> None:
         """Stop listening, finish in-flight requests within ``timeout_s``, then close."""
         self.stop()
+        self.draining = True
         for connection in list(self.connections):
             connection.close()
         await self.wait_until_empty(timeout_s)

@@ -86,7 +86,7 @@ async def test_upgrade_header_does_not_change_framing(
     wire.send(request(method, "/v1/keys/a", body, upgrade | (CHUNKED if chunked else {})) + GET)
     wire.writer.write_eof()
     first, second = await wire.read_response(), await wire.read_response()
-    assert (first.code, second.code) == ((200, 200) if method == "PUT" else (204, 404))
+    assert (first.code, second.code) == ((200, 200) if method == "PUT" else (400, 200))
     assert method != "PUT" or second.body == GET
     assert await wire.wait_closed()
     wire.close()
@@ -124,11 +124,10 @@ async def test_large_value_is_sent_without_copy(server: HttpServer, service: Fak
 
 
 async def test_response_body_is_freed_while_request_body_is_pending(http: RunningServer) -> None:
-    value = b"value of an incomplete request"
-    http.service.apply(Set(b"a", value))
     wire = await http.connect()
-    wire.send(request("GET", "/v1/keys/a", b"v", {})[:-1])
-    assert (await wire.read_response()).body == value
+    wire.send(request("GET", "/v1/keys/a", b"v", {"Host": "pending.example"})[:-1])
+    value = (await wire.read_response()).body
+    assert b"pending.example" in value
     assert not any(type(each) is web.Response and each.body == value for each in gc.get_objects())
     wire.close()
 

@@ -94,3 +94,12 @@ def test_deletion_times_out_with_its_pipeline(deletion: str) -> None:
     statuses, exists = run(["PUT /v1/keys/LAST 1", slow, deletion], 2.1 * REQUEST_TIMEOUT_S)
     assert statuses == [b"201", b"503", b"503"]
     assert exists
+
+
+@pytest.mark.parametrize("command", ['["INCR","STALLED"]', '["EVAL","return 1",1,"STALLED"]'])
+@pytest.mark.parametrize(("timeout", "stall", "status"), [(0.2, 0.7, b"503"), (3, 2, b"200")])
+def test_commands_use_the_timeout_parameter(
+    command: str, timeout: float, stall: float, status: bytes
+) -> None:
+    line = f"POST /v1/commands?timeout={timeout * REQUEST_TIMEOUT_S:g}s {command}"
+    assert run([line], stall * REQUEST_TIMEOUT_S)[0] == [status]

@@ -119,14 +119,16 @@ async def test_wildcard_allows_any_host(service: FakeService) -> None:
         assert (await running.send("GET", "/ui", Host="any.example", Origin="http://b")).code == 403
 
 
-async def test_cross_site_navigation_is_allowed(http: RunningServer) -> None:
+async def test_cross_site_navigation_is_allowed_only_outside_the_api(http: RunningServer) -> None:
     navigation = {
         "Sec_Fetch_Site": "cross-site",
         "Sec_Fetch_Mode": "navigate",
         "Sec_Fetch_Dest": "document",
     }
     assert (await http.send("GET", "/ui", **navigation)).code == 200
-    assert (await http.send("POST", "/v1/keys/a/incr", **navigation)).code == 403
+    for method, target, _ in REQUESTS + ALL:
+        for origin in ("", "http://localhost") if target.startswith("/v1/") else ():
+            assert (await http.send(method, origin + target, **navigation)).code == 403, target
 
 
 async def test_absolute_form_target_host_is_checked(http: RunningServer) -> None:

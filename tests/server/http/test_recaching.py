@@ -6,7 +6,8 @@ from __future__ import annotations
 
 import json
 
-from tests.support.http.server import RunningServer
+from raftcache.cache.ops import TakeRefreshLease
+from tests.support.http.server import SMALL, RunningServer
 
 
 async def recache_status(
@@ -96,3 +97,8 @@ async def test_recache_token_is_rejected_after_invalidation(http: RunningServer)
     assert (rejected.code, b"refresh lease" in rejected.body) == (412, True)
     assert (await http.send("PUT", f"/v1/keys/k?recache_token={current}", b"new")).code == 201
     assert http.observed.recaches == {"granted": 2, "pending": 1, "rejected": 1, "stored": 1}
+
+
+async def test_recache_lease_is_limited_to_max_wait(http: RunningServer) -> None:
+    assert await recache_status(http, "?recache=3650d") == (404, "granted")
+    assert http.service.writes[0][0] == TakeRefreshLease(b"k", 0, int(SMALL.max_wait * 1000))

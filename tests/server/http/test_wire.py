@@ -52,11 +52,11 @@ async def test_content_length_with_too_many_digits_is_400(http: RunningServer, l
     wire.close()
 
 
-@pytest.mark.parametrize(("method", "code"), [(b"PUT", 431), (b"GET", 404)])
+@pytest.mark.parametrize(("method", "code"), [(b"PUT", 431), (b"PATCH", 405)])
 async def test_oversized_trailers_close_connection(
     http: RunningServer, method: bytes, code: int
 ) -> None:
-    """The body of the ``GET`` request is discarded after the response."""
+    """The body of the ``PATCH`` request is discarded after the response."""
     wire = await http.connect()
     trailers = b"X: %b\r\n" % (b"x" * 1000) * 70
     wire.send(CHUNKED.replace(b"PUT", method) + b"1\r\nv\r\n0\r\n" + trailers)
@@ -225,7 +225,7 @@ async def test_get_with_body_does_not_affect_next_request(http: RunningServer) -
     wire = await http.connect()
     wire.send(request("GET", "/v1/keys/k", b"GET /x HTTP/1.1\r\n\r\n", {}))
     wire.send(request("GET", "/healthz", None, {}))
-    assert [(await wire.read_response()).code for _ in range(2)] == [404, 200]
+    assert [(await wire.read_response()).code for _ in range(2)] == [400, 200]
     wire.close()
 
 

@@ -168,10 +168,10 @@ class Backend:
             return error(f"{reply[1:-2].decode()}: {reason}")
         return reply
 
-    def deadline(self, since: float | None = None) -> float:
+    def deadline(self, since: float | None = None, timeout_s: float | None = None) -> float:
         """Return the monotonic deadline of a command that arrived at ``since``, or now."""
         start = self.now() if since is None else since
-        return ExtensibleDeadline(start + self.limits.default_timeout)
+        return ExtensibleDeadline(start + (timeout_s or self.limits.default_timeout))
 
     def submit(
         self,

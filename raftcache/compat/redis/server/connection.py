@@ -481,7 +481,7 @@ class Connection(ClientConnection):
         """Dispatch as many commands as fit in one batch, and submit their operations."""
         backend, session = self._backend, self.session
         self.busy, self._started_at = True, self.now()
-        self._deadline = backend.deadline(self.arrival.begin(self._started_at))
+        self._deadline = self.session.deadline(self.arrival.begin(self._started_at))
         self._replies, self._counts, self._maybe_applied = [], {}, False
         ops: list[Read | Write] = []
         exclusive: Plan | None = None
@@ -620,7 +620,7 @@ class Connection(ClientConnection):
             if step is None:
                 self._tick.defer(partial(resume, ()))
             else:
-                step.begin(backend.deadline(), cast(Any, partial(backend.call_soon, resume)))
+                step.begin(self.session.deadline(), cast(Any, partial(backend.call_soon, resume)))
             return
         then(value)
 
@@ -649,7 +649,7 @@ class Connection(ClientConnection):
     def _resume_after_acls(self) -> None:
         # The client may have retried on another node, so make its commands time out.
         if self.disconnected:
-            self.arrival.since -= self._backend.limits.default_timeout
+            self.arrival.since -= self.session.timeout_s
         self._resume_after_pause()
 
     def _resume_after_pause(self) -> None:
@@ -691,8 +691,8 @@ class Connection(ClientConnection):
         if results and not self._expired:
             now = self.now()
             if not any(each.status in TIMEOUTS for each in results):
-                self._deadline = backend.deadline()
-            elif reached_deadline(results, self._deadline - now, backend.limits.default_timeout):
+                self._deadline = self.session.deadline()
+            elif reached_deadline(results, self._deadline - now, self.session.timeout_s):
                 self._deadline = now
         try:
             step = steps.send(results)  # type: ignore[arg-type]  # ``None`` begins it
@@ -728,11 +728,11 @@ class Connection(ClientConnection):
         if isinstance(step, RestartTimeout):
             limit = self._started_at + backend.limits.max_command_time
             if not self._expired and self.now() < limit:
-                self._deadline = backend.deadline()
+                self._deadline = self.session.deadline()
             step = None
         if isinstance(step, DeferredPlan):
             resume: Any = partial(backend.call_soon, partial(self._step, session, steps))
-            step.begin(self._deadline if self._expired else backend.deadline(), resume)
+            step.begin(self._deadline if self._expired else self.session.deadline(), resume)
             return
         if not (self._maybe_applied or step is None or isinstance(step, float)):
             self.pending_finish = finish
@@ -763,9 +763,11 @@ class Connection(ClientConnection):
             return
         if reply.startswith(TIMEOUT_ERRORS):
             # The successful steps of a failed command do not restart its pipeline's timeout.
-            backend, now = self._backend, self.now()
-            remaining_s = backend.deadline(self.arrival.begin(now)) + self.session.blocked_s - now
-            if near_deadline(remaining_s, backend.limits.default_timeout):
+            now = self.now()
+            remaining_s = (
+                self.session.deadline(self.arrival.begin(now)) + self.session.blocked_s - now
+            )
+            if near_deadline(remaining_s, self.session.timeout_s):
                 self._deadline = now
         muted = self._muted and type(reply) is not Confirmations
         self._replies = [b"" if muted else bytes(reply)]
@@ -775,7 +777,7 @@ class Connection(ClientConnection):
 
     def resubmit(self, replies: list[PendingReply]) -> None:
         """Resubmit the ``PIPELINE_FULL`` operations, now that the earlier replies are written."""
-        backend, deadline = self._backend, self._backend.deadline()
+        backend, deadline = self._backend, self.session.deadline()
         ops = [op for reply in replies for op in reply.returned]
 
         def finish(results: Sequence[Result]) -> None:
@@ -797,7 +799,7 @@ class Connection(ClientConnection):
     def _restart_timeout(self, results: Sequence[Result], deadline: float) -> None:
         """Restart the timeout of the pending commands, unless ``results`` came at ``deadline``."""
         remaining_s = final_deadline(results, deadline) - self.now()
-        if not reached_deadline(results, remaining_s, self._backend.limits.default_timeout):
+        if not reached_deadline(results, remaining_s, self.session.timeout_s):
             self.arrival.reset()
 
     def _finish(self, results: Sequence[Result]) -> None:

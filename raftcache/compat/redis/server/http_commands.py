@@ -12,15 +12,15 @@ from typing import Annotated, Any, Final, cast
 
 import msgspec
 from aiohttp import web
-from msgspec import UNSET, Meta, UnsetType
+from msgspec import UNSET, Meta, Raw, UnsetType
 
 from raftcache.compat.redis.server.connection import TIMEOUT_ERRORS
 from raftcache.compat.redis.server.internal_client import InternalClient, is_supported
-from raftcache.compat.redis.server.internal_client import encode_request as as_resp
-from raftcache.compat.redis.server.replies import OUT_OF_MEMORY, exec_abort_error
+from raftcache.compat.redis.server.replies import OUT_OF_MEMORY, bulk, exec_abort_error
 from raftcache.compat.redis.server.server import RespServer
 from raftcache.runtime.tick import Tick
-from raftcache.server.http.api.batch import TRANSACTION_PERMISSIONS, require_json
+from raftcache.server.acl.categories import COMMAND_CATEGORIES
+from raftcache.server.http.api.batch import TRANSACTION_PERMISSIONS, read_json
 from raftcache.server.http.api.operations import Base64
 from raftcache.server.http.endpoint import AUTHORIZED_BY_HANDLER, Content, endpoint
 from raftcache.server.http.problems import (
@@ -30,22 +30,19 @@ from raftcache.server.http.problems import (
     ProblemType,
     bad_request,
 )
-from raftcache.server.http.query import Query, TimeoutQuery
+from raftcache.server.http.query import TimeoutQuery
 from raftcache.server.http.request import (
     connection_of,
-    read_body,
-    reject_content_codings,
     reject_if_revoked,
     require,
     server_of,
-    session_of,
+    timeout_of,
 )
 from raftcache.server.http.responses import JSON_HEADERS
 from raftcache.server.http.transport.protocol import handler_of
 from raftcache.server.http.validation import describe_json_error
+from raftcache.server.net.limits import SMALL_BYTES
 
-MAX_COMMAS: Final = 131_072
-"""Bounds the number of JSON elements, and thus how long decoding blocks the event loop."""
 _CHUNK_ELEMENTS: Final = 1024
 """Number of arguments or reply elements processed before yielding to other requests."""
 _PROBLEMS: Final = {
@@ -95,7 +92,20 @@ class CommandsResponse(msgspec.Struct):
 
 Body = CommandsRequest | Annotated[list[Argument | Arguments], Meta(min_length=1)]
 """A request body. A bare array is either one command or a list of commands."""
-_decode: Final = msgspec.json.Decoder(Body).decode
+_RawArray = Annotated[list[Raw], Meta(min_length=1)]
+
+
+class _RawRequest(msgspec.Struct, forbid_unknown_fields=True):
+    """A ``CommandsRequest`` whose commands are decoded later, in steps."""
+
+    commands: list[Raw]
+    atomic: bool = False
+
+
+_decode: Final = msgspec.json.Decoder(_RawRequest | _RawArray).decode
+_decode_argument: Final = msgspec.json.Decoder(Argument).decode
+_decode_command: Final = msgspec.json.Decoder(_RawArray).decode
+_DECODE_ERRORS: Final = (msgspec.DecodeError, UnicodeDecodeError, RecursionError)
 _encode: Final = msgspec.json.Encoder().encode
 
 
@@ -120,11 +130,13 @@ _encode: Final = msgspec.json.Encoder().encode
         ProblemType.BATCH_TOO_LARGE,
     ),
 )
-async def commands(request: web.Request, query: Query) -> web.Response:
+async def commands(request: web.Request, query: TimeoutQuery) -> web.Response:
     """Execute Redis commands.
 
     Supports commands on keys of any data type, scripts, `PUBLISH` and `ACL`. If a single command or
-    a whole transaction fails, the response is a problem document.
+    a whole transaction fails, the response is a problem document. A number is passed to the
+    command as it is written. `timeout` applies to each command, and excludes the wait of a blocking
+    command.
 
     In replies, maps become objects and sets become arrays. Strings that are not valid UTF-8 become
     `{{"$base64": "..."}}`, or `"$base64:..."` when used as an object key. An object key that
@@ -139,35 +151,28 @@ async def commands(request: web.Request, query: Query) -> web.Response:
         server_of(request).limits,
         server_of(request).service.tick,
     )
-    if session_of(request) is not None:
-        raise bad_request("This endpoint does not support Idempotency-Key. Nothing was applied.")
-    reject_content_codings(request)
-    require_json(request)
-    parsed = _parse(
-        await read_body(
-            request, limits.max_batch_bytes, ProblemType.BATCH_TOO_LARGE, TimeoutQuery()
-        )
-    )
-    is_list = isinstance(parsed, CommandsRequest)
-    calls = parsed.commands if isinstance(parsed, CommandsRequest) else [parsed]
+    handler = handler_of(request)
+    handler.timeout_s = timeout_of(request, query)
+    parsed = _parse(await read_json(request, query, COMMAND_CATEGORIES))
+    is_list = isinstance(parsed, _RawRequest)
+    calls = parsed.commands if isinstance(parsed, _RawRequest) else [parsed]
     if len(calls) > limits.max_batch_operations:
         limit = limits.max_batch_operations
         raise ProblemError(
             ProblemType.BATCH_TOO_LARGE,
             f"The request has more than {limit} commands. Nothing was applied.",
         )
-    atomic = isinstance(parsed, CommandsRequest) and parsed.atomic
-    data = await _encode_commands([["MULTI"], *calls, ["EXEC"]] if atomic else calls, atomic, tick)
+    atomic = isinstance(parsed, _RawRequest) and parsed.atomic
+    data = await _encode_commands(calls, tick)
     if atomic:
-        require(
-            request, *TRANSACTION_PERMISSIONS
-        )  # otherwise the commands would run non-atomically
+        require(request, *TRANSACTION_PERMISSIONS)  # or the commands would run non-atomically
+        data = [b"MULTI\r\n", *data, b"EXEC\r\n"]
     reject_if_revoked(request)
     client = InternalClient(
         cast(RespServer, server.context.servers["resp"]), connection_of(request)
     )
     connection_of(request).on_disconnect = client.half_close
-    replies = await client.execute(data, handler_of(request).received_at)
+    replies = await client.execute(data, handler.received_at, handler.timeout_s)
     connection_of(request).on_disconnect = None
     reader = ReplyConverter(replies)
     if atomic:
@@ -182,50 +187,63 @@ async def commands(request: web.Request, query: Query) -> web.Response:
                 chunks.append(chunk)
                 if tick.exhausted:
                     await tick.pause()
-        handler_of(request).reports_timeout = reader.found_timeout
+        handler.reports_timeout = reader.found_timeout
         return web.Response(
             headers=JSON_HEADERS, body=b"".join([*chunks, b"]}" if is_list else b""])
         )
 
 
-def _parse(body: bytes) -> CommandsRequest | list[Argument]:
-    if body.count(b",") > MAX_COMMAS:
-        text = (
-            f"The body has more than {MAX_COMMAS} commas. Split the request, or encode values as"
-            " $base64."
-        )
-        raise ProblemError(ProblemType.BATCH_TOO_LARGE, text)
+def _parse(body: bytes) -> _RawRequest | Raw:
+    """Return a list of commands, or a single command."""
     try:
-        parsed: Any = _decode(body)
-    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
-        reason = describe_json_error(error, body, "item")
-        raise bad_request(f"The commands are malformed and were not applied: {reason}.") from None
-    kinds = {type(each) is list for each in parsed} if type(parsed) is list else set()
-    if len(kinds) > 1:
-        raise bad_request("The array mixes arguments and commands. Nothing was applied.")
-    return CommandsRequest(parsed) if True in kinds else parsed
+        parsed: _RawRequest | list[Raw] = _decode(body)
+    except _DECODE_ERRORS as error:
+        raise _malformed(describe_json_error(error, body, "command")) from None
+    if isinstance(parsed, _RawRequest):
+        return parsed
+    return _RawRequest(parsed) if memoryview(parsed[0])[0] == ord("[") else Raw(body)
 
 
-def _to_bytes(argument: Argument) -> bytes:
-    return argument.data if type(argument) is Binary else str(argument).encode()
+def _malformed(reason: str) -> ProblemError:
+    return bad_request(f"The commands are malformed and were not applied: {reason}.")
 
 
-async def _encode_commands(calls: list[list[Argument]], atomic: bool, tick: Tick) -> bytes:
-    """Encode ``calls`` as RESP requests."""
+def _to_bytes(raw: Raw) -> bytes:
+    if memoryview(raw)[0] in b"-0123456789":
+        return bytes(raw)  # converting a long number and back would take quadratic time
+    argument = _decode_argument(raw)
+    return argument.data if isinstance(argument, Binary) else str(argument).encode()
+
+
+async def _encode_commands(calls: list[Raw], tick: Tick) -> list[bytes]:
+    """Encode ``calls`` as the chunks of RESP requests."""
     requests = []
     for index, call in enumerate(calls):
-        args = [*map(_to_bytes, call)]
-        is_wrapper = atomic and index in (0, len(calls) - 1)
-        if not (is_wrapper or is_supported(args[0])):
-            name = args[0].decode().upper()
-            text = (
-                f"{name} is not supported over HTTP; use the Redis protocol. Nothing was applied."
-            )
-            raise ProblemError(ProblemType.COMMAND_FAILED, text)
-        requests.append(as_resp(args))
-        if tick.exhausted:
+        args: list[bytes] = []
+        if len(call) > SMALL_BYTES:
             await tick.pause()
-    return b"".join(requests)
+        try:
+            for raw in _decode_command(call):
+                argument = _to_bytes(raw)
+                if not args:
+                    _require_supported(argument)
+                args.append(bulk(argument))
+                if tick.exhausted or len(raw) > SMALL_BYTES:
+                    await tick.pause()
+        except _DECODE_ERRORS as error:
+            reason = describe_json_error(error, b"", "")
+            raise _malformed(f"command {index}, element {len(args)}: {reason}") from None
+        requests += [b"*%d\r\n" % len(args), *args]
+    return requests
+
+
+def _require_supported(name: bytes) -> None:
+    if not is_supported(name):
+        raise ProblemError(
+            ProblemType.COMMAND_FAILED,
+            f"{name.decode().upper()} is not supported over HTTP; use the Redis protocol. Nothing"
+            " was applied.",
+        )
 
 
 async def _open_transaction(reader: ReplyConverter, count: int, tick: Tick) -> None:

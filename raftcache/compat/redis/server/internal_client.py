@@ -11,7 +11,6 @@ from typing import Any, Final
 
 from raftcache.compat.redis.commands.spec import TABLE
 from raftcache.compat.redis.server.connection import ReplyAllowance
-from raftcache.compat.redis.server.replies import array, bulk
 from raftcache.compat.redis.server.server import RespServer
 from raftcache.server.net.connection import ClientConnection
 
@@ -21,13 +20,8 @@ _QUIT: Final = b"*1\r\n$4\r\nQUIT\r\n"
 
 def is_supported(name: bytes) -> bool:
     """Return whether HTTP may run a command. Unknown ones pass, to get Redis's own error."""
-    command = TABLE.get(name.upper())
+    command = TABLE.get(name[:128].upper())
     return command is None or command.group not in _EXCLUDED_GROUPS or command.over_http
-
-
-def encode_request(args: Iterable[bytes]) -> bytes:
-    """Encode a command as a RESP array of bulk strings."""
-    return array(map(bulk, args))
 
 
 class InternalClient(asyncio.Transport):
@@ -49,13 +43,18 @@ class InternalClient(asyncio.Transport):
         self.session = connection.session
         self.session.resp3 = True
 
-    async def execute(self, requests: bytes, received_at: float) -> bytes:
+    async def execute(
+        self, requests: Iterable[bytes], received_at: float, timeout_s: float
+    ) -> bytes:
         """Run ``requests`` and ``QUIT``. The replies are incomplete after an early disconnect."""
+        self.session.timeout_s, server = timeout_s, self._connection.server
         try:
             self._connection.arrival.record(received_at)
-            self._connection.receive(requests + _QUIT)
+            self._connection.receive(b"".join([*requests, _QUIT]))
             if self._client.disconnected:
                 self.half_close()
+            elif server.draining and not self.is_closing():
+                self._connection.close()  # as ``Server.drain`` did with the earlier connections
             await asyncio.shield(self._closed)
         finally:
             self.close()

@@ -76,6 +76,7 @@ class Session:
         "script_outcomes",
         "skip_next",
         "subscriber",
+        "timeout_s",
         "tracker",
         "transaction_bytes",
         "watched",
@@ -89,6 +90,8 @@ class Session:
         """The user if there is no connection: a script's user, or one without permissions."""
         self.in_transaction = False
         """Whether the command whose handler is running is part of a transaction."""
+        self.timeout_s = self.limits.default_timeout
+        """The timeout of each command. Only an HTTP client can change it."""
         self.client_id = 0
         self.address = ""
         self.created_at = backend.now()
@@ -182,6 +185,9 @@ class Session:
     @property
     def revoked(self) -> bool:
         return self.connection is not None and self.connection.revoked
+
+    def deadline(self, since: float | None = None) -> float:
+        return self.backend.deadline(since, self.timeout_s)
 
     def wall(self) -> float:
         return self.backend.service.wall()

@@ -54,7 +54,6 @@ from raftcache.server.http.request import (
     caller_of,
     deadline_of,
     read_body,
-    reject_content_codings,
     reject_if_revoked,
     require,
     scope_to_user,
@@ -533,12 +532,13 @@ async def restore(request: web.Request, query: RestoreQuery) -> web.Response:
     already have done so; resend the page with the same `session` and `seq`.
     """
     service, limits = server_of(request).service, server_of(request).limits
-    reject_content_codings(request)
     body = await read_body(request, _max_page_bytes(limits), ProblemType.BATCH_TOO_LARGE, query)
+    await service.tick.pause()
     try:
         records = decode_page(body)
     except ValueError as error:
         raise bad_request(f"The body is not a valid backup page: {error}.") from None
+    await service.tick.pause()
     records = [*_within_limits(records, limits, int(service.wall() * 1000))]
     parts: dict[int, list[Record]] = {}
     groups = service.topology.slots.groups_of([record.key for record in records])
@@ -622,7 +622,6 @@ async def restore_users(request: web.Request, query: UsersQuery) -> web.Response
     Existing users with the same names are replaced.
     """
     service = server_of(request).service
-    reject_content_codings(request)
     body = await read_body(request, _MAX_USERS_BYTES, ProblemType.BATCH_TOO_LARGE, query)
     required = [*map(RequiredPermissions, ["acl|setuser", *["acl|deluser"] * query.replace])]
     require(request, *required)

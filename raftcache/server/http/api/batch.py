@@ -6,7 +6,7 @@ input and once on output.
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Iterator, Sequence
+from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
 from typing import Annotated, Any, Final, Literal
 
 import msgspec
@@ -36,13 +36,13 @@ from raftcache.server.http.api.operations import (
     parse,
 )
 from raftcache.server.http.endpoint import AUTHORIZED_BY_HANDLER, Content, endpoint
+from raftcache.server.http.json_limits import check_structure
 from raftcache.server.http.problems import BODY_PROBLEMS, ProblemError, ProblemType, http_status_of
 from raftcache.server.http.query import TimeoutQuery
 from raftcache.server.http.request import (
     caller_of,
     deadline_of,
     read_body,
-    reject_content_codings,
     require,
     require_on_keys,
     sequence_of,
@@ -188,11 +188,7 @@ async def batch(request: web.Request, query: BatchQuery) -> web.Response:
     """
     server, limits, session = server_of(request), server_of(request).limits, session_of(request)
     service, deadline = server.service, deadline_of(request, query)
-    reject_content_codings(request)
-    require_json(request)
-    body = await read_body(request, limits.max_batch_bytes, ProblemType.BATCH_TOO_LARGE, query)
-    if len(body) > SMALL_BYTES:
-        await service.tick.pause()
+    body = await read_json(request, query, (each.acl_command for each in Operation.__args__))
     operations, atomic = parse(body, limits.max_batch_operations)
     if atomic and len(operations) > MAX_ATOMIC_OPERATIONS:
         raise ProblemError(
@@ -253,11 +249,14 @@ async def _chunks(count: int, tick: Tick) -> AsyncIterator[slice]:
         yield slice(start, start + CHUNK_OPERATIONS)
 
 
-def require_json(request: web.Request) -> None:
-    """Require ``application/json``, to prevent cross-site request forgery.
+async def read_json(request: web.Request, query: TimeoutQuery, commands: Iterable[str]) -> bytes:
+    """Return the undecoded body of a batch that can run any of ``commands``.
 
-    A web page can send some other content types without a CORS preflight (see ``origins``).
+    ``application/json`` is required, because a web page can send some other content types without
+    a CORS preflight (see ``origins``). If the user may run none of the commands, only a small body
+    is read, so that the denial can name the command.
     """
+    server, selectors = server_of(request), user_of(request).selectors
     media_type = request.headers.get("Content-Type", "").partition(";")[0].strip().lower()
     if media_type != "application/json":
         raise ProblemError(
@@ -266,6 +265,17 @@ def require_json(request: web.Request) -> None:
             " --json.",
             headers={"Accept": "application/json"},
         )
+    is_large = request.content_length is None or request.content_length > SMALL_BYTES
+    if is_large and not any(each.allows(name) for name in commands for each in selectors):
+        require(request, RequiredPermissions("get"))
+    body = await read_body(
+        request, server.limits.max_batch_bytes, ProblemType.BATCH_TOO_LARGE, query
+    )
+    if len(body) > SMALL_BYTES:
+        await server.service.tick.pause()
+        await check_structure(body, server.service.tick)
+        await server.service.tick.pause()
+    return body
 
 
 def _render(

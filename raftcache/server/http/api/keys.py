@@ -51,7 +51,6 @@ from raftcache.server.http.request import (
     execute,
     key_of,
     read_body,
-    reject_content_codings,
     require_on_keys,
     sequence_of,
     server_of,
@@ -192,6 +191,7 @@ class ReadQuery(TimeoutQuery, frozen=True):
         Meta(
             description="Enables cache stampede protection. If the key is missing or expires"
             " within this duration, `Raftcache-Recache` designates one client to recompute it."
+            " Its refresh lease lasts for this duration, but at most for `max_wait`."
         ),
     ] = None
     wait: Annotated[
@@ -340,8 +340,9 @@ async def get(request: web.Request, query: ReadQuery) -> web.Response:
     else:
         result = await execute(request, Get(key), deadline)
     if early_ms and _needs_recaching(result, early_ms):
+        lease_ms = min(early_ms, int(server_of(request).limits.max_wait * 1000))
         lease = await service.write(
-            TakeRefreshLease(key, result.version, early_ms), deadline, caller=caller_of(request)
+            TakeRefreshLease(key, result.version, lease_ms), deadline, caller=caller_of(request)
         )
         # If the write fails, it is better for two clients to recompute the value than none.
         another = lease.status is Status.PRECONDITION_FAILED
@@ -396,7 +397,6 @@ async def put(request: web.Request, query: PutQuery) -> web.Response:
         if keep_ttl:
             raise bad_request("ttl and keep_ttl=true are mutually exclusive.")
         ttl_ms = check_ttl(query.ttl, zero_hint="omit ttl for a key that does not expire")
-    reject_content_codings(request)
     limit = server_of(request).limits.max_value_bytes
     value = await read_body(request, limit, ProblemType.VALUE_TOO_LARGE, query)
     operation = Set(key, value, ttl_ms, query.flags, condition, keep_ttl)

@@ -53,15 +53,6 @@ STEP: Final = 5000
 """Number of keys examined per scan operation."""
 SEARCH_TIME_FRACTION: Final = 0.5
 """Fraction of the timeout after which a listing returns a short page with a cursor."""
-_UNSUPPORTED_HEADERS: Final = (
-    "If-Match",
-    "If-None-Match",
-    "If-Modified-Since",
-    "If-Unmodified-Since",
-    "Idempotency-Key",
-    "Idempotency-Sequence",
-)
-"""Headers that a deletion by prefix cannot honor."""
 
 
 class ListQuery(BatchQuery, frozen=True):
@@ -311,12 +302,6 @@ async def delete_prefix(request: web.Request, query: DeleteQuery) -> web.Respons
     prefix, service = _parse_prefix(query.prefix), server_of(request).service
     if not prefix:
         raise bad_request("The prefix must not be empty. To delete all keys, use POST /v1/flush.")
-    for name in _UNSUPPORTED_HEADERS:
-        if name in request.headers:
-            raise bad_request(
-                f"{name} is not supported for a deletion by prefix, so nothing was applied. Omit"
-                " the header, or delete the keys with POST /v1/batch."
-            )
     timeout_s, restarts_timeout = timeout_of(request, query), False
 
     async def next_deadline() -> float:

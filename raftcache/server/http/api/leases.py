@@ -84,7 +84,13 @@ async def leases(request: web.Request, query: Query) -> web.WebSocketResponse:
         compress=False,
         max_msg_size=MAX_MESSAGE_BYTES,
     )
-    if request.method != "GET" or not socket.can_prepare(request):
+    if "Sec-WebSocket-Protocol" in request.headers:  # aiohttp would log the value
+        raise bad_request("This endpoint has no subprotocols. Omit Sec-WebSocket-Protocol.")
+    try:
+        is_handshake = request.method == "GET" and socket.can_prepare(request).ok
+    except ValueError:  # a header is not ASCII
+        is_handshake = False
+    if not is_handshake:
         raise bad_request("This endpoint requires a WebSocket handshake (RFC 6455).")
     holders = server_of(request).service.holders
     try:

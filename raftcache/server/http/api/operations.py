@@ -230,19 +230,15 @@ class BatchRequest(msgspec.Struct, forbid_unknown_fields=True):
     """Apply either all operations or none."""
 
 
-_decode_request: Final = msgspec.json.Decoder(BatchRequest).decode
-_decode_list: Final = msgspec.json.Decoder(list[Operation]).decode
+_decode: Final = msgspec.json.Decoder(BatchRequest | list[Operation]).decode
 
 
 def parse(body: bytes, limit: int) -> tuple[list[Operation], bool]:
     """Decode a body with at most ``limit`` operations, and return them with the ``atomic`` flag."""
     _DecodeBudget.remaining = limit
     try:
-        if body.lstrip(b" \t\r\n")[:1] == b"[":
-            request = BatchRequest(_decode_list(body))
-        else:
-            request = _decode_request(body)
-    except (msgspec.DecodeError, RecursionError) as error:
+        decoded = _decode(body)
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
         if isinstance(error.__cause__, _TooManyError):
             raise ProblemError(
                 ProblemType.BATCH_TOO_LARGE,
@@ -250,6 +246,7 @@ def parse(body: bytes, limit: int) -> tuple[list[Operation], bool]:
             ) from None
         reason = describe_json_error(error, body, "operation")
         raise bad_request(f"The batch is malformed and was not applied: {reason}.") from None
+    request = BatchRequest(decoded) if isinstance(decoded, list) else decoded
     if not request.atomic and CheckOperation in map(type, request.operations):
         raise bad_request(
             'A check operation requires "atomic": true. Otherwise, the other operations would be'

@@ -7,6 +7,7 @@ the connection open.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
@@ -18,7 +19,7 @@ from raftcache.server.http.responses import encode_response
 from raftcache.server.http.transport import fastpath
 from raftcache.server.http.transport.framing import incomplete_request
 from raftcache.server.http.transport.protocol import SingleRequestHandler
-from raftcache.server.net.connection import ClientConnection, DisconnectReason
+from raftcache.server.net.connection import MAX_BACKLOG_BYTES, ClientConnection, DisconnectReason
 from raftcache.server.net.cross_protocol import NEEDS_TLS
 from raftcache.server.net.fastpath import HTTP
 from raftcache.server.net.limits import EVICTION_MESSAGE
@@ -36,6 +37,7 @@ _DISCONNECT_PROBLEMS: Final = {
     DisconnectReason.MEMORY_LIMIT: (ProblemType.CLIENT_MEMORY_EXCEEDED, f"{EVICTION_MESSAGE}."),
     DisconnectReason.TLS_REQUIRED: (ProblemType.BAD_REQUEST, f"{NEEDS_TLS}: use https://."),
 }
+_REQUEST_START: Final = re.compile(rb"[^\r\n]")
 _TIMEOUT_STATUSES: Final = (503, 504)
 """Statuses that may indicate a timeout, and so do not restart that of pipelined requests."""
 
@@ -54,7 +56,7 @@ class HttpConnection(ClientConnection):
         if buggify("HTTP fast path disabled"):
             self.fastpath = None
         self._single_request = buggify("HTTP keep-alive disabled")
-        self._input = b""
+        self._input = bytearray()
         """Received bytes that have not been parsed."""
         self._handler: SingleRequestHandler | None = None
         """The current request's handler, until the body is read and the response is queued."""
@@ -99,6 +101,11 @@ class HttpConnection(ClientConnection):
         return len(self._input)
 
     @property
+    def backlog_full(self) -> bool:
+        """A client that is not reading is not exempt, unlike a Redis client."""
+        return self.backlog > MAX_BACKLOG_BYTES or super().backlog_full
+
+    @property
     def mid_request(self) -> bool:
         return self._handler is not None or self.backlog > 0
 
@@ -113,7 +120,7 @@ class HttpConnection(ClientConnection):
         return self.backlog + (0 if dropped or handler is None else handler.size)
 
     def discard_input(self) -> None:
-        handler, self._handler, self._input = self._handler, None, b""
+        handler, self._handler, self._input = self._handler, None, bytearray()
         if handler is not None:
             handler.abort()
         self._release_idle_handler()
@@ -130,7 +137,8 @@ class HttpConnection(ClientConnection):
             handler, size = self._handler, self.backlog
             if handler is None:
                 # Empty lines may precede a request (RFC 9112 section 2.2).
-                self._input = self._input.lstrip(b"\r\n")
+                first = _REQUEST_START.search(self._input)
+                del self._input[: first.start() if first else size]
                 if not self._input:
                     break
                 handler = self._handler = self._take_handler()
@@ -141,7 +149,7 @@ class HttpConnection(ClientConnection):
                 return
             in_headers = handler.head is None
             try:
-                self._input = handler.feed(self._input)
+                handler.feed(self._input)
             except ProblemError as problem:
                 self._reject(problem)
                 return
@@ -307,7 +315,7 @@ class HttpConnection(ClientConnection):
 
     def _reject(self, problem: ProblemError) -> None:
         """Stop parsing, and report ``problem`` unless the response has already been sent."""
-        handler, self._input = self._handler, b""
+        handler, self._input = self._handler, bytearray()
         if self.busy and handler is not None:
             self._close_after_request = True
             handler.fail(problem)

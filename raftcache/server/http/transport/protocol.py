@@ -85,6 +85,12 @@ def _routing_url(target: str) -> URL:
     return URL.build(path=path, query_string=query, encoded=True)
 
 
+def _take(data: bytearray, size: int) -> bytes:
+    taken = bytes(memoryview(data)[:size])
+    del data[:size]
+    return taken
+
+
 def handler_of(request: web.BaseRequest) -> SingleRequestHandler:
     return request.protocol  # type: ignore[return-value]  # ``cast`` would add a call
 
@@ -207,21 +213,21 @@ class SingleRequestHandler(web.RequestHandler):
         assert self.head is not None
         return self.head.headers.get("Expect") if self.head.version > HttpVersion10 else None
 
-    def feed(self, data: bytes) -> bytes:
-        """Consume a prefix of ``data``, never past the end of the request, and return the rest.
+    def feed(self, data: bytearray) -> None:
+        """Parse and remove a prefix of ``data``, never past the end of the request.
 
         Raises:
             ProblemError: The request is malformed or unsupported. Raised as early as possible.
         """
         if self.upgraded:
-            self.data_received(data[:CHUNK_BYTES])
-            return data[CHUNK_BYTES:]
+            self.data_received(_take(data, CHUNK_BYTES))
+            return
         if self._remaining is not None:
-            chunk = data[: self._remaining]
+            chunk = _take(data, self._remaining)
             self._remaining -= len(chunk)
             self._consume(chunk)
-            return data[len(chunk) :]
-        part, offset, in_head = data[:CHUNK_BYTES], 0, self.head is None
+            return
+        part, offset, in_head = bytes(data[:CHUNK_BYTES]), 0, self.head is None
         while offset < len(part) and (self.head is None if in_head else not self.complete):
             end = part.find(_END, offset) + len(_END)
             if end < len(_END):  # hold back a possible partial terminator
@@ -230,9 +236,11 @@ class SingleRequestHandler(web.RequestHandler):
                 break
             self._consume(part[offset:end])
             offset = end
-        rest, length = data[offset:], self._remaining
-        is_small = length and length <= min(len(rest), SMALL_REQUEST_BYTES - self.size)
-        return self.feed(rest) if is_small and self.expectation is None else rest
+        del data[:offset]
+        length = self._remaining
+        is_small = length and length <= min(len(data), SMALL_REQUEST_BYTES - self.size)
+        if is_small and self.expectation is None:
+            self.feed(data)
 
     def _consume(self, chunk: bytes) -> None:
         # aiohttp queues each parsed head and each error, and handles them in a later event-loop

@@ -58,7 +58,7 @@ _TUNING: Final = {
     "tls_handshake_timeout": "Time for a client to complete the TLS handshake",
     "max_tls_handshakes": "Concurrent TLS handshakes per node",
     "max_watchers": "Watch streams and blocking HTTP reads per node",
-    "max_wait": "Wait of a blocking HTTP read",
+    "max_wait": "Wait of a blocking HTTP read, and the refresh lease of `recache`",
     "max_watch_buffer": "Unsent events of a watch stream",
     "watch_retention": "Time for which changes are recorded after a group's last watcher has left",
     "max_near_cache_holders": "Clients with a near cache, per node and per group",
@@ -99,10 +99,12 @@ _CONSTANTS: Final = {
         "server.http.transport.framing:MAX_FIELDS_BYTES": (
             "Total size of the request headers, or of the trailers"
         ),
+        "server.http.problems:MAX_DETAIL_LENGTH": "Characters in the `detail` of an error",
         "server.http.conditions:MAX_TAGS": "ETags in `If-Match` or `If-None-Match`",
         "server.http.api.keyspace:MAX_LIMIT": "Keys in a page of `GET /v1/keys`",
         "server.http.api.keyspace:MAX_PREFIX_BYTES": "Length of `prefix` in `/v1/keys`",
-        "compat.redis.server.http_commands:MAX_COMMAS": "Commas in the body of `POST /v1/commands`",
+        "server.http.json_limits:MAX_ELEMENTS": "JSON elements in the body of `/v1/batch` or"
+        " `/v1/commands`",
     },
     "Redis protocol": {
         "compat.redis.commands.spec:MAX_ELEMENT_ARGS": "Arguments of a command such as `HSET`",
@@ -128,6 +130,7 @@ _CONSTANTS: Final = {
         "compat.redis.commands.lcs:MAX_BYTES": "Length of a string in `LCS`",
         "compat.redis.commands.streams.reading:MAX_DELIVERED": "New entries that one `XREADGROUP`"
         " delivers",
+        "cache.types.streams:MAX_ENTRY_FIELDS": "Fields of a stream entry",
         "cache.types.streams:MAX_NAME_BYTES": "Length of the name of a consumer or consumer group",
         "compat.redis.server.commands.pubsub:MAX_SUBSCRIPTIONS": "Channels and patterns per client",
         "compat.redis.server.commands.pubsub:MAX_PATTERNS_PER_COMMAND": (
@@ -151,6 +154,7 @@ _CONSTANTS: Final = {
     "Users": {
         "cluster.metadata.users:MAX_BYTES": "Size of the user table (about 2,000 users)",
         "server.acl.rules:MAX_USER_BYTES": "Size of the rules of one user",
+        "server.acl.rules:MAX_RULES": "Rules in one change of a user",
         "server.acl.rules:MAX_NAME_BYTES": "Length of a user name",
         "server.acl.rules:MAX_PASSWORDS": "Passwords per user",
     },

@@ -56,7 +56,7 @@ class CommandAttempt:
         self._spec, self._arguments = spec, arguments
         self._names = spec.find_keys(arguments)
         self.keys = [stored_key(session.database, name) for name in self._names]
-        self._deadline = self._backend.deadline()
+        self._deadline = self._session.deadline()
 
     def reply(self) -> SubSteps[bytes]:
         """Run the command and return its reply, or raise ``RedisError``."""
@@ -69,7 +69,7 @@ class CommandAttempt:
     def start(self, steps: Steps) -> Steps:
         """Run ``steps`` with the timeout measured from the command's arrival."""
         if (connection := self._session.connection) is not None:
-            self._deadline = self._backend.deadline(connection.arrival.since or None)
+            self._deadline = self._session.deadline(connection.arrival.since or None)
         if not self._before_deadline:
             checked(Result(Status.UNAVAILABLE))
         return (yield from steps)

@@ -116,7 +116,7 @@ def _scan(
     total = steps = cursor = 0
     backend = session.backend
     arrived = (session.connection and session.connection.arrival.since) or backend.now()
-    cutoff = arrived + backend.limits.default_timeout / 4
+    cutoff = arrived + session.timeout_s / 4
     for group in groups:
         if total >= op.count or (steps and backend.now() > cutoff):
             cursor = local_flag | group << POSITION_BITS

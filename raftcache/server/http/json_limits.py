@@ -1,0 +1,42 @@
+"""Limits on the structure of a JSON body, checked in steps before it is decoded.
+
+msgspec decodes in one step. It accepts a field any number of times, and its error for an unknown
+field needs up to 12 times the size of the name.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from raftcache.runtime.tick import Tick
+from raftcache.server.http.problems import ProblemError, ProblemType, bad_request
+
+MAX_ELEMENTS: Final = 131_072
+"""Limits the array elements and object fields, counted by the commas between them."""
+CHUNK_BYTES: Final = 64 * 1024
+
+
+async def check_structure(body: bytes, tick: Tick) -> None:
+    """Raise ``ProblemError`` for too many elements, or a field name that spans a whole chunk."""
+    commas, escape = 0, b""
+    in_string = after_long_string = False
+    for start in range(0, len(body), CHUNK_BYTES):
+        if tick.exhausted:
+            await tick.pause()
+        chunk = escape + body[start : start + CHUNK_BYTES]
+        if b"\\" in chunk:
+            chunk = chunk.replace(b"\\\\", b"").replace(b'\\"', b"")
+        escape = b"\\" if chunk.endswith(b"\\") else b""
+        parts = chunk.split(b'"')
+        outside = b"".join(parts[in_string::2]).lstrip()
+        if after_long_string and outside.startswith(b":"):
+            raise bad_request("The body has an unknown, very long field. Nothing was applied.")
+        after_long_string = (in_string and len(parts) == 1) or (after_long_string and not outside)
+        in_string ^= len(parts) % 2 == 0
+        commas += outside.count(b",")
+        if commas > MAX_ELEMENTS:
+            raise ProblemError(
+                ProblemType.BATCH_TOO_LARGE,
+                f"The body has more than {MAX_ELEMENTS} JSON elements, so nothing was applied."
+                " Split the request.",
+            )
