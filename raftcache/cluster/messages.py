@@ -489,6 +489,8 @@ class SubscriptionsRequest(msgspec.Struct, array_like=True, gc=False, tag=21):
     topic: Topic
     names: list[bytes]
     pattern: bytes | None = None
+    user: bytes = b""
+    """The serialized user for whom to match ``pattern``, or empty for an unrestricted one."""
 
 
 class SubscriptionsReply(msgspec.Struct, array_like=True, gc=False, tag=22):

@@ -24,6 +24,21 @@ RECACHE_OUTCOMES: Final = ("granted", "pending", "unrecorded", "stored", "reject
 
 MAX_ERROR_CODES: Final = 64
 """Scripts can return arbitrary error codes. Those beyond this number count as ``OTHER``."""
+RESERVED_ERROR_CODES: Final = frozenset(
+    (
+        "CLUSTERDOWN",
+        "ERR",
+        "MISCONF",
+        "NOAUTH",
+        "NOPERM",
+        "OOM",
+        "TRYAGAIN",
+        "UNCERTAIN",
+        "WRONGPASS",
+        "WRONGTYPE",
+    )
+)
+"""These are always counted, so that a script cannot hide them from monitoring."""
 MAX_TIMEOUT_USERS: Final = 256
 """Maximum number of ACL users for which near cache timeouts are counted."""
 _ERROR_CODE: Final = re.compile(rb"-([A-Z]{1,32})(?![^ \r])")
@@ -258,7 +273,8 @@ class RespCounters(Traffic):
     def record_error(self, reply: bytes, count: int = 1) -> None:
         found = _ERROR_CODE.match(reply)
         code = "OTHER" if found is None else found[1].decode()
-        if code not in self.errors and len(self.errors) >= MAX_ERROR_CODES:
+        is_known = code in self.errors or code in RESERVED_ERROR_CODES
+        if not is_known and len(self.errors) >= MAX_ERROR_CODES:
             code = "OTHER"
         self.errors[code] = self.errors.get(code, 0) + count
 

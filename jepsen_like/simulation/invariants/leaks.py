@@ -174,7 +174,7 @@ ALLOWED: Final[dict[str, Bound]] = {
     "Lru.queues|Lfu.queues|S3Fifo.queues|Random.queues|SoonestToExpire.queues": lambda *_: (
         eviction.LFU_MAX_COUNT + 1
     ),
-    "_SourceCache.sources|ScriptStore._referenced": lambda *_: script_cache.MAX_BYTES,
+    "_SourceCache.sources|ScriptStore._referenced": lambda *_: 2 * script_cache.MAX_SCRIPTS,
     "_SourceCache.bytes": lambda _, cache: sum(len(each.code) for each in cache.sources.values()),
     "ServiceNames._names": lambda *_: sentinel_names.MAX_NAMES,
     "NearLeases.sessions": _lease_sessions,
@@ -226,7 +226,9 @@ ALLOWED: Final[dict[str, Bound]] = {
     # Statistics, keyed by command, endpoint or error name.
     "FrontEndCounters.requests|FrontEndCounters.seconds": lambda *_: 500,
     "RespCounters.seconds|Metrics.audit_counts": lambda *_: 500,
-    "RespCounters.errors": lambda *_: counters.MAX_ERROR_CODES + 1,
+    "RespCounters.errors": lambda *_: (
+        counters.MAX_ERROR_CODES + len(counters.RESERVED_ERROR_CODES) + 1
+    ),
     "MemcachedCounters.calls|MemcachedCounters.lookups": lambda *_: len(memcached.COMMANDS) + 1,
     "OverviewCollector._reported_counts|NodeStatistics.latencies": lambda *_: (
         len(counters.SECONDS) + 1

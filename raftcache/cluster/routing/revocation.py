@@ -38,7 +38,7 @@ class Revocations:
         self.draining = False
         self._just_begun = False
         """Whether ``begin`` ran since the last poll. The fast path may not have submitted yet."""
-        self._transactions: dict[object, tuple[Caller, FinishCallback]] = {}
+        self._tracked: dict[object, tuple[Caller, FinishCallback, int]] = {}
         self._conditions: list[Callable[[], bool]] = []
         self._waiting: list[Callable[[], None]] = []
 
@@ -58,26 +58,26 @@ class Revocations:
         else:
             callback()
 
-    def track(self, caller: Caller, finish: FinishCallback) -> FinishCallback:
-        """Wrap the callback of a transaction, whose steps have no caller, so that it is drained."""
+    def track(self, caller: Caller, finish: FinishCallback, count: int = 1) -> FinishCallback:
+        """Wrap the callback of ``count`` operations outside the router, so that they are drained."""
         token = object()
-        self._transactions[token] = caller, finish
-        return lambda results: self._end_transaction(token, results)
+        self._tracked[token] = caller, finish, count
+        return lambda results: self._end_tracked(token, results)
 
-    def _end_transaction(self, token: object, results: Sequence[Result]) -> None:
-        if token in self._transactions:
-            _, finish = self._transactions.pop(token)
-            finish(results)
+    def _end_tracked(self, token: object, results: Sequence[Result] = ()) -> None:
+        if token in self._tracked:
+            _, finish, count = self._tracked.pop(token)
+            finish(results or [Result(Status.UNKNOWN)] * count)
 
     def _poll(self, deadline: float) -> None:
         overdue = self._runtime.now() >= deadline
         has_batches = self._router.cancel_revoked(give_up=overdue)
-        tokens = [token for token, (caller, _) in self._transactions.items() if caller.revoked]
+        tokens = [token for token, (caller, _, _) in self._tracked.items() if caller.revoked]
         self._conditions = [is_done for is_done in self._conditions if not is_done()]
         if self._just_begun or ((has_batches or tokens or self._conditions) and not overdue):
             self._just_begun = False
             self._runtime.call_later(POLL_INTERVAL_S, self._poll, deadline)
             return
         waiting, self._waiting, self._conditions, self.draining = self._waiting, [], [], False
-        for_each(tokens, lambda token: self._end_transaction(token, (Result(Status.UNKNOWN),)))
+        for_each(tokens, self._end_tracked)
         for_each(waiting, lambda callback: callback())

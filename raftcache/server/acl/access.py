@@ -15,7 +15,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, NamedTuple
 
 from raftcache.server.acl.passwords import AuthAttempt, PasswordVerifier, digest_of
-from raftcache.server.acl.rules import unpack_all
+from raftcache.server.acl.rules import MAX_PASSWORD_BYTES, unpack_all
 from raftcache.server.acl.throttle import AuthThrottle, network_of
 from raftcache.server.acl.user import DEFAULT, DEFAULT_USER, User
 
@@ -219,7 +219,9 @@ class Access(AuthThrottle):
         if user is None or not user.enabled:
             return LoginFailure.INVALID_CREDENTIALS
         valid = user.no_password or self._verifier.check_cached(digest_of(password), user.passwords)
-        return None if valid is None else user if valid else LoginFailure.INVALID_CREDENTIALS
+        if valid is None and len(password) <= MAX_PASSWORD_BYTES:  # the hashing queue retains it
+            return None
+        return user if valid else LoginFailure.INVALID_CREDENTIALS
 
     def log_in(
         self,

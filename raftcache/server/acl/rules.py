@@ -21,6 +21,7 @@ from raftcache.server.acl.passwords import HASH, digest_of, matching_hashes, sal
 from raftcache.server.acl.user import READ, WRITE, Selector, User
 
 MAX_PASSWORDS: Final = 16
+MAX_PASSWORD_BYTES: Final = 16 * 1024
 MAX_NAME_BYTES: Final = 256
 MAX_USER_BYTES: Final = 8 * 1024
 """Maximum size of one user's rules, as formatted by ``ACL LIST``."""
@@ -161,6 +162,8 @@ def _with_rule(user: User, rule: bytes, hasher: PasswordHasher) -> User:
 
 def _parse_hash(rule: bytes) -> bytes:
     if rule[:1] in b"><":
+        if len(rule) - 1 > MAX_PASSWORD_BYTES:
+            raise RuleError(f"A password must not exceed {MAX_PASSWORD_BYTES} bytes")
         return digest_of(rule[1:])
     if not HASH.fullmatch(rule[1:]):
         raise RuleError(_BAD_HASH)

@@ -18,6 +18,8 @@ from raftcache.server.acl import LoginFailure, User
 from raftcache.server.http.problems import ProblemError, ProblemType, problem_for_result
 from raftcache.server.http.request import connection_of, server_of
 
+MAX_RETAINED_BYTES: Final = 4096
+"""A connection does not keep a longer ``Authorization`` value for the fast path."""
 _BASIC: Final = 'Basic realm="raftcache", charset="UTF-8"'
 _BEARER: Final = f'{_BASIC}, Bearer realm="raftcache", error="invalid_token"'
 _AUTH_HINT: Final = (
@@ -43,7 +45,7 @@ async def authenticate(request: web.Request) -> None:
         if authorization != connection.authorization:
             context.audit.login(connection, user.name)
     connection.log_in(user, password)
-    connection.authorization = authorization
+    connection.authorization = authorization if len(authorization) <= MAX_RETAINED_BYTES else None
 
 
 async def _verify_credentials(request: web.Request, authorization: bytes) -> tuple[User, bytes]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from raftcache.compat.redis.pubsub import channels
 from raftcache.server.acl.categories import COMMAND_CATEGORIES
 from tests.support.acl.simulated_client import OK, Client, set_user
 from tests.support.cluster.stage import Stage
@@ -70,3 +71,27 @@ def test_client_subcommands_on_other_connections_are_administrative() -> None:
     for name, categories in COMMAND_CATEGORIES.items():
         if name.startswith("client|") and name not in allowed:
             assert {"admin", "dangerous"} <= categories, name
+
+
+def test_pubsub_limit_and_count_ignore_hidden_keys(
+    stage: Stage, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(channels, "MAX_LISTED_BYTES", 10)
+    channel, tenant = "__keyspace@0__:admin:7", Client(stage, user="shop")
+    Client(stage).pipeline(f"SUBSCRIBE {channel}", f"PSUBSCRIBE {channel}*")
+    assert Client(stage).call("PUBSUB CHANNELS *admin:7").startswith(b"-ERR")
+    assert tenant.pipeline("PUBSUB CHANNELS *admin:7", "PUBSUB NUMPAT") == [b"*0\r\n", b":0\r\n"]
+
+
+def test_tracking_omits_keys_that_are_or_become_hidden(stage: Stage) -> None:
+    admin, tenant = Client(stage), Client(stage, user="shop")
+    admin.call("ACL SETUSER shop db=0")
+    tenant.pipeline("HELLO 3", "CLIENT TRACKING ON", "GET shop:a", "GET shop:b")
+    admin.pipeline("SELECT 1", "SET shop:a 1", "SELECT 0")
+    stage.wait(0.1)
+    assert tenant.data == b""
+    admin.call("SET shop:a 1")
+    assert b"shop:a" in tenant.reply()
+    admin.pipeline("ACL SETUSER shop resetkeys", "SET shop:b 1")
+    stage.wait(0.1)
+    assert tenant.data == b">2\r\n$10\r\ninvalidate\r\n_\r\n"

@@ -7,6 +7,7 @@ table that the node had between the request and the reply. In addition:
 - A change is acknowledged before its timeout only if all connected nodes have adopted it.
 - A change to one user leaves the other users as they are.
 - A write that was denied has no effect.
+- Once a change is acknowledged, no queued write that it forbids is applied.
 """
 
 from __future__ import annotations
@@ -53,7 +54,10 @@ class PermissionChecker:
         self._adopted: defaultdict[str, list[_Table]] = defaultdict(list)
         self._self_renewed_at: defaultdict[str, float] = defaultdict(float)
         """When each node last had no users, and so could renew its lease without confirmation."""
-        self._stored_tokens: set[str] = set()
+        self._stored_at: dict[str, float] = {}
+        """When each token was first applied."""
+        self._acknowledged: defaultdict[str, list[tuple[float, int]]] = defaultdict(list)
+        """The time and version of each acknowledged change that a node must enforce."""
         self._denied_tokens: set[str] = set()
         checker.entry_listeners.append(self._on_entry)
         checker.node_listeners.append(self._on_node)
@@ -71,7 +75,8 @@ class PermissionChecker:
         for key in model.changed:
             if key.startswith(PREFIX.encode()) and (entry := model.entries.get(key)):
                 self.written_at.setdefault((key, entry.version), self._scheduler.now)
-                self._stored_tokens.update(TOKEN.findall(str(entry.value)))
+                for token in TOKEN.findall(str(entry.value)):
+                    self._stored_at.setdefault(token, self._scheduler.now)
                 self._check_tokens()
         if group == GROUP and model.users[: len(self._last.digest) or None] != self._last.digest:
             table = UserTable.decode(model.users)
@@ -129,6 +134,8 @@ class PermissionChecker:
                 return
             connected = [x for x in peers if server._connections[x.name] == connections[x.name]]
             for each in (server, *connected) if connected else ():
+                if nodes.get(each.name) is each:
+                    self._acknowledged[each.name].append((self._scheduler.now, version))
                 if each.users.table.version < version:
                     details = f"{node} replied before {each.name} had the rules {rules.number}"
                     self._scheduler.violation("ACL change acknowledged too early", details)
@@ -160,6 +167,16 @@ class PermissionChecker:
                 f"{request} on {node}, since {since:.6f} s, needs {needs}; the node had {tables}",
             )
 
+    def check_queued(self, node: str, needs: Sequence[Need], request: str) -> None:
+        """Check that a successful single-group write was still permitted when it was applied."""
+        (token,) = TOKEN.findall(request)
+        applied_at = self._stored_at.get(token, 0.0)
+        version = max((x for at, x in self._acknowledged[node] if at < applied_at), default=0)
+        later = [each.rules for each in self._adopted[node] if each.version >= version]
+        if not any(all(map(rules.grants, needs)) for rules in later):
+            details = f"{request} on {node} at {applied_at:.6f} s, after version {version}"
+            self._scheduler.violation("queued write outlived its permission", details)
+
     def check_connection(self, node: str, logged_in_at: float, sent_at: float) -> None:
         """Report a served request if the user was deleted between the login and ``sent_at``."""
         for each in self._tables(node, logged_in_at):
@@ -173,6 +190,6 @@ class PermissionChecker:
         self._check_tokens()
 
     def _check_tokens(self) -> None:
-        if applied := self._denied_tokens & self._stored_tokens:
+        if applied := self._denied_tokens & self._stored_at.keys():
             self._denied_tokens -= applied
             self._scheduler.violation("denied write applied", f"{sorted(applied)}")

@@ -41,6 +41,7 @@ from jepsen_like.simulation.workloads.permissions.rules import (
 )
 from jepsen_like.simulation.workloads.target import SimTarget
 from jepsen_like.workloads.self_checking import TIMEOUT_S, SelfCheckingClient
+from raftcache.cluster.metadata.users import GROUP
 
 _SIMPLE: Final = (
     *("GET <R>s", "SET <W>s $", "SET <RW>s $ GET", "DEL <W>s", "INCR <RW>n", "EXISTS <>s"),
@@ -100,6 +101,8 @@ _SCRIPT: Final = (
 )
 _DENIED: Final = re.compile(rb"NOPERM|ACL failure|WRONGPASS")
 _EXECUTED: Final = re.compile(rb"WRONGTYPE|ERR no such key|ERR source and destination")
+STALL_S: Final = 0.2
+"""Time for which writes are held back at their leaders while the rules change."""
 BLOCK_S: Final = 0.4
 CHANGE_INTERVALS_S: Final = (0.1, 0.3, 0.6, 1.0)
 BOOSTED_POINTS: Final = {"user lease not confirmed": 0.2}
@@ -126,6 +129,7 @@ class PermissionWorkload(SelfCheckingClient):
         self._rules = Rules()
         """The user's ACL rules as of the last acknowledged change."""
         self._tokens = count()
+        self._cluster = cluster
 
     def start(self) -> None:
         super().start()
@@ -148,6 +152,9 @@ class PermissionWorkload(SelfCheckingClient):
             self._checker.rules.append(rules)
             if self._rules.number and rng.random() < 0.1:
                 rules = Rules()
+            if self._rules.enabled and rng.random() < 0.4:
+                self._host.spawn(self._use_once(self._queue_writes))
+                await self._host.think(STALL_S / 8)
             node = rng.choice(self._host.nodes)
             on_acknowledged = self._checker.begin_change(node, rules)
             if await self._send([rules.command()], node):
@@ -173,15 +180,18 @@ class PermissionWorkload(SelfCheckingClient):
     # -- requests
 
     async def _keep_using(self, use: Callable[[str, list[Any]], Awaitable[None]]) -> None:
-        """Keep calling ``use`` with a random node, and close the connections that it lists."""
         while not self._stopped:
             await self._pause()
-            opened: list[PipelinedConnection] = []
-            with suppress(OSError, TimeoutError, OutcomeUnknown):
-                if self._rules.enabled:
-                    await use(self._random.choice(self._host.nodes), opened)
-            for connection in opened:
-                connection.abort()
+            await self._use_once(use)
+
+    async def _use_once(self, use: Callable[[str, list[Any]], Awaitable[None]]) -> None:
+        """Call ``use`` with a random node, and close the connections that it lists."""
+        opened: list[PipelinedConnection] = []
+        with suppress(OSError, TimeoutError, OutcomeUnknown):
+            if self._rules.enabled:
+                await use(self._random.choice(self._host.nodes), opened)
+        for connection in opened:
+            connection.abort()
 
     async def _continues(self) -> bool:
         """Pause, and return whether to send another request on the same connection."""
@@ -284,6 +294,23 @@ class PermissionWorkload(SelfCheckingClient):
                 if self._check_reply(node, self._after_wait(since, timed_out), request, reply):
                     self._checker.check_connection(node, logged_in_at, since)
                     database = 1 - database if request.args[0] == b"SELECT" else database
+
+    async def _queue_writes(self, node: str, opened: list[Any]) -> None:
+        """Send a pipeline while the leaders pause, as for a backup. ACL changes continue."""
+        connection, since = await self._log_in(node, opened, lambda _: None), self._host.time_s
+        for server in self._cluster.nodes.values():
+            for group, replica in server.replicas.items():
+                if group != GROUP and replica.raft.is_leader:
+                    replica.proposer.pause()
+                    server.runtime.call_later(STALL_S, replica.proposer.resume)
+        templates = ("SET <W>s $", "SET <W>t $", "SET <RW>q $ GET", "SETRANGE <W>r 0 $")
+        requests = [self._command(0, templates) for _ in range(6)]
+        connection.send(*(each.args for each in requests))
+        for request in requests:
+            if self._check_reply(node, since, request, reply := await connection.reply()):
+                self._checker.check_queued(node, request.needs, request.text)
+            elif reply.text.startswith(b"CLUSTERDOWN"):
+                self._checker.on_denied(TOKEN.findall(request.text))
 
     def _after_wait(self, since: float, timed_out: bool) -> float:
         """Return when a blocking request needed its permissions: near its timeout, or ``since``."""

@@ -43,6 +43,8 @@ from raftcache.compat.redis.pubsub.subscriptions import Subscriptions, size_of
 from raftcache.raft.transport.peers import Peers
 from raftcache.runtime.buggify import buggify, mark
 from raftcache.runtime.effects import Runtime
+from raftcache.server.acl import User, rules
+from raftcache.server.acl.user import DEFAULT_USER
 
 SLOW_NODE_TIMEOUT_S: Final = 0.25
 """Time after which a publish with a majority stops waiting, and the other nodes count as slow.
@@ -236,8 +238,11 @@ class Channels:
 
         self._query(SubscriptionsRequest(self._next_round(), topic, names), deadline, on_replies)
 
-    def find(self, topic: Topic, pattern: bytes, deadline: float, finish: FinishCallback) -> None:
+    def find(
+        self, topic: Topic, pattern: bytes, user: User, deadline: float, finish: FinishCallback
+    ) -> None:
         """Report the matching channels of all nodes, as one result in ``encode_keys`` format."""
+        packed = b"" if user.unrestricted else rules.pack(User(user.name, selectors=user.selectors))
 
         def on_replies(replies: list[SubscriptionsReply] | None) -> None:
             if replies is None:
@@ -249,7 +254,9 @@ class Channels:
                 finish([Result(Status.OK, value=encode_keys([*names]))])
 
         self._query(
-            SubscriptionsRequest(self._next_round(), topic, [], pattern), deadline, on_replies
+            SubscriptionsRequest(self._next_round(), topic, [], pattern, packed),
+            deadline,
+            on_replies,
         )
 
     # -- rounds
@@ -363,7 +370,8 @@ class Channels:
             counts = [len(subscribers.get(name, ())) for name in request.names]
             respond(SubscriptionsReply(request.round, counts))
         else:
-            self.subscriptions.find(topic, request.pattern, on_found)
+            user = rules.unpack(request.user) if request.user else DEFAULT_USER
+            self.subscriptions.find(topic, request.pattern, user, on_found)
 
     # -- gaps
 

@@ -11,6 +11,7 @@ that matching (see ``pattern_cost``).
 
 from __future__ import annotations
 
+import re
 from collections import deque
 from collections.abc import Callable, Container, Iterator, Sequence
 from typing import Final, Protocol
@@ -20,6 +21,7 @@ from raftcache.cluster.messages import Publication, Topic
 from raftcache.cluster.watch.prefixes import PrefixIndex
 from raftcache.runtime.buggify import mark
 from raftcache.runtime.tick import Tick
+from raftcache.server.acl import User
 
 MAX_NOTIFICATION_BYTES: Final = 32 * 1024 * 1024
 """Writes cannot wait for subscribers, so a larger backlog of notifications disconnects them."""
@@ -29,6 +31,7 @@ MIN_PATTERN_COST: Final = 64
 """Minimum bytes that a pattern counts toward ``max_user_pattern_bytes``."""
 STEP: Final = 32
 """Subscribers, patterns or channels processed between checks of the tick's time budget."""
+_EVENT: Final = re.compile(rb"__key(space|event)@(\d{1,2})__:")
 
 
 class Delivery:
@@ -57,6 +60,22 @@ def matches_keyspace_events(topic: Topic, name: bytes) -> bool:
     literal = literal_prefix(name) if topic is Topic.PATTERN else name
     matches = name.startswith(b"__key") or (literal != name and b"__key".startswith(literal))
     return matches and topic is not Topic.SHARD_CHANNEL
+
+
+def may_receive(user: User, message: Publication) -> bool:
+    """Unlike Redis, withhold keyspace notifications for keys that ``user`` may not access."""
+    if (event := _EVENT.match(message.channel)) is None:
+        return True
+    key = message.channel[event.end() :] if event[1] == b"space" else message.data
+    return user.can_see(key, int(event[2]))
+
+
+def names_hidden_key(user: User, channel: bytes) -> bool:
+    """Return whether ``channel`` is the keyspace channel of a key that ``user`` may not access."""
+    event = _EVENT.match(channel)
+    if event is None or event[1] != b"space":
+        return False
+    return not user.can_see(channel[event.end() :], int(event[2]))
 
 
 def pattern_cost(pattern: bytes) -> int:
@@ -217,13 +236,16 @@ class Subscriptions:
         if done is not None:
             done(counts)
 
-    def find(self, topic: Topic, pattern: bytes, done: Callable[[list[bytes]], object]) -> None:
-        """Call ``done`` with the subscribed names that match the glob ``pattern``."""
+    def find(
+        self, topic: Topic, pattern: bytes, user: User, done: Callable[[list[bytes]], object]
+    ) -> None:
+        """Call ``done`` with the subscribed names that match ``pattern`` and reveal no hidden key."""
 
         def search_steps() -> Iterator[None]:
             glob, names, found = Glob(pattern), [*self.topics[topic]], list[bytes]()
             for start in range(0, len(names), STEP):
-                found += filter(glob.matches, names[start : start + STEP])
+                visible = (x for x in names[start : start + STEP] if not names_hidden_key(user, x))
+                found += filter(glob.matches, visible)
                 yield
             done(found)
 

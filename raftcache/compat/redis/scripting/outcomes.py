@@ -80,6 +80,6 @@ def complete_outcomes(session: Session, count: int | None = None) -> Waiting[Non
         groups = range(backend.groups)
         yield DeferredPlan(partial(backend.submit_to_groups, RevokeRefreshLeases(b""), groups))
     messages = [x for outcome in outcomes for x in outcome.messages]
-    replies = iter((yield from publish_messages(session, messages)))
+    replies = iter((yield from publish_messages(session, messages, committed=True)))
     for outcome in outcomes:
         outcome.replies += islice(replies, len(outcome.messages))

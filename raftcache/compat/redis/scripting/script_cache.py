@@ -25,6 +25,8 @@ from raftcache.runtime.effects import Cancellable, Runtime
 
 MAX_BYTES: Final = 768 * 1024
 """Maximum total size of the loaded scripts, which must fit in one message."""
+MAX_SCRIPTS: Final = 2048
+"""Bounds the overhead of tiny scripts, in memory and in the time to save the cache."""
 MAX_FETCHED_BYTES: Final = 2 * 1024 * 1024
 """Maximum total size of the cached script sources that were fetched from other nodes."""
 FETCH_TIMEOUT_S: Final = 1.0
@@ -75,7 +77,7 @@ class _SourceCache:
             return False
         self.sources[source.sha] = source
         self.bytes += len(source.code)
-        while self.bytes > self._max_bytes and len(self.sources) > 1:
+        while len(self.sources) > (1 if self.bytes > self._max_bytes else MAX_SCRIPTS):
             self.bytes -= len(self.sources.pop(next(iter(self.sources))).code)
         return True
 

@@ -323,6 +323,8 @@ class Connection(ClientConnection):
         else:
             super().update_user()
         self._check_pushes()
+        if self.session.tracker is not None:
+            self.session.tracker.update_user()
         if (blocked := self.session.blocked) is not None:
             # A command can wait for days, so it continues if its own permissions remain.
             self.revoked = blocked.users_changed() or (self.revoked and self.input_stopped)

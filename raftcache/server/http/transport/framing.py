@@ -16,6 +16,8 @@ from aiohttp.http_exceptions import BadHttpMethod, HttpProcessingError, LineTooL
 from raftcache.server.http.problems import ProblemError, ProblemType, malformed
 from raftcache.server.net import cross_protocol
 
+MAX_HOST_BYTES: Final = 261
+"""A DNS name (RFC 1035 section 2.3.4), a colon and a port."""
 MAX_FIELDS: Final = 128
 MAX_FIELDS_BYTES: Final = 32_768
 """Maximum total size of the request headers."""
@@ -24,6 +26,9 @@ _MAX_LENGTH_DIGITS: Final = 19
 """aiohttp reads a length of 2**64 - 1 as no body, and accepts more digits than ``int`` does."""
 
 _REQUEST: Final = re.compile(rb"[\w!#$%&'*+.^`|~-]+ [/*h]")
+_HOST_SYNTAX: Final = (
+    f"a name or an address with an optional port, of at most {MAX_HOST_BYTES} bytes"
+)
 _HOST: Final = re.compile(r"(\[[0-9A-Fa-f:.]+\]|[\w.~!$&'()*+,;=-]*)(?::[0-9]{0,5})?", re.ASCII)
 
 
@@ -88,9 +93,9 @@ def check_head(head: RawRequestMessage) -> None:
     ):
         raise malformed("The request line is not valid HTTP/1.1 or HTTP/1.0.")
     if host_name(head.headers.get("Host", "")) is None:
-        raise malformed("The Host header must be a name or an address with an optional port.")
+        raise malformed(f"The Host header must be {_HOST_SYNTAX}.")
     if target[0] != "/" and host_name(host_of(target)) is None:
-        raise malformed("The host in the URL must be a name or an address with an optional port.")
+        raise malformed(f"The host in the URL must be {_HOST_SYNTAX}.")
     if len(head.headers.get("Content-Length", "")) > _MAX_LENGTH_DIGITS:
         raise malformed(f"Content-Length must have at most {_MAX_LENGTH_DIGITS} digits.")
     codings = [coding.lower() for coding in head.headers.getall("Transfer-Encoding", [])]
@@ -109,5 +114,5 @@ def host_of(target: str) -> str:
 
 def host_name(value: str) -> str | None:
     """Return the lowercase host of ``host:port``, or None if the value is malformed."""
-    match = _HOST.fullmatch(value)
+    match = _HOST.fullmatch(value) if len(value) <= MAX_HOST_BYTES else None
     return None if match is None else match[1].lower()

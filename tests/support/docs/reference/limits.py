@@ -95,6 +95,7 @@ _CONSTANTS: Final = {
         " group, unless the group's memory budget is larger",
     },
     "HTTP": {
+        "server.http.transport.framing:MAX_HOST_BYTES": "Length of the `Host` header",
         "server.http.transport.framing:MAX_FIELDS": "Request headers",
         "server.http.transport.framing:MAX_FIELDS_BYTES": (
             "Total size of the request headers, or of the trailers"
@@ -140,6 +141,7 @@ _CONSTANTS: Final = {
             "`CLIENT TRACKING` prefixes per client"
         ),
         "compat.redis.server.commands.admin.monitor:MAX_MONITORS": "`MONITOR` clients per node",
+        "compat.redis.scripting.script_cache:MAX_SCRIPTS": "Cached scripts",
         "compat.redis.scripting.script_cache:MAX_BYTES": (
             "Total size of cached scripts. Beyond it, the least recently used scripts are evicted."
         ),
@@ -156,6 +158,7 @@ _CONSTANTS: Final = {
         "server.acl.rules:MAX_USER_BYTES": "Size of the rules of one user",
         "server.acl.rules:MAX_RULES": "Rules in one change of a user",
         "server.acl.rules:MAX_NAME_BYTES": "Length of a user name",
+        "server.acl.rules:MAX_PASSWORD_BYTES": "Length of a password",
         "server.acl.rules:MAX_PASSWORDS": "Passwords per user",
     },
 }

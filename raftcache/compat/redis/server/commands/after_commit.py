@@ -102,9 +102,7 @@ class AfterCommit:
         session, replies = self._session, list[bytes]()
         for kind, group in groupby(self._items if before else (), type):
             items: list[Any] = [*group]
-            if kind is Publication and session.revoked:
-                replies += [_REVOKED] * len(items)
-            elif kind is Publication:
+            if kind is Publication:
                 replies += yield from publish_messages(session, items)
             elif kind is Eval:
                 scripts = {*map(id, items)}

@@ -163,6 +163,8 @@ def _log_in(
     def reply(outcome: User | LoginFailure) -> bytes:
         if isinstance(outcome, User):
             connection.log_in(outcome, password)
+            if session.tracker is not None:
+                session.tracker.update_user()
             context.audit.login(connection, name)
             return on_success()
         if outcome is not LoginFailure.INVALID_CREDENTIALS:

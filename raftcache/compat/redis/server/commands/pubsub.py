@@ -7,7 +7,6 @@ subscriber can therefore read everything that was written before the message.
 
 from __future__ import annotations
 
-import re
 from collections import Counter
 from collections.abc import Callable, Generator, Sequence
 from functools import partial
@@ -16,15 +15,19 @@ from typing import Any, Final
 from raftcache.cache.errors import LimitError
 from raftcache.cache.keyspace.glob import MAX_PATTERN_BYTES, Glob
 from raftcache.cache.keyspace.notifications import notifications_enabled
-from raftcache.cache.ops import Result, Status, decode_keys
+from raftcache.cache.ops import REVOKED, Result, Status, decode_keys
+from raftcache.cluster.batches import FinishCallback
 from raftcache.cluster.messages import Interest, Publication, Topic
 from raftcache.compat.redis.commands.plans import check_value
+from raftcache.compat.redis.commands.rendering import REVOKED_ERROR
 from raftcache.compat.redis.commands.spec import MAX_NAMES, SERVER, TABLE, CommandSpec
 from raftcache.compat.redis.pubsub.channels import MAX_LISTED_BYTES
 from raftcache.compat.redis.pubsub.subscriptions import (
     MESSAGE_BYTES,
     Delivery,
     matches_keyspace_events,
+    may_receive,
+    names_hidden_key,
     pattern_cost,
 )
 from raftcache.compat.redis.server import permissions
@@ -50,7 +53,7 @@ from raftcache.compat.redis.server.replies import (
 )
 from raftcache.compat.redis.server.session import Session
 from raftcache.runtime.buggify import mark
-from raftcache.server.acl import RequiredPermissions, User
+from raftcache.server.acl import RequiredPermissions
 
 _command = partial(CommandSpec, "pubsub")
 
@@ -66,7 +69,6 @@ INVALIDATIONS: Final = b"__redis__:invalidate"
 RESERVED_CHANNELS: Final = EVENT_CHANNELS | {INVALIDATIONS}
 """Channels on which clients may not publish."""
 FEEDS_UNAVAILABLE: Final = "CLUSTERDOWN This node is not receiving the change feeds of all groups"
-_EVENT: Final = re.compile(rb"__key(space|event)@(\d{1,2})__:")
 _PREFIXES: Final = {Topic.CHANNEL: b"", Topic.PATTERN: b"p", Topic.SHARD_CHANNEL: b"s"}
 _NO_MAJORITY: Final = "CLUSTERDOWN This node cannot reach a majority of the cluster"
 _FAILURES: Final = {
@@ -165,7 +167,7 @@ class Subscriber:
 
     def on_message(self, delivery: Delivery) -> None:
         resp3, user = self._session.resp3, self._session.user
-        if not user.unrestricted and not _may_receive(user, delivery.message):
+        if not user.unrestricted and not may_receive(user, delivery.message):
             return
         if resp3 not in delivery.encoded:
             message, pattern = delivery.message, delivery.pattern
@@ -196,22 +198,6 @@ def _required_permissions(topic: Topic, name: bytes) -> RequiredPermissions:
         if topic is Topic.PATTERN
         else RequiredPermissions("", channels=(name,))
     )
-
-
-def _may_receive(user: User, message: Publication) -> bool:
-    """Unlike Redis, withhold keyspace notifications for keys that ``user`` may not access."""
-    if (event := _EVENT.match(message.channel)) is None:
-        return True
-    key = message.channel[event.end() :] if event[1] == b"space" else message.data
-    return user.can_see(key, int(event[2]))
-
-
-def _names_hidden_key(user: User, channel: bytes) -> bool:
-    """Return whether ``channel`` is the keyspace channel of a key that ``user`` may not access."""
-    event = _EVENT.match(channel)
-    if event is None or event[1] != b"space":
-        return False
-    return not user.can_see(channel[event.end() :], int(event[2]))
 
 
 def _checked_name(backend: Backend, topic: Topic, name: bytes) -> bytes:
@@ -338,13 +324,27 @@ def publish(session: Session, args: list[bytes]) -> Plan:
 
 
 def publish_messages(
-    session: Session, messages: Sequence[Publication]
+    session: Session, messages: Sequence[Publication], *, committed: bool = False
 ) -> Generator[DeferredPlan, Sequence[Result], list[bytes]]:
-    """Publish ``messages`` in order, in batches, and return the reply for each."""
+    """Publish ``messages`` in order, in batches, and return the reply for each.
+
+    A revocation does not cancel ``committed`` messages, which belong to an applied write.
+    """
     channels, connection = session.backend.redis.channels, session.connection
 
     def abandoned() -> bool:
-        return connection is not None and connection.transport is None
+        return is_revoked() or (connection is not None and connection.transport is None)
+
+    def is_revoked() -> bool:
+        return session.revoked and not committed
+
+    def send(batch: list[Publication], deadline: float, finish: FinishCallback) -> None:
+        if is_revoked():
+            finish((REVOKED,))
+            return
+        if connection is not None:
+            finish = session.backend.service.revocations.track(connection, finish, len(batch))
+        channels.publish(batch, deadline, finish, abandoned)
 
     results: list[Result] = []
     while len(results) < len(messages):
@@ -354,10 +354,11 @@ def publish_messages(
             if batch and size > BATCH_BYTES:
                 break
             batch.append(messages[index])
-        results += yield DeferredPlan(partial(channels.publish, batch, abandoned=abandoned))
+        results += yield DeferredPlan(partial(send, batch))
         if results[-1].status is not Status.OK:  # later messages must not overtake failed ones
             results += [Result(Status.UNAVAILABLE)] * (len(messages) - len(results))
-    return [_FAILURES.get(each.status) or integer(each.number) for each in results]
+    failures = _FAILURES | {Status.UNAVAILABLE: error(REVOKED_ERROR)} if is_revoked() else _FAILURES
+    return [failures.get(each.status) or integer(each.number) for each in results]
 
 
 # -- introspection
@@ -394,7 +395,7 @@ def pubsub(session: Session, args: list[bytes]) -> Steps:
             for name, each in zip(names, counts, strict=True)
             for part in (
                 bulk(name),
-                integer(0 if _names_hidden_key(session.user, name) else each.number),
+                integer(0 if names_hidden_key(session.user, name) else each.number),
             )
         )
     if len(args) > 3:
@@ -404,11 +405,13 @@ def pubsub(session: Session, args: list[bytes]) -> Steps:
         )
     pattern = _checked_name(backend, Topic.PATTERN, args[2]) if len(args) == 3 else b"*"
     topic = Topic.PATTERN if subcommand == b"NUMPAT" else topic
-    (found,) = yield from _query_nodes(partial(backend.redis.channels.find, topic, pattern))
+    (found,) = yield from _query_nodes(
+        partial(backend.redis.channels.find, topic, pattern, session.user)
+    )
     names = decode_keys(found.value)
     if topic is Topic.PATTERN:
         return integer(len(names))
-    return array(bulk(name) for name in names if not _names_hidden_key(session.user, name))
+    return array(map(bulk, names))
 
 
 def _query_nodes(

@@ -158,7 +158,8 @@ class TrackingTable:
         for key in versions:
             name = name_of(key)
             for tracker in self._take_readers(name) if name in self.readers else ():
-                if tracker.no_loop and tracker.is_own_write(key, versions[key]):
+                hidden = not tracker.session.user.can_see(name, database_of(key))
+                if hidden or (tracker.no_loop and tracker.is_own_write(key, versions[key])):
                     self.track(name, tracker.session.client_id)
                 else:
                     tracker.invalidate([name])
@@ -193,7 +194,7 @@ class Tracker:
     """The tracking state of one client."""
 
     def __init__(self, session: Session) -> None:
-        self.session = session
+        self.session, self._user = session, session.user
         self._tracking = session.backend.shared(TrackingTable)
         self.options: frozenset[bytes] = frozenset()
         self.no_loop = False
@@ -229,6 +230,12 @@ class Tracker:
         """The client's tracking memory, excluding what ``TrackingTable`` accounts for."""
         own_bytes = (KEY_BYTES + self._max_own_key_bytes) * len(self._own_versions)
         return self.prefix_bytes + own_bytes + KEY_BYTES * len(self._reading)
+
+    def update_user(self) -> None:
+        """Invalidate all keys if some may now be hidden, because their changes are not reported."""
+        previous, self._user = self._user, self.session.user
+        if not self._user.covers(previous):
+            self.invalidate_all()
 
     def close(self) -> None:
         """Turn tracking off for this client."""
