@@ -9,10 +9,13 @@ from itertools import product
 import pytest
 
 from jepsen_like.simulation.cluster import HTTP_PORT, MEMCACHED_PORT, RESP_PORT
+from raftcache.cache import Machine
+from raftcache.cache.keyspace.refresh_leases import MAX_LEASES, RefreshLeases
+from raftcache.cache.ops import TakeRefreshLease
 from raftcache.compat.redis.scripting import script_cache
 from raftcache.compat.redis.server.replies import FAILURES
 from raftcache.runtime.counters import MAX_ERROR_CODES, RespCounters
-from raftcache.server.acl import Access, LoginFailure, User
+from raftcache.server.acl import Access, LoginFailure, User, audit
 from raftcache.server.acl.rules import MAX_PASSWORD_BYTES, PasswordHasher, RuleError, with_rules
 from tests.support.acl.simulated_client import OK, Client, set_user
 from tests.support.cluster.stage import Stage
@@ -117,3 +120,20 @@ def test_long_password_does_not_enter_the_hashing_queue() -> None:
     assert access.check_credentials(b"a", longest + b"x") is LoginFailure.INVALID_CREDENTIALS
     with pytest.raises(RuleError, match="must not exceed"):
         with_rules(User(b"a"), [b">x" + longest])
+
+
+def test_acl_log_keeps_the_newest_entries(stage: Stage) -> None:
+    client = Client(stage, user="shop")
+    assert client.call(f"CLIENT SETNAME {'n' * 512}") == OK
+    client.pipeline(*(f"GET {number}{'k' * 4000}" for number in range(2 * audit.MAX_ENTRIES)))
+    log = client.call("ACL LOG 1000")
+    assert log.startswith(b"*%d\r\n" % audit.MAX_ENTRIES) and len(log) < 2000 * audit.MAX_ENTRIES
+    assert b"\n%dk" % (2 * audit.MAX_ENTRIES - 1) in log
+
+
+def test_displaced_refresh_lease_loses_its_token() -> None:
+    leases, table = RefreshLeases(), Machine().cache.table
+    for number in range(MAX_LEASES + 1):
+        leases.acquire(table, TakeRefreshLease(b"%d" % number, 0, 1000))
+    assert len(leases.table) == MAX_LEASES
+    assert leases.token(b"0", 0) is None and leases.token(b"1", 0) is not None

@@ -59,7 +59,7 @@ class Revocations:
             callback()
 
     def track(self, caller: Caller, finish: FinishCallback, count: int = 1) -> FinishCallback:
-        """Wrap the callback of ``count`` operations outside the router, so that they are drained."""
+        """Wrap the callback of ``count`` operations outside the router, to drain them too."""
         token = object()
         self._tracked[token] = caller, finish, count
         return lambda results: self._end_tracked(token, results)

@@ -239,7 +239,7 @@ class Subscriptions:
     def find(
         self, topic: Topic, pattern: bytes, user: User, done: Callable[[list[bytes]], object]
     ) -> None:
-        """Call ``done`` with the subscribed names that match ``pattern`` and reveal no hidden key."""
+        """Call ``done`` with the names that match ``pattern`` and reveal no hidden key."""
 
         def search_steps() -> Iterator[None]:
             glob, names, found = Glob(pattern), [*self.topics[topic]], list[bytes]()

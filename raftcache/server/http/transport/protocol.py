@@ -16,6 +16,7 @@ import contextlib
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any, Final
 
+import yarl._url
 from aiohttp import web
 from aiohttp.abc import AbstractStreamWriter
 from aiohttp.http import HttpVersion10, RawRequestMessage
@@ -38,6 +39,8 @@ SMALL_REQUEST_BYTES: Final = 4096
 """Request size up to which the body is parsed with the headers, and the handler is reused."""
 _ROUTED_SEGMENTS: Final = 8
 """Path segments that aiohttp's router sees. No route may have more."""
+_URL_CACHES: Final = [each for each in vars(yarl._url).values() if hasattr(each, "cache_clear")]
+"""yarl caches URLs of any length, before authentication. Its public ``cache_clear`` omits most."""
 _END: Final = b"\r\n\r\n"
 """Terminates both the header section and a chunked body."""
 
@@ -366,6 +369,9 @@ class SingleRequestHandler(web.RequestHandler):
         super().connection_lost(exc)
         self.body = EMPTY_PAYLOAD
         self._messages.clear()
+        if self.size > SMALL_REQUEST_BYTES:
+            for cache in _URL_CACHES:
+                cache.cache_clear()
         self._data_received_cb = None  # aiohttp's reference to a WebSocket that has a heartbeat
 
     def on_transport_closed(self) -> None:
