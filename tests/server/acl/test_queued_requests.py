@@ -237,6 +237,19 @@ def test_revocation_ends_waiting_http_requests_without_input(stage: Stage, line:
     assert [*served, any(upload.stored())] == [not revoked] * 4
 
 
+def test_revocation_gives_up_on_a_write_that_cannot_commit(
+    stage: Stage, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    client = Tenant(stage, "n3", HTTP_PORT)
+    monkeypatch.setattr(stage.node("n3").revocations, "timeout_s", 1.5)
+    monkeypatch.setattr(stage.node("n3").router.forwarder, "send_recalls", lambda: None)
+    with stalled(stage):
+        client.send_text("PUT /v1/keys/<key>?timeout=30s 1")
+        stage.wait(0.05)
+        change(stage, "ACL DELUSER app")
+        assert client.data.startswith(b"HTTP/1.1 504")
+
+
 def test_blocked_command_survives_loss_of_another_permission(stage: Stage) -> None:
     client = Tenant(stage, "n3")
     client.send_text("BLPOP <key> <free> 0")
