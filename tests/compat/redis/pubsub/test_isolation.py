@@ -8,6 +8,7 @@ from raftcache.cluster.messages import LastPublished, Publication, PublishReques
 from raftcache.compat.redis.pubsub import channels, subscriptions
 from raftcache.compat.redis.pubsub.subscriptions import Delivery, Subscriptions
 from raftcache.config.limits import Limits
+from raftcache.server.acl.user import DEFAULT_USER
 from tests.support.acl.simulated_client import Client as UserClient
 from tests.support.acl.simulated_client import set_user
 from tests.support.cluster.busy_tick import BusyTick
@@ -168,7 +169,7 @@ def test_channel_search_does_not_delay_messages() -> None:
     registry, listener, found = Subscriptions(BusyTick()), Listener(), list[object]()
     for number in range(1000):
         registry.add(Topic.CHANNEL, b"%d" % number, listener)
-    registry.find(Topic.CHANNEL, b"*", found.append)
+    registry.find(Topic.CHANNEL, b"*", DEFAULT_USER, found.append)
     registry.deliver([Publication(b"1", b"")])
     assert (found, listener.received) == ([], 1)
 
