@@ -686,10 +686,6 @@ class Cluster:
         The batch's timeout is suspended for that long. The key is the sender and the batch's
         ``extensible_until``, which is the same for all attempts.
         """
-        self.late_retries: list[bytes] = []
-        """Idempotency keys of the writes that were applied twice because, according to the
-        reference model, their session had been dropped.
-        """
 
     def slow_hardware(self, factor: float) -> None:
         """Multiply network and fsync latencies by ``factor``."""

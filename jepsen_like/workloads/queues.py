@@ -208,7 +208,7 @@ class QueueWorkload(SelfCheckingClient):
 
     async def _run_round(self) -> None:
         first, second, arrivals, blocking_key = (next(self._names) for _ in range(4))
-        keys, history, late_retries = (first, second), QueueRound(), self._late_retries()
+        keys, history = (first, second), QueueRound()
         self._kind = kind = self._random.choice(("list", *COUNTERS))
         try:
             for key in (*keys, blocking_key) if kind == "stream" else ():
@@ -234,8 +234,6 @@ class QueueWorkload(SelfCheckingClient):
         for consumer in blocked.values():
             consumer.cancel()
         if (streams := await self._read(keys, arrivals, history)) is not None:
-            retries = self._late_retries() - late_retries
-            history.indeterminate_pops += retries * (len(keys) if kind == "stream" else 1)
             for counter in ("queue elements pushed", COUNTERS[kind]):
                 self._host.counts[counter] += len(history.pushed)
             for problem, details in check_round(history):
@@ -398,10 +396,6 @@ class QueueWorkload(SelfCheckingClient):
         finally:
             await client.close()
 
-    def _late_retries(self) -> int:
-        """Return the number of requests retried after their idempotency record was dropped."""
-        return 0
-
     async def _check_fairness(
         self, blocked: Mapping[str, asyncio.Future[Any]], key: str, since: float
     ) -> None:
@@ -431,7 +425,6 @@ class QueueWorkload(SelfCheckingClient):
     ) -> None:
         if blocked_consumer.done():
             return
-        late_retries = self._late_retries()
         await self._wake(key)
         self._host.counts["wakeups checked"] += 1
         client = self._host.resp(node)
@@ -448,8 +441,6 @@ class QueueWorkload(SelfCheckingClient):
                     return
         finally:
             await client.close()
-        if self._late_retries() > late_retries:
-            return  # one consumer may have taken both entries of a stream
         if not blocked_consumer.done() and self._host.is_healthy(node, since):
             self._host.violation(
                 "blocked client not woken",

@@ -22,7 +22,7 @@ from jepsen_like.simulation.commands.http_model import (
     ModelRequest,
     check_response,
 )
-from jepsen_like.simulation.commands.keyspace_state import KeyspaceState, UndecidedError
+from jepsen_like.simulation.commands.keyspace_state import KeyspaceState
 from jepsen_like.simulation.commands.tester import Tester
 from jepsen_like.simulation.workloads.target import SimTarget
 from raftcache.server.http.endpoint import ENDPOINTS
@@ -70,8 +70,6 @@ class HttpTester(Tester):
         """The paths that ``_check_endpoint`` requests before it repeats one."""
         self._preferred: list[str] = []
         """The nodes to which requests are currently sent, or an empty list for all nodes."""
-        self._late_retries = 0
-        """Number of items of ``Cluster.late_retries`` that this client has already examined."""
         self._switch_keys()
 
     def _switch_keys(self) -> None:
@@ -374,7 +372,6 @@ class HttpTester(Tester):
                 responses = await connection.exchange(first, 2 * TIMEOUT_S, 2, second, pause_s)
         finally:
             connection.abort()
-        self._check_sessions()
         if any(actual.status in (408, 503, 504) for actual in responses):
             raise OutcomeUnknown("one of two pipelined requests failed")
         for request, actual, description in zip(requests, responses, descriptions, strict=True):
@@ -433,7 +430,6 @@ class HttpTester(Tester):
             actual: Response = (await connection.exchange(message, TIMEOUT_S))[0]
         if actual.headers.get(b"connection", b"").lower() == b"close":
             connection.abort()
-        self._check_sessions()
         if actual.status in (408, 503) and not target.startswith("/readyz"):
             raise Rejected(actual.body.decode())
         if actual.status == 504:
@@ -443,17 +439,6 @@ class HttpTester(Tester):
         ):
             raise OutcomeUnknown("an operation of the batch failed")
         return actual
-
-    def _check_sessions(self) -> None:
-        """Raise ``UndecidedError`` if one of this client's idempotent writes was applied twice.
-
-        This is not a bug if the session had been dropped, but the model cannot predict the keys.
-        """
-        late = self._cluster.late_retries[self._late_retries :]
-        self._late_retries += len(late)
-        if any(session.startswith(f"{self._name}-".encode()) for session in late):
-            self._completed.clear()  # the session now stores a different response
-            raise UndecidedError
 
     def _serialize(
         self, node: str, method: str, target: str, body: bytes, lines: list[str]

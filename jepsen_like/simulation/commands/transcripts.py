@@ -65,7 +65,6 @@ class TranscriptClient:
         tag = f"{{{next(self._names)}}}" * (self._rng.random() < 0.2)
         variables = {name: tag + next(self._names) for name in "xyz"}
         variables["name"] = next(self._names).rstrip(".")
-        late_retries = len(self._cluster.late_retries)
         for step in (each for line in lines for each in line.split("; ")):
             request, _, pattern = step.partition(" -> ")
             client, *args = (Template(x).safe_substitute(variables) for x in shlex.split(request))
@@ -78,9 +77,8 @@ class TranscriptClient:
             if pattern.startswith("="):
                 variables[pattern[1:]] = found
             elif not fnmatchcase(found, expected) if pattern else found.startswith("-"):
-                if len(self._cluster.late_retries) == late_retries:  # else a pop was applied twice
-                    details = f"{title} {step!r} returned {found!r:.300} on {dict(self._nodes)}"
-                    self._target.violation("reply differs from transcript", details)
+                details = f"{title} {step!r} returned {found!r:.300} on {dict(self._nodes)}"
+                self._target.violation("reply differs from transcript", details)
                 return
         self._cluster.counts["transcripts replayed"] += 1
 

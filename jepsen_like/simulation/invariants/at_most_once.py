@@ -2,7 +2,8 @@
 
 A client history reveals a duplicate write only if the duplicate has a visible effect. It has none
 if it stores the current value or is overwritten. This checker instead counts every write. Equal
-operations share one counter.
+operations share one counter. An ``Idempotent`` may be submitted and logged any number of times, but
+all its successful results must be those of one execution.
 """
 
 from __future__ import annotations
@@ -48,6 +49,8 @@ class AtMostOnceChecker:
         self._rejected: Counter[Any] = Counter()
         """Number of times that each write was reported to its client as not applied."""
         self._applied: Counter[Any] = Counter()
+        self._versions: dict[Idempotent, list[int]] = {}
+        """The versions in the first successful result, which identify the execution."""
 
     def on_submitted(self, ops: Sequence[Any]) -> None:
         self._submitted.update(map(_unpacked, ops))
@@ -60,9 +63,21 @@ class AtMostOnceChecker:
                 self._check(op)
 
     def on_applied(self, op: Any, result: Result) -> None:
-        if result.status is not Status.LOCKED:
+        if type(op) is Idempotent:
+            if result.status <= Status.CREATED and not self._is_replay(op, result):
+                self._applied[op] += 1
+                self._check(op)
+        elif result.status is not Status.LOCKED:
             self._applied[op] += 1
             self._check(op)
+
+    def _is_replay(self, op: Idempotent, result: Result) -> bool:
+        versions = [each.version for each in (result, *result.parts)]
+        first = self._versions.setdefault(op, versions)
+        if first != versions:
+            details = f"{op}: applied with the versions {first}, and again with {versions}"
+            self._scheduler.violation("write applied too often", details)
+        return first is not versions
 
     def _check(self, op: Any) -> None:
         submitted, rejected, applied_count = (
@@ -73,7 +88,7 @@ class AtMostOnceChecker:
         allowed = submitted - rejected
         parts = op.ops if type(op) is Atomic else (op,)
         reads = all(type(each) in (Get, Query, Export) for each in parts)
-        if reads or (type(op) is Idempotent and allowed):
+        if reads:
             return  # nodes create or retry these on their own
         if submitted and applied_count > allowed:
             self._scheduler.violation(

@@ -436,7 +436,6 @@ class _GroupChecker:
         model, counts = self._model, self._cluster.counts
         sessions, vote = len(model.dropped_sessions), next(iter(model.outcomes), None)
         results = model.apply(command, found.evicted, found.results)
-        self._cluster.late_retries += model.late_retries
         counts["idempotency sessions dropped"] += len(model.dropped_sessions) - sessions
         counts["retries after session expiry"] += len(model.late_retries)
         counts["transaction votes expired"] += vote is not None and vote not in model.outcomes

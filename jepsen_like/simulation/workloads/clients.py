@@ -184,8 +184,7 @@ class WorkerPool:
     def history(self) -> list[Operation]:
         """Return all operations in invocation order. Call this after the run has finished."""
         self._keys.close_all()
-        operations = [*self._history, *self._target.reapplied_operations()]
-        numbered = enumerate(sorted(operations, key=lambda operation: operation.start))
+        numbered = enumerate(sorted(self._history, key=lambda operation: operation.start))
         return [validate(replace(operation, index=index)) for index, operation in numbered]
 
     def count(self) -> Counter[str]:

@@ -89,9 +89,6 @@ class SimQueueWorkload(QueueWorkload):
             consumer.cancel()
             await client.close()
 
-    def _late_retries(self) -> int:
-        return len(self._cluster.late_retries)
-
     def _queued(self, key: str) -> list[Any]:
         """Return the leader's records for ``key``. A client that registers again gets a new one."""
         nodes = [*self._cluster.nodes.values()]

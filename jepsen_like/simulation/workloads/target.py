@@ -7,10 +7,8 @@ import contextlib
 import random
 import traceback
 from collections.abc import Coroutine, Iterator, Mapping
-from dataclasses import replace
 from typing import Any, Final
 
-from jepsen_like.checkers.history import Operation
 from jepsen_like.clients.host import HANG_S, ClientHost
 from jepsen_like.clients.http_client import VersionCache
 from jepsen_like.clients.protocols import PROTOCOLS
@@ -31,8 +29,6 @@ NETWORK_GRACE_S: Final = 3.0
 
 Packets that the fault delayed may take this long to be retransmitted.
 """
-FIRST_RETRY_PROCESS: Final = -1000
-"""The first of the descending process IDs of ``reapplied_operations``."""
 
 
 class SimTarget(ClientHost):
@@ -66,8 +62,6 @@ class SimTarget(ClientHost):
         self._loss_grace_until = 0.0
         """Simulated time until which packet loss may delay replies, even of a crashed process."""
         self._processes: dict[str, Process | None] = {}
-        self.by_token: dict[bytes, Operation] = {}
-        """Each idempotent write as an operation with an unknown outcome, by idempotency key."""
         self.process = cluster.clients = Process(cluster.scheduler, CLIENTS)
         cluster.network.attach(self.process)
 
@@ -150,19 +144,6 @@ class SimTarget(ClientHost):
         times = (self.last_reached_at[name] for name in marks if name in self.last_reached_at)
         return any(self._scheduler.now < at + BUSY_S + HANG_S for at in times)
 
-    def reapplied_operations(self) -> list[Operation]:
-        """Return an extra operation for each idempotent write that was legitimately applied twice.
-
-        This happens when a retry arrives after its session was dropped.
-        """
-        retried = [
-            self.by_token[each] for each in self._cluster.late_retries if each in self.by_token
-        ]
-        return [
-            replace(each, process=FIRST_RETRY_PROCESS - number)
-            for number, each in enumerate(retried)
-        ]
-
     @property
     def time_s(self) -> float:
         return self._scheduler.now
@@ -220,11 +201,6 @@ class _MonitoredClient:
         idempotency_key: str | None = None,
     ) -> Any:
         description = f"{op} {key}"
-        if idempotency_key is not None:
-            unknown = Operation(
-                FIRST_RETRY_PROCESS, op, key, args, None, self._target.now(), None, None
-            )
-            self._target.by_token.setdefault(idempotency_key.encode(), unknown)
         try:
             with self._target.detect_hang(self._node, description):
                 result = await self._client.invoke(op, key, args, timeout_s, idempotency_key)
