@@ -190,7 +190,7 @@ class Node:
         manager = self.replica_manager
         self.reserve = MemoryReserve(runtime, settings, manager.replicas, manager.deleted)
         self.reserve.abort_backups = self.backups.frozen.abort_all
-        self.exactly_once = ExactlyOnce(runtime, settings.idempotency_key_ttl, self._attempt_once)
+        self.exactly_once = ExactlyOnce(runtime, self.clock.now_us, self._attempt_once)
         file = None if self.data is None else HintFile(runtime, self.data.users)
         dependencies = UserStoreDependencies(
             runtime, peers, self.router, self.replicas, topology, self.clock

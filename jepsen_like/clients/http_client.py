@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
+import re
 from collections import OrderedDict
 from typing import Any, Final
 from urllib.parse import quote
@@ -13,6 +15,22 @@ from jepsen_like.clients.target import OutcomeUnknown, Rejected, StorageFull
 MAX_CACHED_VERSIONS: Final = 50_000
 GRACE_S: Final = 0.2
 """How much shorter the server's timeout is than the client's, so that the response arrives."""
+MAX_DATES: Final = 20
+"""Number of dates that one attempt of a write tries."""
+
+
+class DateNeededError(Rejected):
+    """The node has rejected a plain idempotency key or a date. It accepts ``time_us``, if not 0."""
+
+    def __init__(self, time_us: int) -> None:
+        super().__init__("idempotency key or date rejected")
+        self.time_us = time_us
+
+
+def check_idempotency(response: Response) -> None:
+    """Raise ``DateNeededError`` if ``response`` rejects a write's idempotency key or date."""
+    if match := re.search(rb'"time_us":(\d+)|too-many-idempotency|"sessions_full"', response.body):
+        raise DateNeededError(int(match[1] or 0))
 
 
 class VersionCache:
@@ -23,6 +41,8 @@ class VersionCache:
 
     def __init__(self) -> None:
         self._etags: OrderedDict[tuple[str, str], bytes] = OrderedDict()  # key, value -> ETag
+        self.in_doubt: dict[str, bytes] = {}
+        """The headers of the writes whose outcome is unknown, by idempotency key."""
 
     def record(self, key: str, value: str, etag: bytes | None) -> None:
         if etag is not None:
@@ -49,12 +69,28 @@ class HttpClient:
         timeout_s: float,
         idempotency_key: str | None = None,
     ) -> Any:
+        if idempotency_key is None:
+            return await self._invoke(op, key, args, timeout_s, b"")
+        in_doubt, name = self._versions.in_doubt, idempotency_key.encode()
+        # A write uses a plain key if the group has capacity, and otherwise a date.
+        headers = in_doubt.get(idempotency_key, b"Idempotency-Key: %b\r\n" % name)
+        deadline = (loop := asyncio.get_running_loop()).time() + timeout_s
+        for _ in range(MAX_DATES):
+            try:
+                return await self._invoke(op, key, args, timeout_s, headers)
+            except OutcomeUnknown:
+                in_doubt[idempotency_key] = headers
+                raise
+            except DateNeededError as error:
+                if idempotency_key in in_doubt or (timeout_s := deadline - loop.time()) <= 0:
+                    raise
+                headers = b"Idempotency-Key: %b\r\nIdempotency-Time: %d\r\n" % (name, error.time_us)
+        raise Rejected(f"{MAX_DATES} dates were rejected")
+
+    async def _invoke(
+        self, op: str, key: str, args: tuple[Any, ...], timeout_s: float, headers: bytes
+    ) -> Any:
         path = "/v1/keys/" + quote(key, safe="")
-        headers = (
-            f"Idempotency-Key: {idempotency_key}\r\n".encode()
-            if idempotency_key is not None
-            else b""
-        )
         match op:
             case "get":
                 return await self._get(path, key, "", timeout_s)
@@ -96,6 +132,7 @@ class HttpClient:
         limit_ms = max(1, int((timeout_s - GRACE_S) * 1000))
         target = f"{path}?{query}{'&' if query else ''}timeout={limit_ms}ms"
         response = await self._connection.request(method, target, body, timeout_s, headers)
+        check_idempotency(response)
         if response.status == 503:
             problem = response.body.decode(errors="replace")
             full = json.loads(problem)["type"].endswith("storage-full")

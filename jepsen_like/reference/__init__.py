@@ -6,6 +6,7 @@ modified in place and rolled back when an operation fails.
 
 - ``model``: the state of a group, and the effect of each operation.
 - ``calls``, ``effects``, ``sizes``: Redis commands, logged effects and memory accounting.
+- ``sessions``: the retention of idempotency sessions.
 - ``semantics``: comparison of the code for collections with an independent model.
 - ``generator``: random log entries.
 """
@@ -14,7 +15,6 @@ from jepsen_like.reference.model import (
     EvictionError,
     ReferenceEntry,
     ReferenceModel,
-    ReferenceSession,
 )
 
-__all__ = ["EvictionError", "ReferenceEntry", "ReferenceModel", "ReferenceSession"]
+__all__ = ["EvictionError", "ReferenceEntry", "ReferenceModel"]

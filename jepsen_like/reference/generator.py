@@ -26,6 +26,7 @@ from jepsen_like.clients.collections import (
 )
 from jepsen_like.clients.keys import COLLECTIONS
 from jepsen_like.reference.model import RULES, ReferenceModel
+from jepsen_like.reference.sessions import KINDS as SESSION_KINDS
 from raftcache.cache.databases import PREFIXES
 from raftcache.cache.engine.records import pages
 from raftcache.cache.errors import RedisError
@@ -171,7 +172,13 @@ class EntryGenerator:
         name = b"retried%d" % rng.getrandbits(32)
         pushes = Execute("rpush", name, (b"a",)), Execute("lpush", name, (b"b",))
         writes = rng.choice((pushes, (Incr(name), Delete(name))))
-        return [Idempotent(name, rng.randint(1, 2), op) for op in rng.choices(writes, (3, 1), k=4)]
+        prefix, model = rng.choice(SESSION_KINDS), self._model
+        now_us = 1000 * (model.time_ms + model.epoch_ms)
+        base = rng.choice((now_us, now_us, 2 * now_us, model.horizons[prefix])) if prefix else 1
+        return [
+            Idempotent(prefix + name, min(base, 2**62) + rng.randint(0, 1), op)
+            for op in rng.choices(writes, (3, 1), k=4)
+        ]
 
     def _prepare(self, ops: Sequence[Any]) -> Prepare:
         """Wrap ``ops`` in a ``Prepare``, which a later log entry commits or aborts."""
@@ -231,6 +238,7 @@ class EntryGenerator:
         settings = replace(before, policy=policy, no_evict_prefixes=(b"keep:",))
         yield (settings,)
         needed = rng.choice((model.used, model.protected_bytes))
+        settings = replace(settings, idempotency_key_ttl_ms=rng.choice((0, 1, 50)))
         yield (replace(settings, budget_bytes=needed + rng.choice((250, 500))),)
         writes: list[Op] = []
         for _ in range(10):

@@ -37,11 +37,11 @@ from jepsen_like.reference.calls import (
 )
 from jepsen_like.reference.effects import joined, new_value
 from jepsen_like.reference.semantics import Event, check_call
+from jepsen_like.reference.sessions import SessionModel
 from jepsen_like.reference.sizes import (
     entry_bytes,
     max_ahead_ms,
     removal_cells,
-    session_bytes,
     value_bytes,
 )
 from raftcache.cache.databases import database_of, name_of
@@ -182,17 +182,6 @@ class Step(NamedTuple):
     """The Unix time at which the change was applied, or computed by the leader."""
 
 
-class ReferenceSession(NamedTuple):
-    """A client's latest idempotent write and its result."""
-
-    seq: int
-    op: Any
-    """The write, or its hash if only its effects were logged."""
-    result: Result
-    used_ms: int
-    size: int
-
-
 class PreparedTransaction(NamedTuple):
     """A cross-group transaction for which this group has voted yes."""
 
@@ -214,10 +203,11 @@ class RefreshLease(NamedTuple):
     token: int
 
 
-class ReferenceModel:
+class ReferenceModel(SessionModel):
     """The reference state of one group."""
 
     def __init__(self) -> None:
+        super().__init__()
         self.users = b""
         self.settings = Configure(
             0, "cache-lru", idempotency_key_ttl_ms=600_000, max_idempotency_keys=100_000
@@ -229,12 +219,6 @@ class ReferenceModel:
         self.version = 0
         """The highest key version that the group has assigned. Each write increments it."""
         self.entries: dict[bytes, ReferenceEntry] = {}
-        self.sessions: dict[bytes, ReferenceSession] = {}
-        """Sessions by ID, least recently used first."""
-        self.dropped_sessions: dict[bytes, ReferenceSession] = {}
-        """The idempotency sessions that have expired or been evicted, by ID."""
-        self.late_retries: list[bytes] = []
-        """Dropped sessions that the last log entry used. A retry in one is applied again."""
         self.prepared: dict[bytes, PreparedTransaction] = {}
         """Cross-group transactions for which this group has voted yes, by ``Prepare.txn``."""
         self.outcomes: dict[bytes, tuple[int, bool]] = {}
@@ -306,7 +290,7 @@ class ReferenceModel:
             SemanticsError: The server's code for collections contradicts the independent model.
         """
         self.stored, self.grown, self.changed, self.changes = [], [], {}, []
-        self.late_retries, self.steps = [], []
+        self.steps = []
         self._victims = iter(victims)
         if command.ops and type(stage := command.ops[0]) is Stage:
             return [self._stage(stage)]
@@ -314,6 +298,8 @@ class ReferenceModel:
         self.version = max(self.version, min(command.min_version, MAX_RAISED_VERSION))
         epoch_ms, now_ms = command.epoch_ms, min(command.now_ms, MAX_TIME_MS)
         if abs(epoch_ms - self.epoch_ms) > EPOCH_SLACK_MS and 0 < epoch_ms <= MAX_TTL_MS:
+            if not self.epoch_ms:
+                self._start_sessions(epoch_ms)
             self.epoch_ms = epoch_ms
         ops = [*zip(command.ops, chain(actual_results, repeat(None)), strict=False)]
         results: list[Result] = []
@@ -330,7 +316,6 @@ class ReferenceModel:
             self.time_ms = max(self.time_ms, then_ms)
             self._entries_before = len(self.entries)
             self._expire()
-            self._drop_sessions()
             run(*ops.pop(0))
         self._entries_before = None
         self.time_ms = max(self.time_ms, now_ms)
@@ -414,7 +399,7 @@ class ReferenceModel:
     def next_deadline_ms(self) -> int | None:
         """Return the earliest expiration time of any stored item, or None."""
         times = [entry.deadline for entry in self.entries.values() if entry.deadline]
-        times += [x.used_ms + self.settings.idempotency_key_ttl_ms for x in self.sessions.values()]
+        times += self._session_deadlines()
         return self.time_ms if self.staged else min(times, default=None)
 
     # -- expiration and eviction
@@ -483,28 +468,11 @@ class ReferenceModel:
         while self.outcomes and next(iter(self.outcomes.values()))[0] < self.time_ms:
             del self.outcomes[next(iter(self.outcomes))]
 
-    def _drop_sessions(self) -> None:
-        """Drop expired sessions, and the oldest ones while a limit is exceeded."""
-        settings, sessions = self.settings, self.sessions
-        max_bytes = settings.max_idempotency_keys * 1024
-        if share_bytes := settings.share_bytes or settings.budget_bytes:
-            max_bytes = min(max_bytes, share_bytes // 8)
-        while sessions:
-            oldest = next(iter(sessions))
-            expired = sessions[oldest].used_ms + settings.idempotency_key_ttl_ms <= self.time_ms
-            size = sum([session.size for session in sessions.values()])
-            too_large = len(sessions) > 1 and size > max_bytes
-            if not expired and not too_large and len(sessions) <= settings.max_idempotency_keys:
-                break
-            last = sessions.pop(oldest)
-            digest = last.op if isinstance(last.op, bytes) else fingerprint(last.op)
-            self.dropped_sessions[oldest] = last._replace(op=digest, result=detached(last.result))
-
-    def with_evicted_sessions(self, names: Iterable[bytes]) -> ReferenceModel:
-        """Return a copy that restores those of ``names`` that were dropped before their TTL."""
-        other, ttl_ms = self.copy(), self.settings.idempotency_key_ttl_ms
+    def with_evicted_sessions(self, names: Sequence[bytes]) -> ReferenceModel:
+        """Return a copy that restores those of ``names`` that were dropped."""
+        other = self.copy()
         for name in names:
-            if (last := self.dropped_sessions.get(name)) and self.time_ms < last.used_ms + ttl_ms:
+            if last := self.dropped_sessions.get(name):
                 other.sessions.setdefault(name, last)
         return other
 
@@ -715,17 +683,8 @@ class ReferenceModel:
             return Result(Status.ABORTED, number=self.time_ms, token=self.fence)
         if any(transaction.locked & locks_of(op) for transaction in self.prepared.values()):
             return Result(Status.ABORTED, number=self.time_ms)
-        if op.session is not None and not 0 <= op.session[1] <= INT64_MAX:
-            return Result(Status.INVALID)
-        if op.session is not None and (last := self._session(op.session[0])) is not None:
-            if op.session[1] < last.seq:
-                return Result(Status.STALE_SEQUENCE)
-            if op.session[1] == last.seq and not same_request(request_of(op), last.op):
-                return Result(Status.SESSION_MISMATCH)
-            if op.session[1] == last.seq:
-                self._store_session(op.session[0], last._replace(used_ms=self.time_ms))
-                done = last.result.status is Status.OK
-                return replace(last.result, status=Status.CREATED) if done else last.result
+        if op.session is not None and (known := self._check_session(*op.session, request_of(op))):
+            return replace(known, status=Status.CREATED) if known.status is Status.OK else known
         before, version = {key: self.entries.get(key) for key in keys_of(op.part)}, self.version
         if isinstance(op.part, Effects):
             result, grows = self._vote_on_effects(op.part, op.evaluated), op.part.needs_memory
@@ -792,12 +751,13 @@ class ReferenceModel:
         ):
             return False
         used = [*((change.key, change.before) for change in op.changes), *op.reads]
-        sessions = [(use, self._session(use.session)) for use in op.sessions if use.result]
+        sessions = [(use, self.sessions.get(use.session)) for use in op.sessions if use.result]
         return (
             (op.time_ms is None or op.time_ms <= self.time_ms)
             and all(self._is_unchanged(*each) for each in used)
             and all((self._lease_token(key) or 0) == token for key, token in op.leases)
             and all(last is None or last.seq < use.seq for use, last in sessions)
+            and not any(self._rejection(use.session, use.seq) for use, _ in sessions)
         )
 
     def _write_effects(self, op: Effects) -> None:
@@ -850,13 +810,10 @@ class ReferenceModel:
         self._step(Cause.WRITE, self._writes, self._events, op.unix_ms)
         self._end_leases()
         for name, seq, digest, result in map(astuple, op.sessions):
-            last = self.sessions.get(name)
-            if result is not None:
-                result = shifted(result, op.version, shift)
-                size = session_bytes(name, result)
-                self._store_session(name, ReferenceSession(seq, digest, result, self.time_ms, size))
-            elif last is not None and last.seq == seq and same_request(digest, last.op):
-                self._store_session(name, last._replace(used_ms=self.time_ms))
+            if result is None:
+                self._check_session(name, seq, digest)
+            else:
+                self._remember(name, seq, digest, shifted(result, op.version, shift))
         return Result(Status.OK, number=shift)
 
     @property
@@ -890,42 +847,36 @@ class ReferenceModel:
     def _store_outcome(self, op: Prepare, result: Result) -> None:
         """Store the result of a cross-group transaction in its idempotency session, if any."""
         if op.session is not None:
-            name, seq = op.session
-            size = session_bytes(name, result)
-            self._store_session(
-                name, ReferenceSession(seq, request_of(op), result, self.time_ms, size)
-            )
+            self._remember(*op.session, request_of(op), result)
 
-    def _session(self, name: bytes) -> ReferenceSession | None:
-        """Return the session ``name`` or None, and record a late retry if it was dropped."""
-        if name in self.dropped_sessions and name not in self.sessions:
-            self.late_retries.append(name)
-        return self.sessions.get(name)
+    def _check_session(self, name: bytes, seq: int, request: Any) -> Result | None:
+        """Return the result of a write that must not be executed, or None."""
+        if not 0 <= seq <= INT64_MAX:
+            return Result(Status.INVALID)
+        last = self.sessions.get(name)
+        if last is None or seq > last.seq:
+            # ``_is_current`` admits all writes of an evaluation together.
+            return self._rejection(name, seq) if self._evaluated is None else None
+        if seq < last.seq:
+            return Result(Status.STALE_SEQUENCE)
+        if not same_request(request, last.op):
+            return Result(Status.SESSION_MISMATCH)
+        return self._replay_session(name)
 
-    def _store_session(self, name: bytes, session: ReferenceSession) -> None:
-        self.sessions.pop(name, None)
-        self.sessions[name] = session
-        if self._evaluated is None or not self.settings.idempotency_key_ttl_ms:
-            self._drop_sessions()
+    def _remember(self, name: bytes, seq: int, request: Any, result: Result) -> None:
+        self._store_session(name, seq, request, result)
+        if self._evaluated is None:
+            self._drop_sessions(expired=False)
 
     def _apply_idempotent(self, op: Idempotent) -> Result:
-        if not 0 <= op.seq <= INT64_MAX or type(op.op) not in _IDEMPOTENT_TYPES:
+        if type(op.op) not in _IDEMPOTENT_TYPES:
             return Result(Status.INVALID)
-        last = self._session(op.session)
-        if last is not None and op.seq <= last.seq:
-            if op.seq < last.seq:
-                return Result(Status.STALE_SEQUENCE)
-            if not same_request(op.op, last.op):
-                return Result(Status.SESSION_MISMATCH)
-            session = last._replace(used_ms=self.time_ms)
-        else:
-            result = self._commit(op.op)
-            if result.status in (Status.INVALID, Status.OUT_OF_MEMORY):
-                return result
-            size = session_bytes(op.session, result)
-            session = ReferenceSession(op.seq, op.op, result, self.time_ms, size)
-        self._store_session(op.session, session)
-        return session.result
+        if known := self._check_session(op.session, op.seq, op.op):
+            return known
+        result = self._commit(op.op)
+        if result.status not in (Status.INVALID, Status.OUT_OF_MEMORY):
+            self._remember(op.session, op.seq, op.op, result)
+        return result
 
     def _configure(self, op: Configure) -> Result:
         if (

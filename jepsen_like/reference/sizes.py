@@ -7,10 +7,8 @@ their consequences: which writes are rejected and when entries are evicted.
 from __future__ import annotations
 
 from raftcache.cache.engine import participant
-from raftcache.cache.engine.sessions import record_cost
 from raftcache.cache.keyspace import table
 from raftcache.cache.keyspace.store import ENTRY_BYTES
-from raftcache.cache.ops import Result
 from raftcache.cache.types import collection
 from raftcache.cache.types.collection import Collection
 
@@ -32,11 +30,6 @@ def value_bytes(value: bytes | Collection) -> int:
             tree_bytes = stored * collection.LEAF_BYTES // collection.LEAF_PART_BYTES
             size += min(tree_bytes, collection.LEAF_BYTES * len(elements))
     return size
-
-
-def session_bytes(name: bytes, result: Result) -> int:
-    """Return the number of bytes that a session counts toward the memory budget."""
-    return record_cost(name, result)
 
 
 def removal_cells() -> int:

@@ -4,7 +4,7 @@ Batches, replies, snapshots and scans are processed in chunks to bound latency. 
 limits, the small values of a simulated run fit in the first chunk, so chunk boundaries are never
 exercised. Likewise, long timeouts never expire in a run of a few seconds. Some runs therefore
 shrink a random subset of limits and intervals. Limits that are settings, such as
-``idempotency_key_ttl``, are randomized in the ``options`` module instead.
+``lease_duration``, are randomized in the ``options`` module instead.
 
 A limit is never reduced if the reference model does the limited work in a single step, because the
 replicas would then differ from the model. An example is ``PURGES_PER_BATCH``, the number of expired
@@ -49,6 +49,7 @@ KNOBS: Final[dict[str, dict[str, float]]] = {
     "cache.keyspace.eviction": {"_SLACK": 0},
     "cache.engine.vote_receipts": {"MAX_BYTES": 4_000, "MAX_RESULT_BYTES": 100},
     "cache.engine.records": {"PAGE_ROWS": 16},
+    "cache.engine.sessions": {"CLIENT_TTL_MS": 1000, "MAX_INLINE_BYTES": 64},
     "cache.engine.state_machine": {"MAX_APPLIED_WORK": 500, "MAX_READ_WORK": 1},
     "cache.keyspace.scan": {"SLICE_KEYS": 5, "_SLACK": 0},
     "cache.engine.snapshot": {

@@ -93,13 +93,24 @@ class Status(enum.IntEnum):
     of another group. The router resubmits it for evaluation over several groups. A client sees this
     status only if that would reorder its pipeline.
     """
+    SESSIONS_FULL = 20
+    """The group cannot store another plain session; nothing changed."""
+    DATE_REJECTED = 21
+    """A dated write is too old or in the future. ``number`` is a date that the group accepts.
+
+    This attempt changed nothing, but an earlier one may have been applied.
+    """
+    RESULT_DISCARDED = 22
+    """An earlier attempt was executed, and its large result is no longer stored."""
 
 
 CLIENT_STATUSES: Final[Sequence[Status]] = tuple(
     status for status in Status if status not in (Status.LOCKED, Status.CROSS_GROUP)
 )
-NOT_APPLIED: Final = frozenset((Status.UNAVAILABLE, Status.STORAGE_FULL))
-"""Statuses with which the router reports that an operation was not applied and is safe to retry."""
+NOT_APPLIED: Final = frozenset(
+    (Status.UNAVAILABLE, Status.STORAGE_FULL, Status.SESSIONS_FULL, Status.DATE_REJECTED)
+)
+"""Statuses of an attempt that was not executed. They reveal nothing about earlier attempts."""
 LIMITS: Final = frozenset((Status.TOO_LARGE, Status.LIMIT_EXCEEDED))
 """Statuses that abort a whole transaction, even with ``Atomic.independent``."""
 

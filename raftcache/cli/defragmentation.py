@@ -71,7 +71,7 @@ class Defragmenter:
             if waste < self._threshold or now() < self._retry_at:
                 return
             for replica in self._node.replica_manager.replicas.values():
-                self._pending += replica.machine.cache.table, replica.machine.sessions.table
+                self._pending += replica.machine.cache.table, *replica.machine.sessions.tables
             core.drain_slabs(True)
         effort = min(max(MIN_EFFORT * waste / self._threshold, MIN_EFFORT), MAX_EFFORT)
         deadline = now() + min((now() - self._stepped_at) * effort / (1 - effort), MAX_STEP_S)

@@ -1,8 +1,8 @@
 """Sends a request to one node after another until it has a result: failover and retries.
 
-A write keeps its idempotency key and sequence number across attempts. Once an attempt is *in
-doubt*, because it was sent and no response proves that it was not applied, the request can end only
-with its recorded result or with ``OutcomeUnknown``.
+A write keeps its idempotency key and its date across attempts. Once an attempt is *in doubt*,
+because it was sent and no response proves that it was not applied, the request can end only with
+its recorded result or with ``OutcomeUnknown``. Until then, a rejected date is replaced.
 
 The module takes no locks, so a ``fork`` or a ``KeyboardInterrupt`` cannot leave one held. Threads
 share only lists, whose ``append`` and ``pop`` are atomic, and tuples that are replaced as a whole.
@@ -15,7 +15,7 @@ import enum
 import os
 import weakref
 from collections.abc import Hashable, Iterable
-from time import monotonic
+from time import monotonic, time
 from typing import TYPE_CHECKING, Any, Final
 
 from raftcache.client.connection import AttemptError, Connection, Node, Response
@@ -56,6 +56,8 @@ PROBE_AFTER_S: Final = 0.1
 """Idle time after which a connection is checked before sending a non-retryable request."""
 DISCOVERY_INTERVAL_S: Final = 60.0
 MIN_DISCOVERY_INTERVAL_S: Final = 1.0
+MAX_CLOCK_ERROR_S: Final = 2.0
+"""Deviation from a node's ``Date`` header above which the local wall clock is ignored."""
 _RETRY_STATUSES: Final = (408, 429, 500, 502, 503, 504)
 _STATUSES_OF_ANY_ATTEMPT: Final = (404, 409, 412)
 """Final even after an attempt in doubt: every attempt receives them, or they are stored results."""
@@ -76,6 +78,13 @@ class Retry(enum.Enum):
     REPEATABLE = enum.auto()
     """A write that can always be repeated, because applying it twice is harmless."""
     NEVER = enum.auto()
+
+
+class _DateRejectedError(Exception):
+    """No attempt of a write was applied, and it must be sent again with the date ``time_us``."""
+
+    def __init__(self, time_us: int) -> None:
+        self.time_us = time_us
 
 
 class Request:
@@ -101,7 +110,7 @@ class Request:
     sent_on: Connection | None = None
     """The connection on which the fast path sent the first attempt, at its ``used_at``."""
     session: tuple[bytes, int] | None = None
-    """The idempotency key and the sequence number."""
+    """The idempotency key and the date in microseconds."""
     response: Response | None = None
     """The final response to a write, which a repeated ``Dispatcher.send`` returns."""
 
@@ -123,7 +132,7 @@ class Request:
             timeout_ms = max(1, int(min(node_timeout, MAX_NODE_TIMEOUT_S) * 1000))
             target += b"%btimeout=%dms" % (b"&" if b"?" in target else b"?", timeout_ms)
         if self.session is not None:
-            headers += b"Idempotency-Key: %b\r\nIdempotency-Sequence: %d\r\n" % self.session
+            headers += b"Idempotency-Key: %b\r\nIdempotency-Time: %d\r\n" % self.session
         if body is not None:
             headers += b"Content-Length: %d\r\n" % len(body)
         parts = self.method, target, node.head, headers, body or b""
@@ -138,7 +147,7 @@ class ProcessState:
         self.idle: dict[str, list[Connection]] = {}
         """Idle connections by URL."""
         self.sessions: list[tuple[bytes, int]] = []
-        """Idempotency keys that no write is using, each with its next sequence number."""
+        """Idempotency keys that no write is using, each with the date of its last write."""
         self.computations: dict[Hashable, Any] = {}
         """The ``get_or_compute`` calls in progress, by scope and key."""
 
@@ -169,6 +178,8 @@ class Dispatcher:
         Otherwise they include it, so that a node without a quorum reports in time that nothing was
         applied.
         """
+        self._epoch_s = time() - monotonic()
+        """The estimated cluster time at which the monotonic clock read 0."""
         self._discovered_at = -DISCOVERY_INTERVAL_S
         self._discover_at = 0.0 if options.get("discover", True) else float("inf")
         self._process = ProcessState()
@@ -208,6 +219,15 @@ class Dispatcher:
             self.near.close()
         self._process.idle.clear()
 
+    def take_session(self, process: ProcessState) -> tuple[bytes, int]:
+        """Return an idempotency key that no other write is using, and a date for a new write."""
+        now_us = max(0, int((self._epoch_s + monotonic()) * 1e6))
+        try:
+            key, last_us = process.sessions.pop()
+        except IndexError:
+            return _new_key(), now_us
+        return key, max(now_us, last_us + 1)
+
     def demote(self, node: Node) -> None:
         """Record a failed attempt at ``node``, and try all other nodes before it from now on."""
         node.failures += 1
@@ -227,10 +247,7 @@ class Dispatcher:
             started = monotonic() if request.sent_on is None else request.sent_on.used_at
             deadline = started + timeout + request.wait
             if request.retry is Retry.WITH_KEY and request.session is None:
-                try:
-                    request.session = process.sessions.pop()
-                except IndexError:
-                    request.session = os.urandom(16).hex().encode(), 0
+                request.session = self.take_session(process)
             spare_s = max(0.0, deadline - monotonic() - _min_attempt_s(timeout))
             # A blocking read must not keep other requests, such as the release of a lock, waiting.
             release = None if request.wait else await driver.admit(spare_s)
@@ -244,7 +261,7 @@ class Dispatcher:
             if request.session is not None:
                 # Only a write with a result returns its key. Others may be sent again.
                 request.response = response
-                process.sessions.append((request.session[0], request.session[1] + 1))
+                process.sessions.append(request.session)
         if response.status < 300 or response.status == 304 or response.is_miss:
             return response
         raise response.error()
@@ -272,6 +289,11 @@ class Dispatcher:
                 node, now = request.sent_on.node, request.sent_on.used_at
             try:
                 response = await self._attempt(driver, process, node, request, limit, deadline)
+            except _DateRejectedError as rejection:
+                request.session, now = (_new_key(), rejection.time_us), monotonic()
+                if deadline - now < _min_attempt_s(timeout):
+                    raise _failure(request, "The group is overloaded with writes.") from None
+                continue
             except AttemptError as failure:
                 attempt = f"retry at {node.url}" if request.is_repeated else node.url
                 failures[attempt] = f"{attempt}: {failure}"
@@ -356,6 +378,8 @@ class Dispatcher:
         except BaseException:
             connection.close()
             raise
+        time_us = response.accepted_time_us(is_batch=request.is_batch) if request.session else 0
+        self._adjust_clock(node, response, time_us)
         node.reached = True
         if response.stream is None:
             self._put_idle(process, node, connection)
@@ -364,9 +388,20 @@ class Dispatcher:
             request.in_doubt, request.accepts_timeout = doubted, False
             limit = min(limit, deadline - monotonic() - request.wait)
             return await self._attempt(driver, process, node, request, limit, deadline)
+        if time_us:
+            _check_date(request, response, time_us, doubted)
         if response.status >= 300 or request.is_batch:
             _check_final(request, response, doubted)
         return response
+
+    def _adjust_clock(self, node: Node, response: Response, time_us: int) -> None:
+        """Learn the cluster time from a rejected date, or roughly from a node's first response."""
+        if time_us:
+            self._epoch_s = time_us / 1e6 - monotonic()
+        elif not node.reached and (date := response.date):
+            epoch_s = date - monotonic()
+            if abs(epoch_s - self._epoch_s) > MAX_CLOCK_ERROR_S:
+                self._epoch_s = epoch_s
 
     async def connect(self, driver: Driver, node: Node, deadline: float) -> Connection:
         """Connect to ``node``, or raise ``AttemptError``.
@@ -430,6 +465,10 @@ class Dispatcher:
             process.idle.pop(url, None)  # closes the connections to a former member
 
 
+def _new_key() -> bytes:
+    return os.urandom(16).hex().encode()
+
+
 def _min_attempt_s(timeout: float) -> float:
     """Return the time that an attempt needs. With less, it would leave the request in doubt."""
     return min(ATTEMPT_TIMEOUT_S / 4, timeout / 10)
@@ -466,6 +505,19 @@ async def _cluster_status(
     return {}
 
 
+def _check_date(request: Request, response: Response, time_us: int, doubted: bool) -> None:
+    """Raise for a rejected date, unless a first attempt has executed other parts of a batch."""
+    assert request.session is not None
+    if doubted and request.session[1] > time_us:
+        raise AttemptError("the write is dated in the future")
+    if doubted:
+        raise _failure(request, "The cluster no longer has the records of writes of this age.")
+    results = response.json().get("results", ())
+    if all("time_us" in each or each["code"] == 503 for each in results):
+        request.in_doubt = False
+        raise _DateRejectedError(time_us)
+
+
 def _check_final(request: Request, response: Response, doubted: bool) -> None:
     """Update ``request.in_doubt``, and raise ``AttemptError`` if the response is not final.
 
@@ -481,6 +533,8 @@ def _check_final(request: Request, response: Response, doubted: bool) -> None:
             raise _failure(request, f"A retry was rejected: {detail}")
         if codes.isdisjoint(_RETRY_STATUSES):
             return
+        if results[0]["status"] == "result_discarded":
+            raise _failure(request, results[0]["detail"])
         if codes <= {503, 424}:
             request.in_doubt = doubted
         raise AttemptError("a group is unavailable")

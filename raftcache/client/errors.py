@@ -75,8 +75,8 @@ class OutcomeUnknown(Error):
     def retry(self) -> Any:
         """Send the write again with the same idempotency key, and return the operation's result.
 
-        The write is applied at most once, provided that the cluster still retains the key (see
-        `idempotency_key_ttl`). With an `AsyncClient`, await the result.
+        The write is applied at most once, however late the call is. Its result is available for
+        up to 10 minutes. With an `AsyncClient`, await the result.
 
         Raises:
             OutcomeUnknown: The outcome is still unknown, or the error is not `retryable`.

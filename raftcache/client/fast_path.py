@@ -63,7 +63,7 @@ def _send(dispatcher: Dispatcher, request: Request) -> Connection | None:
         if request.body is not None:
             if len(request.body) > MAX_REQUEST_BYTES:
                 return None
-            request.session = request.session or process.sessions.pop()
+            request.session = request.session or dispatcher.take_session(process)
         connection = process.idle[node.url].pop()
         age, connection.used_at = now - connection.used_at, now
         if age > RECENT_S and (age > MAX_IDLE_S or connection.is_stale()):
@@ -90,7 +90,7 @@ def _receive(dispatcher: Dispatcher, request: Request, connection: Connection) -
             if (idle := process.idle.get(connection.node.url)) is not None:
                 idle.append(connection)
             if session:
-                process.sessions.append((session[0], session[1] + 1))
+                process.sessions.append(session)
             return None if missing else version, body
     connection.unread = data
     request.sent_on, request.in_doubt = connection, session is not None

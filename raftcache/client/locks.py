@@ -155,7 +155,7 @@ class _LockBase:
     async def _renew(self, hold: _Hold) -> bool:
         """Extend the lock, and return whether it is still held."""
         query = b"/expire?ttl=%dms&fencing_token=%d" % (self._ttl_ms, hold.token)
-        request = Request(Retry.REPEATABLE, b"POST", key_target(self._name, query), body=b"")
+        request = Request(Retry.WITH_KEY, b"POST", key_target(self._name, query), body=b"")
         # Leave time to try other nodes before the lock expires.
         request.timeout, sent_at = min(self._keys._dispatcher.timeout, max(self._ttl, 0.2)), _now()
         try:

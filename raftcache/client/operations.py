@@ -644,38 +644,51 @@ class Operations(Generic[V]):
 
     async def _write_many(self, operations: Mapping[Any, Json]) -> int:
         """Apply one operation per key, and return the number of keys that were changed."""
-        keys = list(operations)
-        named = ({**operations[key], "key_base64": to_base64(self._name(key))} for key in keys)
-        batches = [(len(each), batch_request(Retry.WITH_KEY, each)) for each in _split(named)]
+        # The keys and the request of each batch that has no response yet
+        pending: list[tuple[list[Any], Request]] = []
+        errors: dict[Any, NotApplied] = {}
+        changed = 0
+
+        def add_batches(keys: list[Any]) -> None:
+            named = ({**operations[key], "key_base64": to_base64(self._name(key))} for key in keys)
+            unsent = iter(keys)
+            for batch in _split(named):
+                pending.append(([next(unsent) for _ in batch], batch_request(_WITH_KEY, batch)))
+
+        async def send(keys: list[Any], request: Request) -> int:
+            results, outdated = (await self._send(request)).json()["results"], []
+            for key, result in zip(keys, results, strict=True):
+                if result["status"] == "date_rejected":  # not applied, or ``_send`` would raise
+                    outdated.append(key)
+                elif isinstance(failure := error_of(result), NotApplied):
+                    errors[key] = failure
+                elif failure is not None:
+                    raise failure
+            add_batches(outdated)
+            return sum(result["code"] < 300 for result in results)
 
         async def steps() -> int:
-            errors: dict[Any, NotApplied] = {}
-            done = changed = 0
-            for count, request in batches:
+            nonlocal changed
+            while pending:
+                count = 1
                 try:
-                    results = (await self._send(request)).json()["results"]
+                    changed += await send(*pending[0])
                 except NotApplied as error:
-                    end = None if isinstance(error, Unavailable) else done + count
-                    errors |= dict.fromkeys(keys[done:end], error)
-                    if end is None:
-                        break
-                else:
-                    for key, result in zip(keys[done : done + count], results, strict=True):
-                        if isinstance(failure := error_of(result), NotApplied):
-                            errors[key] = failure
-                        elif failure is not None:
-                            raise failure
-                        changed += result["code"] < 300
-                done += count
+                    count = len(pending) if isinstance(error, Unavailable) else 1
+                    errors.update((key, error) for keys, _ in pending[:count] for key in keys)
+                del pending[:count]
             if not errors:
                 return changed
             first = next(iter(errors.values()))
-            if len(errors) == len(keys):
+            if len(errors) == len(operations):
                 raise first
-            partial = PartiallyApplied(f"{len(errors)} of {len(keys)} keys failed. First: {first}")
+            partial = PartiallyApplied(
+                f"{len(errors)} of {len(operations)} keys failed. First: {first}"
+            )
             partial.errors = errors
             raise partial
 
+        add_batches(list(operations))
         return await self._resumable(steps)
 
     async def delete_prefix(self, prefix: Key = "", *, timeout: Duration | None = None) -> int:

@@ -356,6 +356,7 @@ class StatusReporter:
             recovering=raft.recovery.active,
             verified_index=raft.state_check.verified_index,
             state_conflict=raft.state_check.conflict,
+            idempotency_key_usage=machine.sessions.plain.usage,
         )
 
 

@@ -125,6 +125,8 @@ class GroupStatus(msgspec.Struct, frozen=True):
     """The last log index at which a majority had the same state digest as this replica, or 0."""
     state_conflict: bool = False
     """Whether the state digests of the replicas differ and none has a majority."""
+    idempotency_key_usage: float = 0.0
+    """Used fraction of the capacity for plain idempotency keys. At 1, new ones are rejected."""
 
 
 class StoppedReplica(msgspec.Struct, frozen=True):

@@ -223,18 +223,9 @@ class SettingsSchema(BaseSettings, Limits):
     )
     idempotency_key_ttl: Duration = setting(
         "Cache",
-        "Time for which the result of a write with an `Idempotency-Key` header is retained. Each"
-        " retry restarts this period.",
-        default=600.0,
-        ge=1,
-    )
-    max_idempotency_keys: Integer = setting(
-        "Cache",
-        "Maximum number of idempotency keys retained per group. Their memory, about 180 bytes"
-        " each, is also limited to 12.5% of the group's equal share of a node's capacity. Beyond"
-        " either limit, the least recently used are discarded, and a retry with such a key is"
-        " applied again.",
-        default=100_000,
+        "Minimum time for which an `Idempotency-Key` without `Idempotency-Time` is retained after"
+        " its last use. A longer time lowers the supported rate of new keys in proportion.",
+        default=120.0,
         ge=1,
     )
 

@@ -46,6 +46,7 @@ class Tuning(BaseModel):
     # A stored key has up to 65,535 bytes, including the prefix of its database.
     max_key_bytes: Size = Field(default=32 * 1024, ge=1, le=65_530)
     max_idempotency_key_bytes: Size = Field(default=255, ge=1, le=4096)
+    max_idempotency_keys: Integer = Field(default=10_000_000, ge=1, lt=2**32)
     max_batch_operations: Integer = Field(default=10_000, ge=1)
     max_queued_operations: Integer = Field(default=100_000, ge=1)
     max_work_steps: Integer = Field(default=MAX_WORK_STEPS, ge=1, le=2**40)

@@ -315,7 +315,7 @@ class Table:
         refresh_leases: dict[int, Any],  # only its keys are used
         meter: Meter,
         max_work: int,
-        sessions: tuple[table.AnyTable, int, int, int],
+        sessions: tuple[tuple[table.AnyTable, int, int, int, int], ...],
         locks: Mapping[bytes | str, bytes],
         /,
     ) -> int: ...

@@ -180,6 +180,12 @@ _STATUS: Final[tuple[tuple[str, type[Any], str, Callable[[GroupStatus], float]],
         lambda g: g.evictions_early,
     ),
     (
+        "idempotency_key_usage_ratio",
+        _Gauge,
+        "Used fraction of the capacity for plain idempotency keys. At 1, new ones are rejected.",
+        lambda g: g.idempotency_key_usage,
+    ),
+    (
         "expirations",
         _Counter,
         "Total number of keys removed because they expired.",

@@ -164,13 +164,13 @@ def test_unreachable_cluster_is_reported_before_timeout(dead_url: str) -> None:
         Client(dead_url, timeout=3600).set("k", "v")
 
 
-def test_writes_reuse_idempotency_key_with_higher_sequence(stub: StubFactory) -> None:
+def test_writes_reuse_idempotency_key_with_later_date(stub: StubFactory) -> None:
     client = connect(node := stub(200, ETag='"1"'))
     client.set("a", "1")
     client.set("a", "2")
     first, second = (request.headers for request in node.requests)
     assert first["Idempotency-Key"] == second["Idempotency-Key"]
-    assert int(first["Idempotency-Sequence"]) < int(second["Idempotency-Sequence"])
+    assert int(first["Idempotency-Time"]) < int(second["Idempotency-Time"])
 
 
 def test_credentials_come_from_arguments_then_url_then_environment(

@@ -12,13 +12,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raftcache.cache.command_batch import Results
-from raftcache.cache.engine import staging
+from raftcache.cache.engine import sessions, staging
 from raftcache.cache.ops import Atomic, Delete, Execute, Idempotent, Packed, Result, SetMany, Status
 from raftcache.cluster import packing
 from raftcache.cluster.routing import forwarder
 from raftcache.cluster.txn import coordinator, slices
 from raftcache.compat.redis.blocking import wait_queues
-from raftcache.compat.redis.evaluation import overlay
 from raftcache.compat.redis.server import dispatch
 from raftcache.compat.redis.server.commands import transactions
 from raftcache.config.limits import Limits
@@ -137,12 +136,12 @@ def test_preparation_of_large_command_does_not_count_toward_timeout(
 
 
 def test_large_reply_is_not_stored_for_a_retry(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(overlay, "MAX_STORED_BYTES", 0)
+    monkeypatch.setattr(sessions, "MAX_RESULT_BYTES", 200)
     stage = Stage(groups=1, durable=False, max_value_bytes=100)
     stage.submit(Execute("rpush", b"q", (bytes(100),) * 7), 0, "n1")
     pop = Idempotent(b"session", 1, Execute("lpop", b"q", (b"3",)))
-    first, retry = (stage.submit(pop, 0, "n1").value or b"" for _ in range(2))
-    assert first.count(bytes(100)) == 3 and retry.startswith(b"UNCERTAIN")
+    first, retry = (stage.submit(pop, 0, "n1") for _ in range(2))
+    assert (first.value or b"").count(bytes(100)) == 3 and retry.status is Status.RESULT_DISCARDED
     assert Client(stage, "n1").pipeline(("LLEN", "q")) == [b":4\r\n"]
 
 

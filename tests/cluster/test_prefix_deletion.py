@@ -7,7 +7,7 @@ from itertools import count
 
 import pytest
 
-from raftcache.cache.engine.sessions import BYTES_PER_SESSION
+from raftcache.cache.engine.sessions import MAX_INLINE_BYTES
 from raftcache.cache.ops import Get, Set, Status, TakeRefreshLease
 from raftcache.cluster import prefix_deletion
 from raftcache.cluster.prefix_deletion import PrefixDeletion
@@ -93,5 +93,5 @@ def test_prefix_deletion_stores_one_small_idempotency_record(
     monkeypatch.setattr(prefix_deletion, "MAX_CHUNK_KEYS", 500)
     stage.batch([Set(b"p*more-%d" % number, b"") for number in range(900)])
     assert stage.result(start(stage, "n1")[1]) is Status.OK
-    sessions = stage.node(stage.leader(0)).replicas[0].machine.sessions.table
-    assert len(sessions) == 1 and sessions.used < BYTES_PER_SESSION
+    sessions = stage.node(stage.leader(0)).replicas[0].machine.sessions
+    assert sessions.count == 1 and sessions.used < MAX_INLINE_BYTES

@@ -13,6 +13,7 @@ from typing import Any, Final
 from urllib.parse import quote
 
 from jepsen_like.clients.connection import RequestConnection
+from jepsen_like.clients.http_client import DateNeededError, check_idempotency
 from jepsen_like.clients.http_connection import Response, ResponseParser
 from jepsen_like.clients.target import OutcomeUnknown, Rejected
 from jepsen_like.simulation.cluster import HTTP_PORT, REQUEST_TIMEOUT_S, Cluster
@@ -22,7 +23,7 @@ from jepsen_like.simulation.commands.http_model import (
     ModelRequest,
     check_response,
 )
-from jepsen_like.simulation.commands.keyspace_state import KeyspaceState
+from jepsen_like.simulation.commands.keyspace_state import KeyspaceState, UndecidedError
 from jepsen_like.simulation.commands.tester import Tester
 from jepsen_like.simulation.workloads.target import SimTarget
 from raftcache.server.http.endpoint import ENDPOINTS
@@ -70,6 +71,9 @@ class HttpTester(Tester):
         """The paths that ``_check_endpoint`` requests before it repeats one."""
         self._preferred: list[str] = []
         """The nodes to which requests are currently sent, or an empty list for all nodes."""
+        self._epoch_us = self._date_us = 0
+        """The cluster time at the start of the run, according to a node, and the last date."""
+        self._plain_probability = 0.5
         self._switch_keys()
 
     def _switch_keys(self) -> None:
@@ -82,6 +86,7 @@ class HttpTester(Tester):
         self._states = [KeyspaceState()]
         self._session = f"{self._name}-{next(self._serial)}"
         """The ``Idempotency-Key`` for requests with a sequence number on the current keys."""
+        self._is_dated = self._rng.random() > self._plain_probability
         self._sequenced.clear()
 
     def _disconnect(self) -> None:
@@ -94,6 +99,13 @@ class HttpTester(Tester):
         return self._sent_at > self._fault_free_since + TIMEOUT_S and not self._short_timeout
 
     async def _step(self) -> None:
+        try:
+            await self._random_step()
+        except DateNeededError as error:  # a completed request was repeated
+            if not error.time_us:
+                self._report("plain idempotency key dropped early", str(error))
+
+    async def _random_step(self) -> None:
         if self._rng.random() < 0.05:
             self._switch_keys()
         self._sent_at, request = self._scheduler.now, self._generate_request()
@@ -328,11 +340,8 @@ class HttpTester(Tester):
         if sequenced and self._spans_groups and request.key != self._sequenced_key:
             self._sequenced.clear()
             self._sequenced_key = request.key
-        if sequenced:
-            lines.append(f"Idempotency-Key: {self._session}")
-            lines.append(f"Idempotency-Sequence: {next(self._serial)}")
-        elif idempotent:
-            lines.append(f"Idempotency-Key: {self._name}-{next(self._serial)}")
+        if idempotent or sequenced:
+            lines += self._idempotency_headers(sequenced)
         if self._rng.random() < 0.15:
             target += f"{'&' if '?' in target else '?'}timeout={self._rng.choice((50, 300))}ms"
         self._sent_at = self._scheduler.now
@@ -340,6 +349,13 @@ class HttpTester(Tester):
             try:
                 actual = await self._send(method, target, body, lines)
                 break
+            except DateNeededError as error:
+                if error.time_us:
+                    self._epoch_us = error.time_us - int(self._scheduler.now * 1e6)
+                    self._date_us = 0
+                else:
+                    self._plain_probability = 0.1
+                raise UndecidedError from None  # other attempts or parts may have been applied
             except (Rejected, OutcomeUnknown):
                 if not repeatable or attempt == MAX_ATTEMPTS - 1:
                     raise OutcomeUnknown("no complete response") from None
@@ -352,6 +368,16 @@ class HttpTester(Tester):
             self._completed.append(((method, target, body, lines), actual))
             if self._rng.random() < 0.5:
                 await self._repeat(*self._completed[-1])
+
+    def _idempotency_headers(self, sequenced: bool) -> list[str]:
+        key = self._session if sequenced else f"{self._name}-{next(self._serial)}"
+        lines = [f"Idempotency-Key: {key}"]
+        if self._is_dated:
+            self._date_us = max(self._date_us + 1, self._epoch_us + int(self._scheduler.now * 1e6))
+            lines.append(f"Idempotency-Time: {self._date_us}")
+        elif sequenced:
+            lines.append(f"Idempotency-Sequence: {next(self._serial)}")
+        return lines
 
     async def _send_pipelined(
         self, first_request: ModelRequest, second_request: ModelRequest
@@ -430,6 +456,8 @@ class HttpTester(Tester):
             actual: Response = (await connection.exchange(message, TIMEOUT_S))[0]
         if actual.headers.get(b"connection", b"").lower() == b"close":
             connection.abort()
+        if any(line.startswith("Idempotency-Key") for line in lines):
+            check_idempotency(actual)
         if actual.status in (408, 503) and not target.startswith("/readyz"):
             raise Rejected(actual.body.decode())
         if actual.status == 504:

@@ -32,11 +32,13 @@ from jepsen_like.reference.model import (
     shifted,
 )
 from jepsen_like.reference.semantics import Event, events_by_key
+from jepsen_like.reference.sessions import DISCARDED
 from raftcache.cache.engine import state_machine
 from raftcache.cache.engine.long_replies import PLACEHOLDER
 from raftcache.cache.engine.registry import needs_evaluation
 from raftcache.cache.errors import KeyLockedError
 from raftcache.cache.ops import (
+    NOT_APPLIED,
     Atomic,
     Effects,
     Eval,
@@ -289,6 +291,8 @@ def _replay(model: ReferenceModel, evaluation: Evaluation, effects: Effects) -> 
     replayed, installed = model.copy(), model.copy()
     replayed.on_valid_effects = installed.on_valid_effects = None
     for op, result in evaluation:
+        if result.status in NOT_APPLIED:
+            continue  # the admission of a session can change without a change of the version
         # Expired entries use memory until a log entry removes them.
         if result.status is Status.OUT_OF_MEMORY and model.changed:
             continue
@@ -298,7 +302,7 @@ def _replay(model: ReferenceModel, evaluation: Evaluation, effects: Effects) -> 
             settings, replayed.settings = replayed.settings, replace(model.settings, budget_bytes=0)
             expected = replayed.evaluate(op, evaluation.reply_bytes)
             replayed.settings = settings
-        if not _same_result(result, expected):
+        if expected != DISCARDED and not _same_result(result, expected):
             return f"the leader evaluated {op} to {result}, expected {expected}"
     installed.evaluate(effects)
     for key in (*keys_of(effects), *replayed.changed):

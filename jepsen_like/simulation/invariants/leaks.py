@@ -164,7 +164,7 @@ ALLOWED: Final[dict[str, Bound]] = {
     "file scripts|file members|file placement|file users|open members": lambda *_: 1,
     "file *.tmp": lambda *_: 1,  # left by a killed process; the next write replaces it
     # State that outlives keys, each with its own limit.
-    "Sessions.table": lambda _, sessions: sessions.max_idempotency_keys,
+    "SessionTable.records": lambda _, table: table.max_count,
     "ExactlyOnce._idle": lambda *_: exactly_once.MAX_IDLE_SESSIONS,
     "VoteReceipts.table": lambda *_: vote_receipts.MAX_BYTES,
     "VoteReceipts.bytes": lambda _, receipts: sum(each.cost for each in receipts.table.values()),
@@ -382,11 +382,11 @@ class LeakChecker:
         bounded_keys = (*self._cluster.names, *range(self._cluster.groups))
         for holding in census({"": node, "front_ends": node.front_ends}, bounded_keys):
             # The contents of a table of idempotency sessions outlive the keys.
-            if ".sessions.table." not in holding.path or "held_for_snapshots" in holding.path:
+            if ".machine.sessions." not in holding.path or "held_for_snapshots" in holding.path:
                 yield holding
         for replica in node.hosted.values():
-            if count := len((sessions := replica.machine.sessions).table):
-                yield Holding("Sessions.table", "machine.sessions.table", count, sessions)
+            if count := len((table := replica.machine.sessions.clients).records):
+                yield Holding("SessionTable.records", "machine.sessions.clients", count, table)
         for location, amount in Counter(self._os_resources(node)).items():
             yield Holding(location, location, amount, self._cluster.disks[node.name])
 

@@ -41,6 +41,7 @@ from jepsen_like.simulation.invariants.timeline import Timeline
 from raftcache.cache import Machine, SnapshotRestorer
 from raftcache.cache.command_batch import CommandBatch
 from raftcache.cache.engine.participant import all_keys
+from raftcache.cache.engine.sessions import CLIENT_PREFIX
 from raftcache.cache.errors import RedisError
 from raftcache.cache.keyspace.table import DEFAULT_TABLE, Table
 from raftcache.cache.ops import (
@@ -437,7 +438,9 @@ class _GroupChecker:
         sessions, vote = len(model.dropped_sessions), next(iter(model.outcomes), None)
         results = model.apply(command, found.evicted, found.results)
         counts["idempotency sessions dropped"] += len(model.dropped_sessions) - sessions
-        counts["retries after session expiry"] += len(model.late_retries)
+        statuses = [result.status for result in results]
+        counts["dated writes rejected"] += statuses.count(Status.DATE_REJECTED)
+        counts["plain idempotency keys rejected"] += statuses.count(Status.SESSIONS_FULL)
         counts["transaction votes expired"] += vote is not None and vote not in model.outcomes
         for op in command.ops:
             if isinstance(op, (Prepare, QueryVote, Decide)) and op.until_ms < model.time_ms:
@@ -833,7 +836,12 @@ def model_difference(machine: Machine, model: ReferenceModel) -> str:
     protected = model.protected_bytes if cache.changing_policy else cache.table.pinned_bytes
     for subject, found, expected in (
         ("the size of the protected keys", protected, model.protected_bytes),
-        ("the number of idempotency sessions", len(machine.sessions.table), len(model.sessions)),
+        ("the number of idempotency sessions", machine.sessions.count, len(model.sessions)),
+        (
+            "the horizon of clients",
+            machine.sessions.clients.records.version,
+            model.horizons[CLIENT_PREFIX],
+        ),
         ("the number of locks", len(participant.locks), locked),
         ("the set of prepared transactions", participant.prepared.keys(), model.prepared.keys()),
         ("the record of finished transactions", participant.outcomes, model.outcomes),

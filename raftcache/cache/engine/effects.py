@@ -133,7 +133,7 @@ def is_current(cache: Cache, sessions: Sessions, op: Effects) -> bool:
         if (cache.refresh_leases.token(key, table.time_ms) or 0) != token:
             return False
     for use in op.sessions:
-        if use.result is not None and sessions.peek(table.time_ms, use) is not None:
+        if use.result is not None and sessions.peek(cache, use) is not None:
             return False
     return True
 

@@ -4,20 +4,29 @@ A session has a name and an increasing sequence number, and caches its latest re
 number with the same operation returns that result. Repeating it with a different operation is an
 error, as is using a lower number.
 
-Sessions are limited in number and in total size (1 KiB per allowed session, and 1/8 of the memory
-budget), and they expire after a period without use. The least recently used session is dropped
-first. A retry after its session was dropped is applied again, so these limits determine how long a
-client can safely retry.
+A missing record must not be mistaken for a new write. There are two kinds of session:
 
-The sessions are the entries of a separate LRU table. An entry's key is the session's name, its
-``version`` is the time of the last use, and its value is the *record*: the sequence number, the
-hash of the operation, and the encoded result. ``native/engine/sessions.h`` reads and writes the
-same records.
+- A *plain* session carries no age, so its record is never dropped before ``idempotency_key_ttl``
+  has elapsed. While the table is full, new plain sessions are rejected.
+- The sequence number of a *dated* session is the cluster time of the write's first attempt, in
+  microseconds. Its record may be dropped at any time, which raises the table's *horizon* to that
+  date. A write without a record is executed only if it is dated after the horizon (Liskov, Shrira
+  and Wroclawski, "Efficient at-most-once messages based on synchronized clocks", 1991). Safety does
+  not depend on any clock. Future dates are rejected, so that the horizon stays behind new writes.
+
+Plain sessions, dated sessions of clients and dated sessions of nodes have separate tables, so that
+none displaces another. The prefix of a session's name selects its table.
+
+An entry's key is the session's name, its ``version`` is the expiration time, and its value is the
+*record*: the sequence number, the hash of the operation, and the encoded result. Large results are
+stored apart, where they displace only each other. ``native/engine/sessions.h`` reads and writes
+the same records.
 """
 
 from __future__ import annotations
 
 import struct
+from collections.abc import Iterator
 from typing import Any, Final
 
 import mmh3
@@ -27,19 +36,44 @@ from raftcache.cache.engine.registry import OPERATIONS
 from raftcache.cache.keyspace.eviction import Ghosts
 from raftcache.cache.keyspace.store import ENTRY_BYTES, Cache
 from raftcache.cache.keyspace.table import MAX_KEY_BYTES, AnyTable, Entry
-from raftcache.cache.ops import INT64_MAX, Atomic, Configure, Result, SessionUse, Status
+from raftcache.cache.ops import (
+    INT64_MAX,
+    NOT_APPLIED,
+    Atomic,
+    Configure,
+    Result,
+    SessionUse,
+    Status,
+)
 
 SESSION_ENTRY_BYTES: Final = ENTRY_BYTES + 24
 """Memory overhead of a stored session. It exceeds that of a key, because sessions have TTLs."""
-BYTES_PER_SESSION: Final = 1024
-BUDGET_DIVISOR: Final = 8
-"""Sessions may use ``Configure.share_bytes / BUDGET_DIVISOR``, in addition to the entries."""
+CLIENT_PREFIX: Final = b"\0c"
+NODE_PREFIX: Final = b"\0n"
+"""The prefixes of dated sessions. No user name or idempotency key contains a NUL byte."""
+CLIENT_TTL_MS: Final = 600_000
+NODE_TTL_MS: Final = 600_000
+CLIENT_AHEAD_US: Final = 50_000
+"""Tolerance for future dates. It is below the time that a client needs to replace all records."""
+NODE_AHEAD_US: Final = 60_000_000
+MAX_DATE_MS: Final = 2**52
+"""Bounds the time with which dates are compared, so that they fit in 64 bits."""
+UNITS_PER_SHARE: Final = 64
+"""The tables are sized in *units* of ``Configure.share_bytes / UNITS_PER_SHARE``."""
+MIN_UNIT_BYTES: Final = 16 * 1024
+MAX_INLINE_BYTES: Final = 1024
+"""Maximum size of a result that is part of its record."""
+MAX_INLINE_BYTES_IF_FULL: Final = 64
+"""Keeps the records of a full plain table from growing. Any single result without a value fits."""
+MAX_RESULT_BYTES: Final = 8 * 1024 * 1024
+"""Limits a stored result regardless of the memory, because ``Effects`` carry it in a log entry."""
 SMALL_RECORD_BYTES: Final = 256
 """Size above which storing a record counts as work."""
 _MAX_DROPS: Final = 1024
 """Maximum number of idempotency sessions that one call of ``remember`` or ``expire_some`` drops."""
 
-_REJECTIONS: Final = (Status.INVALID, Status.STALE_SEQUENCE, Status.SESSION_MISMATCH)
+_REJECTIONS: Final = (Status.INVALID, Status.STALE_SEQUENCE, Status.SESSION_MISMATCH, *NOT_APPLIED)
+_DISCARDED: Final = Result(Status.RESULT_DISCARDED)
 _RECORD_HEAD: Final = struct.Struct("<q16s")
 """The sequence number and the operation's hash."""
 _encode: Final = msgspec.msgpack.Encoder().encode
@@ -76,105 +110,209 @@ def is_repeatable(op: Any) -> bool:
     return type(op) is Atomic if spec is None else not spec.reads
 
 
-def _encode_record(seq: int, digest: bytes, result: Result) -> bytes:
-    return _RECORD_HEAD.pack(seq, digest) + _encode(_significant_fields(result, min_count=2))
+def encode_result(result: Result) -> bytes:
+    return _encode(_significant_fields(result, min_count=2))
 
 
-def record_cost(session: bytes, result: Result) -> int:
-    """Return the memory used by an idempotency session that stores ``result``, in bytes."""
-    return SESSION_ENTRY_BYTES + len(session) + len(_encode_record(0, b"", result))
+def _store(cache: Cache, table: AnyTable, session: bytes, value: bytes, until_ms: int) -> None:
+    """Store ``value`` as the most recently used entry."""
+    if len(value) > SMALL_RECORD_BYTES:
+        cache.add_work(len(value))
+    table.store(session, Entry(value, until_ms), False, True)
+
+
+class SessionTable:
+    """The sessions of one kind, in LRU order. ``ahead_us`` is 0 for plain sessions."""
+
+    def __init__(self, table_type: type[AnyTable], ahead_us: int = 0) -> None:
+        self.records = table_type("lru", Ghosts())
+        """Its ``version`` is the horizon."""
+        self.results = table_type("lru", Ghosts())
+        """The large results. One is meaningful only if its session's record has no result."""
+        self.records.entry_bytes = self.results.entry_bytes = SESSION_ENTRY_BYTES
+        self.ahead_us, self.is_dated = ahead_us, ahead_us > 0
+
+    def configure(self, ttl_ms: int, max_count: int, units: int, unit_bytes: int) -> None:
+        """Allow ``units`` for the records, and one more for large results."""
+        self.ttl_ms, self.max_count = ttl_ms, max_count
+        self.max_bytes, self.max_results_bytes = units * unit_bytes, unit_bytes
+        self.native = self.records, ttl_ms, max_count, self.max_bytes, self.ahead_us
+
+    @property
+    def usage(self) -> float:
+        """The fraction of the tighter limit that the records use."""
+        return max(len(self.records) / max(1, self.max_count), self.records.used / self.max_bytes)
+
+    @property
+    def is_full(self) -> bool:
+        """Whether new sessions are rejected. Writes that were already admitted are still stored."""
+        return not self.is_dated and (
+            len(self.records) >= self.max_count or self.records.used >= self.max_bytes
+        )
+
+    def rejection(self, cache: Cache, seq: int, *, has_record: bool) -> Result | None:
+        """Return why a write that is not a known retry must not be executed, or None."""
+        if not self.is_dated:
+            return Result(Status.SESSIONS_FULL) if not has_record and self.is_full else None
+        horizon = self.records.version
+        # Some dates must be acceptable even if the time has moved back behind the horizon.
+        now_us = max(1000 * min(cache.time_ms + cache.epoch_ms, MAX_DATE_MS), horizon + 1)
+        # A record is later than all dropped records of its session, so it overrides the horizon.
+        if seq > now_us + self.ahead_us or (seq <= horizon and not has_record):
+            return Result(Status.DATE_REJECTED, number=now_us)
+        return None
+
+    def is_oversized(self, encoded: bytes) -> bool:
+        """Return whether a result is never stored, because it would displace most others."""
+        return len(encoded) > min(self.max_results_bytes // 2, MAX_RESULT_BYTES)
+
+    def result_of(self, session: bytes, record: bytes) -> Result:
+        if len(record) > _RECORD_HEAD.size:
+            return _decode_result(memoryview(record)[_RECORD_HEAD.size :])
+        entry = self.results.find(session)
+        return _DISCARDED if entry is None else _decode_result(entry.value)
+
+    def _expiry_ms(self, cache: Cache, session: bytes) -> int:
+        """Return the expiration time after a use. A lower TTL never moves it to an earlier time."""
+        entry = self.records.find(session)
+        return max(cache.time_ms + self.ttl_ms, 0 if entry is None else entry.version)
+
+    def renew(self, cache: Cache, session: bytes) -> None:
+        record, until_ms = self.records.find(session), self._expiry_ms(cache, session)
+        assert record is not None
+        if len(record.value) == _RECORD_HEAD.size and (result := self.results.find(session)):
+            _store(cache, self.results, session, result.value, until_ms)
+        _store(cache, self.records, session, record.value, until_ms)
+
+    def store(self, cache: Cache, session: bytes, head: bytes, result: Result) -> None:
+        encoded, until_ms = encode_result(result), self._expiry_ms(cache, session)
+        if self.is_oversized(encoded):
+            cache.add_work(len(encoded))
+            encoded = encode_result(_DISCARDED)
+        elif len(encoded) > (MAX_INLINE_BYTES_IF_FULL if self.is_full else MAX_INLINE_BYTES):
+            _store(cache, self.results, session, encoded, until_ms)
+            self.drop_some(self.results)
+            encoded = b""
+        _store(cache, self.records, session, head + encoded, until_ms)
+        self.drop_some(self.records)
+
+    def next_drop_ms(self, table: AnyTable) -> int | None:
+        """Return when the oldest of ``records`` or ``results`` is due, or -1 if over a limit."""
+        if table is self.results:
+            is_over_limit = table.used > self.max_results_bytes
+        else:
+            is_over_limit = self.is_dated and (
+                len(table) > self.max_count or table.used > self.max_bytes
+            )
+        oldest = table.oldest()
+        return None if oldest is None else -1 if is_over_limit else oldest[1]
+
+    def drop_some(self, table: AnyTable, now_ms: int = -1) -> None:
+        """Drop a bounded number of entries that exceed a limit or have expired by ``now_ms``."""
+        for _ in range(_MAX_DROPS):
+            due_ms = self.next_drop_ms(table)
+            if due_ms is None or due_ms > now_ms:
+                break
+            oldest = table.oldest()
+            assert oldest is not None
+            if self.is_dated and table is self.records and (record := table.find(oldest[0])):
+                table.version = max(table.version, _RECORD_HEAD.unpack_from(record.value)[0])
+            table.remove(oldest[0])
 
 
 class Sessions:
-    """A group's sessions in LRU order, which is also their expiration order."""
+    """A group's sessions. Call ``configure`` before any other method."""
 
     def __init__(self, table_type: type[AnyTable]) -> None:
-        """Create an empty table of sessions. Call ``configure`` before using any other method."""
-        self.table = table_type("lru", Ghosts())
-        self.table.entry_bytes = SESSION_ENTRY_BYTES
+        self.plain = SessionTable(table_type)
+        self.clients = SessionTable(table_type, CLIENT_AHEAD_US)
+        self.nodes = SessionTable(table_type, NODE_AHEAD_US)
+        self.tables = tuple(table for _, table in self._owned_tables())
+
+    def _owned_tables(self) -> Iterator[tuple[SessionTable, AnyTable]]:
+        for owner in (self.plain, self.clients, self.nodes):
+            yield owner, owner.records
+            yield owner, owner.results
+
+    def _table_of(self, session: bytes) -> SessionTable:
+        if session.startswith(NODE_PREFIX):
+            return self.nodes
+        return self.clients if session.startswith(CLIENT_PREFIX) else self.plain
 
     def configure(self, settings: Configure) -> None:
-        """Adopt new limits. Later log entries drop the sessions that exceed them."""
-        self.ttl_ms = settings.idempotency_key_ttl_ms
-        self.max_idempotency_keys = settings.max_idempotency_keys
-        self.max_bytes = settings.max_idempotency_keys * BYTES_PER_SESSION
-        if share_bytes := settings.share_bytes or settings.budget_bytes:
-            self.max_bytes = min(self.max_bytes, share_bytes // BUDGET_DIVISOR)
-        self.native = self.table, self.ttl_ms, self.max_idempotency_keys, self.max_bytes
-        """The session table and its limits, as a tuple for the C extension (``Table.run``)."""
+        """Adopt new limits. Later log entries drop what exceeds them, except plain records."""
+        share_bytes = settings.share_bytes or settings.budget_bytes or INT64_MAX
+        unit_bytes = max(share_bytes // UNITS_PER_SHARE, MIN_UNIT_BYTES)
+        max_count = settings.max_idempotency_keys
+        self.plain.configure(settings.idempotency_key_ttl_ms, max_count, 8, unit_bytes)
+        self.clients.configure(CLIENT_TTL_MS, max_count, 2, unit_bytes)
+        self.nodes.configure(NODE_TTL_MS, INT64_MAX, 1, unit_bytes)
+        self.native = self.plain.native, self.clients.native
+        """The tables and limits that the C extension uses (``Table.run``)."""
+
+    def start_at(self, epoch_ms: int) -> None:
+        """Reject writes that predate the group, since a lost predecessor may have applied them."""
+        records = self.clients.records
+        records.version = max(records.version, 1000 * min(epoch_ms, MAX_DATE_MS))
+
+    @property
+    def count(self) -> int:
+        return len(self.plain.records) + len(self.clients.records) + len(self.nodes.records)
+
+    @property
+    def used(self) -> int:
+        return sum(table.used for table in self.tables)
 
     def check_retry(self, cache: Cache, session: bytes, seq: int, digest: bytes) -> Result | None:
-        """Return None if the operation is new. ``digest`` is its ``fingerprint``.
+        """Return None if the operation must be executed. ``digest`` is its ``fingerprint``.
 
-        Otherwise, it must not be applied. A retry gets the original result and extends the
-        session's lifetime. Any other use gets an error result.
+        A retry gets the original result or ``RESULT_DISCARDED``, and extends the session's
+        lifetime. Any other use gets an error result.
         """
-        result = self.peek(cache.time_ms, SessionUse(session, seq, digest, None))
+        result = self.peek(cache, SessionUse(session, seq, digest, None))
         if result is not None and result.status not in _REJECTIONS:
-            entry = self.table.find(session)
-            assert entry is not None
-            self._store(cache, session, entry.value)
+            self._table_of(session).renew(cache, session)
         return result
 
     def peek(
-        self, now_ms: int, use: SessionUse, earlier: SessionUse | None = None
+        self, cache: Cache, use: SessionUse, earlier: SessionUse | None = None
     ) -> Result | None:
         """Like ``check_retry``, but change nothing. ``earlier`` is a use that is not stored yet."""
         if not 0 <= use.seq <= INT64_MAX or len(use.session) > MAX_KEY_BYTES:
             return Result(Status.INVALID)
-        if earlier is not None and earlier.result is not None and self.ttl_ms:
-            record = _encode_record(earlier.seq, earlier.digest, earlier.result)
-        else:
-            entry = self.table.find(use.session)
-            if entry is None or entry.version + self.ttl_ms <= now_ms:
-                return None
+        table = self._table_of(use.session)
+        if earlier is not None and earlier.result is not None:
+            record = _RECORD_HEAD.pack(earlier.seq, earlier.digest) + encode_result(earlier.result)
+        elif (entry := table.records.find(use.session)) is not None:
             record = entry.value
+        else:
+            return table.rejection(cache, use.seq, has_record=False)
         last_seq, last_digest = _RECORD_HEAD.unpack_from(record)
         if use.seq > last_seq:
-            return None
+            return table.rejection(cache, use.seq, has_record=True)
         if use.seq < last_seq:
             return Result(Status.STALE_SEQUENCE)
         if use.digest != last_digest:
             return Result(Status.SESSION_MISMATCH)
-        result: Result = _decode_result(memoryview(record)[_RECORD_HEAD.size :])
-        return result
+        return table.result_of(use.session, record)
+
+    def storable(self, session: bytes, result: Result) -> Result:
+        """Return what ``remember`` would keep of ``result``."""
+        return _DISCARDED if self._table_of(session).is_oversized(encode_result(result)) else result
 
     def remember(
         self, cache: Cache, session: bytes, seq: int, digest: bytes, result: Result
     ) -> None:
-        """Store the result of an operation for its retries."""
-        if not self.ttl_ms:
-            self.table.remove(session)
-            return
-        self._store(cache, session, _encode_record(seq, digest, result))
-        for _ in range(_MAX_DROPS):
-            if not self.is_over_limit():
-                break
-            self._drop_oldest()
-
-    def _store(self, cache: Cache, session: bytes, record: bytes) -> None:
-        """Store ``record`` and mark its idempotency session as the most recently used."""
-        if len(record) > SMALL_RECORD_BYTES:
-            cache.add_work(len(record))
-        self.table.store(session, Entry(record, cache.time_ms), False, True)
+        """Store the result of an operation that ``check_retry`` has admitted."""
+        self._table_of(session).store(cache, session, _RECORD_HEAD.pack(seq, digest), result)
 
     def expire_some(self, now_ms: int) -> None:
-        """Drop a bounded number of idempotency sessions that have expired or exceed the limits."""
-        for _ in range(_MAX_DROPS):
-            expiry = self.next_expiry_ms()
-            if expiry is None or (expiry > now_ms and not self.is_over_limit()):
-                break
-            self._drop_oldest()
+        """Drop a bounded number of records and results that have expired or exceed the limits."""
+        for owner, table in self._owned_tables():
+            if table:
+                owner.drop_some(table, now_ms)
 
-    def next_expiry_ms(self) -> int | None:
-        oldest = self.table.oldest()
-        return None if oldest is None else oldest[1] + self.ttl_ms
-
-    def is_over_limit(self) -> bool:
-        """Return whether the sessions exceed a limit. A single session may have any size."""
-        count = len(self.table)
-        return count > self.max_idempotency_keys or (count > 1 and self.table.used > self.max_bytes)
-
-    def _drop_oldest(self) -> None:
-        if oldest := self.table.oldest():
-            self.table.remove(oldest[0])
+    def next_drop_ms(self) -> int | None:
+        """Return the time, possibly past, from which ``expire_some`` has work to do."""
+        times = (owner.next_drop_ms(table) for owner, table in self._owned_tables() if table)
+        return min((each for each in times if each is not None), default=None)

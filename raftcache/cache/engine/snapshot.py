@@ -22,7 +22,8 @@ Frame kinds and their payloads:
    - version: the counter from which keys get their versions.
    - entries, pinned: the numbers of evictable and of non-evictable entries.
    - split: the length of S3-FIFO's small queue, or LFU's aging offset.
-   - ghosts, sessions: the numbers of S3-FIFO ghost hashes and of idempotency sessions.
+   - ghosts: the number of S3-FIFO ghost hashes.
+   - sessions: [number of entries, horizon] for each of ``Sessions.tables``.
    - epoch_ms: the Unix time at which the group clock was 0.
    - before: three counts of entries that predate the last eviction policy change (see
      ``table.Frozen``).
@@ -35,8 +36,8 @@ Frame kinds and their payloads:
    were set as Unix times. Tokens are the fencing tokens that differ from the version. Flags, dates
    and tokens are sparse lists of (index, nonzero value) pairs.
 3. The ghost queue of S3-FIFO: key hashes, oldest first.
-4. Idempotency sessions, least recently used first, as columns: [names, records, times of last use].
-   The ``sessions`` module describes the records.
+4. Entries of one of ``Sessions.tables``, least recently used first: [index of the table, names,
+   values, expiration times].
 5. End, always last: [number of preceding frames, CRC-32 of their concatenated checksums].
 6. Non-evictable entries in insertion order, encoded like kind 2.
 7. Cross-group transactions: a list of [id, ``PreparedTransaction``], and a list of
@@ -103,7 +104,7 @@ _FRAME_HEAD_BYTES: Final = _frame_head.size + _checksum.size
 _encoder = msgspec.msgpack.Encoder()
 
 Row = TypeVar("Row")
-_SessionColumns = tuple[list[bytes], list[bytes], list[int]]
+_SessionColumns = tuple[int, list[bytes], list[bytes], list[int]]
 _TransactionRows = tuple[list[tuple[bytes, PreparedTransaction]], list[tuple[bytes, int, bool]]]
 _ReceiptRows = tuple[int, int, list[VoteReceipt]]
 _MissingKeyRows = tuple[int, list[tuple[int, int]], list[tuple[int, RefreshLease]]]
@@ -142,7 +143,7 @@ class _Header(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_field
     entries: int
     split: int
     ghosts: int
-    sessions: int
+    sessions: list[tuple[int, int]]
     epoch_ms: int
     pinned: int
     before: tuple[int, int, int]
@@ -154,7 +155,7 @@ def write(state: MachineState) -> Iterator[bytes]:
     cache, table = state.cache, state.cache.table
     frozen = table.freeze()
     ghosts = [*table.ghosts.hashes] if table.policy == "s3fifo" else []
-    sessions = state.sessions.table.freeze()
+    sessions = [each.freeze() for each in state.sessions.tables]
     head = _Header(
         state.settings,
         cache.time_ms,
@@ -162,7 +163,7 @@ def write(state: MachineState) -> Iterator[bytes]:
         frozen.entries,
         frozen.split,
         len(ghosts),
-        sessions.entries,
+        [(len(each), each.version) for each in state.sessions.tables],
         cache.epoch_ms,
         frozen.pinned,
         (frozen.unclassified, frozen.unclassified_pinned, frozen.older),
@@ -187,8 +188,9 @@ def write(state: MachineState) -> Iterator[bytes]:
                 yield kind, (columns[0], (yield from _elements(columns[1])), *columns[2:])
         for start in range(0, len(ghosts), FRAME_ENTRIES):
             yield GHOSTS, ghosts[start : start + FRAME_ENTRIES]
-        while (columns := sessions.read(False, _FRAME_SESSIONS, _FRAME_BYTES))[0]:
-            yield SESSIONS, columns[:3]
+        for index, each in enumerate(sessions):
+            while (columns := each.read(False, _FRAME_SESSIONS, _FRAME_BYTES))[0]:
+                yield SESSIONS, (index, *columns[:3])
         for ((txn, transaction),) in prepared.chunks(1):
             values = yield from _elements(whole := _values_of(transaction))
             stored = transaction if values is whole else _with_values(transaction, values)
@@ -308,8 +310,8 @@ class SnapshotReader:
         with _as_snapshot_error():
             table, sessions = self._cache.table, self._sessions
             table.ghosts = Ghosts(self._ghosts)
-            counts = (*self._added, len(self._ghosts), len(sessions.table))
-            expected = (head.entries, head.pinned, head.ghosts, head.sessions)
+            counts = (*self._added, len(self._ghosts), [*map(len, sessions.tables)])
+            expected = (head.entries, head.pinned, head.ghosts, [n for n, _ in head.sessions])
             if counts != expected:
                 raise SnapshotError(
                     "snapshot is corrupt: the counts of (evictable entries, non-evictable"
@@ -399,8 +401,9 @@ class SnapshotReader:
         elif kind == GHOSTS:
             self._ghosts += _decode(payload, list[int])
         elif kind == SESSIONS:
-            for name, record, used_ms in zip(*_decode(payload, _SessionColumns), strict=True):
-                self._sessions.table.add(name, Entry(record, used_ms), False, 0, 0)
+            index, names, records, times = _decode(payload, _SessionColumns)
+            for name, record, until_ms in zip(names, records, times, strict=True):
+                self._sessions.tables[index].add(name, Entry(record, until_ms), False, 0, 0)
         elif kind == TRANSACTIONS:
             prepared, outcomes = _decode(payload, _TransactionRows)
             for txn, transaction in prepared:
@@ -435,6 +438,8 @@ class SnapshotReader:
         if effective != head.settings:
             cache.next_rule = head.settings.policy, head.settings.protected_prefixes
         cache.epoch_ms = head.epoch_ms
+        for each, (_, horizon) in zip(self._sessions.tables, head.sessions, strict=True):
+            each.version = horizon
         table = cache.table
         table.time_ms, table.version = head.time_ms, head.version
         if table.policy == "lfu":

@@ -191,8 +191,8 @@ class Machine:
             table.expirations,
             len(table),
             table.used,
-            len(sessions.table),
-            sessions.table.used,
+            sessions.count,
+            sessions.used,
         )
 
     def replace(self, previous: Machine) -> None:
@@ -204,12 +204,14 @@ class Machine:
         self.cache.limits = old.limits
         old.drop_index()
         old.table.changed = old.table.events = None
-        self.cache.discarded += *old.discarded, old.table, old.table.ghosts, previous.sessions.table
+        self.cache.discarded += *old.discarded, old.table, old.table.ghosts
+        self.cache.discarded += previous.sessions.tables
 
     def reclaim(self, limit: int) -> None:
         """Free about ``limit`` discarded entries and sessions. Replicated state is unaffected."""
         self.cache.reclaim(limit)
-        self.sessions.table.reclaim(limit)
+        for table in self.sessions.tables:
+            table.reclaim(limit)
 
     @property
     def native(self) -> bool:
@@ -336,6 +338,8 @@ class Machine:
         if min_version:
             cache.raise_version(min_version)
         cache.reply_bytes = 0
+        if not cache.epoch_ms:
+            self.sessions.start_at(self._next_epoch(epoch_ms))
         cache.epoch_ms = self._next_epoch(epoch_ms)
         early: list[Result] = []
         effects = first.part if type(first) is Prepare else first
@@ -365,7 +369,7 @@ class Machine:
     def _expire_some(self) -> None:
         """Remove a bounded number of expired cache entries and idempotency sessions."""
         self.cache.expire_some()
-        if self.sessions.table:
+        if any(self.sessions.tables):
             self.sessions.expire_some(self.cache.time_ms)
         if self.participant.outcomes or self.participant.receipts.table:
             self.participant.expire(self.cache.time_ms)
@@ -690,9 +694,7 @@ class Machine:
 
         Cleanup runs only when a log entry is applied, so one must be appended at that time.
         """
-        if self.sessions.is_over_limit():
-            return self.time_ms
-        first, other = self.cache.next_deadline_ms(), self.sessions.next_expiry_ms()
+        first, other = self.cache.next_deadline_ms(), self.sessions.next_drop_ms()
         if first is None or other is None:
             return other if first is None else first
         return min(first, other)

@@ -227,7 +227,7 @@ class Cache:
         stop: int,
         results: Results | None,
         max_work: int,
-        sessions: tuple[AnyTable, int, int, int],
+        sessions: tuple[tuple[AnyTable, int, int, int, int], ...],
         locks: Mapping[bytes | str, bytes],
     ) -> int:
         """Apply ``commands[start:stop]`` in C, and return the index of the first one not applied.

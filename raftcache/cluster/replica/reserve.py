@@ -106,7 +106,7 @@ class MemoryReserve:
         if self.allocated_bytes is None:
             return 0
         machines = [replica.machine for replica in (*replicas, *self._deleted)]
-        charged = sum(each.cache.table.used + each.sessions.table.used for each in machines)
+        charged = sum(each.cache.table.used + each.sessions.used for each in machines)
         if not (self._deleted or free_dropped(0) or any(map(_retains, replicas))):
             self._overhead = self.allocated_bytes() - charged
             return 0

@@ -11,13 +11,13 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Final
 
+from raftcache.cache.engine.sessions import NODE_PREFIX
 from raftcache.cache.ops import NOT_APPLIED, Atomic, Idempotent, Result, Simple, Status
 from raftcache.cluster.batches import FinishCallback
 from raftcache.runtime.buggify import mark
 from raftcache.runtime.effects import Runtime
 
 RETRY_TIMEOUT_S: Final = 30.0
-"""Also capped at half of ``idempotency_key_ttl``, so that the session outlasts the retries."""
 RETRY_INTERVAL_S: Final = 0.05
 MAX_RETRY_INTERVAL_S: Final = 0.4
 """Maximum delay between retries. The delay starts at ``RETRY_INTERVAL_S`` and doubles each time."""
@@ -30,19 +30,23 @@ class ExactlyOnce:
     def __init__(
         self,
         runtime: Runtime,
-        idempotency_key_ttl_s: float,
+        now_us: Callable[[], int],
         attempt: Callable[[Idempotent, FinishCallback], None],
     ) -> None:
         self._runtime = runtime
-        self._retry_timeout_s = min(RETRY_TIMEOUT_S, idempotency_key_ttl_s / 2)
+        self._now_us = now_us
         self._attempt = attempt
         self._idle: list[tuple[bytes, int]] = []
         """Free sessions, as (session ID, last sequence number)."""
 
     def wrap(self, op: Simple | Atomic) -> Idempotent:
         """Return ``op`` with an idempotency session that no other write is using."""
-        session, seq = self._idle.pop() if self._idle else (self._runtime.random.randbytes(16), 0)
-        return Idempotent(session, seq + 1, op)
+        session, seq = (
+            self._idle.pop()
+            if self._idle
+            else (NODE_PREFIX + self._runtime.random.randbytes(16), 0)
+        )
+        return Idempotent(session, max(self._now_us(), seq + 1), op)
 
     def release(self, op: Idempotent) -> None:
         """Make the session of ``op`` available for reuse. ``op`` must no longer be in flight."""
@@ -120,7 +124,7 @@ class _Write:
         maybe_applied: bool,
     ) -> None:
         self._owner, self._op = owner, idempotent_op
-        self._deadline = owner._runtime.now() + owner._retry_timeout_s
+        self._deadline = owner._runtime.now() + RETRY_TIMEOUT_S
         self._interval_s = RETRY_INTERVAL_S
         self._is_needed, self._finish = is_needed, finish
         self._on_rejected = on_rejected or finish
@@ -139,7 +143,11 @@ class _Write:
     def on_result(self, results: Sequence[Result]) -> None:
         """Deliver the result of an attempt, or schedule a retry if the outcome is unknown."""
         owner, status = self._owner, results[0].status
-        if status is Status.UNKNOWN or (self._maybe_applied and status in NOT_APPLIED):
+        if status is Status.RESULT_DISCARDED:
+            self._finish((Result(Status.UNKNOWN),))
+        elif status is Status.DATE_REJECTED and not self._maybe_applied:
+            self._finish((Result(Status.UNAVAILABLE),))
+        elif status is Status.UNKNOWN or (self._maybe_applied and status in NOT_APPLIED):
             mark("blocking pop retried after unknown outcome")
             self._maybe_applied = True
             owner._runtime.call_later(self._interval_s, self.attempt)

@@ -428,6 +428,8 @@ class Router:
         if outcome is ProposalOutcome.APPLIED:
             if not self.memory.admit(batch, results, self._dispatch):
                 return
+            if batch.maybe_applied:
+                results = Results([_UNKNOWN if x.status in NOT_APPLIED else x for x in results])
             if results.has_memory_error:
                 results = Results(self.rejections.record_batch(batch, results))
                 if batch.maybe_applied and type(batch.ops[0]) is Idempotent:

@@ -503,11 +503,13 @@ class Coordinator:
         # A later transaction of the session has replaced this one's result in at least one group.
         elif Status.STALE_SEQUENCE in statuses:
             self._finish((Result(Status.STALE_SEQUENCE),))
+        elif Status.RESULT_DISCARDED in statuses:
+            self._finish((Result(Status.RESULT_DISCARDED),))
         # Rejected for a permanent reason.
         elif reason is not None and not maybe_applied:
             parts = self._results(votes) if reason.parts else ()
             result = Result(reason.status, reason.version, reason.value, flags=reason.flags)
-            self._finish((replace(result, parts=parts),))
+            self._finish((replace(result, number=reason.number, parts=parts),))
         # No lock to wait for, or no time left.
         elif Status.ABORTED not in statuses or owner.runtime.now() >= self._deadline:
             self._finish((Result(Status.UNKNOWN if maybe_applied else Status.UNAVAILABLE),))

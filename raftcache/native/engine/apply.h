@@ -13,10 +13,10 @@
 /* Values of ``eviction.EvictionScope``. */
 enum { SCOPE_ALL = 1, SCOPE_VOLATILE, SCOPE_NOTHING, SCOPE_CACHE };
 
-/* A group's idempotency sessions and their limits (``Sessions.native``). */
+/* The records of a ``SessionTable`` and its limits (``SessionTable.native``). */
 typedef struct {
     Table *table;
-    long long ttl_ms, max_count, max_bytes;
+    long long ttl_ms, max_count, max_bytes, ahead_us;
 } Sessions;
 
 typedef struct {
@@ -34,7 +34,7 @@ typedef struct {
     /* ``Cache.meter``, and the work limit per log entry. */
     Meter *meter;
     unsigned long long max_work;
-    Sessions sessions;
+    Sessions plain, dated;
 } ApplyContext;
 
 /* Return whether further reads of collections must go to Python, which limits their work and reply size. */
@@ -330,11 +330,13 @@ static PyObject *table_run(Table *table, PyObject *args)
     PyObject *commands, *results, *changes, *locks;
     Py_ssize_t index, stop;
     ApplyContext ctx = {0};
-    if (!PyArg_ParseTuple(args, "O!nnOLOiO!O!O!O!K(O!LLL)O!", &CommandBatchType, &commands, &index, &stop, &results,
-                          &ctx.epoch_ms, &changes, &ctx.scope, &PyTuple_Type, &ctx.prefixes, &PyTuple_Type, &ctx.names,
-                          &PyDict_Type, &ctx.refresh_leases, &MeterType, &ctx.meter, &ctx.max_work, Py_TYPE(table),
-                          &ctx.sessions.table, &ctx.sessions.ttl_ms, &ctx.sessions.max_count, &ctx.sessions.max_bytes,
-                          &PyDict_Type, &locks))
+    Sessions *plain = &ctx.plain, *dated = &ctx.dated;
+    if (!PyArg_ParseTuple(args, "O!nnOLOiO!O!O!O!K((O!LLLL)(O!LLLL))O!", &CommandBatchType, &commands, &index, &stop,
+                          &results, &ctx.epoch_ms, &changes, &ctx.scope, &PyTuple_Type, &ctx.prefixes, &PyTuple_Type,
+                          &ctx.names, &PyDict_Type, &ctx.refresh_leases, &MeterType, &ctx.meter, &ctx.max_work,
+                          Py_TYPE(table), &plain->table, &plain->ttl_ms, &plain->max_count, &plain->max_bytes,
+                          &plain->ahead_us, Py_TYPE(table), &dated->table, &dated->ttl_ms, &dated->max_count,
+                          &dated->max_bytes, &dated->ahead_us, &PyDict_Type, &locks))
         return NULL;
     if (PyTuple_GET_SIZE(ctx.prefixes) != 256 || PyTuple_GET_SIZE(ctx.names) != 256)
         return PyErr_Format(PyExc_ValueError, "protected keys must be indexed by their first byte");

@@ -169,11 +169,17 @@ typedef struct {
     PyObject *object;
 } Operation;
 
+/* Must match ``sessions.py``. */
+#define CLIENT_PREFIX "\0c"
+#define CLIENT_PREFIX_BYTES 2
+
 /* The idempotency session of a write that was parsed from a client request. */
 typedef struct {
     /* The session's name is ``scope``, which identifies the user, followed by the client's ``key``. */
     Span scope, key;
     int64_t seq;
+    /* Whether ``CLIENT_PREFIX`` precedes the name. */
+    int is_dated;
 } SessionId;
 
 /* Return the single-key operation that ``record`` describes. */
@@ -293,9 +299,10 @@ static int batch_add_idempotent(CommandBatch *batch, const SessionId *session, c
 {
     Buffer *out = &batch->data;
     uint32_t offset = (uint32_t)out->used;
+    size_t prefix_bytes = session->is_dated ? CLIENT_PREFIX_BYTES : 0;
     if (!pack_array(out, 4) || !pack_uint(out, IDEMPOTENT)
-        || !pack_header(out, session->scope.length + session->key.length, 0, 0, BIN_MARKERS)
-        || !put_bytes(out, session->scope.data, session->scope.length)
+        || !pack_header(out, prefix_bytes + session->scope.length + session->key.length, 0, 0, BIN_MARKERS)
+        || !put_bytes(out, CLIENT_PREFIX, prefix_bytes) || !put_bytes(out, session->scope.data, session->scope.length)
         || !put_bytes(out, session->key.data, session->key.length) || !pack_int(out, session->seq)
         || !batch_add_operation(batch, op))
         return 0;

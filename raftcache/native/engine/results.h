@@ -23,6 +23,7 @@ enum {
     WRONG_TYPE = 17,
     LIMIT_EXCEEDED = 18,
     CROSS_GROUP = 19,
+    MAX_STATUS = 22,
 };
 
 typedef struct {
@@ -377,7 +378,7 @@ static int unpack_result(Results *results, OpResultArray *array, Input *input)
     Span value = {NULL, 0};
     int nested = array == &results->parts;
     if (!unpack_array(input, &fields) || fields < 1 || fields > 8 || !unpack_uint(input, &status)
-        || status > CROSS_GROUP || (fields > 1 && !unpack_uint(input, &version))
+        || status > MAX_STATUS || (fields > 1 && !unpack_uint(input, &version))
         || (fields > 2 && !consume_byte(input, NIL) && !unpack_bin(input, &value))
         || (fields > 3 && !unpack_int(input, &ttl_ms))
         || (fields > 4 && (!unpack_uint(input, &flags) || flags > UINT32_MAX))

@@ -9,8 +9,8 @@
 #include "../compat/fallback.h"
 
 /* Number of statistics counters, enough for every protocol. */
-#define MAX_COUNTERS 272
-_Static_assert(MAX_RESP_COMMANDS + CROSS_GROUP < MAX_COUNTERS && MEMCACHED_COUNTERS <= MAX_COUNTERS
+#define MAX_COUNTERS 280
+_Static_assert(MAX_RESP_COMMANDS + MAX_STATUS < MAX_COUNTERS && MEMCACHED_COUNTERS <= MAX_COUNTERS
                    && HTTP_COUNTERS <= MAX_COUNTERS,
                "MAX_COUNTERS is too small");
 

@@ -225,7 +225,8 @@ static int parse_fields(const FastPath *fastpath, const Client *client, Input *i
         } else if (equals_ignore_case(name, "idempotency-key")) {
             if (op->code == GET || !parse_idempotency_key(fastpath, client, value, session))
                 return 0;
-        } else if (equals_ignore_case(name, "idempotency-sequence")) {
+        } else if (equals_ignore_case(name, "idempotency-sequence") || equals_ignore_case(name, "idempotency-time")) {
+            session->is_dated = equals_ignore_case(name, "idempotency-time");
             if (sequences++ || !parse_decimal(value, &session->seq))
                 return 0;
         }

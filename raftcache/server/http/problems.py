@@ -51,6 +51,11 @@ class ProblemType(enum.Enum):
         409,
         "Sequence number is outdated; an earlier attempt may have been applied",
     )
+    TIME_REJECTED = (
+        "idempotency-time-rejected",
+        409,
+        "Time is too old or in the future; an earlier attempt may have been applied",
+    )
     PRECONDITION_FAILED = ("precondition-failed", 412, "Precondition failed")
     KEY_TOO_LARGE = ("key-too-large", 413, "Key exceeds the size limit")
     VALUE_TOO_LARGE = ("value-too-large", 413, "Value exceeds the size limit")
@@ -77,6 +82,7 @@ class ProblemType(enum.Enum):
     TOO_MANY_CLIENTS = ("too-many-clients", 503, "Too many clients")
     TOO_MANY_WATCHERS = ("too-many-watchers", 503, "Too many watchers")
     TOO_MANY_HOLDERS = ("too-many-holders", 503, "Too many near cache clients")
+    TOO_MANY_IDEMPOTENCY_KEYS = ("too-many-idempotency-keys", 503, "Too many idempotency keys")
     CLIENT_MEMORY_EXCEEDED = (
         "client-memory-exceeded",
         503,
@@ -129,6 +135,8 @@ WRITE_PROBLEMS: Final = (
     ProblemType.OUT_OF_MEMORY,
     ProblemType.IDEMPOTENCY_MISMATCH,
     ProblemType.SEQUENCE_OUTDATED,
+    ProblemType.TIME_REJECTED,
+    ProblemType.TOO_MANY_IDEMPOTENCY_KEYS,
 )
 
 
@@ -163,6 +171,13 @@ class ProblemDocument(msgspec.Struct, omit_defaults=True):
             " parameter is out of range."
         ),
     ] = None
+    time_us: Annotated[
+        int,
+        Meta(
+            description="The cluster time in microseconds. Present only if `Idempotency-Time` was"
+            " rejected."
+        ),
+    ] = 0
 
 
 _encode: Final = msgspec.json.Encoder().encode
@@ -178,6 +193,7 @@ class ProblemError(Exception):
         version: The key's current version, for a failed precondition; 0 to omit it.
         deleted: The progress of an incomplete deletion by prefix.
         max_timeout_ms: The node's limit, for a ``timeout`` parameter that is out of range.
+        time_us: An acceptable value, for a rejected ``Idempotency-Time``.
     """
 
     def __init__(
@@ -190,6 +206,7 @@ class ProblemError(Exception):
         version: int = 0,
         deleted: int | None = None,
         max_timeout_ms: int | None = None,
+        time_us: int = 0,
     ) -> None:
         detail = shorten(detail, MAX_DETAIL_LENGTH)
         super().__init__(detail)
@@ -201,6 +218,7 @@ class ProblemError(Exception):
         self._version = version
         self._deleted = deleted
         self._max_timeout_ms = max_timeout_ms
+        self._time_us = time_us
 
     def explain_unavailability(self, find_reason: Callable[[], str | None]) -> None:
         """Add the cause from ``find_reason``, if any, to an ``unavailable`` error."""
@@ -217,6 +235,7 @@ class ProblemError(Exception):
             self._version,
             self._deleted,
             self._max_timeout_ms,
+            self._time_us,
         )
         headers = {"Content-Type": "application/problem+json", "Cache-Control": "no-store"}
         headers |= self._headers
@@ -276,6 +295,23 @@ _FAILURES: Final[dict[Status, tuple[ProblemType, str]]] = {
         " no longer stored. Increase the sequence number only after the previous operation has"
         " ended.",
     ),
+    Status.DATE_REJECTED: (
+        ProblemType.TIME_REJECTED,
+        "Idempotency-Time is in the future or older than the retained records, so this attempt"
+        " changed nothing. If an earlier attempt had an unknown outcome, it remains unknown."
+        " Otherwise, send the write again with a new Idempotency-Key and the time in time_us.",
+    ),
+    Status.SESSIONS_FULL: (
+        ProblemType.TOO_MANY_IDEMPOTENCY_KEYS,
+        "The group cannot store another Idempotency-Key until older ones expire, so nothing was"
+        " applied. Retry later, send Idempotency-Time with new writes, lower idempotency_key_ttl"
+        " or raise max_memory.",
+    ),
+    Status.RESULT_DISCARDED: (
+        ProblemType.OUTCOME_UNKNOWN,
+        "An earlier attempt was executed, but its result was too large to retain. This attempt"
+        " changed nothing, and further retries cannot return the result.",
+    ),
     Status.INVALID: (
         ProblemType.BAD_REQUEST,
         "The operation is invalid and was not applied.",
@@ -313,16 +349,21 @@ _FAILURES: Final[dict[Status, tuple[ProblemType, str]]] = {
 }
 
 
-def problem_for_result(result: Result, headers: Mapping[str, str] = {}) -> ProblemError:
-    kind, detail = _FAILURES[result.status]
+def detail_of(result: Result) -> str:
     if result.status in MEMORY_ERRORS:
-        detail = describe_memory_error(result)
-    elif result == REVOKED:
-        detail = f"{REVOKED_REASON}. Nothing was applied; retry the request."
-    if kind in (ProblemType.UNAVAILABLE, ProblemType.STORAGE_FULL):
+        return describe_memory_error(result)
+    if result == REVOKED:
+        return f"{REVOKED_REASON}. Nothing was applied; retry the request."
+    return _FAILURES[result.status][1]
+
+
+def problem_for_result(result: Result, headers: Mapping[str, str] = {}) -> ProblemError:
+    kind, detail = _FAILURES[result.status][0], detail_of(result)
+    if kind.status == 503:
         headers = {"Retry-After": str(RETRY_AFTER_S), **headers}
     version = result.version if kind is ProblemType.PRECONDITION_FAILED else 0
-    return ProblemError(kind, detail, headers=headers, version=version)
+    time_us = result.number if kind is ProblemType.TIME_REJECTED else 0
+    return ProblemError(kind, detail, headers=headers, version=version, time_us=time_us)
 
 
 def http_status_of(status: Status) -> int:

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Final
 
 from aiohttp import StreamReader, web
 
+from raftcache.cache.engine.sessions import CLIENT_PREFIX
 from raftcache.cache.ops import INT64_MAX, REVOKED, Read, Result, Status, Write
 from raftcache.server.acl import RequiredPermissions, User
 from raftcache.server.acl.user import DEFAULT, denial_message
@@ -101,8 +102,8 @@ def session_of(request: web.Request) -> bytes | None:
     """
     values = request.headers.getall("Idempotency-Key", None)
     if values is None:
-        if "Idempotency-Sequence" in request.headers:
-            raise bad_request("Idempotency-Sequence requires an Idempotency-Key.")
+        if (name := _sequence_header(request)) in request.headers:
+            raise bad_request(f"{name} requires an Idempotency-Key.")
         return None
     text = values[0]
     if len(text) >= 2 and text[0] == '"' == text[-1]:
@@ -112,15 +113,24 @@ def session_of(request: web.Request) -> bytes | None:
         raise bad_request(
             f"Idempotency-Key must be a single value of 1 to {max_length} visible ASCII characters."
         )
-    return scope_to_user(request, text.encode())
+    prefix = CLIENT_PREFIX if "Idempotency-Time" in request.headers else b""
+    return prefix + scope_to_user(request, text.encode())
+
+
+def _sequence_header(request: web.Request) -> str:
+    if "Idempotency-Time" not in request.headers:
+        return "Idempotency-Sequence"
+    if "Idempotency-Sequence" in request.headers:
+        raise bad_request("Send either Idempotency-Time or Idempotency-Sequence, not both.")
+    return "Idempotency-Time"
 
 
 def sequence_of(request: web.Request) -> int:
-    text = ",".join(request.headers.getall("Idempotency-Sequence", ("0",)))
+    name = _sequence_header(request)
+    text = ",".join(request.headers.getall(name, ("0",)))
     if not _SEQUENCE.fullmatch(text) or int(text) > INT64_MAX:
         raise bad_request(
-            f"Idempotency-Sequence must be a single decimal integer from 0 to {INT64_MAX}, without"
-            " leading zeros."
+            f"{name} must be a single decimal integer from 0 to {INT64_MAX}, without leading zeros."
         )
     return int(text)
 

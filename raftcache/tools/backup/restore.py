@@ -206,14 +206,21 @@ class Restorer:
     def __init__(self, nodes: FailoverClient, evict: bool = False) -> None:
         self._nodes, self._evict = nodes, evict
         self._session, self._seq = secrets.token_hex(16), 0
+        self._epoch_us: int | None = None
+        """The cluster time at which the monotonic clock read 0."""
 
     def store(self, page: bytes) -> None:
         """Store the next page, or raise ``BackupError``."""
-        self._seq += 1
-        query = f"session={self._session}&seq={self._seq}&evict={self._evict}".lower()
+        if self._epoch_us is not None:
+            self._seq = max(self._seq + 1, self._epoch_us + time.monotonic_ns() // 1000)
+        query = f"session={self._session}&seq={self._seq}&dated=true&evict={self._evict}".lower()
         if len(page) > MIN_BYTES_PER_S:
             query += f"&timeout={min(60, 5 + len(page) // MIN_BYTES_PER_S)}"
         response = self._nodes.request("POST", f"/v1/restore?{query}", page, _PAGE_TYPE)
+        if response.status == 409 and self._epoch_us is None:  # every group rejects the date 0
+            self._epoch_us = response.json["time_us"] - time.monotonic_ns() // 1000
+            self.store(page)
+            return
         if response.status == 507:
             hint = "No more keys can be evicted." if self._evict else "Alternatively, use --evict."
             raise BackupError(f"the backup does not fit: {response.detail} {hint}")

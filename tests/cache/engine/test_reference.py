@@ -110,14 +110,16 @@ def test_every_operation_type_matches_the_model() -> None:
 def test_retry_is_compared_with_a_stored_result_evicted_after_the_evaluation(corrupt: bool) -> None:
     model, machine, evaluations = ReferenceModel(), Machine(), Evaluations()
     settings = Configure(0, "cache-lru", idempotency_key_ttl_ms=50, max_idempotency_keys=1)
-    push = Idempotent(b"first", 1, Execute("rpush", b"k", (b"a",)))
+    push = Idempotent(b"\0cfirst", 1, Execute("rpush", b"k", (b"a",)))
     for op in (settings, push):
         apply_and_compare(model, machine, LogCommand(0, (), (op,)))
     if corrupt:
-        model.sessions[b"first"] = model.sessions[b"first"]._replace(result=Result(Status.OK, 7))
+        model.sessions[b"\0cfirst"] = model.sessions[b"\0cfirst"]._replace(
+            result=Result(Status.OK, 7)
+        )
     with evaluations.recording():
         retry = as_logged(machine, LogCommand(0, (), (push,)))
-    no_change = Idempotent(b"second", 1, Execute("lpop", b"missing", ()))
+    no_change = Idempotent(b"\0csecond", 1, Execute("lpop", b"missing", ()))
     apply_and_compare(model, machine, LogCommand(0, (), (no_change,)))
     differences = list[str]()
     model.on_valid_effects = lambda op: differences.append(evaluations.difference(model, op))
@@ -126,14 +128,14 @@ def test_retry_is_compared_with_a_stored_result_evicted_after_the_evaluation(cor
     assert [bool(each) for each in differences] == [corrupt]
 
 
-def test_retry_is_applied_again_once_if_its_stored_result_was_evicted_earlier() -> None:
+def test_retry_is_not_applied_again_if_its_stored_result_was_evicted_earlier() -> None:
     model, machine = ReferenceModel(), Machine()
     settings = Configure(0, "cache-lru", idempotency_key_ttl_ms=50, max_idempotency_keys=1)
-    push = Idempotent(b"first", 1, Execute("rpush", b"k", (b"a",)))
-    for op in (settings, push, Idempotent(b"second", 1, Execute("lpop", b"missing", ()))):
+    push = Idempotent(b"\0cfirst", 1, Execute("rpush", b"k", (b"a",)))
+    for op in (settings, push, Idempotent(b"\0csecond", 1, Execute("lpop", b"missing", ()))):
         apply_and_compare(model, machine, LogCommand(0, (), (op,)))
     apply_and_compare(model, machine, LogCommand(0, (), (push, push)))
-    assert overlay_on(machine, 0).evaluate(Query("llen", b"k", ())).value == b":2\r\n"
+    assert overlay_on(machine, 0).evaluate(Query("llen", b"k", ())).value == b":1\r\n"
 
 
 @pytest.mark.parametrize("delay", [0, 1])

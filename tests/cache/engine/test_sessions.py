@@ -1,6 +1,4 @@
-"""Tests that a retried write is applied once and returns the same result while its session
-lasts.
-"""
+"""Tests that a retried write is applied at most once, and when it returns its first result."""
 
 from __future__ import annotations
 
@@ -10,19 +8,30 @@ import pytest
 from hypothesis import assume, given, settings
 from hypothesis import strategies as st
 
+from jepsen_like.simulation.invariants.evaluations import as_logged
 from raftcache.cache import Machine
-from raftcache.cache.engine.sessions import BUDGET_DIVISOR, BYTES_PER_SESSION
+from raftcache.cache.engine.sessions import (
+    CLIENT_AHEAD_US,
+    CLIENT_PREFIX,
+    CLIENT_TTL_MS,
+    MIN_UNIT_BYTES,
+    NODE_PREFIX,
+)
 from raftcache.cache.ops import (
     POSTPONED,
     Atomic,
+    Clear,
     Condition,
     Configure,
+    Decide,
     Delete,
+    Execute,
     Get,
     Idempotent,
     Incr,
     LogCommand,
     Match,
+    Prepare,
     Result,
     Set,
     Status,
@@ -135,30 +144,6 @@ def test_session_expires_in_machine_time_after_last_use() -> None:
     assert apply_op(machine, op, now_ms=308).number == 2
 
 
-def test_least_recently_used_session_is_dropped_at_the_limit() -> None:
-    machine = configured(sessions=2)
-    for name in (b"a", b"b", b"a", b"c"):
-        apply_op(machine, Idempotent(name, 1, Incr(name)))
-    assert apply_op(machine, Idempotent(b"a", 1, Incr(b"a"))).number == 1
-    assert apply_op(machine, Idempotent(b"c", 1, Incr(b"c"))).number == 1
-    assert apply_op(machine, Idempotent(b"b", 1, Incr(b"b"))).number == 2
-
-
-@settings(deadline=None)
-@given(st.lists(st.integers(0, 3000)), st.integers(0, 5))
-def test_sessions_are_bounded_by_count_and_bytes(sizes: list[int], limit: int) -> None:
-    machine = configured(sessions=limit)
-    for number, size in enumerate(sizes):
-        op = Idempotent(b"%d" % number, 1, Atomic((Get(b"k"), Set(b"k", b""))))
-        apply_op(machine, Set(b"k", bytes(size)))
-        first = apply_op(machine, op)
-        assert machine.stats.sessions <= limit
-        if machine.stats.sessions > 1:
-            assert machine.stats.session_bytes <= limit * BYTES_PER_SESSION
-        if limit:  # the latest session is kept regardless of its result size
-            assert apply_op(machine, op) == first
-
-
 def test_retries_of_a_large_result_count_toward_the_work_limit() -> None:
     machine = Machine()
     apply_op(machine, Set(b"k", bytes(1_000_000)))
@@ -167,14 +152,99 @@ def test_retries_of_a_large_result_count_toward_the_work_limit() -> None:
     assert (retries[0], retries[-1]) == (first, POSTPONED)
 
 
-def test_lower_session_limit_applies_immediately_and_frees_memory() -> None:
-    machine = configured(sessions=50)
+def incr(name: bytes, seq: int = 1) -> Idempotent:
+    return Idempotent(name, seq, Incr(b"n"))
+
+
+def pop(machine: Machine, name: bytes, size: int, seq: int = 1) -> Idempotent:
+    """Apply and return a write whose result has ``size`` bytes."""
+    apply_op(machine, Set(b"k", bytes(size)))
+    op = Idempotent(name, seq, Delete(b"k", get=True))
+    assert apply_op(machine, op).value == bytes(size)
+    return op
+
+
+def test_full_plain_table_rejects_only_new_plain_sessions() -> None:
+    machine = configured(sessions=1)
+    apply_op(machine, incr(b"a"))
+    assert apply_op(machine, incr(b"b")).status is Status.SESSIONS_FULL
+    ops = incr(b"a"), incr(b"a", 2), incr(CLIENT_PREFIX), incr(NODE_PREFIX)
+    assert [apply_op(machine, op).number for op in ops] == [1, 2, 3, 4]
+    assert apply_op(machine, incr(b"b"), now_ms=10_000).number == 5
+
+
+@pytest.mark.parametrize("change", [Clear(), Configure(1000, "cache-lru", 0, 0)])
+def test_plain_record_outlasts_flush_and_lower_limits(change: Any) -> None:
+    machine = configured()
+    first = apply_op(machine, incr(b"a"))
+    apply_op(machine, change)
+    assert [apply_op(machine, incr(b"a"), now_ms) for now_ms in (1, 9_999)] == [first, first]
+
+
+def test_prepared_session_is_stored_although_the_table_has_filled() -> None:
+    machine, part = configured(sessions=1), Atomic((Incr(b"k"),))
+    apply_op(machine, Prepare(b"t", (), 100, part, session=(b"a", 1)))
+    apply_op(machine, incr(b"b"))
+    apply_op(machine, Decide(b"t", 100, True))
+    assert (
+        apply_op(machine, Prepare(b"u", (), 100, part, session=(b"a", 1))).status is Status.CREATED
+    )
+    assert apply_op(machine, incr(b"b")).number == 1
+
+
+@pytest.mark.parametrize("prefix", [b"", CLIENT_PREFIX])
+def test_effects_are_outdated_once_their_session_is_no_longer_admitted(prefix: bytes) -> None:
+    machine = configured(sessions=1)
+    push = Idempotent(prefix + b"a", 1, Execute("rpush", b"q", (b"job",)))
+    entry = as_logged(machine, LogCommand(0, (), (push,)))
+    for name in (b"b", b"c"):
+        apply_op(machine, incr(prefix + name))
+    assert machine.apply(entry)[0].status is Status.PRECONDITION_FAILED
+
+
+@pytest.mark.parametrize("expires", [False, True])
+def test_dated_write_is_rejected_after_its_record_was_dropped(expires: bool) -> None:
+    machine, op = configured(sessions=1), incr(CLIENT_PREFIX + b"a", 5)
+    apply_op(machine, op)
+    other = Idempotent(CLIENT_PREFIX + b"b", 3, Delete(b"k"))
+    apply_op(machine, *((Delete(b"k"), CLIENT_TTL_MS) if expires else (other,)))
+    machine = Machine.restore(snapshot_of(machine))
+    assert (rejection := apply_op(machine, op)).status is Status.DATE_REJECTED
+    assert apply_op(machine, incr(CLIENT_PREFIX + b"c", rejection.number)).number == 2
+
+
+def test_date_must_lie_between_group_creation_and_now() -> None:
+    dates = 7_000_000, 8_000_001 + CLIENT_AHEAD_US, 7_000_001, 8_000_000 + CLIENT_AHEAD_US
+    ops = tuple(incr(CLIENT_PREFIX, date) for date in dates)
+    results = Machine().apply(LogCommand(1000, (), ops, epoch_ms=7000))
+    assert results[:2] == [Result(Status.DATE_REJECTED, number=8_000_000)] * 2
+    assert [each.number for each in results[2:]] == [1, 2]
+
+
+@pytest.mark.parametrize("prefix", [b"", CLIENT_PREFIX, NODE_PREFIX])
+def test_large_results_displace_only_each_other(prefix: bytes) -> None:
+    machine = configured(budget=32 * 1024**2)
+    small, large = pop(machine, prefix + b"a", 1000), pop(machine, prefix + b"b", 100_000)
+    oversized = pop(machine, prefix + b"c", 4_500_000)
+    assert apply_op(machine, oversized).status is Status.RESULT_DISCARDED
+    assert apply_op(machine, large).value == bytes(100_000)
     for number in range(50):
-        apply_op(machine, Idempotent(b"%d" % number, 1, Delete(b"k")))
-    apply_op(machine, Configure(0, "cache-lru", 10_000, 3))
-    assert machine.stats.sessions == 3
-    apply_op(machine, Configure(0, "cache-lru", 10_000, 0))
-    assert machine.stats.session_bytes == 0
+        pop(machine, prefix + b"%d" % number, 100_000)
+    assert apply_op(machine, large).status is Status.RESULT_DISCARDED
+    assert apply_op(machine, small).value == bytes(1000)
+
+
+def test_flood_of_clients_is_bounded_and_keeps_results_of_nodes() -> None:
+    machine = configured(budget=80_000)
+    own = pop(machine, NODE_PREFIX, 5000)
+    names = [
+        prefix + b"%0255d" % number for number in range(400) for prefix in (b"", CLIENT_PREFIX)
+    ]
+    admitted = [x for seq, x in enumerate(names) if apply_op(machine, incr(x, seq)).version]
+    for seq, name in enumerate(admitted, 1000):
+        pop(machine, name, 1000, seq)
+    assert machine.stats.session_bytes <= 12 * MIN_UNIT_BYTES
+    assert apply_op(machine, own).value == bytes(5000)
 
 
 def test_default_group_retains_documented_number_of_sessions() -> None:
@@ -182,14 +252,3 @@ def test_default_group_retains_documented_number_of_sessions() -> None:
     ops = tuple(Idempotent(b"%036d" % number, 0, Set(b"k", b"v")) for number in range(25_000))
     machine.apply_payload(encode_command(LogCommand(0, (), ops, min_version=2**50)))
     assert 22_000 < machine.stats.sessions < 24_000
-
-
-def test_sessions_use_at_most_an_eighth_of_the_budget() -> None:
-    budget = 80_000
-    machine = configured(budget=budget)
-    for number in range(1000):
-        apply_op(machine, Idempotent(b"%d" % number, 0, Incr(b"counter")))
-    assert 0 < machine.stats.session_bytes <= budget // BUDGET_DIVISOR
-    assert (
-        apply_op(machine, Idempotent(b"999", 0, Incr(b"counter"))).number == 1000
-    )  # the latest session is still cached

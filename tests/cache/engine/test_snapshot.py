@@ -112,7 +112,8 @@ def test_different_states_have_different_snapshots(
         and first.cache.table.version == second.cache.table.version
         and order(first) == order(second)
         and missing_key_state(first) == missing_key_state(second)
-        and [*rows(first.sessions.table)] == [*rows(second.sessions.table)]
+        and [(x.version, *rows(x)) for x in first.sessions.tables]
+        == [(x.version, *rows(x)) for x in second.sessions.tables]
     )
     assert (snapshot_of(first) == snapshot_of(second)) == same
 

@@ -30,7 +30,7 @@ def test_rejected_retry_is_not_applied_by_delayed_attempt(
     stage.set(keys[failing], b"text")
     push = COMMANDS_BY_NAME["rpush"]
     op = Atomic(tuple(Incr(x) if is_recorded else operation_for(push, (x, b"a")) for x in keys))
-    ExactlyOnce(node.runtime, 600.0, attempt).write(op, lambda: True, results.extend)
+    ExactlyOnce(node.runtime, node.clock.now_us, attempt).write(op, lambda: True, results.extend)
     stage.until(lambda: bool(results))
     assert results[0].status is run_transaction(stage, op).status is not Status.OK
     stage.write(Delete(keys[failing]))

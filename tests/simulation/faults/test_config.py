@@ -57,11 +57,12 @@ def has_short_timeouts(seed: int) -> bool:
 
 @pytest.mark.integration
 def test_sessions_and_votes_expire_within_run() -> None:
-    options = Options(seconds=3.0, groups=3, settings=(("idempotency_key_ttl", 1.0),))
+    options = Options(seconds=3.0, groups=3, settings=(("max_idempotency_keys", 1),))
     counts: Counter[str] = Counter()
     expected = (
         "idempotency sessions dropped",
-        "retries after session expiry",
+        "dated writes rejected",
+        "plain idempotency keys rejected",
         "transaction votes expired",
     )
     for seed in [*filter(has_short_timeouts, range(20))][:3]:

@@ -81,7 +81,9 @@ class FakeService:
         self._loop = asyncio.get_event_loop()
         self.tick = AsyncioRuntime().tick
         self.exactly_once = ExactlyOnce(
-            AsyncioRuntime(), 600.0, lambda op, finish: self.submit((op,), self.now() + 5, finish)
+            AsyncioRuntime(),
+            lambda: 1,
+            lambda op, finish: self.submit((op,), self.now() + 5, finish),
         )
         self.client_memory = ClientMemory(self.now, 2**27)
         self.balancer = self.overviews = self.replica_manager = self.reporter = self

@@ -36,6 +36,7 @@ CATCH_UP_DELAYS_S: Final = (0.0, 0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1)
 """Delays for the local replica to catch up, after which a value is fetched from the leader."""
 
 _FOUND: Final = (Status.OK, Status.WRONG_TYPE)
+_NO_SESSIONS: Final = Sessions(Table)
 
 
 class ReadFailedError(Exception):
@@ -192,7 +193,7 @@ class ClusterOverlay(Overlay):
     all_groups = True
 
     def __init__(self, reader: KeyReader, settings: Cache, now_ms: int) -> None:
-        super().__init__(settings, Sessions(Table), (), now_ms, 0, UNCOMMITTED, lambda key: True)
+        super().__init__(settings, _NO_SESSIONS, (), now_ms, 0, UNCOMMITTED, lambda key: True)
         self.deferred = None
         self._reader = reader
         self._dates: set[int] = set()

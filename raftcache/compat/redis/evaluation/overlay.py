@@ -76,21 +76,12 @@ MAX_LISTED_READS: Final = 4096
 """With more unmodified keys than this, validation requires the whole group to be unchanged."""
 MIN_SHARED_BYTES: Final = 128
 """Length from which a string is logged by reference if only its key or expiration changes."""
-MAX_STORED_BYTES: Final = 8 * 1024 * 1024
-"""Limits a reply that is stored for idempotent retries, because it must fit in one log entry.
-
-The limit is at least twice the maximum value size. Beyond it, a retry returns an error.
-"""
 _EDIT_BYTES: Final = 64
 """Overhead in bytes that is counted for each partial overwrite of a string."""
 _CHANGE_BYTES: Final = 32
 """Approximate encoded size of a key's metadata in an ``Effects``."""
 
 _UNSEEN: Final[Any] = object()
-_NOT_STORED: Final = Result(
-    Status.PRECONDITION_FAILED,
-    value=b"UNCERTAIN The command was applied, but its reply was lost and was too large to store",
-)
 _OUT_OF_MEMORY: Final = Result(Status.OUT_OF_MEMORY)
 
 _Edits = tuple[Any, Chunks, int]
@@ -491,7 +482,7 @@ class Overlay(Transaction):
             raise KeyLockedError(session_lock(op.session))
         use = SessionUse(op.session, op.seq, fingerprint(op.op), None)
         earlier = self._last_uses.get(op.session)
-        cached = self._sessions.peek(self.cache.time_ms, use, earlier)
+        cached = self._sessions.peek(self.cache, use, earlier)
         if cached is not None:
             self._uses.append(use)
             return cached
@@ -502,10 +493,7 @@ class Overlay(Transaction):
             self.deferred = deferred
         # Do not store an out-of-memory error, because a retry may succeed.
         if result.status is not Status.INVALID and result.status is not Status.OUT_OF_MEMORY:
-            too_long = len(result.value or b"") > max(
-                MAX_STORED_BYTES, 2 * self.cache.limits.value_bytes
-            )
-            stored = _NOT_STORED if too_long else result
+            stored = self._sessions.storable(op.session, result)
             self._last_uses[op.session] = use = replace(use, result=stored)
             self._uses.append(use)
         return result

@@ -20,6 +20,7 @@ from msgspec import Meta
 from raftcache import __version__
 from raftcache.cache.databases import DATABASES, name_of
 from raftcache.cache.engine.records import Record, decode_page, encode_page, longest_value
+from raftcache.cache.engine.sessions import NODE_PREFIX
 from raftcache.cache.memory_errors import group_name
 from raftcache.cache.ops import (
     REVOKED,
@@ -238,6 +239,13 @@ class RestoreQuery(TimeoutQuery, frozen=True, kw_only=True):
             " each new page, and stay the same for a retry.",
         ),
     ]
+    dated: Annotated[
+        bool,
+        Meta(
+            description="Whether `seq` is a time, as in `Idempotency-Time`. Otherwise, retry within"
+            " `idempotency_key_ttl`."
+        ),
+    ] = False
     evict: Annotated[
         bool,
         Meta(
@@ -523,6 +531,8 @@ async def restore_version(request: web.Request, query: VersionQuery) -> web.Resp
         ProblemType.EXCEEDS_BUDGET,
         ProblemType.OUT_OF_MEMORY,
         ProblemType.SEQUENCE_OUTDATED,
+        ProblemType.TIME_REJECTED,
+        ProblemType.TOO_MANY_IDEMPOTENCY_KEYS,
     ),
 )
 async def restore(request: web.Request, query: RestoreQuery) -> web.Response:
@@ -546,6 +556,8 @@ async def restore(request: web.Request, query: RestoreQuery) -> web.Response:
         parts.setdefault(group, []).append(record)
     # cannot collide with an Idempotency-Key
     session = scope_to_user(request, b"restore\1" + query.session.encode())
+    if query.dated:  # a partly stored page cannot be redated, so clients must not displace it
+        session = NODE_PREFIX + session
     ops_by_group = {
         group: [
             Idempotent(session, query.seq, Restore(part[0].key, encode_page(part), query.evict))
@@ -555,7 +567,10 @@ async def restore(request: web.Request, query: RestoreQuery) -> web.Response:
     try:
         results = await _store_page(request, ops_by_group, deadline_of(request, query))
     except ProblemError as error:
-        if error.kind is not ProblemType.UNAVAILABLE or len(ops_by_group) == 1:
+        if (
+            error.kind not in (ProblemType.UNAVAILABLE, ProblemType.TOO_MANY_IDEMPOTENCY_KEYS)
+            or len(ops_by_group) == 1
+        ):
             raise
         raise ProblemError(
             ProblemType.OUTCOME_UNKNOWN,

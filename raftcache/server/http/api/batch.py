@@ -13,7 +13,7 @@ import msgspec
 from aiohttp import web
 from msgspec import Meta
 
-from raftcache.cache.memory_errors import MEMORY_ERRORS, describe_memory_error
+from raftcache.cache.memory_errors import MEMORY_ERRORS
 from raftcache.cache.ops import CLIENT_STATUSES, NOT_APPLIED, Result, Status
 from raftcache.cache.result_size import trim_results
 from raftcache.cluster.txn.sequencer import TIMEOUTS
@@ -37,7 +37,13 @@ from raftcache.server.http.api.operations import (
 )
 from raftcache.server.http.endpoint import AUTHORIZED_BY_HANDLER, Content, endpoint
 from raftcache.server.http.json_limits import check_structure
-from raftcache.server.http.problems import BODY_PROBLEMS, ProblemError, ProblemType, http_status_of
+from raftcache.server.http.problems import (
+    BODY_PROBLEMS,
+    ProblemError,
+    ProblemType,
+    detail_of,
+    http_status_of,
+)
 from raftcache.server.http.query import TimeoutQuery
 from raftcache.server.http.request import (
     caller_of,
@@ -115,10 +121,13 @@ class BatchResult(msgspec.Struct, omit_defaults=True):
     detail: Annotated[
         str,
         Meta(
-            description="For `out_of_memory` and `too_large`, the group that rejected the write,"
-            " the cause and the remedy."
+            description="The cause and the remedy, for failures that concern memory or the"
+            " retention of idempotency keys."
         ),
     ] = ""
+    time_us: Annotated[
+        int, Meta(description="For `date_rejected`, the cluster time in microseconds.")
+    ] = 0
 
 
 class BatchResponse(msgspec.Struct):
@@ -134,7 +143,13 @@ _STATUS_NAMES_AND_CODES: Final = {
 }
 
 
-_RETRYABLE: Final = NOT_APPLIED | {Status.UNKNOWN}
+_DETAILED: Final = (
+    *MEMORY_ERRORS,
+    Status.SESSIONS_FULL,
+    Status.DATE_REJECTED,
+    Status.RESULT_DISCARDED,
+)
+_RETRYABLE: Final = NOT_APPLIED - {Status.DATE_REJECTED} | {Status.UNKNOWN}
 """Statuses after which a client with an idempotency key resends the whole batch."""
 
 
@@ -296,8 +311,9 @@ def _render(
                     _fill_entry(output, result, binary)
                 elif kind is ExpireOperation:
                     output.ttl_ms = result.ttl_ms
-        elif result.status in MEMORY_ERRORS:
-            output.detail = describe_memory_error(result)
+        elif result.status in _DETAILED:
+            output.detail = detail_of(result)
+            output.time_us = result.number if result.status is Status.DATE_REJECTED else 0
         yield output
 
 

@@ -70,8 +70,8 @@ _IDEMPOTENCY_KEY: Final[Json] = {
     "in": "header",
     "description": (
         "Makes the write safe to retry. A repeated request with the same idempotency key is not"
-        " applied again and returns the original result, for as long as that result is retained"
-        " (see `idempotency_key_ttl` and `max_idempotency_keys`)."
+        " applied again and returns the original result. Without `Idempotency-Time`, retry"
+        " within `idempotency_key_ttl`."
     ),
     "schema": {"type": "string", "pattern": "^[!-~]+$", "minLength": 1, "maxLength": 255},
 }
@@ -86,7 +86,17 @@ _IDEMPOTENCY_SEQUENCE: Final[Json] = {
     ),
     "schema": {"type": "integer", "minimum": 0, "maximum": INT64_MAX, "default": 0},
 }
-IDEMPOTENCY_HEADERS: Final = (_IDEMPOTENCY_KEY, _IDEMPOTENCY_SEQUENCE)
+_IDEMPOTENCY_TIME: Final[Json] = {
+    "name": "Idempotency-Time",
+    "in": "header",
+    "description": (
+        "Unix time of the write's first attempt, in microseconds. The write is then applied at most"
+        " once, however late an attempt arrives. Takes the place of `Idempotency-Sequence`, and"
+        " requires `Idempotency-Key`."
+    ),
+    "schema": {"type": "integer", "minimum": 0, "maximum": INT64_MAX},
+}
+IDEMPOTENCY_HEADERS: Final = (_IDEMPOTENCY_KEY, _IDEMPOTENCY_SEQUENCE, _IDEMPOTENCY_TIME)
 ETAG: Final[Json] = {
     "ETag": {
         "description": "The key's version in quotes. Versions only increase and are never reused.",

@@ -32,7 +32,7 @@ from tests.support.cache.overlay import apply, evaluate
 def contents(machine: Machine) -> Any:
     cache = machine.cache
     entries = {key: tuple(entry) for key, entry in rows(cache.table)}
-    sessions = {key: tuple(entry) for key, entry in rows(machine.sessions.table)}
+    sessions = [{key: tuple(entry) for key, entry in rows(x)} for x in machine.sessions.tables]
     return entries, sessions, cache.refresh_leases.table, cache.table.version, cache.table.used
 
 

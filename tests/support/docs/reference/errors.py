@@ -99,6 +99,11 @@ _PROBLEMS: Final = {
     "idempotency-sequence-outdated": "The `Idempotency-Key` has been used with a higher"
     " `Idempotency-Sequence`. This attempt changed nothing, but an earlier one may have been"
     " applied. Do not retry.",
+    "idempotency-time-rejected": "`Idempotency-Time` is in the future or older than the retained"
+    " records. This attempt changed nothing. See"
+    " [Date a write](../develop/idempotent-retries.md#date-a-write).",
+    "too-many-idempotency-keys": "The group cannot store another plain `Idempotency-Key`. See"
+    " [Retention](../develop/idempotent-retries.md#retention).",
     "aborted": "Another operation in the atomic batch failed. See the result of that operation.",
     "headers-too-large": "The request exceeds the [limits on headers](limits.md#http).",
     "internal-error": "The node encountered an unexpected error. See its log.",
@@ -126,6 +131,7 @@ _APPLIED: Final = {
     "outcome-unknown": _UNKNOWN,
     "internal-error": _UNKNOWN,
     "idempotency-sequence-outdated": _UNKNOWN,
+    "idempotency-time-rejected": _UNKNOWN,
     "command-failed": "See `detail`",
 }
 _BATCH: Final = """

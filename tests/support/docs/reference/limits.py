@@ -24,7 +24,7 @@ nothing. A limit never replaces the reply of a write that has been committed.
 
 Each setting links to its full description.
 """
-_OTHER_SETTINGS: Final = ("max_memory", "max_idempotency_keys", "max_clients")
+_OTHER_SETTINGS: Final = ("max_memory", "max_clients")
 """Limits that are declared outside the section ``Limits``."""
 _FIXED: Final = """
 ## Fixed limits
@@ -49,6 +49,7 @@ _TUNING: Final = {
     "acl_lease": "Time for which a node trusts its copy of the user table",
     "max_key_bytes": "Length of a key or a Pub/Sub channel name",
     "max_idempotency_key_bytes": "Length of an `Idempotency-Key` header value",
+    "max_idempotency_keys": "Plain or dated idempotency keys per group, if its memory allows",
     "max_batch_operations": "Operations in a batch request",
     "max_queued_operations": "Operations in progress per node. Further requests get status 503.",
     "max_work_steps": "Steps of a command, transaction or script, about 1 microsecond each",
