@@ -40,6 +40,7 @@ _RESTRICTING_HEADERS: Final = (
     "If-Unmodified-Since",
     "Idempotency-Key",
     "Idempotency-Sequence",
+    "Idempotency-Time",
 )
 """Headers that restrict when a write is applied."""
 _METHOD_ORDER: Final = ("GET", "HEAD", "PUT", "DELETE", "POST", "PATCH", "OPTIONS")

@@ -241,6 +241,20 @@ def test_http_fast_path_retries_only_idempotent_writes_after_leader_failure() ->
     assert plain.receive().startswith(b"HTTP/1.1 504")
 
 
+def test_http_dated_write_has_one_record_on_both_paths() -> None:
+    client = HttpClient(*shared_server(True))
+
+    def incr(time_us: int, query: str = "") -> bytes:
+        fields = "Idempotency-Key: dated", f"Idempotency-Time: {time_us}"
+        client.send("POST", f"/v1/keys/dated/incr{query}", *fields)
+        return client.receive()
+
+    assert b"idempotency-time-rejected" in incr(10**17)
+    time_us = int(re.findall(rb'"time_us":(\d+)', incr(1))[0])
+    for query in ("", "?timeout=1s", ""):
+        assert b'{"value":1,' in incr(time_us, query)
+
+
 def test_http_pipelined_idempotent_writes_keep_their_order() -> None:
     client = HttpClient(*shared_server(True))
     incr = b"POST /v1/keys/ordered/incr HTTP/1.1\r\nHost: localhost\r\n%b\r\n"
