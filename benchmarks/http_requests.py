@@ -13,17 +13,16 @@ from __future__ import annotations
 
 import argparse
 import base64
-import itertools
 import json
 import sys
 import uuid
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import ExitStack, closing
 from functools import partial
 from http.client import HTTPConnection
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import Any, NamedTuple
+from typing import Any, ClassVar, NamedTuple
 
 from measuring import labels, machine, prerequisites
 from measuring.servers import ServerError
@@ -34,15 +33,10 @@ from systems import ComparedSystemError, SystemSetup, TargetNodes
 from systems.etcd import Etcd
 from systems.raftcache_nodes import RaftcacheHttp
 
-from raftcache.cluster.slots import SlotMap
-from raftcache.testing.local_cluster import cluster_status
-
 KEYS = 10_000
 VALUE = "v" * 100
 SESSIONS = 1000
 """Number of idempotency keys used in rotation by requests with a sequence number."""
-MAX_IDEMPOTENCY_KEYS = 100_000
-"""Default value of the setting ``max_idempotency_keys``."""
 HEADROOM = 2
 """Number of single-use requests to prepare, as a multiple of the plain writes in one run."""
 SUCCEEDED = '"succeeded":true'
@@ -117,6 +111,12 @@ def _put(key: str, *fields: str) -> bytes:
     return encode("PUT", f"/v1/keys/{key}", *fields, body=VALUE)
 
 
+class ShortRetention(RaftcacheHttp):
+    """Nodes whose plain idempotency keys expire before the load can fill their memory."""
+
+    environment: ClassVar[Mapping[str, str]] = {"RAFTCACHE_IDEMPOTENCY_KEY_TTL": "1s"}
+
+
 class RaftcacheTarget(Target):
     """The loads as requests to ``/v1/keys``."""
 
@@ -126,30 +126,6 @@ class RaftcacheTarget(Target):
             sets = [{"op": "set", "key": key, "value": VALUE} for key in keys[start : start + 1000]]
             results += self.call("/v1/batch", sets)["results"]
         return {key: result["version"] for key, result in zip(keys, results, strict=True)}
-
-    def fill_idempotency_records(self) -> None:
-        """Store idempotency records in each group until the oldest has been discarded."""
-        status = cluster_status("http://{}:{}".format(*self._first_address))
-        assert status is not None
-        groups = len(status["placement"])
-        slots = SlotMap(groups)
-        for key in {slots.group_of(k.encode()): k for k in names("filler", 1000)}.values():
-            self._fill_group(key)
-
-    def _fill_group(self, key: str) -> None:
-        def increment(name: str, count: int) -> Any:
-            operations = [{"op": "incr", "key": key}] * count
-            return self.call("/v1/batch", operations, {"Idempotency-Key": key + name})["results"]
-
-        # A small memory budget limits the records before max_idempotency_keys does.
-        probes = {f"probe-{n}": increment(f"probe-{n}", 1) for n in range(10)}
-        numbers = itertools.count()
-        for name, result in probes.items():
-            for _ in range(MAX_IDEMPOTENCY_KEYS // 1000 // len(probes)):
-                increment(f"{next(numbers):013d}", 1000)
-            if increment(name, 1) != result:
-                return
-        raise ComparedSystemError("raftcache: could not reach the limit on idempotency records")
 
     def get(self) -> Replay:
         return Replay([_get(key) for key in names("key", KEYS)], 200, marker=VALUE)
@@ -332,8 +308,8 @@ def measure(args: argparse.Namespace) -> Runs:
             return stack.enter_context(system.start(SystemSetup(Path(directory), True, groups)))
 
         own = {
-            labels.DEFAULT: RaftcacheTarget(start(RaftcacheHttp(), 0), TargetNodes.ALL),
-            labels.ONE_GROUP + suffix: RaftcacheTarget(start(RaftcacheHttp(), 1), one_node),
+            labels.DEFAULT: RaftcacheTarget(start(ShortRetention(), 0), TargetNodes.ALL),
+            labels.ONE_GROUP + suffix: RaftcacheTarget(start(ShortRetention(), 1), one_node),
         }
         others = {}
         if not args.no_etcd:
@@ -342,9 +318,6 @@ def measure(args: argparse.Namespace) -> Runs:
             others["etcd, follower" if args.follower else labels.ETCD_LEADER] = EtcdTarget(
                 etcd, one_node
             )
-        for name, target in own.items():
-            print(f"  filling the idempotency records of {name}", file=sys.stderr, flush=True)
-            target.fill_idempotency_records()
         for name, target in (own | others).items():
             print(f"  warming up {name}", file=sys.stderr, flush=True)
             target.existing()

@@ -20,7 +20,7 @@ pytestmark = pytest.mark.integration
 
 @pytest.fixture(scope="module")
 def url() -> Iterator[str]:
-    with Cluster(1, groups=2, memory=True, tuning="max_idempotency_keys=2") as cluster:
+    with Cluster(1, groups=2, memory=True, max_idempotency_keys=2) as cluster:
         yield cluster.node(1).http_url
 
 
@@ -95,7 +95,8 @@ def test_delayed_original_is_rejected_after_its_record_was_dropped(
     url: str, stub: StubFactory
 ) -> None:
     Client(url).set("late", "0")
-    assert Client([(paused := stub(0)).url, url], discover=False).incr("late") == 1
+    paused = stub(0)
+    assert Client([paused.url, url], discover=False).incr("late") == 1
     Client(url).set_many({f"{{late}}{number}": "v" for number in range(5)})
     headers = {k: v for k, v in paused.requests[0].headers.items() if k.startswith("Idempotency")}
     assert post(url, "/v1/keys/late/incr", headers)[0] == 409

@@ -81,7 +81,7 @@ fields = st.lists(
             "Idempotency-Key: " + "k" * 256,
             "Idempotency-Sequence: 1",
             "Idempotency-Sequence: -1",
-            "Idempotency-Time: 1",
+            "Idempotency-Time: -1",
             "Content-Encoding: gzip",
             "Transfer-Encoding: chunked",
             "Content-Length: 1",
@@ -170,7 +170,6 @@ key_requests = st.builds(
             ('Idempotency-Key: "{}"', "Idempotency-Sequence: 0"),
             ("Idempotency-Sequence: 1", "Idempotency-Key: {}"),
             ("idempotency-key: {}", "idempotency-sequence: 999999999999999999"),
-            ("Idempotency-Key: {}", "Idempotency-Time: 1", "Idempotency-Sequence: 1"),
             ("Idempotency-Key: {}-other",),
         ]
     ),
