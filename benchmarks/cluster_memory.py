@@ -332,7 +332,7 @@ def plot(sampler: Sampler, phases: list[tuple[str, float]], args: argparse.Names
         running = numpy.array([each for each in samples if each[1]])
         positions = numpy.interp(running[:, 0], ends, range(len(ends)))
         axes.plot(positions, running[:, 1] / MB, label=node, linewidth=1)
-    bound = resident_bound(args.max_memory, args.max_memory_clients)
+    bound = resident_bound(args.max_memory, args.max_memory_clients, max_work_bytes=0)
     for size, text, color in (
         (bound, "bound", "firebrick"),
         (args.max_memory, "max_memory", "dimgray"),
@@ -389,7 +389,7 @@ def main() -> int:
         "no_evict_prefixes": ["s"],
     }
     capacity = capacity_bytes(args.max_memory)
-    bound = resident_bound(args.max_memory, args.max_memory_clients)
+    bound = resident_bound(args.max_memory, args.max_memory_clients, max_work_bytes=0)
     print(f"{_describe(args)}; capacity {capacity // MB} MB, bound {bound // MB} MB")
     print(
         f"{'phase':<18}{'seconds':>8}{'stored MB':>11}{'peak MB':>9}{'snapshots':>11}{'errors':>8}"

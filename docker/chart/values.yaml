@@ -20,8 +20,8 @@ settings:
 # A node uses up to 1.25 x max_memory + max_memory_clients (256mb by default) + 100 MB. The limit adds
 # 25% for large commands and scripts. Raise it with those settings (docs/operate/sizing.md).
 resources:
-  requests: { cpu: 250m, memory: 896Mi }
-  limits: { memory: 896Mi }
+  requests: { cpu: 250m, memory: 1280Mi }
+  limits: { memory: 1280Mi }
 
 bootstrap:
   # Run `raftcache bootstrap` in a Job during `helm install`. With tools that only run `helm

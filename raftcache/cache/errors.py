@@ -26,6 +26,10 @@ class KeyLockedError(Exception):
         """The locked key, or the name of the locked idempotency session."""
 
 
+class TrialExpiredError(KeyLockedError):
+    """An operation is too slow for a trial (see ``allowance``). Its ``key`` is empty."""
+
+
 class CrossGroupError(Exception):
     """A command or script running in one group accessed a key of another group."""
 

@@ -106,8 +106,10 @@ class ClusterLayout:
         from raftcache.config.memory import container_limit
         from raftcache.units import parse_size
 
-        clients = Limits.model_fields["max_memory_clients"].default
-        limit = container_limit(parse_size(self.max_memory), clients)
+        defaults = Limits()
+        limit = container_limit(
+            parse_size(self.max_memory), defaults.max_memory_clients, defaults.work.size
+        )
         return re.sub(r"(?m)^#MemoryMax=.*", f"MemoryMax={limit // 1024**2}M", UNIT.read_text())
 
     def check(self) -> None:

@@ -48,7 +48,7 @@ class ResidentMemory:
         settings, before = self._settings, self._max_memory
         memory_limit = self._node.budgets.allocation.memory_limit
         self._max_memory = effective_max_memory(settings.max_memory, memory_limit)
-        sizes = self._max_memory, settings.max_memory_clients
+        sizes = self._max_memory, settings.max_memory_clients, settings.work.size
         bound = resident_bound(*sizes)
         if self._max_memory > before and (limit := cgroup_limit_bytes()) and limit < bound:
             _log.warning(

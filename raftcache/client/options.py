@@ -21,7 +21,8 @@ if TYPE_CHECKING:
 Duration: TypeAlias = float | timedelta
 """A number of seconds or a ``timedelta``."""
 DEFAULT_URL: Final = "http://127.0.0.1:8001"
-DEFAULT_TIMEOUT_S: Final = 5.0
+DEFAULT_TIMEOUT_S: Final = 10.0
+"""Long enough for a write that waits behind a command for all of ``max_command_time``."""
 DEFAULT_MAX_CONNECTIONS: Final = 64
 
 

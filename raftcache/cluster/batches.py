@@ -15,7 +15,7 @@ from functools import partial
 from typing import Final, Protocol
 
 from raftcache.cache.command_batch import CommandBatch, Results
-from raftcache.cache.engine.staging import change_bytes
+from raftcache.cache.engine.staging import change_bytes, has_large_part
 from raftcache.cache.ops import (
     Atomic,
     Call,
@@ -436,10 +436,10 @@ def split_pipelines(batch: Batch) -> list[Batch]:
 def can_be_declined(op: Op) -> bool:
     """Return whether ``op`` is a ``Prepare`` that a leader may reject during a large command.
 
-    Waiting would keep keys locked in other groups and delay the whole epoch. A ``Prepare`` with
-    effects always waits, because they are expensive to compute again.
+    Waiting would keep keys locked in other groups and delay the whole epoch. A large transaction
+    waits nevertheless, because it has extra time and is expensive to repeat.
     """
-    return type(op) is Prepare and not op.waits and type(op.part) is Atomic
+    return type(op) is Prepare and len(dict(op.groups)) == len(op.groups) and not has_large_part(op)
 
 
 def key_of(op: Op) -> bytes | None:

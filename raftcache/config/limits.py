@@ -23,19 +23,16 @@ FRAME_OVERHEAD_BYTES: Final = 1024 * 1024
 """Bytes of the ``max_frame`` limit that are reserved for a request's encoding overhead."""
 
 MAX_VALUE_BYTES: Final = 8 * 1024**2
-BASE_WORK_BYTES: Final = 256 * 1024 * 1024
-WORK_DATA_FACTOR: Final = 8
-"""By default, ``max_work_bytes`` is ``BASE_WORK_BYTES`` plus this multiple of the group's data."""
+MAX_WORK_BYTES: Final = 256 * 1024 * 1024
+MAX_TRANSFER_S: Final = 115.0
+"""Time that a request may wait while large commands are queued, forwarded, logged and applied."""
 
 
 class WorkLimits(NamedTuple):
     """Limits on the CPU cost of one command, transaction or script (see ``cache.types.meter``)."""
 
     steps: int = MAX_WORK_STEPS
-    size: int = BASE_WORK_BYTES
-    """Number of bytes that one command may process, regardless of the size of the group."""
-    data_factor: int = WORK_DATA_FACTOR
-    """Number of additional bytes that one command may process per byte that the group stores."""
+    size: int = MAX_WORK_BYTES
     value_bytes: int = MAX_VALUE_BYTES
     """Maximum size of a value that a command creates, as ``SETRANGE`` and ``RESTORE`` do."""
 
@@ -64,12 +61,11 @@ class Limits(Tuning):
     )
     max_work_bytes: Size = setting(
         "Limits",
-        "Maximum bytes of elements and replies that one command, transaction or script may copy,"
-        " hash or compare. Beyond it, the command is rejected and has no effect. 0 selects 256 MB"
-        " plus 8 times the data in the group. The effective limit is at least 16 times"
-        " `max_value_bytes`. The evaluating node's value applies.",
-        default=0,
-        ge=0,
+        "Maximum temporary memory per node for all Redis commands, transactions and scripts in"
+        " progress, in addition to `max_memory`. Beyond it, the largest is rejected and has no"
+        " effect. The effective limit is at least 16 times `max_value_bytes`.",
+        default=MAX_WORK_BYTES,
+        ge=1,
         le=2**40,
     )
     default_timeout: Duration = setting(
@@ -80,10 +76,10 @@ class Limits(Tuning):
     )
     max_command_time: Duration = setting(
         "Limits",
-        "Maximum extension of a Redis command's timeout while its group is working on that command"
-        " or an earlier large one.",
-        default=120.0,
-        ge=0,
+        "Maximum elapsed time of the evaluation of one Redis command, transaction or script. Beyond"
+        " it, the request is rejected and has no effect. Writes to its group wait meanwhile.",
+        default=5.0,
+        gt=0,
     )
     keepalive_timeout: Duration = setting(
         "Limits",
@@ -117,13 +113,6 @@ class Limits(Tuning):
         default=256 * 1024**2,
         ge=1,
         le=2**30,
-    )
-    max_script_time: Duration = setting(
-        "Limits",
-        "Maximum elapsed time of one Lua script execution, including its commands. Writes to its"
-        " group wait meanwhile. The limit grows with the data that the script processes.",
-        default=5.0,
-        gt=0,
     )
     script_isolation: Literal["auto", "process"] = setting(
         "Limits",
@@ -159,9 +148,13 @@ class Limits(Tuning):
         The byte limit is at least 16 times ``max_value_bytes``, so that a command can move or
         remove any stored element.
         """
-        size = max(self.max_work_bytes or BASE_WORK_BYTES, 16 * self.max_value_bytes)
-        factor = 0 if self.max_work_bytes else WORK_DATA_FACTOR
-        return WorkLimits(self.max_work_steps, size, factor, self.max_value_bytes)
+        size = max(self.max_work_bytes, 16 * self.max_value_bytes)
+        return WorkLimits(self.max_work_steps, size, self.max_value_bytes)
+
+    @property
+    def max_extension_s(self) -> float:
+        """Limit on the extension of a default timeout by large commands."""
+        return self.max_command_time + MAX_TRANSFER_S
 
     @property
     def max_payload_bytes(self) -> int:

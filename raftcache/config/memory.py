@@ -30,16 +30,16 @@ def effective_max_memory(max_memory: int, memory_limit: int) -> int:
     return max_memory + max(0, memory_limit - capacity_bytes(max_memory))
 
 
-def resident_bound(max_memory: int, max_memory_clients: int) -> int:
+def resident_bound(max_memory: int, max_memory_clients: int, max_work_bytes: int) -> int:
     """Return the bound on a node's peak resident memory.
 
     The 25% beyond ``max_memory`` covers fragmentation, the resizing of hash tables, idempotency
     sessions and the ghost queues of S3-FIFO.
     """
-    return max_memory + max_memory // 4 + max_memory_clients + PROCESS_BYTES
+    return max_memory + max_memory // 4 + max_memory_clients + max_work_bytes + PROCESS_BYTES
 
 
-def container_limit(max_memory: int, max_memory_clients: int) -> int:
-    """Return ``resident_bound`` plus 25% for large commands, scripts and kernel memory."""
-    size = resident_bound(max_memory, max_memory_clients) * 5 // 4
+def container_limit(max_memory: int, max_memory_clients: int, max_work_bytes: int) -> int:
+    """Return ``resident_bound`` plus 25% for Lua and kernel memory."""
+    size = resident_bound(max_memory, max_memory_clients, max_work_bytes) * 5 // 4
     return -(-size // _LIMIT_STEP_BYTES) * _LIMIT_STEP_BYTES

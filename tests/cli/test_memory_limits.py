@@ -22,7 +22,10 @@ MB = 1024**2
 
 
 def limit_mb(max_memory: str) -> int:
-    return container_limit(parse_size(max_memory), Limits().max_memory_clients) // MB
+    return (
+        container_limit(parse_size(max_memory), Limits().max_memory_clients, Limits().work.size)
+        // MB
+    )
 
 
 def test_capacity_is_three_quarters_from_64_mb_and_never_falls() -> None:
@@ -33,7 +36,8 @@ def test_capacity_is_three_quarters_from_64_mb_and_never_falls() -> None:
 
 @pytest.mark.parametrize("size", [64 * MB, 256 * MB, 100_000 * MB])
 def test_container_limit_exceeds_the_resident_bound(size: int) -> None:
-    assert resident_bound(size, 8 * MB) == 1.25 * size + 108 * MB < container_limit(size, 8 * MB)
+    sizes = size, 8 * MB, 2 * MB
+    assert resident_bound(*sizes) == 1.25 * size + 110 * MB < container_limit(*sizes)
 
 
 def test_chart_memory_follows_the_formula() -> None:
@@ -78,14 +82,14 @@ def test_cgroup_limit_is_the_lowest_in_the_hierarchy(
     assert process.cgroup_limit_bytes(tmp_path) == expected
 
 
-@pytest.mark.parametrize(("limit", "warnings"), [(None, 0), (676 * MB, 0), (512 * MB, 1)])
+@pytest.mark.parametrize(("limit", "warnings"), [(None, 0), (932 * MB, 0), (931 * MB, 1)])
 def test_serve_warns_about_a_low_cgroup_limit(
     monkeypatch: pytest.MonkeyPatch, limit: int | None, warnings: int
 ) -> None:
     monkeypatch.setattr(process, "cgroup_limit_bytes", lambda: limit)
     with structlog.testing.capture_logs() as events:
         serve._check_memory_limit(Settings.model_construct(max_memory=256 * MB, groups=6))
-    assert ["896 MiB" in event["remedy"] for event in events] == [True] * warnings
+    assert ["1280 MiB" in event["remedy"] for event in events] == [True] * warnings
 
 
 def test_sizing_guide_table_follows_the_formula() -> None:
@@ -96,5 +100,9 @@ def test_sizing_guide_table_follows_the_formula() -> None:
     assert rows
     for name, *sizes in rows:
         size = parse_size(name)
-        expected = capacity_bytes(size) // MB, resident_bound(size, 256 * MB) // MB, limit_mb(name)
+        expected = (
+            capacity_bytes(size) // MB,
+            resident_bound(size, 256 * MB, 256 * MB) // MB,
+            limit_mb(name),
+        )
         assert sizes == [f"{each:,}" for each in expected]

@@ -33,7 +33,7 @@ def can_write(client: redis.Redis) -> bool:
 
 
 def test_size_limits_keep_a_cluster_with_one_node_down_available(tmp_path: Path) -> None:
-    settings = {"max_memory": "1gb", "max_script_time": 30, "default_timeout": 30}
+    settings = {"max_memory": "1gb", "max_command_time": 30, "default_timeout": 30}
     plan = ClusterSpec(
         3, 1, port=0, resp_port=0, directory=tmp_path, memory=True, settings=settings
     )

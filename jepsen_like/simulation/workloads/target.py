@@ -140,6 +140,7 @@ class SimTarget(ClientHost):
             "long-running command proposes a chunk of its effects",
             "long cross-group evaluation restarts its timeout",
             "command waits for the locks of a large transaction",
+            "slow command is queued",
         )
         times = (self.last_reached_at[name] for name in marks if name in self.last_reached_at)
         return any(self._scheduler.now < at + BUSY_S + HANG_S for at in times)

@@ -106,11 +106,14 @@ def wait(begin: Callable[[Callable[[_T], None]], object], *, idle: bool = False)
     return results[0]
 
 
-def in_steps(function: Callable[[Meter], _T], mark: _Mark) -> Generator[_Mark, Any, _T]:
+def in_steps(
+    function: Callable[[Meter], _T], mark: _Mark, check: Callable[[], None] = lambda: None
+) -> Generator[_Mark, Any, _T]:
     """Return the result of ``function`` under a new meter, yielding ``mark`` about every 1 ms.
 
     Unlike a ``Fiber``, the function continues only when the caller advances the generator. It must
-    not call ``wait``. Closing the generator raises ``GreenletExit`` in the function.
+    not call ``wait``. Closing the generator raises ``GreenletExit`` in the function. ``check`` is
+    called before each further step, and may abort the function by raising an exception.
     """
     meter = Meter(_switch_to_parent)
     stack = greenlet(partial(meter.run, function, meter))
@@ -121,6 +124,7 @@ def in_steps(function: Callable[[Meter], _T], mark: _Mark) -> Generator[_Mark, A
             if stack.dead:
                 return result
             yield mark
+            check()
     finally:
         if stack:
             stack.parent = getcurrent()

@@ -14,7 +14,6 @@ from typing import Any, Final
 
 from raftcache.cache.engine.apply import Effect, Evaluated, events_of
 from raftcache.cache.engine.cost import ENTRY_WORK, WorkEstimator
-from raftcache.cache.engine.fiber import checkpoint
 from raftcache.cache.engine.long_replies import LongReplies, ReplySink
 from raftcache.cache.engine.registry import copies, needs_memory, operation, spec_of
 from raftcache.cache.engine.reply_limit import ReplyLimit, charge_entry
@@ -126,6 +125,9 @@ class Transaction:
             return self.cache.meter.run(self._evaluate, op)
         except LimitError as error:
             return limit_result(error)
+
+    def pause(self) -> None:
+        """Let the event loop run between operations. Only an overlay does."""
 
     def _evaluate(self, op: Any) -> Result:
         spec = spec_of(op)
@@ -380,7 +382,7 @@ def evaluate(
             return Result(result.status, result.version, parts=tuple(aborted))
         parts.append(result)
         if len(parts) % _PARTS_PER_CHECKPOINT == 0:
-            checkpoint()
+            transaction.pause()
     transaction.cache.add_work(work.copied)
     if replies is not None:
         charge_entry(transaction.cache, replies.size)

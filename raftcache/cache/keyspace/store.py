@@ -32,6 +32,7 @@ from raftcache.cache.keyspace.table import (
     size_of,
 )
 from raftcache.cache.ops import MAX_RAISED_VERSION, Configure, Result, Stage, Status
+from raftcache.cache.types.allowance import Allowance
 from raftcache.cache.types.collection import length_of
 from raftcache.cache.types.hashing import hash_of
 from raftcache.cache.types.meter import UNLIMITED, Meter, charge
@@ -111,12 +112,12 @@ class Cache:
         self.meter = Meter()
         """The work of the current log entry, which is identical on all replicas."""
         self.limits = WorkLimits()
+        self.allowance = Allowance()
         """This node's limits on the evaluation of commands. They are not replicated."""
 
     def allow(self, meter: Meter) -> None:
         """Allow ``meter`` the work of one more command, transaction or script."""
-        steps, size, data_factor, _ = self.limits
-        meter.allow(steps, size + data_factor * self.table.used)
+        meter.allow(self.limits.steps, self.limits.size)
 
     def add_work(self, size: int) -> None:
         """Charge work to the log entry. This lifts the meter's limit until the next ``allow``."""

@@ -5,6 +5,7 @@
 - ``btree``: the ordered container that stores the elements of a collection.
 - ``packed``: the compact form in which a table stores a collection.
 - ``meter``: measures and limits the CPU cost of commands.
+- ``allowance``: limits their elapsed time and temporary memory.
 - ``runs``: iteration and sorting during which a command can be suspended.
 - ``member_map``: the layout of hashes and sets in that container.
 - ``integers``: integers stored as strings.

@@ -33,6 +33,7 @@ from typing import Final, NamedTuple
 import structlog
 
 from raftcache.cache.ops import DIGEST_BYTES, Result, Status, WriteUsers
+from raftcache.cluster.batches import ExtensibleDeadline, extended, final_deadline
 from raftcache.cluster.dispatch import NodeEvent, handles
 from raftcache.cluster.hint_file import HintFile
 from raftcache.cluster.messages import (
@@ -158,6 +159,8 @@ class UserStore:
         self._writing_back = False
         self._readers: list[_Reader] = []
         self._waiting: list[tuple[float, Callable[[], None]]] = []
+        self._extended_until = 0.0
+        """The deadline of a change that a slow command delayed, along with those behind it."""
         self._changing = asyncio.Lock()
         self._round = 0
         self._unacknowledged: dict[str, asyncio.Future[None]] = {}
@@ -448,6 +451,8 @@ class UserStore:
     async def _attempt(
         self, transform: Callable[[UserTable], Awaitable[bytes]], deadline: float
     ) -> Result:
+        if type(deadline) is ExtensibleDeadline:
+            deadline = extended(deadline, self._extended_until)
         if not await self._refresh(deadline):
             return Result(Status.UNAVAILABLE)
         before = self.table
@@ -458,11 +463,11 @@ class UserStore:
             return Result(Status.OK)
         version = max(before.version + 1, self._clock.now_us())
         op = WriteUsers(before.digest, UserTable.create(version, before.term, value).encode())
-        future: asyncio.Future[Result] = self._runtime.future()
-        self._router.submit(
-            (op,), deadline, lambda results: set_result_if_pending(future, results[0]), GROUP
-        )
-        return await future
+        future: asyncio.Future[Sequence[Result]] = self._runtime.future()
+        self._router.submit((op,), deadline, partial(set_result_if_pending, future), GROUP)
+        results = await future
+        self._extended_until = final_deadline(results, self._extended_until)
+        return results[0]
 
     async def _notify_peers(self) -> None:
         mark("ACL change committed")

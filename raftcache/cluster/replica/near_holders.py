@@ -28,6 +28,8 @@ MAX_UNACKNOWLEDGED_BYTES: Final = 4 * 1024 * 1024
 """Size of a near cache client's unacknowledged revocations above which it is disconnected."""
 REVOCATION_BYTES: Final = 200
 """Estimated memory of one queued near cache revocation, excluding its keys."""
+SUSPENDED_LEASES: Final = 10
+"""Lease durations without grants for a user whose holders keep ignoring revocations."""
 
 Revocation = tuple[int, list[bytes] | None]
 """The number with which a holder acknowledges, and the keys to drop (None for all)."""
@@ -126,6 +128,9 @@ class NearHolders:
         self.runtime, self.limits, self.prefixes = peers.runtime, limits, prefixes
         self._peers, self._node, self._replicas = peers, node, replicas
         self.connected: dict[str, Holder] = {}
+        self._ignored_at: dict[str, float] = {}
+        """For each user, the expiration of a recent lease that a write had to wait out."""
+        self._suspended_until: dict[str, float] = {}
         self.counters = NearCacheCounters(self._usage)
 
     def _usage(self) -> tuple[int, int, int]:
@@ -146,6 +151,21 @@ class NearHolders:
         holder = Holder(self, f"{self.runtime.random.getrandbits(128):032x}.{self._node}")
         self.connected[holder.id] = holder
         return holder
+
+    def note_ignored(self, user: str, expired_at: float, lease_s: float) -> None:
+        """Record that a write has waited out a lease, and suspend ``user`` if that repeats.
+
+        The penalty applies to the user, because a client can choose a new holder ID. Leases that
+        expire together count once, so that the crash of a client does not penalize the others.
+        """
+        now, period_s = self.runtime.now(), SUSPENDED_LEASES * lease_s
+        self._ignored_at = {x: at for x, at in self._ignored_at.items() if now < at + period_s}
+        self._suspended_until = {x: at for x, at in self._suspended_until.items() if now < at}
+        if expired_at > self._ignored_at.setdefault(user, expired_at) + lease_s / 2:
+            self._suspended_until[user] = now + period_s
+
+    def is_suspended(self, user: str) -> bool:
+        return user in self._suspended_until and self.runtime.now() < self._suspended_until[user]
 
     def is_reachable(self, node: str) -> bool:
         return node == self._node or self._peers.connected(node)

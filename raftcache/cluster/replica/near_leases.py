@@ -28,7 +28,7 @@ from raftcache.cache import Machine
 from raftcache.cache.command_batch import CommandBatch, Results, find_prefixed_writes
 from raftcache.cache.engine.written_keys import ALL_KEYS, written_keys
 from raftcache.cache.errors import KeyLockedError
-from raftcache.cache.ops import AcquireLease, Configure, Effects, Result, Status
+from raftcache.cache.ops import AcquireLease, Configure, Effects, Eval, Result, Status
 from raftcache.cluster.batches import Batch, sub_batch
 from raftcache.cluster.messages import RevocationAck, RevokeCopies
 from raftcache.cluster.replica.evaluator import Evaluator
@@ -245,7 +245,7 @@ class NearLeases:
     def _session_for(self, op: AcquireLease) -> _LeaseSession | None:
         """Add the key to the holder's session and return that, or None if it is denied."""
         session, limits, key = self.sessions.get(op.holder), self._holders.limits, op.key
-        if not self._holders.is_reachable(op.node):
+        if not self._holders.is_reachable(op.node) or self._holders.is_suspended(op.user):
             return None
         if session is not None and (session.retired or key in session.revoked):
             return None
@@ -332,6 +332,9 @@ class NearLeases:
         now, by_key = self._runtime.now(), self._delayed_by_key
         for write in {x: None for key in keys.intersection(by_key) for x in by_key[key]}:
             if write.unwritten and not self._blocks(write, now):
+                for session in write.sessions:
+                    if session.revocations and session.until <= now:
+                        self._holders.note_ignored(session.user, session.until, self._lease_s)
                 write.unwritten -= keys
                 if not write.unwritten:
                     self._counters.wait_seconds.observe(now - write.since)
@@ -344,6 +347,14 @@ class NearLeases:
         if keys and (write := self._revoke(keys, self._runtime.now())) is not None:
             mark("command or script waits for a near cache lease to end")
             raise KeyLockedError(write.name)
+
+    def revoke_ahead(self, ops: Iterable[Any]) -> None:
+        """Revoke the declared keys of a waiting pipeline, so that it waits for only one lease."""
+        now, prefixes = self._runtime.now(), self.prefixes
+        writes = (op for op in ops if not (type(op) is Eval and op.read_only))
+        keys = frozenset(key for op in writes for key in written_keys(op, prefixes)) - {ALL_KEYS}
+        if keys and self._revoke(keys, now) is None:
+            self._delay(keys, now)
 
     def blocks(self, lock: object) -> bool:
         """Return whether a write must still wait for near cache leases to be revoked or to expire.

@@ -174,7 +174,7 @@ class Forwarder:
         """Yield the messages that forward a very large batch, unless the attempt ends first.
 
         The batch's timeout is suspended while fragments are being sent. It does not restart,
-        because repeated attempts would then keep the request waiting for ``max_command_time``.
+        because repeated attempts would then keep the request waiting for ``max_extension_s``.
         """
         remaining_s = batch.deadline - self._runtime.now()
         for fragment in _numbered(fragments, 0):

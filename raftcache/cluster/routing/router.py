@@ -16,7 +16,7 @@ pipeline of expensive commands completes. If the request has buffered too many b
 then, the remaining operations end as ``PIPELINE_FULL``.
 
 A single large command can take longer than the timeout. While a replica works on one, the timeouts
-of the requests that it holds restart, for up to ``max_command_time``. This does not apply to a
+of the requests that it holds restart, for up to ``max_extension_s``. This does not apply to a
 timeout that the client has specified.
 
 A script may turn out to need a key of another group (``Status.CROSS_GROUP``). The router then sends
@@ -227,7 +227,7 @@ class Router:
         self.bytes += size
         batch = Batch(group, kind, self._attempt_ended, deadline)
         batch.ops, batch.size = ops, size
-        batch.extensible_until = deadline + self.limits.max_command_time
+        batch.extensible_until = deadline + self.limits.max_extension_s
         batch.idempotent |= ops.idempotent == count
         if kind in PIPELINED_KINDS:
             batch.pipelines = callers.pipeline_lengths()
@@ -264,7 +264,7 @@ class Router:
 
     def _allow_extension(self, batch: Batch) -> None:
         if type(batch.deadline) is ExtensibleDeadline:
-            batch.extensible_until = batch.deadline + self.limits.max_command_time
+            batch.extensible_until = batch.deadline + self.limits.max_extension_s
 
     def _full(self, count: int, size: int) -> bool:
         """Return whether a request would exceed the queue limits. An empty queue takes any."""
@@ -476,7 +476,7 @@ class Router:
             return
         batch.deadline = max(batch.deadline, self._runtime.now() + self.limits.default_timeout)
         if batch.extensible_until:
-            batch.extensible_until = batch.deadline + self.limits.max_command_time
+            batch.extensible_until = batch.deadline + self.limits.max_extension_s
         for request, _, span in batch.parts:
             request.renew(batch.deadline)
             # Values shared with the cache count too: after an overwrite, only the result holds
@@ -709,7 +709,8 @@ def _depends_on_leader(batch: Batch) -> bool:
 def _find_crossing(batch: Batch, results: Sequence[Result]) -> list[range]:
     """Return the range of ``CROSS_GROUP`` results at the end of each pipeline."""
     crossing = []
-    lengths = batch.pipelines if batch.kind in PIPELINED_KINDS else ()
+    has_pipelines = batch.kind in PIPELINED_KINDS and type(batch.ops[0]) is not Prepare
+    lengths = batch.pipelines if has_pipelines else ()
     for stop, length in zip(accumulate(lengths), lengths, strict=True):
         start = stop
         while start > stop - length and results[start - 1].status is Status.CROSS_GROUP:

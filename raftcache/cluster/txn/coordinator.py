@@ -322,6 +322,7 @@ class Coordinator:
         self._long = self._session is None and is_long(atomic)
         self._slices: list[Slice] = []
         self._extra_s = 0.0
+        self._was_declined = False
 
     def begin(self) -> None:
         """Split the transaction by Raft group, and start executing it."""
@@ -490,6 +491,15 @@ class Coordinator:
         reason = next((vote for vote in votes if vote.status not in _NOT_A_REJECTION), None)
         # If this session already committed in one group, the others have since discarded it.
         maybe_applied = Status.CREATED in statuses
+        if (
+            DECLINED in votes
+            and not self._was_declined
+            and type(self._deadline) is ExtensibleDeadline
+        ):
+            self._was_declined = True
+            self._deadline = ExtensibleDeadline(
+                self._deadline + owner.router.limits.max_command_time
+            )
         # Committed, now or by an earlier attempt of the same session.
         if commit and self._long:
             results: list[Result] = []
@@ -510,6 +520,9 @@ class Coordinator:
             parts = self._results(votes) if reason.parts else ()
             result = Result(reason.status, reason.version, reason.value, flags=reason.flags)
             self._finish((replace(result, number=reason.number, parts=parts),))
+        # The sequencer queues the transaction until the group is no longer busy.
+        elif DECLINED in votes and self._on_end is not None and not maybe_applied:
+            self._finish((DECLINED,))
         # No lock to wait for, or no time left.
         elif Status.ABORTED not in statuses or owner.runtime.now() >= self._deadline:
             self._finish((Result(Status.UNKNOWN if maybe_applied else Status.UNAVAILABLE),))

@@ -66,7 +66,7 @@ class Member:
         group can depend on keys in another (see ``evaluator``).
         """
         self.may_wait = False
-        """Whether it may wait for near cache leases, and therefore runs alone."""
+        """Whether it may be slow or wait for near cache leases, and therefore runs alone."""
         kind = type(op)
         if kind is SetMany and not op.only_new:
             self.parts, self.keys = [*starmap(Set, op.items)], [key for key, _ in op.items]

@@ -19,6 +19,7 @@ from typing import Final
 
 from raftcache.cache.command_batch import Results, total_value_bytes
 from raftcache.cache.engine.participant import Lockable, all_keys
+from raftcache.cache.engine.registry import needs_evaluation
 from raftcache.cache.engine.written_keys import written_keys
 from raftcache.cache.ops import POSTPONED, REVOKED, Atomic, Get, Idempotent, Inspect, Result, Status
 from raftcache.cluster.batches import (
@@ -226,7 +227,13 @@ class Sequencer:
         else:
             if caller is not None:
                 finish = self._router.revocations.track(caller, finish)
-            deliver = partial(self._router.rejections.deliver, finish)
+
+            def deliver(results: Sequence[Result]) -> None:
+                if results[0].status is Status.CROSS_GROUP:  # too slow for the groups' leaders
+                    self._router.sequence((op,), deadline, finish, caller)
+                else:
+                    self._router.rejections.deliver(finish, results)
+
             self._transactions.begin(op, deadline, deliver, caller=caller)
 
     def submit(self, batch: Batch) -> None:
@@ -459,6 +466,8 @@ class Sequencer:
             transient = result.status in (Status.ABORTED, Status.UNAVAILABLE)
             for member in () if result == DECLINED else commit.members:
                 member.conflicts += 1
+                if result.status is Status.CROSS_GROUP and needs_evaluation(member.op):
+                    member.evaluated = True
                 if not transient or member.conflicts >= MAX_CONFLICTS:
                     member.parts = None
             self._on_results(commit, ())
@@ -467,7 +476,14 @@ class Sequencer:
         """Evaluate the transactions of ``commit`` together, on one view of all groups."""
 
         def finish(results: Sequence[Result]) -> None:
-            if results[0].status is Status.LOCKED:  # it writes an undeclared near cache key
+            if results[0] == DECLINED:
+                renew(0.0)
+                results = ()
+            elif results[0] == POSTPONED:  # it is slow, and so may be those of the other pipelines
+                for pipeline in commit.pipelines:
+                    pipeline.members[0].may_wait = True
+                results = ()
+            elif results[0].status is Status.LOCKED:  # it writes an undeclared near cache key
                 commit.members[0].may_wait, results = True, ()
             self.counters.unmerged += len(results)
             self._on_results(commit, results)
@@ -491,8 +507,10 @@ class Sequencer:
         is_transaction = isinstance(member.op, Atomic | Idempotent)
 
         def finish(results: Sequence[Result]) -> None:
-            if results[0].status is Status.CROSS_GROUP:  # a command used an undeclared key
+            if results[0].status is Status.CROSS_GROUP:  # it is slow, or used an undeclared key
                 member.evaluated, member.parts = True, None
+                self._on_results(commit, ())
+            elif results[0] == DECLINED:
                 self._on_results(commit, ())
             else:
                 self._on_results(commit, results if is_transaction else split_result(results[0], 1))

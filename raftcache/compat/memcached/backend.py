@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Sequence
 
 from raftcache.cache.ops import Clear, Read, Result, Write, mark_indeterminate
-from raftcache.cluster.batches import Caller, FinishCallback
+from raftcache.cluster.batches import Caller, ExtensibleDeadline, FinishCallback
 from raftcache.cluster.service import submit_to_groups
 from raftcache.compat.memcached.counters import MemcachedCounters
 from raftcache.runtime.counters import FrontEndCounters
@@ -52,7 +52,7 @@ class MemcachedBackend:
 
         A ``Clear`` must be submitted alone, and is sent to every group.
         """
-        deadline = received_at + self.limits.default_timeout
+        deadline = ExtensibleDeadline(received_at + self.limits.default_timeout)
         if not isinstance(ops[0], Clear):
             self.service.submit(ops, deadline, finish, caller=caller)
             return

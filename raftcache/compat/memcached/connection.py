@@ -16,7 +16,7 @@ from typing import Any, Final
 import structlog
 
 from raftcache.cache.ops import Get, Result, Status
-from raftcache.cluster.batches import DEADLINE_TOLERANCE_S
+from raftcache.cluster.batches import DEADLINE_TOLERANCE_S, RenewedResults
 from raftcache.compat.memcached import binary, meta, text
 from raftcache.compat.memcached.backend import MemcachedBackend
 from raftcache.compat.memcached.operations import (
@@ -391,6 +391,8 @@ class MemcachedConnection(ClientConnection):
 
     def _on_results(self, waiting: Sequence[Call], results: Sequence[Result]) -> None:
         self.pending_finish = None
+        if isinstance(results, RenewedResults):  # later steps inherit the extension
+            self.arrival.since = results.deadline - self._backend.limits.default_timeout
         if self._tick.exhausted:
             self._tick.defer(partial(self._process_results, waiting, results))
         else:

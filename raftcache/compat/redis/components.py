@@ -6,6 +6,7 @@ from collections.abc import Callable
 from functools import partial
 
 from raftcache.cache.ops import Eval, Result, Status
+from raftcache.cache.types.allowance import Allowance
 from raftcache.cluster.hint_file import HintFile
 from raftcache.compat.redis.blocking.blocked_clients import BlockedClients
 from raftcache.compat.redis.evaluation.cross_group import CrossGroupCommandEvaluator
@@ -36,6 +37,9 @@ class RedisComponents:
         self.run_script: Callable[[Eval, Overlay], Result] = lambda op, _: Result(Status.INVALID)
         """Runs a Lua script. The RESP server sets this function."""
         self.reply_builder = ReplyBuilder(runtime.tick, node.settings.max_memory_clients // 4)
+        self.allowance = Allowance(
+            runtime.now, node.settings.max_command_time, node.settings.work.size
+        )
         node.replica_manager.make_evaluator = partial(CommandEvaluator, self)
         node.sequencer.evaluator = CrossGroupCommandEvaluator(
             node.transactions, node.replicas, self, node.holders.prefixes

@@ -12,6 +12,7 @@ from aiohttp import StreamReader, web
 
 from raftcache.cache.engine.sessions import CLIENT_PREFIX
 from raftcache.cache.ops import INT64_MAX, REVOKED, Read, Result, Status, Write
+from raftcache.cluster.batches import ExtensibleDeadline
 from raftcache.server.acl import RequiredPermissions, User
 from raftcache.server.acl.user import DEFAULT, denial_message
 from raftcache.server.http.endpoint import ENDPOINT
@@ -163,7 +164,8 @@ def deadline_of(request: web.Request, query: TimeoutQuery) -> float:
     """Set the request's timeout, and return its deadline on the monotonic clock."""
     handler = handler_of(request)
     handler.timeout_s = timeout_of(request, query)
-    return handler.received_at + handler.timeout_s
+    deadline = handler.received_at + handler.timeout_s
+    return ExtensibleDeadline(deadline) if query.timeout is None else deadline
 
 
 async def execute(request: web.Request, operation: Read | Write, deadline: float) -> Result:

@@ -138,7 +138,7 @@ def test_long_reply_is_point_in_time() -> None:
 def test_transaction_reply_copies_are_limited(line: str) -> None:
     server = new_server()
     server.call("RPUSH", "k", bytes(2**22))
-    server.machine.cache.limits = WorkLimits(size=2**25, data_factor=0)
+    server.machine.cache.limits = WorkLimits(size=2**25)
     for count, status in ((2, Status.OK), (5, Status.LIMIT_EXCEEDED)):
         atomic = Atomic((op(line),) * count, True)  # type: ignore[arg-type]
         assert server.apply(atomic).status is status

@@ -240,7 +240,7 @@ def test_work_limit_rejects_same_commands_as_python() -> None:
     writes = call("rpush", b"l", long), call("zadd", b"z", b"1", long), call("lpop", b"l")
     for machine in machines:
         apply(machine, 1, writes[0])
-        machine.cache.limits = WorkLimits(size=2**21 - 1, data_factor=0)
+        machine.cache.limits = WorkLimits(size=2**21 - 1)
         assert {result.status for result in apply(machine, 1, *writes)} == {Status.LIMIT_EXCEEDED}
 
 

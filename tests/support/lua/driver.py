@@ -9,10 +9,11 @@ from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any
 
+from raftcache.compat.redis.scripting.time_limit import TimeLimit
+
 from raftcache.cache.engine.fiber import Fiber, wait
 from raftcache.cache.errors import RedisError
 from raftcache.compat.redis.scripting.runner import POLL, LuaRunner, Script
-from raftcache.compat.redis.scripting.time_limit import TimeLimit
 from raftcache.compat.redis.server.replies import array, bulk, error
 from raftcache.config.limits import Limits
 from raftcache.runtime.effects import AsyncioRuntime
@@ -76,7 +77,7 @@ class Lua:
 
         runtime.worker = worker  # type: ignore[method-assign,assignment]
         service = SimpleNamespace(runtime=runtime, random_int=lambda: 1)
-        settings.setdefault("max_script_time", 60)  # allow for a busy machine
+        settings.setdefault("max_command_time", 60)  # allow for a busy machine
         self._limits = Limits(**settings)
         backend: Any = SimpleNamespace(limits=self._limits, service=service)
         self.runner = LuaRunner(backend)

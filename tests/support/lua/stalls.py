@@ -35,7 +35,7 @@ def measure(scripts: Iterable[tuple[str, str]], steps: int, cpu_s: float) -> dic
     Each script is limited to ``steps`` instructions, and to about ``cpu_s`` seconds of CPU time.
     """
     latest = longest = 0.0
-    limits = Limits(max_script_time=cpu_s)
+    limits = Limits(max_command_time=cpu_s)
 
     def checkpoint() -> None:
         nonlocal latest, longest

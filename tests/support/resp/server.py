@@ -56,7 +56,7 @@ SMALL = Limits(
     max_script_keys=5000,
     max_script_memory=12_000_000,
     max_script_steps=3_000_000,
-    max_script_time=10.0,  # allow for a busy machine
+    max_command_time=10.0,  # allow for a busy machine
 )
 
 

@@ -8,7 +8,7 @@ from typing import Any, cast
 from raftcache.compat.redis.server.server import RespServer
 from raftcache.config.limits import Limits
 from raftcache.server.net.context import ServerContext
-from tests.support.cluster.stage import Stage
+from tests.support.cluster.stage import TIMEOUT_S, Stage
 from tests.support.resp.wire import command, end_of_reply
 from tests.support.server.transport import Transport
 
@@ -37,14 +37,14 @@ class Client(Transport):
             server = front_end(stage, name)
         super().__init__()
         self._server = server
-        self._name = name
+        self.node = name
         self._stage = stage
         self._connection = self._server.connection()
         self._connection.connection_made(cast(Any, self))
 
     def another(self) -> Client:
         """Return a new client of the same server."""
-        return Client(self._stage, self._name, self._server)
+        return Client(self._stage, self.node, self._server)
 
     def close(self) -> None:
         """Close the connection immediately."""
@@ -55,11 +55,11 @@ class Client(Transport):
     def abort(self) -> None:  # type: ignore[override]
         """Abort the connection. The server is notified in the next event-loop iteration."""
         self.closed = True
-        self._stage.node(self._name).runtime.call_soon(self._connection.connection_lost, None)
+        self._stage.node(self.node).runtime.call_soon(self._connection.connection_lost, None)
 
     def stop_reading(self) -> None:
         """Apply backpressure, as if the client had stopped reading."""
-        self._stage.node(self._name).runtime.call_soon(self._connection.pause_writing)
+        self._stage.node(self.node).runtime.call_soon(self._connection.pause_writing)
 
     def half_close(self) -> None:
         """Close the client's sending side."""
@@ -74,11 +74,11 @@ class Client(Transport):
         """Send ``commands`` as a pipeline without waiting for replies."""
         self._connection.data_received(b"".join(command(*each) for each in commands))
 
-    def replies(self, count: int) -> list[bytes]:
+    def replies(self, count: int, limit_s: float = TIMEOUT_S) -> list[bytes]:
         """Run the simulation until ``count`` more replies have arrived, and return them."""
         replies: list[bytes] = []
         while len(replies) < count:
-            self._stage.until(lambda: end_of_reply(self.data) is not None)
+            self._stage.until(lambda: end_of_reply(self.data) is not None, limit_s)
             end = end_of_reply(self.data)
             replies.append(self.data[:end])
             self.data = self.data[end:]

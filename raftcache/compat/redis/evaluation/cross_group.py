@@ -25,10 +25,12 @@ from raftcache.cache.engine.fiber import Fiber, checkpoint, checkpointed, wait
 from raftcache.cache.engine.participant import all_keys
 from raftcache.cache.engine.registry import keys_used
 from raftcache.cache.engine.sessions import fingerprint
+from raftcache.cache.errors import TrialExpiredError
 from raftcache.cache.keyspace.store import Cache
 from raftcache.cache.keyspace.table import Table
 from raftcache.cache.ops import (
     LIMITS,
+    POSTPONED,
     Atomic,
     Effects,
     Export,
@@ -39,8 +41,9 @@ from raftcache.cache.ops import (
     Result,
     Status,
 )
+from raftcache.cache.types.allowance import Claim
 from raftcache.cluster import packing
-from raftcache.cluster.batches import FinishCallback, extended, size_of
+from raftcache.cluster.batches import DECLINED, FinishCallback, extended, size_of
 from raftcache.cluster.replica.replica import Replica
 from raftcache.cluster.txn import coordinator
 from raftcache.cluster.txn.coordinator import (
@@ -102,6 +105,7 @@ class CrossGroupCommandEvaluator(CrossGroupEvaluator):
     ) -> None:
         self.transactions, self.replicas = transactions, replicas
         self._host, self.near_prefixes = host, near_prefixes
+        self.allowance = host.allowance
         self._fibers: dict[Fiber, None] = {}
 
     def begin(
@@ -122,6 +126,7 @@ class CrossGroupCommandEvaluator(CrossGroupEvaluator):
                 results = [Result(Status.INVALID)]
             finally:
                 del self._fibers[fiber]
+                evaluation.claim.release()
             # Leave the fiber, because the callbacks may run code that must not be suspended.
             self.transactions.runtime.call_soon(evaluation.end, results, finish, on_end)
 
@@ -133,13 +138,13 @@ class CrossGroupCommandEvaluator(CrossGroupEvaluator):
         for fiber in [*self._fibers]:
             fiber.cancel()
 
-    def overlay(self, reader: KeyReader) -> ClusterOverlay:
+    def overlay(self, reader: KeyReader, claim: Claim) -> ClusterOverlay:
         """Return a new overlay of all groups at the current time."""
-        settings = Cache(Table)
-        settings.limits = self.transactions.router.limits.work
         caches = [replica.machine.cache for replica in self.replicas.values()]
+        settings = Cache(type(caches[0].table) if caches else Table)
+        settings.limits = self.transactions.router.limits.work
         settings.notifies = not caches or any(cache.notifies for cache in caches)
-        overlay = ClusterOverlay(reader, settings, int(self._host.wall() * 1000))
+        overlay = ClusterOverlay(reader, settings, int(self._host.wall() * 1000), claim)
         overlay.run_script = self._host.run_script
         return overlay
 
@@ -156,6 +161,8 @@ class _Evaluation:
         forwarded: ForwardedRuns,
     ) -> None:
         self._renew, self._forwarded = renew, forwarded
+        self.claim = Claim(owner.allowance)
+        self.claim.on_trial = len(ops) > 1
         self._owner, self._transactions = owner, owner.transactions
         self._runtime, self._deadline = owner.transactions.runtime, deadline
         first = ops[0]
@@ -285,8 +292,13 @@ class _Evaluation:
             reader.prefetch(self._keys)
             try:
                 overlay, results = self._evaluate(reader)
+                while not self.claim.exceeded and reader.read_guessed():
+                    mark("cross-group command evaluated again with the keys that it needs")
+                    overlay, results = self._evaluate(reader)
             except ReadFailedError as error:
                 return [error.result]
+            except TrialExpiredError:
+                return [POSTPONED]
             parts = overlay.parts(home)
         if not home and not any(part.changes or part.missed for _, part in parts):
             locked = set() if self._lock is None else self._lock.keys
@@ -299,9 +311,10 @@ class _Evaluation:
     def _evaluate(self, reader: KeyReader) -> tuple[ClusterOverlay, Sequence[Result]]:
         """Evaluate leading operations on a new overlay, and drop the rest from ``_ops``.
 
-        ``ReadFailedError`` propagates only from the first operation.
+        ``ReadFailedError`` and ``TrialExpiredError`` propagate only from the first operation.
         """
-        overlay, results, size = self._owner.overlay(reader), list[Result](), 0
+        overlay, results, size = self._owner.overlay(reader, self.claim), list[Result](), 0
+        self.claim.exceeded = False
         overlay.unlock, started = self._unlock, self._runtime.now()
         changed = overlay.changed = list[bytes]() if self._near_prefixes else None
         for op in self._ops:
@@ -311,8 +324,15 @@ class _Evaluation:
                     if changed.pop().startswith(self._near_prefixes):
                         mark("write to a near cache key is evaluated separately")
                         raise ReadFailedError(Result(Status.LOCKED))
+                if self.claim.exceeded and results:
+                    raise TrialExpiredError(b"")
+                if self.claim.exceeded:
+                    # This error is valid without the reads, whose validation would be expensive.
+                    self._ops, self._keys = (op,), {}
+                    overlay.effects()  # frees its memory gradually
+                    return self._owner.overlay(reader, self.claim), [result]
                 results.append(result)
-            except ReadFailedError:
+            except (ReadFailedError, TrialExpiredError):
                 if not results:
                     raise
                 self._ops = self._ops[: len(results)]  # the failed operation has used keys
@@ -392,6 +412,8 @@ class _Evaluation:
         for vote in votes:
             if vote.status is Status.CREATED:  # an earlier attempt of the session has committed
                 return [replace(vote, status=Status.OK)]
+        if DECLINED in votes:
+            return [DECLINED]
         reason = next((vote for vote in votes if vote.status not in _TRANSIENT), None)
         # The reason may be a result of the evaluation, which is valid only if every group agrees.
         if reason is None or (statuses & _TRANSIENT) - {Status.OK}:

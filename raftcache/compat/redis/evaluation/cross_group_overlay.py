@@ -2,14 +2,20 @@
 
 A key comes from the local replica if this node leads its group. Any other key is read linearizably.
 A collection is then still taken from the local replica, if there is one, so that its elements are
-not transferred.
+not transferred. After a few such reads from a group, its local replica is recent enough to serve
+the remaining keys. A stale value only makes the validation fail.
+
+Without a local replica, a round trip for each of 100,000 keys would exceed ``max_command_time``.
+The reader then guesses that further keys are missing, so that the evaluation reveals their names.
+It reads them in batches, and the evaluation is repeated (the reconnaissance queries of Thomson et
+al., "Calvin", SIGMOD 2012).
 """
 
 from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from typing import Any, Final
+from typing import Any, Final, Literal
 
 from msgspec.structs import replace
 
@@ -19,6 +25,7 @@ from raftcache.cache.engine.sessions import Sessions
 from raftcache.cache.keyspace.store import Cache
 from raftcache.cache.keyspace.table import Entry, Table
 from raftcache.cache.ops import KEEP_TTL, Change, Effects, Export, Get, Result, Status
+from raftcache.cache.types.allowance import Claim
 from raftcache.cache.types.collection import Value, unpack
 from raftcache.cache.types.meter import Meter
 from raftcache.cluster.batches import FinishCallback
@@ -32,6 +39,11 @@ UNCOMMITTED: Final = 2**55
 """Base of the provisional versions, which each group replaces. No stored key reaches it."""
 READ_KEYS: Final = 1024
 """Maximum number of keys that one request prefetches for a cross-group evaluation."""
+MAX_SINGLE_READS: Final = 2
+"""Undeclared keys per group that are read one at a time before the local follower is used."""
+GUESS_AFTER_READS: Final = 128
+"""The same for a group without a local replica, before its keys are guessed."""
+MAX_GUESSING_RUNS: Final = 2
 CATCH_UP_DELAYS_S: Final = (0.0, 0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1)
 """Delays for the local replica to catch up, after which a value is fetched from the leader."""
 
@@ -64,6 +76,12 @@ class KeyReader:
         self.group_of = transactions.slots.group_of
         self.found: dict[bytes, tuple[Result, Value | None]] = {}
         """For each key, the result of a ``Get`` and the value, if the key exists."""
+        self._single_reads = [0] * transactions.slots.groups
+        self._recent: dict[int, Replica] = {}
+        self._guessed: list[bytes] = []
+        self._guessing_runs = 0
+        self.bytes = 0
+        """Size of the values that were transferred."""
         self._in_flight: tuple[FinishCallback, float, float] | None = None
         """The callback, monotonic start time and original deadline of the read in flight."""
 
@@ -89,10 +107,19 @@ class KeyReader:
             if key not in self.found and self._read_local(key) is None
         ]
         for start in range(0, len(remote), READ_KEYS):
+            if self.bytes > self._router.limits.work.size // 2:
+                break  # the evaluation reads the rest, within its allowance
             ops = [self._operation(key) for key in remote[start : start + READ_KEYS]]
             for op, result in zip(ops, self._submit(ops), strict=True):
                 self.add(op, result)
                 checkpoint()
+
+    def read_guessed(self) -> bool:
+        """Prefetch the guessed keys. Return whether there were any, which voids the evaluation."""
+        guessed, self._guessed = self._guessed, []
+        self._guessing_runs += 1
+        self.prefetch(guessed)
+        return bool(guessed)
 
     def get(self, key: bytes) -> tuple[Result, Value | None]:
         """Return the ``Get`` result and the value of ``key``, or raise ``ReadFailedError``."""
@@ -101,6 +128,7 @@ class KeyReader:
         if (local := self._read_local(key)) is not None:
             self.found[key] = local
         else:
+            self._single_reads[self.group_of(key)] += 1
             for op in dict.fromkeys((self._operation(key), Export(key))):
                 (result,) = self._submit((op,))
                 if self.add(op, result) or result.status not in _FOUND:
@@ -115,6 +143,7 @@ class KeyReader:
     def add(self, op: Any, result: Result) -> bool:
         """Cache the result of a read, and return whether the key's value is now known."""
         key, is_string = op.key, result.status is Status.OK
+        self.bytes += len(result.value or b"")
         if result.status is Status.NOT_FOUND:
             self.found[key] = result, None
         elif result.status not in _FOUND:
@@ -146,11 +175,45 @@ class KeyReader:
         return results
 
     def _read_local(self, key: bytes) -> tuple[Result, Value | None] | None:
-        """Read ``key`` if this node leads its group and no transaction has locked it."""
-        replica = self._replicas.get(self.group_of(key))
-        if replica is None or not replica.raft.leader_ready:
+        """Read ``key`` if the local replica is recent enough and no transaction has locked it."""
+        replica = self._recent_replica(self.group_of(key))
+        if replica is None or key in replica.machine.participant.locks:
             return None
-        return None if key in replica.machine.participant.locks else _copy(replica, key)
+        return _copy(replica, key)
+
+    def _recent_replica(self, group: int) -> Replica | None:
+        replica = self._recent.get(group)
+        if replica is None and (replica := self._replicas.get(group)) is not None:
+            synchronized = self._single_reads[group] >= MAX_SINGLE_READS
+            if not (replica.raft.leader_ready or (synchronized and replica.raft.nearly_caught_up)):
+                return None
+            self._recent[group] = replica
+        return replica
+
+    def entry(self, key: bytes) -> Entry | Literal[False] | None:
+        """Return a local entry without expiration, None for a missing key, or False to use ``get``.
+
+        This shortcut lets a script that purges a job queue use 500,000 keys within its deadline.
+        """
+        if key in self.found:
+            return False
+        group = self.group_of(key)
+        replica = self._recent.get(group)
+        if replica is None and self._may_guess(group):
+            self._guessed.append(key)
+            return None
+        if replica is None or replica.applying:
+            return False
+        machine = replica.machine
+        if key in machine.participant.locks:
+            return False
+        entry = machine.cache.table.get(key)
+        return entry if entry is None or not entry.deadline else False
+
+    def _may_guess(self, group: int) -> bool:
+        return self._guessing_runs < MAX_GUESSING_RUNS and (
+            self._single_reads[group] >= GUESS_AFTER_READS or buggify("key guessed to be missing")
+        )
 
     def _await_version(self, key: bytes, version: int) -> tuple[Result, Value | None] | None:
         """Read ``key`` locally, after waiting briefly for at least ``version``."""
@@ -192,8 +255,10 @@ class ClusterOverlay(Overlay):
 
     all_groups = True
 
-    def __init__(self, reader: KeyReader, settings: Cache, now_ms: int) -> None:
-        super().__init__(settings, _NO_SESSIONS, (), now_ms, 0, UNCOMMITTED, lambda key: True)
+    def __init__(self, reader: KeyReader, settings: Cache, now_ms: int, claim: Claim) -> None:
+        super().__init__(
+            settings, _NO_SESSIONS, (), now_ms, 0, UNCOMMITTED, lambda key: True, claim
+        )
         self.deferred = None
         self._reader = reader
         self._dates: set[int] = set()
@@ -204,7 +269,12 @@ class ClusterOverlay(Overlay):
         """The keys that were read or written."""
         return self._stored.keys()
 
+    def _temporary_bytes(self) -> int:
+        return super()._temporary_bytes() + self._reader.bytes
+
     def _fetch(self, key: bytes) -> Entry | None:
+        if (entry := self._reader.entry(key)) is not False:
+            return entry
         read, value = self._reader.get(key)
         if value is None:
             return None
@@ -214,7 +284,10 @@ class ClusterOverlay(Overlay):
         return Entry(value, read.version, deadline, flags, read.number, read.token)
 
     def _missing_since(self, key: bytes) -> int:
-        return self._version if key in self._pending else self._reader.get(key)[0].number
+        if key in self._pending:
+            return self._version
+        read, value = self._reader.get(key)
+        return read.number if value is None else self._version  # created since ``_fetch``
 
     def _can_refer(self, key: bytes, source: bytes) -> bool:
         return source == key or self._reader.group_of(key) == self._reader.group_of(source)

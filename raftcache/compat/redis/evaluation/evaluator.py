@@ -14,6 +14,11 @@ served round-robin, in short time slices, until the log entry is full. A pipelin
 locked key waits for the lock, and the others continue. The unfinished part of a batch stays at the
 leader until some of its results are due. The router then receives those results, and resubmits the
 rest.
+
+Slow operations must not monopolize the group, however many connections send them. After an
+evaluation that took longer than ``TRIAL_S``, the group *rests* for half as long. Operations that
+arrived before the end of the rest get only a trial. Those that exceed it move to the slow queue,
+from which one is *promoted* to a full evaluation after each rest.
 """
 
 from __future__ import annotations
@@ -34,18 +39,20 @@ from raftcache.cache.engine.long_replies import resolve_placeholders
 from raftcache.cache.engine.participant import Lockable
 from raftcache.cache.engine.sessions import fingerprint
 from raftcache.cache.engine.written_keys import SINGLE_KEY
-from raftcache.cache.errors import CrossGroupError, KeyLockedError
+from raftcache.cache.errors import CrossGroupError, KeyLockedError, TrialExpiredError
 from raftcache.cache.ops import (
     POSTPONED,
     Atomic,
     Effects,
     Eval,
+    Idempotent,
     Op,
     Packed,
     Prepare,
     Result,
     Status,
 )
+from raftcache.cache.types.allowance import TRIAL_S, Allowance, Claim
 from raftcache.cluster import packing
 from raftcache.cluster.batches import (
     ENCODED_TOO_LARGE,
@@ -86,6 +93,8 @@ MAX_HOLD_S: Final = 0.1
 """The results of an unfinished pipeline are returned after this time, to restart its timeout."""
 MAX_HELD_BYTES: Final = 1024 * 1024
 """Maximum size of the results that the leader keeps for an unfinished batch."""
+REST_FRACTION: Final = 0.5
+"""Duration of a rest, relative to the preceding evaluation."""
 
 _LOCKED: Final = Result(Status.LOCKED)
 _CROSS_GROUP: Final = Result(Status.CROSS_GROUP)
@@ -99,6 +108,7 @@ class EvaluatorHost(Protocol):
 
     run_script: Callable[[Eval, Overlay], Result]
     reply_builder: ReplyBuilder
+    allowance: Allowance
 
     def wall(self) -> float:
         """Return the cluster time in seconds."""
@@ -145,6 +155,7 @@ class _Submission:
     """One attempt to execute a batch of commands at the leader, and its results so far."""
 
     __slots__ = (
+        "arrived",
         "batch",
         "due",
         "ended",
@@ -168,6 +179,7 @@ class _Submission:
         """Number of pipelines whose log entry is in flight or whose replies are being encoded."""
         self.progress = False
         """Whether at least one operation of the batch has a final result."""
+        self.arrived = now
         self.since = now
         """Monotonic time of the first final result or, until then, of the batch's arrival."""
         self.held_bytes = 0
@@ -179,7 +191,16 @@ class _Submission:
 class _Pipeline:
     """The operations of one client, as a range of indexes into a batch."""
 
-    __slots__ = ("applied", "crosses", "evaluated", "lock", "long_replies", "stop", "submission")
+    __slots__ = (
+        "applied",
+        "crosses",
+        "evaluated",
+        "lock",
+        "long_replies",
+        "slow",
+        "stop",
+        "submission",
+    )
 
     def __init__(self, submission: _Submission, start: int, stop: int) -> None:
         self.submission, self.stop = submission, stop
@@ -191,6 +212,8 @@ class _Pipeline:
         """Whether the next operation to evaluate needs a key of another group."""
         self.long_replies: Sequence[Iterator[bytes]] = ()
         """The large replies of evaluated operations that have yet to be encoded."""
+        self.slow = False
+        """Whether the next operation has exceeded its trial."""
 
 
 class _Evaluation:
@@ -198,6 +221,7 @@ class _Evaluation:
 
     __slots__ = (
         "bytes",
+        "claim",
         "effects",
         "fiber",
         "needs_memory",
@@ -212,8 +236,8 @@ class _Evaluation:
 
     fiber: Fiber
 
-    def __init__(self, started: float) -> None:
-        self.started = started
+    def __init__(self, started: float, claim: Claim) -> None:
+        self.started, self.claim = started, claim
         self.operations = self.bytes = 0
         self.staged = False
         """Whether chunks of the effects have been proposed in advance, as ``Stage`` log entries."""
@@ -246,6 +270,10 @@ class CommandEvaluator(Evaluator):
         self._epoch_ms = 0
         self._submissions: dict[_Submission, None] = {}
         self._runnable: deque[_Pipeline] = deque()
+        self._slow: deque[_Pipeline] = deque()
+        self._promoted: _Pipeline | None = None
+        self._rest_until = 0.0
+        leader.machine.cache.allowance = host.allowance
         self._prepares_next = False
         self._first_budgets: dict[bool, int] = {}
         """The budget when operations began to wait for memory. The key is True for ``Prepare``."""
@@ -322,7 +350,9 @@ class CommandEvaluator(Evaluator):
 
     def start(self, epoch_ms: int) -> None:
         self._epoch_ms = epoch_ms
-        evaluation = self._evaluation = _Evaluation(self._runtime.now())
+        evaluation = self._evaluation = _Evaluation(
+            self._runtime.now(), Claim(self._host.allowance)
+        )
         prepares = bool(self.prepares) and (self._prepares_next or not self._runnable)
         self._prepares_next = not prepares
         run = self._evaluate_prepares if prepares else self._evaluate_pipelines
@@ -334,13 +364,22 @@ class CommandEvaluator(Evaluator):
             run(evaluation)
         except Exception as error:  # ``finish`` fails the operations that have no effects
             self._runtime.call_soon(reraise, error)
-        self._leader.metrics.evaluation_seconds.observe(self._runtime.now() - evaluation.started)
+        finally:
+            evaluation.claim.release()
+            now = self._runtime.now()
+            elapsed_s = now - evaluation.started
+            # Trials must not prolong the rest, or they would starve the slow queue.
+            if elapsed_s > TRIAL_S and (evaluation.staged or not evaluation.claim.on_trial):
+                self._rest_until = max(self._rest_until, now + REST_FRACTION * elapsed_s)
+        self._leader.metrics.evaluation_seconds.observe(elapsed_s)
         self._schedule()
 
-    def _overlay(self) -> Overlay:
+    def _overlay(self, evaluation: _Evaluation) -> Overlay:
         """Return a new overlay of the applied state, at the current time."""
         now_ms, epoch_ms = self._leader.clock.now_ms(), self._epoch_ms
-        overlay = overlay_on(self._leader.machine, now_ms, epoch_ms, owns=self._owns)
+        overlay = overlay_on(
+            self._leader.machine, now_ms, epoch_ms, owns=self._owns, claim=evaluation.claim
+        )
         overlay.run_script = self._host.run_script
         return overlay
 
@@ -376,14 +415,17 @@ class CommandEvaluator(Evaluator):
         )
 
     def _evaluate_pipelines(self, evaluation: _Evaluation) -> None:
-        overlay = self._overlay()
+        overlay = self._overlay(evaluation)
         # Operations that arrive from now on must not take effect at the overlay's earlier time.
         queue, self._runnable = self._runnable, deque()
+        slow_op: Op | None = None
         try:
             if self.waiters is not None:
                 evaluation.serving = self.waiters.attach(overlay)
                 evaluation.serving.serve()
             while queue and not self._is_full(evaluation, overlay.work):
+                if queue[0] is self._promoted and evaluation.pipelines:
+                    break  # their results must not wait for it
                 pipeline = queue.popleft()
                 submission = pipeline.submission
                 if submission.due or submission.batch.is_abandoned(evaluation.started):
@@ -392,8 +434,12 @@ class CommandEvaluator(Evaluator):
                 if pipeline not in evaluation.pipelines:
                     evaluation.pipelines[pipeline] = None
                     submission.pending += 1
+                evaluation.claim.on_trial = self._is_on_trial(pipeline)
+                started = self._runtime.now()
                 if self._run_slice(evaluation, pipeline, overlay):
                     queue.append(pipeline)
+                if self._runtime.now() - started > MAX_EVALUATION_S:
+                    slow_op = submission.ops[pipeline.evaluated - (not pipeline.slow)]
                 if buggify("evaluation suspended"):
                     self._sleep(self._runtime.random.random() * MAX_HOLD_S / 4)
                 elif queue:
@@ -401,6 +447,10 @@ class CommandEvaluator(Evaluator):
         finally:
             unserved = [each for each in queue if each not in evaluation.pipelines]
             self._runnable.extendleft(reversed(unserved))
+        if slow_op is not None:
+            self._runnable = _similar_last(self._runnable, slow_op)
+            if not evaluation.claim.on_trial:
+                self._slow = _similar_last(self._slow, slow_op)
         if evaluation.operations or evaluation.serving:
             ops = (
                 op for x in evaluation.pipelines for op in x.submission.ops[x.applied : x.evaluated]
@@ -409,6 +459,30 @@ class CommandEvaluator(Evaluator):
                 evaluation.effects = self._stage(evaluation, overlay.effects())
             else:
                 evaluation.needs_memory = True
+
+    def _is_on_trial(self, pipeline: _Pipeline) -> bool:
+        """Return whether the next slice of ``pipeline`` is a trial. This uses up a promotion."""
+        if pipeline is self._promoted:
+            self._promoted, pipeline.submission.batch.working = None, False
+            return False
+        resting = pipeline.submission.arrived < self._rest_until or buggify("command put on trial")
+        return bool(resting or self._slow or self._promoted)
+
+    def _promote(self) -> None:
+        """Queue the next slow pipeline behind the runnable ones, unless the group is resting."""
+        if self._promoted is not None and self._promoted.submission.due:
+            self._promoted = None
+        self._slow = deque(each for each in self._slow if not each.submission.due)
+        for pipeline in self._slow:
+            mark("slow command is queued")
+            pipeline.submission.batch.working = True
+        may_be_slow = self._evaluation is not None and not self._evaluation.claim.on_trial
+        if self._promoted or may_be_slow or self._runtime.now() < self._rest_until:
+            return
+        if self._slow:
+            self._promoted = self._slow.popleft()
+            self._runnable.append(self._promoted)
+            self._update()
 
     def _admit(self, overlay: Overlay, ops: Iterable[Op], *, prepare: bool) -> bool:
         """Return whether the effects of ``ops`` may be logged without waiting for more memory."""
@@ -461,6 +535,7 @@ class CommandEvaluator(Evaluator):
         ops, results, deferred = submission.ops, submission.results, overlay.deferred.deferred
         size = submission.batch.size // len(ops) + 1
         index = start = pipeline.evaluated
+        pipeline.slow = False
         count = (
             min(MAX_EVALUATION_OPERATIONS, MAX_EVALUATION_BYTES // size) // SLICES_PER_EVALUATION
         )
@@ -491,6 +566,8 @@ class CommandEvaluator(Evaluator):
                 try:
                     if index == locked_at:
                         raise KeyLockedError(b"")
+                    if type(op) is Packed and evaluation.claim.on_trial:
+                        raise TrialExpiredError(b"")  # decoding it cannot be aborted
                     if serving is not None:
                         serving.admit(op)
                     if type(op) is Packed:
@@ -506,7 +583,7 @@ class CommandEvaluator(Evaluator):
                 if serving is not None and light is None:
                     serving.serve()
         except KeyLockedError as error:
-            pipeline.lock = error.key
+            pipeline.lock, pipeline.slow = error.key, type(error) is TrialExpiredError
             if light is not None:
                 index = light[0]
                 overlay.roll_back(light[1])
@@ -522,6 +599,7 @@ class CommandEvaluator(Evaluator):
 
     def _evaluate_prepares(self, evaluation: _Evaluation) -> None:
         leader, work = self._leader, 0
+        evaluation.claim.on_trial = True
         while self.prepares and not self._is_full(evaluation, work):
             batch: Batch | None = self.prepares.popleft()
             if batch is not None and batch.kind is not BatchKind.WRITE:
@@ -531,11 +609,14 @@ class CommandEvaluator(Evaluator):
                 evaluation.operations += len(batch.ops)
                 evaluation.bytes += batch.size
                 for op in batch.ops:
+                    if prepared and self._runtime.now() - evaluation.started > TRIAL_S:
+                        self._postpone_rest(evaluation, batch)
+                        return
                     logged: Any = op
                     if batch.kind is BatchKind.WRITE:
                         admitted = leader.demand.admit(_growth_of(op), size_of(op))
                     else:
-                        overlay = self._overlay()
+                        overlay = self._overlay(evaluation)
                         logged = self._evaluate_prepare(overlay, logged)
                         work += overlay.work
                         admitted = self._admit(overlay, (), prepare=True)
@@ -562,15 +643,16 @@ class CommandEvaluator(Evaluator):
     def _evaluate_prepare(self, overlay: Overlay, op: Prepare) -> Prepare:
         """Return the evaluated ``Prepare`` to log.
 
-        A failure is logged too, as a no vote, because the group may already have voted.
+        A failure is logged too, as a no vote, because the group may already have voted. A slow
+        transaction is left to the sequencer, where it has one deadline and blocks no group.
         """
         now_ms = overlay.cache.time_ms
         try:
             return evaluate_prepare(overlay, op)
+        except (CrossGroupError, TrialExpiredError):
+            result = _CROSS_GROUP
         except KeyLockedError:
             result = Result(Status.ABORTED, number=now_ms)
-        except CrossGroupError:
-            result = _CROSS_GROUP
         except Exception as error:
             self._runtime.call_soon(reraise, error)
             result = _INVALID
@@ -686,6 +768,8 @@ class CommandEvaluator(Evaluator):
             pipeline.applied = stop
             # The client's node needs a reply before a near cache lease expires.
             leased = pipeline.lock is not None and self._leader.leases.blocks(pipeline.lock)
+            if leased and stop + 1 < pipeline.stop:
+                self._leader.leases.revoke_ahead(submission.ops[stop : pipeline.stop])
             if (stop > start or leased) and not submission.progress:
                 submission.progress, submission.since = True, now
             if stop == pipeline.stop:
@@ -694,8 +778,14 @@ class CommandEvaluator(Evaluator):
                 continue
             submission.held_bytes += total_value_bytes(submission.results[start:stop])
             submission.due |= submission.held_bytes > MAX_HELD_BYTES
-            (self._runnable if pipeline.lock is None else self.blocked).append(pipeline)
+            if pipeline.slow:
+                pipeline.lock = None
+                self._slow.append(pipeline)
+            else:
+                (self._runnable if pipeline.lock is None else self.blocked).append(pipeline)
         self._settle(ready, now)
+        if self._slow:
+            self._promote()
 
     def _on_replies_built(self, pipeline: _Pipeline, replies: Sequence[Result]) -> None:
         pipeline.submission.batch.working = False
@@ -799,6 +889,8 @@ class CommandEvaluator(Evaluator):
         self._update()
 
     def on_timer(self) -> None:
+        if self._slow or self._promoted:
+            self._promote()
         if not (self._submissions or self._evaluation or self.blocked):
             return
         now, evaluation = self._runtime.now(), self._evaluation
@@ -806,8 +898,8 @@ class CommandEvaluator(Evaluator):
             each.submission.batch.is_abandoned(now) for each in evaluation.pipelines
         ):
             self.cancel()
-        for submission in self._submissions if self._leader.busy else ():
-            if not submission.progress:
+        for submission in self._submissions:
+            if not submission.progress and (submission.batch.working or self._leader.busy):
                 submission.since = now  # resubmitting the batch would gain nothing
         for_each([*self._submissions], lambda each: self._end_if_due(each, now, _NOT_APPLIED))
         if self._runnable:  # ended batches would accumulate behind a large command
@@ -842,6 +934,22 @@ def _end_serving(
         serving.end(_NOT_APPLIED if invalid else outcome)
     finally:
         ended(batch, outcome, results)
+
+
+def _similar_last(pipelines: Iterable[_Pipeline], slow: Op) -> deque[_Pipeline]:
+    """Order ``pipelines`` by how much their next operation resembles ``slow``.
+
+    The leader cannot tell which connections belong to one client, but their requests are alike.
+    """
+    traits = _traits(slow)
+    return deque(
+        sorted(pipelines, key=lambda x: len(traits & _traits(x.submission.ops[x.evaluated])))
+    )
+
+
+def _traits(op: Op) -> set[object]:
+    op = op.op if type(op) is Idempotent else op
+    return {type(op), *((name, getattr(op, name, None)) for name in ("name", "key", "user", "sha"))}
 
 
 def _growth_of(op: Op) -> int:

@@ -24,6 +24,7 @@ from raftcache.cache.keyspace.notifications import Event, with_implicit_events
 from raftcache.cache.keyspace.store import Cache
 from raftcache.cache.keyspace.table import Edit, Entry, new_entry
 from raftcache.cache.ops import Call, Delete, Execute, ExecuteMany, Query, Result, Set, Status
+from raftcache.cache.types.allowance import Claim
 from raftcache.cache.types.collection import Value, length_of
 from raftcache.cache.types.meter import Meter, charge
 from raftcache.compat.redis.commands import COMMANDS_BY_NAME, CommandSpec, StringUpdate
@@ -321,14 +322,19 @@ def deferred_query(
     """
     entries = {key: live(key) for key in (op.key, *_keys(op))}
     unix_ms = time_ms + cache.epoch_ms
+    claim = Claim(cache.allowance)
 
     def evaluate(meter: Meter) -> tuple[Reply, Args, int]:
         cache.allow(meter)
+        claim.begin(lambda: meter.bytes)
         return _read(op, entries.get, unix_ms)
 
     def chunks() -> Iterator[bytes]:
-        reply, args, _ = yield from in_steps(evaluate, b"")
-        yield from encode_chunks(reply, args.resp3)
+        try:
+            reply, args, _ = yield from in_steps(evaluate, b"", claim.check)
+            yield from encode_chunks(reply, args.resp3)
+        finally:
+            claim.release()
 
     first, size = entries[op.key], _stored_bytes(op, entries.get)
     return sink.defer(CollectionReply(chunks(), size), 0 if first is None else first.version)

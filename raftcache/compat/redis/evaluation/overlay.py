@@ -12,6 +12,7 @@ been installed, even if the operations only read.
 from __future__ import annotations
 
 from collections.abc import Callable, Container, Iterable, Sequence
+from functools import partial
 from itertools import chain, islice
 from typing import Any, Final, cast
 
@@ -66,7 +67,7 @@ from raftcache.cache.ops import (
     Set,
     Status,
 )
-from raftcache.cache.types.collection import Collection
+from raftcache.cache.types.allowance import Claim
 from raftcache.cache.types.meter import STEP_WORK, Meter, charge
 from raftcache.cache.types.runs import paced
 from raftcache.compat.redis.commands import COMMANDS_BY_NAME
@@ -80,8 +81,11 @@ _EDIT_BYTES: Final = 64
 """Overhead in bytes that is counted for each partial overwrite of a string."""
 _CHANGE_BYTES: Final = 32
 """Approximate encoded size of a key's metadata in an ``Effects``."""
+_KEY_BYTES: Final = 256
+"""Approximate temporary memory for each key that an operation uses."""
 
 _UNSEEN: Final[Any] = object()
+_ABORTED: Final = Result(Status.ABORTED)
 _OUT_OF_MEMORY: Final = Result(Status.OUT_OF_MEMORY)
 
 _Edits = tuple[Any, Chunks, int]
@@ -119,10 +123,12 @@ class _CacheView(Cache):
     time_ms = 0
     min_budget = 0
 
-    def __init__(self, cache: Cache, time_ms: int, epoch_ms: int, leases: Any) -> None:
+    def __init__(
+        self, cache: Cache, time_ms: int, epoch_ms: int, leases: Any, claim: Claim
+    ) -> None:
         self.__dict__.update(cache.__dict__)
         self.time_ms, self.epoch_ms, self.refresh_leases = time_ms, epoch_ms, leases
-        self.meter, self.reply_bytes = Meter(checkpoint), 0
+        self.meter, self.reply_bytes = Meter(partial(_pause, claim)), 0
 
     def fits(self, key: bytes, cost: int) -> bool:
         if 0 < self.table.budget < cost:
@@ -176,9 +182,11 @@ class Overlay(Transaction):
         epoch_ms: int,
         version: int,
         owns: Callable[[bytes], bool],
+        claim: Claim,
     ) -> None:
         self._leases = _Leases(cache)
-        self.cache = _CacheView(cache, time_ms, epoch_ms, self._leases)
+        self.claim = claim
+        self.cache = _CacheView(cache, time_ms, epoch_ms, self._leases, claim)
         self._sessions, self._locks, self._owns = sessions, locks, owns
         self._base = self._version = self._operation_base = version
         self._stored_entries = len(cache.table)
@@ -253,13 +261,8 @@ class Overlay(Transaction):
         """Number of keys that the operations have read or written."""
         return len(self._stored)
 
-    def count_elements(self) -> int:
-        """Count the used keys and their elements. This may suspend the fiber."""
-        total = 0
-        for key, stored in checkpointed(self._stored.items()):
-            values = [each[0] for each in (stored, self._entries.get(key)) if each is not None]
-            total += 1 + max((len(x) for x in values if isinstance(x, Collection)), default=0)
-        return total
+    def _temporary_bytes(self) -> int:
+        return self.size + _KEY_BYTES * len(self._stored)
 
     @property
     def script_savepoint(self) -> Savepoint:
@@ -345,11 +348,24 @@ class Overlay(Transaction):
         """
         if self._native and (result := core.evaluate(self, op)) is not None:
             return result
-        cache = self.cache
-        if not self._running:
-            cache.allow(cache.meter)
-            self._operation_base, self.cost, self._needs_memory = self._version, 0, False
-        spec = OPERATIONS.get(type(op))
+        if self._running:
+            return self._evaluate(op)
+        self._begin()
+        try:
+            return self._evaluate(op)
+        finally:
+            self.claim.end()
+
+    def pause(self) -> None:
+        _pause(self.claim)
+
+    def _begin(self) -> None:
+        self.cache.allow(self.cache.meter)
+        self.claim.begin(self._temporary_bytes)
+        self._operation_base, self.cost, self._needs_memory = self._version, 0, False
+
+    def _evaluate(self, op: Any) -> Result:
+        cache, spec = self.cache, OPERATIONS.get(type(op))
         try:
             if spec is not None and not spec.multi_key:
                 return cache.meter.run(self._evaluate_one, op, spec)
@@ -378,8 +394,11 @@ class Overlay(Transaction):
 
     def evaluate_part(self, op: Any, reply_bytes: int) -> Result:
         """Evaluate a slice as the overlay's first operation (see ``Prepare.reply_bytes``)."""
-        self.cache.allow(self.cache.meter)
-        return self._evaluate_atomically(op, None, reply_bytes)
+        self._begin()
+        try:
+            return self._evaluate_atomically(op, None, reply_bytes)
+        finally:
+            self.claim.end()
 
     def _evaluate_one(self, op: Any, spec: OperationSpec) -> Result:
         """Evaluate a single-key operation. Its handler changes nothing, so it needs no undo."""
@@ -444,10 +463,7 @@ class Overlay(Transaction):
         try:
             if type(op) is Eval:  # unlike in an ``Atomic``, it needs no savepoint of its own
                 self.long_replies, self._script = None, savepoint
-                try:
-                    result, succeeded = self.cache.meter.run(self.run_script, op, self), True
-                except LimitError as error:
-                    result, succeeded = limit_result(error), False
+                result, succeeded = self.cache.meter.run(self.run_script, op, self), True
             elif type(op) is Atomic:
                 result = evaluate(self, op, deferred, reply_bytes)
                 succeeded = result.status is Status.OK
@@ -462,6 +478,11 @@ class Overlay(Transaction):
                 return Result(Status.OUT_OF_MEMORY, parts=parts)
             keep = succeeded
             return result
+        except LimitError as error:
+            result = limit_result(error)
+            if type(op) is not Atomic:
+                return result
+            return Result(result.status, parts=(result, *[_ABORTED] * (len(op.ops) - 1)))
         finally:
             if keep:
                 self._any_needs_memory |= self._needs_memory
@@ -836,6 +857,7 @@ def overlay_on(
     epoch_ms: int = 0,
     min_version: int = 0,
     owns: Callable[[bytes], bool] = lambda key: True,
+    claim: Claim | None = None,
 ) -> Overlay:
     """Return an overlay on which to evaluate operations for the next log entry.
 
@@ -843,7 +865,8 @@ def overlay_on(
     ``owns`` returns whether a key belongs to this group.
     """
     start = machine.entry_start(now_ms, epoch_ms, min_version)
-    return Overlay(machine.cache, machine.sessions, machine.participant.locks, *start, owns)
+    claim = claim or Claim(machine.cache.allowance)
+    return Overlay(machine.cache, machine.sessions, machine.participant.locks, *start, owns, claim)
 
 
 @operation(Eval, multi_key=True, keys=lambda op: [PREFIXES[op.database] + key for key in op.keys])
@@ -859,6 +882,11 @@ def _eval(transaction: Overlay, op: Eval) -> Result:
         raise
     finally:
         transaction.long_replies = sink
+
+
+def _pause(claim: Claim) -> None:
+    checkpoint()
+    claim.check()
 
 
 def _do_nothing() -> None:

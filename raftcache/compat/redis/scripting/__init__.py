@@ -7,7 +7,6 @@
 - ``keyspace``: commands such as ``KEYS`` in scripts and transactions.
 - ``outcomes``: Pub/Sub messages and ACL denials, which return to the client's node.
 - ``runner``: runs a script in the node's process or in a sandboxed worker process.
-- ``time_limit``: the limit on the elapsed time of a script.
 - ``lua`` and ``sandbox.lua``: the interpreter, and the main program of a worker.
 - ``guards.lua``: limits on Lua's library functions in the node's process.
 - ``lua_libraries``: ``cjson``, ``cmsgpack``, ``struct`` and ``bit``.

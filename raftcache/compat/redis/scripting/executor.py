@@ -16,7 +16,7 @@ from raftcache.cache.engine.fiber import checkpoint, wait
 from raftcache.cache.engine.reply_limit import REPLY_TOO_LARGE
 from raftcache.cache.errors import CrossGroupError, LimitError, RedisError, TooLargeError
 from raftcache.cache.ops import Eval, Read, Result, Status
-from raftcache.cache.types.meter import charge
+from raftcache.cache.types.meter import PAUSE_WORK, charge
 from raftcache.cluster.messages import Publication
 from raftcache.compat.redis.commands.rendering import join_chunks
 from raftcache.compat.redis.commands.spec import TABLE, CommandSpec
@@ -26,7 +26,6 @@ from raftcache.compat.redis.scripting.keyspace import KEYSPACE_COMMANDS, Keyspac
 from raftcache.compat.redis.scripting.outcomes import Outcome
 from raftcache.compat.redis.scripting.runner import ACL_CHECK, POLL, CompileError, LuaRunner
 from raftcache.compat.redis.scripting.scripts import script_of
-from raftcache.compat.redis.scripting.time_limit import TimeLimit
 from raftcache.compat.redis.server import permissions
 from raftcache.compat.redis.server.backend import Backend
 from raftcache.compat.redis.server.commands.admin.unsupported import unsupported_hint
@@ -120,7 +119,7 @@ class ScriptCommands:
     __slots__ = (
         "_calls", "_crosses", "_database", "_declared", "_executor", "_last_key", "_max_written",
         "_native", "_op", "_outcome", "_overlay", "_published", "_read_only", "_savepoint",
-        "_script_session", "_time_limit",
+        "_script_session",
     )  # fmt: skip
 
     def __init__(
@@ -128,8 +127,8 @@ class ScriptCommands:
     ) -> None:
         self._executor, self._op, self._overlay = executor, op, overlay
         self._read_only, self._savepoint = read_only, overlay.script_savepoint
-        self._native = ENABLED and not (op.user or overlay.all_groups)
-        """Whether C may run the commands. It checks neither permissions nor groups."""
+        self._native = ENABLED and not op.user
+        """Whether C may run the commands. It checks no permissions."""
         self._last_key = overlay.keys_used + executor.max_keys
         """The script's limit on ``Overlay.keys_used``."""
         self._declared = frozenset(op.keys) if overlay.all_groups else ()
@@ -139,7 +138,6 @@ class ScriptCommands:
         self._database = self._op.database
         self._script_session: _ScriptSession | None = None
         self._outcome: Outcome | None = None
-        self._time_limit: TimeLimit | None = None
         self._calls = self._published = 0
         self._max_written = self._overlay.written + self._executor.max_memory
         self._crosses = False
@@ -191,13 +189,14 @@ class ScriptCommands:
             self._check_limits()
             checkpoint()
         outcome: Any = None
-        if self._native:
+        written = overlay.written
+        if self._native and (self._crosses or not overlay.all_groups):  # C cannot set ``_crosses``
             outcome = core.call_command(
                 overlay.evaluate, args, version == 3, self._database, self._read_only,
                 executor.max_key_bytes, executor.max_value_bytes,
             )  # fmt: skip
         reply = outcome if type(outcome) is bytes else self._call_in_python(version, args, outcome)
-        if overlay.written > self._max_written:
+        if overlay.written > written + PAUSE_WORK:
             self._check_limits()
         return reply
 
@@ -337,17 +336,13 @@ class ScriptCommands:
         return self._outcome
 
     def _check_time(self) -> bytes:
-        """Enforce the time limit. It starts at the first check, which short scripts never reach."""
-        now, keys = self._backend.now(), self._overlay.keys_used
-        if self._time_limit is None:
-            count = partial(_count_elements, self._op, self._overlay)
-            self._time_limit = TimeLimit(self._backend.limits, now, keys, count)
-        self._time_limit.check(now, keys, self._calls)
+        self._overlay.claim.check()
         return OK
 
     def _check_limits(self) -> None:
-        """Raise ``LimitError`` if the script has exceeded a limit on its effects."""
+        """Raise ``LimitError`` if the script has exceeded a limit."""
         overlay = self._overlay
+        overlay.claim.check()
         if overlay.written > self._max_written:
             reason = "wrote more than max_script_memory allows"
         elif overlay.keys_used > self._last_key:
@@ -357,8 +352,3 @@ class ScriptCommands:
         else:
             return
         raise LimitError(f"ERR the script {reason}; {_NOT_APPLIED}")
-
-
-def _count_elements(op: Eval, overlay: Overlay) -> int:
-    """Return the total number of arguments, keys and collection elements that a script uses."""
-    return len(op.keys) + len(op.args) + overlay.count_elements()

@@ -39,6 +39,7 @@ class KeyspaceView:
 
     def read(self, op: Read, groups: Sequence[int]) -> Sequence[Result]:
         """Read from each group. A failure raises ``LimitError``, which scripts cannot catch."""
+        self._check_limits()
         backend = self._backend
         results: Sequence[Result] = wait(
             partial(backend.submit_to_groups, op, groups, backend.deadline())

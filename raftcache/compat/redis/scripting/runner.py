@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Annotated, Final, NamedTuple, Protocol
+from typing import Annotated, Final, Generic, NamedTuple, Protocol, TypeVar
 
 import msgspec
 import structlog
@@ -21,8 +21,8 @@ import structlog
 from raftcache.cache.engine.fiber import checkpoint, wait
 from raftcache.cache.engine.reply_limit import REPLY_TOO_LARGE
 from raftcache.cache.errors import LimitError, RedisError
+from raftcache.cache.types.allowance import Claim
 from raftcache.compat.redis.scripting import lua
-from raftcache.compat.redis.scripting.time_limit import TimeLimit
 from raftcache.compat.redis.server.backend import Backend
 from raftcache.compat.redis.server.replies import OK, REDIS_VERSION, error
 from raftcache.native import ENABLED, core
@@ -42,11 +42,14 @@ MAX_ISOLATED_SCRIPTS: Final = 256
 """Maximum number of scripts that a node records as requiring a worker process."""
 _MAX_SKIPPED_RUNS: Final = 256
 _MIN_WORKER_TIMEOUT_S: Final = 1.0
-"""An unresponsive worker is killed after this time, or ``max_script_time`` if that is longer."""
+"""An unresponsive worker is killed after this time, or ``max_command_time`` if that is longer."""
+_SILENCE_S: Final = 0.1
+"""Interval at which a script that waits for a worker or its next message checks its deadline."""
 _MESSAGE_OVERHEAD_BYTES: Final = 1024 * 1024
 """Extra bytes allowed in a message from a worker, beyond the values that it carries."""
 _LOG_LEVELS: Final = ("debug", "info", "info", "warning")
 
+_T = TypeVar("_T")
 _log = structlog.get_logger("raftcache.scripts")
 _encode = msgspec.msgpack.Encoder().encode
 _Arguments = Annotated[list[bytes], msgspec.Meta(max_length=lua.MAX_COMMAND_ARGUMENTS)]
@@ -70,7 +73,7 @@ class ScriptHost(Protocol):
         """Run a command, and return its reply in RESP ``version`` (2 or 3).
 
         If ``version`` is ``ACL_CHECK``, return the integer reply 1 if the user may run the command,
-        and 0 otherwise. If it is ``POLL``, check the script's ``TimeLimit``, and return ``OK``.
+        and 0 otherwise. If it is ``POLL``, check the script's ``Claim``, and return ``OK``.
 
         Raises:
             RedisError: The command failed, which the script can catch. Any other exception, and
@@ -91,13 +94,13 @@ class _NoHost:
     """A ``ScriptHost`` for a script that is only compiled, and so cannot call commands."""
 
     def __init__(self, backend: Backend) -> None:
-        self._now = backend.service.runtime.now
-        self._time_limit = TimeLimit(backend.limits, self._now())
+        self._claim = Claim(backend.redis.allowance)
+        self._claim.begin(lambda: 0)
 
     def call(self, version: int, args: list[bytes], /) -> bytes:
         if version != POLL:
             raise RedisError("ERR commands cannot be called while a script is being compiled")
-        self._time_limit.check(self._now())
+        self._claim.check()
         return OK
 
     def restart(self) -> None:
@@ -135,7 +138,7 @@ class LuaRunner:
                 runtime.worker,
                 lua.__file__,
                 [*map(str, arguments)],
-                max(limits.max_script_time, _MIN_WORKER_TIMEOUT_S),
+                max(limits.max_command_time, _MIN_WORKER_TIMEOUT_S),
                 max_bytes + _MESSAGE_OVERHEAD_BYTES,
             ),
         )
@@ -227,7 +230,8 @@ class LuaRunner:
 
     def _run_in_worker(self, request: bytes, host: ScriptHost) -> bytes:
         """Run an encoded request (see ``lua.Program``), and return the script's reply."""
-        worker, inbox = self._workers.acquire(), _Inbox()
+        runtime, poll = self._backend.service.runtime, partial(host.call, POLL, [])
+        worker, inbox = self._workers.acquire(poll), _Inbox[bytes](runtime, poll)
         try:
             worker.start(request, inbox.put)
             while (message := inbox.take()).startswith(lua.QUERY):
@@ -242,11 +246,12 @@ class LuaRunner:
                     raise
                 worker.reply(reply)
         except WorkerTimeoutError:
-            limit = self._backend.limits.max_script_time
-            raise lua.ScriptLimitError(f"max_script_time ({limit:g} s)") from None
+            limit = self._backend.limits.max_command_time
+            raise lua.ScriptLimitError(f"max_command_time ({limit:g} s)") from None
         except WorkerError as failure:
             raise LimitError(f"ERR {failure}; the script was not applied") from None
         finally:
+            inbox.close()
             worker.cancel()
             self._workers.release(worker)
         kind, result = message[1:2], message[2:]
@@ -288,23 +293,39 @@ def _log_message(level: int, text: bytes) -> None:
     getattr(_log, _LOG_LEVELS[level])("script log message", text=text.decode(errors="replace"))
 
 
-class _Inbox:
-    """The queue of unread messages from a Lua worker process."""
+class _Inbox(Generic[_T]):
+    """A fiber's queue of unread messages. While none arrive, ``poll`` may abort the wait."""
 
-    def __init__(self) -> None:
-        self._messages: deque[bytes | WorkerError] = deque()
+    def __init__(self, runtime: Runtime, poll: Callable[[], object]) -> None:
+        self._runtime, self._poll = runtime, poll
+        self._messages: deque[_T | WorkerError] = deque()
         self._waiters: list[Callable[[None], None]] = []
+        self._silent = True
+        self._timer = runtime.call_later(_SILENCE_S, self._on_timer)
 
-    def put(self, message: bytes | WorkerError) -> None:
+    def close(self) -> None:
+        self._timer.cancel()
+        del self._timer  # avoid a reference cycle
+
+    def put(self, message: _T | WorkerError) -> None:
         """Add a message, and resume the fiber if it is waiting."""
         self._messages.append(message)
+        self._silent = False
         if self._waiters:
             self._waiters.pop()(None)
 
-    def take(self) -> bytes:
+    def _on_timer(self) -> None:
+        self._timer = self._runtime.call_later(_SILENCE_S, self._on_timer)
+        silent, self._silent = self._silent, True
+        if silent and self._waiters:
+            self._waiters.pop()(None)
+
+    def take(self) -> _T:
         """Wait for the next message in the current fiber, or raise ``WorkerError``."""
-        if not self._messages:
+        while not self._messages:
             wait(self._waiters.append)
+            if not self._messages:
+                self._poll()
         message = self._messages.popleft()
         if isinstance(message, WorkerError):
             raise type(message)(*message.args)  # a copy, which forms no cycle with this frame
@@ -324,23 +345,20 @@ class _WorkerPool:
         self._releases = 0
         self._timer_set = False
 
-    def acquire(self) -> Worker:
+    def acquire(self, poll: Callable[[], object]) -> Worker:
         """Return an idle worker, suspending the current fiber until there is one."""
         if self._idle and not self._waiters:
             return self._idle.pop()
-        queued: list[Callable[[Worker], None]] = []
-
-        def enqueue(finish: Callable[[Worker], None]) -> None:
-            queued.append(finish)
-            self._waiters.append(finish)
-            self._set_timer()
-
+        inbox = _Inbox[Worker](self._runtime, poll)
+        self._waiters.append(inbox.put)
+        self._set_timer()
         try:
-            return wait(enqueue)
+            return inbox.take()
         except BaseException:
-            for finish in queued:
-                self._waiters.remove(finish)
+            self._waiters.remove(inbox.put)
             raise
+        finally:
+            inbox.close()
 
     def release(self, worker: Worker) -> None:
         self._idle.append(worker)

@@ -728,7 +728,7 @@ class Connection(ClientConnection):
                 backend.call_soon(self._step, session, steps, results)
 
         if isinstance(step, RestartTimeout):
-            limit = self._started_at + backend.limits.max_command_time
+            limit = self._started_at + backend.limits.max_extension_s
             if not self._expired and self.now() < limit:
                 self._deadline = self.session.deadline()
             step = None

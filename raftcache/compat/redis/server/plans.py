@@ -45,7 +45,7 @@ class DeferredPlan(NamedTuple):
 
 
 class RestartTimeout:
-    """A step that restarts the timeout after slow planning, within ``max_command_time``."""
+    """A step that restarts the timeout after slow planning, within ``max_extension_s``."""
 
 
 Steps = Generator[

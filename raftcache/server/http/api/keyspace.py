@@ -18,6 +18,7 @@ from raftcache.cache.databases import database_of
 from raftcache.cache.keyspace.glob import MAX_PREFIX_BYTES, prefix_pattern
 from raftcache.cache.keyspace.scan import scan_position
 from raftcache.cache.ops import Clear, Get, Result, Scan, Status
+from raftcache.cluster.batches import ExtensibleDeadline
 from raftcache.cluster.prefix_deletion import PrefixDeletion
 from raftcache.cluster.service import results_from_groups
 from raftcache.server.acl import WRITE, RequiredPermissions
@@ -313,7 +314,11 @@ async def delete_prefix(request: web.Request, query: DeleteQuery) -> web.Respons
         nonlocal restarts_timeout
         if request.transport is None or request.transport.is_closing():
             raise problem_for_result(Result(Status.UNAVAILABLE))
-        deadline = service.now() + timeout_s if restarts_timeout else deadline_of(request, query)
+        deadline = (
+            ExtensibleDeadline(service.now() + timeout_s)
+            if restarts_timeout
+            else deadline_of(request, query)
+        )
         restarts_timeout = query.timeout is None
         if not server_of(request).context.access.current:
             await wait_for_user_table(request, True, deadline)

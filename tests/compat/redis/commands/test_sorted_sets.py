@@ -76,7 +76,7 @@ def test_command_over_work_limit_changes_nothing(large: Server, call: str) -> No
 def test_long_members_are_charged_by_size() -> None:
     server = Server()
     server.call("ZADD", "z", 1, b"a" * 40_000, 2, b"b" * 40_000, 3, b"c" * 40_000)
-    server.machine.cache.limits = WorkLimits(size=220_000, data_factor=0)
+    server.machine.cache.limits = WorkLimits(size=220_000)
     assert server.call("ZRANGESTORE", "to", "z", 0, 0) == b":1\r\n"
     for call in ("ZRANGESTORE to z 0 2", "ZUNION 2 z z", "ZPOPMAX z 3", "SORT z ALPHA"):
         assert b"max_work_bytes" in server.call(*call.split())

@@ -171,7 +171,7 @@ def test_suspended_evaluation_retains_no_timed_out_prepare(stage: Stage) -> None
     until_ms = leader.clock.now_ms() + 5000
     part = Atomic((call("sadd", stage.key_of(0, 1), b"a"),))
     for txn, timeout_s in (b"short", 0.1), (b"long", TIMEOUT_S):
-        prepare = Prepare(txn, ((0, until_ms),), until_ms, part, waits=True)
+        prepare = Prepare(txn, ((0, until_ms),) * 2, until_ms, part, waits=True)
         node.router.submit((prepare,), node.now() + timeout_s, votes.extend, group=0)
     stage.wait(0.5)
     assert len(leader.evaluator.prepares) == 1

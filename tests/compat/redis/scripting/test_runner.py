@@ -239,7 +239,7 @@ async def test_deeply_nested_values_return_error(lua: Lua) -> None:
 
 @pytest.mark.nightly
 @both_tiers
-@pytest.mark.parametrize("lua", [{"max_script_time": 600, "max_command_time": 600}], indirect=True)
+@pytest.mark.parametrize("lua", [{"max_command_time": 600}], indirect=True)
 async def test_default_size_limits_allow_a_million_elements(lua: Lua, isolated: bool) -> None:
     args = [b"bull:mail:%d" % number for number in range(10**6)]
     for source in ("return ARGV", "return redis.call('RANGE', 1e6)"):

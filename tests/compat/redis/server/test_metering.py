@@ -168,7 +168,7 @@ class Probe:
 async def probe(served: Served, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Probe]:
     monkeypatch.setattr(state_machine, "MAX_APPLIED_WORK", ENTRY_WORK)
     monkeypatch.setattr(state_machine, "MAX_READ_WORK", ENTRY_WORK)
-    limits = Limits.model_validate(SETTINGS | {"max_script_time": 60, "default_timeout": 60})
+    limits = Limits.model_validate(SETTINGS | {"max_command_time": 60, "default_timeout": 60})
     server = RespServer(ServerContext(served.node, limits, ConnectionLimiter()), served.redis)
     probe = Probe(await Wire.open(await server.start("127.0.0.1", 0)))
     for name in ("apply_payload", "query"):

@@ -41,7 +41,7 @@ STARTUP_SETTINGS: Final = {
     "dir": "data_dir",
     "logfile": "log_format",
     "loglevel": "log_level",
-    "lua-time-limit": "max_script_time",
+    "lua-time-limit": "max_command_time",
     "port": "resp_bind",
     "proto-max-bulk-len": "max_value_bytes",
     "requirepass": "password",

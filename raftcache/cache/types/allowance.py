@@ -1,0 +1,84 @@
+"""The limits on the elapsed time and the temporary memory of a node's evaluations.
+
+Both depend on the node and its load, so they never apply to log entries. An evaluation checks them
+about every millisecond, and before it copies a large value (see ``meter``).
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from typing import Final
+
+from raftcache.cache.errors import LimitError, TrialExpiredError
+from raftcache.cache.types.meter import UNLIMITED
+from raftcache.runtime.buggify import buggify
+
+TRIAL_S: Final = 0.1
+"""Duration of a *trial*: an evaluation that is rolled back and scheduled again if it is slow."""
+SMALL_BYTES: Final = 1024 * 1024
+"""Temporary memory that an evaluation gets regardless of the others."""
+OVERDRAFT_DIVISOR: Final = 8
+"""The allowance may be exceeded by this fraction until the largest evaluation has been aborted."""
+
+
+class Allowance:
+    """A node's ``max_command_time`` and ``max_work_bytes``. The defaults impose no limit."""
+
+    def __init__(
+        self, now: Callable[[], float] = float, max_s: float = math.inf, max_bytes: int = UNLIMITED
+    ) -> None:
+        self.now, self.max_s, self.max_bytes = now, max_s, max_bytes
+        self.held: dict[Claim, int] = {}
+        """The temporary memory of each evaluation at its latest check."""
+
+
+class Claim:
+    """The use of an ``Allowance`` by consecutive operations. The owner must call ``release``."""
+
+    __slots__ = ("_allowance", "_before", "_measure", "_started", "exceeded", "on_trial")
+
+    def __init__(self, allowance: Allowance) -> None:
+        self._allowance = allowance
+        self._measure: Callable[[], int] | None = None
+        self._started, self._before = 0.0, 0
+        self.on_trial = self.exceeded = False
+
+    def begin(self, measure: Callable[[], int]) -> None:
+        """Start an operation. ``measure`` returns a running total of allocated bytes."""
+        self._measure, self._before, self._started = measure, measure(), self._allowance.now()
+
+    def end(self) -> None:
+        """Stop enforcing the limits. The operation's effects still hold their memory."""
+        self._measure = None
+
+    def release(self) -> None:
+        self._measure = None
+        self._allowance.held.pop(self, None)
+
+    def check(self) -> None:
+        """Raise ``LimitError`` or ``TrialExpiredError`` if the running operation must stop."""
+        if self._measure is None:
+            return
+        allowance = self._allowance
+        elapsed_s = allowance.now() - self._started
+        if elapsed_s > allowance.max_s:
+            raise self._exceed(f"max_command_time ({allowance.max_s:g} s)")
+        if self.on_trial and (elapsed_s > TRIAL_S or buggify("trial expires early")):
+            raise TrialExpiredError(b"")
+        size = self._measure() - self._before
+        if size <= SMALL_BYTES:
+            return
+        held, limit = allowance.held, allowance.max_bytes
+        held[self] = size
+        excess = sum(held.values()) - limit
+        if excess > 0 and (size == max(held.values()) or excess > limit // OVERDRAFT_DIVISOR):
+            del held[self]
+            raise self._exceed(f"max_work_bytes ({limit} bytes for all commands on the node)")
+
+    def _exceed(self, limit: str) -> LimitError:
+        self.exceeded = True
+        return LimitError(
+            f"ERR the command, transaction or script exceeded {limit}; it was not applied."
+            " Split it, or raise the setting"
+        )

@@ -1,0 +1,170 @@
+"""``max_command_time``, ``max_work_bytes``, and the scheduling of slow commands."""
+
+from __future__ import annotations
+
+from typing import Any
+from unittest.mock import patch
+
+import pytest
+from greenlet import getcurrent
+
+from raftcache.cache.engine.fiber import Fiber
+from raftcache.cache.errors import LimitError
+from raftcache.cache.types.allowance import Allowance, Claim
+from raftcache.cache.types.meter import PAUSE_WORK, charge
+from raftcache.compat.redis.evaluation import execute
+from raftcache.compat.redis.evaluation.cross_group_overlay import sleep
+from tests.support.cluster.stage import Stage
+from tests.support.resp.simulated_client import Client
+
+MB = 1024**2
+A, B = "{3560}", "{a}"  # in groups 0 and 1
+Commands = list[tuple[str, ...]]
+
+
+def parse(*lines: str) -> Commands:
+    return [tuple(line.replace("@", A).replace("%", B).split()) for line in lines]
+
+
+SCRIPT = "redis.call('SET',KEYS[1],1);redis.pcall('SORT',KEYS[2])"
+SLOW = {
+    "command": parse("SORT @list STORE @partial"),
+    "script": parse(f"EVAL {SCRIPT} 2 @partial @list"),
+    "read-only script": parse("EVAL_RO redis.call('SORT_RO',KEYS[1]) 1 @list"),
+    "transaction": parse("MULTI", "SET @partial 1", "SORT @list", "EXEC"),
+    "cross-group command": parse("SORT %list STORE @partial"),
+    "cross-group script": parse(f"EVAL {SCRIPT} 2 @partial %list"),
+    "cross-group transaction": parse("MULTI", "SET %partial 1", "SORT @list", "EXEC"),
+}
+WRITES = [
+    parse("SET @1 v"),
+    parse("HSET @2 f v"),
+    parse("EVAL redis.call('SET',KEYS[1],1) 1 @3"),
+    parse("MSET @4 v %4 v"),
+    parse("MSETNX @5 v %5 v"),
+    parse("MULTI", "SADD @6 m", "SADD %6 m", "EXEC"),
+    parse("EVAL redis.call('SET',KEYS[1],1) 2 @7 %7"),
+    parse("ACL SETUSER first"),
+    parse("ACL SETUSER second"),
+]
+
+
+class Scene:
+    """A cluster with default timeouts, in which ``SORT`` works forever."""
+
+    def __init__(self, monkeypatch: pytest.MonkeyPatch, size: int = 1, **settings: Any) -> None:
+        self.stage = stage = Stage(durable=False, size=size, default_timeout=5.0, **settings)
+        assert stage.slots.groups_of([A.encode(), B.encode()]) == [0, 1]
+        self.client = Client(stage, (stage.followers(0) or ["n1"])[0])
+        self.allowance = stage.node(stage.leader(0)).redis.allowance
+        runtimes = {node.runtime.tick: node.runtime for node in stage.cluster.nodes.values()}
+        call = execute._call
+
+        def call_slowly(declaration: Any, args: Any, value: Any) -> Any:
+            while args.name.startswith("sort"):
+                if isinstance(fiber := getcurrent(), Fiber):
+                    sleep(runtimes[fiber.tick], 0.04)
+                else:
+                    stage.scheduler.now += 0.001
+                charge(0, PAUSE_WORK)
+            return call(declaration, args, value)
+
+        monkeypatch.setattr(execute, "_call", call_slowly)
+
+    def start(self, commands: Commands) -> Client:
+        client = self.client.another()
+        self.stage.node(client.node).runtime.call_soon(client.send, *commands)
+        return client
+
+    def reply(self, client: Client, commands: Commands) -> bytes:
+        return client.replies(len(commands), limit_s=8)[-1]
+
+
+@pytest.mark.parametrize("name", [*SLOW, "read"])
+@pytest.mark.parametrize(
+    "setting", [{"max_command_time": 0.5}, {"max_work_bytes": 4 * MB}], ids=str
+)
+def test_exceeded_limit_is_named_and_applies_nothing(
+    monkeypatch: pytest.MonkeyPatch, name: str, setting: dict[str, Any]
+) -> None:
+    scene = Scene(monkeypatch, max_value_bytes=1024, **setting)
+    commands = SLOW.get(name, parse("SORT_RO @list"))
+    assert next(iter(setting)).encode() in scene.reply(scene.start(commands), commands)
+    assert scene.client.pipeline(*parse("EXISTS @partial %partial")) == [b":0\r\n"]
+    assert not scene.allowance.held
+
+
+@pytest.mark.parametrize("size", [1, 3])
+def test_writes_outlast_a_full_evaluation(monkeypatch: pytest.MonkeyPatch, size: int) -> None:
+    scene = Scene(monkeypatch, size, max_command_time=6)
+    slow = scene.start(SLOW["script"])
+    scene.stage.wait(0.05)
+    for client, commands in [(scene.start(each), each) for each in WRITES]:
+        assert not scene.reply(client, commands).startswith(b"-"), commands
+    assert b"max_command_time (6 s)" in slow.unread
+
+
+@pytest.mark.parametrize("name", SLOW)
+@pytest.mark.parametrize(("connections", "depth"), [(1, 30), (30, 1)])
+def test_slow_series_delays_writes_by_one_evaluation(
+    monkeypatch: pytest.MonkeyPatch, name: str, connections: int, depth: int
+) -> None:
+    scene = Scene(monkeypatch, max_work_bytes=2**40)
+    for _ in range(connections):
+        scene.start(SLOW[name] * depth)
+    scene.stage.wait(0.05)
+    started = scene.stage.scheduler.now
+    for client, commands in [(scene.start(each), each) for each in WRITES]:
+        assert not scene.reply(client, commands).startswith(b"-"), commands
+    assert scene.stage.scheduler.now - started < 8
+
+
+def test_slow_commands_each_get_a_full_evaluation(monkeypatch: pytest.MonkeyPatch) -> None:
+    scene = Scene(monkeypatch, max_command_time=2)
+    clients = [scene.start(SLOW["command"]) for _ in range(4)]
+    scene.stage.until(lambda: all(b"max_command_time" in each.unread for each in clients), 15)
+
+
+def test_groups_and_sequencer_share_one_allowance(monkeypatch: pytest.MonkeyPatch) -> None:
+    scene, peak = Scene(monkeypatch, max_value_bytes=1024, max_work_bytes=16 * MB), 0
+    lines = "SORT @list STORE @1", "SORT %list STORE %2", "SORT @other STORE %3"
+    clients = [scene.start(parse(line)) for line in lines]
+    while not any(each.unread for each in clients):
+        scene.stage.wait(0.02)
+        peak = max(peak, sum(scene.allowance.held.values()))
+    assert 15 * MB < peak <= 18 * MB
+
+
+def test_allowance_rejects_the_largest_and_never_a_small_claim() -> None:
+    allowance = Allowance(max_bytes=100 * MB)
+
+    def claim(size: int) -> Claim:
+        new, sizes = Claim(allowance), iter([0])
+        new.begin(lambda: next(sizes, size))
+        new.check()
+        return new
+
+    largest, medium = claim(100 * MB), claim(12 * MB)
+    claim(MB)
+    with pytest.raises(LimitError, match="max_work_bytes"):
+        claim(2 * MB)
+    with pytest.raises(LimitError, match="max_work_bytes"):
+        largest.check()
+    medium.check()
+
+
+@pytest.mark.parametrize("replication", [1, 3])
+def test_queue_purge_needs_no_round_trip_per_job(replication: int) -> None:
+    stage = Stage(durable=False, replication=replication, max_script_steps=10**8)
+    sequencer, jobs = stage.node(stage.leader(0)), [f"{B}{n}" for n in range(600)]
+    stage.until(lambda: stage.cluster.leader(1) not in (None, sequencer.name), 20)
+    client = Client(stage, sequencer.name)
+    client.pipeline(("RPUSH", A, *jobs), *(("HSET", job, "f", "v") for job in jobs))
+    script = """local n = 0
+        for _, job in ipairs(redis.call('LRANGE', KEYS[1], 0, -1)) do
+            n = n + redis.call('DEL', job)
+        end
+        return n"""
+    with patch.object(sequencer.router, "submit", wraps=sequencer.router.submit) as submit:
+        assert client.pipeline(("EVAL", script, "1", A)) == [b":600\r\n"]
+    assert submit.call_count < 150
