@@ -17,8 +17,8 @@ settings:
   # Evicts the least recently used keys, except job queues, locks and sessions (docs/concepts/eviction.md).
   policy: cache-lru
 
-# A node uses up to 1.25 x max_memory + max_memory_clients (256mb by default) + 100 MB. The limit adds
-# 25% for large commands and scripts. Raise it with those settings (docs/operate/sizing.md).
+# A node uses up to 1.25 x max_memory + max_memory_clients + max_work_bytes (256mb each by default)
+# + 100 MB. The limit adds 25%. Raise it with those settings (docs/operate/sizing.md).
 resources:
   requests: { cpu: 250m, memory: 1280Mi }
   limits: { memory: 1280Mi }

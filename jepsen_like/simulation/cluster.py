@@ -107,6 +107,7 @@ def node_settings(
         if node in initial_members
         else "/".join(f"{node}:{port}" for port in _ALL_PORTS),
         "replication": replication,
+        "default_timeout": REQUEST_TIMEOUT_S,
         "recovery_grace": RECOVERY_GRACE_S,
         "max_script_steps": MAX_SCRIPT_STEPS,
         "max_memory": SMALL_MEMORY if small_memory else DEFAULT_MEMORY,
@@ -132,7 +133,6 @@ def node_settings(
         memory=not durable_mode,
         data_dir=Path("/data") if durable_mode else None,
         readonly_staleness=READONLY_STALENESS_S,
-        default_timeout=REQUEST_TIMEOUT_S,
         **{"max_value_bytes": MAX_VALUE_BYTES, **values},
     )
     # Validation requires a secret except on loopback, so bypass it to simulate a loopback cluster.

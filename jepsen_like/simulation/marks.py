@@ -22,6 +22,8 @@ ALWAYS_ENABLED: Final = {
     "effects made to fail validation": 0.2,
     "outcome for blocked clients reported as unknown": 0.4,
     "key in a pipeline presumed locked": 0.3,
+    "command put on trial": 0.3,
+    "trial expires early": 0.1,
     "wait queues dropped": 0.05,
     "all keys invalidated during a command": 0.03,
     "too many changes to report": 0.005,

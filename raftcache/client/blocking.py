@@ -221,7 +221,7 @@ class Client(Namespace[bytes]):
             are `http`, `https` and `unix`. Defaults to `RAFTCACHE_URLS`, then to
             `http://127.0.0.1:8001`.
         timeout: Time for a request, including its retries on other nodes, in seconds or as a
-            `timedelta`. Defaults to 5 seconds.
+            `timedelta`. Defaults to 10 seconds.
         discover: Whether to fail over to members that are not in `urls`. Defaults to true. It
             requires the ACL rule `+cluster|nodes`.
         user: Defaults to the user in a URL, then to `RAFTCACHE_USER`, then to `default`.

@@ -213,6 +213,7 @@ def run(cluster: LocalCluster, family: str, size: int) -> None:
 
 def start(directory: Path, nodes: int, **settings: object) -> LocalCluster:
     settings = {"max_memory": "4gb", "leader_placement": "spread", **settings}
+    settings |= {"max_command_time": 120, "max_work_bytes": "2gb"}
     spec = ClusterSpec(nodes, GROUPS, port=0, resp_port=0, directory=directory, settings=settings)
     return LocalCluster(spec)
 

@@ -78,7 +78,4 @@ class Claim:
 
     def _exceed(self, limit: str) -> LimitError:
         self.exceeded = True
-        return LimitError(
-            f"ERR the command, transaction or script exceeded {limit}; it was not applied."
-            " Split it, or raise the setting"
-        )
+        return LimitError(f"ERR the command or script exceeded {limit}; it was not applied")

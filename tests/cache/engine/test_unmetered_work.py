@@ -9,15 +9,13 @@ import pytest
 from raftcache.cache import Machine
 from raftcache.cache.command_batch import CommandBatch, encode_entry
 from raftcache.cache.engine import state_machine
-from raftcache.cache.errors import LimitError
 from raftcache.cache.keyspace.table import DEFAULT_TABLE, AnyTable, Table
 from raftcache.cache.ops import POSTPONED, Append, Atomic, Get, LogCommand, Set, Status
 from raftcache.cache.types.hashes import Hash
-from raftcache.cache.types.meter import Meter, charge
+from raftcache.cache.types.meter import Meter
 from raftcache.compat.redis.commands import COMMANDS_BY_NAME, Args, operation_for
 from raftcache.compat.redis.commands.replies import encode_reply
 from raftcache.compat.redis.evaluation.overlay import overlay_on
-from raftcache.config.limits import Limits
 from tests.support.cache import overlay
 
 LONG: Final = b"x" * 2**17
@@ -57,17 +55,6 @@ def test_log_entry_ends_after_edits_that_copy(
     (results,) = machine.apply_payload(encode_entry(1, (), [batch], 0), [batch])
     assert results[0].status is Status.OK
     assert sum(result != POSTPONED for result in results) == applied
-
-
-@pytest.mark.parametrize(("configured", "grows"), [(0, True), (2**30, False)])
-def test_default_byte_limit_grows_with_stored_data(configured: int, grows: bool) -> None:
-    machine, meter = Machine(), Meter()
-    machine.apply(LogCommand(1, (), (Set(b"k", LONG),)))
-    machine.cache.limits = limits = Limits(max_work_bytes=configured).work
-    machine.cache.allow(meter)
-    meter.run(charge, 0, limits.size + 8 * len(LONG) * grows)
-    with pytest.raises(LimitError, match="max_work_bytes"):
-        meter.run(charge, 0, len(LONG))
 
 
 @pytest.mark.parametrize(

@@ -35,7 +35,7 @@ from raftcache.cache.ops import (
     Status,
 )
 from raftcache.cluster import packing
-from raftcache.cluster.replica import near_leases
+from raftcache.cluster.replica import near_holders, near_leases
 from raftcache.cluster.replica.near_leases import NearLeases
 from raftcache.compat.redis.server.commands import transactions
 from tests.support.cluster.stage import Stage
@@ -57,6 +57,11 @@ def start(**settings: Any) -> Stage:
     return stage
 
 
+@pytest.fixture(autouse=True)
+def no_suspension(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(near_holders, "SUSPENDED_LEASES", 0)
+
+
 @pytest.fixture(scope="module")
 def shared_stage() -> Stage:
     return start(leader_placement="first")
@@ -73,9 +78,9 @@ def new_key(stage: Stage, group: int = 0, prefix: str = "near:") -> str:
     return next(name for name in names if stage.slots.group_of(name.encode()) == group)
 
 
-def acquire(stage: Stage, key: str, holder: str = "") -> Result | None:
+def acquire(stage: Stage, key: str, holder: str = "", user: str = "ann") -> Result | None:
     """Request a lease through a follower, and return the grant."""
-    op = AcquireLease(key.encode(), holder or next(_holders), "n1", "ann")
+    op = AcquireLease(key.encode(), holder or next(_holders), "n1", user)
     result = stage.submit(op, stage.slots.group_of(op.key), "n2")
     return result.parts[0] if result.parts else None
 
@@ -347,3 +352,26 @@ def test_timeouts_are_counted_for_a_bounded_number_of_users(stage: Stage) -> Non
     stage.set(key.encode(), b"v")
     stage.wait(4 * LEASE_S)
     assert (len(timeouts), timeouts["ann"], timeouts["user-0"]) == (256, 1, 0)
+
+
+@pytest.mark.parametrize("line", ["EVAL redis.call('SET',KEYS[1],1) 1 {}", "HSET {} f v"])
+def test_pipeline_waits_one_lease_for_holders_that_renew(stage: Stage, line: str) -> None:
+    keys, client = [new_key(stage) for _ in range(4)], Client(stage, "n2")
+    assert all(acquire(stage, key) for key in keys)
+    client.send(*(tuple(line.format(key).split()) for key in keys))
+    stage.wait(LEASE_S / 2)
+    assert not any(acquire(stage, key) for key in keys)
+    assert duration(stage, lambda: client.replies(len(keys))) < LEASE_S / 2 + PROMPT_S
+
+
+def test_new_holder_id_does_not_evade_the_suspension(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.undo()
+    stage = start(leader_placement="first")
+    for group in range(2):
+        key = new_key(stage, group)
+        assert acquire(stage, key) and acquire(stage, key)
+        stage.set(key.encode(), b"new")
+    key = new_key(stage)
+    assert not acquire(stage, key) and acquire(stage, key, user="bob")
+    stage.wait(near_holders.SUSPENDED_LEASES * LEASE_S)
+    assert acquire(stage, key)

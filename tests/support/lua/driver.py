@@ -9,10 +9,9 @@ from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any
 
-from raftcache.compat.redis.scripting.time_limit import TimeLimit
-
 from raftcache.cache.engine.fiber import Fiber, wait
 from raftcache.cache.errors import RedisError
+from raftcache.cache.types.allowance import Allowance, Claim
 from raftcache.compat.redis.scripting.runner import POLL, LuaRunner, Script
 from raftcache.compat.redis.server.replies import array, bulk, error
 from raftcache.config.limits import Limits
@@ -30,13 +29,14 @@ class Host:
     """
 
     def __init__(self, limits: Limits, clock: Callable[[], float] = time.monotonic) -> None:
-        self._clock, self._time_limit = clock, TimeLimit(limits, clock())
+        self._claim = Claim(Allowance(clock, limits.max_command_time))
+        self._claim.begin(lambda: 0)
         self.calls = self.restarts = 0
         self.blocked: list[Callable[[None], None]] = []
 
     def call(self, version: int, args: list[bytes], /) -> bytes:
         if version == POLL:
-            self._time_limit.check(self._clock())
+            self._claim.check()
             return b"+OK\r\n"
         self.calls += 1
         match args:

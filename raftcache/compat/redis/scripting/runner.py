@@ -21,7 +21,7 @@ import structlog
 from raftcache.cache.engine.fiber import checkpoint, wait
 from raftcache.cache.engine.reply_limit import REPLY_TOO_LARGE
 from raftcache.cache.errors import LimitError, RedisError
-from raftcache.cache.types.allowance import Claim
+from raftcache.cache.types.allowance import Allowance, Claim
 from raftcache.compat.redis.scripting import lua
 from raftcache.compat.redis.server.backend import Backend
 from raftcache.compat.redis.server.replies import OK, REDIS_VERSION, error
@@ -94,7 +94,7 @@ class _NoHost:
     """A ``ScriptHost`` for a script that is only compiled, and so cannot call commands."""
 
     def __init__(self, backend: Backend) -> None:
-        self._claim = Claim(backend.redis.allowance)
+        self._claim = Claim(Allowance(backend.service.runtime.now, backend.limits.max_command_time))
         self._claim.begin(lambda: 0)
 
     def call(self, version: int, args: list[bytes], /) -> bytes:

@@ -26,7 +26,7 @@ async def lua() -> AsyncIterator[Lua]:
         script_isolation="process",
         max_script_steps=2_000_000,
         max_script_memory=12_000_000,
-        max_command_time=0.2,
+        max_command_time=2,  # includes the restart of a worker
     )
     yield driver
     driver.runtime.close()
