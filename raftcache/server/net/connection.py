@@ -641,7 +641,12 @@ class ClientConnection(Client):
             transport.close()
         else:
             transport.write_eof()
-            self._lingering_since = self.now()
+            self._lingering_since = self.last_active_at = self.now()
+
+    @property
+    def lingers(self) -> bool:
+        """Whether all output has been sent, and it only remains for the client to close."""
+        return self._lingering_since is not None and not self.unsent
 
     def reject_over_limit(self) -> None:
         """Send a "too many clients" error and close at once, since lingering occupies a slot."""

@@ -22,6 +22,9 @@ if TYPE_CHECKING:
 C = TypeVar("C", bound=ClientConnection)
 SWEEP_INTERVAL_S: Final = 5.0
 """Maximum interval between checks for idle connections."""
+DRAIN_INTERVAL_S: Final = 0.02
+DRAIN_LINGER_S: Final = 0.25
+"""Replaces ``LINGER_IDLE_S`` at shutdown, which a client would otherwise delay by not closing."""
 KEEPALIVE_PROBES: Final = 3
 BACKLOG: Final = 1024
 
@@ -38,7 +41,6 @@ class Server(Generic[C]):
         self.fastpath: core.FastPath | None = None
         context.access.listeners.append(self._on_users_changed)
         self.draining = False
-        self._empty = asyncio.Event()
         self._listeners: list[asyncio.Server] = []
         self._paths: list[str] = []
         """Paths of the bound Unix sockets."""
@@ -91,8 +93,6 @@ class Server(Generic[C]):
         if connection.busy or connection.pending_operations:
             self.departed[connection] = None
         self.context.clients.release(connection)
-        if not self.connections:
-            self._empty.set()
 
     def _on_users_changed(self) -> None:
         for connection in [*self.connections, *self.departed]:
@@ -135,11 +135,14 @@ class Server(Generic[C]):
         self.close()
 
     async def wait_until_empty(self, timeout_s: float) -> None:
-        if self.connections:
-            self._empty.clear()
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(max(0.0, timeout_s)):
-                    await self._empty.wait()
+        """Wait for the connections to end, and close those that only linger."""
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(max(0.0, timeout_s)):
+                while self.connections:
+                    await asyncio.sleep(DRAIN_INTERVAL_S)
+                    for connection in list(self.connections):
+                        if connection.lingers and connection.idle_s > DRAIN_LINGER_S:
+                            connection.abort()
 
     def close(self) -> None:
         """Close all listeners and connections immediately."""

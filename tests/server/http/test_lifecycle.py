@@ -102,3 +102,14 @@ async def test_handler_exception_is_logged_500_and_server_survives(
     assert b"injected" not in response.body
     assert [entry["event"] for entry in logs] == ["request failed"]
     assert (await http.send("GET", "/v1/keys/k")).code == 404
+
+
+async def test_drain_does_not_wait_for_client_to_close(
+    http: RunningServer, server: HttpServer
+) -> None:
+    wire = await http.connect()
+    wire.send(b"GET /healthz HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n")
+    assert (await wire.read_response()).code == 200
+    async with asyncio.timeout(30):
+        await server.drain(3600)
+    wire.close()
