@@ -252,6 +252,12 @@ def placement_notes(queried: ClusterView) -> list[str]:
             f"Under-replicated: {'groups' if under_replicated[1:] else 'group'}"
             f" {format_list(under_replicated)}."
         )
+    if missing := [x["id"] for x in queried["members"] if not (x["connected"] or x["leaving"])]:
+        add = "add a replacement and " if nodes - len(missing) < queried["replication"] else ""
+        found.append(
+            f"Restart or reconnect {format_list(missing)}, or {add}run"
+            f" `raftcache remove-node {' '.join(missing)}`."
+        )
     if nodes < queried["replication"]:
         found.append(
             f"The cluster has {pluralize(nodes, 'member')}, but the replication factor is"

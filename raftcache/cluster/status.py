@@ -168,50 +168,57 @@ class StatusReporter:
         return None if self.cluster_id() else self._node.bootstrapper.pending_reason
 
     def _restoring_redundancy(self) -> str | None:
-        """Describe an under-replicated group that could get a replica on this node, if any.
+        """Describe the redundancy that this new or restarted node has yet to restore, if any.
 
         A rolling restart stops the next node as soon as this one is ready. The check ends once it
         has passed, so that later failures elsewhere do not make this node unready.
         """
-        if self._redundancy_restored:
-            return None
-        this_node, replication = self._topology.node, self._effective_replication()
-        for group, voters in enumerate(self._topology.placement):
-            if len(voters) < replication and this_node not in voters:
-                reports_received = self._node.runtime.now() > self._started_at + REPORT_TTL_S
-                if (
-                    reports_received
-                    and self.rebalance_blocked_reason()
-                    and self._node.controller.plan.move is None
-                ):
-                    return None
-                return (
-                    f"restoring redundancy: group {group} has {len(voters)} of {replication}"
-                    " replicas"
-                )
-        self._redundancy_restored = True
+        if self._topology.listed[self._topology.node].joining:
+            detail = self.under_replication_reason() or "waiting for the leader of group 0"
+            return f"restoring redundancy: {detail}"
+        if not self._redundancy_restored:
+            for group in filter(self._awaits_this_node, self._under_replicated()):
+                return f"restoring redundancy: {self._describe_replicas(group)}"
+            self._redundancy_restored = True
         return None
+
+    def _awaits_this_node(self, group: int) -> bool:
+        """Return whether this node's replica is not live yet, or it may get a missing one."""
+        this_node, voters = self._topology.node, self._topology.placement[group]
+        if this_node in voters:
+            return this_node not in self._node.reports.live(group)
+        reports_received = self._node.runtime.now() > self._started_at + REPORT_TTL_S
+        blocked = self.rebalance_blocked_reason() and self._node.controller.plan.move is None
+        return len(voters) < self._effective_replication() and not (reports_received and blocked)
 
     def _effective_replication(self) -> int:
         """Return the number of replicas that each group can have with the current members."""
         members = self._topology.member_list
         return min(members.replication, sum(not each.remove_up_to for each in members.members))
 
-    def _groups_below(self, replicas: int) -> tuple[int, ...]:
-        live = self._node.reports.live
-        return tuple(x for x in range(self._topology.groups) if len(live(x)) < replicas)
+    def _under_replicated(self) -> tuple[int, ...]:
+        """Return the groups that have too few live, caught-up replicas."""
+        live, replication = self._node.reports.live, self._effective_replication()
+        return tuple(x for x in range(self._topology.groups) if len(live(x)) < replication)
+
+    def _describe_replicas(self, group: int) -> str:
+        live = len(self._node.reports.live(group))
+        return (
+            f"group {group} has {live} of {self._effective_replication()} live, caught-up replicas"
+        )
 
     def under_replication_reason(self) -> str | None:
-        """Describe a group with too few live, caught-up replicas, if there is one."""
+        """Describe an under-replicated group or a lack of members, if there is one."""
+        if groups := self._under_replicated():
+            return (
+                f"{self._describe_replicas(groups[0])};"
+                f" under-replicated groups: {len(groups)} of {self._topology.groups}"
+            )
         members = self._topology.member_list
         replication = members.replication if members.revision else self._topology.me.replication
-        if not (groups := self._groups_below(replication)):
-            return None
-        live = len(self._node.reports.live(groups[0]))
-        return (
-            f"group {groups[0]} has {live} of {replication} live, caught-up replicas;"
-            f" under-replicated groups: {len(groups)} of {self._topology.groups}"
-        )
+        if (count := self._effective_replication()) < replication:
+            return f"the cluster has {count} of {replication} members needed for full replication"
+        return None
 
     def non_member_reason(self, *, was_member: bool = False) -> str:
         """Explain why this node is not listed. ``was_member`` refers to the previous list."""
@@ -285,7 +292,7 @@ class StatusReporter:
                 if (stop := replica.raft.fail_stop.stop) is not None
                 and (replica.raft.is_leader or not replica.raft.fail_stop.discarded)
             ),
-            under_replicated=self._groups_below(self._effective_replication()),
+            under_replicated=self._under_replicated(),
             pending_settings=self._node.agreement.pending(),
             recovery_tokens=(*self._node.forced_recovery.tokens(),),
             capacity_bytes=self.capacity_bytes(node),

@@ -72,6 +72,8 @@ class MemberEntry(msgspec.Struct, array_like=True, frozen=True):
     remove_up_to: int = 0
     memory_bytes: int = 0
     """The effective memory limit, which can exceed the reported one. 0 before the first list."""
+    joining: bool = False
+    """Whether the member is new, and not ready until redundancy is restored."""
 
 
 class MemberList(msgspec.Struct, array_like=True, frozen=True):

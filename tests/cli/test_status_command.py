@@ -198,3 +198,13 @@ def test_status_tolerates_leadership_transfer_but_not_lasting_failure(
     with pytest.raises(typer.Exit) as exited:
         status_command.status(as_json=True)
     assert exited.value.exit_code == exit_code
+
+
+@pytest.mark.parametrize(
+    ("members", "remedy"), [("n1 n2 n3", "add a replacement and run"), ("n1 n2 n3 n4", "run")]
+)
+def test_status_names_remedy_for_unreachable_member(members: str, remedy: str) -> None:
+    view = view_of("n1", ["n1 n2 n3"], members=members)
+    view["members"][1]["connected"] = False
+    expected = f"Restart or reconnect n2, or {remedy} `raftcache remove-node n2`."
+    assert expected in placement_notes(view)

@@ -13,6 +13,7 @@ An unsafe change affects clients only after two or three more faults, so the rul
 - A leader commits only entries that a majority of the voters has.
 - No node deletes a replica that the group relies on.
 - Only a leaving or dead node without replicas is removed. A removal is not undone until a restart.
+- A new member finishes joining, but not while it could replace an unreachable voter.
 - A node has capacity for a group before it receives a replica.
 - A member's recorded ``max_memory`` is reduced only if a majority has the lower value, or with
   explicit confirmation.
@@ -63,6 +64,8 @@ class MembershipChecker:
             if name in listed:
                 if requested and not listed[name].remove_up_to:
                     yield f"the removal of {name} is canceled"
+                if entry.joining and not (listed[name].joining or entry.remove_up_to):
+                    yield from _early_join_problems(node, name)
             elif any(name in voters for voters in topology.placement):
                 yield f"{name} is removed, but still has replicas"
             elif requested and dict(members.removed).get(name, -1) < node.peers.incarnation_of(
@@ -264,6 +267,8 @@ class MembershipChecker:
         replication = min(topology.member_list.replication, len(staying))
         if plan.move is not None:
             return [f"the replica move {plan.move} has not finished"]
+        if joining := [x for x in staying if topology.listed[x].joining and x in cluster.nodes]:
+            return [f"{name} has not finished joining" for name in joining]
         if lost := cluster.lost_nodes.intersection(topology.listed):
             # A member that may hold the newest ACL user table stays until an operator removes it.
             kept = {*controller.controller.awaited_members()}.intersection(staying)
@@ -366,6 +371,19 @@ def succession_problems(before: Configuration, after: Configuration) -> Iterator
         yield f"the version changed from {before.version} to {after.version}"
     if after.epoch != before.epoch:
         yield f"the epoch changed from {before.epoch} to {after.epoch}"
+
+
+def _early_join_problems(controller: SimNode, name: str) -> Iterator[str]:
+    """Describe each unreachable voter that the new member ``name`` could certainly replace."""
+    topology, reports = controller.topology, controller.reports
+    memory = min(topology.memory_bytes(name), topology.listed[name].profile.memory_bytes)
+    if sum(map(reports.size_of, range(topology.groups))) > memory:
+        return
+    for group, voters in enumerate(topology.placement):
+        usable = [x for x in voters if x in reports.live(group) and reports.nodes[x].disk_writable]
+        if name not in voters and 2 * len(usable) > len(voters):
+            for voter in sorted({*voters} - {*reports.nodes}):
+                yield f"{name} becomes ready before it replaces {voter} in group {group}"
 
 
 def _memory(settings: Settings) -> int:

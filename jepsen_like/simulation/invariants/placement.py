@@ -56,6 +56,7 @@ def variant(rng: random.Random, names: Sequence[str], placement: Sequence[Voters
         used = [0] * len(groups)
     pinned = [size * rng.randint(0, 2) // 2 for size in used]
     leaderless = frozenset(x for x in range(len(groups)) if rng.random() < 0.05)
+    nodes[names[-1]] = nodes[names[-1]]._replace(joining=rng.random() < 0.3)
     return ClusterState(groups, nodes, replication, used, leaderless, pinned)
 
 
@@ -84,7 +85,8 @@ def _move_problems(state: ClusterState, move: ReplicaMove) -> Iterator[str]:
     nodes, before, after = state.nodes, state.placement[move.group], move.voters
     source = None if move.source is None else nodes[move.source]
     drains = any(nodes[name].draining for name in before)
-    departs = drains or (source is not None and (source.leaving or source.lost))
+    replaced = source is not None and not source.up and any(x.joining for x in nodes.values())
+    departs = drains or replaced or (source is not None and (source.leaving or source.lost))
     if move.group in state.leaderless:
         yield "changes a group without a leader"
     if 2 * sum(nodes[name].up for name in after) <= len(after):
@@ -104,7 +106,7 @@ def _move_problems(state: ClusterState, move: ReplicaMove) -> Iterator[str]:
     evicts = sum(state.sizes[x] for x in (*hosted, move.group)) > target.memory_bytes
     if evicts and source and not departs and target.memory_bytes < source.memory_bytes:
         yield "evicts keys in order to move a replica to a smaller node"
-    if evicts and source and source.lost and not source.leaving:
+    if evicts and source and (source.lost or replaced) and not source.leaving:
         # Balancing may also move such a replica, but only to a node with more memory per group.
         count = sum(move.source in voters for voters in state.placement)
         balances = target.memory_bytes * count > source.memory_bytes * (len(hosted) + 1)

@@ -9,6 +9,10 @@ A connected node that is not in the membership list is added, unless it was remo
 restarted since. A leaving or dead node is removed from the list once it hosts no replicas. One
 replica moves at a time (see ``rebalance``).
 
+A new member is *joining*, and not ready, until no move can restore more redundancy. Meanwhile, the
+replicas of unreachable members are replaced without waiting for ``dead_node_timeout``. The list
+records this state, so that it survives a restart of the new member or of the controller.
+
 The controller also divides each node's memory among its groups (see ``budgets``). A lower
 ``max_memory`` takes effect only once a majority of the members is configured with it, or the
 operator confirms it with ``confirm_max_memory`` (see ``agreement``).
@@ -87,6 +91,7 @@ class Controller:
         self._proposed: tuple[int, MemberList] | None = None
         """The membership list proposed by this node, with the term in which it was proposed."""
         self._reports_seen = 0
+        self._last_join_at = 0.0
         self._moves: Rebalancer | None = None
         self.awaited_members: Callable[[], Collection[str]] = tuple
         """Returns the members that may hold the newest user table, and so must stay listed."""
@@ -182,6 +187,7 @@ class Controller:
             members = self._with_replication_and_version(
                 self._without_departed(self._with_profiles(before))
             )
+            members = self._with_joins_completed(members, situation)
             members = self._with_shares(members, situation, moves)
             members = self._with_memory(members, situation)
             if members != before or before != self._logged:
@@ -217,6 +223,7 @@ class Controller:
                 mark("node added to membership list")
                 listed[node] = extended.members[-1]
                 removed.pop(node, None)
+                self._last_join_at = self._runtime.now()
         return replace(members, members=(*listed.values(),), removed=(*removed.items(),))
 
     def _new_entry(self, profile: NodeProfile) -> MemberEntry:
@@ -228,7 +235,31 @@ class Controller:
         members = self._topology.member_list
         staying = [each.memory_bytes for each in members.members if not each.remove_up_to]
         minimum = min(staying, default=0) if len(staying) < members.replication else 0
-        return MemberEntry(profile, memory_bytes=max(minimum, profile.memory_bytes))
+        return MemberEntry(profile, memory_bytes=max(minimum, profile.memory_bytes), joining=True)
+
+    def _with_joins_completed(self, members: MemberList, situation: ClusterState) -> MemberList:
+        nodes = situation.nodes.items()
+        joining = {name for name, node in nodes if node.joining and node.up and not node.draining}
+        if not joining or self._is_restoring_redundancy(situation):
+            return members
+        mark("node finished joining")
+        entries = (
+            replace(each, joining=False) if each.profile.id in joining else each
+            for each in members.members
+        )
+        return replace(members, members=(*entries,))
+
+    def _is_restoring_redundancy(self, situation: ClusterState) -> bool:
+        """Return whether a group may still gain a live replica without operator action."""
+        running = {name for name, node in situation.nodes.items() if node.up and not node.draining}
+        since_join_s = self._runtime.now() - self._last_join_at
+        if any(self._peers.silence_s(x) > since_join_s for x in running - {self._topology.node}):
+            return True  # a failure that preceded the join may not have been detected yet
+        for group, voters in enumerate(situation.placement):
+            expected = running.intersection(voters)
+            if 2 * len(expected) > len(voters) and not expected.issubset(self._reports.live(group)):
+                return True  # an election is in progress, or a replica is catching up
+        return planner.can_restore_redundancy(situation)
 
     def _without_departed(self, members: MemberList) -> MemberList:
         """Return the list without the leaving or dead nodes that host no replicas.
@@ -339,6 +370,7 @@ class Controller:
                 draining=lifecycle is Lifecycle.DRAINING,
                 absent=self._peers.disconnected_s(name) > ABSENT_S,
                 disk_full=alive and report is not None and not report.disk_writable,
+                joining=entry is not None and entry.joining,
             )
         groups = range(topology.groups)
         return ClusterState(

@@ -7,7 +7,8 @@ plans again, so no partial progress is stored. Moves have these goals, in order 
    move.
 2. Preserve each group's quorum while nodes in in-memory mode shut down (*drain*) and so lose their
    replicas.
-3. Move replicas off leaving or dead nodes.
+3. Move replicas off leaving or dead nodes. While a node is joining, move them off all unreachable
+   nodes, because it is presumably their replacement.
 4. Separate two replicas in the same zone, if the move evicts no keys.
 5. Balance memory. A replica moves from the node with the least memory per group to a node that has
    more memory per group even after the move. Replicas on unreachable nodes move first, because that
@@ -48,6 +49,7 @@ class NodeState(NamedTuple):
     """Whether the node has been unreachable for longer than a restart usually takes."""
     disk_full: bool = False
     """Whether the node is connected but its disk is not writable. ``up`` is False in that case."""
+    joining: bool = False
 
 
 class ClusterState(NamedTuple):
@@ -90,6 +92,12 @@ def plan(cluster: ClusterState) -> Iterator[ReplicaMove]:
     while (move := planner.next_move()) is not None:
         yield move
         planner.apply(move)
+
+
+def can_restore_redundancy(cluster: ClusterState) -> bool:
+    """Return whether a missing replica can be added, or an unavailable one replaced or removed."""
+    moves = _Planner(cluster).repairs()
+    return any(move.source is None or not cluster.nodes[move.source].up for move in moves)
 
 
 def hosted(placement: Iterable[Voters]) -> Counter[str]:
@@ -160,15 +168,13 @@ class _Planner:
 
     def next_move(self) -> ReplicaMove | None:
         """Return the highest-priority move that keeps a majority of live voters, if any."""
-        moves = chain(
-            self._fix_replica_counts(),
-            self._drain(),
-            self._vacate(),
-            self._spread_zones(),
-            self._balance_memory(),
-            self._balance_leaders(),
-        )
-        return next(filter(self._keeps_majority, moves), None)
+        balancing = chain(self._spread_zones(), self._balance_memory(), self._balance_leaders())
+        return next(chain(self.repairs(), filter(self._keeps_majority, balancing)), None)
+
+    def repairs(self) -> Iterator[ReplicaMove]:
+        """Return the candidate moves of steps 1 to 3 that keep a majority of live voters."""
+        moves = chain(self._fix_replica_counts(), self._drain(), self._vacate())
+        return filter(self._keeps_majority, moves)
 
     def apply(self, move: ReplicaMove) -> None:
         """Update the planner's model of the replica placement as if ``move`` had completed."""
@@ -215,14 +221,10 @@ class _Planner:
         for group in self._groups:
             if len(self._placement[group]) > self._target_replicas:
                 yield self._move(group, None, self._replica_to_remove(self._placement[group]))
-        under_replicated = [
-            x for x in self._groups if len(self._placement[x]) < self._target_replicas
-        ]
+        incomplete = [x for x in self._groups if len(self._placement[x]) < self._target_replicas]
         # A group of two needs both voters, so it gets its third replica before another group gets a
         # second.
-        for group in sorted(
-            under_replicated, key=lambda group: len(self._placement[group]) % 2 == 1
-        ):
+        for group in sorted(incomplete, key=lambda group: len(self._placement[group]) % 2 == 1):
             # Adding a voter to an even number of voters does not raise the quorum.
             if len(self._placement[group]) % 2 == 0 or self._others_up(group, None):
                 moves = self._replacements(group, None)
@@ -264,7 +266,12 @@ class _Planner:
         return max(reversed(voters), key=rank)
 
     def _vacate(self) -> Iterator[ReplicaMove]:
-        departing = [name for name, node in self._nodes.items() if node.leaving or node.lost]
+        replacing = any(self._nodes[name].joining for name in self._targets)
+        departing = [
+            name
+            for name, node in self._nodes.items()
+            if node.leaving or node.lost or (replacing and not (node.up or node.disk_full))
+        ]
         for name in sorted(departing, key=lambda name: self._nodes[name].up):
             may_evict = self._nodes[name].leaving and self._all_present
             for group in self._groups:

@@ -79,6 +79,7 @@ def random_cluster(rng: Random, faults: bool, equal: bool) -> ClusterState:
         if 2 * sum(nodes[x].up for x in voters) <= len(voters)
     )
     sizes = [rng.choice([0, 10, 40, 60]) * MB for _ in groups]
+    nodes["n1"] = nodes["n1"]._replace(joining=rng.random() < 0.3)
     return ClusterState(placement, nodes, replication, sizes, leaderless)
 
 
@@ -215,6 +216,18 @@ def test_plan_keeps_replicas_on_unreachable_node_until_dead() -> None:
     assert ([*plan(cluster)], blocked_reason(cluster)) == ([], None)
     after = apply_plan(with_nodes(cluster, n2=unreachable._replace(lost=True)))[0]
     assert hosted(after.placement) == {"n1": 8, "n3": 8, "n4": 8}
+
+
+@pytest.mark.parametrize("zone", "ac")
+def test_plan_replaces_unreachable_node_with_joining_node_of_any_zone(zone: str) -> None:
+    cluster = with_nodes(
+        new_cluster(3),
+        n1=NodeState(240 * MB, "a"),
+        n2=NodeState(240 * MB, "b"),
+        n3=NodeState(240 * MB, "c", up=False),
+        n4=NodeState(240 * MB, zone, joining=True),
+    )
+    assert hosted(apply_plan(cluster)[0].placement) == {"n1": 6, "n2": 6, "n4": 6}
 
 
 def test_plan_adds_fifth_replica_while_a_voter_is_unreachable() -> None:
