@@ -61,6 +61,7 @@ DISCONNECT_MESSAGES: Final = {
 }
 ARG_OVERHEAD_BYTES: Final = 56
 _KEYLESS_COMMANDS: Final = (*ADMIN_COMMANDS, [b"mn"], [b"verbosity"], [b"quit"])
+_UNSUPPORTED_WITH_NOREPLY: Final = ([b"cache_memlimit"], [b"slabs"])
 _UNAUTHENTICATED: Final = b"CLIENT_ERROR unauthenticated\r\n"
 _AUTH_FAILED: Final = b"CLIENT_ERROR authentication failure\r\n"
 _BUSY: Final = "SERVER_ERROR too many pending authentication attempts; try again"
@@ -103,10 +104,12 @@ class Call:
         else:
             spec = COMMANDS.get(self.name)
             if spec is None or not spec.min_args <= len(args) <= (spec.max_args or len(args)):
+                self._noreply = args[:1] in _UNSUPPORTED_WITH_NOREPLY and args[-1] == b"noreply"
                 self._fail("ERROR")
                 return
             # ``noreply`` is the last argument, unless that argument is the key.
-            self._noreply = spec.max_args is not None and args[spec.min_args :][-1:] == [b"noreply"]
+            is_key = self.name == b"delete" and len(args) == 2
+            self._noreply = spec.max_args is not None and args[-1] == b"noreply" and not is_key
             self._steps = spec.run(backend, command)
         if client is not None:
             self._steps = _with_permission_checks(

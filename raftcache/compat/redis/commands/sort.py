@@ -90,10 +90,10 @@ class SortOptions:
             members = self._sorted(_all_members(source, args), args, lookup)[
                 selected.start : selected.stop
             ]
-        elif isinstance(source, Set) and self.destination is not None:
+        elif isinstance(source, Set):  # Redis guarantees this order in scripts and with STORE
             members = sort_in_runs(_all_members(source, args), reverse=self.descending)
             members = members[selected.start : selected.stop]
-        elif self.descending and not isinstance(source, Set):
+        elif self.descending:
             mirrored = range(len(source) - selected.stop, len(source) - selected.start)
             members = _members(source, mirrored, args)[::-1]
         else:
@@ -135,7 +135,7 @@ def _members(source: List | Set | SortedSet, ranks: range, args: Args) -> list[b
         return keys_between(source.items, ranks.start, ranks.stop)
     if isinstance(source, SortedSet):
         return list(source.members(ranks))
-    return list(source) if len(ranks) == len(source) else [source.at(rank)[0] for rank in ranks]
+    return list(source)  # a set is always read in full
 
 
 def _parse_score(text: bytes | None) -> float:

@@ -22,8 +22,8 @@ from typing import Any, Final, Protocol
 import msgspec
 from lupa import lua51
 
-MAX_DEPTH: Final = 60
-"""Maximum nesting depth of tables in replies, JSON and MessagePack."""
+MAX_DEPTH: Final = 128
+"""Maximum nesting depth of tables in replies, JSON and MessagePack, which Python recurses on."""
 MAX_RESULTS: Final = 7900
 """Maximum number of return values per function. The Lua stack holds 8,000."""
 

@@ -170,7 +170,8 @@ function libraries.table.insert(list, ...)
   insert(list, ...)
 end
 
--- Hide addresses, so that scripts are deterministic.
+-- Number the objects of each run instead of revealing addresses, so that scripts are deterministic.
+local object_ids, last_object_id
 function globals.tostring(...)
   local value = ...
   local kind = type(value)
@@ -183,7 +184,12 @@ function globals.tostring(...)
   if value == null then return 'userdata: (nil)' end
   local metatable = raw_metatable(value)
   if metatable and rawget(metatable, '__tostring') ~= nil then return tostring(value) end
-  return kind .. ': 0x0'
+  if not object_ids then object_ids, last_object_id = setmetatable({}, {__mode = 'k'}), 0 end
+  if not object_ids[value] then
+    last_object_id = last_object_id + 1
+    object_ids[value] = last_object_id
+  end
+  return format('%s: 0x%08x', kind, object_ids[value])
 end
 
 -- Bound the indexes, because the result count can overflow in C (CVE-2025-46817).
@@ -399,7 +405,7 @@ end
 -- Run a script, and return its result as the last tokens of the reply. If it fails, return nil, '!',
 -- the error text and the line. If C has encoded the reply, return nil, '=' and the reply.
 local function run(chunk, keys, arguments)
-  globals.KEYS, globals.ARGV, failed_line = keys, arguments, 0
+  globals.KEYS, globals.ARGV, failed_line, object_ids = keys, arguments, 0, nil
   prepare()
   local ok, value = xpcall(chunk, note_line)
   globals.KEYS, globals.ARGV = nil, nil

@@ -228,6 +228,23 @@ async def test_no_state_leaks_between_scripts(lua: Lua, isolated: bool) -> None:
     assert await lua.run(probe, isolated=isolated) == expected
 
 
+@pytest.mark.parametrize("isolated", [False, True])
+async def test_tostring_numbers_the_objects_of_each_run(lua: Lua, isolated: bool) -> None:
+    source = "local t = {} return tostring(t) .. tostring({}) .. tostring(type) .. tostring(t)"
+    expected = b"table: 0x00000001table: 0x00000002function: 0x00000003table: 0x00000001"
+    for _ in range(2):
+        assert expected in await lua.run(source, isolated=isolated)
+
+
+@pytest.mark.parametrize("isolated", [False, True])
+@pytest.mark.parametrize(
+    "value", ["t", "cjson.decode(cjson.encode(t))", r"cmsgpack.unpack(('\145'):rep(128) .. '\1')"]
+)
+async def test_values_can_be_nested_128_levels(lua: Lua, isolated: bool, value: str) -> None:
+    source = f"local t = 1 for i = 1, 128 do t = {{t}} end return {value}"
+    assert await lua.run(source, isolated=isolated) == b"*1\r\n" * 128 + b":1\r\n"
+
+
 async def test_deeply_nested_values_return_error(lua: Lua) -> None:
     reply = await lua.run("local t = 1 for i = 1, 500 do t = {t} end return t")
     assert reply.endswith(b"-ERR reached lua stack limit\r\n")
