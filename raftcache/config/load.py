@@ -13,7 +13,15 @@ from pydantic_settings import EnvSettingsSource, TomlConfigSettingsSource
 
 from raftcache.config.settings import Settings
 from raftcache.config.tuning import Tuning
-from raftcache.config.types import MEMBERS, Member, ValueSyntax, choices_of, format_value, syntax_of
+from raftcache.config.types import (
+    MEMBERS,
+    Member,
+    TooLargeError,
+    ValueSyntax,
+    choices_of,
+    format_value,
+    syntax_of,
+)
 
 _INTERNAL: Final = "an internal parameter, not a setting; remove it from the configuration"
 _SECRET_SETTINGS: Final[Mapping[str, str]] = {
@@ -139,6 +147,8 @@ def _problems(error: ValidationError) -> list[str]:
     for detail in details:
         if not detail["loc"]:
             lines.extend(str(detail["ctx"]["error"]).split("\n"))
+        elif isinstance(cause := detail.get("ctx", {}).get("error"), TooLargeError):
+            lines.append(f"{_problem(detail['loc'], detail['type'], detail['input'])}; {cause}")
         elif detail["loc"] not in inner and detail["type"] != "default_factory_not_called":
             lines.append(_problem(detail["loc"], detail["type"], detail["input"]))
     return lines

@@ -7,11 +7,16 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated, Any, Final, Literal, NamedTuple
 
-from pydantic import BaseModel, BeforeValidator, Field
+from pydantic import AfterValidator, BaseModel, BeforeValidator, Field
 from pydantic.fields import FieldInfo
 from pydantic_settings import NoDecode
 
 from raftcache.units import format_duration, format_size, parse_duration, parse_size
+
+MAX_DURATION_S: Final = 36_500 * 86_400
+MAX_SIZE: Final = 1024**5
+MAX_INTEGER: Final = 2**40
+"""Bounds on every setting of a type, so that derived values fit in 64 bits."""
 
 _HOST_NAME: Final = r"\*|\.?[A-Za-z0-9_-]+(\.[A-Za-z0-9_-]+)*"
 IDENTIFIER: Final = r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}"
@@ -101,6 +106,19 @@ def _duration(value: object) -> object:
 
 def _size(value: object) -> object:
     return value if type(value) is int else parse_size(_text(value))
+
+
+class TooLargeError(ValueError):
+    """A value exceeds the bound of its type."""
+
+
+def _at_most(maximum: int, kind: ValueSyntax | None = None) -> AfterValidator:
+    def check(value: float) -> float:
+        if value > maximum:
+            raise TooLargeError(f"no setting can exceed {format_value(kind, maximum)}")
+        return value
+
+    return AfterValidator(check)
 
 
 def split_addresses(text: str) -> dict[str, str]:
@@ -236,11 +254,17 @@ OptionalAddress = Annotated[Address | None, ADDRESS]
 Binds = Annotated[str | None, BeforeValidator(_binds), BINDS]
 Addresses = Annotated[str | None, BeforeValidator(_addresses), ADDRESSES]
 Zone = Annotated[str | None, Field(pattern=f"^{IDENTIFIER}$"), ValueSyntax("NAME", NODE.expected)]
-Duration = Annotated[float, BeforeValidator(_duration), Field(allow_inf_nan=False), DURATION]
+Duration = Annotated[
+    float,
+    BeforeValidator(_duration),
+    Field(allow_inf_nan=False),
+    _at_most(MAX_DURATION_S, DURATION),
+    DURATION,
+]
 """A duration in seconds."""
-Size = Annotated[int, BeforeValidator(_size), SIZE]
+Size = Annotated[int, BeforeValidator(_size), _at_most(MAX_SIZE, SIZE), SIZE]
 """A size in bytes."""
-Integer = Annotated[int, ValueSyntax("N", "an integer")]
+Integer = Annotated[int, _at_most(MAX_INTEGER), ValueSyntax("N", "an integer")]
 Events = Annotated[
     str,
     BeforeValidator(event_flags),

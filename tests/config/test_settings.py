@@ -497,3 +497,11 @@ def test_errors_hide_password_in_url(name: str) -> None:
     with pytest.raises(SettingsError, match=name) as error_text:
         load({name: "http://ann:s3cret@host:4318"}, None)
     assert "s3cret" not in str(error_text.value)
+
+
+@pytest.mark.parametrize(
+    "name", [row.name for row in rows() if row.metavar in ("SIZE", "DURATION", "N")]
+)
+def test_number_beyond_64_bits_is_rejected_with_its_bound(name: str) -> None:
+    text = error_text(**{name: str(2**64)})
+    assert name in text and ("at most" in text or "can exceed" in text)
