@@ -97,6 +97,15 @@ def format_size(size: int) -> str:
     return f"{size}b"
 
 
+def format_bytes(count: float) -> str:
+    """Format a rounded size for display, in the units of ``parse_size``: 1536 is ``1.5 KB``."""
+    for unit in ("B", "KB", "MB"):
+        if count < 1024:
+            return f"{count:.0f} {unit}" if unit == "B" else f"{count:.1f} {unit}"
+        count /= 1024
+    return f"{count:.1f} GB"
+
+
 def _quote(text: str) -> str:
     """Quote and truncate ``text`` for an error message."""
     return repr(text if len(text) <= 40 else text[:37] + "...")

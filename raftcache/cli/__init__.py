@@ -11,7 +11,7 @@
 - ``migrate``: import from and export to Redis-compatible servers.
 - ``bench``: measures throughput and latency.
 - ``certs``: creates a CA and certificates.
-- ``options``: options that several commands share.
+- ``options``: options that several commands share. ``help``: the format of ``--help``.
 
 Reusable code is in ``raftcache.tools`` and ``raftcache.testing``. Commands import their
 dependencies when they run, so ``raftcache get`` does not load the server.
@@ -61,6 +61,7 @@ def build(command: str | None) -> typer.Typer:
         skip_entry,
         status,
     )
+    from raftcache.cli.help import Command, Group
     from raftcache.cli.options import reports_usage_errors
 
     def root(
@@ -76,6 +77,7 @@ def build(command: str | None) -> typer.Typer:
 
     app = typer.Typer(
         name="raftcache",
+        cls=Group,
         help="A strongly consistent distributed cache, built on Raft.",
         no_args_is_help=True,
         rich_markup_mode="rich",
@@ -99,6 +101,7 @@ def build(command: str | None) -> typer.Typer:
     certs.add_to(app)
     for registered in app.registered_commands:
         assert registered.callback is not None
+        registered.cls = Command
         registered.help = _unwrap(registered.help or registered.callback.__doc__ or "")
         registered.callback = reports_usage_errors(registered.callback)
     return app

@@ -9,6 +9,7 @@ from typing import Annotated
 
 import typer
 
+from raftcache.cli.help import Command, Group
 from raftcache.tools.ca import CA_DAYS, CERT_DAYS, LOOPBACK, CaDirectory, CertsError
 
 _Dir = Annotated[
@@ -20,9 +21,11 @@ _Days = Annotated[
 
 
 def add_to(app: typer.Typer) -> None:
-    certs = typer.Typer(help="Manage a private CA and TLS certificates.", no_args_is_help=True)
+    certs = typer.Typer(
+        cls=Group, help="Manage a private CA and TLS certificates.", no_args_is_help=True
+    )
     for command in (init, node, client, revoke):
-        certs.command()(command)
+        certs.command(cls=Command)(command)
     app.add_typer(certs, name="certs")
 
 

@@ -55,7 +55,7 @@ class ResidentMemory:
                 "maxmemory is too high for the cgroup: the node may be killed when it is full",
                 limit_bytes=limit,
                 needed_bytes=bound,
-                remedy=f"raise the cgroup memory limit to {container_limit(*sizes) // 1024**2} MiB,"
+                remedy=f"raise the cgroup memory limit to {container_limit(*sizes) // 1024**2} MB,"
                 " or lower maxmemory with CONFIG SET",
             )
         return resident_bytes() or 0, bound

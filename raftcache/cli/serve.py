@@ -189,7 +189,7 @@ def _check_memory_limit(settings: Settings) -> None:
             "cgroup memory limit is too low: the node may be killed when it is full",
             limit_bytes=limit,
             needed_bytes=resident_bound(*sizes),
-            remedy=f"raise the limit to {container_limit(*sizes) // 1024**2} MiB,"
+            remedy=f"raise the limit to {container_limit(*sizes) // 1024**2} MB,"
             " or lower max_memory or max_memory_clients",
         )
 

@@ -13,6 +13,7 @@ import typer
 from raftcache.cli.options import UrlsOption, with_connection_options
 from raftcache.tools import formatting, http_client
 from raftcache.tools.formatting import format_list, pluralize
+from raftcache.units import format_bytes
 
 if TYPE_CHECKING:
     from rich.table import Table
@@ -368,7 +369,7 @@ def groups_table(
     queried: ClusterView, nodes: Mapping[str, ClusterView | None], *, wide: bool
 ) -> Table:
     """Build the table of groups, with each leader's statistics if they are available."""
-    log_columns = ("term", "commit", "slots") if wide else ()
+    log_columns = ("commit", "slots") if wide else ()
     removal_columns = (
         ("evicted", "rejected", "expired", "hit rate") if wide else ("evicted", "rejected")
     )
@@ -391,11 +392,7 @@ def groups_table(
         limit = usage["limit_bytes"]
         table.add_row(
             *leading_cells,
-            *(
-                [str(group["term"]), f"{group['commit_index']:,}", f"{group['slots']:,}"]
-                if wide
-                else ()
-            ),
+            *([f"{group['commit_index']:,}", f"{group['slots']:,}"] if wide else ()),
             f"{group['entries']:,}",
             f"{format_percent(group['bytes'], limit)} of {format_bytes(limit)}",
             format_percent(usage["pinned_bytes"], limit),
@@ -423,14 +420,6 @@ def _format_lag(view: ClusterView | None, group: int, name: str) -> str:
     if replica is None:
         return f"[red]{name} (?)[/red]"
     return f"{name} ({replica['lag']:,})" if replica["lag"] else name
-
-
-def format_bytes(count: float) -> str:
-    for unit in ("B", "KiB", "MiB"):
-        if count < 1024:
-            return f"{count:.0f} {unit}" if unit == "B" else f"{count:.1f} {unit}"
-        count /= 1024
-    return f"{count:.1f} GiB"
 
 
 def format_percent(part: float, whole: float) -> str:

@@ -176,8 +176,8 @@ def _describe_alarm(group: GroupMemory, others: int, *, short: bool) -> str:
             + " No group is nearly full now."
         )
     return (
-        f"Group {group.id} {problem}. It uses {used:,.1f} of the {limit:,.1f} MiB available to it"
-        f" on {group.limiting_node or 'its nodes'}, and {pinned:,.1f} MiB cannot be evicted."
+        f"Group {group.id} {problem}. It uses {used:,.1f} of the {limit:,.1f} MB available to it"
+        f" on {group.limiting_node or 'its nodes'}, and {pinned:,.1f} MB cannot be evicted."
         + (
             f" {others} other group{'s are' if others > 1 else ' is'} also low on memory."
             * (others > 0)

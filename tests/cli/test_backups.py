@@ -195,7 +195,7 @@ def test_restore_deletes_nothing_if_backup_is_corrupt_or_too_large(
         restore(one, tmp_path / "cut", replace=True)
     try:
         keys.config_set("maxmemory", 2_000_000)
-        with pytest.raises(BackupError, match=r"does not fit: node \w+ needs 3\.0 MB"):
+        with pytest.raises(BackupError, match=r"does not fit: node \w+ needs 2\.9 MB"):
             restore(one, path, replace=True)
         keys.config_set("maxmemory", 4_000_000)
         with pytest.raises(BackupError, match=r"does not fit: .*Group \d.* use --evict") as error:

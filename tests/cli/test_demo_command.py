@@ -79,7 +79,7 @@ def test_status_shows_members_groups_and_leaders() -> None:
     assert list(nodes) == ["n1", "n2", "n3"]
     assert [group["leader"] is not None for group in nodes["n2"]["groups"]] == [True] * 5
     output = result.stderr.decode()
-    for word in ("n3", "ready", "LEADER", "TERM", "MEMORY", "HIT RATE", "cache-lru"):
+    for word in ("n3", "ready", "LEADER", "COMMIT", "MEMORY", "HIT RATE", "cache-lru"):
         assert word in output
 
 

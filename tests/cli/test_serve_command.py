@@ -28,11 +28,14 @@ def test_serve_help_lists_every_setting_except_secrets() -> None:
 
 
 @pytest.mark.integration
-@pytest.mark.parametrize("command", ["", "serve", "demo", "status", "get", "set", "del", "incr"])
+@pytest.mark.parametrize(
+    "command", ["", "serve", "demo", "status", "get", "del", "certs", "certs node"]
+)
 def test_every_command_has_help(command: str) -> None:
-    result = raftcache(*filter(None, [command]), "--help")
+    result = raftcache(*command.split(), "--help")
     assert result.returncode == 0
     assert b"Usage: raftcache" in result.stdout
+    assert b"<bool>" not in result.stdout
 
 
 @pytest.mark.integration

@@ -180,7 +180,7 @@ def test_status_fails_if_any_node_reports_memory_alarm(
     assert "Low memory: Group 0 is nearly full." in output
     assert "Fullest group: 0, at 95.0% of its 1000 B memory limit (900 B cannot be" in output
     assert "Last minute: 2 keys evicted, 0 writes rejected" in output
-    assert "n2 exceeds its memory bound: 2.0 KiB of 1.0 KiB" in output
+    assert "n2 exceeds its memory bound: 2.0 KB of 1.0 KB" in output
     other["memory"]["groups"][0]["recent_rejected_writes"] = 1
     print_status(view, {"n1": view, "n2": other}, {})
     output = capsys.readouterr().out

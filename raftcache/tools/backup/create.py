@@ -17,8 +17,9 @@ from raftcache.tools.backup import storage
 from raftcache.tools.backup.errors import BackupError
 from raftcache.tools.backup.file import BackupHeader, BackupWriter
 from raftcache.tools.backup.nodes import FailoverClient, check_response
-from raftcache.tools.backup.progress import BackupProgress, format_size
+from raftcache.tools.backup.progress import BackupProgress
 from raftcache.tools.formatting import pluralize
+from raftcache.units import format_bytes
 
 MAX_ATTEMPTS: Final = 3
 """The backup restarts if a node that holds one of its snapshots fails."""
@@ -53,7 +54,7 @@ def create_backup(nodes: FailoverClient, target: str, progress: BackupProgress) 
     destination = (
         "" if storage.is_standard_output(target) else f" to {storage.display_name(target)}"
     )
-    size, seconds = format_size(writer.bytes), time.monotonic() - started
+    size, seconds = format_bytes(writer.bytes), time.monotonic() - started
     return f"Backed up {pluralize(writer.keys, 'key')}{destination}: {size} in {seconds:.1f} s."
 
 

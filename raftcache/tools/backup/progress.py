@@ -7,14 +7,10 @@ import time
 from typing import Final
 
 from raftcache.tools.formatting import BAR_WIDTH
+from raftcache.units import format_bytes
 
 TERMINAL_INTERVAL_S: Final = 0.1
 LOG_INTERVAL_S: Final = 2.0
-
-
-def format_size(size: int) -> str:
-    """Format a size in bytes, for example as ``12.3 MB`` or ``45 kB``."""
-    return f"{size / 1e6:,.1f} MB" if size >= 1e6 else f"{-(-size // 1000)} kB"
 
 
 class BackupProgress:
@@ -34,10 +30,10 @@ class BackupProgress:
             now + (TERMINAL_INTERVAL_S if self._terminal else LOG_INTERVAL_S),
         )
         if total is None:
-            line = f"{step} {keys:,} keys, {format_size(size)}"
+            line = f"{step} {keys:,} keys, {format_bytes(size)}"
         else:
             bar = ("#" * (BAR_WIDTH * min(keys, total) // max(1, total))).ljust(BAR_WIDTH, "-")
-            line = f"{step} [{bar}] {keys:,} of {total:,} keys, {format_size(size)}"
+            line = f"{step} [{bar}] {keys:,} of {total:,} keys, {format_bytes(size)}"
         self._write(f"\r{line}\x1b[K" if self._terminal else f"{line}\n")
 
     def log(self, line: str) -> None:

@@ -25,8 +25,9 @@ from raftcache.tools.backup import storage
 from raftcache.tools.backup.errors import BackupError
 from raftcache.tools.backup.file import BackupHeader, BackupReader
 from raftcache.tools.backup.nodes import MIN_BYTES_PER_S, FailoverClient, check_response
-from raftcache.tools.backup.progress import BackupProgress, format_size
+from raftcache.tools.backup.progress import BackupProgress
 from raftcache.tools.formatting import format_list, pluralize
+from raftcache.units import format_bytes
 
 _PAGE_TYPE: Final = "application/vnd.msgpack"
 _CAPACITY_HINT: Final = "add a node or raise max_memory"
@@ -194,8 +195,8 @@ class RestoreRequirements:
             least = capacity // len(groups) // UNITS_PER_SHARE  # even an empty group keeps this
             if (needed := sum(max(least, self._bytes[group]) for group in groups)) > capacity:
                 raise BackupError(
-                    f"the backup does not fit: node {node['id']} needs {format_size(needed)} but"
-                    f" is limited to {format_size(capacity)}; {_CAPACITY_HINT}, or use --evict."
+                    f"the backup does not fit: node {node['id']} needs {format_bytes(needed)} but"
+                    f" is limited to {format_bytes(capacity)}; {_CAPACITY_HINT}, or use --evict."
                     " Nothing was written"
                 )
 
