@@ -433,7 +433,7 @@ class Node:
         self.replica_manager.enforce_epochs()
         for group_report in report.led_groups:
             self.replica_manager.on_leader_report(node, group_report)
-            self.router.leaders.on_leader_report(node, group_report.id, group_report.term)
+            self.router.leaders.on_leader_report(node, group_report)
         self.replica_manager.add_missing()
 
     def on_absent_group(self, node: str, message: GroupMessage) -> None:

@@ -33,7 +33,7 @@ from raftcache.cache import Machine
 from raftcache.cache.command_batch import CommandBatch, Results
 from raftcache.cache.ops import Decide, QueryVote, Result, Status
 from raftcache.cluster.batches import Batch
-from raftcache.cluster.messages import BatchKind, Demand, Forward, ForwardReply
+from raftcache.cluster.messages import BatchKind, Demand, Forward, ForwardReply, Resolve
 from raftcache.cluster.placement import place_groups
 from raftcache.cluster.replica.interfaces import ReplicaHost, ReplicaOptions
 from raftcache.cluster.replica.reader import Reader
@@ -187,7 +187,9 @@ class Observer:
     def on_message(self, node: SimNode, sender: str, message: wire.GroupMessage) -> None:
         """Handle a Raft message that ``node`` has received."""
 
-    def on_forwarding(self, node: SimNode, sender: str, message: Forward | ForwardReply) -> None:
+    def on_forwarding(
+        self, node: SimNode, sender: str, message: Forward | Resolve | ForwardReply
+    ) -> None:
         """Handle ``node`` receiving a forwarded batch or a reply to one."""
 
     def on_group_change(self, node: SimNode, group: int) -> None:
@@ -316,6 +318,7 @@ class SimNode(Node):
             setattr(self.router, handler, handle)
         self.router.submit = partial(self._submit_with_faults, self.router.submit)  # type: ignore[method-assign]
         forwarder = self.router.forwarder
+        forwarder.on_resolve = partial(self._handle_forwarding, forwarder.on_resolve)  # type: ignore[method-assign]
         timed = partial(self._time_fragments, forwarder._forward_in_fragments)
         forwarder._forward_in_fragments = timed  # type: ignore[method-assign]
         cluster.observer.on_node(self)
@@ -356,7 +359,10 @@ class SimNode(Node):
         super().delete_replica(group)
 
     def _handle_forwarding(
-        self, handle: Callable[[str, Any], None], sender: str, message: Forward | ForwardReply
+        self,
+        handle: Callable[[str, Any], None],
+        sender: str,
+        message: Forward | Resolve | ForwardReply,
     ) -> None:
         self._sim.observer.on_forwarding(self, sender, message)
         handle(sender, message)

@@ -88,6 +88,7 @@ KNOBS: Final[dict[str, dict[str, float]]] = {
     },
     "cluster.replica.replica": {"APPLY_STEP_S": 0, "FREED_PER_TIMER": 64},
     "cluster.replica.proposer": {"MAX_ENTRY_BYTES": 200, "MAX_ENTRY_WORK": 8_192},
+    "cluster.replica.receipts": {"MAX_REPLY_BYTES": 200, "MAX_RETAINED_BYTES": 1_000},
     "cluster.replica.reader": {"MAX_TICK_READ_WORK": 1},
     "cluster.overview": {"STEP_S": 0.5},
     "cluster.replica.lock_table": {"LARGE_BATCH_OPERATIONS": 2},

@@ -19,6 +19,7 @@ ALWAYS_ENABLED: Final = {
     "cross-group evaluation pauses after a read": 0.5,
     "vote reply lost": 0.2,
     "results of the sequencer lost": 0.1,
+    "reply to a write lost": 0.05,
     "effects made to fail validation": 0.2,
     "outcome for blocked clients reported as unknown": 0.4,
     "key in a pipeline presumed locked": 0.3,

@@ -18,7 +18,6 @@ from raftcache.cache.ops import (
     Delete,
     Expire,
     Get,
-    Idempotent,
     Incr,
     LogCommand,
     Op,
@@ -76,11 +75,6 @@ class PythonCommandBatch(list[Op]):
     @property
     def writes(self) -> int:
         return sum(type(op) not in (Get, ReadUnchanged, Query) for op in self)
-
-    @property
-    def idempotent(self) -> int:
-        """Number of ``Idempotent`` operations. In C, only those from the fast path count."""
-        return sum(type(op) is Idempotent for op in self)
 
     def encode(self) -> bytes:
         """Encode the operations as MessagePack for ``decode_commands``."""
@@ -165,7 +159,7 @@ def find_prefixed_writes(commands: CommandBatch, prefixes: tuple[bytes, ...], /)
     ]
 
 
-EntryFields = tuple[int, tuple[bytes, ...], CommandBatch, int, int]
+EntryFields = tuple[int, tuple[bytes, ...], CommandBatch, int, int, bytes]
 """The fields of a ``LogCommand``, in order."""
 
 
@@ -175,11 +169,12 @@ def encode_entry(
     batches: list[CommandBatch],
     epoch_ms: int,
     min_version: int = 0,
+    receipts: bytes = b"",
     /,
 ) -> bytes:
     """Encode a log entry (``LogCommand``) that contains the operations of all ``batches``."""
     ops = tuple(chain.from_iterable(batches))
-    return encode_command(LogCommand(now_ms, touched, ops, epoch_ms, min_version))
+    return encode_command(LogCommand(now_ms, touched, ops, epoch_ms, min_version, receipts))
 
 
 def decode_entry(
@@ -190,9 +185,9 @@ def decode_entry(
     if entry is not None:
         return entry
     with suppress(msgspec.MsgspecError, ValueError, RecursionError):
-        command = decode_command(payload)
-        ops = CommandBatch(command.ops)
-        return command.now_ms, command.touched, ops, command.epoch_ms, command.min_version
+        fields = msgspec.structs.astuple(decode_command(payload))
+        now_ms, touched, ops, epoch_ms, min_version, receipts = fields
+        return now_ms, touched, CommandBatch(ops), epoch_ms, min_version, receipts
     return None
 
 

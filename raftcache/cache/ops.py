@@ -18,7 +18,7 @@ from __future__ import annotations
 
 import enum
 from collections.abc import Callable, Sequence
-from typing import Final
+from typing import Annotated, Final
 
 import msgspec
 
@@ -940,6 +940,40 @@ def unchanged(token: int, version: int, removed: int) -> bool:
     return version == token if token >= 0 else not version and removed <= ~token
 
 
+class Attempt(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """The identity of a forwarded batch of writes (see ``cluster.replica.receipts``)."""
+
+    sender: int
+    """A random number that identifies the sending process."""
+    id: int
+    oldest_id: int
+    """The lowest ``id`` whose results the sender still needs from this group."""
+    term: int
+    """The only term in which the batch may be logged."""
+    commit_index: int
+    """A log index that was committed before the attempt began."""
+
+
+class Receipt(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """The record in a log entry that one of its batches applies operations of ``attempt``."""
+
+    attempt: Attempt
+    indexes: tuple[int, ...] = ()
+    """The positions of these operations in the forwarded batch, or empty for all."""
+    replies: bytes = b""
+    """If the logged batch is an ``Effects``, the encoded results of the evaluated operations."""
+    version: int = 0
+    """``Effects.version``, to which the versions in ``replies`` are relative."""
+
+    def select(self, positions: Sequence[int]) -> tuple[int, ...]:
+        """Return the ``indexes`` of a part of the operations."""
+        return tuple([self.indexes[each] for each in positions] if self.indexes else positions)
+
+
+EntryReceipts = list[tuple[Annotated[int, msgspec.Meta(ge=0)], tuple[Receipt, ...]]]
+"""The number of operations and the receipts of each batch in a log entry."""
+
+
 class LogCommand(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """The payload of a log entry: the operations that the leader collected in one tick."""
 
@@ -956,6 +990,8 @@ class LogCommand(msgspec.Struct, array_like=True, frozen=True, gc=False):
     The first entries of each term carry the cluster time in microseconds, which prevents the reuse
     of versions from lost log entries.
     """
+    receipts: bytes = b""
+    """Encoded ``EntryReceipts``, or empty if there are none. They do not affect the state."""
 
 
 _encoder: Final = msgspec.msgpack.Encoder()
@@ -966,6 +1002,10 @@ encode_command: Final[Callable[[LogCommand], bytes]] = _encoder.encode
 """Encode a MessagePack array of the fields. Each operation is an array with its tag first."""
 decode_command: Final[Callable[[bytes | memoryview], LogCommand]] = _decoder.decode
 """Decode the output of ``encode_command``. Raises ``msgspec.MsgspecError`` on malformed input."""
+encode_receipts: Final[Callable[[EntryReceipts], bytes]] = _encoder.encode
+decode_receipts: Final[Callable[[bytes], EntryReceipts]] = msgspec.msgpack.Decoder(
+    EntryReceipts
+).decode
 
 
 def encode_keys(keys: list[bytes]) -> bytes:

@@ -18,6 +18,7 @@ from raftcache.cache.command_batch import CommandBatch, Results
 from raftcache.cache.engine.staging import change_bytes, has_large_part
 from raftcache.cache.ops import (
     Atomic,
+    Attempt,
     Call,
     Delete,
     DeleteMany,
@@ -31,6 +32,7 @@ from raftcache.cache.ops import (
     Packed,
     Prepare,
     ReadUnchanged,
+    Receipt,
     Result,
     Set,
     SetMany,
@@ -236,6 +238,7 @@ class Batch:
 
     __slots__ = (
         "_attempt_ended",
+        "attempt",
         "deadline",
         "extensible_until",
         "finished",
@@ -251,6 +254,7 @@ class Batch:
         "parts",
         "pipelines",
         "recalled",
+        "receipts",
         "sent_at",
         "sent_to",
         "size",
@@ -295,7 +299,11 @@ class Batch:
         self.recalled = False
         """Whether the current attempt must end early (see ``routing.revocation``)."""
         self.idempotent = kind not in MUTATING_KINDS
-        """Whether the batch can be retried after an unknown outcome."""
+        """Whether the batch can be executed again after an unknown outcome."""
+        self.attempt: Attempt | None = None
+        """On the sender of forwarded writes, their identity until their outcome is known."""
+        self.receipts: tuple[Receipt, ...] = ()
+        """On the leader, the receipts to log with ``ops``."""
         self.needs_leader = kind not in _FOLLOWER_KINDS
         self.in_flight_write = False
         """Whether the current attempt was forwarded or proposed, and so may be applied."""
@@ -315,6 +323,9 @@ class Batch:
     def is_abandoned(self, now: float) -> bool:
         """Return whether no further operation of the batch may be applied."""
         return self.finished or self.recalled or 0 < self.deadline <= now
+
+    def may_be_logged_in(self, term: int) -> bool:
+        return not self.receipts or all(each.attempt.term == term for each in self.receipts)
 
     def extend(self, deadline: float) -> None:
         """Extend the deadline of the batch and its requests, up to the limit that each allows."""
@@ -398,6 +409,7 @@ def sub_batch(batch: Batch, indexes: Sequence[int], skipped_result: Result = _LO
     part.ops = CommandBatch([batch.ops[index] for index in indexes])
     part.size, part.needs_leader = sum(map(size_of, part.ops)), batch.needs_leader
     part.max_staleness_s = batch.max_staleness_s
+    part.receipts = tuple(Receipt(each.attempt, each.select(indexes)) for each in batch.receipts)
     if lengths := batch.pipeline_lengths():  # the new batch may be split again
         owners = [number for number, length in enumerate(lengths) for _ in range(length)]
         part.pipelines = [*Counter(owners[index] for index in indexes).values()]

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import enum
 import math
+from typing import Annotated
 
 import msgspec
 
 from raftcache.cache.keyspace.eviction import DEFAULT_POLICY
-from raftcache.cache.ops import Configure, Idempotent, Query, Result
+from raftcache.cache.ops import Attempt, Configure, Idempotent, Query, Result
 from raftcache.cache.types.collection import WaitCondition
 from raftcache.config import split_address
 from raftcache.raft import messages as wire
@@ -71,10 +72,21 @@ class Forward(msgspec.Struct, array_like=True, gc=False, tag=0):
     They hold the operations if ``ops`` is empty, and otherwise the last operation's chunks.
     """
     ticket: Ticket | None = None
+    attempt: Attempt | None = None
+    """Set for writes that must not be executed twice."""
+
+
+class Resolve(msgspec.Struct, array_like=True, gc=False, tag=19):
+    """A request for the results of the ``count`` operations that were forwarded as ``attempt``."""
+
+    id: int
+    group: int
+    attempt: Attempt
+    count: Annotated[int, msgspec.Meta(ge=1, le=2**24)]
 
 
 class ForwardReply(msgspec.Struct, array_like=True, gc=False, tag=1):
-    """The reply to the ``Forward`` with the same ``id``.
+    """The reply to the ``Forward`` or ``Resolve`` with the same ``id``.
 
     Attributes:
         outcome: Value of a ``ProposalOutcome``.
@@ -91,6 +103,8 @@ class ForwardReply(msgspec.Struct, array_like=True, gc=False, tag=1):
     no_leader_expected: bool = False
     fragments: int = 0
     """Number of ``Fragment`` messages that were sent ahead with the first part of ``results``."""
+    position: tuple[int, int] | None = None
+    """The term and commit index of the sender's replica, if it is the leader."""
 
 
 class Fragment(msgspec.Struct, array_like=True, gc=False, tag=16):
@@ -349,6 +363,7 @@ class GroupReport(msgspec.Struct, array_like=True, gc=False):
     budget_revision: int = 0
     """The revision of the memory budget that the leader has applied (``Grant.revision``)."""
     demand: Demand = Demand()
+    commit_index: int = 0
 
 
 class Lifecycle(enum.IntEnum):
@@ -821,6 +836,7 @@ class ReleaseLeases(msgspec.Struct, array_like=True, gc=False, tag=102):
 
 Message = (
     Forward
+    | Resolve
     | ForwardReply
     | Fragment
     | InProgress

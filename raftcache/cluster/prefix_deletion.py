@@ -9,24 +9,17 @@ Every scan step is a linearizable read, and its cursor is a hash that is valid o
 ``cache.keyspace.scan``). The deletion therefore finds every key that existed when it began, despite
 failovers and replica moves. The cursor only advances, so concurrent writes cannot keep the deletion
 from ending.
-
-Each transaction is applied exactly once. Otherwise, a delayed duplicate could delete a key that a
-client writes after the deletion has completed.
 """
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Awaitable, Callable, Iterator, Sequence
-from contextlib import suppress
-from functools import partial
 from typing import Final
 
 from raftcache.cache.keyspace.glob import prefix_pattern
 from raftcache.cache.ops import (
     NOT_APPLIED,
     DeleteMany,
-    Result,
     RevokeRefreshLeases,
     Scan,
     Status,
@@ -34,7 +27,6 @@ from raftcache.cache.ops import (
 )
 from raftcache.cluster.service import Service, results_from_groups
 from raftcache.runtime.buggify import mark
-from raftcache.runtime.callbacks import set_result_if_pending
 
 SCAN_KEYS: Final = 5000
 """Number of keys examined per scan operation."""
@@ -78,20 +70,11 @@ class PrefixDeletion:
         return Status.UNKNOWN if status is not Status.OK and self.maybe_applied else status
 
     async def _revoke_leases(self, groups: Sequence[int]) -> Status:
-        """Revoke the refresh leases in ``groups``, and retry wherever the outcome is unknown."""
         deadline, op = await self._next_deadline(), RevokeRefreshLeases(self._prefix)
-        while groups:
-            applied_before, self.maybe_applied = self.maybe_applied, True
-            statuses = [
-                result.status
-                for result in await results_from_groups(self._service, op, groups, deadline)
-            ]
-            self.maybe_applied = applied_before or not NOT_APPLIED.issuperset(statuses)
-            for status in statuses:
-                if status not in (Status.OK, Status.UNKNOWN):
-                    return status
-            groups = [x for x, status in zip(groups, statuses, strict=True) if status != Status.OK]
-        return Status.OK
+        self.maybe_applied = True
+        results = await results_from_groups(self._service, op, groups, deadline)
+        self.maybe_applied = any(each.status not in NOT_APPLIED for each in results)
+        return next((each.status for each in results if each.status is not Status.OK), Status.OK)
 
     async def _delete_in_group(self, group: int) -> Status:
         pattern, cursor = prefix_pattern(self._prefix), 0
@@ -103,27 +86,15 @@ class PrefixDeletion:
             if page.status is not Status.OK:
                 return page.status
             for chunk in _chunks(decode_keys(page.value)):
-                result = await self._write_once(DeleteMany(tuple(chunk)))
+                (result,) = await results_from_groups(
+                    self._service, DeleteMany(tuple(chunk)), (group,), await self._next_deadline()
+                )
                 if result.status is not Status.OK:
                     mark("prefix deletion interrupted")
                     return result.status
                 self.deleted += result.number
             if not (cursor := page.number):
                 return Status.OK
-
-    async def _write_once(self, op: DeleteMany) -> Result:
-        """Apply ``op`` at most once. The result is ``UNKNOWN`` if the step's deadline passes."""
-        service = self._service
-        remaining_s = await self._next_deadline() - service.now()
-        if remaining_s <= 0:
-            return Result(Status.UNAVAILABLE)
-        future: asyncio.Future[Sequence[Result]] = asyncio.get_running_loop().create_future()
-        finish = partial(set_result_if_pending, future)
-        service.exactly_once.write(op, lambda: not future.done(), finish)
-        with suppress(TimeoutError):
-            async with asyncio.timeout(remaining_s):
-                return (await future)[0]
-        return Result(Status.UNKNOWN)
 
 
 def _chunks(keys: Sequence[bytes]) -> Iterator[list[bytes]]:

@@ -83,6 +83,8 @@ class RaftGroup:
         self.is_leader = False
         """Whether this node believes that it is the leader."""
         self.commit_index = self.applied_index = self._restore()
+        self.installed_index = self.applied_index
+        """Index of the last installed snapshot. This replica has applied every later entry."""
         """Copies of the engine's indexes, changed only by its callbacks and by snapshots."""
         self._notified: tuple[str | None, int, bool] = (None, -1, False)
         """The leader, term and ``leader_ready`` last reported to the state machine."""
@@ -525,7 +527,7 @@ class RaftGroup:
 
     def on_installed(self, index: int) -> None:
         """Handle a snapshot that has replaced the state and the log up to ``index``."""
-        self.commit_index = self.applied_index = index
+        self.commit_index = self.applied_index = self.installed_index = index
         self.engine.on_snapshot()
         self.proposals.complete_compacted(index, self.log.last_term)
         self.fail_stop.on_installed(index)
@@ -539,7 +541,7 @@ class RaftGroup:
             if command[0] == CONFIGURATION[0]:
                 self.log.configurations.on_applied()
         self.commit(index)
-        self.applied_index = index
+        self.applied_index = self.installed_index = index
         self.engine.on_snapshot()
         self.log.compact(index)
         self.fail_stop.on_installed(index)

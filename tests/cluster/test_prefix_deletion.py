@@ -7,7 +7,6 @@ from itertools import count
 
 import pytest
 
-from raftcache.cache.engine.sessions import MAX_INLINE_BYTES
 from raftcache.cache.ops import Get, Set, Status, TakeRefreshLease
 from raftcache.cluster import prefix_deletion
 from raftcache.cluster.prefix_deletion import PrefixDeletion
@@ -84,14 +83,3 @@ def test_prefix_deletion_reports_not_applied_only_without_progress(stage: Stage)
     assert stage.result(done) is Status.UNKNOWN and deletion.deleted < len(KEYS)
     stage.wait(2.0)
     assert stage.result(start(stage, via)[1]) is Status.UNAVAILABLE
-
-
-def test_prefix_deletion_stores_one_small_idempotency_record(
-    stage: Stage, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(prefix_deletion, "SCAN_KEYS", 5000)
-    monkeypatch.setattr(prefix_deletion, "MAX_CHUNK_KEYS", 500)
-    stage.batch([Set(b"p*more-%d" % number, b"") for number in range(900)])
-    assert stage.result(start(stage, "n1")[1]) is Status.OK
-    sessions = stage.node(stage.leader(0)).replicas[0].machine.sessions
-    assert sessions.count == 1 and sessions.used < MAX_INLINE_BYTES

@@ -15,14 +15,13 @@ from typing import Any
 from msgspec.structs import replace
 
 from jepsen_like.simulation.env.scheduler import Scheduler
+from raftcache.cache.engine.registry import spec_of
 from raftcache.cache.ops import (
     NOT_APPLIED,
     Atomic,
-    Export,
-    Get,
+    Eval,
     Idempotent,
     Packed,
-    Query,
     Result,
     Simple,
     Status,
@@ -87,7 +86,7 @@ class AtMostOnceChecker:
         )
         allowed = submitted - rejected
         parts = op.ops if type(op) is Atomic else (op,)
-        reads = all(type(each) in (Get, Query, Export) for each in parts)
+        reads = all(x.read_only if type(x) is Eval else spec_of(x).reads for x in parts)
         if reads:
             return  # nodes create or retry these on their own
         if submitted and applied_count > allowed:

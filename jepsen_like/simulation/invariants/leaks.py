@@ -41,7 +41,7 @@ from raftcache.cache.keyspace import eviction, refresh_leases, table
 from raftcache.cache.ops import Clear, Delete
 from raftcache.cache.types.btree import free_dropped
 from raftcache.cluster.memory_pressure import RECENT_S
-from raftcache.cluster.replica import near_leases, scans
+from raftcache.cluster.replica import near_leases, receipts, scans
 from raftcache.cluster.routing import exactly_once
 from raftcache.cluster.watch.watchers import ResyncReason
 from raftcache.compat.memcached import connection as memcached
@@ -128,6 +128,15 @@ def _open_segments(node: SimNode, _: Any) -> int:
     return 1 + len(node.data.wal.segments.spares)
 
 
+def _receipt_bytes(_: SimNode, retained: receipts.Receipts) -> int:
+    """Return the size of the records from the first one that its sender has not released."""
+    return sum(
+        sum(each.size for each in records)
+        for records in retained._records.values()
+        if records[0].receipt.attempt.id >= records[-1].receipt.attempt.oldest_id
+    )
+
+
 def _lease_sessions(node: SimNode, leases: Any) -> int:
     """Return the number of near cache sessions on a leader that are within their idle timeout."""
     idle_s = (near_leases.IDLE_LEASES + 2) * node.settings.near_cache_lease
@@ -169,6 +178,10 @@ ALLOWED: Final[dict[str, Bound]] = {
     "VoteReceipts.table": lambda *_: vote_receipts.MAX_BYTES,
     "VoteReceipts.bytes": lambda _, receipts: sum(each.cost for each in receipts.table.values()),
     "RefreshLeases.table": lambda *_: refresh_leases.MAX_LEASES,
+    "Receipts._records|Receipts._records[]": lambda _, retained: (
+        retained.bytes // receipts.RECORD_BYTES
+    ),
+    "Receipts.bytes": _receipt_bytes,
     "Table.removals": lambda *_: table.REMOVAL_BUCKETS,
     "Table._databases|Table._expiring": lambda *_: DATABASES,
     "Lru.queues|Lfu.queues|S3Fifo.queues|Random.queues|SoonestToExpire.queues": lambda *_: (
@@ -197,6 +210,7 @@ ALLOWED: Final[dict[str, Bound]] = {
         _groups(node, _), _while_index_retained(node, _)
     ),
     # One per member or group.
+    "LeaderHints.positions|Forwarder._unresolved": _groups,
     "connection to a node": lambda node, _: _members(node, _) - 1,
     "Peers._open_links|Thrifty._preferred|Channels._senders|StateCheck._digests": _members,
     "SyncObj._SyncObj__raftNextIndex|SyncObj._SyncObj__raftMatchIndex": _engine_nodes,

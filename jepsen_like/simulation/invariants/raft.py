@@ -50,7 +50,7 @@ from jepsen_like.simulation.invariants.rpc_replies import RpcReplyChecker
 from jepsen_like.simulation.invariants.state_checker import StateChecker, has_majority_settings
 from raftcache.cache.ops import Idempotent, Result, TwoPhaseCommit, decode_command
 from raftcache.cluster.batches import DEADLINE_TOLERANCE_S, MUTATING_KINDS, Batch
-from raftcache.cluster.messages import BatchKind, Forward, ForwardReply
+from raftcache.cluster.messages import BatchKind, Forward, ForwardReply, Resolve
 from raftcache.cluster.replica.replica import Replica
 from raftcache.raft import messages as wire
 from raftcache.raft.configuration import Configuration
@@ -58,7 +58,7 @@ from raftcache.raft.log import Log
 from raftcache.raft.log_entries import COMMAND
 from raftcache.raft.member_list import MemberEntry
 
-IDEMPOTENT_OPS: Final = frozenset((*TwoPhaseCommit.__args__, Idempotent))
+IDEMPOTENT_OPS: Final = frozenset(TwoPhaseCommit.__args__)
 """Types of writes that are safe to apply more than once."""
 DEADLINE_SLACK_S: Final = 0.5
 """Tolerance for completing a request after its deadline, because the event loop may be busy."""
@@ -124,7 +124,9 @@ class InvariantChecker(Observer):
         if self._durability is not None:
             self._durability.on_message(node, sender, message)
 
-    def on_forwarding(self, node: SimNode, sender: str, message: Forward | ForwardReply) -> None:
+    def on_forwarding(
+        self, node: SimNode, sender: str, message: Forward | Resolve | ForwardReply
+    ) -> None:
         self._rpc_replies.on_message(node, sender, message)
         if not isinstance(message, Forward) or message.kind is not BatchKind.STALE_READ:
             return
@@ -208,7 +210,8 @@ class InvariantChecker(Observer):
             batch.kind is BatchKind.STALE_READ and batch.max_staleness_s is None
         )
         writes = batch.kind in MUTATING_KINDS and batch.idempotent
-        if writes and not set(map(type, batch.ops)) <= IDEMPOTENT_OPS:
+        repeatable = {Idempotent} if batch.kind is BatchKind.SEQUENCE else IDEMPOTENT_OPS
+        if writes and not set(map(type, batch.ops)) <= repeatable:
             self._scheduler.violation(
                 "non-idempotent write marked retryable", f"group {batch.group}: {batch.ops}"
             )

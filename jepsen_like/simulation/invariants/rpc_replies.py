@@ -17,7 +17,7 @@ from typing import Final
 from jepsen_like.simulation.cluster import Cluster, SimNode
 from raftcache.cache.command_batch import Results
 from raftcache.cluster.batches import Batch
-from raftcache.cluster.messages import BatchKind, Forward, ForwardReply
+from raftcache.cluster.messages import BatchKind, Forward, ForwardReply, Resolve
 from raftcache.raft import messages as wire
 from raftcache.raft.proposals import ProposalOutcome
 
@@ -52,7 +52,7 @@ class RpcReplyChecker:
                 confirmed[node.name] = max(until, confirmed.get(node.name, until))
             case wire.ReadIndex():
                 self._requests[sender].add((node.name, message.group, message.id))
-            case Forward():
+            case Forward() | Resolve():
                 self._requests[sender].add((node.name, -1, message.id))
             case wire.ReadIndexReply():
                 self._on_reply(node, message, (sender, message.group, message.id))

@@ -111,6 +111,12 @@ PLACEHOLDER: Final = 2**31
 """A placeholder's ``Result.flags``. It exceeds any length that ``Inspect`` reports there."""
 
 
+def has_placeholder(result: Result) -> bool:
+    if result.parts:
+        return any(map(has_placeholder, result.parts))
+    return result.status is Status.OK and result.value is None and result.flags == PLACEHOLDER
+
+
 def resolve_placeholders(result: Result, replies: Sequence[Result]) -> Result:
     """Return ``result`` with each placeholder replaced by its element of ``replies``."""
     if result.parts and result.status is Status.WRONG_TYPE and not result.value and result.flags:
@@ -119,7 +125,7 @@ def resolve_placeholders(result: Result, replies: Sequence[Result]) -> Result:
     if result.parts:
         parts = tuple(resolve_placeholders(part, replies) for part in result.parts)
         return replace(result, parts=parts)
-    if result.status is Status.OK and result.value is None and result.flags == PLACEHOLDER:
+    if has_placeholder(result):
         reply = replies[result.number - 1]
         return Result(reply.status, result.version if reply.status is Status.OK else 0, reply.value)
     return result

@@ -12,8 +12,10 @@ work. The operations beyond it get the result ``POSTPONED``, and the router resu
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from typing import Any, Final, NamedTuple, Protocol
 
+from msgspec import MsgspecError
 from msgspec.structs import replace
 
 from raftcache.cache.command_batch import LIGHT, CommandBatch, Results, decode_entry
@@ -60,6 +62,7 @@ from raftcache.cache.ops import (
     Count,
     Decide,
     Effects,
+    EntryReceipts,
     Expire,
     Export,
     Fence,
@@ -74,6 +77,7 @@ from raftcache.cache.ops import (
     RaiseVersion,
     RandomKey,
     ReadUnchanged,
+    Receipt,
     Result,
     RevokeRefreshLeases,
     Stage,
@@ -81,6 +85,7 @@ from raftcache.cache.ops import (
     TakeRefreshLease,
     TwoPhaseCommit,
     WriteUsers,
+    decode_receipts,
 )
 from raftcache.cache.types.meter import UNLIMITED, Meter
 
@@ -172,6 +177,8 @@ class Machine:
         """Unencoded replies of the last read batch, which the caller must ``take`` and encode."""
         self.postponed = 0
         """Number of ``POSTPONED`` operations in the last log entry."""
+        self.receipts: list[tuple[Receipt, Results]] = []
+        """The last log entry's receipts, each with the results of its batch."""
         self.read_meter = Meter()
         """Counter of the CPU cost of the last read batch."""
         self._staged: list[Stage] = []
@@ -244,25 +251,29 @@ class Machine:
         entry = decode_entry(payload, proposed)
         if entry is None:
             raise ValueError("cannot decode the log entry")
-        now_ms, touched, commands, epoch_ms, min_version = entry
+        now_ms, touched, commands, epoch_ms, min_version, encoded = entry
+        batches: EntryReceipts
+        if encoded:
+            batches = _decode_receipts(encoded, len(commands))
+        else:
+            batches = [(len(each), ()) for each in ([commands] if proposed is None else proposed)]
         first = commands[0] if commands.heavy else None
         staged = self.cache.staged
         early = self._begin(now_ms, epoch_ms, touched, min_version, first)
-        if proposed is None:
-            self._apply_range(commands, len(early), len(commands), None)
         batch_results: list[Results] = []
-        index = 0
-        for batch in proposed or ():
-            results, start = Results(), index
-            if early and len(batch):
+        index, self.receipts = 0, []
+        for length, receipts in batches:
+            results, start, index = Results(), index, index + length
+            if early and length:
                 results.append(early.pop())
                 start += 1
-            self._apply_range(commands, start, index + len(batch), results)
+            self._apply_range(commands, start, index, results if proposed or receipts else None)
             batch_results.append(results)
-            index += len(batch)
+            for receipt in receipts:
+                self.receipts.append((receipt, results))
         if staged and staged is not self.cache.staged:
             staging.discard(staged)
-        return batch_results
+        return batch_results if proposed else []
 
     @property
     def needs_steps(self) -> bool:
@@ -714,6 +725,15 @@ class Machine:
         restorer = SnapshotRestorer()
         restorer.add(data)
         return restorer.finish()
+
+
+def _decode_receipts(encoded: bytes, count: int) -> EntryReceipts:
+    """Decode the receipts of a log entry with ``count`` operations, or raise ``ValueError``."""
+    with suppress(MsgspecError):
+        batches = decode_receipts(encoded)
+        if sum([length for length, _ in batches]) == count:
+            return batches
+    raise ValueError("cannot decode the receipts of the log entry")
 
 
 def _postpone(results: Results, count: int) -> None:

@@ -323,4 +323,5 @@ def _group_report(replica: Replica, live: tuple[str, ...]) -> GroupReport:
         live,
         settings.budget_revision,
         replica.demand.report(),
+        raft.commit_index,
     )

@@ -28,6 +28,7 @@ from raftcache.cache.ops import (
     Result,
     Stage,
     Status,
+    encode_receipts,
 )
 from raftcache.cluster.batches import Batch, can_be_declined, sub_batch
 from raftcache.cluster.replica.demand import entry_overhead
@@ -180,7 +181,7 @@ class Proposer:
         # may be wrong.
         raise_version = term != self._raised_term and (epoch_ms or batches)
         min_version = self._host.clock.now_us() if raise_version else 0
-        entry = encode_entry(now_ms, touched, ops, epoch_ms, min_version)
+        entry = encode_entry(now_ms, touched, ops, epoch_ms, min_version, _receipts_of(batches))
         if len(entry) > self._options.max_frame and self._reject_oversized(batches):
             return
         for batch in batches:
@@ -348,9 +349,9 @@ class Proposer:
         return batches
 
     def _drop_abandoned(self, batches: list[Batch]) -> list[Batch]:
-        """Fail the abandoned batches, which must not take effect, and return the rest."""
-        now = self._runtime.now()
-        abandoned = [batch for batch in batches if batch.is_abandoned(now)]
+        """Fail the batches that are abandoned or bound to another term, and return the rest."""
+        now, term = self._runtime.now(), self._replica.raft.log.term
+        abandoned = [x for x in batches if x.is_abandoned(now) or not x.may_be_logged_in(term)]
         if not abandoned:
             return batches
         for_each(abandoned, lambda batch: batch.end_attempt(ProposalOutcome.NOT_APPLIED))
@@ -508,6 +509,14 @@ class Proposer:
         """
         if self._replica.raft.log.configurations.latest.epoch:
             self._raised_term = -1
+
+
+def _receipts_of(batches: Sequence[Batch]) -> bytes:
+    """Return ``LogCommand.receipts``."""
+    for batch in batches:
+        if batch.receipts:
+            return encode_receipts([(len(each.ops), each.receipts) for each in batches])
+    return b""
 
 
 def _is_evaluated(op: object) -> bool:

@@ -25,6 +25,7 @@ from raftcache.cluster.replica.lock_table import LockTable
 from raftcache.cluster.replica.near_leases import NearLeases
 from raftcache.cluster.replica.proposer import Proposer
 from raftcache.cluster.replica.reader import Reader
+from raftcache.cluster.replica.receipts import Receipts
 from raftcache.cluster.replica.settings_writer import SettingsWriter
 from raftcache.cluster.replica.touches import Recency
 from raftcache.raft.clock import GroupClock
@@ -114,6 +115,7 @@ class Replica:
         self.evaluator = Evaluator()  # ``ReplicaManager.add`` replaces it
         expected = host.topology.configurations[group]
         self.raft = RaftGroup(group, expected, options.raft, log, self, host.peers)
+        self.receipts = Receipts(self.raft, runtime.now)
 
     # -- batches
 
@@ -190,6 +192,8 @@ class Replica:
         else:
             table, results = self._advanced
             self._end_steps()
+        while machine.receipts:
+            self.receipts.record(index, *machine.receipts.pop())
         self.clock.advance_to(machine.time_ms)
         if machine.settings is not self._known_settings:
             self._on_settings()
@@ -354,6 +358,7 @@ class Replica:
 
     def on_timer(self) -> None:
         """Run the Raft timers and periodic maintenance. Called every half heartbeat."""
+        self.receipts.expire()
         self.machine.reclaim(FREED_PER_TIMER)
         self.machine.cache.table.shrink(FREED_PER_TIMER)
         if buggify("entries moved in memory"):

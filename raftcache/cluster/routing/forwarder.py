@@ -1,7 +1,7 @@
 """Forwarding of batches to the leader's node, and of results back to the originating node.
 
-A batch whose connection closes after it was sent has an unknown outcome. A batch that could not be
-sent was not applied.
+If the connection closes or the recipient is deposed, the attempt has an unknown outcome. A batch of
+writes is then sent as a ``Resolve`` (see ``cluster.replica.receipts``).
 
 Large results are sent in chunks, one at a time, so that other messages are not delayed. All chunks
 reflect the same point in time, because the replica read them at once. A message that is still very
@@ -11,7 +11,7 @@ operation (see ``cluster.packing``), so that no node has to copy the whole messa
 
 from __future__ import annotations
 
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from io import BytesIO
@@ -25,7 +25,7 @@ from raftcache.cache.command_batch import (
     total_value_bytes,
 )
 from raftcache.cache.engine.registry import spec_of
-from raftcache.cache.ops import Atomic, Prepare, Read, Result, Set, Status
+from raftcache.cache.ops import Atomic, Attempt, Prepare, Read, Receipt, Result, Set, Status
 from raftcache.cache.result_size import trim_results
 from raftcache.cluster import packing
 from raftcache.cluster.batches import MUTATING_KINDS, PIPELINED_KINDS, Batch
@@ -37,6 +37,7 @@ from raftcache.cluster.messages import (
     Fragment,
     InProgress,
     Recall,
+    Resolve,
     payload,
 )
 from raftcache.cluster.replica.replica import Replica
@@ -112,6 +113,8 @@ class Forwarder:
         self._max_frame, self._timeout_s = limits.max_frame, limits.default_timeout
         self._serving: dict[Batch, tuple[str, int, int]] = {}
         """The sender, its incarnation and the ``Forward.id`` of each batch being executed."""
+        self._running: set[Attempt] = set()
+        """The attempts being executed, including abandoned ones whose entries may still commit."""
         self._noticed_at = 0.0
         self._fragments: dict[str, _Fragments] = {}
         """The fragments received so far of each node's next large message."""
@@ -119,8 +122,9 @@ class Forwarder:
         """A callback that passes a batch of cross-group transactions to this node's sequencer."""
         self._sent: dict[int, Batch] = {}
         """Batches awaiting a reply, by ``Forward.id``."""
-        self._deposed_at: dict[int, float] = {}
-        """When each overdue batch's recipient was found to be deposed, by ``Forward.id``."""
+        self._sender = runtime.random.getrandbits(63)
+        self._unresolved: dict[int, dict[int, None]] = defaultdict(dict)
+        """For each group, the IDs of the attempts whose results are needed, in increasing order."""
         self._last_id = 0
         self._buffered_bytes = 0
         """Bytes of values in partially received replies."""
@@ -133,6 +137,12 @@ class Forwarder:
 
     def send(self, node: str, batch: Batch) -> bool:
         """Forward ``batch`` or end it as ``TOO_LARGE``. Return False if disconnected."""
+        self._last_id += 1
+        if batch.attempt is not None:
+            request = Resolve(self._last_id, batch.group, batch.attempt, len(batch.ops))
+            if sent := self._peers.send(node, payload(request)):
+                self._await_reply(node, request.id, batch)
+            return sent
         fragments: Iterator[bytes] | None = None
         if batch.size >= FRAGMENT_BYTES and packing.has_chunks(batch.ops[len(batch.ops) - 1]):
             *others, last = batch.ops
@@ -145,7 +155,6 @@ class Forwarder:
                 return True
             if len(ops) > _MIN_FRAGMENTS * FRAGMENT_BYTES:
                 ops, fragments = b"", _split(ops)
-        self._last_id += 1
         staleness = batch.max_staleness_s
         message = Forward(
             self._last_id,
@@ -159,14 +168,32 @@ class Forwarder:
             max(0, int((batch.extensible_until - batch.deadline) * 1000)),
             ticket=batch.ticket,
         )
+        if not batch.idempotent and batch.kind is not BatchKind.SEQUENCE:
+            message.attempt = batch.attempt = self._new_attempt(batch.group, message.id)
         if fragments is not None and self._peers.connected(node):
             self._queue(node, self._forward_in_fragments(message, fragments, batch))
         elif fragments is not None or not self._peers.send(node, payload(message)):
+            self.release(batch)
             return False
+        self._await_reply(node, message.id, batch)
+        return True
+
+    def _await_reply(self, node: str, message_id: int, batch: Batch) -> None:
         batch.in_flight_write = batch.kind in MUTATING_KINDS
         batch.sent_to, batch.sent_at, batch.partial = node, self._runtime.now(), []
-        self._sent[self._last_id] = batch
-        return True
+        self._sent[message_id] = batch
+
+    def _new_attempt(self, group: int, message_id: int) -> Attempt:
+        unresolved = self._unresolved[group]
+        unresolved[message_id] = None
+        oldest_id = next(iter(unresolved))
+        return Attempt(self._sender, message_id, oldest_id, *self._leaders.position_of(group))
+
+    def release(self, batch: Batch) -> None:
+        """Let the replicas drop the receipts of the last attempt to forward ``batch``."""
+        if batch.attempt is not None:
+            del self._unresolved[batch.group][batch.attempt.id]
+            batch.attempt, batch.maybe_applied = None, False
 
     def _forward_in_fragments(
         self, message: Forward, fragments: Iterator[bytes], batch: Batch
@@ -250,7 +277,13 @@ class Forwarder:
             results = decode_results(message.results)
         except ValueError as error:
             raise WireError(f"invalid results from {node!r}: {error}") from None
+        if message.position is not None:
+            self._leaders.positions[batch.group] = message.position
         if outcome is ProposalOutcome.APPLIED:
+            if batch.attempt is not None and buggify("reply to a write lost"):
+                self._remove_pending(message.id)
+                batch.end_attempt(ProposalOutcome.UNKNOWN)
+                return
             count = len(batch.ops)
             if batch.partial or len(results) < count:
                 self._collect(batch, results)
@@ -280,7 +313,6 @@ class Forwarder:
 
     def _remove_pending(self, message_id: int) -> None:
         self._buffered_bytes -= total_value_bytes(self._sent.pop(message_id).partial)
-        self._deposed_at.pop(message_id, None)
 
     def on_timer(self) -> None:
         """End overdue batches as ``UNKNOWN``. Called every half heartbeat.
@@ -308,30 +340,19 @@ class Forwarder:
         late = {batch.sent_to for _, batch in waiting if batch.kind not in _SLOW_KINDS}
         self._leaders.on_unresponsive({x for x in late if self._peers.silence_s(x) >= timeout_s})
         for message_id, batch in waiting:
-            node, group = batch.sent_to, batch.group
-            if (
-                self._leaders.has_alternative_to(node, group)
-                if batch.idempotent
-                else self._is_reply_lost(message_id, batch, timeout_s)
-            ):
+            if self._is_reply_lost(batch, timeout_s):
                 self._remove_pending(message_id)
                 batch.end_attempt(ProposalOutcome.UNKNOWN)
 
-    def _is_reply_lost(self, message_id: int, batch: Batch, timeout_s: float) -> bool:
-        """Return whether to stop waiting for the overdue reply to a batch that cannot be retried.
-
-        That requires that another node leads the group. A former leader that still sends data has
-        probably transferred its leadership, and gets ``timeout_s`` to learn the outcome from its
-        successor. A former sequencer has until the deadline, because it completes its transactions
-        without being a leader.
-        """
-        if not self._leaders.is_deposed(batch.sent_to, batch.group):
-            return False
-        if self._peers.silence_s(batch.sent_to) >= timeout_s:
-            return True
-        now = self._runtime.now()
-        deposed_s = now - self._deposed_at.setdefault(message_id, now)
-        return batch.kind is not BatchKind.SEQUENCE and deposed_s >= timeout_s
+    def _is_reply_lost(self, batch: Batch, timeout_s: float) -> bool:
+        """Return whether to stop waiting for an overdue reply."""
+        node, leaders = batch.sent_to, self._leaders
+        if batch.idempotent or batch.maybe_applied:
+            return leaders.has_alternative_to(node, batch.group)
+        # The reply may be too large for a receipt, so wait as long as the recipient is the leader.
+        return leaders.is_deposed(node, batch.group) and (
+            batch.kind is not BatchKind.SEQUENCE or self._peers.silence_s(node) >= timeout_s
+        )
 
     def on_down(self, node: str) -> None:
         """End the batches sent to ``node`` as ``UNKNOWN``, and drop the replies to it."""
@@ -377,7 +398,23 @@ class Forwarder:
         ):
             raise WireError(f"invalid pipeline lengths from {node!r}")
         self._serving[batch] = node, self._peers.incarnation_of(node), message.id
+        if message.attempt is not None:
+            batch.receipts = (Receipt(message.attempt),)
+            self._running.add(message.attempt)
         self._execute(batch)
+
+    @handles(Resolve)
+    def on_resolve(self, node: str, message: Resolve) -> None:
+        on_end = partial(self._send_reply, node, self._peers.incarnation_of(node), message.id)
+        self.resolve(Batch(message.group, BatchKind.WRITE, on_end), message.attempt, message.count)
+
+    def resolve(self, batch: Batch, attempt: Attempt, count: int) -> None:
+        """End ``batch`` with the results of ``attempt``, if the local replica has them."""
+        replica = self._replicas.get(batch.group)
+        if replica is None or attempt in self._running or not replica.receipts.is_final(attempt):
+            batch.end_attempt(ProposalOutcome.NOT_APPLIED)
+        else:
+            batch.end_attempt(ProposalOutcome.APPLIED, replica.receipts.resolve(attempt, count))
 
     def is_in_progress(self, batch: Batch) -> bool:
         """Return whether the local ``batch`` is waiting for a large command to finish."""
@@ -403,7 +440,9 @@ class Forwarder:
 
     def _execute(self, batch: Batch) -> None:
         replica = self._replicas.get(batch.group)
-        if replica is None:
+        if replica is None or (
+            batch.receipts and not batch.may_be_logged_in(replica.raft.log.term)
+        ):
             batch.end_attempt(ProposalOutcome.NOT_APPLIED)
         elif batch.kind is not BatchKind.SEQUENCE:
             replica.submit(batch)
@@ -434,6 +473,8 @@ class Forwarder:
         results: Results,
     ) -> None:
         self._serving.pop(batch, None)
+        for receipt in batch.receipts:
+            self._running.discard(receipt.attempt)
         if self._peers.incarnation_of(node) != incarnation:
             mark("reply to a restarted node dropped")
             return  # the node has restarted and reuses message ids
@@ -450,6 +491,8 @@ class Forwarder:
             self._queue(node, _reply_in_chunks(message_id, limited, chunk_bytes))
             return
         reply = ForwardReply(message_id, outcome.value, results.encode())
+        if batch.receipts and self._topology.leaders[batch.group] == self._topology.node:
+            reply.position = self._leaders.position_of(batch.group)
         if outcome is not ProposalOutcome.APPLIED:
             reply.leader = self._topology.leaders[batch.group] or ""
             reply.no_leader_expected = self._leaders.no_leader_expected(batch.group)
@@ -503,7 +546,7 @@ def _limit_results(batch: Batch, results: Results, limit: int) -> Sequence[Resul
     limited = [*results]
     indexes = [
         index
-        for index, (op, result) in enumerate(zip(batch.ops, limited, strict=True))
+        for index, (op, result) in enumerate(zip(batch.ops, limited, strict=False))
         if _only_reads(op) or (type(op) is Set and result.status is Status.PRECONDITION_FAILED)
     ]
     for index, result in zip(

@@ -10,6 +10,7 @@ from collections import Counter
 from collections.abc import Mapping
 from typing import Final
 
+from raftcache.cluster.messages import GroupReport
 from raftcache.cluster.replica.replica import Replica
 from raftcache.cluster.topology import Topology
 from raftcache.raft.transport.peers import Peers
@@ -44,13 +45,19 @@ class LeaderHints:
         """Expiration time of each ``no_leader_expected`` report, by (group, node)."""
         self._unreachable: Counter[int] = Counter()
         """Half heartbeats for which each remote group has had no connected replica."""
+        self.positions: dict[int, tuple[int, int]] = {}
+        """The term and commit index that each group's leader has last reported."""
+
+    def position_of(self, group: int) -> tuple[int, int]:
+        """Return the last known term and commit index of ``group``."""
+        replica = self._replicas.get(group)
+        if replica is None:
+            return self.positions.get(group, (0, 0))
+        raft = replica.raft
+        return raft.log.term, raft.applied_index + raft.lag
 
     def select_node(self, group: int) -> str | None:
-        """Return the node to send operations on ``group`` to, or None if no leader is reachable.
-
-        An unresponsive leader counts as unreachable, because an operation sent to it could end with
-        an unknown outcome. An unsent operation can safely go to the next leader instead.
-        """
+        """Return the node for operations on ``group``, or None if no leader is responsive."""
         leader, replica = self._topology.leaders[group], self._replicas.get(group)
         if replica is not None:
             if leader is None or not replica.raft.election.has_leader_contact:
@@ -107,9 +114,11 @@ class LeaderHints:
         if no_leader_expected:
             self._no_leader_reports[group, node] = self._runtime.now() + NO_LEADER_HINT_TTL_S
 
-    def on_leader_report(self, node: str, group: int, term: int) -> None:
-        if group not in self._replicas:
-            self._topology.on_leader_report(group, node, term)
+    def on_leader_report(self, node: str, report: GroupReport) -> None:
+        if report.id not in self._replicas:
+            self._topology.on_leader_report(report.id, node, report.term)
+        if self._topology.leaders[report.id] == node:
+            self.positions[report.id] = report.term, report.commit_index
 
     def on_unresponsive(self, nodes: set[str]) -> None:
         """Avoid ``nodes`` for ``AVOID_S``."""

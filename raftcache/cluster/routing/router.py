@@ -4,11 +4,14 @@ Operations that arrive in one event-loop iteration share one batch per group. A 
 local replica or is forwarded to the leader's node. While no leader is known, the batch waits in a
 queue (is *parked*).
 
-A batch that was not applied is retried until its deadline. A batch that may have been applied is
-retried only if it is idempotent: reads, and writes with an idempotency key. When disks are full,
-writes fail immediately with ``STORAGE_FULL``. Retries stop at the deadline, or earlier if the group
-is leaderless and unlikely to elect a leader soon. The operations then end as ``UNAVAILABLE``, or as
-``UNKNOWN`` if any attempt may have taken effect. Every request completes.
+There is one retry rule: a batch is dispatched again until its outcome is known. After an unknown
+outcome it keeps its identity, so that nothing is applied twice. Forwarded writes are resolved from
+their receipts (see ``cluster.replica.receipts``). Reads and the steps of a two-phase commit are
+executed again. When disks are full, writes fail immediately with ``STORAGE_FULL``.
+
+Retries stop at the deadline. Except for unresolved writes, they also stop if the group is unlikely
+to elect a leader soon. The operations then end as ``UNAVAILABLE``, or as ``UNKNOWN`` if any attempt
+may have taken effect. Every request completes.
 
 If a batch is too expensive to execute at once, the replica postpones its remaining operations. The
 router resubmits those operations in order and restarts the request's timeout, so that a long
@@ -93,11 +96,6 @@ from raftcache.runtime.tick import DISPATCH
 _READ_TYPES: Final = frozenset(Read.__args__)
 _TWO_PHASE_COMMIT: Final = frozenset(TwoPhaseCommit.__args__)
 """These are accepted even if the queue is full, because its requests may be waiting for them."""
-_IDEMPOTENT_OPS: Final = _TWO_PHASE_COMMIT | {Idempotent}
-"""Writes that are safe to execute twice.
-
-A batch that also has reads is not, because a repeated read would see the batch's later writes.
-"""
 
 # Module-level aliases: looking up an enum member is about 10 times slower.
 _WRITE: Final = BatchKind.WRITE
@@ -228,7 +226,6 @@ class Router:
         batch = Batch(group, kind, self._attempt_ended, deadline)
         batch.ops, batch.size = ops, size
         batch.extensible_until = deadline + self.limits.max_extension_s
-        batch.idempotent |= ops.idempotent == count
         if kind in PIPELINED_KINDS:
             batch.pipelines = callers.pipeline_lengths()
         batch.parts.append(
@@ -306,7 +303,7 @@ class Router:
         """Add a request's operations to one batch, so that reads see the preceding writes."""
         types = set(map(type, ops))
         only_reads = types <= _READ_TYPES
-        idempotent = only_reads or types <= _IDEMPOTENT_OPS
+        idempotent = only_reads or types <= _TWO_PHASE_COMMIT
         kind = read_kind if only_reads else _WRITE
         if Scan in types:
             kind = BatchKind.SCAN
@@ -393,11 +390,14 @@ class Router:
         replica = self._replica_for(batch)
         if replica is not None:
             batch.sent_to = ""
-            replica.submit(batch)
+            if batch.attempt is None:
+                replica.submit(batch)
+            else:
+                self.forwarder.resolve(batch, batch.attempt, len(batch.ops))
             return
         leader = (
             None
-            if self.leaders.no_leader_expected(batch.group) and _depends_on_leader(batch)
+            if self.leaders.no_leader_expected(batch.group) and _fails_without_leader(batch)
             else self.leaders.select_node(batch.group)
         )
         if leader is None or buggify("batch parked") or not self.forwarder.send(leader, batch):
@@ -413,8 +413,9 @@ class Router:
         if batch.kind is _SEQUENCE:
             batch.sent_to, batch.ticket = "", None
             self.forwarder.to_sequencer(batch)
-        elif self.leaders.no_leader_expected(batch.group) or buggify(
-            "batch fails instead of waiting for leader"
+        elif batch.attempt is None and (
+            self.leaders.no_leader_expected(batch.group)
+            or buggify("batch fails instead of waiting for leader")
         ):
             self._give_up(batch)
         else:
@@ -425,6 +426,8 @@ class Router:
         batch.in_flight_write = False
         if batch.finished:
             return
+        if batch.attempt is not None:
+            results = self._settle(batch, outcome, results)
         if outcome is ProposalOutcome.APPLIED:
             if not self.memory.admit(batch, results, self._dispatch):
                 return
@@ -459,12 +462,25 @@ class Router:
             self._dispatch(batch)
         else:
             self.leaders.on_not_applied(batch.group)
-            if outcome is ProposalOutcome.UNKNOWN and not batch.idempotent:
+            if outcome is ProposalOutcome.UNKNOWN and not (batch.idempotent or batch.attempt):
                 self._finish_all(batch, _UNKNOWN)
                 return
             if outcome is ProposalOutcome.UNKNOWN:
                 batch.maybe_applied = batch.kind in MUTATING_KINDS
             self._park(batch)
+
+    def _settle(self, batch: Batch, outcome: ProposalOutcome, results: Results) -> Results:
+        """Release the attempt of a forwarded batch once its outcome is known."""
+        if not batch.maybe_applied:
+            if outcome is not ProposalOutcome.UNKNOWN:
+                self.forwarder.release(batch)
+        elif outcome is ProposalOutcome.APPLIED:  # any other outcome is that of the ``Resolve``
+            self.forwarder.release(batch)
+            pairs = zip(results, batch.disconnected_flags(), strict=True)
+            return Results(
+                [_UNAVAILABLE if gone and x.status is _LOCKED else x for x, gone in pairs]
+            )
+        return results
 
     def _note_progress(self, batch: Batch, results: list[Result]) -> None:
         """Extend the deadline of a batch whose expensive operations were postponed.
@@ -531,6 +547,8 @@ class Router:
 
     def _finish(self, batch: Batch, results: Sequence[Result]) -> None:
         batch.finished = True
+        if batch.attempt is not None:
+            self.forwarder.release(batch)
         del self.outstanding[batch]
         if self._steps:
             self._steps.pop(batch, None)
@@ -553,6 +571,7 @@ class Router:
         crossing: Sequence[range] = (),
     ) -> None:
         """Resubmit the operations in ``retry`` or ``crossing``, and complete the others."""
+        assert batch.attempt is None, "receipts refer to positions in the whole batch"
         rest = Batch(
             batch.group, batch.kind, self._attempt_ended, batch.deadline, batch.max_staleness_s
         )
@@ -636,7 +655,7 @@ class Router:
     def on_change(self, group: int) -> None:
         """Retry the parked batches of ``group``, because its leader may have changed."""
         for batch in self._parked.pop(group, ()):
-            disconnected = () if batch.finished else batch.disconnected_flags()
+            disconnected = () if batch.finished or batch.attempt else batch.disconnected_flags()
             if any(disconnected):
                 retry = [not each for each in disconnected]
                 result = _UNKNOWN if batch.maybe_applied else _UNAVAILABLE
@@ -665,11 +684,10 @@ class Router:
         return next((each.deadline for each in requests if each.finish == finish), 0.0)
 
     def note_disconnect(self, finish: FinishCallback) -> None:
-        """Cancel a request's parked operations, as its client may have retried elsewhere."""
-        for batches in self._parked.values():
-            for batch in batches:
-                for request, _, _ in batch.parts:
-                    request.disconnected = request.disconnected or request.finish == finish
+        """Cancel the retries of a request, as its client may have retried elsewhere."""
+        for batch in self.outstanding:
+            for request, _, _ in batch.parts:
+                request.disconnected = request.disconnected or request.finish == finish
 
     @handles(NodeEvent.TIMER)
     def on_timer(self) -> None:
@@ -686,7 +704,7 @@ class Router:
             for batch in list(self.outstanding):
                 if not batch.sent_to and self.forwarder.is_in_progress(batch):
                     batch.extend(now + self.limits.default_timeout)
-                stranded = batch.group in leaderless_groups and _depends_on_leader(batch)
+                stranded = batch.group in leaderless_groups and _fails_without_leader(batch)
                 if batch.deadline <= now or stranded:
                     self._give_up(batch)
         for group in list(self._parked):
@@ -699,11 +717,11 @@ class Router:
             self._give_up(next(iter(self.outstanding)))
 
 
-def _depends_on_leader(batch: Batch) -> bool:
-    """Return whether ``batch`` can complete only if its group has a leader."""
+def _fails_without_leader(batch: Batch) -> bool:
+    """Return whether ``batch`` fails at once if its group is unlikely to have a leader soon."""
     if batch.kind is _STALE_READ:
         return batch.max_staleness_s is not None
-    return batch.kind is not _SEQUENCE
+    return batch.kind is not _SEQUENCE and batch.attempt is None
 
 
 def _find_crossing(batch: Batch, results: Sequence[Result]) -> list[range]:

@@ -82,8 +82,6 @@ typedef struct {
     /* ``heavy`` counts operations that may cost more than changing one small value (``cache.engine.cost``). ``changes``
      * counts the small values that all other operations read or change. */
     uint32_t writes, heavy, changes;
-    /* Number of ``Idempotent`` operations that the fast path has added. */
-    uint32_t idempotent;
 } CommandBatch;
 
 static PyTypeObject CommandBatchType;
@@ -308,7 +306,6 @@ static int batch_add_idempotent(CommandBatch *batch, const SessionId *session, c
         return 0;
     Record *record = &batch->records[batch->count - 1];
     record->idempotent = 1, record->offset = offset, record->bytes = (uint32_t)out->used - offset;
-    batch->idempotent++;
     return 1;
 }
 
@@ -442,7 +439,10 @@ static PyObject *encode_entry(PyObject *module, PyObject *args)
 {
     unsigned long long now_ms, epoch_ms, min_version = 0;
     PyObject *touched, *batches;
-    if (!PyArg_ParseTuple(args, "KO!OK|K", &now_ms, &PyTuple_Type, &touched, &batches, &epoch_ms, &min_version)
+    const char *receipts = "";
+    Py_ssize_t receipts_length = 0;
+    if (!PyArg_ParseTuple(args, "KO!OK|Ky#", &now_ms, &PyTuple_Type, &touched, &batches, &epoch_ms, &min_version,
+                          &receipts, &receipts_length)
         || !check_batches(batches))
         return NULL;
     uint64_t commands = 0;
@@ -450,7 +450,7 @@ static PyObject *encode_entry(PyObject *module, PyObject *args)
         commands += batch_at(batches, i)->count;
     Buffer entry = {0};
     PyObject *chunks = PyList_New(0);
-    int ok = chunks != NULL && pack_array(&entry, 5) && pack_uint(&entry, now_ms)
+    int ok = chunks != NULL && pack_array(&entry, 6) && pack_uint(&entry, now_ms)
         && pack_array(&entry, (uint64_t)PyTuple_GET_SIZE(touched));
     for (Py_ssize_t i = 0; ok && i < PyTuple_GET_SIZE(touched); i++) {
         Span key;
@@ -460,7 +460,9 @@ static PyObject *encode_entry(PyObject *module, PyObject *args)
     for (Py_ssize_t i = 0; ok && i < PyList_GET_SIZE(batches); i++)
         ok = gather_records(chunks, batch_at(batches, i));
     size_t offset = entry.used;
-    return join_records(&entry, offset, chunks, ok && pack_uint(&entry, epoch_ms) && pack_uint(&entry, min_version));
+    ok = ok && pack_uint(&entry, epoch_ms) && pack_uint(&entry, min_version)
+        && pack_bin(&entry, (Span){(const uint8_t *)receipts, (size_t)receipts_length});
+    return join_records(&entry, offset, chunks, ok);
 }
 
 /* -- reading records */
@@ -753,8 +755,8 @@ static PyObject *decode_entry(PyObject *module, PyObject *args)
     const uint8_t *begin = batch->source.buf;
     Input input = {begin, begin + batch->source.len};
     uint64_t fields, now_ms, touches, records, epoch_ms = 0, min_version = 0;
-    Span key;
-    if (batch->source.len > UINT32_MAX || !unpack_array(&input, &fields) || fields != 5 || !unpack_uint(&input, &now_ms)
+    Span key, receipts;
+    if (batch->source.len > UINT32_MAX || !unpack_array(&input, &fields) || fields != 6 || !unpack_uint(&input, &now_ms)
         || now_ms > INT64_MAX || !unpack_array(&input, &touches) || touches > (uint64_t)batch->source.len
         || (touched = PyTuple_New((Py_ssize_t)touches)) == NULL)
         goto end;
@@ -781,9 +783,9 @@ static PyObject *decode_entry(PyObject *module, PyObject *args)
             goto end;
     }
     if (unpack_uint(&input, &epoch_ms) && epoch_ms <= INT64_MAX && unpack_uint(&input, &min_version)
-        && min_version <= INT64_MAX && input.pos == input.end)
-        result = Py_BuildValue("KOOKK", (unsigned long long)now_ms, touched, batch, (unsigned long long)epoch_ms,
-                               (unsigned long long)min_version);
+        && min_version <= INT64_MAX && unpack_bin(&input, &receipts) && input.pos == input.end)
+        result = Py_BuildValue("KOOKKN", (unsigned long long)now_ms, touched, batch, (unsigned long long)epoch_ms,
+                               (unsigned long long)min_version, as_bytes(receipts));
 end:
     Py_XDECREF(touched);
     Py_DECREF(batch);
@@ -821,7 +823,6 @@ static PyMethodDef batch_methods[] = {
 
 static PyMemberDef batch_members[] = {
     {"writes", T_UINT, offsetof(CommandBatch, writes), READONLY, NULL},
-    {"idempotent", T_UINT, offsetof(CommandBatch, idempotent), READONLY, NULL},
     {"heavy", T_UINT, offsetof(CommandBatch, heavy), READONLY, NULL},
     {"changes", T_UINT, offsetof(CommandBatch, changes), READONLY, NULL},
     {NULL, 0, 0, 0, NULL},

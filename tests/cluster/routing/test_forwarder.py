@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import random
 from functools import partial
 from typing import Any, cast
 
@@ -50,7 +51,7 @@ class StubRuntime:
     """Stub of ``Runtime``. ``calls`` holds the callbacks scheduled with ``call_soon``."""
 
     def __init__(self) -> None:
-        self.time = 100.0
+        self.time, self.random = 100.0, random.Random(0)
         self.calls: list[Any] = []
 
     def now(self) -> float:
@@ -82,6 +83,9 @@ class StubLeaderHints:
 
     def has_alternative_to(self, node: str, group: int) -> bool:
         return False
+
+    def position_of(self, group: int) -> tuple[int, int]:
+        return 1, 0
 
     def is_deposed(self, node: str, group: int) -> bool:
         return self.deposed
@@ -168,14 +172,13 @@ def test_slow_node_that_sends_data_is_not_marked_unresponsive() -> None:
     [
         (BatchKind.WRITE, REPLY_TIMEOUT_S, [True, True]),
         (BatchKind.SEQUENCE, REPLY_TIMEOUT_S, [True, True]),
-        (BatchKind.WRITE, 0.0, [False, True]),
+        (BatchKind.WRITE, 0.0, [True, True]),
         (BatchKind.SEQUENCE, 0.0, [False, False]),
     ],
 )
-def test_former_leader_gets_time_to_reply_unless_silent(
+def test_overdue_reply_is_abandoned_once_its_leader_is_deposed(
     kind: BatchKind, silence_s: float, ended: list[bool]
 ) -> None:
-    """A leadership transfer must not make the outcome of a slow write unknown."""
     node, outcomes = StubNode(), []
     batch = Batch(0, kind, lambda _, outcome, __: outcomes.append(outcome), 200.0)
     batch.ops.extend([Delete(b"k")])

@@ -15,7 +15,7 @@ from raftcache.cluster.service import Consistency
 from tests.support.cluster.stage import Stage
 
 LONG_S = 30.0
-"""A timeout that is long enough never to expire."""
+"""A timeout that only a forwarded write with an unknown outcome reaches."""
 ELECTION_S = 2.8
 """Time for an isolated leader to step down and for elections to run."""
 FAIL_FAST_S = 0.06
@@ -44,8 +44,8 @@ def request_kinds(stage: Stage, group: int) -> list[Callable[[str], Callable[[],
 
     return [
         submit(Get(key)),
-        submit(Set(key, b"x")),
-        submit(Get(key), Set(key, b"x")),
+        submit(Set(key, b"1")),
+        submit(Get(key), Set(key, b"1")),
         submit(Get(key), Get(key)),
         submit(Idempotent(b"session", 0, Incr(key))),
         submit(Atomic((Set(key, b"1"), Incr(key)))),
@@ -60,7 +60,7 @@ def send_all(stage: Stage, via: str, group: int = 0) -> tuple[set[Status], float
     one.
     """
     waiting = [send(via) for send in request_kinds(stage, group)]
-    elapsed = stage.until(lambda: all(poll() is not None for poll in waiting), LONG_S)
+    elapsed = stage.until(lambda: all(poll() is not None for poll in waiting), LONG_S + 1)
     return {result.status for poll in waiting if (result := poll()) is not None}, elapsed
 
 
@@ -82,7 +82,7 @@ def test_without_majority_only_first_requests_wait(via_leader: bool, partitioned
     assert Status.UNKNOWN in statuses or not via_leader, (
         "the leader accepted writes that may have been replicated"
     )
-    assert 1.0 < elapsed < ELECTION_S
+    assert 1.0 < elapsed < ELECTION_S if via_leader else elapsed > LONG_S - 1
     for _ in range(10):
         statuses, elapsed = send_all(stage, via)
         assert statuses == {Status.UNAVAILABLE}

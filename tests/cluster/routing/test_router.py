@@ -269,8 +269,7 @@ def test_write_is_not_sent_to_unresponsive_leader(five_nodes: Stage) -> None:
     assert five_nodes.result(node.write(Set(key, b"new"), node.now() + 0.5)).status is Status.OK
 
 
-def test_idempotent_requests_are_retried_on_new_leader(five_nodes: Stage) -> None:
-    """Reads and writes with an idempotency key are retried. Other writes end as ``UNKNOWN``."""
+def test_requests_are_retried_on_new_leader(five_nodes: Stage) -> None:
     key, via = five_nodes.key_of(0), non_replica(five_nodes, 0)
     five_nodes.set(key, b"1", via)
     five_nodes.isolate(five_nodes.leader(0))
@@ -279,11 +278,11 @@ def test_idempotent_requests_are_retried_on_new_leader(five_nodes: Stage) -> Non
     once = node.write(Idempotent(b"session", 0, Incr(key)), node.now() + 3.0)
     plain = node.write(Set(key, b"x"), node.now() + 3.0)
     five_nodes.wait(2.0)
-    # the read and the increment are concurrent
-    assert read.done() and read.result().value in (b"1", b"2")
+    # the read and the writes are concurrent
+    assert read.done() and read.result().value in (b"1", b"2", b"x")
     assert once.done() and once.result().number == 2
-    assert five_nodes.result(plain).status is Status.UNKNOWN
-    assert five_nodes.read(key, via).value == b"2"
+    assert five_nodes.result(plain).status is Status.OK
+    assert five_nodes.read(key, via).value == b"x"
 
 
 def test_slow_leader_is_retried(five_nodes: Stage) -> None:

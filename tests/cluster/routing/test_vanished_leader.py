@@ -40,7 +40,7 @@ class Incrementer:
 
 
 @pytest.mark.parametrize("durable", [True, False])
-def test_vanished_leader_fails_in_flight_writes_and_queues_later_ones(durable: bool) -> None:
+def test_vanished_leader_fails_no_write(durable: bool) -> None:
     stage = Stage(groups=1, durable=durable)
     key, leader, via = stage.key_of(0), stage.leader(0), stage.followers(0)[0]
     client = Incrementer(stage, via, key)
@@ -48,14 +48,10 @@ def test_vanished_leader_fails_in_flight_writes_and_queues_later_ones(durable: b
     stage.isolate(leader)
     client.run(2.0)
     stage.until(lambda: len(client.outcomes) == client.sent)
-    unknown = client.count(Status.UNKNOWN)
-    assert 0 < unknown <= 0.25 / WRITE_INTERVAL_S, (
-        "only writes sent before the failure was detected are unknown"
-    )
-    assert client.count(Status.OK) + client.count(Status.CREATED) == client.sent - unknown
+    assert client.count(Status.OK) + client.count(Status.CREATED) == client.sent
     assert max(seconds for _, seconds in client.outcomes) < 2.0
     found = int(stage.read(key, via).value or b"0")
-    assert client.sent - unknown <= found <= client.sent
+    assert found == client.sent
 
 
 def test_vanished_leader_is_replaced_for_node_without_replica() -> None:
@@ -70,8 +66,7 @@ def test_vanished_leader_is_replaced_for_node_without_replica() -> None:
     stage.isolate(leader)
     client.run(3.0)
     stage.until(lambda: len(client.outcomes) == client.sent)
-    unknown = client.count(Status.UNKNOWN)
-    assert unknown > 0
+    assert client.count(Status.OK) + client.count(Status.CREATED) == client.sent
     assert max(seconds for _, seconds in client.outcomes) < 4.0 < WRITE_TIMEOUT_S
     found = int(stage.read(key, via).value or b"0")
-    assert client.sent - unknown <= found <= client.sent
+    assert found == client.sent

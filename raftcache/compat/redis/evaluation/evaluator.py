@@ -35,8 +35,9 @@ from raftcache.cache.engine import staging
 from raftcache.cache.engine.cost import WorkEstimator
 from raftcache.cache.engine.effects import rebase
 from raftcache.cache.engine.fiber import Fiber, checkpoint, wait
-from raftcache.cache.engine.long_replies import resolve_placeholders
+from raftcache.cache.engine.long_replies import has_placeholder, resolve_placeholders
 from raftcache.cache.engine.participant import Lockable
+from raftcache.cache.engine.registry import spec_of
 from raftcache.cache.engine.sessions import fingerprint
 from raftcache.cache.engine.written_keys import SINGLE_KEY
 from raftcache.cache.errors import CrossGroupError, KeyLockedError, TrialExpiredError
@@ -49,6 +50,7 @@ from raftcache.cache.ops import (
     Op,
     Packed,
     Prepare,
+    Receipt,
     Result,
     Status,
 )
@@ -66,6 +68,7 @@ from raftcache.cluster.messages import BatchKind
 from raftcache.cluster.replica import lock_table
 from raftcache.cluster.replica.demand import entry_overhead
 from raftcache.cluster.replica.evaluator import BUSY_S, Evaluator
+from raftcache.cluster.replica.receipts import OMITTED, encode_replies
 from raftcache.cluster.replica.replica import Replica
 from raftcache.compat.redis.evaluation.large_replies import ReplyBuilder
 from raftcache.compat.redis.evaluation.overlay import (
@@ -713,6 +716,7 @@ class CommandEvaluator(Evaluator):
                 ended = partial(_end_serving, evaluation.serving, ended)
             logged = Batch(self._leader.id, BatchKind.WRITE, ended)
             logged.ops, logged.size = CommandBatch([evaluation.effects]), evaluation.bytes
+            logged.receipts = (*_receipts(pipelines, evaluation.effects.version),)
             return [logged]
         evaluation.end_serving(_NOT_APPLIED)
         return []
@@ -815,6 +819,7 @@ class CommandEvaluator(Evaluator):
         (pipeline,) = used
         pipeline.submission.results[pipeline.applied : pipeline.evaluated] = [failure] * len(ops)
         pipeline.long_replies = ()
+        pipeline.submission.due = True  # it has no receipt, so no later operation may get one
         self._accept(pipelines)
 
     def _settle(
@@ -950,6 +955,32 @@ def _similar_last(pipelines: Iterable[_Pipeline], slow: Op) -> deque[_Pipeline]:
 def _traits(op: Op) -> set[object]:
     op = op.op if type(op) is Idempotent else op
     return {type(op), *((name, getattr(op, name, None)) for name in ("name", "key", "user", "sha"))}
+
+
+def _receipts(pipelines: Sequence[_Pipeline], version: int) -> Iterator[Receipt]:
+    """Yield a receipt with the new replies of each forwarded batch."""
+    replies: dict[_Submission, dict[int, Result]] = {}
+    for pipeline in pipelines:
+        submission, start, stop = pipeline.submission, pipeline.applied, pipeline.stop
+        if not submission.batch.receipts:
+            continue
+        while stop > start and _only_reads(submission.ops[stop - 1]):
+            stop -= 1  # the reads at the end of a pipeline can be repeated
+        results = submission.results[start : min(stop, pipeline.evaluated)]
+        if pipeline.long_replies:
+            results = [OMITTED if has_placeholder(each) else each for each in results]
+        if results:
+            replies.setdefault(submission, {}).update(enumerate(results, start))
+    for submission, by_index in replies.items():
+        (receipt,) = submission.batch.receipts
+        encoded = encode_replies(Results([*by_index.values()]))
+        yield Receipt(receipt.attempt, receipt.select([*by_index]), encoded, version)
+
+
+def _only_reads(op: Op) -> bool:
+    if type(op) is Atomic:
+        return all(map(_only_reads, op.ops))
+    return op.read_only if type(op) is Eval else spec_of(op).reads
 
 
 def _growth_of(op: Op) -> int:

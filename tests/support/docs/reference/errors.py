@@ -124,7 +124,7 @@ _PROBLEMS: Final = {
     "out-of-memory": "The group is full of keys that [cannot be evicted](../concepts/eviction.md)."
     " Delete keys, raise `max_memory` or change the policy.",
     "not-ready": "The node is not ready, or the cluster cannot be bootstrapped yet. See `detail`.",
-    "outcome-unknown": "The leader failed or the timeout expired after the write was submitted."
+    "outcome-unknown": "The node could not determine the outcome before the timeout."
     " Retry with the same `Idempotency-Key`. A read cannot prove that the write has failed.",
 }
 _APPLIED: Final = {
@@ -149,7 +149,7 @@ The first word of an error reply is its code. Errors that Redis also has keep Re
 RESP_CODES: Final = {
     "CLUSTERDOWN": "The group has no reachable leader, or this node is partitioned. Retry on any"
     " node. After `CONFIG SET`, some groups may have applied the change; repeat the command.",
-    "UNCERTAIN": "The leader failed or the timeout expired after the command was submitted. If you"
+    "UNCERTAIN": "The node could not determine the outcome before the timeout. If you"
     " repeat a command that is not idempotent, it may be applied twice.",
     "TRYAGAIN": "The command conflicted with concurrent writes, or too many authentication"
     " attempts are pending. Retry.",
@@ -185,7 +185,7 @@ conditions as status codes. See also [memcached protocol](memcached.md).
 """
 _MEMCACHED_ERRORS: Final = {
     Status.UNAVAILABLE: "The group has no reachable leader. Retry on any node.",
-    Status.UNKNOWN: "The leader failed or the timeout expired. If you repeat `incr`, `decr`,"
+    Status.UNKNOWN: "The node could not determine the outcome. If you repeat `incr`, `decr`,"
     " `append` or `prepend`, it may be applied twice.",
     Status.STORAGE_FULL: "Free disk space. Writes resume automatically.",
     Status.OUT_OF_MEMORY: "The group is full of keys that cannot be evicted. Delete keys, raise"

@@ -1,0 +1,191 @@
+"""A node determines the outcome of forwarded writes whose reply was lost."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import pytest
+
+from raftcache.cache.command_batch import CommandBatch
+from raftcache.cache.ops import (
+    Append,
+    Atomic,
+    Attempt,
+    Delete,
+    Execute,
+    Get,
+    Idempotent,
+    Incr,
+    Query,
+    Receipt,
+    Result,
+    Set,
+    Status,
+)
+from raftcache.cluster.batches import Batch
+from raftcache.cluster.messages import BatchKind
+from raftcache.cluster.replica import proposer, receipts
+from raftcache.compat.redis.evaluation import evaluator
+from raftcache.raft.proposals import ProposalOutcome
+from tests.support.cluster.stage import Stage
+
+KEY = b"key"
+WRITES: dict[str, Callable[[int], Any]] = {
+    "plain": lambda _: Incr(KEY),
+    "heavy": lambda _: Append(KEY, b"x", max_bytes=100),
+    "transaction": lambda _: Atomic((Incr(KEY),)),
+    "idempotency key": lambda number: Idempotent(b"key-%d" % number, 0, Incr(KEY)),
+    "evaluated": lambda _: Execute("rpush", KEY, (b"x",)),
+}
+"""Writes whose result shows how many of them have been applied."""
+
+
+def count_in(result: Result) -> int:
+    assert result.status in (Status.OK, Status.CREATED)
+    if result.parts:
+        return count_in(result.parts[0])
+    return int(result.value[1:]) if result.value else result.number
+
+
+def send(stage: Stage, via: str, ops: Sequence[Any]) -> list[Result]:
+    """Submit ``ops`` and return the list that will receive their results."""
+    results: list[Result] = []
+    stage.node(via).submit(ops, stage.node(via).now() + 5.0, results.extend)
+    return results
+
+
+def lose_reply(stage: Stage, via: str, ops: Sequence[Any]) -> list[Result]:
+    """Like ``send``, but return when the leader's reply has been dropped."""
+    forwarder, dropped = stage.node(via).router.forwarder, []
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(forwarder, "on_reply", lambda _, reply: dropped.append(reply))
+        results = send(stage, via, ops)
+        stage.until(lambda: bool(dropped))
+    assert dropped[0].outcome == ProposalOutcome.APPLIED.value
+    return results
+
+
+def fail_over(stage: Stage, results: list[Result]) -> list[Status]:
+    stage.cluster.crash(stage.leader(0), power=False)
+    stage.until(lambda: bool(results))
+    return [each.status for each in results]
+
+
+@pytest.fixture
+def stage() -> Stage:
+    return Stage(groups=1, real_retention=True)
+
+
+@pytest.mark.parametrize("has_replica", [True, False])
+@pytest.mark.parametrize("kind", WRITES)
+def test_partly_applied_pipeline_completes_in_order(
+    kind: str, has_replica: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(proposer, "MAX_ENTRY_WORK", 8192)
+    monkeypatch.setattr(evaluator, "MAX_EVALUATION_OPERATIONS", 3)
+    monkeypatch.setattr(evaluator, "MAX_HELD_BYTES", 20)
+    stage = Stage(size=4, groups=1, replication=3, real_retention=True)
+    via = next(x for x in stage.followers(0) if bool(stage.node(x).replicas) is has_replica)
+    stage.set(b"other", b"", via)
+    results = lose_reply(stage, via, [WRITES[kind](number) for number in range(20)])
+    fail_over(stage, results)
+    assert [*map(count_in, results)] == [*range(1, 21)]
+    assert count_in(stage.write(WRITES[kind](20), via)) == 21
+
+
+@pytest.mark.parametrize("kind", ["plain", "evaluated"])
+def test_write_in_flight_at_reconnection_is_applied_once(stage: Stage, kind: str) -> None:
+    leader, via = stage.leader(0), stage.followers(0)[0]
+    raft = stage.node(leader).replicas[0].raft
+    term = raft.log.term
+    for disk in stage.cluster.disks.values():
+        disk.sync_seconds = (0.3, 0.3)
+    results = send(stage, via, [WRITES[kind](0)])
+    stage.until(lambda: bool(raft.proposals))
+    stage.node(via).peers.abort_links()
+    stage.until(lambda: bool(results))
+    assert raft.log.term == term
+    assert (count_in(results[0]), count_in(stage.write(WRITES[kind](1)))) == (1, 2)
+
+
+def test_attempt_of_earlier_term_is_not_logged(stage: Stage) -> None:
+    replica, outcomes = stage.node(stage.leader(0)).replicas[0], []
+    batch = Batch(0, BatchKind.WRITE, lambda _, outcome, __: outcomes.append(outcome))
+    batch.ops = CommandBatch([Incr(KEY)])
+    batch.receipts = (Receipt(Attempt(1, 1, 1, replica.raft.log.term - 1, 0)),)
+    replica.submit(batch)
+    stage.until(lambda: bool(outcomes))
+    assert (outcomes, stage.read(KEY).status) == ([ProposalOutcome.NOT_APPLIED], Status.NOT_FOUND)
+
+
+@pytest.mark.parametrize("last", [Get(KEY), Execute("rpush", b"list", (b"x",))])
+def test_only_oversized_reply_is_unknown(
+    stage: Stage, last: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(receipts, "MAX_REPLY_BYTES", 100)
+    stage.set(b"large", bytes(101))
+    ops = [Set(KEY, b"1"), Delete(b"large", get=True), last]
+    results = lose_reply(stage, stage.followers(0)[0], ops)
+    assert [x is Status.UNKNOWN for x in fail_over(stage, results)] == [False, True, False]
+
+
+def test_oversized_read_at_end_of_pipeline_is_repeated(
+    stage: Stage, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(receipts, "MAX_REPLY_BYTES", 100)
+    ops = [Execute("rpush", KEY, (bytes(101),)), Query("lrange", KEY, (b"0", b"-1"))]
+    results = lose_reply(stage, stage.followers(0)[0], ops)
+    fail_over(stage, results)
+    assert [x.value for x in results] == [b":1\r\n", b"*1\r\n$101\r\n%b\r\n" % bytes(101)]
+
+
+@pytest.mark.parametrize("limit", ["MAX_RETAINED_BYTES", "RETENTION_S"])
+def test_discarded_receipt_is_unknown_and_not_repeated(
+    stage: Stage, limit: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(receipts, limit, 0)
+    via = stage.followers(0)[0]
+    results = lose_reply(stage, via, [Incr(KEY)])
+    stage.wait(0.3)
+    assert fail_over(stage, results) == [Status.UNKNOWN]
+    assert stage.read(KEY, via).value == b"1"
+
+
+def test_receipt_covered_by_snapshot_is_unknown_and_not_repeated() -> None:
+    stage = Stage(groups=1, durable=False)
+    via, successor = stage.followers(0)
+    stage.cluster.crash(successor, power=False)
+    results = lose_reply(stage, via, [Incr(KEY)])
+    raft = stage.node(stage.leader(0)).replicas[0].raft
+    index = raft.applied_index
+    while raft.log.first_index <= index:
+        stage.set(b"filler", bytes(1000), via)
+    stage.cluster.start(successor)
+    stage.until(stage.ready)
+    stage.lead(0, successor)
+    stage.until(lambda: bool(results))
+    assert (results[0].status, stage.read(KEY).value) == (Status.UNKNOWN, b"1")
+
+
+def test_receipts_are_retained_only_while_needed(
+    stage: Stage, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(receipts, "MAX_RETAINED_BYTES", 5 * receipts.RECORD_BYTES)
+    via, other = stage.followers(0)
+    results = lose_reply(stage, via, [Incr(KEY)])
+    for name in (via, *[other] * 20):
+        stage.write(Incr(KEY), name)
+    fail_over(stage, results)
+    assert count_in(results[0]) == 1
+
+
+def test_write_of_disconnected_client_is_not_resubmitted(stage: Stage) -> None:
+    via = stage.followers(0)[0]
+    stage.isolate(stage.leader(0))
+    results = send(stage, via, [Incr(KEY)])
+    stage.wait(0.01)
+    stage.node(via).note_disconnect(results.extend)
+    stage.until(lambda: bool(results))
+    assert results[0].status is Status.UNAVAILABLE
+    assert stage.read(KEY, via).status is Status.NOT_FOUND
