@@ -9,7 +9,7 @@ mapping, so the algorithm must never change.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import lru_cache
 
 from raftcache.cache.keyspace.hash_slots import SLOTS, ColocationRules
@@ -39,6 +39,12 @@ class SlotMap:
         if self.native is None:
             return self.table[self.slot_of(key)]
         return core.group_of(key, self.native)
+
+    def membership_test(self, group: int) -> Callable[[bytes], bool]:
+        """Return a fast test of whether a key belongs to ``group``."""
+        if (native := self.native) is None:
+            return lambda key: self.group_of(key) == group
+        return lambda key: core.group_of(key, native) == group
 
     def groups_of(self, keys: Sequence[bytes]) -> list[int]:
         if self.groups == 1:

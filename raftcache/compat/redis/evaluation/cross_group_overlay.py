@@ -15,7 +15,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from typing import Any, Final, Literal
+from typing import Any, Final
 
 from msgspec.structs import replace
 
@@ -23,7 +23,7 @@ from raftcache.cache.engine.apply import read_entry
 from raftcache.cache.engine.fiber import checkpoint, checkpointed, wait
 from raftcache.cache.engine.sessions import Sessions
 from raftcache.cache.keyspace.store import Cache
-from raftcache.cache.keyspace.table import Entry, Table
+from raftcache.cache.keyspace.table import AnyTable, Entry, Table
 from raftcache.cache.ops import KEEP_TTL, Change, Effects, Export, Get, Result, Status
 from raftcache.cache.types.allowance import Claim
 from raftcache.cache.types.collection import Value, unpack
@@ -190,30 +190,26 @@ class KeyReader:
             self._recent[group] = replica
         return replica
 
-    def entry(self, key: bytes) -> Entry | Literal[False] | None:
-        """Return a local entry without expiration, None for a missing key, or False to use ``get``.
+    def table_of(self, key: bytes) -> AnyTable | None:
+        """Return the local table from which ``key`` may be taken unless it has an expiration.
 
-        This shortcut lets a script that purges a job queue use 500,000 keys within its deadline.
+        This shortcut lets a script that purges a job queue use 600,000 keys within its deadline.
         """
-        if key in self.found:
-            return False
-        group = self.group_of(key)
-        replica = self._recent.get(group)
-        if replica is None and self._may_guess(group):
-            self._guessed.append(key)
+        replica = self._recent.get(self.group_of(key))
+        if replica is None or replica.applying or key in self.found:
             return None
-        if replica is None or replica.applying:
-            return False
         machine = replica.machine
-        if key in machine.participant.locks:
-            return False
-        entry = machine.cache.table.get(key)
-        return entry if entry is None or not entry.deadline else False
+        return None if key in machine.participant.locks else machine.cache.table
 
-    def _may_guess(self, group: int) -> bool:
-        return self._guessing_runs < MAX_GUESSING_RUNS and (
-            self._single_reads[group] >= GUESS_AFTER_READS or buggify("key guessed to be missing")
-        )
+    def guess_missing(self, key: bytes) -> bool:
+        """Return whether to treat ``key`` as missing until ``read_guessed``."""
+        group = self.group_of(key)
+        if key in self.found or group in self._recent or self._guessing_runs >= MAX_GUESSING_RUNS:
+            return False
+        if self._single_reads[group] >= GUESS_AFTER_READS or buggify("key guessed to be missing"):
+            self._guessed.append(key)
+            return True
+        return False
 
     def _await_version(self, key: bytes, version: int) -> tuple[Result, Value | None] | None:
         """Read ``key`` locally, after waiting briefly for at least ``version``."""
@@ -273,8 +269,12 @@ class ClusterOverlay(Overlay):
         return super()._temporary_bytes() + self._reader.bytes
 
     def _fetch(self, key: bytes) -> Entry | None:
-        if (entry := self._reader.entry(key)) is not False:
-            return entry
+        if (table := self._reader.table_of(key)) is not None:
+            entry = table.get(key)
+            if entry is None or not entry.deadline:
+                return entry
+        elif self._reader.guess_missing(key):
+            return None
         read, value = self._reader.get(key)
         if value is None:
             return None

@@ -380,14 +380,12 @@ class CommandEvaluator(Evaluator):
     def _overlay(self, evaluation: _Evaluation) -> Overlay:
         """Return a new overlay of the applied state, at the current time."""
         now_ms, epoch_ms = self._leader.clock.now_ms(), self._epoch_ms
+        owns = self._leader.topology.slots.membership_test(self._leader.id)
         overlay = overlay_on(
-            self._leader.machine, now_ms, epoch_ms, owns=self._owns, claim=evaluation.claim
+            self._leader.machine, now_ms, epoch_ms, owns=owns, claim=evaluation.claim
         )
         overlay.run_script = self._host.run_script
         return overlay
-
-    def _owns(self, key: bytes) -> bool:
-        return self._leader.topology.slots.group_of(key) == self._leader.id
 
     def with_lease_check(self, overlay: Overlay) -> Callable[[Any], Result]:
         """Return a wrapper for ``overlay.evaluate`` that delays writes to keys in near caches.
