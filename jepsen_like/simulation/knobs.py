@@ -37,6 +37,7 @@ KNOBS: Final[dict[str, dict[str, float]]] = {
     "cache.types.collection": {"_PATCHED_SPLICES": 1, "_PACKED_ELEMENTS": 2, "_PACKED_BYTES": 16},
     "cache.types.packed": {"INLINE_PART_BYTES": 24},
     "storage.paging": {"RESIDENT_BYTES": 0, "MIN_RECORD_BYTES": 0},
+    "cluster.replica.near_holders": {"SUSPENDED_LEASES": 0},
     "cache.types.runs": {"RUN_ITEMS": 2},
     "cache.engine.staging": {"STAGE_BYTES": 40, "STAGE_ITEMS": 3},
     "compat.redis.evaluation.execute": {"IMMEDIATE_STEPS": 10},

@@ -28,7 +28,7 @@ MAX_UNACKNOWLEDGED_BYTES: Final = 4 * 1024 * 1024
 """Size of a near cache client's unacknowledged revocations above which it is disconnected."""
 REVOCATION_BYTES: Final = 200
 """Estimated memory of one queued near cache revocation, excluding its keys."""
-SUSPENDED_LEASES: Final = 10
+SUSPENDED_LEASES: Final = 4
 """Lease durations without grants for a user whose holders keep ignoring revocations."""
 
 Revocation = tuple[int, list[bytes] | None]
@@ -130,7 +130,8 @@ class NearHolders:
         self.connected: dict[str, Holder] = {}
         self._ignored_at: dict[str, float] = {}
         """For each user, the expiration of a recent lease that a write had to wait out."""
-        self._suspended_until: dict[str, float] = {}
+        self.suspended: set[str] = set()
+        """The users who currently get no leases from this node."""
         self.counters = NearCacheCounters(self._usage)
 
     def _usage(self) -> tuple[int, int, int]:
@@ -158,14 +159,13 @@ class NearHolders:
         The penalty applies to the user, because a client can choose a new holder ID. Leases that
         expire together count once, so that the crash of a client does not penalize the others.
         """
-        now, period_s = self.runtime.now(), SUSPENDED_LEASES * lease_s
-        self._ignored_at = {x: at for x, at in self._ignored_at.items() if now < at + period_s}
-        self._suspended_until = {x: at for x, at in self._suspended_until.items() if now < at}
-        if expired_at > self._ignored_at.setdefault(user, expired_at) + lease_s / 2:
-            self._suspended_until[user] = now + period_s
-
-    def is_suspended(self, user: str) -> bool:
-        return user in self._suspended_until and self.runtime.now() < self._suspended_until[user]
+        period_s = SUSPENDED_LEASES * lease_s
+        if user not in self._ignored_at:
+            self._ignored_at[user] = expired_at
+            self.runtime.call_later(period_s, self._ignored_at.pop, user)
+        elif expired_at > self._ignored_at[user] + lease_s / 2 and user not in self.suspended:
+            self.suspended.add(user)
+            self.runtime.call_later(period_s, self.suspended.remove, user)
 
     def is_reachable(self, node: str) -> bool:
         return node == self._node or self._peers.connected(node)

@@ -245,7 +245,7 @@ class NearLeases:
     def _session_for(self, op: AcquireLease) -> _LeaseSession | None:
         """Add the key to the holder's session and return that, or None if it is denied."""
         session, limits, key = self.sessions.get(op.holder), self._holders.limits, op.key
-        if not self._holders.is_reachable(op.node) or self._holders.is_suspended(op.user):
+        if not self._holders.is_reachable(op.node) or op.user in self._holders.suspended:
             return None
         if session is not None and (session.retired or key in session.revoked):
             return None

@@ -33,7 +33,7 @@ class Revocations:
 
     def __init__(self, runtime: Runtime, router: Router) -> None:
         self._runtime, self._router = runtime, router
-        self.timeout_s = router.limits.default_timeout + router.limits.max_command_time
+        self.timeout_s = router.limits.default_timeout + router.limits.max_extension_s
         """Time after which the remaining operations end with an unknown outcome."""
         self.draining = False
         self._just_begun = False
