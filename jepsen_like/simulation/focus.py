@@ -130,9 +130,14 @@ TESTERS: Final[Mapping[str, Focus]] = {
     ),
     "queues": Focus(
         clients=lambda run: [
-            SimQueueWorkload(run.cluster, run.target, run.invariants.state_checker, run.marks)
+            SimQueueWorkload(
+                run.cluster,
+                run.target,
+                run.invariants.state_checker,
+                fault_free=not (run.faults or run.options.buggify),
+            )
         ],
-        code=("compat.redis.blocking", "cluster.routing.exactly_once"),
+        code=("compat.redis.blocking",),
         faults=(*_FAILOVER, *_LINKS),
     ),
     "pubsub": Focus(

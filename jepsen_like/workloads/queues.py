@@ -4,8 +4,7 @@ The workload runs in independent *rounds*. Each round has two new queues of one 
 consumers on random nodes, and one producer of unique elements. The consumers of streams form a
 consumer group, and one more client follows them with ``XREAD``. At the end, the queues are read and
 ``check_round`` validates all results. One element may be missing for each pop with an unknown
-outcome. The same holds for each pop that was applied twice, which happens if a node retries the pop
-after the cluster has dropped the stored result of the first attempt.
+outcome, but not one that was pushed after the client's node had failed.
 
 Two additional consumers block without a timeout on a separate queue. They must receive its
 elements, as long as their nodes serve writes to it. While the first of them is in
@@ -19,7 +18,7 @@ import math
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
-from itertools import count
+from itertools import count, zip_longest
 from typing import Any, Final
 
 from jepsen_like.clients.connection import REQUEST_TIMEOUT_S
@@ -78,8 +77,8 @@ class QueueRound:
     """Completed pops. For a successful pop, ``keys`` contains only the key that was popped."""
     moved: list[str] = field(default_factory=list)
     """Elements that ``BLMOVE`` reported as moved."""
-    indeterminate_pops: int = 0
-    """Number of pops that may have removed an element without reporting it."""
+    indeterminate_pops: list[float] = field(default_factory=list)
+    """For each pop with an unknown outcome, the time of the last push that it may have consumed."""
     remaining: list[str] = field(default_factory=list)
     """Elements that were still in the queues after all producers and consumers had finished."""
     arrived: list[str] = field(default_factory=list)
@@ -110,11 +109,13 @@ def check_round(history: QueueRound) -> Iterator[tuple[str, str]]:
         for push in history.pushed
         if push.element not in {*delivered, *history.remaining}
     ]
-    if len(missing) > history.indeterminate_pops:
+    pushed_at = sorted((x.start for x in history.pushed if x.element in missing), reverse=True)
+    limits = sorted(history.indeterminate_pops, reverse=True)
+    if any(at > limit for at, limit in zip_longest(pushed_at, limits, fillvalue=-math.inf)):
         yield (
             "queue element lost",
-            f"pushed elements {missing} were neither popped nor left in the lists, and only"
-            f" {history.indeterminate_pops} pops have an unknown outcome",
+            f"elements {missing}, pushed at {pushed_at}, were neither popped nor left in the"
+            f" lists, and the pops with an unknown outcome explain only pushes until {limits}",
         )
     for push in history.pushed:
         if push.element in missing:
@@ -297,7 +298,7 @@ class QueueWorkload(SelfCheckingClient):
 
     async def _consume(self, keys: Sequence[str], arrivals: str, history: QueueRound) -> None:
         rng = self._random
-        client = self._host.resp(rng.choice(self._host.nodes))
+        client = self._host.resp(node := rng.choice(self._host.nodes))
         for _ in range(rng.randint(3, 8)):
             timeout_s, start = rng.choice(TIMEOUTS_S), self._host.time_s
             selected, roll = rng.sample(keys, rng.randint(1, 2)), rng.random()
@@ -312,7 +313,8 @@ class QueueWorkload(SelfCheckingClient):
                 await asyncio.sleep(timeout_s)
                 continue
             except OutcomeUnknown:
-                history.indeterminate_pops += len(selected) if self._kind == "stream" else 1
+                elements = len(selected) if self._kind == "stream" else 1
+                history.indeterminate_pops += [self._failed_at(node, selected, start)] * elements
                 break
             end = self._host.time_s
             if reply is None:
@@ -395,6 +397,11 @@ class QueueWorkload(SelfCheckingClient):
             return None
         finally:
             await client.close()
+
+    def _failed_at(self, node: str, keys: Sequence[str], since: float) -> float:
+        """Return when ``node`` failed with no pop of ``keys`` in flight, or infinity if unknown."""
+        del node, keys, since
+        return math.inf
 
     async def _check_fairness(
         self, blocked: Mapping[str, asyncio.Future[Any]], key: str, since: float

@@ -1,65 +1,109 @@
-"""The queue workload, with two more checks: blocked clients are served in order, and no element is
-popped for a client of an unresponsive node.
+"""The queue workload, with more checks: blocked clients are served in order, a failed node takes no
+element that was pushed later, and contending workers all make progress.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Mapping
+import math
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Any, Final
 
+from jepsen_like.clients.target import OutcomeUnknown, Rejected
 from jepsen_like.simulation.cluster import Cluster, SimNode
 from jepsen_like.simulation.invariants.state_checker import StateChecker
-from jepsen_like.simulation.marks import Marks
 from jepsen_like.simulation.workloads.target import SimTarget
-from jepsen_like.workloads.queues import PROBE_INTERVAL_S, QueueWorkload
+from jepsen_like.workloads.queues import PROBE_INTERVAL_S, REPLY_MARGIN_S, QueueWorkload
 from jepsen_like.workloads.self_checking import TIMEOUT_S
 
-MAX_SILENCE_S: Final = 0.3
-"""The documented time after which a leader stops popping for an unresponsive node's clients."""
+CRASH_POLL_INTERVAL_S: Final = 0.1
+BACKLOG: Final = 60
+"""Number of elements, of which each contending worker must receive at least one."""
 
 
 class SimQueueWorkload(QueueWorkload):
     """A ``QueueWorkload`` that has access to the leaders' wait queues."""
 
     def __init__(
-        self, cluster: Cluster, target: SimTarget, checker: StateChecker, marks: Marks
+        self, cluster: Cluster, target: SimTarget, checker: StateChecker, *, fault_free: bool
     ) -> None:
         super().__init__(target)
-        self._cluster = cluster
-        self._silent = self._random.choice(("", *cluster.names))
-        """A node that wait queues treat as unresponsive for half of every second, if any."""
+        self._cluster, self._fault_free = cluster, fault_free
+        self._crashes: list[tuple[str, float, bytes]] = []
+        """The node and time of each crash, and the encoded operations that were in flight."""
         checker.node_listeners.append(self._on_node)
-        marks.on_mark.append(self._on_mark)
-        self._evaluated: set[Any] = set()
-        """The blocked clients whose commands a leader has begun to execute."""
 
     def _on_node(self, server: SimNode) -> None:
-        waits = server.redis.waits
-        waits._is_alive = partial(self._is_alive, server.name, waits._is_alive)  # type: ignore[method-assign]
+        server.process.closers.append(partial(self._on_crash, server))
 
-    def _is_alive(self, leader: str, is_alive: Callable[[str], bool], node: str) -> bool:
-        return is_alive(node) and not self._seems_silent(leader, node)
+    def _on_crash(self, server: SimNode, _power: bool) -> None:
+        in_flight = b"".join(batch.ops.encode() for batch in server.router.outstanding)
+        self._crashes.append((server.name, self._host.time_s, in_flight))
 
-    def _seems_silent(self, leader: str, node: str) -> bool:
-        return leader != node == self._silent and self._host.time_s % 1 < 0.5
+    def _failed_at(self, node: str, keys: Sequence[str], since: float) -> float:
+        for name, at, in_flight in self._crashes:
+            if name == node and at > since:
+                return math.inf if any(key.encode() in in_flight for key in keys) else at
+        return math.inf
 
-    def _on_mark(self, name: str) -> None:
-        process = self._cluster.scheduler.current
-        if name != "command of a blocked client about to be evaluated" or process is None:
-            return
-        server = self._cluster.last_incarnation[process.name]
-        current = [
-            x for queues in server.redis.waits._queues.values() for x in queues._evaluated.values()
-        ]
-        for queued in (each for each in current if each not in self._evaluated):
-            self._evaluated.add(queued)
-            node = queued.client[0]
-            silent = node != server.name and server.peers.silence_s(node) > MAX_SILENCE_S
-            if queued.delegated and (silent or self._seems_silent(server.name, node)):
-                details = f"{server.name} executed {queued.op} for {node}"
-                self._host.violation("element popped for a silent node", details)
+    def start(self) -> None:
+        super().start()
+        for node in self._host.nodes if len(self._host.nodes) > 1 else ():
+            self._host.spawn(self._idle_worker(node))
+
+    async def _idle_worker(self, node: str) -> None:
+        """Keep a client blocked on ``node``, and push to its queue when the node crashes."""
+        while not self._stopped:
+            key, client = next(self._names), self._host.resp(node)
+            pop = asyncio.ensure_future(self._call(client, 3600.0, "BLPOP", key, "0"))
+            while not (self._stopped or pop.done()):
+                since, was_queued = self._host.time_s, bool(self._queued(key))
+                await asyncio.sleep(CRASH_POLL_INTERVAL_S)
+                if was_queued and self._failed_at(node, [key], since) < math.inf:
+                    await self._push_after_crash(node, key)
+                    break
+            pop.cancel()
+            await asyncio.gather(pop, return_exceptions=True)
+            await client.close()
+
+    async def _push_after_crash(self, node: str, key: str) -> None:
+        client = self._host.resp(self._random.choice([x for x in self._host.nodes if x != node]))
+        with suppress(Rejected, OutcomeUnknown):
+            await self._call(client, TIMEOUT_S, "RPUSH", key, "late")
+            if not await self._call(client, TIMEOUT_S, "LPOP", key):
+                self._host.violation("queue element lost", f"{node} popped {key} after its crash")
+        await client.close()
+
+    async def _step(self) -> None:
+        if self._fault_free:
+            with suppress(Rejected, OutcomeUnknown):
+                await self._contend()
+        await super()._step()
+
+    async def _contend(self) -> None:
+        """Run one worker per node on a backlog, until each of them has received an element."""
+        queue, other = next(self._names), next(self._names)
+        commands = (
+            ("BLMOVE", queue, other, "LEFT", "RIGHT", "0.1"),
+            ("RPOPLPUSH", queue, other),
+            ("BLPOP", other, queue, "0.1"),
+            ("LMPOP", "2", other, queue, "LEFT"),
+        )
+        command, starved = self._random.choice(commands), {*self._host.nodes}
+        clients = {node: self._host.resp(node) for node in self._host.nodes}
+
+        async def work(node: str) -> None:
+            with suppress(Rejected, OutcomeUnknown):
+                while starved and await self._call(clients[node], REPLY_MARGIN_S, *command):
+                    starved.discard(node)
+            await clients[node].close()
+
+        await self._execute("RPUSH", queue, *map(str, range(BACKLOG)))
+        await asyncio.gather(*map(work, clients))
+        if starved:
+            self._host.violation("worker starved", f"{' '.join(command)} on {sorted(starved)}")
 
     async def _block_and_wake(self) -> None:
         if self._cluster.groups > 1 and self._random.random() < 0.3 and not self._stopped:
