@@ -553,8 +553,9 @@ class Node:
         deadline: float,
         finish: FinishCallback,
         caller: Caller | None = None,
+        group: int = 0,
     ) -> None:
-        self.router.sequence(ops, deadline, finish, caller)
+        self.router.sequence(ops, deadline, finish, caller, group)
 
     def _attempt_once(self, op: Idempotent, finish: FinishCallback) -> None:
         deadline = self.now() + self.settings.default_timeout

@@ -73,6 +73,7 @@ KNOBS: Final[dict[str, dict[str, float]]] = {
     },
     "cluster.batches": {"MAX_BATCH_OPERATIONS": 2},
     "compat.redis.blocking.wait_queues": {
+        "MAX_RESERVATIONS": 2,
         "MAX_SERVED_BYTES": 1,
         "MAX_SERVED_ELEMENTS": 1,
         "MAX_KEYS_PER_TICK": 1,

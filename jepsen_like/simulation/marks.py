@@ -21,7 +21,6 @@ ALWAYS_ENABLED: Final = {
     "results of the sequencer lost": 0.1,
     "reply to a write lost": 0.05,
     "effects made to fail validation": 0.2,
-    "outcome for blocked clients reported as unknown": 0.4,
     "key in a pipeline presumed locked": 0.3,
     "command put on trial": 0.3,
     "trial expires early": 0.1,

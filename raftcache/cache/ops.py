@@ -378,6 +378,9 @@ class Execute(Call, frozen=True, tag=32):
 class ExecuteMany(Call, frozen=True, tag=33):
     """An invocation of a Redis command that may modify multiple keys in one group."""
 
+    waiter: tuple[str, int] | None = None
+    """The node and ``Wait.id`` of a blocked client, whose reserved elements the command may pop."""
+
 
 class Query(Call, frozen=True, tag=34):
     """An invocation of a read-only Redis command on keys in one group."""

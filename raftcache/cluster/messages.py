@@ -9,7 +9,7 @@ from typing import Annotated
 import msgspec
 
 from raftcache.cache.keyspace.eviction import DEFAULT_POLICY
-from raftcache.cache.ops import Attempt, Configure, Idempotent, Query, Result
+from raftcache.cache.ops import Attempt, Configure, Query, Result
 from raftcache.cache.types.collection import WaitCondition
 from raftcache.config import split_address
 from raftcache.raft import messages as wire
@@ -631,16 +631,14 @@ class Wait(msgspec.Struct, array_like=True, frozen=True, gc=False):
         id: Sequence number, unique on the client's node.
         since: Cluster time at which the client blocked.
         count: Number of elements that the client consumes when it is served.
-        op: The command for the leader to execute, or None to only wake the client. For an
-            ``Idempotent``, the leader reports the ID in exactly one ``Wakeup``, and does not
-            execute the command afterward.
+        read: The command for the leader to execute, if it consumes nothing.
     """
 
     id: int
     since: float
     count: int
     awaited: tuple[WaitCondition, ...]
-    op: Idempotent | Query | None = None
+    read: Query | None = None
 
 
 class WaitUpdate(msgspec.Struct, array_like=True, gc=False, tag=30):
@@ -661,20 +659,16 @@ class Wakeup(msgspec.Struct, array_like=True, gc=False, tag=31):
     Each client is identified by its ``Wait.id``.
 
     Attributes:
-        served: The clients whose commands were applied, each with its result.
+        served: The clients whose commands the sender has executed, each with its result.
         woken: The clients that must attempt their commands themselves, because data may be
             available. The sender has not executed these commands.
-        released: The clients that were removed from the queues without being served.
-        in_doubt: The clients whose commands are in a log entry with an unknown outcome.
-        rejected: Whether the sender does not lead ``group``. The receiver must then register all
-            its blocked clients again, with the group's leader.
+        rejected: Whether the sender has dropped the receiver's blocked clients, or does not lead
+            ``group``. The receiver must register them again, with the group's leader.
     """
 
     group: int
     served: list[tuple[int, Result]] = []
     woken: list[int] = []
-    released: list[int] = []
-    in_doubt: list[int] = []
     rejected: bool = False
 
 

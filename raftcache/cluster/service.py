@@ -193,11 +193,12 @@ class Service(Protocol):
         deadline: float,
         finish: FinishCallback,
         caller: Caller | None = None,
+        group: int = 0,
     ) -> None:
         """Apply each of ``ops`` atomically and in order, even if its keys span several groups.
 
-        The operations go to the sequencer (see ``txn.sequencer``). There must be at least one, and
-        each must have a key. ``finish`` receives one result per operation.
+        The operations go to the sequencer (see ``txn.sequencer``) on the leader of ``group``. There
+        must be at least one, and each must have a key. ``finish`` receives one result for each.
         """
         ...
 

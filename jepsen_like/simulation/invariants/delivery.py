@@ -12,15 +12,13 @@ from typing import Any
 from unittest.mock import patch
 
 from jepsen_like.simulation.cluster import SimNode
-from raftcache.cache.ops import Idempotent
-from raftcache.cluster.batches import FinishCallback
 from raftcache.cluster.messages import HistoryPage, decode_payload
 from raftcache.compat.redis.commands.blocking import available
 from raftcache.raft.messages import Payload
 
 
 class DeliveryChecker:
-    """Checks the wait queues, retried pops, Pub/Sub channels and change feeds of every node."""
+    """Checks the wait queues, Pub/Sub channels and change feeds of every node."""
 
     def __init__(self, violation: Callable[[str, str], None]) -> None:
         self._violation = violation
@@ -28,7 +26,6 @@ class DeliveryChecker:
     def on_node(self, node: SimNode) -> None:
         hooks: tuple[tuple[object, str, Callable[..., None]], ...] = (
             (node.redis.waits, "on_timer", self._check_wait_queues),
-            (node.exactly_once, "_attempt", self._check_session),
             (node.redis.channels, "on_timer", self._check_subscribers),
             (node.watches.recorder, "_send_page", self._check_forwarding),
         )
@@ -40,7 +37,7 @@ class DeliveryChecker:
         for queues in node.redis.waits._queues.values():
             replica = queues._replica
             applying = replica.raft.applied_index < replica.raft.commit_index
-            if queues.outdated or queues._requested or applying:
+            if queues.outdated or queues._requested or queues._evaluated or applying:
                 continue
             for key, conditions in queues._queues.items():
                 if key in queues._changed or key in replica.machine.participant.locks:
@@ -50,14 +47,6 @@ class DeliveryChecker:
                         details = f"{node.name} does not serve {first}, which awaits {condition}"
                         self._violation("blocked client not woken", details)
         on_timer()
-
-    def _check_session(
-        self, node: SimNode, attempt: Callable[..., None], op: Idempotent, finish: FinishCallback
-    ) -> None:
-        """Check that no other write can take the idempotency session of an unfinished write."""
-        if any(session == op.session for session, _ in node.exactly_once._idle):
-            self._violation("idempotency session released early", f"{op} on {node.name}")
-        attempt(op, finish)
 
     def _check_subscribers(self, node: SimNode, on_timer: Callable[[], None]) -> None:
         """Check that a node disconnects its subscribers while it cannot reach a majority."""

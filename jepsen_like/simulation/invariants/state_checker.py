@@ -183,15 +183,15 @@ class StateChecker:
         node.submit_batch = partial(self._submit_batch, node, node.submit_batch)  # type: ignore[method-assign]
         node.sequence = partial(self._sequence, node, node.sequence)  # type: ignore[method-assign]
         node.atomically = partial(self._atomically, node, node.atomically)  # type: ignore[method-assign]
-        node.redis.waits.begin = partial(self._block, node.redis.waits.begin)  # type: ignore[method-assign]
+        node.redis.waits.claim = partial(self._claim, node.redis.waits.claim)  # type: ignore[method-assign]
         for listener in self.node_listeners:
             listener(node)
 
-    def _block(self, begin: Callable[..., Any], *args: Any) -> Any:
-        """Count a blocked client's pop as submitted, because a leader may execute it."""
-        _, _, _, ops, _ = args
-        self._at_most_once.on_submitted([*ops.values()])
-        return begin(*args)
+    def _claim(self, claim: Callable[[int], Any], wait_id: int) -> Any:
+        """Count the pop that a leader executes for a blocked client as submitted."""
+        if (op := claim(wait_id)) is not None:
+            self._at_most_once.on_submitted([op])
+        return op
 
     def _sequence(
         self,
@@ -201,6 +201,7 @@ class StateChecker:
         deadline: float,
         finish: Callable[[Sequence[Result]], None],
         *args: Any,
+        **options: Any,
     ) -> None:
         """Instrument a request to the sequencer.
 
@@ -218,7 +219,7 @@ class StateChecker:
             self._read_sets.on_results(node, ended, results, began)
             finish(results)
 
-        sequence(ops, deadline, finished, *args)
+        sequence(ops, deadline, finished, *args, **options)
 
     def _atomically(
         self,

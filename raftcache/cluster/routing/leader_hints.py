@@ -77,12 +77,12 @@ class LeaderHints:
         ]
         return self._runtime.random.choice(responsive or connected)
 
-    def select_sequencer(self) -> str | None:
-        """Return the leader of group 0 if it is another node and is reachable, otherwise None."""
-        leader = self._topology.leaders[0]
+    def select_sequencer(self, group: int = 0) -> str | None:
+        """Return the leader of ``group`` if it is another node and is reachable, or else None."""
+        leader = self._topology.leaders[group]
         if leader is None or leader == self._topology.node or not self._is_responsive(leader):
             return None
-        replica = self._replicas.get(0)
+        replica = self._replicas.get(group)
         return leader if replica is None or replica.raft.election.has_leader_contact else None
 
     def _is_responsive(self, node: str) -> bool:

@@ -240,6 +240,7 @@ class Router:
         deadline: float,
         finish: FinishCallback,
         caller: Caller | None = None,
+        group: int = 0,
     ) -> None:
         """See ``Service.sequence``. A separate batch avoids waiting for other clients."""
         count, size = len(ops), sum(map(size_of, ops))
@@ -253,7 +254,7 @@ class Router:
             self.total_operations += count
             self.operations += count
             self.bytes += size
-            batch = Batch(0, _SEQUENCE, self._attempt_ended, deadline)
+            batch = Batch(group, _SEQUENCE, self._attempt_ended, deadline)
             self._allow_extension(batch)
             batch.add(ClientRequest(count, deadline, finish, caller), range(count), ops, size)
             self.outstanding[batch] = None
@@ -382,7 +383,9 @@ class Router:
         if batch.finished or (self.revocations.draining and self._drop_revoked(batch)):
             return
         if batch.kind is _SEQUENCE:
-            node = None if buggify("second sequencer") else self.leaders.select_sequencer()
+            node = (
+                None if buggify("second sequencer") else self.leaders.select_sequencer(batch.group)
+            )
             batch.ticket = None if node is None else self.resolver.new_ticket()
             if node is None or batch.ticket is None or not self.forwarder.send(node, batch):
                 self._park(batch)

@@ -286,12 +286,6 @@ class Peers:
         link = self._links.get(node)
         return float("inf") if link is None else self.runtime.now() - link.last_received
 
-    def keep_alive(self, node: str, interval_s: float) -> None:
-        """Send an empty frame to ``node`` if nothing has been sent to it for ``interval_s``."""
-        link = self._links.get(node)
-        if link is not None and self.runtime.now() - link.last_sent >= interval_s:
-            link.write_frame(wire.encode_body([]))
-
     def join_cluster(self, cluster_id: str, member_list: MemberList) -> None:
         """Adopt a cluster ID and list, and pass them on, as peers may not reach group 0."""
         was_uninitialized = not self.membership.cluster_id

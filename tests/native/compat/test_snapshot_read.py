@@ -30,7 +30,7 @@ def stage() -> Stage:
     assert [stage.slots.group_of(key.encode()) for key in (A, B, OTHER)] == [0, 1, 0]
     stage.lead(0, "n1")
     stage.lead(1, "n2")
-    stage.node("n3").router.leaders.select_sequencer = lambda: None  # type: ignore[method-assign]
+    stage.node("n3").router.leaders.select_sequencer = lambda group=0: None  # type: ignore[method-assign]
     Client(stage, "n3").pipeline(*(("SET", key, "old") for key in (A, B, OTHER)))
     stage.wait(0.2)
     return stage

@@ -4,30 +4,24 @@ A ``Wait`` describes one blocked client. The client's node owns the wait, regist
 leader of each key's group (see ``wait_queues``), and registers it again after a leader change or a
 reconnect. The position in the leader's queue derives from the cluster time (the Unix time that all
 nodes share) at which the client blocked, so the position survives re-registration.
-
-A wait can carry a pop for the leader to execute. The pop is then *delegated* to that leader, and to
-no other, until the leader returns its result or releases it. Only then may the client receive a
-timeout. This costs one round trip and no log entry. If the leader does not reply, the pop is *in
-doubt*, and the client's node must determine its outcome through the log (``ExactlyOnce.resolve``).
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from itertools import islice
 from typing import Final
 
 from msgspec.msgpack import encode
 
-from raftcache.cache.ops import Idempotent, Query, Result
+from raftcache.cache.ops import ExecuteMany, Query, Result, Status
 from raftcache.cache.types.collection import WaitCondition
 from raftcache.cluster.dispatch import NodeEvent, handles
 from raftcache.cluster.messages import Wait, WaitUpdate, Wakeup, payload
 from raftcache.cluster.replica.replica import Replica
-from raftcache.cluster.routing.forwarder import REPLY_TIMEOUT_S
 from raftcache.cluster.routing.router import Router
 from raftcache.cluster.topology import Topology
-from raftcache.compat.redis.blocking.wait_queues import MAX_SILENCE_S, WaitQueues
+from raftcache.compat.redis.blocking.wait_queues import WaitQueues
 from raftcache.raft.transport.peers import Peers
 from raftcache.runtime.buggify import buggify, mark
 from raftcache.runtime.callbacks import for_each
@@ -45,13 +39,12 @@ class Waiter:
 
     def __init__(self, wait_id: int, groups: Sequence[int], wake: Callable[[], None]) -> None:
         self.id, self.groups, self.wake = wait_id, groups, wake
-        self.delegate: str | None = None
-        """The leader to which the pop is delegated."""
+        self.pop: ExecuteMany | None = None
+        """The single-group pop that this node may execute while it leads the group."""
         self.paused = False
         """Whether the client stays out of the wait queues until ``resume`` is called."""
         self.result: Result | None = None
         """The result of the client's command, once a leader has executed it."""
-        self.in_doubt = False
 
 
 class _GroupWaits:
@@ -83,8 +76,9 @@ class BlockedClients:
         self._leaders, self._rejections = router.leaders, router.rejections
         self._last_id = 0
         self._waiters: dict[int, Waiter] = {}
-        self._recalled: dict[Waiter, float] = {}
-        """When the cancellation of each delegated pop was sent, earliest first."""
+        self._timeout_s = router.limits.default_timeout + router.limits.max_command_time
+        self._claimed: dict[Waiter, float] = {}
+        """The deadline of each pop in progress. Only its outcome wakes the client before then."""
         self._groups: dict[int, _GroupWaits] = {}
         self._queues: dict[int, WaitQueues] = {}
         topology.listen(self._on_leader)
@@ -105,7 +99,7 @@ class BlockedClients:
         awaited: Sequence[WaitCondition],
         count: int,
         since: float,
-        ops: Mapping[int, Idempotent | Query],
+        ops: Mapping[int, ExecuteMany | Query],
         wake: Callable[[], None],
     ) -> Waiter:
         """Register a blocked client. The caller must later call ``resume`` or ``end``.
@@ -114,19 +108,21 @@ class BlockedClients:
             awaited: The conditions, of which any one suffices.
             count: Number of elements that the client would consume.
             since: Cluster time at which the client blocked.
-            ops: What each group's leader executes. An ``Idempotent`` requires a single group.
-            wake: Called when the client was served, its pop is in doubt, data may be available, or
-                a group is unlikely to have a leader soon.
+            ops: What each group's leader may execute. A pop requires a single group.
+            wake: Called when the client was served, data may be available, or a group is unlikely
+                to have a leader soon.
         """
         # Start at a random ID, because results for this node's previous process may still arrive.
         self._last_id = wait_id = (self._last_id or self._runtime.random.getrandbits(62)) + 1
         by_group: dict[int, list[WaitCondition]] = {}
         for each in awaited:
             by_group.setdefault(self._topology.slots.group_of(each.key), []).append(each)
-        for group, group_awaited in by_group.items():
-            waits = self._groups.setdefault(group, _GroupWaits()).waits
-            waits[wait_id] = Wait(wait_id, since, count, tuple(group_awaited), ops.get(group))
         self._waiters[wait_id] = waiter = Waiter(wait_id, [*by_group], wake)
+        for group, group_awaited in by_group.items():
+            if isinstance(op := ops.get(group), ExecuteMany):
+                waiter.pop, op = op, None
+            waits = self._groups.setdefault(group, _GroupWaits()).waits
+            waits[wait_id] = Wait(wait_id, since, count, tuple(group_awaited), op)
         self.resume(waiter)
         return waiter
 
@@ -138,36 +134,22 @@ class BlockedClients:
         self._schedule()
 
     def interrupt(self, waiter: Waiter) -> None:
-        """Wake a client early, once its pop has been released or is in doubt."""
+        """Wake a client, unless its pop is in progress."""
         waiter.paused = True
-        if waiter.delegate is None:
+        if waiter not in self._claimed:
             waiter.wake()
-        else:
-            self._recall([waiter])
 
     def end(self, waiter: Waiter) -> None:
         """Unregister a client that is no longer blocked."""
         del self._waiters[waiter.id]
-        self._recall([waiter])
-        self._recalled.pop(waiter, None)
+        self._claimed.pop(waiter, None)
         for group in waiter.groups:
             state = self._groups[group]
-            wait = state.waits.pop(waiter.id)
-            if waiter.result is None or type(wait.op) is not Idempotent:  # else already removed
-                state.unsent[waiter.id] = None
-                self._schedule()
+            del state.waits[waiter.id]
+            state.unsent[waiter.id] = None
+        self._schedule()
 
     # -- updates to leaders
-
-    def _recall(self, waiters: Iterable[Waiter]) -> None:
-        """Cancel delegated pops at once, ahead of any push that this node forwards later."""
-        updates: dict[tuple[str, int], list[int]] = {}
-        for waiter in waiters:
-            if waiter.delegate is not None and waiter not in self._recalled:
-                self._recalled[waiter] = self._runtime.now()
-                updates.setdefault((waiter.delegate, waiter.groups[0]), []).append(waiter.id)
-        for (node, group), wait_ids in updates.items():
-            self._send_update(node, WaitUpdate(group, [], wait_ids))
 
     def _send_update(self, node: str, update: WaitUpdate) -> bool:
         if node != self._topology.node:
@@ -187,28 +169,23 @@ class BlockedClients:
         if leader not in (None, state.leader):
             if state.leader is not None:
                 mark("blocked clients registered with new leader")
-            self._recall([self._waiters[wait_id] for wait_id in state.waits])
             state.leader, state.unsent, reset = leader, dict.fromkeys(state.waits), True
         if state.leader is None:
             state.unsent.clear()
         if state.leader is None or not (state.unsent or reset):
             return
-        update, added, size = WaitUpdate(group, [], [], reset), [], 0
+        update, size = WaitUpdate(group, [], [], reset), 0
         limit = 1 if buggify("blocked clients registered one at a time") else MAX_WAITS_PER_TICK
         for wait_id in [*islice(state.unsent, limit)]:
             del state.unsent[wait_id]
             if (waiter := self._waiters.get(wait_id)) is None:
                 update.ended.append(wait_id)
-            elif not waiter.paused and waiter.delegate is None:
-                added.append(waiter)
+            elif not waiter.paused:
                 update.added.append(wait := state.waits[wait_id])
-                waiter.delegate = state.leader if type(wait.op) is Idempotent else None
                 if (size := size + len(encode(wait))) > MAX_BYTES_PER_TICK:
                     break
         if not self._send_update(state.leader, update):
             state.leader = None
-            for waiter in added:
-                waiter.delegate = None
         if state.unsent:
             self._schedule()
 
@@ -225,48 +202,26 @@ class BlockedClients:
         if wakeup.rejected and state is not None and state.leader == node:
             state.leader = None
         woken = []
-        for wait_id, result in wakeup.served:
-            if waiter := self._take_back(node, wait_id):
+        for wait_id, result in (dict.fromkeys(wakeup.woken) | dict(wakeup.served)).items():
+            if (waiter := self._waiters.get(wait_id)) is None:
+                continue
+            if node == self._topology.node:
+                self._claimed.pop(waiter, None)
+            if result is not None:
                 waiter.result = waiter.result or self._rejections.record(result, wakeup.group)
-                woken.append(waiter)
-        for wait_id in wakeup.woken:
-            if waiter := self._take_back(node, wait_id):
-                woken.append(waiter)
-        for wait_id in wakeup.in_doubt:
-            if waiter := self._take_back(node, wait_id):
-                waiter.in_doubt = True
-                woken.append(waiter)
-        for wait_id in wakeup.released:
-            if waiter := self._take_back(node, wait_id):
-                if waiter.paused:
-                    woken.append(waiter)
-                elif state is not None and state.leader is not None:
-                    self.resume(waiter)
-        self._wake(woken)
-
-    def _take_back(self, node: str, wait_id: int) -> Waiter | None:
-        """End the delegation to ``node``. Return None if its report is obsolete."""
-        waiter = self._waiters.get(wait_id)
-        if waiter is None or waiter.in_doubt or waiter.delegate not in (None, node):
-            return None
-        waiter.delegate = None
-        self._recalled.pop(waiter, None)
-        return waiter
-
-    def _wake(self, waiters: Sequence[Waiter]) -> None:
-        for waiter in waiters:
-            waiter.paused = True
-        for_each(waiters, lambda waiter: waiter.wake())
-
-    def _doubt(self, waiters: Sequence[Waiter]) -> None:
-        """Mark the pops as in doubt, because their leaders have not replied."""
-        for waiter in waiters:
-            mark("leader of a blocked client did not reply")
-            waiter.delegate, waiter.in_doubt = None, True
-            self._recalled.pop(waiter, None)
-        self._wake(waiters)
+            woken.append(waiter)
+        for_each(woken, self.interrupt)
 
     # -- leader side
+
+    def claim(self, wait_id: int) -> ExecuteMany | None:
+        """Return the pop of a local client that is still asleep. A ``Wakeup`` must follow."""
+        waiter = self._waiters.get(wait_id)
+        if waiter is None or waiter.paused or waiter.pop is None:
+            return None
+        waiter.paused = True
+        self._claimed[waiter] = self._runtime.now() + self._timeout_s
+        return waiter.pop
 
     @handles(WaitUpdate)
     def on_wait_update(self, node: str, update: WaitUpdate) -> None:
@@ -275,19 +230,13 @@ class BlockedClients:
         if group in self._queues and self._queues[group].outdated:
             self._queues.pop(group).close()
         if replica is None or not replica.raft.is_leader:
-            released = [wait.id for wait in update.added if type(wait.op) is Idempotent]
-            self._send_wakeup(node, Wakeup(group, released=released, rejected=True))
+            self._send_wakeup(node, Wakeup(group, rejected=True))
             return
         if group not in self._queues:
             if not update.added:
                 return
-            self._queues[group] = WaitQueues(
-                self._runtime, replica, self._send_wakeup, self._is_alive
-            )
+            self._queues[group] = WaitQueues(self._runtime, replica, self._send_wakeup, self.claim)
         self._queues[group].on_wait_update(node, update)
-
-    def _is_alive(self, node: str) -> bool:
-        return node == self._topology.node or self._peers.silence_s(node) < MAX_SILENCE_S
 
     def _send_wakeup(self, node: str, wakeup: Wakeup) -> None:
         if node == self._topology.node:
@@ -305,7 +254,6 @@ class BlockedClients:
         for state in self._groups.values():
             if state.leader == node:
                 state.leader = None
-        self._doubt([waiter for waiter in self._waiters.values() if waiter.delegate == node])
 
     @handles(NodeEvent.TIMER)
     def on_timer(self) -> None:
@@ -315,16 +263,16 @@ class BlockedClients:
             drop = queues.outdated or not queues or buggify("wait queues dropped")
             if drop and self._queues.get(group) is queues:
                 self._queues.pop(group).close()
-        if self._recalled:
-            timeout_s = 0.0 if buggify("pop cancellation times out") else REPLY_TIMEOUT_S
-            cutoff = self._runtime.now() - timeout_s
-            self._doubt([waiter for waiter, at in self._recalled.items() if at <= cutoff])
+        for waiter in [
+            x for x, deadline in self._claimed.items() if deadline <= self._runtime.now()
+        ]:
+            del self._claimed[waiter]
+            waiter.result = Result(Status.UNKNOWN)
+            waiter.wake()
         for group, state in [*self._groups.items()]:
             if state.leader is None:
                 self._schedule()
-            elif state.waits:
-                self._peers.keep_alive(state.leader, MAX_SILENCE_S / 3)
-            elif not state.unsent:
+            elif not (state.waits or state.unsent):
                 del self._groups[group]
             if self._leaders.no_leader_expected(group):  # the retries will return the error
                 for_each([self._waiters[wait_id] for wait_id in state.waits], self.interrupt)

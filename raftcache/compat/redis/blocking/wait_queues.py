@@ -1,15 +1,15 @@
 """Queues of the clients that are blocked on a group's keys, kept by the group's leader in arrival
 order.
 
-After each command that it evaluates, the leader serves the first clients of the keys that have
-become ready, as Redis does. It evaluates their commands on the same ``Overlay`` (``_Serving``), so
-a push and the resulting pop share a log entry, and no other command sees the element. Keys that
-become ready without an evaluation, such as by a cross-group commit, are served at the start of the
-next one.
+When a key has elements, the leader *reserves* them for its first clients and wakes those clients.
+Their own nodes then submit the pops as ordinary writes, so a failed node pops nothing. A command
+that would remove a reserved element waits for the current holders, but not for later ones, which
+could starve it.
 
-The leader cannot execute a pop whose keys span groups, and does not execute one for a node that may
-have failed. It instead *reserves* the elements and wakes the client, which attempts the command
-itself. Commands that could remove the reserved elements wait meanwhile.
+The leader itself executes ``XREAD`` and the single-group pops of its own node's clients, since no
+element can be lost in transit. As in Redis, it does so after each command that it evaluates, on the
+same ``Overlay`` (``_Serving``). Keys that become ready without an evaluation, such as by a
+cross-group commit, are served at the start of the next one.
 
 The queues are not replicated. The client's node registers its clients with each new leader.
 """
@@ -19,32 +19,33 @@ from __future__ import annotations
 from bisect import bisect_left, insort
 from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator
+from functools import partial
 from itertools import islice
 from typing import Any, Final
 
 from raftcache.cache.command_batch import CommandBatch, Results
 from raftcache.cache.engine.fiber import checkpoint
 from raftcache.cache.engine.participant import all_keys
-from raftcache.cache.engine.registry import OPERATIONS, keys_used, needs_memory
+from raftcache.cache.engine.registry import OPERATIONS
 from raftcache.cache.errors import KeyLockedError
-from raftcache.cache.ops import Atomic, Execute, Idempotent, Restore, Result, Status
+from raftcache.cache.ops import Atomic, ExecuteMany, Idempotent, Query, Restore, Result, Status
 from raftcache.cache.types.collection import WaitCondition
 from raftcache.cluster.batches import Batch, size_of
 from raftcache.cluster.messages import BatchKind, Wait, WaitUpdate, Wakeup
 from raftcache.cluster.replica.replica import Replica
 from raftcache.compat.redis.commands.blocking import available, has_wrong_type
-from raftcache.compat.redis.evaluation.evaluator import CommandEvaluator
+from raftcache.compat.redis.evaluation.evaluator import CommandEvaluator, ReservedError
 from raftcache.compat.redis.evaluation.overlay import Overlay
 from raftcache.raft.proposals import ProposalOutcome
-from raftcache.runtime.buggify import buggify, mark
+from raftcache.runtime.buggify import mark
 from raftcache.runtime.callbacks import for_each
 from raftcache.runtime.effects import Runtime
 from raftcache.runtime.tick import DISPATCH
 
 GRACE_S: Final = 0.5
 """Time that a woken client has to finish or block again before it loses its reservation."""
-MAX_SILENCE_S: Final = 0.3
-"""Nothing is popped for a node that is silent this long, because the elements could be lost."""
+MAX_RESERVATIONS: Final = 256
+"""Limits the clients of one queue that are woken at a time, and thus the work per command."""
 MAX_SERVED_BYTES: Final = 4 * 1024 * 1024
 """Limits the replies to blocked clients per evaluation. The others are woken to retry."""
 MAX_SERVED_ELEMENTS: Final = 4096
@@ -69,33 +70,29 @@ def memory_of(awaited: Iterable[WaitCondition]) -> int:
 class _Queued:
     """A blocked client in the wait queues of a leader."""
 
-    __slots__ = ("bytes", "client", "delegated", "op", "wait", "withdrawn")
+    __slots__ = ("bytes", "client", "servable", "wait")
 
-    def __init__(self, node: str, wait: Wait) -> None:
+    def __init__(self, node: str, wait: Wait, *, local: bool) -> None:
         self.client: Client = node, wait.id
         self.wait = wait
-        self.op = wait.op
-        """The operation to execute for the client, or None to only wake it."""
-        self.delegated = type(wait.op) is Idempotent
-        """Whether the pop is delegated, so that the client's node must learn its outcome."""
-        self.withdrawn = False
-        """Whether the client stopped waiting while its log entry was in flight."""
-        self.bytes = memory_of(wait.awaited) + (0 if wait.op is None else size_of(wait.op))
+        self.servable = local or wait.read is not None
+        """Whether the leader tries to execute the command instead of waking the client."""
+        self.bytes = memory_of(wait.awaited) + (0 if wait.read is None else size_of(wait.read))
 
 
 class WaitQueues:
-    """A leader's wait queues. ``is_alive`` tests a node against ``MAX_SILENCE_S``."""
+    """A leader's wait queues. ``claim`` is ``BlockedClients.claim``."""
 
     def __init__(
         self,
         runtime: Runtime,
         replica: Replica,
         send: Callable[[str, Wakeup], None],
-        is_alive: Callable[[str], bool],
+        claim: Callable[[int], ExecuteMany | None],
     ) -> None:
         self._runtime = runtime
         self._replica = replica
-        self._send, self._is_alive = send, is_alive
+        self._send, self._claim = send, claim
         self._queued: dict[Client, _Queued] = {}
         self._queues: dict[bytes, dict[WaitCondition, list[tuple[float, Client]]]] = {}
         """Sorted lists of (wait start time, client), by key and by awaited condition."""
@@ -150,35 +147,27 @@ class WaitQueues:
 
     def on_wait_update(self, node: str, update: WaitUpdate) -> None:
         if update.reset:
-            self._withdraw_node(node)
+            self.remove_node(node)
         for wait_id in update.ended:
             self._withdraw((node, wait_id))
         for wait in update.added:
-            self._add(queued := _Queued(node, wait))
+            self._add(queued := _Queued(node, wait, local=node == self._replica.topology.node))
             if any(has_wrong_type(self._value(each.key), each) for each in wait.awaited):
                 self._wake(queued)  # so that it receives the error
         self._flush()
 
     def remove_node(self, node: str) -> None:
         """Remove all blocked clients of ``node`` from the queues."""
-        self._withdraw_node(node)
-        self._flush()
-
-    def _withdraw_node(self, node: str) -> None:
         for client in [x for x in (*self._queued, *self._evaluated) if x[0] == node]:
             self._withdraw(client)
 
     def _withdraw(self, client: Client) -> None:
-        """Remove a client, or mark it as withdrawn if its command is already evaluated."""
-        if client in self._evaluated:
-            mark("blocked client withdrawn before its log entry is applied")
-            self._evaluated[client].withdrawn = True
-        if (queued := self._remove(client)) is not None and queued.delegated:
-            self._message_to(client).released.append(client[1])
+        self._evaluated.pop(client, None)
+        self._remove(client)
 
     def _add(self, queued: _Queued) -> None:
         client, wait = queued.client, queued.wait
-        self._remove(client)
+        self._withdraw(client)
         self._queued[client] = queued
         self.bytes_by_node[client[0]] += queued.bytes
         for each in dict.fromkeys(wait.awaited):
@@ -205,8 +194,8 @@ class WaitQueues:
     def on_timer(self) -> None:
         """Remove woken clients after ``GRACE_S``. Called every half heartbeat.
 
-        If such a client's node is silent, its other clients are woken and removed too. They regain
-        their positions when the node registers them again.
+        If such a client is on another node, that node's other clients are removed too, or each
+        would reserve the same elements in turn. A live node registers them again.
         """
         cutoff = self._runtime.now() - GRACE_S
         while self._woken:
@@ -215,11 +204,9 @@ class WaitQueues:
                 break
             mark("woken blocked client did not retry in time")
             self._remove(client)
-            if not self._is_alive(client[0]):
-                # Otherwise, each client of the node would reserve the same elements in turn.
-                for queued in [x for x in self._queued.values() if x.client[0] == client[0]]:
-                    self._wake(queued)
-                    self._remove(queued.client)
+            if client[0] != self._replica.topology.node:
+                self.remove_node(client[0])
+                self._message_to(client).rejected = True
         self._flush()
 
     # -- key changes
@@ -246,13 +233,16 @@ class WaitQueues:
     def _check_changed(self) -> None:
         """Wake the clients of the changed keys, or schedule an evaluation to serve them."""
         replica, servable = self._replica, False
+        taken: Counter[WaitCondition] = Counter()
+        for queued in self._evaluated.values():
+            taken.update(dict.fromkeys(queued.wait.awaited, queued.wait.count))
         for key in [*islice(self._changed, MAX_KEYS_PER_TICK)]:
             del self._changed[key]
-            first = self._first_clients(key)
+            first = self._first_clients(key, taken)
             if not first:
                 self._ready.pop(key, None)
             for queued in first:
-                if queued.op is None:
+                if not queued.servable:
                     self._wake(queued)
                 elif key in replica.machine.participant.locks:
                     self._locked[key] = None
@@ -273,8 +263,8 @@ class WaitQueues:
         if outcome is not ProposalOutcome.APPLIED and not self.outdated:
             # The clients' own attempts wait for the group, or receive its error.
             for key in self._ready:
-                for queued in self._first_clients(key):
-                    queued.op = None
+                for queued in self._first_clients(key, Counter()):
+                    queued.servable = False
         if not self.outdated:
             self._mark_changed([*self._ready])
 
@@ -282,38 +272,34 @@ class WaitQueues:
         entry = self._replica.machine.cache.table.get(key)
         return None if entry is None else entry.value
 
-    def _first_clients(self, key: bytes) -> list[_Queued]:
-        """Return the longest-waiting clients for which ``key`` has elements."""
+    def _first_clients(self, key: bytes, taken: Counter[WaitCondition]) -> list[_Queued]:
+        """Return the first clients for which ``key`` has elements beyond those ``taken``."""
         value, queues = self._value(key), self._queues.get(key, {})
-        return [x for each in queues for x in self._head(each, available(value, each))]
+        return [
+            x for each in queues for x in self._head(each, available(value, each) - taken[each])
+        ]
 
     def _head(self, condition: WaitCondition, elements: int) -> Iterator[_Queued]:
-        """Yield the first clients of a queue until their demand reaches ``elements``."""
-        for _, client in self._queues.get(condition.key, {}).get(condition, ()):
-            if elements <= 0:
-                break
-            yield (queued := self._queued[client])
+        """Yield the first clients of a queue that can share ``elements``, popping in any order."""
+        queue = self._queues.get(condition.key, {}).get(condition, ()) if elements > 0 else ()
+        for position, (_, client) in enumerate(islice(queue, MAX_RESERVATIONS)):
+            queued = self._queued[client]
             elements -= queued.wait.count
+            if elements < 0 < position:
+                break
+            yield queued
 
-    def _is_claimed(self, key: bytes, value: object) -> bool:
-        """Return whether blocked clients will consume all available elements of ``value``."""
-        for condition in self._queues.get(key, ()):
-            elements = available(value, condition)
-            if 0 < elements <= sum(x.wait.count for x in self._head(condition, elements)):
-                return True
-        return False
+    def _is_held(self, condition: WaitCondition, holders: set[_Queued]) -> bool:
+        elements = available(self._value(condition.key), condition)
+        return not holders.isdisjoint(self._head(condition, elements))
 
     def _wake(self, queued: _Queued) -> None:
         if queued.client not in self._woken:
-            queued.op, queued.delegated = None, False
+            queued.servable = False
             self._woken[queued.client] = self._runtime.now()
             self._message_to(queued.client).woken.append(queued.wait.id)
 
     # -- evaluation (``evaluation.Waiters``)
-
-    def is_reserved(self, key: bytes | str | None) -> bool:
-        """Return whether the stored value of ``key`` is reserved for blocked clients."""
-        return isinstance(key, bytes) and self._is_claimed(key, self._value(key))
 
     def awaits(self, ops: CommandBatch) -> bool:
         """Return whether ``ops`` use an awaited key and can be evaluated at the leader."""
@@ -335,47 +321,89 @@ class _Serving:
 
     def __init__(self, queues: WaitQueues, overlay: Overlay) -> None:
         self._queues, self._overlay = queues, overlay
-        self._keys = deque(queues._ready)
-        """Keys that may have elements for a blocked client, in the order in which they changed."""
-        self._changed = overlay.changed = list[bytes]()
-        self._reserved: set[bytes] = set()
-        self._served: list[tuple[_Queued, Result]] = []
+        self._evaluate = queues._evaluator.with_lease_check(overlay)
+        self._changed = overlay.changed = [*queues._ready]
+        self._available: dict[bytes, dict[WaitCondition, int]] = {}
+        """The number of elements before the current command, for the queues that have any."""
+        self._served: list[tuple[_Queued, Result | None]] = []
+        """The clients that have left the queues. One that has sent its own pop has no result."""
         self._bytes = 0
 
     def __len__(self) -> int:
         return len(self._served)
 
-    def admit(self, op: Any) -> None:
-        """Raise ``KeyLockedError`` if ``op`` could remove or read reserved elements."""
-        if not self._reserved or type(op) is Idempotent:  # as the attempt of a woken client is
-            return
-        for part in op.ops if type(op) is Atomic else (op,):
-            if type(part) is Execute and needs_memory(part):
-                continue  # a push
-            for key in keys_used(part):
-                if key in self._reserved:
-                    mark("command waits for elements reserved for a blocked client")
-                    raise KeyLockedError(key)
+    def evaluate(self, op: Any, has_waited: bool) -> Result:
+        if not self._available:
+            return self._evaluate(op)
+        queues, client = self._queues, op.waiter if type(op) is ExecuteMany else None
+        changes = len(self._changed)
+        if has_waited:
+            result = self._evaluate(op)
+        elif type(op) is Query:
+            self._check_read(op.key)
+            return self._evaluate(op)
+        else:
+            result = self._evaluate_checked(op, queues._queued.get(client) if client else None)
+        if client and len(self._changed) > changes and (queued := queues._remove(client)):
+            mark("woken blocked client popped its elements")
+            queues._evaluated[client] = queued
+            self._served.append((queued, None))
+        return result
+
+    def _evaluate_checked(self, op: Any, own: _Queued | None) -> Result:
+        """Evaluate ``op`` unless it removes elements that are reserved ahead of ``own``."""
+
+        def check(keys: Iterable[bytes]) -> None:
+            for key in [key for key in keys if key in self._available]:
+                for condition, before in self._available[key].items():
+                    if (after := available(self._value(key), condition)) < before:
+                        self._require(condition, before, after, own)
+
+        return self._overlay.evaluate_checked(op, check, self._evaluate)
+
+    def _check_read(self, key: bytes) -> None:
+        """Delay a read that follows a write in a pipeline, if all its elements are reserved."""
+        for condition, elements in self._available.get(key, {}).items():
+            self._require(condition, elements, elements - 1, None)
+
+    def _require(
+        self, condition: WaitCondition, before: int, after: int, own: _Queued | None
+    ) -> None:
+        """Raise ``ReservedError`` if more than ``after`` of ``before`` elements are reserved."""
+        holders = {
+            each
+            for each in self._queues._head(condition, before)
+            if not each.servable and (own is None or each.wait.since < own.wait.since)
+        }
+        if after < sum(each.wait.count for each in holders):
+            mark("command waits for elements reserved for a blocked client")
+            raise ReservedError(condition.key, partial(self._queues._is_held, condition, holders))
 
     def serve(self) -> None:
         """Serve the longest-waiting clients of the keys that have changed since the last call."""
-        keys, awaited = self._keys, self._queues._queues
-        while True:
-            if self._changed:
-                keys += [key for key in dict.fromkeys(self._changed) if key in awaited]
-                self._changed.clear()
-            if not keys:
-                return
-            key = keys.popleft()
-            self._reserved.discard(key)
+        keys = deque(self._count_changed())
+        while keys:
+            for condition in self._available.get(keys.popleft(), ()):
+                while self._serve_head(condition):
+                    keys += self._count_changed()
+
+    def _count_changed(self) -> list[bytes]:
+        """Update ``_available`` for the awaited keys that have changed, and return those keys."""
+        awaited = self._queues._queues
+        keys = [
+            key for key in dict.fromkeys(self._changed) if key in awaited or key in self._available
+        ]
+        self._changed.clear()
+        for key in keys:
+            self._available.pop(key, None)
             try:
-                for condition in [*awaited.get(key, ())]:
-                    while self._serve_head(condition):
-                        pass
-                if key in awaited and self._queues._is_claimed(key, self._value(key)):
-                    self._reserved.add(key)
+                value = self._value(key)
             except KeyLockedError:
-                pass  # no other command can use the key either
+                continue  # no other command can use the key either
+            for condition in awaited.get(key, ()):
+                if elements := available(value, condition):
+                    self._available.setdefault(key, {})[condition] = elements
+        return keys
 
     def _value(self, key: bytes) -> object:
         entry = self._overlay.live(key)
@@ -386,34 +414,34 @@ class _Serving:
         queues = self._queues
         elements = available(self._value(condition.key), condition)
         for queued in queues._head(condition, elements):
+            if not queued.servable:
+                continue
+            queued.servable = False
             if (
-                self._bytes > MAX_SERVED_BYTES
-                or min(elements, queued.wait.count) > MAX_SERVED_ELEMENTS
-                or not queues._is_alive(queued.client[0])
+                self._bytes <= MAX_SERVED_BYTES
+                and min(elements, queued.wait.count) <= MAX_SERVED_ELEMENTS
+                and (op := queued.wait.read or queues._claim(queued.wait.id))
             ):
-                queued.op = None
-            if queued.op is not None:
                 break
         else:
             return False
         # The evaluation may be suspended, so the client leaves the queues first.
-        op, client = queued.op, queued.client
-        queues._remove(client)
-        queues._evaluated[client] = queued
-        mark("command of a blocked client about to be evaluated")
+        queues._remove(queued.client)
+        queues._evaluated[queued.client] = queued
         overlay, result = self._overlay, None
         deferred, overlay.deferred = overlay.deferred, None
         try:
-            result = queues._evaluator.with_lease_check(overlay)(op)
+            # A client is at the head of this queue, but not necessarily of its other ones.
+            several = len(self._available) > 1 and len(queued.wait.awaited) > 1
+            result = self._evaluate_checked(op, queued) if several else self._evaluate(op)
             self._bytes += (size := len(result.value or b""))
-            if not queued.delegated and (result.status is not Status.OK or size > MAX_SERVED_BYTES):
+            if type(op) is Query and (result.status is not Status.OK or size > MAX_SERVED_BYTES):
                 result = None  # the client's own read has a higher limit, and is sent in fragments
         except KeyLockedError:
             mark("command of a blocked client needs a locked key")
         finally:
             overlay.deferred = deferred
             if result is None:
-                queued.op = None
                 self._restore(queued)
         if result is not None:
             self._served.append((queued, result))
@@ -421,30 +449,33 @@ class _Serving:
         return True
 
     def _restore(self, queued: _Queued) -> None:
-        """Return a client whose operation was not applied to its position in the queues."""
-        queues, client = self._queues, queued.client
-        queues._evaluated.pop(client, None)
-        if not queued.withdrawn:
+        """Wake a client whose command was not applied, and return it to its position."""
+        queues = self._queues
+        if queues._evaluated.get(queued.client) is queued:
             queues._add(queued)
-        elif queued.delegated:
-            queues._message_to(client).released.append(queued.wait.id)
+            queues._wake(queued)
+        else:
+            queues._message_to(queued.client).woken.append(queued.wait.id)
+            queues._runtime.tick.schedule(DISPATCH, queues._flush)
 
     def end(self, outcome: ProposalOutcome) -> None:
-        """Report the outcome to the clients' nodes, or requeue the clients if not applied."""
+        """Report the outcome to the clients' nodes, or wake the clients if not applied."""
         queues, served, self._served = self._queues, self._served, []
-        if served and buggify("outcome for blocked clients reported as unknown"):
-            outcome = ProposalOutcome.UNKNOWN
         for queued, result in served:
             if outcome is ProposalOutcome.APPLIED:
-                mark("blocked client served by the leader")
-                queues._evaluated.pop(queued.client, None)
-                queues._message_to(queued.client).served.append((queued.wait.id, result))
-            elif outcome is ProposalOutcome.UNKNOWN:
-                mark("blocked client served in a log entry with an unknown outcome")
-                queues._evaluated.pop(queued.client, None)
-                queues._message_to(queued.client).in_doubt.append(queued.wait.id)
+                self._complete(queued, result)
+            elif outcome is ProposalOutcome.UNKNOWN and queued.wait.read is None:
+                self._complete(queued, result and Result(Status.UNKNOWN))
+            elif outcome is ProposalOutcome.TOO_LARGE and result is None:
+                self._complete(queued, None)  # the next evaluation must not count it as served
             else:
-                if outcome is ProposalOutcome.TOO_LARGE:
-                    queued.op = None
                 self._restore(queued)
         queues._flush()
+
+    def _complete(self, queued: _Queued, result: Result | None) -> None:
+        queues = self._queues
+        queues._evaluated.pop(queued.client, None)
+        queues._mark_changed(each.key for each in queued.wait.awaited)
+        if result is not None:
+            mark("blocked client served by the leader")
+            queues._message_to(queued.client).served.append((queued.wait.id, result))

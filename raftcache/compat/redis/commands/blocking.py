@@ -16,7 +16,6 @@ from raftcache.cache.errors import RedisError
 from raftcache.cache.ops import INT64_MAX
 from raftcache.cache.types.collection import Collection, WaitCondition
 from raftcache.cache.types.lists import List
-from raftcache.cache.types.sets import Set
 from raftcache.cache.types.sorted_sets import SortedSet
 from raftcache.cache.types.streams import Stream, unpack_id
 from raftcache.compat.redis.commands import Args, Keys, lists
@@ -155,40 +154,6 @@ def blmove(keys: Keys, args: Args) -> Reply:
         lists.is_left(end)
     timeout_ms(args[-1])
     return lists.lmove(keys, _replace_args(args, args[:-1]))
-
-
-# -- cross-group moves
-
-MOVE_CONFLICT: Final = (
-    "TRYAGAIN Concurrent clients removed the element on every attempt; nothing was moved"
-)
-
-
-@CommandSpec(
-    "generic",
-    "expect",
-    4,
-    "readonly fast",
-    Keys,
-    keys_at=(1, 1, 1),
-    internal=True,
-    summary="Fails unless a list or set holds an element.",
-)
-def expect(keys: Keys, args: Args) -> Reply:
-    """Execute ``EXPECT key LEFT | RIGHT | MEMBER element``.
-
-    It aborts a cross-group move if the element is no longer in the source key.
-    """
-    name, where, element = args
-    if where == b"MEMBER":
-        present = element in keys.read(name, Set)
-    else:
-        items = keys.read(name, List).items
-        end = 0 if where == b"LEFT" else len(items) - 1
-        present = len(items) > 0 and items.at(end)[0] == element
-    if not present:
-        raise RedisError(MOVE_CONFLICT)
-    return 1
 
 
 # -- wait conditions

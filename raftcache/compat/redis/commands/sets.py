@@ -172,7 +172,7 @@ def spop(members: Set, args: Args, count: int | None) -> Reply:
     Keys,
     keys_at=(1, 2, 1),
     key_flags="RW access delete, RW insert",
-    cross_group="smove",
+    cross_group="move",
     summary="Moves a member from one set to another.",
 )
 def smove(keys: Keys, args: Args) -> int:

@@ -169,10 +169,8 @@ class CommandSpec:
     """Whether the command publishes a Pub/Sub message."""
     over_http: bool = False
     """Whether the HTTP API accepts the command although it is a connection or server command."""
-    cross_group: Literal["", "pop", "move", "smove", "streams"] = ""
+    cross_group: Literal["", "pop", "move", "streams"] = ""
     """The implementation in ``keyspace.cross_group`` for blocking or cross-group calls."""
-    internal: bool = False
-    """Whether only the server submits the command. Clients cannot call it."""
     writes: bool = field(init=False)
     """Whether the command may modify a key."""
     reads: bool = field(init=False)
@@ -200,8 +198,7 @@ class CommandSpec:
         spec = replace(self, handler=handler)
         if COMMANDS_BY_NAME.setdefault(spec.name, spec) is not spec:
             raise ValueError(f"the command {spec.name} is already declared")
-        if not spec.internal:
-            TABLE[spec.name.upper().encode()] = spec
+        TABLE[spec.name.upper().encode()] = spec
         return handler
 
     @property

@@ -273,7 +273,7 @@ class _Evaluation:
         else:
             mark("cross-group evaluation retried with locked keys")
             for op, part in zip(ops, result.parts, strict=True):
-                if not reader.add(op, part) or reader.found[op.key][0].version != part.version:
+                if not reader.add_locked(op, part):
                     self._unlock()  # the value must be read again, which would wait for the lock
                 checkpoint()
 

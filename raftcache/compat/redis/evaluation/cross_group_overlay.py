@@ -29,6 +29,7 @@ from raftcache.cache.types.allowance import Claim
 from raftcache.cache.types.collection import Value, unpack
 from raftcache.cache.types.meter import Meter
 from raftcache.cluster.batches import FinishCallback
+from raftcache.cluster.messages import BatchKind
 from raftcache.cluster.replica.replica import Replica
 from raftcache.cluster.txn.coordinator import Transactions
 from raftcache.cluster.txn.slices import SLICE_BYTES, SLICE_KEYS
@@ -158,15 +159,26 @@ class KeyReader:
             self.found[key] = local
         return key in self.found
 
+    def add_locked(self, op: Any, result: Result) -> bool:
+        """Like ``add``, for a read that has locked its key. The version must be the locked one."""
+        if not self.add(op, result) and type(op) is Export:
+            # A vote omits a large collection, and only a stale read does not wait for the lock.
+            (exported,) = self._submit((op,), BatchKind.STALE_READ)
+            if exported.version == result.version:
+                self.add(op, exported)
+        return op.key in self.found and self.found[op.key][0].version == result.version
+
     def _operation(self, key: bytes) -> Get | Export:
         return Get(key) if self.has_replica(key) else Export(key)
 
-    def _submit(self, ops: Sequence[Get | Export]) -> Sequence[Result]:
+    def _submit(
+        self, ops: Sequence[Get | Export], kind: BatchKind = BatchKind.READ
+    ) -> Sequence[Result]:
         deadline = self._deadline()
 
         def begin(finish: FinishCallback) -> None:
             self._in_flight = finish, self._runtime.now(), deadline
-            self._router.submit(ops, deadline, finish)
+            self._router.submit(ops, deadline, finish, read_kind=kind)
 
         try:
             results: Sequence[Result] = wait(begin)

@@ -118,6 +118,14 @@ class EvaluatorHost(Protocol):
         ...
 
 
+class ReservedError(KeyLockedError):
+    """Elements of ``key`` are reserved for blocked clients until ``is_held`` returns False."""
+
+    def __init__(self, key: bytes, is_held: Callable[[], bool]) -> None:
+        super().__init__(key)
+        self.is_held = is_held
+
+
 class Serving(Protocol):
     """Serves blocked clients during the evaluation of one log entry."""
 
@@ -125,8 +133,8 @@ class Serving(Protocol):
         """Return the number of clients served so far."""
         ...
 
-    def admit(self, op: object) -> None:
-        """Raise ``KeyLockedError`` if ``op`` needs elements reserved for a blocked client."""
+    def evaluate(self, op: Any, has_waited: bool) -> Result:
+        """Evaluate ``op``. Unless it ``has_waited``, this may raise ``ReservedError``."""
         ...
 
     def serve(self) -> None:
@@ -143,10 +151,6 @@ class Waiters(Protocol):
 
     def attach(self, overlay: Overlay) -> Serving:
         """Return the object that serves blocked clients during the evaluation on ``overlay``."""
-        ...
-
-    def is_reserved(self, key: Lockable | None) -> bool:
-        """Return whether the stored value of ``key`` is reserved for blocked clients."""
         ...
 
     def awaits(self, ops: CommandBatch) -> bool:
@@ -200,6 +204,7 @@ class _Pipeline:
         "evaluated",
         "lock",
         "long_replies",
+        "reservation",
         "slow",
         "stop",
         "submission",
@@ -211,6 +216,8 @@ class _Pipeline:
         """Indexes of the first operations that are not yet applied and evaluated."""
         self.lock: Lockable | None = None
         """The locked key or idempotency session for which the next operation is waiting, if any."""
+        self.reservation: Callable[[], bool] | None = None
+        """``ReservedError.is_held``, if the next operation has had to wait for blocked clients."""
         self.crosses = False
         """Whether the next operation to evaluate needs a key of another group."""
         self.long_replies: Sequence[Iterator[bytes]] = ()
@@ -403,7 +410,7 @@ class CommandEvaluator(Evaluator):
         leases = self._leader.leases
         if type(op) in SINGLE_KEY and not op.key.startswith(leases.prefixes):
             return overlay.evaluate(op)
-        return overlay.evaluate_checked(op, leases.check_changes)
+        return overlay.evaluate_checked(op, leases.check_changes, overlay.evaluate)
 
     def _is_full(self, evaluation: _Evaluation, work: int) -> bool:
         return evaluation.operations > 0 and (
@@ -570,7 +577,8 @@ class CommandEvaluator(Evaluator):
                     if type(op) is Packed and evaluation.claim.on_trial:
                         raise TrialExpiredError(b"")  # decoding it cannot be aborted
                     if serving is not None:
-                        serving.admit(op)
+                        has_waited = pipeline.reservation is not None
+                        evaluate = partial(serving.evaluate, has_waited=has_waited)
                     if type(op) is Packed:
                         results[index] = _evaluate_packed(evaluate, op, self._runtime.tick)
                     else:
@@ -582,8 +590,11 @@ class CommandEvaluator(Evaluator):
                     results[index] = _INVALID
                 index += 1
                 if serving is not None and light is None:
+                    pipeline.reservation = None
                     serving.serve()
         except KeyLockedError as error:
+            if isinstance(error, ReservedError):
+                pipeline.reservation = error.is_held
             pipeline.lock, pipeline.slow = error.key, type(error) is TrialExpiredError
             if light is not None:
                 index = light[0]
@@ -801,7 +812,7 @@ class CommandEvaluator(Evaluator):
         """Drop the evaluated results. End the batches with ``outcome``, or retry if None."""
         for pipeline in pipelines:
             pipeline.evaluated, pipeline.long_replies = pipeline.applied, ()
-            pipeline.lock, pipeline.crosses = None, False
+            pipeline.lock, pipeline.reservation, pipeline.crosses = None, None, False
             pipeline.submission.due |= outcome is not None
         self._runnable.extendleft(reversed(pipelines))
         self._settle(pipelines, self._runtime.now(), outcome or _NOT_APPLIED)
@@ -882,7 +893,7 @@ class CommandEvaluator(Evaluator):
                 continue
             if (
                 pipeline.lock in locks
-                or (self.waiters and self.waiters.is_reserved(pipeline.lock))
+                or (pipeline.reservation is not None and pipeline.reservation())
                 or self._leader.leases.blocks(pipeline.lock)
             ):
                 self.blocked.append(pipeline)

@@ -377,11 +377,13 @@ class Overlay(Transaction):
             return self._evaluate_idempotent(op)
         return self._evaluate_atomically(op, self.deferred)
 
-    def evaluate_checked(self, op: Any, check: Callable[[Iterable[bytes]], None]) -> Result:
+    def evaluate_checked(
+        self, op: Any, check: Callable[[Iterable[bytes]], None], evaluate: Callable[[Any], Result]
+    ) -> Result:
         """Evaluate ``op``, but roll back if ``check`` raises ``KeyLockedError`` for its writes."""
         savepoint = self.savepoint()
         try:
-            result = self.evaluate(op)
+            result = evaluate(op)
             self._release(savepoint)
             check(savepoint.undo)
         except KeyLockedError:

@@ -1,27 +1,24 @@
 """Blocking commands: ``BLPOP`` and similar, and ``XREAD`` and ``XREADGROUP`` with ``BLOCK``.
 
-A client joins the wait queues at the leaders of its keys, which requires no log entry. If all its
-keys are in one group, that group's leader executes the command when an element arrives, and sends
-the result. Otherwise, the leader reserves the element and wakes the client, whose node attempts the
-nonblocking form of the command. If the attempt finds nothing, the client keeps its queue position
-and waits again. Pops have exactly-once semantics in both cases.
+A client joins the wait queues at the leaders of its keys, which requires no log entry. When a
+leader wakes it, its node attempts the nonblocking form of the command. If the attempt finds
+nothing, the client keeps its queue position and waits again.
 
 A timeout, ``CLIENT UNBLOCK`` or the loss of a permission takes effect once no pop can be in
 progress. If a pop has already removed an element, the client receives that element instead.
 
-See ``compat.redis.blocking`` for the wait queues, ``cross_group`` for the attempts, and
-``cluster.routing.exactly_once`` for the exactly-once writes.
+See ``compat.redis.blocking`` for the wait queues, and ``cross_group`` for the attempts.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Generator, Mapping, Sequence
-from functools import partial
+from collections.abc import Mapping, Sequence
 from itertools import chain
+from math import inf
 from typing import Final, NamedTuple
 
-from raftcache.cache.ops import Atomic, Idempotent, Query, Result, Simple, Status
+from raftcache.cache.ops import ExecuteMany, Query, Result, Status
 from raftcache.cache.types.collection import WaitCondition
 from raftcache.cache.types.lists import List
 from raftcache.cache.types.sorted_sets import SortedSet
@@ -136,21 +133,19 @@ class BlockedCommand:
     ) -> None:
         self._session, self._backend = session, session.backend
         self._spec, self._arguments, self._condition = spec, arguments, condition
-        self._expires_at = float("inf")
+        self._expires_at = inf
         self._resume: FinishCallback | None = None
         """Callback that resumes the blocked command, or None while the command is not waiting."""
         self._waiter: Waiter | None = None
         self._timer: asyncio.TimerHandle | None = None
-        self._unblocked: bytes | None = None
-        """The reply requested by ``CLIENT UNBLOCK``, if any."""
-        self._pop: FinishCallback | None = None
-        """The callback that identifies the latest write to ``Service.note_disconnect``."""
+        self._unblocked = False
+        """Whether ``CLIENT UNBLOCK`` has requested an error."""
 
     # -- external events
 
     def unblock(self, *, with_error: bool) -> None:
         """Implement ``CLIENT UNBLOCK``. An attempt in progress still delivers its elements."""
-        self._unblocked = _UNBLOCKED if with_error else NULL_ARRAY[self._session.resp3]
+        self._unblocked, self._expires_at = with_error, -inf
         self._interrupt()
 
     def users_changed(self) -> bool:
@@ -170,14 +165,7 @@ class BlockedCommand:
 
     def on_closing(self) -> None:
         """Wake the command because the client has disconnected or the connection is closing."""
-        if self._pop is not None and not self.has_client():
-            self._backend.service.note_disconnect(self._pop)
         self._interrupt()
-
-    def has_client(self) -> bool:
-        """Return whether the client can still receive a reply."""
-        connection = self._session.connection
-        return connection is not None and not connection.disconnected
 
     # -- steps
 
@@ -187,62 +175,42 @@ class BlockedCommand:
         if self._condition.timeout_ms:
             self._expires_at = backend.now() + self._condition.timeout_ms / 1000
         if self._condition.kind == Stream.number:
-            try:
-                reply = yield from self._read_first()
-            finally:
-                self._pop = None
+            reply = yield from self._read_first()
             if reply not in NULL_REPLIES:
                 return reply
         awaited = self._awaited()
         self._session.charge(BLOCKED_BYTES + memory_of(awaited) + sum(map(len, self._arguments)))
-        self._session.blocked = self
-        try:
-            while (outcome := (yield from self._wait(awaited, since))) is None:
-                pass
-            return outcome
-        finally:
-            self._session.blocked = self._pop = None  # both form reference cycles
-
-    def _wait(
-        self, awaited: Sequence[WaitCondition], since: float
-    ) -> Generator[DeferredPlan | None, Sequence[Result], bytes | None]:
-        """Wait in the queues of the command's keys, and return the reply.
-
-        None means that a pop found nothing, so the client must rejoin with a new sequence number.
-        """
-        service, ops = self._backend.service, self._leader_ops()
-        pop = next((op for op in ops.values() if isinstance(op, Idempotent)), None)
-        waits = self._backend.redis.waits
+        waits, ops = backend.redis.waits, self._leader_ops()
         self._waiter = waiter = waits.begin(awaited, self._condition.takes, since, ops, self._wake)
+        self._session.blocked = self
         try:
             while True:
                 yield from self._sleep()
-                if self._backend.tick.exhausted:
+                if backend.tick.exhausted:
                     yield None
-                if waiter.result is not None or waiter.in_doubt:
-                    break
-                if (outcome := (yield from self._on_wakeup())) is not None:
+                outcome = None if waiter.result else (yield from self._on_wakeup())
+                if outcome is None:
+                    outcome = self._served_reply(waiter)
+                if outcome is not None:
                     return outcome
-                if waiter.result is not None:
-                    break
                 waits.resume(waiter)
         finally:
-            self._waiter = None
+            self._session.blocked = self._waiter = None  # both form reference cycles
             waits.end(waiter)
-            if pop is not None and waiter.delegate is None and not waiter.in_doubt:
-                service.exactly_once.release(pop)
-        results: Sequence[Result] = () if waiter.result is None else (waiter.result,)
-        if pop is None:
+
+    def _served_reply(self, waiter: Waiter) -> bytes | None:
+        """Return the reply if a leader has executed the command and found elements."""
+        result, waiter.result = waiter.result, None
+        if result is None:
+            return None
+        if not self._spec.writes:
             self._backend.context.access.check_lease()
             if (denial := self._denial_reply()) is not None:
                 return denial  # nothing was consumed, so the entries can be withheld
-        elif waiter.in_doubt:
-            resolve = partial(service.exactly_once.resolve, pop, awaited[0].key, self.has_client)
-            results = yield DeferredPlan(lambda _, finish: resolve(finish))
-        reply = join_chunks(render_call(results)) if results else None
+        reply = join_chunks(render_call((result,)))
         return None if reply in NULL_REPLIES else reply
 
-    def _leader_ops(self) -> Mapping[int, Idempotent | Query]:
+    def _leader_ops(self) -> Mapping[int, ExecuteMany | Query]:
         """Return the operation that each group's leader may execute for the client.
 
         A cross-group pop has none, because each leader could remove an element.
@@ -252,7 +220,9 @@ class BlockedCommand:
         if self._spec.writes:
             if len(set(groups)) > 1:
                 return {}
-            return {groups[0]: service.exactly_once.wrap(attempt.make_op(*self._arguments))}
+            pop = attempt.make_op(*self._arguments)
+            assert isinstance(pop, ExecuteMany)
+            return {groups[0]: pop}
         read = parse_read(self._spec.name, self._arguments)
         streams: dict[int, list[tuple[bytes, bytes]]] = {}
         for group, name, after in zip(groups, read.keys, read.ids, strict=True):
@@ -269,8 +239,8 @@ class BlockedCommand:
         session, attempt = self._session, self._attempt()
         if self._closing:
             return self._abandon()
-        if self._unblocked is not None:
-            return self._unblocked
+        if self._unblocked:
+            return _UNBLOCKED
         self._backend.context.access.check_lease()
         if (denial := self._denial_reply()) is not None:
             return denial
@@ -297,13 +267,8 @@ class BlockedCommand:
         return connection is None or connection.disconnected or connection.input_stopped
 
     def _attempt(self) -> CommandAttempt:
-        if not self._spec.writes:
-            return CommandAttempt(self._session, self._spec, self._arguments)
-        return _BlockedAttempt(self, self._session, self._spec, self._arguments)
-
-    def pop(self, op: Simple | Atomic, finish: FinishCallback) -> None:
-        """Submit ``op`` with exactly-once semantics."""
-        self._pop = self._backend.service.exactly_once.write(op, self.has_client, finish)
+        waiter = self._waiter and (self._backend.service.name, self._waiter.id)
+        return CommandAttempt(self._session, self._spec, self._arguments, waiter)
 
     # -- wait conditions
 
@@ -347,7 +312,7 @@ class BlockedCommand:
         woken = self._waiter is not None and self._waiter.paused
         if woken or self._closing or self._unblocked or self._denial_reply() is not None:
             self._interrupt()
-        elif self._condition.timeout_ms:
+        elif self._expires_at < inf:
             self._on_timer()
 
     def _on_timer(self) -> None:
@@ -360,7 +325,6 @@ class BlockedCommand:
             self._interrupt()
 
     def _interrupt(self) -> None:
-        """Wake the blocked command once no group leader can still pop an element on its behalf."""
         if self._waiter is not None:
             self._backend.redis.waits.interrupt(self._waiter)
 
@@ -371,20 +335,3 @@ class BlockedCommand:
             self._timer = None
         if resume is not None:
             resume(_AWAKE)
-
-
-class _BlockedAttempt(CommandAttempt):
-    """An attempt for a blocked client, which is submitted with exactly-once semantics."""
-
-    def __init__(
-        self,
-        blocked: BlockedCommand,
-        session: Session,
-        spec: CommandSpec,
-        arguments: Sequence[bytes],
-    ) -> None:
-        super().__init__(session, spec, arguments)
-        self._blocked = blocked
-
-    def submit(self, op: Simple | Atomic, finish: FinishCallback) -> None:
-        self._blocked.pop(op, finish)

@@ -8,7 +8,7 @@ import pytest
 
 from raftcache.cluster.messages import RemoveRequest, Wakeup
 from raftcache.compat.redis.blocking.blocked_clients import BlockedClients
-from raftcache.compat.redis.blocking.wait_queues import GRACE_S, MAX_SILENCE_S
+from raftcache.compat.redis.blocking.wait_queues import GRACE_S
 from raftcache.compat.redis.server.replies import array, bulk, integer
 from raftcache.compat.redis.server.server import RespServer
 from tests.support.cluster.stage import Stage
@@ -148,14 +148,14 @@ def test_blocked_clients_stay_fifo_across_leader_changes(cluster: BlockingCluste
         assert client.replies(1) == [resp_array(cluster.a, "x")]
 
 
-def test_push_and_blocked_pop_share_one_log_entry(shared: BlockingCluster) -> None:
+def test_pop_shares_log_entry_with_push_only_on_the_leaders_node(shared: BlockingCluster) -> None:
     clients = [shared.blocked_client(f"BLPOP {shared.a} 0", node) for node in ("n1", "n2", "n3")]
-    for client in clients:
+    for node, client in zip(("n1", "n2", "n3"), clients, strict=True):
         before = shared.log_entries()
         shared.call(f"RPUSH {shared.a} x")
         assert client.replies(1) == [resp_array(shared.a, "x")]
         shared.stage.wait(0.1)
-        assert shared.log_entries() == before + 1
+        assert shared.log_entries() == before + (1 if node == shared.stage.leader(0) else 2)
 
 
 @pytest.mark.parametrize("node", ["n1", "n2", "n3"])
@@ -219,8 +219,8 @@ def test_blocked_client_is_served_by_restore(shared: BlockingCluster) -> None:
 
 
 def test_blocked_moves_form_a_chain_in_one_log_entry(shared: BlockingCluster) -> None:
-    popper = shared.blocked_client(f"BLPOP {shared.a2} 0", "n1")
-    mover = shared.blocked_client(f"BLMOVE {shared.a} {shared.a2} LEFT LEFT 0", "n2")
+    popper = shared.blocked_client(f"BLPOP {shared.a2} 0", leader := shared.stage.leader(0))
+    mover = shared.blocked_client(f"BLMOVE {shared.a} {shared.a2} LEFT LEFT 0", leader)
     before = shared.log_entries()
     shared.call(f"RPUSH {shared.a} x")
     assert (mover.replies(1), popper.replies(1)) == ([bulk(b"x")], [resp_array(shared.a2, "x")])
@@ -272,10 +272,9 @@ def test_blocking_timeout_during_partition_loses_no_element(
     cluster.stage.isolate("n2")
     if pushed:
         cluster.call(f"RPUSH {cluster.a} x")
-    cluster.stage.wait(5.0)
+    cluster.stage.wait(0.4)
     assert client.unread == b""
     cluster.stage.cluster.network.heal()
-    cluster.stage.until(lambda: bool(client.unread), 10.0)
     assert client.replies(1) == [resp_array(cluster.a, "x") if pushed else NIL]
 
 
@@ -332,7 +331,6 @@ def test_unresponsive_node_does_not_stall_wait_queue(cluster: BlockingCluster) -
         cluster.blocked_client(f"BLPOP {cluster.a} 0", "n2")
     second = cluster.blocked_client(f"BLPOP {cluster.a} 0")
     cluster.stage.isolate("n2")
-    cluster.stage.wait(MAX_SILENCE_S)
     cluster.call(f"RPUSH {cluster.a} x")
     cluster.stage.until(lambda: bool(second.unread), 2 * GRACE_S)
 
@@ -341,7 +339,6 @@ def test_clients_of_unresponsive_node_resume_waiting_in_order(cluster: BlockingC
     cluster.stage.lead(0, "n1")
     clients = [cluster.blocked_client(f"BLPOP {cluster.a} 0", "n2") for _ in range(4)]
     cluster.stage.isolate("n2")
-    cluster.stage.wait(MAX_SILENCE_S)
     replies = cluster.admin.pipeline(("RPUSH", cluster.a, "x"), ("LPOP", cluster.a))
     assert replies == [integer(1), bulk(b"x")]
     cluster.stage.cluster.network.heal()
@@ -369,7 +366,7 @@ def test_blocking_pop_applies_once_across_leader_crash(
 
 
 @pytest.mark.parametrize("replicated", [False, True])
-def test_pop_served_with_push_survives_leader_crash(
+def test_client_stays_blocked_if_leader_crashes_during_push(
     cluster: BlockingCluster, replicated: bool
 ) -> None:
     stage = cluster.stage
@@ -423,13 +420,13 @@ def test_blocking_command_survives_replica_move() -> None:
 
 
 def test_partitioned_node_unblocks_clients_with_error() -> None:
-    cluster = BlockingCluster(idempotency_key_ttl=6.0)
+    cluster = BlockingCluster()
     cluster.stage.lead(0, "n1")
     popper = cluster.blocked_client(f"BLPOP {cluster.a} 0")
     reader = cluster.blocked_client(f"XREAD BLOCK 0 STREAMS {cluster.a2} $")
     cluster.stage.isolate("n3")
     cluster.stage.until(lambda: bool(popper.unread and reader.unread), 20.0)
-    assert popper.unread.startswith(b"-UNCERTAIN")
+    assert popper.unread.startswith(b"-CLUSTERDOWN")
     assert reader.unread.startswith(b"-CLUSTERDOWN")
 
 
@@ -493,7 +490,154 @@ def test_blocked_client_is_reported_and_can_be_unblocked(
     assert b"blocked_clients:0\r" in shared.call("INFO clients")
 
 
+# -- failed nodes and reservations
+
+POPS = {
+    "BLPOP {k} 0": "RPUSH {k} x",
+    "BRPOP {b} {k} 0": "RPUSH {k} x",
+    "BLMPOP 0 1 {k} LEFT COUNT 5": "RPUSH {k} x",
+    "BLMOVE {k} {a} LEFT LEFT 0": "RPUSH {k} x",
+    "BRPOPLPUSH {k} {b}2 0": "RPUSH {k} x",
+    "BZPOPMIN {k} 0": "ZADD {k} 1 x",
+    "BZPOPMAX {k} 0": "ZADD {k} 1 x",
+    "BZMPOP 0 1 {k} MIN": "ZADD {k} 1 x",
+    "XREADGROUP GROUP g c BLOCK 0 STREAMS {k} >": "XADD {k} * f x",
+    "XREADGROUP GROUP g c NOACK BLOCK 0 STREAMS {k} >": "XADD {k} * f x",
+}
+"""Each blocking pop, and a command that adds the element ``x`` to its key."""
+
+
+@pytest.mark.parametrize("fault", ["kill", "power", "freeze", "partition", "one-way partition"])
+def test_failed_node_takes_no_later_element(cluster: BlockingCluster, fault: str) -> None:
+    stage, survivors, pushes = cluster.stage, [], []
+    for group in range(2):
+        stage.lead(group, "n1")
+    for number, (pop, push) in enumerate(POPS.items()):
+        names = {"k": f"{{{cluster.a}}}{number}", "a": cluster.a, "b": f"{{{cluster.b}}}"}
+        if "GROUP" in pop:
+            cluster.call(f"XGROUP CREATE {names['k']} g $ MKSTREAM")
+        for _ in range(3):
+            cluster.blocked_client(pop.format(**names), "n2")
+        survivors.append(cluster.blocked_client(pop.format(**names)))
+        pushes.append(tuple(push.format(**names).split()))
+    if fault == "freeze":
+        stage.node("n2").process.pause()
+    elif fault == "partition":
+        stage.isolate("n2")
+    elif fault == "one-way partition":
+        stage.cluster.network.block("n1", "n2")
+    else:
+        stage.cluster.crash("n2", power=fault == "power")
+    cluster.admin.pipeline(*pushes)
+    stage.until(lambda: all(bulk(b"x") in each.unread for each in survivors), 2 * GRACE_S)
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        "LPOP {a} 5",
+        "DEL {a}",
+        "LTRIM {a} 1 0",
+        "RENAME {a} {a2}",
+        "EVAL return(redis.call('DEL',ARGV[1])) 1 {a2} {a}",
+    ],
+)
+def test_removal_waits_for_reserved_element(shared: BlockingCluster, command: str) -> None:
+    client = shared.blocked_client(f"BLPOP {shared.a} 0", shared.stage.followers(0)[0])
+    removal = command.format(a=shared.a, a2=shared.a2).split()
+    shared.admin.pipeline(("RPUSH", shared.a, "x", "y"), tuple(removal))
+    assert client.replies(1) == [resp_array(shared.a, "x")]
+
+
+def test_reservation_does_not_delay_other_commands(cluster: BlockingCluster) -> None:
+    cluster.stage.lead(0, "n1")
+    a, client = cluster.a, cluster.blocked_client(f"BLPOP {cluster.a} 0", "n2")
+    cluster.stage.node("n2").process.pause()
+    cluster.admin.send(("RPUSH", a, "x"), ("EXPIRE", a, "99"), ("RPUSH", a, "y"), ("RPOP", a))
+    cluster.stage.until(lambda: cluster.admin.unread.endswith(bulk(b"y")), GRACE_S / 2)
+    cluster.stage.node("n2").process.resume()
+    assert client.replies(1) == [resp_array(a, "x")]
+
+
+@pytest.mark.parametrize(
+    ("near", "push"), [("BLMPOP 0 1 {a} LEFT COUNT 5", "{a}"), ("BLPOP {a} {a2} 0", "{a2}")]
+)
+def test_nearer_client_leaves_reserved_element(
+    shared: BlockingCluster, near: str, push: str
+) -> None:
+    names = {"a": shared.a, "a2": shared.a2}
+    first = shared.blocked_client(f"BLPOP {shared.a} 0", shared.stage.followers(0)[0])
+    second = shared.blocked_client(near.format(**names), shared.stage.leader(0))
+    shared.admin.pipeline(("RPUSH", shared.a, "x"), ("RPUSH", push.format(**names), "y"))
+    assert first.replies(1) == [resp_array(shared.a, "x")]
+    assert second.replies(1)[0].endswith(bulk(b"y"))
+
+
+@pytest.mark.parametrize("command", ["BLPOP {a} 0.2", "BLMOVE {a} {b} LEFT LEFT 0.2"])
+@pytest.mark.parametrize("disconnects", [False, True])
+def test_pop_sent_to_failed_leader_is_resubmitted_only_for_a_connected_client(
+    cluster: BlockingCluster, command: str, disconnects: bool
+) -> None:
+    stage = cluster.stage
+    stage.lead(0, "n1")
+    client = cluster.blocked_client(command.format(a=cluster.a, b=cluster.b), "n2")
+    cluster.client("n1").send(("RPUSH", cluster.a, "x"))
+    stage.until(lambda: bool(stage.node("n2").router.outstanding))
+    stage.cluster.crash("n1", power=True)
+    if disconnects:
+        client.close()
+    stage.wait(3.0)
+    assert client.unread.endswith(bulk(b"x")) is not disconnects
+    assert cluster.call(f"LLEN {cluster.a}") == integer(disconnects)
+
+
+@pytest.mark.parametrize(
+    ("mode", "reply"), [("TIMEOUT", b"-CLUSTERDOWN"), ("ERROR", b"-UNBLOCKED")]
+)
+def test_client_unblock_without_leader_does_not_report_empty_keys(
+    cluster: BlockingCluster, mode: str, reply: bytes
+) -> None:
+    cluster.stage.lead(0, "n1")
+    cluster.call(f"RPUSH {cluster.a} x")
+    client = cluster.client("n3")
+    number = client.pipeline(("CLIENT", "ID"))[0][1:-2].decode()
+    cluster.stage.isolate("n3")
+    client.send(("BLPOP", cluster.a, "0"))
+    cluster.stage.wait(0.05)
+    assert cluster.call(f"CLIENT UNBLOCK {number} {mode}") == integer(1)
+    assert client.replies(1)[0].startswith(reply)
+
+
 # -- cross-group commands
+
+
+@pytest.mark.parametrize(
+    "command",
+    ["BLMOVE {a} {b} LEFT LEFT 1", "RPOPLPUSH {a} {b}", "LMPOP 2 {b} {a} LEFT", "BLPOP {b} {a} 1"],
+)
+def test_cross_group_workers_all_make_progress(shared: BlockingCluster, command: str) -> None:
+    shared.admin.pipeline(("RPUSH", shared.a, *"x" * 30))
+    clients = [shared.client(node) for node in ("n1", "n2", "n3")]
+    for client in clients:
+        client.send(*[tuple(command.format(a=shared.a, b=shared.b).split())] * 10)
+    shared.stage.until(lambda: any(x.unread.count(bulk(b"x")) == 10 for x in clients))
+    assert all(x.unread.count(bulk(b"x")) >= 2 for x in clients)
+    assert all(reply.endswith(bulk(b"x")) for x in clients for reply in x.replies(10))
+
+
+def test_cross_group_moves_and_pops_fetch_no_collection(monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster = BlockingCluster(size=5, replication=3, groups=5)
+    stage = cluster.stage
+    keys = [stage.key_of(group).decode() for group in range(5)]
+    for group, key in enumerate(keys):
+        stage.lead(group, stage.node().topology.placement[group][0])
+        cluster.admin.pipeline(("RPUSH", key, *"x" * 20))
+    stage.wait(1.0)
+    monkeypatch.delattr("raftcache.cache.engine.export.pack")
+    for source, other in itertools.permutations(keys, 2):
+        assert cluster.call(f"RPOPLPUSH {source} {other}") == bulk(b"x")
+        popped = cluster.call(f"BLPOP {{{other}}}empty {source} {' '.join(keys)} 0")
+        assert popped == resp_array(source, "x")
 
 
 def test_lmove_of_large_list_across_groups(shared: BlockingCluster) -> None:
