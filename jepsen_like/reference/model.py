@@ -94,6 +94,7 @@ from raftcache.cache.ops import (
     Restore,
     Result,
     RevokeRefreshLeases,
+    Rewrite,
     Set,
     SetMany,
     Stage,
@@ -119,19 +120,20 @@ RULES: Final = (
 )
 _MODELED: Final = ("lru", "noeviction")
 """Policies whose eviction order is modeled."""
-_EDITS: Final = (Incr, Append)
+_EDITS: Final = (Incr, Append, Rewrite)
 _GROWING_TYPES: Final = (Set, SetMany, Restore, *_EDITS)
 _EVENTS: Final[dict[type, str]] = {
     Set: "set",
     SetMany: "set",
     Incr: "incrby",
     Append: "append",
+    Rewrite: "set",
     Restore: "restore",
 }
 """The keyspace notification that each operation type emits for a key that it writes."""
 _IDEMPOTENT_TYPES: Final = {*OPERATIONS, Atomic} - {Get, Query, Export, Inspect, Check}
 """Operation types that ``Idempotent`` may wrap."""
-_MAY_MISS: Final = (Get, Export, Inspect, Delete, Expire)
+_MAY_MISS: Final = (Get, Export, Inspect, Delete, Expire, Rewrite)
 """Operation types that do not abort an ``Atomic`` transaction when their key is missing."""
 
 
@@ -1075,7 +1077,10 @@ class ReferenceModel(SessionModel):
         return self._store(key, value, old.deadline, old.flags, old.unix_ms, op)
 
     def _holds(
-        self, op: Set | Delete | Incr | Expire | Check | Append, deadline: int = 0, unix_ms: int = 0
+        self,
+        op: Set | Delete | Incr | Expire | Check | Append | Rewrite,
+        deadline: int = 0,
+        unix_ms: int = 0,
     ) -> bool:
         """Return whether the condition of ``op`` holds, given the expiration time that it sets."""
         if op.condition is not None and op.condition.match is Match.REFRESH_LEASE:
@@ -1114,6 +1119,8 @@ class ReferenceModel(SessionModel):
                 return Result(Status.OK, value=old.value if op.get else None)
             case Incr():
                 return self._incr(op, old)
+            case Rewrite():
+                return self._rewrite(op, old)
             case Append():
                 if not self._holds(op):
                     return condition_failed(old)
@@ -1276,6 +1283,26 @@ class ReferenceModel(SessionModel):
         if not INT64_MIN <= total <= INT64_MAX:
             return Result(Status.OVERFLOW)
         return replace(self._edit(op.key, b"%d" % total, op), number=total)
+
+    def _rewrite(self, op: Rewrite, old: ReferenceEntry | None) -> Result:
+        if not self._holds(op):
+            return condition_failed(old)
+        if old is None:
+            self._invalidated.add(op.key)
+            return Result(Status.NOT_FOUND)
+        value, flags, number = op.value + old.value, old.flags, 0
+        if len(value) > op.max_bytes:
+            return VALUE_TOO_LONG
+        if op.subtract > 0:
+            if not _INTEGER.fullmatch(value) or not 0 <= int(value) <= INT64_MAX:
+                return Result(Status.NOT_AN_INTEGER)
+            number = max(int(value) - op.subtract, 0)
+            value = b"%d" % number
+        if op.stale:
+            if 0xFFFF <= flags < 0xFFFF_0000:
+                return Result(Status.OVERFLOW)
+            flags = 0xFFFF_0000 | (0 if flags == 0xFFFF_FFFF else flags)
+        return replace(self._store(op.key, value, old.deadline, flags, old.unix_ms), number=number)
 
     def _move(self, op: Move, old: ReferenceEntry | None) -> Result:
         target = self.entries.get(op.to)

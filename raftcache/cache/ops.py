@@ -309,6 +309,37 @@ class Append(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=8):
         return size + len(self.value)
 
 
+STALE: Final = 0xFFFF_0000
+"""Marks a value as outdated but still served. The low 16 bits keep the client's flags."""
+PLACEHOLDER: Final = 0xFFFF_FFFF
+"""Marks the empty value that memcached's ``mg`` stores on a miss if it has the ``N`` flag."""
+
+
+class Rewrite(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=58):
+    """Derive a new value from an existing one, preserving the TTL, for memcached commands.
+
+    Unlike a compare-and-set loop, this cannot lose to faster writers. A missing key is
+    ``NOT_FOUND``, and loses its refresh lease as with ``Delete``.
+    """
+
+    key: bytes
+    condition: Condition | None = None
+    value: bytes = b""
+    """Bytes to prepend. The new length must not exceed ``max_bytes``."""
+    max_bytes: int = INT64_MAX
+    subtract: int = 0
+    """If positive, decrements a counter, stopping at 0. The result's ``number`` is its value."""
+    stale: bool = False
+    """Whether to set ``STALE``. The result is ``OVERFLOW`` if the client's flags do not fit."""
+
+
+def stale_flags(flags: int) -> int | None:
+    """Return ``flags`` marked as ``STALE``, or None if they do not fit."""
+    if flags == PLACEHOLDER:
+        return STALE
+    return None if PLACEHOLDER - STALE <= flags < STALE else flags | STALE
+
+
 class Move(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=11):
     """Rename or copy ``key`` to ``to`` within one group, preserving its flags and TTL.
 
@@ -536,6 +567,7 @@ Simple = (
     | Incr
     | Expire
     | Append
+    | Rewrite
     | Move
     | SetMany
     | DeleteMany

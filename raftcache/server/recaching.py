@@ -8,12 +8,8 @@ from __future__ import annotations
 
 from typing import Final
 
-from raftcache.cache.ops import Result
+from raftcache.cache.ops import PLACEHOLDER, STALE, Result
 
-STALE: Final = 0xFFFF_0000
-"""Marks a value as outdated but still served. The low 16 bits keep the client's flags."""
-PLACEHOLDER: Final = 0xFFFF_FFFF
-"""Marks the empty value that memcached's ``mg`` stores on a miss if it has the ``N`` flag."""
 MAX_FLAGS: Final = STALE - 1
 """Largest flags value that a client may store."""
 

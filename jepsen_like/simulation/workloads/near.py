@@ -51,6 +51,7 @@ from raftcache.cache.ops import (
     Incr,
     Prepare,
     Result,
+    Rewrite,
     Set,
     SetMany,
     Status,
@@ -533,7 +534,7 @@ def _writes(op: Any, key: bytes) -> bool:
             return any(_writes(each, key) for each in op.ops)
         case SetMany():
             return key in dict(op.items)
-        case Set() | Delete() | Incr() | Append() | Expire():
+        case Set() | Delete() | Incr() | Append() | Rewrite() | Expire():
             return op.key == key
     return bool(op == Clear())
 

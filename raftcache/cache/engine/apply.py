@@ -10,6 +10,7 @@ import enum
 from collections.abc import Callable
 from typing import Any, Final
 
+from raftcache.cache.engine.cost import ENTRY_WORK
 from raftcache.cache.engine.registry import operation
 from raftcache.cache.keyspace.notifications import Event, operation_events
 from raftcache.cache.keyspace.store import Cache
@@ -29,8 +30,10 @@ from raftcache.cache.ops import (
     Inspect,
     Match,
     Result,
+    Rewrite,
     Set,
     Status,
+    stale_flags,
     to_inspect_result,
 )
 from raftcache.cache.types.collection import length_of
@@ -201,6 +204,34 @@ def _append(cache: Cache, op: Append, entry: Entry | None, version: int) -> Eval
     return overwrite_value(cache, op.key, entry, Edit(((start, op.value),), size, version))
 
 
+@operation(
+    Rewrite,
+    needs_memory=True,
+    may_miss=True,
+    copies=True,
+    work=lambda op, length: ENTRY_WORK + length(op.key),
+)
+def _rewrite(cache: Cache, op: Rewrite, entry: Entry | None, version: int) -> Evaluated:
+    if _is_collection(entry):
+        return failed(Status.WRONG_TYPE)
+    if not condition_holds(cache, op, entry):
+        return _precondition_failed(entry)
+    if entry is None:
+        return Result(Status.NOT_FOUND), Effect.MISS
+    if len(op.value) + len(entry.value) > op.max_bytes:
+        return VALUE_TOO_LONG, Effect.NONE
+    value, number = op.value + entry.value, 0
+    if op.subtract > 0:
+        if (counter := parse_integer(value)) is None or counter < 0:
+            return failed(Status.NOT_AN_INTEGER)
+        number = max(0, counter - op.subtract)
+        value = b"%d" % number
+    if (flags := stale_flags(entry.flags) if op.stale else entry.flags) is None:
+        return failed(Status.OVERFLOW)
+    changed = Entry(value, version, entry.deadline, flags, entry.date)
+    return _store_entry(cache, op.key, entry, changed, number)
+
+
 def events_of(cache: Cache, op: Any, existed: bool, evaluated: Evaluated) -> list[Event]:
     """Return the keyspace notifications to emit if the just-evaluated operation takes effect."""
     result, effect = evaluated
@@ -275,7 +306,7 @@ def deadline_of(cache: Cache, ttl_ms: int, at_ms: int) -> int | None:
 
 def condition_holds(
     cache: Cache,
-    op: Set | Delete | Incr | Expire | Check | Append,
+    op: Set | Delete | Incr | Expire | Check | Append | Rewrite,
     entry: Entry | None,
     deadline: int = 0,
     date: int = 0,

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from typing import Any, Final
 
 from raftcache.cache.databases import database_of
-from raftcache.cache.ops import Append, Expire, Incr, Move, Set
+from raftcache.cache.ops import Append, Expire, Incr, Move, Rewrite, Set
 
 Event = tuple[str, bytes]
 """An event name and the key that it applies to."""
@@ -19,6 +19,7 @@ _OF_OPERATION: Final[dict[type, str]] = {
     Set: "set",
     Incr: "incrby",
     Append: "append",
+    Rewrite: "set",
 }
 _CLASSES: Final = {
     name: letter

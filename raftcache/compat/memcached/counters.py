@@ -6,7 +6,18 @@ from collections import Counter
 from collections.abc import Sequence
 from typing import Any, Final
 
-from raftcache.cache.ops import Append, Atomic, Delete, Expire, Get, Incr, Result, Set, Status
+from raftcache.cache.ops import (
+    Append,
+    Atomic,
+    Delete,
+    Expire,
+    Get,
+    Incr,
+    Result,
+    Rewrite,
+    Set,
+    Status,
+)
 from raftcache.runtime.counters import FrontEndCounters, Traffic
 
 _READ_COMMANDS: Final = frozenset((b"get", b"gets", b"gat", b"gats", b"mg"))
@@ -56,19 +67,19 @@ class MemcachedCounters(Traffic):
             if kind is Atomic:
                 # As in memcached, count the first part of an ``incr`` and the last part of a
                 # get-and-touch.
-                index = 0 if type(op.ops[0]) is Incr else -1
+                index = 0 if type(op.ops[0]) in (Incr, Rewrite) else -1
                 self.count_keys(
                     verb, cas, (op.ops[index],), (result.parts or (result,))[index:][:1]
                 )
-            elif kind is Incr:
+            elif kind is Incr or (kind is Rewrite and op.subtract):
                 hit = result.status not in (Status.NOT_FOUND, Status.PRECONDITION_FAILED)
-                self.lookups["incr" if op.by >= 0 else "decr", hit] += count
+                self.lookups["incr" if kind is Incr else "decr", hit] += count
             elif kind is Expire:
                 self.lookups["touch", result.status is Status.OK] += count
             elif kind is Delete:
                 if verb in (b"delete", b"md"):
                     self.lookups["delete", result.status is Status.OK] += count
-            elif kind in (Set, Append):
+            elif kind in (Set, Append, Rewrite):
                 stored = result.status <= Status.CREATED
                 self.stored += count if stored and verb not in _ARITHMETIC_COMMANDS else 0
                 if cas:

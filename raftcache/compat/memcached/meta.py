@@ -14,6 +14,8 @@ from typing import Final, TypeVar
 
 from raftcache.cache.engine.reply_limit import MAX_ENTRY_REPLY_BYTES
 from raftcache.cache.ops import (
+    PLACEHOLDER,
+    STALE,
     Atomic,
     Condition,
     Delete,
@@ -24,6 +26,7 @@ from raftcache.cache.ops import (
     Status,
     TakeRefreshLease,
     mark_indeterminate,
+    stale_flags,
 )
 from raftcache.compat.memcached.backend import MemcachedBackend
 from raftcache.compat.memcached.operations import (
@@ -31,6 +34,7 @@ from raftcache.compat.memcached.operations import (
     BAD_LINE,
     EXCLUSIVE,
     EXISTS,
+    FLAGS_TOO_LARGE,
     NOT_FOUND,
     NOT_STORED,
     STORED,
@@ -48,13 +52,12 @@ from raftcache.compat.memcached.operations import (
     parse_number,
     read_entry,
     read_operation,
-    stale_flags,
     store,
     validate_key,
 )
 from raftcache.compat.memcached.parser import TOO_LARGE, MemcachedCommand
 from raftcache.compat.memcached.text import MemcachedCommandSpec
-from raftcache.server.recaching import MAX_FLAGS, PLACEHOLDER, flags_of, is_stale
+from raftcache.server.recaching import MAX_FLAGS, flags_of, is_stale
 
 _Parsed = TypeVar("_Parsed")
 MAX_OPAQUE_BYTES: Final = 31
@@ -193,17 +196,18 @@ def _store(backend: MemcachedBackend, command: MemcachedCommand) -> Steps:
     max_bytes = backend.limits.max_value_bytes
     outdated = b"I" in request and cas is not None and mode == b"S"
     if outdated:
-        stale = stale_flags(flags)
+        if stale_flags(flags) is None:
+            raise MemcachedError(FLAGS_TOO_LARGE)
         yield EXCLUSIVE
     outcome, result = yield from store(
         request.key, command.value, mode, flags, expiration, cas, max_bytes
     )
-    while outdated and outcome == EXISTS and result.version > (cas or 0):
+    if outdated and outcome == EXISTS and result.version > (cas or 0):
         # The CAS token is outdated: store the value anyway, but mark it as stale.
-        current_version = result.version
         outcome, result = yield from store(
-            request.key, command.value, mode, stale, expiration, current_version, max_bytes
+            request.key, command.value, b"R", flags | STALE, expiration, None, max_bytes
         )
+        outcome = STORED if outcome == STORED else NOT_FOUND
     if outcome == STORED and b"q" in request:
         return ()
     return (request.reply(_STATUS_CODES[outcome], b"c", result), b"\r\n")

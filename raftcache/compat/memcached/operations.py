@@ -7,7 +7,7 @@ submitted together.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator, Sequence
+from collections.abc import Generator, Sequence
 from typing import Any, Final, NamedTuple
 
 from raftcache.cache.databases import database_of
@@ -15,7 +15,6 @@ from raftcache.cache.engine.reply_limit import MAX_ENTRY_REPLY_BYTES
 from raftcache.cache.memory_errors import MEMORY_ERRORS, describe_memory_error
 from raftcache.cache.ops import (
     INT64_MAX,
-    INT64_MIN,
     REVOKED,
     REVOKED_REASON,
     VALUE_TOO_LONG,
@@ -29,13 +28,12 @@ from raftcache.cache.ops import (
     Match,
     Read,
     Result,
+    Rewrite,
     Set,
     Status,
     Write,
 )
-from raftcache.cache.types.integers import parse_integer
 from raftcache.compat.memcached.parser import TOO_LARGE
-from raftcache.server.recaching import PLACEHOLDER, STALE
 
 Reply = Sequence[bytes]
 """A reply as a sequence of chunks, so that large values are not copied."""
@@ -56,6 +54,7 @@ FORBIDDEN: Final = "CLIENT_ERROR NOPERM"
 OUT_OF_MEMORY: Final = "SERVER_ERROR out of memory storing object"
 _MONTH_S: Final = 30 * 24 * 3600
 _INTERNAL_ERROR: Final = "SERVER_ERROR internal error: the node rejected the operation as invalid"
+FLAGS_TOO_LARGE: Final = "CLIENT_ERROR a value with flags above 65534 cannot be marked as stale"
 _ERRORS: Final = {
     Status.UNAVAILABLE: UNAVAILABLE,
     Status.UNKNOWN: (
@@ -169,6 +168,16 @@ ABSENT: Final = Condition(Match.ABSENT)
 _CONDITIONS: Final = {b"S": None, b"E": ABSENT, b"R": Condition(Match.EXISTS)}
 
 
+def _existing(cas: int | None) -> Condition:
+    return Condition(Match.EXISTS) if cas is None else Condition(Match.VERSION_IN, (cas,))
+
+
+def _with_expiration(op: Incr | Rewrite, expiration: Expiry | None) -> Operations:
+    if expiration is None:
+        return (op,)
+    return (Atomic((op, Expire(op.key, expiration.ttl_ms, at_ms=expiration.at_ms))),)
+
+
 def store(
     name: bytes,
     value: bytes,
@@ -184,10 +193,9 @@ def store(
     ``max_bytes`` limits the result of an append or prepend.
     """
     if mode == b"A":
-        required = Condition(Match.EXISTS) if cas is None else Condition(Match.VERSION_IN, (cas,))
-        (result,) = yield (Append(name, value, max_bytes, required),)
+        (result,) = yield (Append(name, value, max_bytes, _existing(cas)),)
     elif mode == b"P":
-        result = yield from _read_modify_write(name, lambda old: value + old, max_bytes, cas)
+        (result,) = yield (Rewrite(name, _existing(cas), value, max_bytes),)
     else:
         version_matches = (
             None if cas is None or mode == b"E" else Condition(Match.VERSION_IN, (cas,))
@@ -217,21 +225,10 @@ def increment(
     """Add ``delta`` to an existing counter, stopping at 0. The result has the new value."""
     if delta > INT64_MAX:
         checked(Result(Status.OVERFLOW))
-    exists = Condition(Match.EXISTS) if cas is None else Condition(Match.VERSION_IN, (cas,))
-    ops: list[Any] = [Incr(name, max(delta, -INT64_MAX), exists)]
+    op: Incr | Rewrite = Incr(name, delta, _existing(cas))
     if delta < 0:
-        yield EXCLUSIVE
-        # If the sum is negative, the second operation overflows and nothing is applied.
-        ops += Incr(name, INT64_MIN), Incr(name, INT64_MAX), Incr(name, 1)
-    if expiration is not None:
-        ops.append(Expire(name, expiration.ttl_ms, at_ms=expiration.at_ms))
-    (result,) = yield (ops[0] if len(ops) == 1 else Atomic(tuple(ops)),)
-    if delta < 0 and result.status is Status.OVERFLOW:
-        return (
-            yield from _read_modify_write(
-                name, lambda value: _decrement(value, -delta), 20, cas, expiration
-            )
-        )
+        op = Rewrite(name, _existing(cas), subtract=min(-delta, INT64_MAX))
+    (result,) = yield _with_expiration(op, expiration)
     if checked(result).status is not Status.OK:
         return result
     parts = result.parts or (result,)
@@ -257,64 +254,10 @@ def increment_or_create(
             return Result(Status.OK, written.version, value, written.ttl_ms)
 
 
-def _decrement(value: bytes, delta: int) -> bytes:
-    number = parse_integer(value)  # accepts the same values as ``Incr``
-    if number is None or number < 0:
-        raise MemcachedError(NOT_A_NUMBER)
-    return b"%d" % max(0, number - delta)
-
-
 def mark_stale(name: bytes, cas: int | None, expiration: Expiry | None) -> SubSteps:
     """Mark a value as stale. Like a deletion, this ends the refresh lease of a missing key."""
-    return _read_modify_write(
-        name, lambda value: value, INT64_MAX, cas, expiration, stale_flags, invalidates=cas is None
-    )
-
-
-def stale_flags(flags: int) -> int:
-    if flags == PLACEHOLDER:
-        return STALE
-    if flags < STALE and flags >= PLACEHOLDER - STALE:
-        raise MemcachedError(
-            "CLIENT_ERROR a value with flags above 65534 cannot be marked as stale"
-        )
-    return flags | STALE
-
-
-def _read_modify_write(
-    name: bytes,
-    change: Callable[[bytes], bytes],
-    max_bytes: int,
-    cas: int | None,
-    expiration: Expiry | None = None,
-    change_flags: Callable[[int], int] = lambda flags: flags,
-    *,
-    invalidates: bool = False,
-) -> SubSteps:
-    """Update an existing value with compare-and-set, retrying after concurrent changes.
-
-    Without ``expiration``, the TTL is kept. ``invalidates`` ends the refresh lease of a missing
-    key.
-    """
-    yield EXCLUSIVE
-    while True:
-        (old,) = yield (Get(name),)
-        if checked(old).value is None:
-            if invalidates:
-                (old,) = yield (Delete(name, ABSENT),)
-                if checked(old).status is Status.PRECONDITION_FAILED:
-                    continue
-            return old
-        if cas not in (None, old.version):
-            return Result(Status.PRECONDITION_FAILED, old.version)
-        value = change(old.value or b"")
-        if len(value) > max_bytes:
-            raise MemcachedError(TOO_LARGE)
-        version_matches = Condition(Match.VERSION_IN, (old.version,))
-        ttl_ms, at_ms = expiration or Expiry()
-        flags = change_flags(old.flags)
-        (written,) = yield (
-            Set(name, value, ttl_ms, flags, version_matches, expiration is None, at_ms=at_ms),
-        )
-        if checked(written).status is not Status.PRECONDITION_FAILED:
-            return Result(Status.OK, written.version, value, written.ttl_ms)
+    op = Rewrite(name, None if cas is None else _existing(cas), stale=True)
+    (result,) = yield _with_expiration(op, expiration)
+    if result.status is Status.OVERFLOW:
+        raise MemcachedError(FLAGS_TOO_LARGE)
+    return (checked(result).parts or (result,))[0]

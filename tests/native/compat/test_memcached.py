@@ -9,8 +9,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from raftcache.cache.ops import Set
-from raftcache.server.recaching import PLACEHOLDER, STALE
+from raftcache.cache.ops import PLACEHOLDER, STALE, Set
 from tests.support.native.memcached import CAS, Client, replies
 from tests.support.repetitions import EXAMPLES
 

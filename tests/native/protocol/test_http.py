@@ -14,8 +14,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from raftcache.cache.ops import Set
-from raftcache.server.recaching import PLACEHOLDER, STALE
+from raftcache.cache.ops import PLACEHOLDER, STALE, Set
 from tests.support.cluster.stage import Stage
 from tests.support.native.http import (
     HttpClient,
