@@ -124,8 +124,7 @@ class Replica:
         if self.raft.closed or self.raft.fail_stop.stop is not None:
             batch.end_attempt(ProposalOutcome.NOT_APPLIED)
         elif batch.kind is BatchKind.WRITE:
-            claimed = (batch.ops.heavy or batch.waiting_since) and self.evaluator.claim(batch)
-            if not claimed:
+            if not self.evaluator.claim(batch):
                 self.proposer.submit(batch)
         elif batch.kind is BatchKind.EVALUATE:
             self.evaluator.submit(batch)

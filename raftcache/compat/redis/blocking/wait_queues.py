@@ -25,7 +25,7 @@ from typing import Any, Final
 
 from raftcache.cache.command_batch import CommandBatch, Results
 from raftcache.cache.engine.fiber import checkpoint
-from raftcache.cache.engine.participant import all_keys
+from raftcache.cache.engine.participant import all_keys, find_locked
 from raftcache.cache.engine.registry import OPERATIONS
 from raftcache.cache.errors import KeyLockedError
 from raftcache.cache.ops import Atomic, ExecuteMany, Idempotent, Query, Restore, Result, Status
@@ -301,9 +301,14 @@ class WaitQueues:
 
     # -- evaluation (``evaluation.Waiters``)
 
-    def awaits(self, ops: CommandBatch) -> bool:
-        """Return whether ``ops`` use an awaited key and can be evaluated at the leader."""
-        used = False
+    def awaits(self, batch: Batch) -> bool:
+        """Return whether ``batch`` uses an awaited key and can be evaluated at the leader."""
+        ops, used = batch.ops, False
+        # A simple write cannot make a key ready, but it can delete one that is.
+        if not (
+            ops.heavy or batch.waiting_since or (self._ready and find_locked(ops, self._ready))
+        ):
+            return False
         for op in ops:
             if type(op) not in OPERATIONS and type(op) not in (Atomic, Idempotent):
                 return False

@@ -153,8 +153,8 @@ class Waiters(Protocol):
         """Return the object that serves blocked clients during the evaluation on ``overlay``."""
         ...
 
-    def awaits(self, ops: CommandBatch) -> bool:
-        """Return whether ``ops`` use an awaited key and can be evaluated at the leader."""
+    def awaits(self, batch: Batch) -> bool:
+        """Return whether ``batch`` uses an awaited key and can be evaluated at the leader."""
         ...
 
 
@@ -326,7 +326,7 @@ class CommandEvaluator(Evaluator):
         self._update()
 
     def claim(self, batch: Batch) -> bool:
-        if self.waiters and self.waiters.awaits(batch.ops):
+        if self.waiters and self.waiters.awaits(batch):
             # A write such as RENAME can make a key ready.
             batch.pipelines = batch.pipeline_lengths() or [1] * len(batch.ops)
             self.submit(batch)

@@ -508,7 +508,8 @@ POPS = {
 
 
 @pytest.mark.parametrize("fault", ["kill", "power", "freeze", "partition", "one-way partition"])
-def test_failed_node_takes_no_later_element(cluster: BlockingCluster, fault: str) -> None:
+def test_failed_node_takes_no_later_element(fault: str) -> None:
+    cluster = BlockingCluster(leader_placement="first")
     stage, survivors, pushes = cluster.stage, [], []
     for group in range(2):
         stage.lead(group, "n1")
@@ -700,7 +701,7 @@ def test_pipelined_pops_return_replies_above_response_limit() -> None:
     )
 
 
-def test_oversized_pop_of_blocked_client_does_not_fail_the_push() -> None:
+def test_blocked_client_receives_reply_above_frame_limit() -> None:
     size = 64 * 1024
     cluster = BlockingCluster(
         max_frame=2 * 1024 * 1024,
@@ -712,5 +713,4 @@ def test_oversized_pop_of_blocked_client_does_not_fail_the_push() -> None:
         cluster.admin.pipeline(("RPUSH", cluster.a2, "x" * 60_000))
     client = cluster.blocked_client(f"BLMPOP 0 1 {cluster.a} LEFT COUNT 40", "n2")
     assert cluster.call(f"RENAME {cluster.a2} {cluster.a}") == b"+OK\r\n"
-    assert b"nothing was changed" in client.replies(1)[0]
-    assert cluster.call(f"LLEN {cluster.a}") == integer(40)
+    assert client.replies(1) == [resp_array(cluster.a, resp_array(*["x" * 60_000] * 40))]
