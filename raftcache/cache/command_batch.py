@@ -143,7 +143,7 @@ def decode_results(data: bytes, /) -> Results:
         raise ValueError(str(error)) from None
 
 
-def find_locked(commands: CommandBatch, locks: Mapping[bytes | str, bytes], /) -> Sequence[int]:
+def find_locked(commands: CommandBatch, locks: Mapping[Any, object], /) -> Sequence[int]:
     """Return the indexes of a superset of the operations that need one of ``locks``."""
     ops: Iterable[Any] = commands
     return [index for index, op in enumerate(ops) if type(op) not in LIGHT or op.key in locks]

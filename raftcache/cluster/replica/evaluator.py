@@ -68,10 +68,7 @@ class Evaluator:
         _reject(batch)
 
     def claim(self, batch: Batch) -> bool:
-        """Queue a write batch and return True if it cannot be logged as it is.
-
-        Only batches that are ``heavy`` or have a ``waiting_since`` can be affected.
-        """
+        """Queue a write batch and return True if it cannot be logged as it is."""
         return False
 
     def complete_read(

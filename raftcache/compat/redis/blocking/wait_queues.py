@@ -23,9 +23,9 @@ from functools import partial
 from itertools import islice
 from typing import Any, Final
 
-from raftcache.cache.command_batch import CommandBatch, Results
+from raftcache.cache.command_batch import CommandBatch, Results, find_locked
 from raftcache.cache.engine.fiber import checkpoint
-from raftcache.cache.engine.participant import all_keys, find_locked
+from raftcache.cache.engine.participant import all_keys
 from raftcache.cache.engine.registry import OPERATIONS
 from raftcache.cache.errors import KeyLockedError
 from raftcache.cache.ops import Atomic, ExecuteMany, Idempotent, Query, Restore, Result, Status

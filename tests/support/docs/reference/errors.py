@@ -151,7 +151,7 @@ RESP_CODES: Final = {
     " node. After `CONFIG SET`, some groups may have applied the change; repeat the command.",
     "UNCERTAIN": "The node could not determine the outcome before the timeout. If you"
     " repeat a command that is not idempotent, it may be applied twice.",
-    "TRYAGAIN": "The command conflicted with concurrent writes, or too many authentication"
+    "TRYAGAIN": "Concurrent replies are too large, or too many authentication"
     " attempts are pending. Retry.",
     "MISCONF": "The disks of the group are full. Free disk space. Writes resume automatically.",
     "OOM": "The group is full of keys that cannot be evicted, or the value exceeds the budget of"
