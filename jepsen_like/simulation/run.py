@@ -183,6 +183,7 @@ class SimRun:
     """A simulated run in progress. The ``focus`` module determines which testers it has."""
 
     options: Options
+    faults: list[Fault]
     marks: Marks
     cluster: Cluster
     invariants: InvariantChecker

@@ -304,10 +304,9 @@ class WaitQueues:
     def awaits(self, batch: Batch) -> bool:
         """Return whether ``batch`` uses an awaited key and can be evaluated at the leader."""
         ops, used = batch.ops, False
-        # A simple write cannot make a key ready, but it can delete one that is.
-        if not (
-            ops.heavy or batch.waiting_since or (self._ready and find_locked(ops, self._ready))
-        ):
+        # A simple write can only delete a key that is ready, or that a transaction makes ready.
+        at_risk = self._ready or self._replica.locked or batch.waiting_since
+        if not (ops.heavy or (at_risk and find_locked(ops, self._queues))):
             return False
         for op in ops:
             if type(op) not in OPERATIONS and type(op) not in (Atomic, Idempotent):

@@ -267,7 +267,7 @@ class BlockedCommand:
         return connection is None or connection.disconnected or connection.input_stopped
 
     def _attempt(self) -> CommandAttempt:
-        waiter = self._waiter and (self._backend.service.name, self._waiter.id)
+        waiter = (self._backend.service.name, self._waiter.id) if self._waiter else None
         return CommandAttempt(self._session, self._spec, self._arguments, waiter)
 
     # -- wait conditions
