@@ -56,7 +56,6 @@ from raftcache.cluster.replica.near_holders import NearHolders
 from raftcache.cluster.replica.replica import Replica
 from raftcache.cluster.replica.reserve import MemoryReserve
 from raftcache.cluster.replica.touches import TokenBucket
-from raftcache.cluster.routing.exactly_once import ExactlyOnce
 from raftcache.cluster.routing.router import Router
 from raftcache.cluster.service import Consistency
 from raftcache.cluster.status import StatusReporter
@@ -190,7 +189,6 @@ class Node:
         manager = self.replica_manager
         self.reserve = MemoryReserve(runtime, settings, manager.replicas, manager.deleted)
         self.reserve.abort_backups = self.backups.frozen.abort_all
-        self.exactly_once = ExactlyOnce(runtime, self.clock.now_us, self._attempt_once)
         file = None if self.data is None else HintFile(runtime, self.data.users)
         dependencies = UserStoreDependencies(
             runtime, peers, self.router, self.replicas, topology, self.clock
@@ -556,13 +554,6 @@ class Node:
         group: int = 0,
     ) -> None:
         self.router.sequence(ops, deadline, finish, caller, group)
-
-    def _attempt_once(self, op: Idempotent, finish: FinishCallback) -> None:
-        deadline = self.now() + self.settings.default_timeout
-        if isinstance(op.op, Atomic):
-            self.atomically(op, deadline, finish)
-        else:
-            self.submit((op,), deadline, finish)
 
     def known_versions(self) -> list[int]:
         return [self.transactions.version_of(group) for group in range(self.topology.groups)]

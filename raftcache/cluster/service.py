@@ -29,7 +29,6 @@ from raftcache.cluster.overview import OverviewCollector
 from raftcache.cluster.replica.manager import ReplicaManager
 from raftcache.cluster.replica.near_holders import NearHolders
 from raftcache.cluster.routing.client_memory import ClientMemory
-from raftcache.cluster.routing.exactly_once import ExactlyOnce
 from raftcache.cluster.routing.revocation import Revocations
 from raftcache.cluster.status import StatusReporter
 from raftcache.cluster.status_schema import ClusterStatus
@@ -68,7 +67,6 @@ class Service(Protocol):
     tick: Tick
     topology: Topology
     client_memory: ClientMemory
-    exactly_once: ExactlyOnce
     holders: NearHolders
     revocations: Revocations
     users: UserStore

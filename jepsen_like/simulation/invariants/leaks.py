@@ -42,7 +42,6 @@ from raftcache.cache.ops import Clear, Delete
 from raftcache.cache.types.btree import free_dropped
 from raftcache.cluster.memory_pressure import RECENT_S
 from raftcache.cluster.replica import near_leases, receipts, scans
-from raftcache.cluster.routing import exactly_once
 from raftcache.cluster.watch.watchers import ResyncReason
 from raftcache.compat.memcached import connection as memcached
 from raftcache.compat.redis import sentinel_names
@@ -174,7 +173,6 @@ ALLOWED: Final[dict[str, Bound]] = {
     "file *.tmp": lambda *_: 1,  # left by a killed process; the next write replaces it
     # State that outlives keys, each with its own limit.
     "SessionTable.records": lambda _, table: table.max_count,
-    "ExactlyOnce._idle": lambda *_: exactly_once.MAX_IDLE_SESSIONS,
     "VoteReceipts.table": lambda *_: vote_receipts.MAX_BYTES,
     "VoteReceipts.bytes": lambda _, receipts: sum(each.cost for each in receipts.table.values()),
     "RefreshLeases.table": lambda *_: refresh_leases.MAX_LEASES,

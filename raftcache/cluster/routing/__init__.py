@@ -7,5 +7,4 @@
 - ``client_memory``: counts results in flight toward ``max_memory_clients``, and delays large reads.
 - ``revocation``: cancels the requests whose authorization has ended.
 - ``rejections``: counts the writes that are rejected for lack of memory, and names their group.
-- ``exactly_once``: retries a write under one idempotency key until its result is known.
 """

@@ -29,7 +29,6 @@ from raftcache.cluster.control.bootstrap import BootstrapResult
 from raftcache.cluster.control.decommission import check_members
 from raftcache.cluster.messages import RemoveReply, RemoveRequest
 from raftcache.cluster.routing.client_memory import ClientMemory
-from raftcache.cluster.routing.exactly_once import ExactlyOnce
 from raftcache.cluster.service import Consistency
 from raftcache.cluster.status_schema import (
     ClusterStatus,
@@ -80,11 +79,6 @@ class FakeService:
         self.recoveries: list[tuple[Sequence[str], Sequence[int]]] = []
         self._loop = asyncio.get_event_loop()
         self.tick = AsyncioRuntime().tick
-        self.exactly_once = ExactlyOnce(
-            AsyncioRuntime(),
-            lambda: 1,
-            lambda op, finish: self.submit((op,), self.now() + 5, finish),
-        )
         self.client_memory = ClientMemory(self.now, 2**27)
         self.balancer = self.overviews = self.replica_manager = self.reporter = self
         self.bootstrapper = SimpleNamespace(request=self.bootstrap)

@@ -386,8 +386,8 @@ def test_client_stays_blocked_if_leader_crashes_during_push(
     assert cluster.call(f"LLEN {cluster.a}") == integer(replicated)
 
 
-def test_transaction_after_pop_is_uncertain_if_leader_crashes(cluster: BlockingCluster) -> None:
-    """Celery loses a job in this way, because it does not repeat the transaction."""
+def test_transaction_after_pop_survives_leader_crash(cluster: BlockingCluster) -> None:
+    """Celery would otherwise lose the job, because it does not repeat the transaction."""
     stage, queue, unacked = cluster.stage, cluster.a, cluster.a2
     stage.lead(0, "n1")
     worker = cluster.blocked_client(f"BRPOP {queue} 0")
@@ -399,9 +399,8 @@ def test_transaction_after_pop_is_uncertain_if_leader_crashes(cluster: BlockingC
     worker.send(*save)
     stage.until(lambda: log.last_index > before)
     stage.cluster.crash("n1", power=True)
-    assert worker.replies(3)[-1].startswith(b"-UNCERTAIN")
-    assert cluster.call(f"EXISTS {queue} {unacked}") == integer(0)
-    assert worker.pipeline(*save)[-1] == resp_array(integer(1))
+    assert worker.replies(3)[-1] == resp_array(integer(1))
+    assert cluster.call(f"HGET {unacked} tag") == bulk(b"job")
 
 
 def test_blocking_command_survives_replica_move() -> None:
@@ -639,6 +638,20 @@ def test_cross_group_moves_and_pops_fetch_no_collection(monkeypatch: pytest.Monk
         assert cluster.call(f"RPOPLPUSH {source} {other}") == bulk(b"x")
         popped = cluster.call(f"BLPOP {{{other}}}empty {source} {' '.join(keys)} 0")
         assert popped == resp_array(source, "x")
+
+
+def test_producer_does_not_starve_transaction_that_fetches_its_list() -> None:
+    cluster = BlockingCluster(size=5, replication=3, groups=5)
+    stage, placement = cluster.stage, cluster.stage.node().topology.placement
+    stage.lead(0, placement[0][0])
+    group = next(x for x, nodes in enumerate(placement) if placement[0][0] not in nodes)
+    queue, producer = stage.key_of(group).decode(), cluster.client(stage.leader(group))
+    for _ in range(20):
+        producer.pipeline(("RPUSH", queue, "x" * 60_000, "last"))
+    cluster.admin.send(("MULTI",), ("RPOPLPUSH", queue, cluster.a), ("EXEC",))
+    for _ in range(100):
+        producer.pipeline(("LPUSH", queue, "x"))
+    assert cluster.admin.unread.endswith(bulk(b"last"))
 
 
 def test_lmove_of_large_list_across_groups(shared: BlockingCluster) -> None:
