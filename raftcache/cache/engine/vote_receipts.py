@@ -48,7 +48,7 @@ decode_retained: Final = msgspec.msgpack.Decoder(tuple[Result, ...]).decode
 
 def encode_retained(results: Sequence[Result]) -> bytes:
     """Encode ``results``, replacing the largest with ``UNKNOWN`` to meet ``MAX_RESULT_BYTES``."""
-    excess = _size_of(results) - MAX_RESULT_BYTES
+    excess = _size_of([each for each in results if each.value or each.parts]) - MAX_RESULT_BYTES
     if excess <= 0:
         return _encode(results)
     retained, sizes = [*results], [_size_of((each,)) for each in results]
