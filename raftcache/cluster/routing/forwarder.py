@@ -340,19 +340,14 @@ class Forwarder:
         late = {batch.sent_to for _, batch in waiting if batch.kind not in _SLOW_KINDS}
         self._leaders.on_unresponsive({x for x in late if self._peers.silence_s(x) >= timeout_s})
         for message_id, batch in waiting:
-            if self._is_reply_lost(batch, timeout_s):
+            # A write's reply may be too large for a receipt, so wait while its sender leads.
+            is_repeatable = batch.idempotent or batch.maybe_applied
+            is_lost = (
+                self._leaders.has_alternative_to if is_repeatable else self._leaders.is_deposed
+            )
+            if is_lost(batch.sent_to, batch.group):
                 self._remove_pending(message_id)
                 batch.end_attempt(ProposalOutcome.UNKNOWN)
-
-    def _is_reply_lost(self, batch: Batch, timeout_s: float) -> bool:
-        """Return whether to stop waiting for an overdue reply."""
-        node, leaders = batch.sent_to, self._leaders
-        if batch.idempotent or batch.maybe_applied:
-            return leaders.has_alternative_to(node, batch.group)
-        # The reply may be too large for a receipt, so wait as long as the recipient is the leader.
-        return leaders.is_deposed(node, batch.group) and (
-            batch.kind is not BatchKind.SEQUENCE or self._peers.silence_s(node) >= timeout_s
-        )
 
     def on_down(self, node: str) -> None:
         """End the batches sent to ``node`` as ``UNKNOWN``, and drop the replies to it."""

@@ -6,8 +6,9 @@ queue (is *parked*).
 
 There is one retry rule: a batch is dispatched again until its outcome is known. After an unknown
 outcome it keeps its identity, so that nothing is applied twice. Forwarded writes are resolved from
-their receipts (see ``cluster.replica.receipts``). Reads and the steps of a two-phase commit are
-executed again. When disks are full, writes fail immediately with ``STORAGE_FULL``.
+their receipts (see ``cluster.replica.receipts`` and ``cluster.txn.resolver``). Reads and the steps
+of a two-phase commit are executed again. When disks are full, writes fail immediately with
+``STORAGE_FULL``.
 
 Retries stop at the deadline. Except for unresolved writes, they also stop if the group is unlikely
 to elect a leader soon. The operations then end as ``UNAVAILABLE``, or as ``UNKNOWN`` if any attempt
@@ -42,10 +43,11 @@ from raftcache.cache.ops import (
     POSTPONED,
     REVOKED,
     AcquireLease,
+    Fence,
     Get,
-    Idempotent,
     Op,
     Prepare,
+    QueryVote,
     Read,
     ReadUnchanged,
     Result,
@@ -319,7 +321,7 @@ class Router:
         step, waits = None, True
         if type(first) in _TWO_PHASE_COMMIT:
             waits = type(first) is Prepare and first.waits
-            step = waits, can_be_declined(first)
+            step = waits, can_be_declined(first), _resolves_transaction(first)
         batch_key = (group, kind, idempotent, max_staleness, step)
         earlier = self._open.get(batch_key)
         if earlier is not None and earlier.can_accept(size, request.deadline):
@@ -416,7 +418,7 @@ class Router:
         if batch.kind is _SEQUENCE:
             batch.sent_to, batch.ticket = "", None
             self.forwarder.to_sequencer(batch)
-        elif batch.attempt is None and (
+        elif not _is_resolving(batch) and (
             self.leaders.no_leader_expected(batch.group)
             or buggify("batch fails instead of waiting for leader")
         ):
@@ -434,15 +436,8 @@ class Router:
         if outcome is ProposalOutcome.APPLIED:
             if not self.memory.admit(batch, results, self._dispatch):
                 return
-            if batch.maybe_applied:
-                results = Results([_UNKNOWN if x.status in NOT_APPLIED else x for x in results])
             if results.has_memory_error:
                 results = Results(self.rejections.record_batch(batch, results))
-                if batch.maybe_applied and type(batch.ops[0]) is Idempotent:
-                    # Sessions do not store this error, so the earlier attempt may still succeed.
-                    results = Results(
-                        [_UNKNOWN if x.status is Status.OUT_OF_MEMORY else x for x in results]
-                    )
             if results.locked:
                 result_list = [*results]
                 if results.locked < len(result_list) and POSTPONED in result_list:
@@ -509,22 +504,19 @@ class Router:
                 if type(ops[index]) is ReadUnchanged:
                     results[index] = _CHANGED  # the caller repeats the whole read
                 else:
-                    # An earlier attempt with an unknown outcome may have applied the operation.
-                    results[index] = _UNKNOWN if batch.maybe_applied else PIPELINE_FULL
+                    results[index] = PIPELINE_FULL
 
     def _resume_across_groups(self, batch: Batch, span: range) -> None:
         """Send the first operation in ``span`` to the sequencer, then resubmit the rest."""
         owners = [(request, i) for request, indexes, _ in batch.parts for i in indexes]
         request, indexes = owners[span[0]][0], [owners[position][1] for position in span]
         ops: list[Any] = [batch.ops[position] for position in span]
-        group, maybe_applied = batch.group, batch.maybe_applied
+        group = batch.group
         (caller,) = request.callers_at(indexes[:1])
         as_deadline = ExtensibleDeadline if batch.extensible_until else float
 
         def deliver(indexes: Sequence[int], results: Sequence[Result]) -> None:
             request.renew(final_deadline(results, request.deadline))
-            if maybe_applied:
-                results = [_UNKNOWN if x.status in NOT_APPLIED else x for x in results]
             request.add_results(indexes, results)
 
         def on_first(results: Sequence[Result]) -> None:
@@ -724,7 +716,16 @@ def _fails_without_leader(batch: Batch) -> bool:
     """Return whether ``batch`` fails at once if its group is unlikely to have a leader soon."""
     if batch.kind is _STALE_READ:
         return batch.max_staleness_s is not None
-    return batch.kind is not _SEQUENCE and batch.attempt is None
+    return batch.kind is not _SEQUENCE and not _is_resolving(batch)
+
+
+def _is_resolving(batch: Batch) -> bool:
+    """Return whether ``batch`` determines the outcome of an earlier attempt for a client."""
+    return batch.attempt is not None or _resolves_transaction(batch.ops[0])
+
+
+def _resolves_transaction(op: Op) -> bool:
+    return type(op) is Fence or (type(op) is QueryVote and op.with_result)
 
 
 def _find_crossing(batch: Batch, results: Sequence[Result]) -> list[range]:

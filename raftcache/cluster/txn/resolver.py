@@ -23,14 +23,13 @@ from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
 from itertools import islice
-from typing import Any, Final
+from typing import Any, Final, Protocol
 
 from raftcache.cache.command_batch import Results
 from raftcache.cache.engine.vote_receipts import VoteReceipt, decode_receipts, decode_retained
 from raftcache.cache.ops import Atomic, Fence, Idempotent, Result, Status
 from raftcache.cluster.batches import DEADLINE_TOLERANCE_S, Batch
 from raftcache.cluster.messages import Ticket
-from raftcache.cluster.metadata.clock import ClusterClock
 from raftcache.cluster.txn.coordinator import STEP_TIMEOUT_S, TXN_BYTES, Round, Transactions
 from raftcache.cluster.txn.epochs import Member
 from raftcache.cluster.txn.evaluator import final_result
@@ -43,6 +42,14 @@ from raftcache.runtime.effects import Cancellable
 _UNKNOWN: Final = Result(Status.UNKNOWN)
 _UNAVAILABLE: Final = Result(Status.UNAVAILABLE)
 _LOCKED: Final = Result(Status.LOCKED)
+
+
+class Clock(Protocol):
+    """See ``metadata.clock.ClusterClock``."""
+
+    known: bool
+
+    def now_us(self) -> int: ...
 
 
 class _Attempt:
@@ -75,7 +82,7 @@ class _Attempt:
 class Resolver:
     """Issues a node's tickets, and resolves its forwarded transactions."""
 
-    def __init__(self, transactions: Transactions, clock: ClusterClock) -> None:
+    def __init__(self, transactions: Transactions, clock: Clock) -> None:
         self._runtime, self._router = transactions.runtime, transactions.router
         self._slots, self._clock = transactions.slots, clock
         self._sender = self._runtime.random.getrandbits(63)

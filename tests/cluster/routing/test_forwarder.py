@@ -167,17 +167,10 @@ def test_slow_node_that_sends_data_is_not_marked_unresponsive() -> None:
     assert node.unresponsive_after(REPLY_TIMEOUT_S) == set()
 
 
-@pytest.mark.parametrize(
-    ("kind", "silence_s", "ended"),
-    [
-        (BatchKind.WRITE, REPLY_TIMEOUT_S, [True, True]),
-        (BatchKind.SEQUENCE, REPLY_TIMEOUT_S, [True, True]),
-        (BatchKind.WRITE, 0.0, [True, True]),
-        (BatchKind.SEQUENCE, 0.0, [False, False]),
-    ],
-)
+@pytest.mark.parametrize("kind", [BatchKind.WRITE, BatchKind.SEQUENCE])
+@pytest.mark.parametrize("silence_s", [0.0, REPLY_TIMEOUT_S])
 def test_overdue_reply_is_abandoned_once_its_leader_is_deposed(
-    kind: BatchKind, silence_s: float, ended: list[bool]
+    kind: BatchKind, silence_s: float
 ) -> None:
     node, outcomes = StubNode(), []
     batch = Batch(0, kind, lambda _, outcome, __: outcomes.append(outcome), 200.0)
@@ -187,9 +180,8 @@ def test_overdue_reply_is_abandoned_once_its_leader_is_deposed(
     node.unresponsive_after(1.0)
     assert outcomes == []
     node.leaders.deposed = True
-    for expected in ended:
-        node.unresponsive_after(1.0)
-        assert outcomes == [ProposalOutcome.UNKNOWN] * expected
+    node.unresponsive_after(1.0)
+    assert outcomes == [ProposalOutcome.UNKNOWN]
 
 
 def test_abandoned_forward_frees_its_fragments(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -166,7 +166,7 @@ def test_read_only_transaction_without_reply_is_unavailable(
     stage.until(lambda: bool(stage.node("n2").replicas[0].machine.participant.prepared))
     for name in ("n2", "n3"):
         stage.cluster.crash(name, power=False)
-    stage.until(lambda: bool(result))
+    stage.until(lambda: bool(result), 6.0)  # the node awaits a leader until the deadline
     assert result[0].status is Status.UNAVAILABLE
 
 

@@ -11,6 +11,7 @@ from raftcache.cache.engine import vote_receipts
 from raftcache.cache.ops import Atomic, Get, Idempotent, Incr, Prepare, Result, Set, Status
 from raftcache.cluster.batches import Batch
 from raftcache.cluster.txn import coordinator
+from raftcache.config.limits import MAX_ATOMIC_OPERATIONS
 from raftcache.native import ENABLED
 from tests.support.cluster.stage import Stage
 from tests.support.cluster.transactions import (
@@ -125,7 +126,7 @@ def test_resolver_recovers_replies_of_committed_transactions(native: bool, size:
 
 
 @pytest.mark.parametrize("group", [0, 1])
-@pytest.mark.parametrize("votes", [1, 6])
+@pytest.mark.parametrize("votes", [0, 1, 6])
 @pytest.mark.parametrize("fault", ["kill", "freeze", "partition"])
 def test_failover_is_invisible(stage: Stage, group: int, votes: int, fault: str) -> None:
     stage.lead(0, "n1")
@@ -195,6 +196,46 @@ def test_missing_vote_is_resolved(stage: Stage, monkeypatch: pytest.MonkeyPatch,
     stage.lead(0, "n1")
     monkeypatch.setattr(coordinator, "buggify", lambda name: name == "vote reply lost")
     assert numbers(run_transaction(stage, increments(stage), via)) == [1, 1]
+
+
+@pytest.mark.parametrize("via", ["n1", "n2"])
+def test_missing_vote_is_awaited_until_the_deadline(stage: Stage, via: str) -> None:
+    stage.lead(0, "n1")
+    node, results = stage.node(via), list[Result]()
+    for each in stage.cluster.nodes.values():
+        each.peers.groups[1] = lambda *message: None
+    node.atomically(increments(stage), node.now() + 20.0, results.extend)
+    stage.until(lambda: node.router.leaders.no_leader_expected(1))
+    stage.wait(0.5)
+    for each in stage.cluster.nodes.values():
+        each.peers.groups[1] = each.replicas[1].raft.on_message
+    stage.until(lambda: bool(results))
+    assert numbers(results[0]) == [1, 1]
+
+
+@pytest.mark.parametrize("last", [("PING",), ("EVAL", "return 1", "0")])
+def test_large_transaction_survives_failover(stage: Stage, last: tuple[str, ...]) -> None:
+    count, client = MAX_ATOMIC_OPERATIONS + 1, Client(stage, stage.followers(0)[0])
+    participant = stage.node(stage.leader(0)).replicas[0].machine.participant
+    withhold_replies(stage)
+    client.send(("MULTI",), *(("INCR", f"k{number}") for number in range(count)), last)
+    client.replies(count + 2)
+    client.send(("EXEC",))
+    stage.until(lambda: len(participant.prepared) > 1)
+    stage.isolate(stage.leader(0))
+    assert client.replies(1)[0].split()[1:-1] == [b":1"] * count
+
+
+def test_resolved_transactions_publish_their_messages(stage: Stage) -> None:
+    client = Client(stage, stage.followers(0)[0])
+    subscriber, one, two = client.another(), stage.key_of(0), stage.key_of(1)
+    subscriber.pipeline(("SUBSCRIBE", "done"))
+    withhold_replies(stage)
+    client.send(("MULTI",), ("INCR", one), ("INCR", two), ("PUBLISH", "done", "multi"), ("EXEC",))
+    client.another().send(("EVAL", f"redis.call('PUBLISH','done','script');{BOTH}", "2", one, two))
+    stage.wait(0.2)
+    stage.cluster.crash(stage.leader(0), power=False)
+    assert {each.split()[-1] for each in subscriber.replies(2)} == {b"multi", b"script"}
 
 
 def test_coordinator_gets_results_after_recovery_has_finished(stage: Stage) -> None:
