@@ -13,7 +13,7 @@ from ending.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Final
 
 from raftcache.cache.keyspace.glob import prefix_pattern
@@ -25,6 +25,7 @@ from raftcache.cache.ops import (
     Status,
     decode_keys,
 )
+from raftcache.cluster.batches import Caller
 from raftcache.cluster.service import Service, results_from_groups
 from raftcache.runtime.buggify import mark
 
@@ -41,15 +42,20 @@ class PrefixDeletion:
 
     Args:
         prefix: At most ``glob.MAX_PREFIX_BYTES`` bytes.
-        next_deadline: Awaited before each step. Returns the step's deadline in seconds on the
+        next_deadline: Called before each step. Returns the step's deadline in seconds on the
             monotonic clock. An exception that it raises ends the deletion and propagates from
             ``run``.
     """
 
     def __init__(
-        self, service: Service, prefix: bytes, next_deadline: Callable[[], Awaitable[float]]
+        self,
+        service: Service,
+        prefix: bytes,
+        next_deadline: Callable[[], float],
+        caller: Caller | None = None,
     ) -> None:
         self._service, self._prefix, self._next_deadline = service, prefix, next_deadline
+        self._caller = caller
         self.deleted = 0
         """Number of keys known to be deleted. After a failure, the actual number may be higher."""
         self.maybe_applied = False
@@ -70,9 +76,9 @@ class PrefixDeletion:
         return Status.UNKNOWN if status is not Status.OK and self.maybe_applied else status
 
     async def _revoke_leases(self, groups: Sequence[int]) -> Status:
-        deadline, op = await self._next_deadline(), RevokeRefreshLeases(self._prefix)
+        deadline, op = self._next_deadline(), RevokeRefreshLeases(self._prefix)
         self.maybe_applied = True
-        results = await results_from_groups(self._service, op, groups, deadline)
+        results = await results_from_groups(self._service, op, groups, deadline, self._caller)
         self.maybe_applied = any(each.status not in NOT_APPLIED for each in results)
         return next((each.status for each in results if each.status is not Status.OK), Status.OK)
 
@@ -81,13 +87,17 @@ class PrefixDeletion:
         while True:
             scan = Scan(cursor, SCAN_KEYS, pattern)
             (page,) = await results_from_groups(
-                self._service, scan, (group,), await self._next_deadline()
+                self._service, scan, (group,), self._next_deadline(), self._caller
             )
             if page.status is not Status.OK:
                 return page.status
             for chunk in _chunks(decode_keys(page.value)):
                 (result,) = await results_from_groups(
-                    self._service, DeleteMany(tuple(chunk)), (group,), await self._next_deadline()
+                    self._service,
+                    DeleteMany(tuple(chunk)),
+                    (group,),
+                    self._next_deadline(),
+                    self._caller,
                 )
                 if result.status is not Status.OK:
                     mark("prefix deletion interrupted")

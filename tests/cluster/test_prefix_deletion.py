@@ -32,7 +32,7 @@ def stage() -> Stage:
 def start(stage: Stage, via: str) -> tuple[PrefixDeletion, asyncio.Future[Status]]:
     node = stage.node(via)
 
-    async def next_deadline() -> float:
+    def next_deadline() -> float:
         return node.now() + TIMEOUT_S
 
     deletion = PrefixDeletion(node, b"p*", next_deadline)

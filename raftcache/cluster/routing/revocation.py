@@ -15,25 +15,23 @@ operation is outstanding. A queue that ignores a recall therefore only delays th
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from raftcache.cache.ops import Result, Status
 from raftcache.cluster.batches import Caller, FinishCallback
+from raftcache.config.limits import Limits
 from raftcache.runtime.callbacks import for_each
 from raftcache.runtime.effects import Runtime
-
-if TYPE_CHECKING:
-    from raftcache.cluster.routing.router import Router
 
 POLL_INTERVAL_S: Final = 0.01
 
 
 class Revocations:
-    """The revoked requests of one node."""
+    """The revoked requests of one node. ``cancel`` is ``Router._cancel_revoked``."""
 
-    def __init__(self, runtime: Runtime, router: Router) -> None:
-        self._runtime, self._router = runtime, router
-        self.timeout_s = router.limits.default_timeout + router.limits.max_extension_s
+    def __init__(self, runtime: Runtime, limits: Limits, cancel: Callable[[bool], bool]) -> None:
+        self._runtime, self._cancel = runtime, cancel
+        self.timeout_s = limits.default_timeout + limits.max_command_time
         """Time after which the remaining operations end with an unknown outcome."""
         self.draining = False
         self._just_begun = False
@@ -71,7 +69,7 @@ class Revocations:
 
     def _poll(self, deadline: float) -> None:
         overdue = self._runtime.now() >= deadline
-        has_batches = self._router.cancel_revoked(give_up=overdue)
+        has_batches = self._cancel(overdue)
         tokens = [token for token, (caller, _, _) in self._tracked.items() if caller.revoked]
         self._conditions = [is_done for is_done in self._conditions if not is_done()]
         if self._just_begun or ((has_batches or tokens or self._conditions) and not overdue):

@@ -139,7 +139,7 @@ class Router:
         self._metrics = metrics
         self.limits = limits
         self.leaders = LeaderHints(runtime, peers, topology, replicas)
-        self.revocations = Revocations(runtime, self)
+        self.revocations = Revocations(runtime, limits, self._cancel_revoked)
         self.rejections = MemoryRejections(metrics)
         self._linger = Linger(runtime, self._schedule)
         """Delays forwarding after each reply, to collect the same clients' next requests."""
@@ -610,7 +610,7 @@ class Router:
 
     # -- revocation
 
-    def cancel_revoked(self, *, give_up: bool) -> bool:
+    def _cancel_revoked(self, give_up: bool) -> bool:
         """Drop or recall the revoked operations, and return whether there were any."""
         revoked = [batch for batch in self.outstanding if any(batch.revoked_flags())]
         for batch in revoked:

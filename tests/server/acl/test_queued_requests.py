@@ -250,6 +250,19 @@ def test_revocation_gives_up_on_a_write_that_cannot_commit(
         assert client.data.startswith(b"HTTP/1.1 504")
 
 
+def test_revocation_stops_prefix_deletion_and_cross_group_pop(stage: Stage) -> None:
+    deletion, pop = Tenant(stage, "n3", HTTP_PORT), Tenant(stage, "n3")
+    stage.set(deletion.key, b"1")
+    change(stage, f"RPUSH {pop.key.decode()} job")
+    with stalled(stage):
+        deletion.send_text("DELETE /v1/keys?prefix=key-")
+        pop.send_text("LMPOP 2 <key> <free> LEFT")
+        stage.wait(0.05)
+        change(stage, "ACL SETUSER app off")
+    assert deletion.data.startswith(b"HTTP/1.1 504") and pop.data.startswith(b"-")
+    assert Client(stage).call(f"EXISTS {deletion.key.decode()} {pop.key.decode()}") == b":2\r\n"
+
+
 def test_blocked_command_survives_loss_of_another_permission(stage: Stage) -> None:
     client = Tenant(stage, "n3")
     client.send_text("BLPOP <key> <free> 0")

@@ -25,7 +25,6 @@ from raftcache.server.acl import WRITE, RequiredPermissions
 from raftcache.server.http.api.batch import BatchQuery, text_or_binary
 from raftcache.server.http.api.operations import Base64
 from raftcache.server.http.endpoint import CACHE_CONTROL, Content, endpoint
-from raftcache.server.http.login import wait_for_user_table
 from raftcache.server.http.problems import (
     OPERATION_PROBLEMS,
     ProblemError,
@@ -303,12 +302,17 @@ async def delete_prefix(request: web.Request, query: DeleteQuery) -> web.Respons
     prefix, service = _parse_prefix(query.prefix), server_of(request).service
     if not prefix:
         raise bad_request("The prefix must not be empty. To delete all keys, use POST /v1/flush.")
+    require(
+        request,
+        RequiredPermissions("scan", databases=(0,)),
+        RequiredPermissions("del", databases=(0,), key_prefixes=((WRITE, prefix),)),
+    )
     timeout_s, restarts_timeout = timeout_of(request, query), False
 
-    async def next_deadline() -> float:
-        """Return the deadline of the next step, provided that the user is still authorized.
+    def next_deadline() -> float:
+        """Return the deadline of the next step.
 
-        The deletion also stops if the connection is lost, so that ``max_clients`` limits the number
+        The deletion stops if the connection is lost, so that ``max_clients`` limits the number
         of deletions in progress. The default timeout restarts with each step after the first.
         """
         nonlocal restarts_timeout
@@ -320,16 +324,9 @@ async def delete_prefix(request: web.Request, query: DeleteQuery) -> web.Respons
             else deadline_of(request, query)
         )
         restarts_timeout = query.timeout is None
-        if not server_of(request).context.access.current:
-            await wait_for_user_table(request, True, deadline)
-        require(
-            request,
-            RequiredPermissions("scan", databases=(0,)),
-            RequiredPermissions("del", databases=(0,), key_prefixes=((WRITE, prefix),)),
-        )
         return deadline
 
-    deletion = PrefixDeletion(service, prefix, next_deadline)
+    deletion = PrefixDeletion(service, prefix, next_deadline, caller_of(request))
     try:
         status = await deletion.run()
     except ProblemError:

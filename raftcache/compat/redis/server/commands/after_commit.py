@@ -100,10 +100,12 @@ class AfterCommit:
         """Run the commands and fill in their replies, unless the transaction was not applied."""
         *before, last = reply.split(self.placeholder)
         session, replies = self._session, list[bytes]()
+        # Other commands could delay the messages until after a revocation.
+        committed = {*map(type, self._items)} <= {Publication, Eval}
         for kind, group in groupby(self._items if before else (), type):
             items: list[Any] = [*group]
             if kind is Publication:
-                replies += yield from publish_messages(session, items)
+                replies += yield from publish_messages(session, items, committed=committed)
             elif kind is Eval:
                 scripts = {*map(id, items)}
                 count = sum(id(op) in scripts for op, _ in session.script_outcomes)

@@ -344,7 +344,7 @@ def publish_messages(
             return
         if connection is not None:
             finish = session.backend.service.revocations.track(connection, finish, len(batch))
-        channels.publish(batch, deadline, finish, abandoned)
+        channels.publish(batch, deadline, finish, abandoned=abandoned)
 
     results: list[Result] = []
     while len(results) < len(messages):

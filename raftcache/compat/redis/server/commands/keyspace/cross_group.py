@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from raftcache.cache.engine.registry import keys_used
 from raftcache.cache.ops import Atomic, ExecuteMany, Get, Query, Result, Simple, Status
-from raftcache.cluster.batches import FinishCallback, extended, final_deadline
+from raftcache.cluster.batches import Caller, FinishCallback, extended, final_deadline
 from raftcache.cluster.txn.coordinator import cause_of, split_result
 from raftcache.compat.redis.commands import COMMANDS_BY_NAME, CommandSpec, operation_for
 from raftcache.compat.redis.commands.plans import render_call, stored_key
@@ -80,20 +80,21 @@ class CommandAttempt:
         """Submit reads and return their results. The reads are not atomic across groups."""
         return self._wait(partial(self._backend.submit, ops))
 
-    def _wait(self, submit: Callable[[float, FinishCallback], None]) -> SubSteps[Sequence[Result]]:
+    def _wait(self, submit: Callable[..., None]) -> SubSteps[Sequence[Result]]:
         """Return the results of ``submit``, and keep any deadline extension for later steps."""
+        submit = partial(submit, caller=self._session.connection)
         results = yield DeferredPlan(lambda _, finish: submit(self._deadline, finish))
         self._deadline = extended(self._deadline, final_deadline(results, self._deadline))
         return results
 
-    def _send(self, submit: Callable[[float, FinishCallback], None]) -> SubSteps[Sequence[Result]]:
+    def _send(self, submit: Callable[..., None]) -> SubSteps[Sequence[Result]]:
         """Like ``_wait``, but a disconnect cancels the operation if it has not been applied."""
         connection = self._session.connection
 
-        def begin(deadline: float, finish: FinishCallback) -> None:
+        def begin(deadline: float, finish: FinishCallback, caller: Caller | None) -> None:
             if connection is not None:
                 connection.pending_finish = finish
-            submit(deadline, finish)
+            submit(deadline, finish, caller=caller)
 
         if self._waiter is not None and connection is not None and connection.disconnected:
             return (Result(Status.UNAVAILABLE),)
@@ -106,15 +107,12 @@ class CommandAttempt:
     def _execute(self, arguments: Sequence[bytes], large: Sequence[bytes]) -> SubSteps[bytes]:
         """Run the command with ``arguments``. The keys in ``large`` may hold many elements."""
         op, service = self.make_op(*arguments), self._backend.service
-        caller = self._session.connection
         if self._backend.in_one_group(keys_used(op)):
             if isinstance(op, ExecuteMany):
                 op = replace(op, waiter=self._waiter)
-            submit = partial(service.submit, (op,), caller=caller)
+            submit = partial(service.submit, (op,))
         else:
-            submit = partial(
-                service.sequence, (op,), caller=caller, group=self._sequencer_group(large)
-            )
+            submit = partial(service.sequence, (op,), group=self._sequencer_group(large))
         return join_chunks(render_call((yield from self._send(submit))))
 
     def _sequencer_group(self, keys: Sequence[bytes]) -> int:
