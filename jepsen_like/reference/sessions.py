@@ -10,7 +10,7 @@ from raftcache.cache.engine import sessions as real
 from raftcache.cache.ops import INT64_MAX, Configure, Result, Status
 
 PLAIN: Final = b""
-KINDS: Final = (PLAIN, real.CLIENT_PREFIX, real.NODE_PREFIX)
+KINDS: Final = (PLAIN, real.CLIENT_PREFIX, real.RESTORE_PREFIX)
 DISCARDED: Final = Result(Status.RESULT_DISCARDED)
 HEAD_BYTES: Final = 24
 
@@ -42,10 +42,11 @@ def kind_of(name: bytes) -> bytes:
 def limits_of(kind: bytes, settings: Configure) -> SessionLimits:
     share_bytes = settings.share_bytes or settings.budget_bytes or INT64_MAX
     unit, count = max(share_bytes // 64, real.MIN_UNIT_BYTES), settings.max_idempotency_keys
-    if kind == real.NODE_PREFIX:
-        return SessionLimits(real.NODE_TTL_MS, INT64_MAX, unit, unit, real.NODE_AHEAD_US)
+    if kind == real.RESTORE_PREFIX:
+        unit = real.MIN_UNIT_BYTES
+        return SessionLimits(real.RESTORE_TTL_MS, INT64_MAX, unit, unit, real.RESTORE_AHEAD_US)
     if kind == real.CLIENT_PREFIX:
-        return SessionLimits(real.CLIENT_TTL_MS, count, 2 * unit, unit, real.CLIENT_AHEAD_US)
+        return SessionLimits(real.CLIENT_TTL_MS, count, 4 * unit, unit, real.CLIENT_AHEAD_US)
     return SessionLimits(settings.idempotency_key_ttl_ms, count, 8 * unit, unit, 0)
 
 

@@ -211,7 +211,11 @@ async def _restore(operator: Operator, rng: random.Random) -> None:
         session = rng.getrandbits(64)
         for number, page in enumerate(pages, 1):
             await _request(
-                operator, rng, "POST", f"/v1/restore?session={session}&seq={number}", page
+                operator,
+                rng,
+                "POST",
+                f"/v1/restore?session={session}&seq={number + 1}&dated=true",
+                page,
             )
         loss.end = cluster.scheduler.now
         cluster.counts["backups restored"] += 1

@@ -14,7 +14,7 @@ A missing record must not be mistaken for a new write. There are two kinds of se
   and Wroclawski, "Efficient at-most-once messages based on synchronized clocks", 1991). Safety does
   not depend on any clock. Future dates are rejected, so that the horizon stays behind new writes.
 
-Plain sessions, dated sessions of clients and dated sessions of nodes have separate tables, so that
+Plain sessions, dated sessions of clients and those of restores have separate tables, so that
 none displaces another. The prefix of a session's name selects its table.
 
 An entry's key is the session's name, its ``version`` is the expiration time, and its value is the
@@ -49,13 +49,13 @@ from raftcache.cache.ops import (
 SESSION_ENTRY_BYTES: Final = ENTRY_BYTES + 24
 """Memory overhead of a stored session. It exceeds that of a key, because sessions have TTLs."""
 CLIENT_PREFIX: Final = b"\0c"
-NODE_PREFIX: Final = b"\0n"
+RESTORE_PREFIX: Final = b"\0r"
 """The prefixes of dated sessions. No user name or idempotency key contains a NUL byte."""
 CLIENT_TTL_MS: Final = 600_000
-NODE_TTL_MS: Final = 600_000
+RESTORE_TTL_MS: Final = 600_000
 CLIENT_AHEAD_US: Final = 50_000
 """Tolerance for future dates. It is below the time that a client needs to replace all records."""
-NODE_AHEAD_US: Final = 60_000_000
+RESTORE_AHEAD_US: Final = 60_000_000
 MAX_DATE_MS: Final = 2**52
 """Bounds the time with which dates are compared, so that they fit in 64 bits."""
 UNITS_PER_SHARE: Final = 64
@@ -226,17 +226,17 @@ class Sessions:
     def __init__(self, table_type: type[AnyTable]) -> None:
         self.plain = SessionTable(table_type)
         self.clients = SessionTable(table_type, CLIENT_AHEAD_US)
-        self.nodes = SessionTable(table_type, NODE_AHEAD_US)
+        self.restores = SessionTable(table_type, RESTORE_AHEAD_US)
         self.tables = tuple(table for _, table in self._owned_tables())
 
     def _owned_tables(self) -> Iterator[tuple[SessionTable, AnyTable]]:
-        for owner in (self.plain, self.clients, self.nodes):
+        for owner in (self.plain, self.clients, self.restores):
             yield owner, owner.records
             yield owner, owner.results
 
     def _table_of(self, session: bytes) -> SessionTable:
-        if session.startswith(NODE_PREFIX):
-            return self.nodes
+        if session.startswith(RESTORE_PREFIX):
+            return self.restores
         return self.clients if session.startswith(CLIENT_PREFIX) else self.plain
 
     def configure(self, settings: Configure) -> None:
@@ -245,8 +245,8 @@ class Sessions:
         unit_bytes = max(share_bytes // UNITS_PER_SHARE, MIN_UNIT_BYTES)
         max_count = settings.max_idempotency_keys
         self.plain.configure(settings.idempotency_key_ttl_ms, max_count, 8, unit_bytes)
-        self.clients.configure(CLIENT_TTL_MS, max_count, 2, unit_bytes)
-        self.nodes.configure(NODE_TTL_MS, INT64_MAX, 1, unit_bytes)
+        self.clients.configure(CLIENT_TTL_MS, max_count, 4, unit_bytes)
+        self.restores.configure(RESTORE_TTL_MS, INT64_MAX, 1, MIN_UNIT_BYTES)
         self.native = self.plain.native, self.clients.native
         """The tables and limits that the C extension uses (``Table.run``)."""
 
@@ -257,7 +257,7 @@ class Sessions:
 
     @property
     def count(self) -> int:
-        return len(self.plain.records) + len(self.clients.records) + len(self.nodes.records)
+        return len(self.plain.records) + len(self.clients.records) + len(self.restores.records)
 
     @property
     def used(self) -> int:

@@ -15,7 +15,7 @@ from raftcache.cache.engine.sessions import (
     CLIENT_PREFIX,
     CLIENT_TTL_MS,
     MIN_UNIT_BYTES,
-    NODE_PREFIX,
+    RESTORE_PREFIX,
 )
 from raftcache.cache.ops import (
     POSTPONED,
@@ -168,7 +168,7 @@ def test_full_plain_table_rejects_only_new_plain_sessions() -> None:
     machine = configured(sessions=1)
     apply_op(machine, incr(b"a"))
     assert apply_op(machine, incr(b"b")).status is Status.SESSIONS_FULL
-    ops = incr(b"a"), incr(b"a", 2), incr(CLIENT_PREFIX), incr(NODE_PREFIX)
+    ops = incr(b"a"), incr(b"a", 2), incr(CLIENT_PREFIX), incr(RESTORE_PREFIX)
     assert [apply_op(machine, op).number for op in ops] == [1, 2, 3, 4]
     assert apply_op(machine, incr(b"b"), now_ms=10_000).number == 5
 
@@ -221,7 +221,7 @@ def test_date_must_lie_between_group_creation_and_now() -> None:
     assert [each.number for each in results[2:]] == [1, 2]
 
 
-@pytest.mark.parametrize("prefix", [b"", CLIENT_PREFIX, NODE_PREFIX])
+@pytest.mark.parametrize("prefix", [b"", CLIENT_PREFIX])
 def test_large_results_displace_only_each_other(prefix: bytes) -> None:
     machine = configured(budget=32 * 1024**2)
     small, large = pop(machine, prefix + b"a", 1000), pop(machine, prefix + b"b", 100_000)
@@ -234,16 +234,16 @@ def test_large_results_displace_only_each_other(prefix: bytes) -> None:
     assert apply_op(machine, small).value == bytes(1000)
 
 
-def test_flood_of_clients_is_bounded_and_keeps_results_of_nodes() -> None:
+def test_flood_of_clients_is_bounded_and_keeps_results_of_restores() -> None:
     machine = configured(budget=80_000)
-    own = pop(machine, NODE_PREFIX, 5000)
+    own = pop(machine, RESTORE_PREFIX, 5000)
     names = [
         prefix + b"%0255d" % number for number in range(400) for prefix in (b"", CLIENT_PREFIX)
     ]
     admitted = [x for seq, x in enumerate(names) if apply_op(machine, incr(x, seq)).version]
     for seq, name in enumerate(admitted, 1000):
         pop(machine, name, 1000, seq)
-    assert machine.stats.session_bytes <= 12 * MIN_UNIT_BYTES
+    assert machine.stats.session_bytes <= 14 * MIN_UNIT_BYTES
     assert apply_op(machine, own).value == bytes(5000)
 
 

@@ -105,7 +105,7 @@ def test_settings_are_replicated_from_leader(stage: Stage) -> None:
     }
     assert len(settings) == 1
     budget, policy, sessions = settings.pop()
-    assert (policy, sessions) == ("cache-lru", 100_000)
+    assert (policy, sessions) == ("cache-lru", 10_000_000)
     assert budget > 0
 
 

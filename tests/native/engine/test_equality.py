@@ -79,7 +79,7 @@ def test_tables_apply_fast_path_transactions_identically(
 def retried_writes(draw: st.DrawFn) -> list[LogCommand]:
     """Draw a log whose few writes, names and sequence numbers often form a retry or a conflict."""
     write = st.sampled_from(draw(st.lists(fastpath_operations, min_size=1, max_size=3)))
-    names = st.sampled_from([b"", b"s", b"u" * 300, b"\0cs", b"\0ct", b"\0cu", b"\0ns"])
+    names = st.sampled_from([b"", b"s", b"u" * 300, b"\0cs", b"\0ct", b"\0cu", b"\0rs"])
     idempotent = st.builds(
         Idempotent, names, st.sampled_from([0, 1, 1, 2, 3, 60_000, 2**63 - 1, -1]), write
     )

@@ -165,7 +165,7 @@ fastpath_transactions = st.one_of(
 )
 idempotent_writes = st.builds(
     Idempotent,
-    st.sampled_from([b"s1", b"s2", b"s3", b"\0c1", b"\0c2", b"\0c3", b"\0n1"]),
+    st.sampled_from([b"s1", b"s2", b"s3", b"\0c1", b"\0c2", b"\0c3", b"\0r1"]),
     st.integers(0, 4),
     st.one_of(writes, atomics),
 )

@@ -20,7 +20,7 @@ from msgspec import Meta
 from raftcache import __version__
 from raftcache.cache.databases import DATABASES, name_of
 from raftcache.cache.engine.records import Record, decode_page, encode_page, longest_value
-from raftcache.cache.engine.sessions import NODE_PREFIX
+from raftcache.cache.engine.sessions import RESTORE_PREFIX
 from raftcache.cache.memory_errors import group_name
 from raftcache.cache.ops import (
     REVOKED,
@@ -557,7 +557,7 @@ async def restore(request: web.Request, query: RestoreQuery) -> web.Response:
     # cannot collide with an Idempotency-Key
     session = scope_to_user(request, b"restore\1" + query.session.encode())
     if query.dated:  # a partly stored page cannot be redated, so clients must not displace it
-        session = NODE_PREFIX + session
+        session = RESTORE_PREFIX + session
     ops_by_group = {
         group: [
             Idempotent(session, query.seq, Restore(part[0].key, encode_page(part), query.evict))
