@@ -18,7 +18,7 @@ ALWAYS_ENABLED: Final = {
     "transaction participants get zero reply size limit": 0.5,
     "cross-group evaluation pauses after a read": 0.5,
     "vote reply lost": 0.2,
-    "results of the sequencer lost": 0.1,
+    "results of the sequencer lost": 0.3,
     "reply to a write lost": 0.05,
     "effects made to fail validation": 0.2,
     "key in a pipeline presumed locked": 0.3,

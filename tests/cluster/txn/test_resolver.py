@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import random
 from collections.abc import Callable
 from typing import Any
 
 import pytest
 
 from raftcache.cache.engine import vote_receipts
-from raftcache.cache.ops import Atomic, Get, Idempotent, Incr, Prepare, Result, Set, Status
+from raftcache.cache.ops import Atomic, Get, Idempotent, Incr, Move, Prepare, Result, Set, Status
 from raftcache.cluster.batches import Batch
 from raftcache.cluster.txn import coordinator
 from raftcache.config.limits import MAX_ATOMIC_OPERATIONS
@@ -251,3 +252,27 @@ def test_coordinator_gets_results_after_recovery_has_finished(stage: Stage) -> N
         node.router.on_down(name)
     stage.until(lambda: bool(results))
     assert numbers(results[0]) == [1, 1]
+
+
+@pytest.mark.parametrize("seed", range(2))
+def test_pipelines_apply_once_and_in_order_while_fences_race_with_votes(seed: int) -> None:
+    stage, rng, length = Stage(groups=3), random.Random(seed), 12
+    pending: list[list[Result]] = []
+    for number, via in enumerate(stage.cluster.names * 3):
+        keys = tuple(stage.key_of(group, number) for group in rng.sample(range(3), 2))
+        writes = tuple(map(Incr, keys))
+        kinds = (
+            Atomic(writes),
+            Atomic(writes, True),
+            Atomic((*writes, Move(*keys, copy=True)), True),
+        )
+        pending.append([])
+        node = stage.node(via)
+        node.sequence(rng.choices(kinds, k=length), node.now() + 5.0, pending[-1].extend)
+    for _ in range(20):
+        stage.wait(rng.uniform(0.0, 0.02))
+        stage.node(rng.choice(stage.followers(0))).router.forwarder.on_down(stage.leader(0))
+    stage.until(lambda: all(pending))
+    assert stage.node().replicas[0].machine.participant.receipts.fence
+    for results in pending:
+        assert [numbers(each)[:2] for each in results] == [[n, n] for n in range(1, length + 1)]
