@@ -923,6 +923,8 @@ VALUE_TOO_LONG: Final = Result(
 REVOKED: Final = Result(Status.UNAVAILABLE, number=1)
 """Result of an operation whose authorization ended before it started."""
 REVOKED_REASON: Final = "The user's permissions have changed or cannot be confirmed"
+BLOCKED: Final = Result(Status.UNAVAILABLE, number=2)
+"""Result of an operation that timed out behind a locked key or a near cache lease."""
 PIPELINE_FULL: Final = Result(
     Status.LIMIT_EXCEEDED,
     value=b"ERR the earlier replies to the pipeline are too large (max_response_bytes); this"

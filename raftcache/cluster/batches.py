@@ -239,6 +239,7 @@ class Batch:
     __slots__ = (
         "_attempt_ended",
         "attempt",
+        "blocked",
         "deadline",
         "extensible_until",
         "finished",
@@ -315,6 +316,8 @@ class Batch:
         """When the batch was forwarded, or the last chunk of its results arrived."""
         self.ticket: Ticket | None = None
         """Identifies the current attempt, if it goes to another node's sequencer."""
+        self.blocked = False
+        """Whether the batch was resubmitted because of a locked key or a near cache lease."""
         self.waiting_since = 0.0
         """When the batch began to wait for locked keys, or 0."""
         self.partial: list[Result] = []

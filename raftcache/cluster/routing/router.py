@@ -38,6 +38,7 @@ from typing import Any, Final, Protocol
 from raftcache.cache.command_batch import LIGHT, CommandBatch, Results, total_value_bytes
 from raftcache.cache.engine.registry import needs_evaluation
 from raftcache.cache.ops import (
+    BLOCKED,
     NOT_APPLIED,
     PIPELINE_FULL,
     POSTPONED,
@@ -533,8 +534,9 @@ class Router:
 
     def _give_up(self, batch: Batch) -> None:
         """Fail the batch without retrying and without waiting for the current attempt."""
+        cause = BLOCKED if batch.blocked and not self.leaderless(batch.group) else _UNAVAILABLE
         maybe_applied = batch.in_flight_write or batch.maybe_applied
-        self._finish_all(batch, _UNKNOWN if maybe_applied else _UNAVAILABLE)
+        self._finish_all(batch, _UNKNOWN if maybe_applied else cause)
 
     def _finish_all(self, batch: Batch, result: Result) -> None:
         if not batch.finished:
@@ -571,6 +573,7 @@ class Router:
             batch.group, batch.kind, self._attempt_ended, batch.deadline, batch.max_staleness_s
         )
         rest.extensible_until = batch.extensible_until
+        rest.blocked = batch.kind is not _SEQUENCE and Result(_LOCKED) in results
         rest.idempotent, rest.maybe_applied = batch.idempotent, batch.maybe_applied
         done: list[tuple[ClientRequest, list[int], list[Result]]] = []
         all_ops, pending = [*batch.ops], [*retry]

@@ -19,6 +19,7 @@ from raftcache.cache.command_batch import CommandBatch, decode_commands, find_pr
 from raftcache.cache.engine import staging
 from raftcache.cache.engine.records import StringRecord
 from raftcache.cache.engine.written_keys import written_keys
+from raftcache.cache.errors import RedisError
 from raftcache.cache.ops import (
     AcquireLease,
     Atomic,
@@ -37,6 +38,7 @@ from raftcache.cache.ops import (
 from raftcache.cluster import packing
 from raftcache.cluster.replica import near_holders, near_leases
 from raftcache.cluster.replica.near_leases import NearLeases
+from raftcache.compat.redis.commands.rendering import checked
 from raftcache.compat.redis.server.commands import transactions
 from tests.support.cluster.stage import Stage
 from tests.support.resp.simulated_client import Client
@@ -375,3 +377,10 @@ def test_new_holder_id_does_not_evade_the_suspension(monkeypatch: pytest.MonkeyP
     assert not acquire(stage, key) and acquire(stage, key, user="bob")
     stage.wait(near_holders.SUSPENDED_LEASES * LEASE_S)
     assert acquire(stage, key)
+
+
+def test_timeout_behind_a_lease_names_the_cause(stage: Stage) -> None:
+    key = new_key(stage)
+    assert acquire(stage, key)
+    with pytest.raises(RedisError, match="near cache lease"):
+        checked(stage.write(Set(key.encode(), b"new"), timeout_s=0.8 * LEASE_S))

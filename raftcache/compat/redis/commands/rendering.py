@@ -7,7 +7,15 @@ from typing import Final
 
 from raftcache.cache.errors import LimitError, RedisError, TooLargeError
 from raftcache.cache.memory_errors import describe_memory_error
-from raftcache.cache.ops import LIMITS, REVOKED, REVOKED_REASON, VALUE_TOO_LONG, Result, Status
+from raftcache.cache.ops import (
+    BLOCKED,
+    LIMITS,
+    REVOKED,
+    REVOKED_REASON,
+    VALUE_TOO_LONG,
+    Result,
+    Status,
+)
 from raftcache.compat.redis.commands.context import WRONG_TYPE
 from raftcache.server.net.output_buffer import ZERO_COPY_BYTES
 
@@ -78,6 +86,10 @@ OUT_OF_MEMORY: Final = "OOM command not allowed when used memory > 'maxmemory'."
 """Redis's exact out-of-memory error, which clients match. raftcache appends an explanation."""
 
 UNAVAILABLE: Final = "CLUSTERDOWN No leader accepted the command; it was not applied"
+BLOCKED_ERROR: Final = (
+    "CLUSTERDOWN Timed out waiting for a locked key or a near cache lease; the command was not"
+    " applied"
+)
 REVOKED_ERROR: Final = f"CLUSTERDOWN {REVOKED_REASON}; the command was not applied"
 
 VALUES_TOO_LARGE: Final = (
@@ -113,6 +125,8 @@ def checked(result: Result, **texts: str) -> Result:
         text = texts.get(status.name, ERRORS[status])
         if status is Status.LIMIT_EXCEEDED and result.value:
             text = result.value.decode()
+        elif result == BLOCKED:
+            text = BLOCKED_ERROR
         elif result == REVOKED:
             text = REVOKED_ERROR
         elif text.endswith(OUT_OF_MEMORY):
