@@ -55,7 +55,7 @@ def change_of(
     key: bytes, stored: object, pending: object, base: int, time_ms: int, /
 ) -> Change | None: ...
 def call_command(
-    evaluate: Callable[[Any], Result],
+    overlay: object,
     args: list[bytes],
     resp3: bool,
     database: int,
@@ -64,7 +64,7 @@ def call_command(
     max_value_bytes: int,
     /,
 ) -> bytes | Results | None:
-    """Run a command for a script, by passing each of its operations to ``evaluate``.
+    """Run a command for a script, by evaluating each of its operations on ``overlay``.
 
     Returns:
         The reply, or the results if Python must render them. None if nothing was evaluated, because

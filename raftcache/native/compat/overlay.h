@@ -354,7 +354,7 @@ static PyObject *fetch_entry(Step *step, PyObject *key, Span name)
     Py_XDECREF(value);
     if (entry != NULL
         && (PyDict_SetItem(overlay_slot(overlay, OVERLAY_STORED), key, entry) < 0
-            || PyDict_SetItem(overlay_slot(overlay, OVERLAY_ENTRIES), key, entry) < 0
+            || (entry != Py_None && PyDict_SetItem(overlay_slot(overlay, OVERLAY_ENTRIES), key, entry) < 0)
             || !set_overlay_slot(overlay, OVERLAY_KEY_BYTES,
                                  PyLong_FromLongLong(key_bytes + CHANGE_BYTES + (int64_t)name.length))))
         Py_CLEAR(entry);
@@ -369,11 +369,14 @@ static PyObject *live_entry(Step *step, PyObject *key, Span name)
                                     : PyDict_GetItem(overlay_slot(overlay, OVERLAY_ENTRIES), key);
     if (entry != NULL)
         return Py_NewRef(entry);
-    if (PyDict_GetItem(overlay_slot(overlay, OVERLAY_STORED), key) == NULL)
+    PyObject *stored = PyDict_GetItem(overlay_slot(overlay, OVERLAY_STORED), key);
+    if (stored == NULL)
         entry = fetch_entry(step, key, name);
     if (entry != NULL || PyErr_Occurred())
         return entry;
     state = current_state(step, key);
+    if (state == NULL && stored == Py_None) /* ``fetch_entry`` does not cache a missing key */
+        Py_RETURN_NONE;
     if (state != NULL && pending_field(state, PENDING_EDITS) != Py_None)
         return NULL; /* applying the edits counts toward the CPU cost */
     return PyObject_CallMethodOneArg(overlay, live_name, key);

@@ -3,6 +3,7 @@
 
 #pragma once
 
+#include "overlay.h"
 #include "resp.h"
 
 /* Maximum total size of the arguments, which are copied several times without yielding to the event loop. */
@@ -30,8 +31,8 @@ static int parse_called_args(size_t kind, const Span *args, size_t count, size_t
         == PARSED;
 }
 
-/* Return the result of ``evaluate`` for ``op`` on the key ``name``, or NULL on a Python error. */
-static PyObject *evaluate_called(PyObject *evaluate, Operation op, Span name, int database)
+/* Return the result of ``overlay.evaluate`` for ``op`` on the key ``name``, or NULL on a Python error. */
+static PyObject *evaluate_called(PyObject *overlay, Operation op, Span name, int database)
 {
     Buffer key = {0}, record = {0};
     uint8_t prefix[DATABASE_PREFIX];
@@ -45,7 +46,9 @@ static PyObject *evaluate_called(PyObject *evaluate, Operation op, Span name, in
     free_buffer(&key);
     PyObject *encoded = finish_bytes(&record, ok);
     PyObject *object = encoded == NULL ? NULL : PyObject_CallOneArg(decode_op, encoded);
-    PyObject *result = object == NULL ? NULL : PyObject_CallOneArg(evaluate, object);
+    PyObject *result = object == NULL ? NULL : evaluate_on_overlay(NULL, (PyObject *[]){overlay, object}, 2);
+    if (result == Py_None)
+        Py_SETREF(result, PyObject_CallMethod(overlay, "evaluate", "O", object));
     Py_XDECREF(encoded);
     Py_XDECREF(object);
     return result;

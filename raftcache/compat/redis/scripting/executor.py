@@ -192,7 +192,7 @@ class ScriptCommands:
         written = overlay.written
         if self._native and (self._crosses or not overlay.all_groups):  # C cannot set ``_crosses``
             outcome = core.call_command(
-                overlay.evaluate, args, version == 3, self._database, self._read_only,
+                overlay, args, version == 3, self._database, self._read_only,
                 executor.max_key_bytes, executor.max_value_bytes,
             )  # fmt: skip
         reply = outcome if type(outcome) is bytes else self._call_in_python(version, args, outcome)
