@@ -25,6 +25,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     _add_check(commands.add_parser("check", help="check a history file or recheck a recorded run"))
     simulation = commands.add_parser("sim", help="run a deterministic cluster simulation")
     live = commands.add_parser("run", help="test a real cluster under injected faults")
+    failover = commands.add_parser("failover", help="count client errors in real leader failures")
     mutants = commands.add_parser(
         "mutants", help="inject bugs and verify that the tests detect them"
     )
@@ -40,6 +41,10 @@ def main(arguments: Sequence[str] | None = None) -> int:
         from jepsen_like.live.command import add_arguments as add_run_arguments
 
         add_run_arguments(live)
+    if "failover" in argv[:1]:
+        from jepsen_like.live.failover_command import add_arguments as add_failover_arguments
+
+        add_failover_arguments(failover)
     if "mutants" in argv[:1]:
         from jepsen_like.mutants.command import add_arguments as add_mutant_arguments
 

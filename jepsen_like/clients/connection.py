@@ -6,7 +6,7 @@ import asyncio
 import ssl
 from collections import deque
 from collections.abc import Callable
-from typing import Any, Final, Protocol, cast
+from typing import Any, ClassVar, Final, Protocol, cast
 
 from jepsen_like.clients.target import OutcomeUnknown, Rejected, RequestTimeout
 
@@ -41,8 +41,17 @@ class ReplyParser(Protocol):
         ...
 
 
+class ConnectionObserver(Protocol):
+    def on_write(self, connection: PipelinedConnection, data: bytes) -> None: ...
+
+    def on_replies(self, connection: PipelinedConnection, replies: list[Any]) -> None: ...
+
+
 class PipelinedConnection(asyncio.Protocol):
     """A connection to ``node`` that queues parsed replies."""
+
+    observer: ClassVar[ConnectionObserver | None] = None
+    """Receives the traffic of all connections."""
 
     def __init__(self, node: str, parser: ReplyParser) -> None:
         self.node = node
@@ -69,7 +78,10 @@ class PipelinedConnection(asyncio.Protocol):
             self.abort()
             return
         try:
-            self._enqueue(self._parser.feed(data))
+            replies = self._parser.feed(data)
+            if self.observer is not None:
+                self.observer.on_replies(self, replies)
+            self._enqueue(replies)
         except ValueError as error:
             self._invalid = str(error)
             self.abort()
@@ -88,6 +100,8 @@ class PipelinedConnection(asyncio.Protocol):
 
     def write(self, data: bytes) -> None:
         """Send ``data``, unless the connection has been lost."""
+        if self.observer is not None:
+            self.observer.on_write(self, data)
         if not self.lost:
             self.transport.write(data)
 

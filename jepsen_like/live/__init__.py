@@ -14,6 +14,7 @@ The clients come from ``jepsen_like.clients``.
 - ``injector``: executes a fault schedule.
 - ``run``: one test run, from startup to the verdict.
 - ``command``: ``python -m jepsen_like run``.
+- ``failover_command``: ``python -m jepsen_like failover``.
 - ``check_command``: ``python -m jepsen_like check DIR``.
 
 ``jepsen_like.simulation`` is the counterpart that uses simulated time. Both write the same history

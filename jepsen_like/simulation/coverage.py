@@ -10,6 +10,7 @@ from collections import Counter
 from collections.abc import Sequence
 from typing import Final
 
+from jepsen_like.simulation.invariants.outcomes import EXCEPTIONS
 from jepsen_like.simulation.marks import all_marks
 
 COUNTERS: Final = (
@@ -84,6 +85,10 @@ COUNTERS: Final = (
     "native leak checks",
     "operations",
     "succeeded",
+    "failovers",
+    "failover clients without a replica",
+    "outcomes checked",
+    "outcomes checked in an election",
 )
 """The counters in the order of the summary. Each fault family also has one, ``fault FAMILY``."""
 
@@ -107,6 +112,6 @@ def summary(runs: list[Counter[str]]) -> list[str]:
     if not runs:
         return []
     success_rate = 100.0 * total["succeeded"] / max(1, total["operations"])
-    names = [*COUNTERS, *sorted(name for name in total if name.startswith("fault "))]
+    names = [*COUNTERS, *EXCEPTIONS, *sorted(name for name in total if name.startswith("fault "))]
     lines = [f"  {name:<34} {total[name]:>9} in {reached[name]} runs" for name in names]
     return [*lines, f"  {'success rate':<34} {success_rate:>8.1f}%"]

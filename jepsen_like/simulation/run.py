@@ -6,7 +6,8 @@ A run has these phases:
 2. All faults are healed and stopped nodes are restarted. If membership changed, rebalancing must
    finish, first without the permanently lost nodes and then with them.
 3. Within a few seconds, every node must serve writes and linearizable reads for every group.
-   Operations invoked after that must succeed.
+   The same applies after each of the single ``failovers`` that follow. Operations invoked after
+   that must succeed.
 4. The clients stop, all keys are read through every node, and the replicas must converge.
 5. The history is checked for linearizability and bounded staleness.
 """
@@ -45,6 +46,7 @@ from jepsen_like.simulation.commands.transcripts import TranscriptClient
 from jepsen_like.simulation.disasters.run import DisasterRun
 from jepsen_like.simulation.env.links import WINDOW
 from jepsen_like.simulation.env.scheduler import LivelockError, Scheduler, Violation
+from jepsen_like.simulation.faults.failovers import fail_over
 from jepsen_like.simulation.faults.injector import Injector
 from jepsen_like.simulation.faults.membership import DEAD_NODE_TIMEOUT_S, ZONE_LAYOUTS
 from jepsen_like.simulation.focus import (
@@ -57,6 +59,7 @@ from jepsen_like.simulation.focus import (
 )
 from jepsen_like.simulation.invariants.delivery import DeliveryChecker
 from jepsen_like.simulation.invariants.leaks import NativeMemoryTracker
+from jepsen_like.simulation.invariants.outcomes import OutcomeChecker
 from jepsen_like.simulation.invariants.placement import check_plans
 from jepsen_like.simulation.invariants.raft import InvariantChecker
 from jepsen_like.simulation.invariants.replica_fuzzer import fuzz_replica
@@ -187,6 +190,7 @@ class SimRun:
     marks: Marks
     cluster: Cluster
     invariants: InvariantChecker
+    outcomes: OutcomeChecker
     target: SimTarget
     clients: WorkerPool
     contention: ContentionWorkload
@@ -238,6 +242,7 @@ class SimRun:
                 not self.marks.suspended and draw() < LATE_STEP_PROBABILITY
             )
         self.invariants = InvariantChecker(self.cluster)
+        self.outcomes = OutcomeChecker(self.cluster, self.marks)
         delivery = DeliveryChecker(scheduler.violation)
         self.invariants.state_checker.node_listeners.append(delivery.on_node)
         small = self.cluster.small_memory
@@ -296,7 +301,8 @@ class SimRun:
         # Buggify can also cause requests to be rejected.
         if not self.faults and not self.options.buggify:
             restore_throughput()
-            for client in self.strict:
+            self._expect_definite_outcomes()
+            for client in () if self.options.failovers else self.strict:
                 client.expect_success()
         scheduler.run(self.options.seconds)
         injector.end()
@@ -319,6 +325,12 @@ class SimRun:
             cluster.start(excluded)
         self._check_recovery(cluster.names)
         self._wait_until_settled()
+        self._expect_definite_outcomes()
+        for number in range(self.options.failovers):
+            if self.options.slowness < max(SLOWNESS) and fail_over(self, number):
+                self._check_recovery(cluster.names)
+                self._wait_until_settled()
+                self._expect_definite_outcomes()
         # At the highest latency, contending transactions may time out.
         for client in self.strict if self.options.slowness < max(SLOWNESS) else ():
             client.expect_success()
@@ -343,6 +355,12 @@ class SimRun:
             self.invariants.check_leaks()
         if self.options.focus and not scheduler.violations:
             fuzz_replica(cluster)
+
+    def _expect_definite_outcomes(self) -> None:
+        """Check the clients of all members, unless the latency alone can cause timeouts."""
+        self.outcomes.failed = None
+        if self.options.slowness < max(SLOWNESS):
+            self.outcomes.cover(self.cluster.member_list())
 
     def _settle(self) -> None:
         """Check recovery and rebalancing without the permanently lost nodes, then revive them."""
@@ -416,6 +434,7 @@ class SimRun:
 
     def _check(self) -> None:
         self.target.update_health()
+        self.outcomes.sample_leaders()
         self.invariants.check()
         if not self._ready.issuperset(self.cluster.initial_members):
             nodes = self.cluster.nodes.items()
@@ -577,6 +596,7 @@ def _run(
             patch.object(sys, "unraisablehook", partial(_on_unraisable, sim_run.scheduler)),
             metering,
             recording,
+            sim_run.outcomes.observing() if type(sim_run) is SimRun else nullcontext(),
         ):
             sim_run.execute()
     except LivelockError:

@@ -7,6 +7,7 @@ internals of a node.
 - ``registry``: the workloads by name, with the node settings that they need.
 - ``self_checking``: clients that verify ``SCAN`` and TTLs on their own keys.
 - ``strict``: base classes of the clients whose requests must succeed after recovery.
+- ``counters``: clients that stay on one node during a failover, and know each reply.
 - ``queues``: lists used as queues, with blocking consumers.
 - ``ledgers``: scripts that modify collections concurrently with other writers.
 - ``pipelines``: list-append across groups with scripts and transactions, checked for cycles.

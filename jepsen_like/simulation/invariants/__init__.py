@@ -18,6 +18,7 @@
 - ``read_sets``: the keys that a script has read were all current at one instant of its request.
 - ``freshness``: every read observes a sufficiently recent log index.
 - ``at_most_once``: no write is applied more often than clients submitted it.
+- ``outcomes``: during a single fault, the clients of the other nodes get definite outcomes.
 - ``monotonic_time``: the Unix time that all nodes share never decreases noticeably on any node.
 - ``memory``: the memory budgets of a node's groups never exceed its capacity.
 - ``budgets``: no log entry or event-loop iteration exceeds its limit on work.

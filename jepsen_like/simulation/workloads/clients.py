@@ -69,12 +69,19 @@ class WorkerPool:
         self._target.spawn(self._housekeeping(), sends_requests=False)
         if self._load.burst_s:
             self._target.spawn(self._run_bursts(), sends_requests=False)
-        self._start_workers()
+        self._start_workers(self._shared)
 
     def stop_workers(self) -> None:
         """Make the current workers exit after their in-flight operations."""
         for worker in self._workers:
             worker.stopped = True
+
+    def send_at_once(self, seconds: float) -> None:
+        """Replace the workers with ones that send without delays for ``seconds``, and then exit."""
+        self.stop_workers()
+        pace = replace(self._shared.pace, rate=0.0, attempt_timeout_s=ATTEMPT_TIMEOUT_S)
+        self._start_workers(replace(self._shared, pace=pace))
+        self._scheduler.call_later(seconds, self.stop_workers)
 
     def expect_success(self) -> None:
         """Require success, and replace the workers, whose connections may be silently broken."""
@@ -83,14 +90,14 @@ class WorkerPool:
         relaxed_pace = replace(self._shared.pace, attempt_timeout_s=ATTEMPT_TIMEOUT_S)
         strict = _ExpectSuccess(self._scheduler)
         self._shared = replace(self._shared, measurements=strict, pace=relaxed_pace)
-        self._start_workers()
+        self._start_workers(self._shared)
 
     def stop(self) -> None:
         """Stop issuing requests. In-flight operations still complete."""
         self._stopped = True
         self.stop_workers()
 
-    def _start_workers(self) -> None:
+    def _start_workers(self, shared: WorkerContext) -> None:
         """Start new workers, whose unique numbers prefix their values and idempotency keys."""
         first = len(self._workers)
         target = self._target
@@ -100,7 +107,7 @@ class WorkerPool:
             protocol = protocols[number % len(protocols)]
             workload = Workload(number, rng, self._keys, target, protocol, self._workloads)
             stride = STRIDE
-            worker = Worker(number, stride, protocol, rng, self._shared, workload)
+            worker = Worker(number, stride, protocol, rng, shared, workload)
             self._workers.append(worker)
             target.spawn(worker.run())
 

@@ -1,0 +1,112 @@
+"""Checker that a client gets a definite outcome if its node stays with a majority.
+
+It inspects every reply to every client, while there is at most one fault (see ``failovers``). Only
+``EXCEPTIONS`` permit an unknown outcome. ``SimTarget.detect_hang`` covers missing replies.
+"""
+
+from __future__ import annotations
+
+import math
+import re
+from collections.abc import Collection, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from typing import Any, Final
+from unittest.mock import patch
+from weakref import WeakKeyDictionary
+
+from jepsen_like.clients.connection import REQUEST_TIMEOUT_S, PipelinedConnection
+from jepsen_like.simulation.cluster import Cluster
+from jepsen_like.simulation.marks import Marks
+from jepsen_like.workloads.counters import reports_unknown
+
+NO_LEADER: Final = "unknown: no leader before timeout"
+MARKED: Final = {
+    "receipt omits an oversized reply": "unknown: oversized reply",
+    "receipts discarded before resolution": "unknown: discarded receipts",
+}
+"""The exception that each coverage mark permits for the requests in flight."""
+EXCEPTIONS: Final = (NO_LEADER, *MARKED.values())
+RESOLUTION_S: Final = 0.25
+"""Time for which all groups need a leader before a timeout. Shorter timeouts are not checked."""
+EARLY_TIMEOUT: Final = 0.9
+"""Fraction of its timeout after which a request may expire, because a batch has one deadline."""
+_TIMEOUT_MS: Final = re.compile(rb"[?&]timeout=(\d+)ms")
+
+
+@dataclass(slots=True)
+class _Request:
+    """What a client has sent on a connection without a reply in between."""
+
+    sent_at: float
+    data: bytes = b""
+    answered: bool = False
+
+    @property
+    def timeout_s(self) -> float:
+        found = _TIMEOUT_MS.search(self.data)
+        return int(found[1]) / 1000 if found else REQUEST_TIMEOUT_S
+
+
+class OutcomeChecker:
+    def __init__(self, cluster: Cluster, marks: Marks) -> None:
+        self._cluster, self._scheduler, self._marks = cluster, cluster.scheduler, marks
+        self._requests: WeakKeyDictionary[PipelinedConnection, _Request] = WeakKeyDictionary()
+        self._since: dict[str, float] = {}
+        """The time from which the requests to each node are checked."""
+        self._leaderless_at = -math.inf
+        self.failed: str | None = None
+        """The node that is down, paused or isolated, and so does not count as a leader."""
+
+    def cover(self, nodes: Collection[str]) -> None:
+        """Check only the clients of ``nodes`` from now on."""
+        self._since = {name: self._since.get(name, self._scheduler.now) for name in nodes}
+
+    def sample_leaders(self) -> None:
+        """Record whether a group has no working leader. Call this at short intervals."""
+        leaders = map(self._cluster.leader, range(self._cluster.groups))
+        if self._since and any(leader in (None, self.failed) for leader in leaders):
+            self._leaderless_at = self._scheduler.now
+
+    @contextmanager
+    def observing(self) -> Iterator[None]:
+        with patch.object(PipelinedConnection, "observer", self):
+            yield
+
+    def on_write(self, connection: PipelinedConnection, data: bytes) -> None:
+        request = self._requests.get(connection)
+        if request is None or request.answered:
+            request = self._requests[connection] = _Request(self._scheduler.now)
+        request.data += data
+
+    def on_replies(self, connection: PipelinedConnection, replies: list[Any]) -> None:
+        if not replies or (request := self._requests.get(connection)) is None:
+            return
+        first, request.answered = not request.answered, True
+        since = self._since.get(connection.node, math.inf)
+        if request.sent_at < since or request.timeout_s < RESOLUTION_S:
+            return
+        counts = self._cluster.counts
+        counts["outcomes checked"] += first
+        counts["outcomes checked in an election"] += first and request.sent_at < self._leaderless_at
+        if not reports_unknown(replies):
+            return
+        if (exception := self._exception_for(request)) is not None:
+            counts[exception] += 1
+        else:
+            self._scheduler.violation(
+                "unknown outcome with a majority",
+                f"{request.data[:300]!r}, sent to {connection.node} at {request.sent_at:.6f},"
+                f" returned {str(replies)[:300]}; last without a leader: {self._leaderless_at:.2f}",
+            )
+
+    def _exception_for(self, request: _Request) -> str | None:
+        now = self._scheduler.now
+        timed_out = now >= request.sent_at + EARLY_TIMEOUT * request.timeout_s
+        deadline = min(now, request.sent_at + request.timeout_s)
+        if timed_out and self._leaderless_at > deadline - RESOLUTION_S:
+            return NO_LEADER
+        for name, exception in MARKED.items():
+            if self._marks.last_reached_at.get(name, -math.inf) >= request.sent_at:
+                return exception
+        return None
