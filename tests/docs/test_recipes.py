@@ -16,7 +16,7 @@ import pytest
 from raftcache.config import load
 from raftcache.testing.local_cluster import ClusterSpec, LocalCluster
 from raftcache.testing.ports import free_ports
-from tests.support.clients.runner import Example, command_for
+from tests.support.clients.runner import Example
 from tests.support.clients.runner import run as run_use
 from tests.support.docs.commands import (
     PYTHON,
@@ -221,41 +221,6 @@ while work_once("ann", done.append, 0.01):
     pass
 assert done == ["first", "second"]
 """
-CELERY = """
-import sys
-
-import redis
-from redis._parsers import BaseParser
-from redis.client import Pipeline
-
-
-def fail_once(pipeline):
-    Pipeline.execute = execute
-    raise BaseParser.parse_error(sys.argv[1])
-
-
-def fetch_during_failover():
-    "Return the number of copies of a job that the server has after a worker has fetched it."
-    server = redis.Redis(port=6379)
-    server.delete("celery", "unacked", "unacked_index")
-    app.send_task("job")
-    with app.connection() as broker:
-        channel = broker.channel()
-        Pipeline.execute = fail_once
-        try:
-            channel.basic_consume("celery", False, lambda message: None, "worker")
-            broker.drain_events(timeout=30)
-        except ResponseError:
-            pass
-        assert Pipeline.execute is execute
-        return server.llen("celery") + server.hlen("unacked")
-
-
-execute = Pipeline.execute
-assert fetch_during_failover() == 1
-Channel.QoS = QoS
-assert fetch_during_failover() == 0, "Celery no longer needs the workaround"
-"""
 TRANSFER = """
 import contextlib
 
@@ -299,7 +264,7 @@ def http_program(page: str, language: str) -> str:
     return "\n".join(
         block.text
         for block in blocks(page, language)
-        if block.heading not in (*RECIPE_CHECKS, "redis-py", "Express", "Celery")
+        if block.heading not in (*RECIPE_CHECKS, "redis-py", "Express")
     )
 
 
@@ -400,13 +365,6 @@ def test_recipe_survives_node_failure(
     path.write_text(recipe(heading) + worker + RUN_WORKERS)
     result = run_use(Example(path, heading, "", None), failover_cluster)
     assert result.works, result.output
-
-
-@pytest.mark.e2e
-@pytest.mark.parametrize("error", ["UNCERTAIN outcome unknown", "CLUSTERDOWN no leader"])
-def test_celery_recipe_keeps_job_that_celery_alone_loses(error: str, cluster: LocalCluster) -> None:
-    text = with_cluster_ports(cluster, recipe("Celery") + CELERY)
-    subprocess.run([*command_for(Path("recipe.py"), text), error], check=True, timeout=60)
 
 
 @pytest.mark.e2e

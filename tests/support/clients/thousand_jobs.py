@@ -1,8 +1,8 @@
 """Runner for the ``jobs`` programs: 1,000 jobs, while workers and nodes are terminated.
 
-With the argument ``enqueue``, the program enqueues the numbers 0 to 999, retrying each until it is
-acknowledged. With ``work``, it runs a worker whose jobs append their numbers to the file ``done``.
-All processes connect to the first node.
+With the argument ``enqueue``, the program enqueues the numbers 0 to 999. With ``work``, it runs a
+worker whose jobs append their numbers to the file ``done``. All processes connect to the first
+node.
 """
 
 from __future__ import annotations
@@ -36,6 +36,7 @@ def run(command: Sequence[str | Path], cluster: LocalCluster, *, harsh: bool) ->
 
     Args:
         harsh: Send workers SIGKILL instead of SIGTERM, and also kill the node that they use.
+            Otherwise, the run also fails if a worker exits on its own.
     """
     with TemporaryDirectory() as name, Path(name, "output").open("a+") as output:
         started: list[subprocess.Popen[bytes]] = []
@@ -51,12 +52,14 @@ def run(command: Sequence[str | Path], cluster: LocalCluster, *, harsh: bool) ->
         done, victims = Path(name, "done"), cycle((1, 0, 2) if harsh else (1, 2))
         done.touch()
         missing, faults, deadline = set(range(JOBS)), 0, time.monotonic() + STALL_TIMEOUT_S
+        signaled, crashed = set[int](), set[int]()
         try:
             start("enqueue")
             workers = [start("work") for _ in range(WORKERS)]
             while missing and time.monotonic() < deadline:
                 time.sleep(0.05)
-                workers = [x if x.poll() is None else start("work") for x in workers]
+                crashed |= {x.pid for x in workers if x.poll() is not None} - signaled
+                workers = [x if x.returncode is None else start("work") for x in workers]
                 if missing & (numbers := {*map(int, done.read_text().split("\n")[:-1])}):
                     missing, deadline = missing - numbers, time.monotonic() + STALL_TIMEOUT_S
                 if JOBS - len(missing) < (faults + 1) * JOBS_PER_FAULT:
@@ -65,6 +68,7 @@ def run(command: Sequence[str | Path], cluster: LocalCluster, *, harsh: bool) ->
                     _kill_and_restart(cluster, next(victims))
                 else:
                     worker = workers[faults // 2 % WORKERS]
+                    signaled.add(worker.pid)
                     worker.send_signal(signal.SIGKILL if harsh else signal.SIGTERM)
         finally:
             for process in started:
@@ -73,7 +77,7 @@ def run(command: Sequence[str | Path], cluster: LocalCluster, *, harsh: bool) ->
                 process.wait()
         output.seek(0)
         report = f"{output.read()[-8000:]}\n{faults} faults; missing jobs: {sorted(missing)[:20]}"
-    return not missing, report
+    return not missing and (harsh or not crashed), f"{report}; {len(crashed)} workers crashed"
 
 
 def _kill_and_restart(cluster: LocalCluster, position: int) -> None:

@@ -1,9 +1,8 @@
-"""redis-py's cluster client: topology discovery, with a retry after UNCERTAIN."""
+"""redis-py's cluster client: topology discovery."""
 
 from concurrent.futures import ThreadPoolExecutor
 
 from redis.cluster import ClusterNode, RedisCluster
-from redis.exceptions import ResponseError
 
 nodes = [ClusterNode("127.0.0.1", port) for port in (6379, 6380, 6381)]
 cache = RedisCluster(startup_nodes=nodes, socket_timeout=2)
@@ -12,13 +11,7 @@ running = True
 
 def simulate_user(user: str) -> None:
     while running:
-        try:
-            cache.set(user, "here")
-        except ResponseError as error:
-            # If leadership moved after discovery, a surviving node forwards to the killed one.
-            if not str(error).startswith("UNCERTAIN"):
-                raise
-            cache.set(user, "here")
+        cache.set(user, "here")
         assert cache.get(user) == b"here"
 
 

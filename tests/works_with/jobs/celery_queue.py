@@ -22,10 +22,5 @@ def record_job(number: int) -> None:
 if sys.argv[1] == "work":
     app.worker_main(["worker", "--concurrency=1", "--without-mingle"])
 else:
-    number = 0
-    while number < 1000:
-        try:
-            record_job.delay(number)
-            number += 1
-        except Exception:
-            time.sleep(0.1)
+    for number in range(1000):
+        record_job.delay(number)

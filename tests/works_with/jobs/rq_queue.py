@@ -1,11 +1,11 @@
-"""RQ: workers and their node killed."""
+"""RQ: workers stopped, other nodes killed."""
 
 import sys
 import time
 from pathlib import Path
 
 import redis
-from rq import Queue, Retry, SimpleWorker
+from rq import Queue, SimpleWorker
 
 connection = redis.Redis.from_url("redis://127.0.0.1:6379")
 queue = Queue(connection=connection)
@@ -18,14 +18,7 @@ def record_job(number: int) -> None:
 
 
 if sys.argv[1] == "work":
-    # Jobs of dead workers are retried after 1 to 2 minutes if they set ``retry``.
-    fast_recovery = {"maintenance_interval": 2, "worker_ttl": 17}
-    SimpleWorker([queue], connection=connection, **fast_recovery).work(logging_level="WARNING")
+    SimpleWorker([queue], connection=connection).work(logging_level="WARNING")
 else:
-    number = 0
-    while number < 1000:
-        try:
-            queue.enqueue("__main__.record_job", number, retry=Retry(10), job_timeout=5)
-            number += 1
-        except Exception:
-            time.sleep(0.1)
+    for number in range(1000):
+        queue.enqueue("__main__.record_job", number)

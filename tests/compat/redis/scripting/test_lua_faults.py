@@ -14,7 +14,6 @@ CALLS_PER_CLIENT = 60
 
 @pytest.mark.parametrize("fault", ["none", "transfer", "isolate", "crash"])
 def test_acknowledged_script_is_applied_exactly_once(fault: str) -> None:
-    """Scripts whose outcome is unknown may or may not be applied."""
     stage = Stage(groups=GROUPS)
     key = stage.key_of(1)
     leader = stage.leader(1)
@@ -32,14 +31,8 @@ def test_acknowledged_script_is_applied_exactly_once(fault: str) -> None:
     elif fault == "crash":
         stage.cluster.crash(leader, power=False)
     replies = [reply for client in clients for reply in client.replies(CALLS_PER_CLIENT)]
-    acknowledged = sum(reply[:1] == b":" for reply in replies)
-    uncertain = sum(reply.startswith(b"-UNCERTAIN") for reply in replies)
-    rejected = len(replies) - acknowledged - uncertain
-    assert acknowledged > CALLS_PER_CLIENT and rejected <= (
-        0 if fault in ("none", "transfer") else CALLS_PER_CLIENT
-    )
-    found = int(clients[0].pipeline(("GET", key))[0].split(b"\r\n")[1])
-    assert acknowledged <= found <= acknowledged + uncertain
+    assert {reply[:1] for reply in replies} == {b":"}
+    assert int(clients[0].pipeline(("GET", key))[0].split(b"\r\n")[1]) == len(replies)
 
 
 def test_script_reads_previously_acknowledged_write() -> None:
