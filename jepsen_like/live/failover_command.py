@@ -80,7 +80,7 @@ class FailoverRun:
     async def _fail_over(self, number: int, fault: str) -> None:
         system, group = self._system, self._rng.randrange(NODES)
         victim, slots = await self._leader(group), SlotMap(NODES)
-        print(f"{number + 1}: {fault} {victim}, the leader of group {group}", flush=True)
+        print(f"{time.strftime('%X')} {fault} {victim}, the leader of group {group}", flush=True)
         groups = (group, (group + self._rng.randrange(1, NODES)) % NODES)
         clients = [
             CounterClient(kind, node, system.address, slots, groups, f"failover{number}")

@@ -53,6 +53,7 @@ class _Shrinker:
     def shrink(self) -> None:
         self._truncate_after_violation()
         self._try_candidate(self.best.faults, replace(self.best.options, buggify=0.0))
+        self._try_candidate(self.best.faults, replace(self.best.options, failovers=0))
         self._remove_faults()
         self._shorten_faults()
         self._shorten_run()

@@ -17,6 +17,7 @@ from typing import Final
 import pytest
 
 from jepsen_like.live import command as live_command
+from jepsen_like.live import failover_command
 from jepsen_like.mutants import command as mutants_command
 from jepsen_like.mutants.mutant import load_mutants
 from jepsen_like.simulation import command as sim_command
@@ -33,7 +34,12 @@ BENCHMARKS: Final = "docs/development/benchmarking.md"
 
 
 def test_harness_commands_have_valid_flags() -> None:
-    subcommands = {"sim": sim_command, "run": live_command, "mutants": mutants_command}
+    subcommands = {
+        "sim": sim_command,
+        "run": live_command,
+        "failover": failover_command,
+        "mutants": mutants_command,
+    }
     lines = [*shell_lines(SIMULATOR), *shell_lines(HARNESS), *shell_lines(RESULTS)]
     lines += re.findall(r"`(python -m jepsen_like .*?)`", read("jepsen_like/README.md"))
     for line in lines:

@@ -1,0 +1,62 @@
+"""Tests that the check for definite outcomes permits only its exceptions."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from jepsen_like.clients.connection import PipelinedConnection
+from jepsen_like.clients.http_connection import Response
+from jepsen_like.clients.memcached_protocol import Frame
+from jepsen_like.clients.resp import Error, RespReader
+from jepsen_like.simulation.cluster import Cluster
+from jepsen_like.simulation.env.scheduler import Scheduler
+from jepsen_like.simulation.invariants.outcomes import EXCEPTIONS, MARKED, OutcomeChecker
+from jepsen_like.simulation.marks import Marks, all_marks
+from jepsen_like.workloads.counters import reports_unknown
+
+
+@pytest.mark.parametrize(
+    ("event", "event_at", "reply_at", "permitted"),
+    [
+        pytest.param("no leader", 1.9, 2.0, True, id="no leader before the timeout"),
+        pytest.param("no leader", 1.4, 1.5, False, id="before the timeout"),
+        pytest.param("no leader", 1.4, 2.0, False, id="leader elected in time"),
+        *((name, 1.4, 1.5, True) for name in MARKED),
+        *((name, 0.9, 1.5, False) for name in MARKED),
+    ],
+)
+def test_unknown_outcome_needs_an_exception(
+    event: str, event_at: float, reply_at: float, permitted: bool
+) -> None:
+    scheduler = Scheduler("outcomes")
+    cluster = Cluster(scheduler, 3, 1, durable_mode=False)
+    marks = Marks(0, 0.0, lambda: scheduler.now)
+    checker, connection = OutcomeChecker(cluster, marks), PipelinedConnection("n1", RespReader())
+    checker.cover(["n1"])
+    scheduler.call_at(1.0, checker.on_write, connection, b"INCR a\r\n")
+    if event in MARKED:
+        assert event in all_marks()
+        scheduler.call_at(event_at, marks.mark, event)
+    else:
+        scheduler.call_at(event_at, checker.sample_leaders)
+    scheduler.run(reply_at)
+    with checker.observing():
+        connection.data_received(b"-UNCERTAIN outcome\r\n")
+    assert len(scheduler.violations) == (not permitted)
+    assert sum(cluster.counts[name] for name in EXCEPTIONS) == permitted
+
+
+@pytest.mark.parametrize(
+    "reply",
+    [
+        [1, Error(b"UNCERTAIN outcome")],
+        Response(504, {}, b""),
+        Response(200, {}, b'{"results":[{"code":200},{"code":504}]}'),
+        (b"SERVER_ERROR outcome unknown: reason",),
+        Frame(1, value=b"SERVER_ERROR outcome unknown: reason", status=0x84),
+    ],
+)
+def test_unknown_outcome_is_recognized_in_every_protocol(reply: Any) -> None:
+    assert reports_unknown(reply)
