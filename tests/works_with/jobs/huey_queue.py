@@ -19,10 +19,5 @@ def record_job(number: int) -> None:
 if sys.argv[1] == "work":
     huey.create_consumer(workers=1, periodic=False, graceful_signal="TERM").run()
 else:
-    number = 0
-    while number < 1000:
-        try:
-            record_job(number)
-            number += 1
-        except Exception:
-            time.sleep(0.1)
+    for number in range(1000):
+        record_job(number)

@@ -19,10 +19,5 @@ if ARGV[0] == "work"
   Sidekiq::CLI.instance.parse(%w[--require /dev/null --concurrency 2])
   Sidekiq::CLI.instance.run(boot_app: false)
 else
-  1000.times do |number|
-    RecordJob.perform_async(number)
-  rescue Redis::BaseError
-    sleep 0.1
-    retry
-  end
+  1000.times { |number| RecordJob.perform_async(number) }
 end
