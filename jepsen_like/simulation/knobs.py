@@ -250,6 +250,10 @@ FREQUENT_PROBABILITY: Final = 0.5
 """Probability of reducing a limit that is in focus, rarely reached, or cheap to reduce."""
 
 
+def is_reduced(module: str, limit: str) -> bool:
+    return bool(getattr(import_module(f"raftcache.{module}"), limit) == KNOBS[module][limit])
+
+
 def restore_throughput() -> None:
     """Restore the production values of ``THROUGHPUT_KNOBS`` for the rest of the run."""
     for (module, limit), value in THROUGHPUT_KNOBS.items():

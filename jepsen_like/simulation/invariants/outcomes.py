@@ -17,16 +17,27 @@ from weakref import WeakKeyDictionary
 
 from jepsen_like.clients.connection import REQUEST_TIMEOUT_S, PipelinedConnection
 from jepsen_like.simulation.cluster import Cluster
+from jepsen_like.simulation.knobs import is_reduced
 from jepsen_like.simulation.marks import Marks
 from jepsen_like.workloads.counters import reports_unknown
 
 NO_LEADER: Final = "unknown: no leader before timeout"
+OVERSIZED: Final = "unknown: oversized reply"
+DISCARDED: Final = "unknown: discarded receipts"
+EXCEPTIONS: Final = (NO_LEADER, OVERSIZED, DISCARDED)
+_RECEIPTS: Final = "cluster.replica.receipts"
+_VOTES: Final = "cache.engine.vote_receipts"
 MARKED: Final = {
-    "receipt omits an oversized reply": "unknown: oversized reply",
-    "receipts discarded before resolution": "unknown: discarded receipts",
+    "receipt omits an oversized reply": (OVERSIZED, _RECEIPTS, "MAX_REPLY_BYTES"),
+    "transaction reply too large for its receipt": (OVERSIZED, _VOTES, "MAX_RESULT_BYTES"),
+    "receipts discarded before resolution": (DISCARDED, _RECEIPTS, "MAX_RETAINED_BYTES"),
+    "transaction receipts discarded": (DISCARDED, _VOTES, "MAX_BYTES"),
 }
-"""The exception that each coverage mark permits for the requests in flight."""
-EXCEPTIONS: Final = (NO_LEADER, *MARKED.values())
+"""The exception that each coverage mark permits for the requests in flight, and its knob.
+
+Simulated clients never reach a production limit. The run must therefore have reduced the knob, or
+have installed a snapshot, which has no receipts.
+"""
 RESOLUTION_S: Final = 0.25
 """Time for which all groups need a leader before a timeout. Shorter timeouts are not checked."""
 EARLY_TIMEOUT: Final = 0.9
@@ -39,6 +50,8 @@ class _Request:
     """What a client has sent on a connection without a reply in between."""
 
     sent_at: float
+    snapshots: int
+    """Number of snapshots that had been installed by then."""
     data: bytes = b""
     answered: bool = False
 
@@ -76,7 +89,8 @@ class OutcomeChecker:
     def on_write(self, connection: PipelinedConnection, data: bytes) -> None:
         request = self._requests.get(connection)
         if request is None or request.answered:
-            request = self._requests[connection] = _Request(self._scheduler.now)
+            snapshots = self._cluster.counts["snapshots installed"]
+            request = self._requests[connection] = _Request(self._scheduler.now, snapshots)
         request.data += data
 
     def on_replies(self, connection: PipelinedConnection, replies: list[Any]) -> None:
@@ -106,7 +120,9 @@ class OutcomeChecker:
         deadline = min(now, request.sent_at + request.timeout_s)
         if timed_out and self._leaderless_at > deadline - RESOLUTION_S:
             return NO_LEADER
-        for name, exception in MARKED.items():
-            if self._marks.last_reached_at.get(name, -math.inf) >= request.sent_at:
+        installed = self._cluster.counts["snapshots installed"] > request.snapshots
+        for name, (exception, module, limit) in MARKED.items():
+            possible = is_reduced(module, limit) or (installed and exception == DISCARDED)
+            if possible and self._marks.last_reached_at.get(name, -math.inf) >= request.sent_at:
                 return exception
         return None

@@ -13,6 +13,7 @@ from jepsen_like.clients.resp import Error, RespReader
 from jepsen_like.simulation.cluster import Cluster
 from jepsen_like.simulation.env.scheduler import Scheduler
 from jepsen_like.simulation.invariants.outcomes import EXCEPTIONS, MARKED, OutcomeChecker
+from jepsen_like.simulation.knobs import KNOBS
 from jepsen_like.simulation.marks import Marks, all_marks
 from jepsen_like.workloads.counters import reports_unknown
 
@@ -27,8 +28,14 @@ from jepsen_like.workloads.counters import reports_unknown
         *((name, 0.9, 1.5, False) for name in MARKED),
     ],
 )
+@pytest.mark.parametrize("reduced", [False, True])
 def test_unknown_outcome_needs_an_exception(
-    event: str, event_at: float, reply_at: float, permitted: bool
+    event: str,
+    event_at: float,
+    reply_at: float,
+    permitted: bool,
+    reduced: bool,
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     scheduler = Scheduler("outcomes")
     cluster = Cluster(scheduler, 3, 1, durable_mode=False)
@@ -38,6 +45,10 @@ def test_unknown_outcome_needs_an_exception(
     scheduler.call_at(1.0, checker.on_write, connection, b"INCR a\r\n")
     if event in MARKED:
         assert event in all_marks()
+        _, module, limit = MARKED[event]
+        if reduced:
+            monkeypatch.setattr(f"raftcache.{module}.{limit}", KNOBS[module][limit])
+        permitted &= reduced
         scheduler.call_at(event_at, marks.mark, event)
     else:
         scheduler.call_at(event_at, checker.sample_leaders)
