@@ -102,9 +102,9 @@ class LeaderHints:
             return self._unreachable[group] >= MAX_UNREACHABLE_CHECKS
         return all((group, node) in self._no_leader_reports for node in connected)
 
-    def on_not_applied(self, group: int) -> None:
-        """Forget the leader after a failed attempt, unless a local replica tracks it."""
-        if group not in self._replicas:
+    def on_not_applied(self, node: str, group: int) -> None:
+        """Forget that ``node`` leads ``group``, unless a local replica tracks the leader."""
+        if group not in self._replicas and self._topology.leaders[group] == node:
             self._topology.set_leader(group, None)
 
     def on_rejection(self, node: str, group: int, leader: str, no_leader_expected: bool) -> None:

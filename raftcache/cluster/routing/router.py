@@ -460,7 +460,7 @@ class Router:
             batch.needs_leader = True
             self._dispatch(batch)
         else:
-            self.leaders.on_not_applied(batch.group)
+            self.leaders.on_not_applied(batch.sent_to, batch.group)
             if outcome is ProposalOutcome.UNKNOWN and not (batch.idempotent or batch.attempt):
                 self._finish_all(batch, _UNKNOWN)
                 return

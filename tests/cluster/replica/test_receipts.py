@@ -189,3 +189,16 @@ def test_write_of_disconnected_client_is_not_resubmitted(stage: Stage) -> None:
     stage.until(lambda: bool(results))
     assert results[0].status is Status.UNAVAILABLE
     assert stage.read(KEY, via).status is Status.NOT_FOUND
+
+
+def test_node_without_replica_resolves_all_batches_after_one_election() -> None:
+    stage = Stage(durable=False, size=5, groups=1, replication=3)
+    via = next(name for name, node in stage.cluster.nodes.items() if not node.replicas)
+    stage.write(Incr(KEY), via)
+    stage.isolate(stage.leader(0))
+    pending = []
+    for _ in range(10):
+        pending.append(send(stage, via, [Incr(KEY)]))
+        stage.wait(0.005)
+    assert stage.until(lambda: all(pending)) < 1.0
+    assert sorted(count_in(result) for (result,) in pending) == [*range(2, 12)]
