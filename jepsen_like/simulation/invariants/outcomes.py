@@ -39,7 +39,7 @@ Simulated clients never reach a production limit. The run must therefore have re
 have installed a snapshot, which has no receipts.
 """
 RESOLUTION_S: Final = 0.25
-"""Time for which all groups need a leader before a timeout. Shorter timeouts are not checked."""
+"""Time for which all groups need a leader before a timeout."""
 EARLY_TIMEOUT: Final = 0.9
 """Fraction of its timeout after which a request may expire, because a batch has one deadline."""
 _TIMEOUT_MS: Final = re.compile(rb"[?&]timeout=(\d+)ms")
@@ -59,6 +59,9 @@ class _Request:
     def timeout_s(self) -> float:
         found = _TIMEOUT_MS.search(self.data)
         return int(found[1]) / 1000 if found else REQUEST_TIMEOUT_S
+
+    def timed_out(self, now: float) -> bool:
+        return now >= self.sent_at + EARLY_TIMEOUT * self.timeout_s
 
 
 class OutcomeChecker:
@@ -98,8 +101,10 @@ class OutcomeChecker:
             return
         first, request.answered = not request.answered, True
         since = self._since.get(connection.node, math.inf)
-        if request.sent_at < since or request.timeout_s < RESOLUTION_S:
+        if request.sent_at < since:
             return
+        if request.timeout_s < REQUEST_TIMEOUT_S and request.timed_out(self._scheduler.now):
+            return  # the client's own timeout, as short as 1 ms, leaves no time for a failover
         counts = self._cluster.counts
         counts["outcomes checked"] += first
         counts["outcomes checked in an election"] += first and request.sent_at < self._leaderless_at
@@ -116,9 +121,8 @@ class OutcomeChecker:
 
     def _exception_for(self, request: _Request) -> str | None:
         now = self._scheduler.now
-        timed_out = now >= request.sent_at + EARLY_TIMEOUT * request.timeout_s
         deadline = min(now, request.sent_at + request.timeout_s)
-        if timed_out and self._leaderless_at > deadline - RESOLUTION_S:
+        if request.timed_out(now) and self._leaderless_at > deadline - RESOLUTION_S:
             return NO_LEADER
         installed = self._cluster.counts["snapshots installed"] > request.snapshots
         for name, (exception, module, limit) in MARKED.items():
