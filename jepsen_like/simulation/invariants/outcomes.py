@@ -40,8 +40,8 @@ have installed a snapshot, which has no receipts.
 """
 RESOLUTION_S: Final = 0.25
 """Time for which all groups need a leader before a timeout."""
-EARLY_TIMEOUT: Final = 0.9
-"""Fraction of its timeout after which a request may expire, because a batch has one deadline."""
+EARLY_S: Final = 0.04
+"""Time by which a request may expire early, because clocks drift and a batch has one deadline."""
 _TIMEOUT_MS: Final = re.compile(rb"[?&]timeout=(\d+)ms")
 
 
@@ -61,7 +61,7 @@ class _Request:
         return int(found[1]) / 1000 if found else REQUEST_TIMEOUT_S
 
     def timed_out(self, now: float) -> bool:
-        return now >= self.sent_at + EARLY_TIMEOUT * self.timeout_s
+        return now >= self.sent_at + self.timeout_s - EARLY_S
 
 
 class OutcomeChecker:
