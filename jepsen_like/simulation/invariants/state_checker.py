@@ -229,6 +229,7 @@ class StateChecker:
         deadline: float,
         finish: Callable[[Sequence[Result]], None],
         *args: Any,
+        **options: Any,
     ) -> None:
         self._at_most_once.on_submitted((op,))
         began = self._cluster.scheduler.now
@@ -242,7 +243,7 @@ class StateChecker:
                 self.groups[groups.pop()].on_result(node, op, results[0])
             finish(results)
 
-        atomically(op, deadline, finished, *args)
+        atomically(op, deadline, finished, *args, **options)
 
     def _submit(
         self,
