@@ -214,7 +214,12 @@ async def read_body(
         body = stream.read_nowait()
     else:
         body = await _receive_body(stream, limit, too_large, timeout_s)
-    reject_if_revoked(request)
+    if (connection := caller_of(request)).revoked:
+        if not connection.logins[-1].valid:
+            raise problem_for_result(REVOKED)
+        # Nothing has been submitted, so the request can continue with the new permissions.
+        connection.reset_revocation()
+        authorize(request)
     return body
 
 
