@@ -147,7 +147,6 @@ static int enqueue_pipeline(FastPath *fastpath, Client *client, const Pipeline *
 {
     uint8_t writes[MAX_GROUPS] = {0}, evaluated[MAX_GROUPS] = {0}, seen[MAX_GROUPS] = {0};
     const Operation *op = pipeline->operations, *end = op + pipeline->operation_count;
-    int idempotent = pipeline->session.key.length > 0;
     fastpath->tick_operations += pipeline->operation_count * (pipeline->plans == NULL ? 1 : PLANNED_WEIGHT);
     for (; op < end; op += 1 + op->parts) {
         writes[op->group] |= !reads_keys(op->code) && !(op->object && (PyObject *)Py_TYPE(op->object) == query_type);
@@ -157,7 +156,6 @@ static int enqueue_pipeline(FastPath *fastpath, Client *client, const Pipeline *
     for (op = pipeline->operations; op < end; op += 1 + op->parts) {
         uint32_t group = pipeline->sequenced ? 0 : op->group;
         uint32_t kind = pipeline->sequenced ? SEQUENCED_BATCH
-            : idempotent                    ? IDEMPOTENT_BATCH
             : !writes[op->group]            ? READ_BATCH
             : evaluated[op->group]          ? EVALUATED_BATCH
                                             : WRITE_BATCH;

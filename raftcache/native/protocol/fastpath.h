@@ -7,11 +7,10 @@
 
 #define MAX_GROUPS 256
 
-/* The kinds of batches. The router retries a batch after an unknown outcome only if it is safe to repeat as a whole, so
- * idempotent writes are kept apart from other writes. The leader evaluates the writes in an ``EVALUATED_BATCH`` and
- * logs their effects. Only group 0 has a ``SEQUENCED_BATCH``, for the pipelines with a cross-group write.
+/* The kinds of batches. The leader evaluates the writes in an ``EVALUATED_BATCH`` and logs their effects.
+ * Only group 0 has a ``SEQUENCED_BATCH``, for the pipelines with a cross-group write.
  * Must match ``_BATCH_KINDS`` in ``server.net.fastpath``. */
-enum { READ_BATCH, WRITE_BATCH, IDEMPOTENT_BATCH, EVALUATED_BATCH, SEQUENCED_BATCH, BATCH_KINDS };
+enum { READ_BATCH, WRITE_BATCH, EVALUATED_BATCH, SEQUENCED_BATCH, BATCH_KINDS };
 
 static PyTypeObject FastPathType, CallersType;
 
