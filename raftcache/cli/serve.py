@@ -180,10 +180,8 @@ def _check_memory_limit(settings: Settings) -> None:
     from raftcache.config.memory import container_limit, resident_bound
     from raftcache.runtime.process import cgroup_limit_bytes
 
-    sizes, limit = (
-        (settings.max_memory, settings.max_memory_clients, settings.work.size),
-        cgroup_limit_bytes(),
-    )
+    sizes = settings.max_memory, settings.max_memory_clients, settings.work.size
+    limit = cgroup_limit_bytes()
     if limit is not None and limit < resident_bound(*sizes):
         structlog.get_logger().warning(
             "cgroup memory limit is too low: the node may be killed when it is full",

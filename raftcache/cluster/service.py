@@ -171,7 +171,7 @@ class Service(Protocol):
     def note_disconnect(self, finish: FinishCallback) -> None:
         """Record that the client of the request with the callback ``finish`` has disconnected.
 
-        Operations of that request that are still waiting for a leader are not applied.
+        Operations of that request that are waiting for a leader or a retry are not applied.
         """
         ...
 

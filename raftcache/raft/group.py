@@ -83,9 +83,9 @@ class RaftGroup:
         self.is_leader = False
         """Whether this node believes that it is the leader."""
         self.commit_index = self.applied_index = self._restore()
+        """Copies of the engine's indexes, changed only by its callbacks and by snapshots."""
         self.installed_index = self.applied_index
         """Index of the last installed snapshot. This replica has applied every later entry."""
-        """Copies of the engine's indexes, changed only by its callbacks and by snapshots."""
         self._notified: tuple[str | None, int, bool] = (None, -1, False)
         """The leader, term and ``leader_ready`` last reported to the state machine."""
         self.closed = False

@@ -8,7 +8,7 @@ to ``MAX_BACKLOG_BYTES`` unless the client is still writing its pipeline. All bu
 the shared client memory budget (``limits.ClientMemoryBudget``).
 
 - **Users**: the protocol checks each request against ``user`` before it creates an operation. Lower
-  layers do not know the user. If it loses a permission or the client's credentials,
+  layers do not know the user. If the user loses a permission or the client's credentials,
   ``on_users_changed`` revokes all requests in progress (see ``cluster.routing.revocation``).
 - **Push messages** are sent with ``push``, after the pending replies, or with ``send_message``,
   which does not wait for them.

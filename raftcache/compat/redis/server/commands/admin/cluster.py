@@ -122,7 +122,6 @@ def node_id(name: str) -> str:
 
 
 def _info(status: ClusterStatus, slots_ok: int) -> str:
-    """Format ``CLUSTER INFO``."""
     fields = {
         "cluster_state": "ok" if status.ready else "fail",
         "cluster_slots_assigned": SLOTS,
