@@ -54,11 +54,10 @@ class Target:
         self.count = 0
         """Number of single-use requests to prepare for a run."""
 
-    def call(self, path: str, body: object, headers: dict[str, str] | None = None) -> Any:
+    def call(self, path: str, body: object) -> Any:
         """Send a JSON ``POST`` request and return the decoded response."""
         with closing(HTTPConnection(*self._first_address, timeout=30)) as connection:
-            fields = {"Content-Type": "application/json", **(headers or {})}
-            connection.request("POST", path, json.dumps(body), fields)
+            connection.request("POST", path, json.dumps(body), {"Content-Type": "application/json"})
             response = connection.getresponse()
             if response.status != 200:
                 raise ComparedSystemError(f"POST {path}: {response.status} {response.read()!r}")
