@@ -28,6 +28,7 @@ from raftcache.cache.command_batch import CommandBatch
 from raftcache.cache.engine.cost import ENTRY_WORK, WorkEstimator
 from raftcache.cache.keyspace import scan
 from raftcache.cache.ops import Atomic, Clear, Get, LogCommand, Result, Set, Status
+from raftcache.cache.types.allowance import Allowance, Claim
 from raftcache.cluster.replica import proposer, replica
 from raftcache.cluster.routing.router import Router
 from raftcache.compat.redis.evaluation import cross_group as evaluation
@@ -178,9 +179,10 @@ def test_recorded_evaluation_does_not_retain_values() -> None:
     """A value counts as client memory while it is referenced, so the checker must not keep it."""
     value, evaluations, reader = bytes(range(256)) * 20, Evaluations(), Mock()
     reader.get.return_value, reader.group_of.return_value = (Result(Status.OK, 1), value), 0
+    reader.table_of.return_value, reader.guess_missing.return_value, reader.bytes = None, False, 0
     references = sys.getrefcount(value)
     with evaluations.recording():
-        overlay = vars(evaluation)["ClusterOverlay"](reader, Machine().cache, 1)
+        overlay = vars(evaluation)["ClusterOverlay"](reader, Machine().cache, 1, Claim(Allowance()))
         assert overlay.evaluate(Atomic((Get(b"key"),))).parts[0].value is value
         assert overlay.parts()
     del overlay
