@@ -227,7 +227,7 @@ def test_http_key_requests_match_python_on_either_path(data: st.DataObject) -> N
     assert observe(True, name, steps) == observe(False, name, steps)
 
 
-def test_http_fast_path_retries_only_idempotent_writes_after_leader_failure() -> None:
+def test_http_fast_path_retries_all_writes_after_leader_failure() -> None:
     stage = Stage(groups=1, native=True)
     server = create_server(stage, native=True, name=stage.followers(0)[0])
     idempotent, plain = HttpClient(stage, server), HttpClient(stage, server)
@@ -236,7 +236,7 @@ def test_http_fast_path_retries_only_idempotent_writes_after_leader_failure() ->
     plain.send("POST", "/v1/keys/n/incr")
     assert idempotent.connection.pending_operations == plain.connection.pending_operations == 1
     assert b'{"value":1,' in idempotent.receive()
-    assert plain.receive().startswith(b"HTTP/1.1 504")
+    assert b'{"value":2,' in plain.receive()
 
 
 def test_http_dated_write_has_one_record_on_both_paths() -> None:
