@@ -9,7 +9,7 @@ from urllib.parse import quote
 
 import pytest
 
-from raftcache.cache.ops import Clear, Delete, Get, Idempotent, Op, Result, Set, Status
+from raftcache.cache.ops import Clear, Delete, DeleteMany, Get, Op, Result, Set, Status
 from raftcache.cluster import prefix_deletion
 from raftcache.compat.redis.commands import COMMANDS_BY_NAME, operation_for
 from raftcache.server.http.api import keyspace
@@ -153,7 +153,7 @@ async def test_list_with_values_omits_key_deleted_after_scan(
     fill(http, b"kept", b"gone")
     batch = http.service.batch
 
-    def delete_first(ops: Sequence[Get], deadline: float) -> object:
+    def delete_first(ops: Sequence[Get], deadline: float, **_: object) -> object:
         http.service.apply(Delete(b"gone"))
         return batch(ops, deadline)
 
@@ -203,7 +203,7 @@ async def test_prefix_deletion_reports_partial_progress(
     apply = http.service.apply
 
     def fail_after_first_chunk(op: Op) -> Result:
-        if isinstance(op, Idempotent):
+        if isinstance(op, DeleteMany):
             http.service.fail_with = Status.UNAVAILABLE
         return apply(op)
 
