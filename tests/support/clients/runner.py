@@ -84,7 +84,10 @@ def run(example: Example, cluster: LocalCluster) -> ExampleResult:
     if example.category == "jobs":
         command = command_for(example.path, with_cluster_ports(cluster, example.path.read_text()))
         works, output = thousand_jobs.run(
-            command, cluster, harsh="stopped" not in example.description
+            command,
+            cluster,
+            harsh="their node" in example.description,
+            stops_workers="workers" in example.description,
         )
         return ExampleResult(works, (), output)
     port = cluster.resp[0].rpartition(":")[2]

@@ -31,12 +31,15 @@ STALL_TIMEOUT_S: Final = 120.0
 """Time without a completed job after which the run is abandoned."""
 
 
-def run(command: Sequence[str | Path], cluster: LocalCluster, *, harsh: bool) -> tuple[bool, str]:
+def run(
+    command: Sequence[str | Path], cluster: LocalCluster, *, harsh: bool, stops_workers: bool
+) -> tuple[bool, str]:
     """Run the jobs, and return whether all completed and the output of the processes.
 
     Args:
         harsh: Send workers SIGKILL instead of SIGTERM, and also kill the node that they use.
             Otherwise, the run also fails if a worker exits on its own.
+        stops_workers: If false, every fault kills a node.
     """
     with TemporaryDirectory() as name, Path(name, "output").open("a+") as output:
         started: list[subprocess.Popen[bytes]] = []
@@ -64,7 +67,7 @@ def run(command: Sequence[str | Path], cluster: LocalCluster, *, harsh: bool) ->
                     missing, deadline = missing - numbers, time.monotonic() + STALL_TIMEOUT_S
                 if JOBS - len(missing) < (faults + 1) * JOBS_PER_FAULT:
                     continue
-                if (faults := faults + 1) % 2:
+                if (faults := faults + 1) % 2 or not stops_workers:
                     _kill_and_restart(cluster, next(victims))
                 else:
                     worker = workers[faults // 2 % WORKERS]
