@@ -251,6 +251,7 @@ class Batch:
         "maybe_applied",
         "needs_leader",
         "ops",
+        "parent",
         "partial",
         "parts",
         "pipelines",
@@ -295,6 +296,8 @@ class Batch:
         A pipeline is a run of operations from one client, which must be applied in order. One
         pipeline may overtake another.
         """
+        self.parent: Batch | None = None
+        """The batch from which ``sub_batch`` took the operations."""
         self.finished = False
         """Whether the results have been delivered to the requests."""
         self.recalled = False
@@ -325,6 +328,8 @@ class Batch:
 
     def is_abandoned(self, now: float) -> bool:
         """Return whether no further operation of the batch may be applied."""
+        if self.parent is not None:
+            return self.parent.is_abandoned(now)
         return self.finished or self.recalled or 0 < self.deadline <= now
 
     def may_be_logged_in(self, term: int) -> bool:
@@ -411,7 +416,7 @@ def sub_batch(batch: Batch, indexes: Sequence[int], skipped_result: Result = _LO
     batch.in_flight_write = batch.kind in MUTATING_KINDS
     part.ops = CommandBatch([batch.ops[index] for index in indexes])
     part.size, part.needs_leader = sum(map(size_of, part.ops)), batch.needs_leader
-    part.max_staleness_s = batch.max_staleness_s
+    part.parent, part.max_staleness_s = batch, batch.max_staleness_s
     part.receipts = tuple(Receipt(each.attempt, each.select(indexes)) for each in batch.receipts)
     if lengths := batch.pipeline_lengths():  # the new batch may be split again
         owners = [number for number, length in enumerate(lengths) for _ in range(length)]

@@ -32,7 +32,8 @@ class Revocations:
     def __init__(self, runtime: Runtime, limits: Limits, cancel: Callable[[bool], bool]) -> None:
         self._runtime, self._cancel = runtime, cancel
         self.timeout_s = limits.default_timeout + limits.max_command_time
-        """Time after which the remaining operations end with an unknown outcome."""
+        """Time from the latest ``begin`` until the remaining operations get an unknown outcome."""
+        self._deadline = 0.0
         self.draining = False
         self._just_begun = False
         """Whether ``begin`` ran since the last poll. The fast path may not have submitted yet."""
@@ -44,11 +45,10 @@ class Revocations:
         """Drain the revoked callers. ``is_done`` covers a caller's work outside the router."""
         if is_done is not None:
             self._conditions.append(is_done)
-        self._just_begun = True
+        self._just_begun, self._deadline = True, self._runtime.now() + self.timeout_s
         if not self.draining:
             self.draining = True
-            deadline = self._runtime.now() + self.timeout_s
-            self._runtime.call_soon(self._poll, deadline)
+            self._runtime.call_soon(self._poll)
 
     def when_drained(self, callback: Callable[[], None]) -> None:
         if self.draining:
@@ -67,14 +67,14 @@ class Revocations:
             _, finish, count = self._tracked.pop(token)
             finish(results or [Result(Status.UNKNOWN)] * count)
 
-    def _poll(self, deadline: float) -> None:
-        overdue = self._runtime.now() >= deadline
+    def _poll(self) -> None:
+        overdue = self._runtime.now() >= self._deadline
         has_batches = self._cancel(overdue)
         tokens = [token for token, (caller, _, _) in self._tracked.items() if caller.revoked]
         self._conditions = [is_done for is_done in self._conditions if not is_done()]
         if self._just_begun or ((has_batches or tokens or self._conditions) and not overdue):
             self._just_begun = False
-            self._runtime.call_later(POLL_INTERVAL_S, self._poll, deadline)
+            self._runtime.call_later(POLL_INTERVAL_S, self._poll)
             return
         waiting, self._waiting, self._conditions, self.draining = self._waiting, [], [], False
         for_each(tokens, self._end_tracked)

@@ -14,6 +14,7 @@ import pytest
 
 from jepsen_like.clients.memcached_protocol import Frame
 from jepsen_like.simulation.cluster import HTTP_PORT, MEMCACHED_PORT, RESP_PORT
+from raftcache.cluster.replica import proposer
 from raftcache.cluster.txn import sequencer
 from raftcache.server.acl import User
 from raftcache.server.acl.rules import with_rules
@@ -131,12 +132,12 @@ def change(stage: Stage, line: str, node: str = "n1") -> None:
 
 @contextmanager
 def stalled(stage: Stage) -> Iterator[None]:
-    proposer = stage.node(LEADER).replicas[STALLED].proposer
-    proposer.pause()
+    replica = stage.node(LEADER).replicas[STALLED]
+    replica.proposer.pause()
     try:
         yield
     finally:
-        proposer.resume()
+        replica.proposer.resume()
     stage.wait(0.5)
 
 
@@ -248,6 +249,36 @@ def test_revocation_gives_up_on_a_write_that_cannot_commit(
         stage.wait(0.05)
         change(stage, "ACL DELUSER app")
         assert client.data.startswith(b"HTTP/1.1 504")
+
+
+def test_replaced_batch_is_not_applied_in_parts(
+    stage: Stage, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    other, revoked = Tenant(stage, LEADER, user="other"), Tenant(stage, LEADER)
+    monkeypatch.setattr(proposer, "MAX_ENTRY_WORK", 1)
+    monkeypatch.setattr(proposer.Proposer, "expire_queued", lambda _: None)
+    with stalled(stage):
+        other.send_text("INCR <key>")
+        revoked.send_text("INCR <key>")
+        stage.wait(0.05)
+        change(stage, "ACL DELUSER app")
+    assert (other.stored()[0], revoked.stored()[0]) == (b"1", None)
+
+
+def test_revocation_does_not_inherit_the_deadline_of_earlier_ones(
+    stage: Stage, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    node = stage.node("n3")
+    monkeypatch.setattr(node.revocations, "timeout_s", 0.2)
+    with stalled(stage):
+        clients = queue_writes(stage, "n3")
+        for step in range(200):
+            node.runtime.call_later(step * 0.004, node.revocations.begin)
+        stage.wait(0.3)
+        change(stage, "ACL DELUSER app")
+    for (user, name), client in clients.items():
+        assert b"UNCERTAIN" not in client.data, (user, name)
+        assert (client.stored()[0] is None) == (user == "app"), (user, name)
 
 
 def test_revocation_stops_prefix_deletion_and_cross_group_pop(stage: Stage) -> None:
