@@ -848,7 +848,7 @@ class Program:
     def __init__(self, arguments: Sequence[str], *, real: bool = False) -> None:
         steps, memory, max_bytes, version, path = arguments
         self.limits = ScriptLimits(int(steps), int(memory))
-        self._max_bytes, self._seed = int(max_bytes), 0
+        self.max_bytes, self._seed = int(max_bytes), 0
         self._exchange: Callable[[bytes], bytes] = bytes
         environment = Environment(
             time.monotonic if real else None,
@@ -876,7 +876,7 @@ class Program:
             result = ABORTED
         finally:
             self._exchange = bytes
-        if len(result) > 1 + self._max_bytes:
+        if len(result) > 1 + self.max_bytes:
             result = TOO_LARGE
         if interpreter.retired:
             return LAST_RESULT + result
@@ -886,8 +886,8 @@ class Program:
     def _call_node(self, version: int, args: list[bytes]) -> bytes:
         if len(args) > MAX_COMMAND_ARGUMENTS:
             raise ScriptLimitError(f"the limit of {MAX_COMMAND_ARGUMENTS} arguments per command")
-        if sum(map(len, args)) > self._max_bytes:
-            raise ScriptLimitError(f"max_batch_bytes ({self._max_bytes} bytes) in one command")
+        if sum(map(len, args)) > self.max_bytes:
+            raise ScriptLimitError(f"max_batch_bytes ({self.max_bytes} bytes) in one command")
         reply = self._exchange(QUERY + msgspec.msgpack.encode((version, args)))
         if not reply:
             raise _AbortedError
@@ -956,7 +956,7 @@ def _exchange(message: bytes) -> bytes:
 def main(arguments: Sequence[str]) -> None:
     """Run the scripts that the node sends on file descriptor 0 (see ``Program``)."""
     program, warning = Program(arguments, real=True), ""
-    address_space = _PYTHON_BYTES + 4 * program.limits.memory_bytes
+    address_space = _PYTHON_BYTES + 4 * (program.limits.memory_bytes + program.max_bytes)
     with contextlib.suppress(ValueError, OSError):  # not supported on all platforms
         resource.setrlimit(resource.RLIMIT_AS, (address_space, address_space))
     try:

@@ -36,6 +36,8 @@ MAX_INTERPRETERS: Final = 8
 """Maximum number of scripts that run concurrently in a node's process. Others use a worker."""
 MAX_WORKERS: Final = 8
 """Maximum number of worker processes of a node. Further scripts wait in FIFO order."""
+SPARE_MEMORY_BYTES: Final = 16 * 1024 * 1024
+"""Replaces ``max_script_memory`` in the *spare* workers, which are all except the *main* one."""
 NEW_WORKER_DELAY_S: Final = 0.25
 """Delay before another Lua worker is started if no worker becomes idle."""
 MAX_ISOLATED_SCRIPTS: Final = 256
@@ -112,7 +114,7 @@ class LuaRunner:
 
     def __init__(self, backend: Backend) -> None:
         limits, service = backend.limits, backend.service
-        runtime, max_bytes = service.runtime, limits.max_payload_bytes
+        runtime = service.runtime
         self._backend = backend
         self._limits = lua.ScriptLimits(limits.max_script_steps, limits.max_script_memory)
         self._environment = lua.Environment(
@@ -131,17 +133,9 @@ class LuaRunner:
         The backoff doubles, so one large run has little effect, and a script that always needs a
         worker is rarely run twice.
         """
-        arguments = [*self._limits, max_bytes, REDIS_VERSION, core.__file__ if ENABLED else ""]
-        self._workers = _WorkerPool(
-            runtime,
-            partial(
-                runtime.worker,
-                lua.__file__,
-                [*map(str, arguments)],
-                max(limits.max_command_time, _MIN_WORKER_TIMEOUT_S),
-                max_bytes + _MESSAGE_OVERHEAD_BYTES,
-            ),
-        )
+        main = _new_worker(backend, limits.max_script_memory)
+        spare_bytes = min(limits.max_script_memory, SPARE_MEMORY_BYTES)
+        self._workers = _WorkerPool(runtime, main, partial(_new_worker, backend, spare_bytes))
 
     def compile(self, script: Script, *, isolated: bool) -> None:
         """Compile a script without running it.
@@ -228,10 +222,10 @@ class LuaRunner:
         if len(self._isolated) > MAX_ISOLATED_SCRIPTS:
             del self._isolated[next(iter(self._isolated))]
 
-    def _run_in_worker(self, request: bytes, host: ScriptHost) -> bytes:
+    def _run_in_worker(self, request: bytes, host: ScriptHost, needs_main: bool = False) -> bytes:
         """Run an encoded request (see ``lua.Program``), and return the script's reply."""
         runtime, poll = self._backend.service.runtime, partial(host.call, POLL, [])
-        worker, inbox = self._workers.acquire(poll), _Inbox[bytes](runtime, poll)
+        worker, inbox = self._workers.acquire(poll, needs_main), _Inbox[bytes](runtime, poll)
         try:
             worker.start(request, inbox.put)
             while (message := inbox.take()).startswith(lua.QUERY):
@@ -260,8 +254,22 @@ class LuaRunner:
         if kind == lua.TOO_LARGE:
             raise LimitError((REPLY_TOO_LARGE.value or b"").decode())
         if kind != lua.REPLY:
+            if worker is not self._workers.main and result.startswith(b"max_script_memory"):
+                host.restart()
+                return self._run_in_worker(request, host, needs_main=True)
             raise lua.ScriptLimitError(result.decode(errors="replace"))
         return result
+
+
+def _new_worker(backend: Backend, memory_bytes: int) -> Worker:
+    limits, extension = backend.limits, core.__file__ if ENABLED else ""
+    max_bytes = limits.max_payload_bytes
+    return backend.service.runtime.worker(
+        lua.__file__,
+        [*map(str, (limits.max_script_steps, memory_bytes, max_bytes)), REDIS_VERSION, extension],
+        max(limits.max_command_time, _MIN_WORKER_TIMEOUT_S),
+        max_bytes + _MESSAGE_OVERHEAD_BYTES,
+    )
 
 
 def _reply_to(query: bytes, host: ScriptHost) -> bytes:
@@ -338,24 +346,26 @@ class _WorkerPool:
     Short scripts share one worker. Another is started only if long scripts occupy all of them.
     """
 
-    def __init__(self, runtime: Runtime, create: Callable[[], Worker]) -> None:
-        self._runtime, self._create = runtime, create
-        self._idle, self._count = [create()], 1
-        self._waiters: deque[Callable[[Worker], None]] = deque()
+    def __init__(self, runtime: Runtime, main: Worker, create: Callable[[], Worker]) -> None:
+        self._runtime, self.main, self._create = runtime, main, create
+        self._idle, self._count = [main], 1
+        self._waiters: dict[_Inbox[Worker], bool] = {}
+        """Whether each waiting script needs the main worker."""
         self._releases = 0
         self._timer_set = False
 
-    def acquire(self, poll: Callable[[], object]) -> Worker:
+    def acquire(self, poll: Callable[[], object], needs_main: bool) -> Worker:
         """Return an idle worker, suspending the current fiber until there is one."""
-        if self._idle and not self._waiters:
-            return self._idle.pop()
+        if not self._waiters and (worker := self._take(needs_main)) is not None:
+            return worker
         inbox = _Inbox[Worker](self._runtime, poll)
-        self._waiters.append(inbox.put)
+        self._waiters[inbox] = needs_main
+        self._runtime.call_soon(self._assign)
         self._set_timer()
         try:
             return inbox.take()
         except BaseException:
-            self._waiters.remove(inbox.put)
+            del self._waiters[inbox]
             raise
         finally:
             inbox.close()
@@ -367,8 +377,16 @@ class _WorkerPool:
             self._runtime.call_soon(self._assign)
 
     def _assign(self) -> None:
-        while self._idle and self._waiters:
-            self._waiters.popleft()(self._idle.pop())
+        for inbox, needs_main in [*self._waiters.items()] if self._idle else ():
+            if inbox in self._waiters and (worker := self._take(needs_main)) is not None:
+                del self._waiters[inbox]
+                inbox.put(worker)
+
+    def _take(self, needs_main: bool) -> Worker | None:
+        if self.main in self._idle:
+            self._idle.remove(self.main)
+            return self.main
+        return self._idle.pop() if self._idle and not needs_main else None
 
     def _set_timer(self) -> None:
         if self._waiters and not self._timer_set and self._count < MAX_WORKERS:
@@ -378,7 +396,7 @@ class _WorkerPool:
     def _grow(self, releases: int) -> None:
         """Start another worker if none has been released since the count was ``releases``."""
         self._timer_set = False
-        if self._waiters and releases == self._releases:
+        if self._waiters and not self._idle and releases == self._releases:
             self._count += 1
             self.release(self._create())
         self._set_timer()

@@ -100,6 +100,24 @@ async def test_long_script_does_not_block_other_scripts(lua: Lua) -> None:
     assert await long == b"+OK\r\n"
 
 
+async def test_only_one_script_at_a_time_has_a_large_heap() -> None:
+    lua = Lua(script_isolation="process")
+    source = "local heap = ('x'):rep(1000):rep(20000) redis.call('BLOCK') return #heap"
+    (first, first_host), (second, second_host) = [(lua.run(source), lua.host) for _ in range(2)]
+    try:
+        while not (second_host.restarts or second_host.blocked):
+            await asyncio.sleep(0.01)
+        assert await lua.run("return 1") == b":1\r\n"
+        assert not second_host.blocked
+        for host in (first_host, second_host):
+            while not host.blocked:
+                await asyncio.sleep(0.01)
+            host.blocked.pop()(None)
+        assert await first == await second == b":20000000\r\n"
+    finally:
+        lua.runtime.close()
+
+
 async def test_finalizer_is_never_called(lua: Lua) -> None:
     source = "getmetatable(newproxy(true)).__gc = function() redis.call('INCR') end"
     assert await lua.run(f"{source} collectgarbage() return redis.call('INCR')") == b":1\r\n"
