@@ -213,6 +213,22 @@ async def test_prefix_deletion_reports_partial_progress(
     assert (await http.send("DELETE", "/v1/keys?prefix=a")).problem == "unavailable"
 
 
+async def test_long_prefix_deletion_responds_at_shutdown(
+    http: RunningServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    fill(http, b"a1")
+    apply = http.service.apply
+
+    def apply_and_drain(op: Op) -> Result:
+        http.server.draining = True
+        return apply(op)
+
+    monkeypatch.setattr(keyspace, "SHORT_DELETION_S", -1)
+    monkeypatch.setattr(http.service, "apply", apply_and_drain)
+    response = await http.send("DELETE", "/v1/keys?prefix=a")
+    assert (response.problem, response.json()["deleted"]) == ("outcome-unknown", 0)
+
+
 async def test_flush_deletes_all_keys(http: RunningServer) -> None:
     fill(http, b"a", b"b")
     assert (await http.send("POST", "/v1/flush")).code == 204

@@ -53,6 +53,8 @@ STEP: Final = 5000
 """Number of keys examined per scan operation."""
 SEARCH_TIME_FRACTION: Final = 0.5
 """Fraction of the timeout after which a listing returns a short page with a cursor."""
+SHORT_DELETION_S: Final = 1.0
+"""A shutdown ends a longer deletion by prefix, so that the client receives its progress."""
 
 
 class ListQuery(BatchQuery, frozen=True):
@@ -307,7 +309,7 @@ async def delete_prefix(request: web.Request, query: DeleteQuery) -> web.Respons
         RequiredPermissions("scan", databases=(0,)),
         RequiredPermissions("del", databases=(0,), key_prefixes=((WRITE, prefix),)),
     )
-    timeout_s, restarts_timeout = timeout_of(request, query), False
+    timeout_s, restarts_timeout, started = timeout_of(request, query), False, service.now()
 
     def next_deadline() -> float:
         """Return the deadline of the next step.
@@ -316,7 +318,8 @@ async def delete_prefix(request: web.Request, query: DeleteQuery) -> web.Respons
         of deletions in progress. The default timeout restarts with each step after the first.
         """
         nonlocal restarts_timeout
-        if request.transport is None or request.transport.is_closing():
+        stopping = server_of(request).draining and service.now() > started + SHORT_DELETION_S
+        if stopping or request.transport is None or request.transport.is_closing():
             raise problem_for_result(Result(Status.UNAVAILABLE))
         deadline = (
             ExtensibleDeadline(service.now() + timeout_s)
