@@ -411,6 +411,7 @@ class Proposer:
             if not self._may_propose(operations, alone):
                 return
             self._evaluation_epoch_ms = self._epoch_ms
+            self._plain_next = True  # even if the evaluation is canceled
             evaluator.start(self._epoch_ms)
         if evaluator.suspended:
             return

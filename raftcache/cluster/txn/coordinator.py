@@ -677,17 +677,17 @@ class Round:
 
 
 def _large_transactions(replica: Replica) -> set[bytes]:
-    """Return the vote IDs of the prepared transactions that have extra time left.
+    """Return the vote IDs of the prepared transactions that have extra time or ``hold_ms`` left.
 
     A margin of ``RECOVER_MS`` allows for errors in the coordinator's estimate of the group clock.
     """
     if not (participant := replica.machine.participant).locks:
         return set()
-    cutoff_ms = replica.clock.now_ms() + LIFETIME_MS + RECOVER_MS
+    cutoff_ms = replica.clock.now_ms() + RECOVER_MS
     return {
         vote_id
         for vote_id, each in participant.prepared.items()
-        if each.until_ms > cutoff_ms and not each.committed
+        if max(each.until_ms - LIFETIME_MS, each.since_ms) > cutoff_ms and not each.committed
     }
 
 

@@ -360,6 +360,8 @@ class Sequencer:
                     self._join(shared, pipeline, unavailable)
                 is_free = shared is None and self._is_free(first)
                 if is_free or (waited_s > MAX_QUEUE_S and not pipeline.running):
+                    if self._awaits_slow_evaluation(first):
+                        submission.extend(submission.expires_at + router.limits.max_command_time)
                     alone.append(_Commit())
                     self._add(alone[-1], pipeline)
         commits = dict.fromkeys(each for each in (epoch, evaluation, *alone) if each.members)
@@ -396,6 +398,10 @@ class Sequencer:
     def _is_free(self, member: Member, *ignored: _Commit) -> bool:
         """Return whether no commit other than those in ``ignored`` uses a key of ``member``."""
         return {None, *ignored}.issuperset(map(self._locked.get, member.keys))
+
+    def _awaits_slow_evaluation(self, member: Member) -> bool:
+        commits = filter(None, map(self._locked.get, member.keys))
+        return any(each.pipelines[0].submission.batch.working for each in commits)
 
     def _add(self, commit: _Commit, pipeline: _Pipeline) -> None:
         """Add the next transaction of ``pipeline`` to ``commit``."""

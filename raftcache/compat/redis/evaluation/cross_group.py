@@ -196,6 +196,7 @@ class _Evaluation:
             mark("cross-group command retried after a conflict")
             self._unlock()
             if locking:
+                self.claim.spent_s += self._evaluation_s  # all retries share one deadline
                 sleep(self._runtime, coordinator.LOCK_RETRY_DELAY_S)
             locking = True
         return [_UNAVAILABLE]

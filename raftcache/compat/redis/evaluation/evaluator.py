@@ -201,6 +201,7 @@ class _Pipeline:
     __slots__ = (
         "applied",
         "crosses",
+        "discarded",
         "evaluated",
         "lock",
         "long_replies",
@@ -222,6 +223,8 @@ class _Pipeline:
         """Whether the next operation to evaluate needs a key of another group."""
         self.long_replies: Sequence[Iterator[bytes]] = ()
         """The large replies of evaluated operations that have yet to be encoded."""
+        self.discarded = False
+        """Whether the latest evaluation was discarded."""
         self.slow = False
         """Whether the next operation has exceeded its trial."""
 
@@ -427,6 +430,7 @@ class CommandEvaluator(Evaluator):
         # Operations that arrive from now on must not take effect at the overlay's earlier time.
         queue, self._runnable = self._runnable, deque()
         slow_op: Op | None = None
+        repeating = False
         try:
             if self.waiters is not None:
                 evaluation.serving = self.waiters.attach(overlay)
@@ -434,6 +438,8 @@ class CommandEvaluator(Evaluator):
             while queue and not self._is_full(evaluation, overlay.work):
                 if queue[0] is self._promoted and evaluation.pipelines:
                     break  # their results must not wait for it
+                if repeating and not queue[0].discarded:
+                    break  # its timeout could discard their results again, indefinitely
                 pipeline = queue.popleft()
                 submission = pipeline.submission
                 if submission.due or submission.batch.is_abandoned(evaluation.started):
@@ -442,6 +448,7 @@ class CommandEvaluator(Evaluator):
                 if pipeline not in evaluation.pipelines:
                     evaluation.pipelines[pipeline] = None
                     submission.pending += 1
+                    repeating = pipeline.discarded
                 evaluation.claim.on_trial = self._is_on_trial(pipeline)
                 started = self._runtime.now()
                 if self._run_slice(evaluation, pipeline, overlay):
@@ -778,7 +785,7 @@ class CommandEvaluator(Evaluator):
             if pipeline.crosses:
                 submission.results[stop : pipeline.stop] = [_CROSS_GROUP] * (pipeline.stop - stop)
                 stop = pipeline.evaluated = pipeline.stop
-            pipeline.applied = stop
+            pipeline.applied, pipeline.discarded = stop, False
             # The client's node needs a reply before a near cache lease expires.
             leased = pipeline.lock is not None and self._leader.leases.blocks(pipeline.lock)
             if leased and stop + 1 < pipeline.stop:
@@ -813,6 +820,7 @@ class CommandEvaluator(Evaluator):
         for pipeline in pipelines:
             pipeline.evaluated, pipeline.long_replies = pipeline.applied, ()
             pipeline.lock, pipeline.reservation, pipeline.crosses = None, None, False
+            pipeline.discarded = True
             pipeline.submission.due |= outcome is not None
         self._runnable.extendleft(reversed(pipelines))
         self._settle(pipelines, self._runtime.now(), outcome or _NOT_APPLIED)

@@ -2,18 +2,22 @@
 
 from __future__ import annotations
 
+from math import inf
 from typing import Any
 from unittest.mock import patch
 
 import pytest
 from greenlet import getcurrent
 
+from jepsen_like.simulation.cluster import HTTP_PORT
 from raftcache.cache.engine.fiber import Fiber
 from raftcache.cache.errors import LimitError
 from raftcache.cache.types.allowance import Allowance, Claim
 from raftcache.cache.types.meter import PAUSE_WORK, charge
 from raftcache.compat.redis.evaluation import execute
 from raftcache.compat.redis.evaluation.cross_group_overlay import sleep
+from tests.support.acl import simulated_client
+from tests.support.acl.code_paths import request
 from tests.support.cluster.stage import Stage
 from tests.support.resp.simulated_client import Client
 
@@ -50,7 +54,9 @@ WRITES = [
 
 
 class Scene:
-    """A cluster with default timeouts, in which ``SORT`` works forever."""
+    """A cluster with default timeouts, in which ``SORT`` works for ``sort_s``."""
+
+    sort_s = inf
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch, size: int = 1, **settings: Any) -> None:
         self.stage = stage = Stage(durable=False, size=size, default_timeout=5.0, **settings)
@@ -61,7 +67,8 @@ class Scene:
         call = execute._call
 
         def call_slowly(declaration: Any, args: Any, value: Any) -> Any:
-            while args.name.startswith("sort"):
+            end = stage.scheduler.now + self.sort_s
+            while args.name.startswith("sort") and stage.scheduler.now < end:
                 if isinstance(fiber := getcurrent(), Fiber):
                     sleep(runtimes[fiber.tick], 0.04)
                 else:
@@ -117,6 +124,54 @@ def test_slow_series_delays_writes_by_one_evaluation(
     for client, commands in [(scene.start(each), each) for each in WRITES]:
         assert not scene.reply(client, commands).startswith(b"-"), commands
     assert scene.stage.scheduler.now - started < 8
+
+
+def test_slow_series_with_short_timeouts_starves_no_write(monkeypatch: pytest.MonkeyPatch) -> None:
+    scene = Scene(monkeypatch)
+    slow = request("POST", "/v1/commands?timeout=60ms", f'["SORT","{A}list","STORE","{A}0"]')
+    attackers = [simulated_client.Client(scene.stage, port=HTTP_PORT) for _ in range(12)]
+    for step, attacker in enumerate(attackers * 20):
+        scene.stage.node().process.call_soon(attacker.connection.data_received, slow)
+        scene.stage.wait(0.01)
+        if step == 10:
+            clients = [scene.start(each) for each in WRITES]
+    for client, commands in zip(clients, WRITES, strict=True):
+        assert not client.replies(len(commands), limit_s=0)[-1].startswith(b"-"), commands
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "SET @partial 3",
+        "HSET %list f v",
+        "GET @partial",
+        "MSET @partial 3 %1 v",
+        "RENAME @partial %1",
+    ],
+)
+def test_requests_outlast_the_locks_of_a_retried_evaluation(
+    monkeypatch: pytest.MonkeyPatch, line: str
+) -> None:
+    scene = Scene(monkeypatch, max_command_time=6)
+    scene.sort_s = 5.5
+    scene.start(SLOW["cross-group script"])
+    scene.stage.wait(1)
+    scene.client.pipeline(*parse("SET @partial 2"))
+    scene.stage.wait(4.7)
+    assert scene.stage.node().replicas[0].locked
+    assert not scene.reply(scene.start(parse(line)), parse(line)).startswith(b"-")
+
+
+def test_retries_of_an_evaluation_share_one_deadline(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each attempt reads another key, which the locks of the retry therefore do not cover."""
+    scene = Scene(monkeypatch)
+    scene.sort_s = 3
+    script = "redis.call('GET',redis.call('TIME')[1]);redis.call('SORT',KEYS[2])"
+    client = scene.start(parse(f"EVAL {script} 2 @key %list"))
+    for _ in range(18):
+        scene.start(parse(f"SET {int(scene.stage.node().wall()) - 2} v"))
+        scene.stage.wait(0.5)
+    assert b"max_command_time" in client.unread
 
 
 def test_slow_commands_each_get_a_full_evaluation(monkeypatch: pytest.MonkeyPatch) -> None:
