@@ -13,6 +13,7 @@ from raftcache.cache.ops import Clear, Delete, DeleteMany, Get, Op, Result, Set,
 from raftcache.cluster import prefix_deletion
 from raftcache.compat.redis.commands import COMMANDS_BY_NAME, operation_for
 from raftcache.server.http.api import keyspace
+from raftcache.server.http.request import deadline_of, server_of
 from tests.support.http.fake_service import topology
 from tests.support.http.server import SMALL, RunningServer
 
@@ -217,14 +218,13 @@ async def test_long_prefix_deletion_responds_at_shutdown(
     http: RunningServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     fill(http, b"a1")
-    apply = http.service.apply
 
-    def apply_and_drain(op: Op) -> Result:
-        http.server.draining = True
-        return apply(op)
+    def begin_shutdown(request: Any, query: Any) -> float:
+        server_of(request).draining = True
+        return deadline_of(request, query)
 
     monkeypatch.setattr(keyspace, "SHORT_DELETION_S", -1)
-    monkeypatch.setattr(http.service, "apply", apply_and_drain)
+    monkeypatch.setattr(keyspace, "deadline_of", begin_shutdown)
     response = await http.send("DELETE", "/v1/keys?prefix=a")
     assert (response.problem, response.json()["deleted"]) == ("outcome-unknown", 0)
 
