@@ -458,7 +458,7 @@ class NativeMemoryTracker:
     def _end_processes(self) -> Callable[[], object]:
         """Kill all processes, whose pending tasks would keep the nodes alive.
 
-        Return a weak reference to the scheduler, which is cleared only once the whole run is freed.
+        Return a weak reference to the scheduler, which is cleared once the run is unreachable.
         """
         cluster, self._cluster = self._cluster, None
         if cluster is None:
@@ -473,11 +473,12 @@ class NativeMemoryTracker:
 
     def __exit__(self, *_: object) -> None:
         run = self._end_processes()
-        # The whole run is in the youngest generation, but finalizers may keep parts of it alive
-        # longer.
-        for generation in (0, 2, 2):
-            gc.collect(generation)
-            if _count_blocks() <= self._blocks_before:
+        gc.collect(0)  # the whole run is in the youngest generation
+        # Closing a suspended generator can resurrect the run after ``run`` has been cleared. Such a
+        # pass frees nothing, so collection continues until the number of objects is stable too.
+        while _count_blocks() > self._blocks_before:
+            objects = len(gc.get_objects())
+            if not gc.collect() and len(gc.get_objects()) == objects:
                 break
         if run() is None:
             self.leaked_blocks = max(0, _count_blocks() - self._blocks_before)

@@ -8,7 +8,7 @@ import asyncio
 import ctypes
 import gc
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any
 from unittest.mock import Mock
 
@@ -116,6 +116,25 @@ def test_leak_check_reports_native_memory(monkeypatch: pytest.MonkeyPatch) -> No
 
     patch_after(monkeypatch, Node, "on_up", leak)
     assert "blocks are still allocated" in violation_details("native memory leak")
+
+
+@pytest.mark.skipif(not ENABLED, reason="needs the C extension")
+def test_leak_check_frees_garbage_that_finalizers_resurrect() -> None:
+    def blocked(cycle: list[object], resurrections: int) -> Iterator[None]:
+        try:
+            yield
+        finally:
+            if resurrections:
+                block(cycle, resurrections - 1)
+
+    def block(cycle: list[object], resurrections: int) -> None:
+        steps = blocked(cycle, resurrections)
+        next(steps)
+        cycle.append(steps)
+
+    with leaks.NativeMemoryTracker() as memory:
+        block([CommandBatch([Get(b"key")])], 4)
+    assert memory.leaked_blocks == 0
 
 
 @pytest.mark.integration
