@@ -317,6 +317,8 @@ class RaftGroup:
         """Handle a message. Raises ``WireError`` if it violates the protocol."""
         if node in self.fenced:
             return
+        if self.recovery.active and isinstance(message, (wire.Append, wire.SnapshotChunk)):
+            self.recovery.on_leader_data(message.term)
         kind = type(message)
         if (
             self.recovery.active

@@ -132,6 +132,7 @@ class Recovery:
         self._target = 0
         """Log index that ends recovery: the replica may vote once its log reaches this index."""
         self._followed_term = 0
+        """Term that the peers have confirmed during this recovery, or 0."""
         self._followed_at = 0.0
         self.survivor = False
         """Whether the group is being rebuilt from this replica, until a quorum has its data.
@@ -184,6 +185,7 @@ class Recovery:
         """Start recovery by querying the other nodes for their state."""
         self.active = self._querying = True
         self._started_empty = self._log.last_index <= 1
+        self._followed_term = 0
         self._query()
 
     def _query(self) -> None:
@@ -390,6 +392,15 @@ class Recovery:
             self._engine.step_down(term)
         self._vote_for(leader, send=elect)
         _logger.info("replica recovering", group=self._group.id, term=term, target_index=last_index)
+
+    def on_leader_data(self, term: int) -> None:
+        """Resume catching up if the leader that was presumed lost sends entries or a snapshot.
+
+        This is safe because the replica could equally have kept waiting. Ignoring the message would
+        block recovery on a link that is too slow to deliver it before the timeout.
+        """
+        if self._querying and 0 < term == self._followed_term == self._log.term:
+            self._querying = False
 
     def _vote_for(self, candidate: str, *, send: bool) -> None:
         if self._engine.grant_vote(candidate, self._log.term, 0, _UNBOUNDED_TERM) and send:

@@ -655,3 +655,44 @@ def test_recovering_replica_notices_that_survivor_stepped_down() -> None:
     c.drop("a", "b")
     c.until(lambda: not c["b"].group.recovery.active)
     c.until(lambda: not lost_writes(proposals, c["b"].state))
+
+
+@pytest.mark.parametrize("kind", [wire.Append, wire.SnapshotChunk])
+def test_recovering_replica_accepts_data_that_outlasts_leader_timeout(kind: type) -> None:
+    """On a slow link, every retransmission would take as long, so recovery would never end."""
+    c = RaftCluster("abc", options=RaftOptions() if kind is wire.Append else TINY_LOG)
+    c.elect("a")
+    for i in range(30):
+        c.write("a", b"entry-%d" % i)
+    c.converge()
+    c.crash("b")
+    b = c.start("b")
+    c.until(lambda: not b.group.recovery.ignores_messages)
+    c.held = {("a", "b")}
+    while not any(
+        kind is wire.SnapshotChunk or message.prev_index == 1
+        for message in c.pending("a", "b", kind)
+    ):
+        c.deliver("a", "b")
+        c.hop()
+    c.until(lambda: b.group.recovery.ignores_messages)
+    assert not b.state
+    c.drop("a", "b", wire.RecoveryReply)
+    c.deliver("a", "b")
+    assert not b.group.recovery.ignores_messages
+    c.held.clear()
+    c.converge()
+    assert b.group.may_vote
+
+
+def test_second_recovery_ignores_leader_of_first() -> None:
+    c = RaftCluster("abc")
+    c.elect("a")
+    c.crash("b")
+    b = c.start("b")
+    c.until(lambda: b.group.may_vote)
+    partition(c, "a", "b")
+    b.group.recovery.recover()
+    c["a"].propose(b"x")
+    c.run_for(0.2)
+    assert b.group.recovery.ignores_messages and not c["a"].state
