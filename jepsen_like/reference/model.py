@@ -225,7 +225,7 @@ class ReferenceModel(SessionModel):
         """Cross-group transactions for which this group has voted yes, by ``Prepare.txn``."""
         self.outcomes: dict[bytes, tuple[int, bool]] = {}
         """``(until_ms, committed)`` of each transaction that aborted or committed in all groups."""
-        self.receipts: dict[bytes, vote_receipts.VoteReceipt] = {}
+        self.vote_receipts: dict[bytes, vote_receipts.VoteReceipt] = {}
         """Vote receipts, oldest first. Their encoding is taken from the production code."""
         self.fence = self.receipt_horizon = 0
         self.removed_versions: dict[int, int] = {}
@@ -460,12 +460,14 @@ class ReferenceModel(SessionModel):
 
     def _drop_outcomes(self) -> None:
         """Drop the oldest transaction outcomes whose voting deadline has passed."""
-        size = sum([each.cost for each in self.receipts.values()])
-        for each in [*self.receipts.values()]:
+        size = sum([each.cost for each in self.vote_receipts.values()])
+        for each in [*self.vote_receipts.values()]:
             expired = each.time_ms + vote_receipts.RETENTION_MS <= self.time_ms
+            if size > vote_receipts.TARGET_BYTES:
+                expired = each.time_ms + vote_receipts.RECENT_MS <= self.time_ms
             if not expired and size <= vote_receipts.MAX_BYTES:
                 break
-            size -= self.receipts.pop(each.txn).cost
+            size -= self.vote_receipts.pop(each.txn).cost
             self.receipt_horizon = max(self.receipt_horizon, each.stamps[1])
         while self.outcomes and next(iter(self.outcomes.values()))[0] < self.time_ms:
             del self.outcomes[next(iter(self.outcomes))]
@@ -610,7 +612,7 @@ class ReferenceModel(SessionModel):
                 self.fence = max(self.fence, op.last)
                 found = [
                     each
-                    for each in self.receipts.values()
+                    for each in self.vote_receipts.values()
                     if not (each.stamps[1] < op.first or each.stamps[0] > op.last)
                 ]
                 return Result(Status.OK, value=msgpack.encode(found), number=self.receipt_horizon)
@@ -715,14 +717,16 @@ class ReferenceModel(SessionModel):
 
     def _add_receipt(self, txn: bytes, *fields: Any) -> None:
         parts = vote_receipts.encode_retained(self.prepared[txn].result.parts)
-        self.receipts.setdefault(txn, vote_receipts.VoteReceipt(txn, self.time_ms, parts, *fields))
+        self.vote_receipts.setdefault(
+            txn, vote_receipts.VoteReceipt(txn, self.time_ms, parts, *fields)
+        )
 
     def _yes_vote(self, txn: bytes) -> Result:
         """Return the result of an earlier yes vote, as far as it was retained."""
         if txn in self.prepared:
             return self.prepared[txn].result
-        if txn in self.receipts:
-            parts = vote_receipts.decode_retained(self.receipts[txn].parts)
+        if txn in self.vote_receipts:
+            parts = vote_receipts.decode_retained(self.vote_receipts[txn].parts)
             if all(each.status is not Status.UNKNOWN for each in parts):
                 return Result(Status.OK, parts=parts)
         return Result(Status.UNKNOWN)

@@ -991,7 +991,7 @@ class Attempt(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """A log index that was committed before the attempt began."""
 
 
-class Receipt(msgspec.Struct, array_like=True, frozen=True, gc=False):
+class WriteReceipt(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """The record in a log entry that one of its batches applies operations of ``attempt``."""
 
     attempt: Attempt
@@ -1007,7 +1007,7 @@ class Receipt(msgspec.Struct, array_like=True, frozen=True, gc=False):
         return tuple([self.indexes[each] for each in positions] if self.indexes else positions)
 
 
-EntryReceipts = list[tuple[Annotated[int, msgspec.Meta(ge=0)], tuple[Receipt, ...]]]
+EntryReceipts = list[tuple[Annotated[int, msgspec.Meta(ge=0)], tuple[WriteReceipt, ...]]]
 """The number of operations and the receipts of each batch in a log entry."""
 
 

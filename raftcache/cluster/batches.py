@@ -32,11 +32,11 @@ from raftcache.cache.ops import (
     Packed,
     Prepare,
     ReadUnchanged,
-    Receipt,
     Result,
     Set,
     SetMany,
     Status,
+    WriteReceipt,
 )
 from raftcache.cluster.messages import BatchKind, Ticket
 from raftcache.raft.proposals import ProposalOutcome
@@ -306,7 +306,7 @@ class Batch:
         """Whether the batch can be executed again after an unknown outcome."""
         self.attempt: Attempt | None = None
         """On the sender of forwarded writes, their identity until their outcome is known."""
-        self.receipts: tuple[Receipt, ...] = ()
+        self.receipts: tuple[WriteReceipt, ...] = ()
         """On the leader, the receipts to log with ``ops``."""
         self.needs_leader = kind not in _FOLLOWER_KINDS
         self.in_flight_write = False
@@ -417,7 +417,9 @@ def sub_batch(batch: Batch, indexes: Sequence[int], skipped_result: Result = _LO
     part.ops = CommandBatch([batch.ops[index] for index in indexes])
     part.size, part.needs_leader = sum(map(size_of, part.ops)), batch.needs_leader
     part.parent, part.max_staleness_s = batch, batch.max_staleness_s
-    part.receipts = tuple(Receipt(each.attempt, each.select(indexes)) for each in batch.receipts)
+    part.receipts = tuple(
+        WriteReceipt(each.attempt, each.select(indexes)) for each in batch.receipts
+    )
     if lengths := batch.pipeline_lengths():  # the new batch may be split again
         owners = [number for number, length in enumerate(lengths) for _ in range(length)]
         part.pipelines = [*Counter(owners[index] for index in indexes).values()]

@@ -127,7 +127,7 @@ def _open_segments(node: SimNode, _: Any) -> int:
     return 1 + len(node.data.wal.segments.spares)
 
 
-def _receipt_bytes(_: SimNode, retained: receipts.Receipts) -> int:
+def _receipt_bytes(_: SimNode, retained: receipts.WriteReceipts) -> int:
     """Return the size of the records from the first one that its sender has not released."""
     return sum(
         sum(each.size for each in records)
@@ -176,10 +176,10 @@ ALLOWED: Final[dict[str, Bound]] = {
     "VoteReceipts.table": lambda *_: vote_receipts.MAX_BYTES,
     "VoteReceipts.bytes": lambda _, receipts: sum(each.cost for each in receipts.table.values()),
     "RefreshLeases.table": lambda *_: refresh_leases.MAX_LEASES,
-    "Receipts._records|Receipts._records[]": lambda _, retained: (
+    "WriteReceipts._records|WriteReceipts._records[]": lambda _, retained: (
         retained.bytes // receipts.RECORD_BYTES
     ),
-    "Receipts.bytes": _receipt_bytes,
+    "WriteReceipts.bytes": _receipt_bytes,
     "Table.removals": lambda *_: table.REMOVAL_BUCKETS,
     "Table._databases|Table._expiring": lambda *_: DATABASES,
     "Lru.queues|Lfu.queues|S3Fifo.queues|Random.queues|SoonestToExpire.queues": lambda *_: (

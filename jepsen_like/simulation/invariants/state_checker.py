@@ -847,9 +847,17 @@ def model_difference(machine: Machine, model: ReferenceModel) -> str:
         ("the number of locks", len(participant.locks), locked),
         ("the set of prepared transactions", participant.prepared.keys(), model.prepared.keys()),
         ("the record of finished transactions", participant.outcomes, model.outcomes),
-        ("the number of vote receipts", len(participant.receipts.table), len(model.receipts)),
-        ("the fence", participant.receipts.fence, model.fence),
-        ("the horizon of the vote receipts", participant.receipts.horizon, model.receipt_horizon),
+        (
+            "the number of vote receipts",
+            len(participant.vote_receipts.table),
+            len(model.vote_receipts),
+        ),
+        ("the fence", participant.vote_receipts.fence, model.fence),
+        (
+            "the horizon of the vote receipts",
+            participant.vote_receipts.horizon,
+            model.receipt_horizon,
+        ),
     ):
         if found != expected:
             return f"{subject} is {found}, expected {expected}"

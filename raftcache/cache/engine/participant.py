@@ -105,7 +105,7 @@ class Participant:
         """Memory used by the pending writes of prepared transactions."""
         self.locks: dict[Lockable, bytes] = {}
         """Maps each locked key or idempotency session to the transaction that holds the lock."""
-        self.receipts = VoteReceipts()
+        self.vote_receipts = VoteReceipts()
 
     def blocks(self, op: Any) -> bool:
         """Return whether a key or the session of ``op`` is locked."""
@@ -131,12 +131,12 @@ class Participant:
         if op.txn in self.prepared:
             return self.prepared[op.txn].result
         if self.outcomes.get(op.txn, (0, False))[1]:
-            return self.receipts.result_of(op.txn)
+            return self.vote_receipts.result_of(op.txn)
         in_time = now_ms <= op.until_ms <= now_ms + MAX_AHEAD_MS
         if not in_time or op.txn in self.outcomes:
             return Result(Status.ABORTED, number=now_ms)
-        if op.stamps is not None and op.stamps[0] <= self.receipts.fence:
-            fenced = Result(Status.ABORTED, number=now_ms, token=self.receipts.fence)
+        if op.stamps is not None and op.stamps[0] <= self.vote_receipts.fence:
+            fenced = Result(Status.ABORTED, number=now_ms, token=self.vote_receipts.fence)
             return self._vote_no(op, fenced)
         full = len(self.prepared) >= MAX_PREPARED or self.bytes >= max(
             MAX_PREPARED_BYTES, cache.table.budget
@@ -170,7 +170,7 @@ class Participant:
         self.bytes += cost
         if op.stamps is not None:
             parts = encode_retained(result.parts)
-            self.receipts.add(VoteReceipt(op.txn, now_ms, parts, op.stamps, op.manifest))
+            self.vote_receipts.add(VoteReceipt(op.txn, now_ms, parts, op.stamps, op.manifest))
         return result
 
     def _reserve(self, cache: Cache, sessions: Sessions, op: Prepare) -> _Reservation:
@@ -206,9 +206,11 @@ class Participant:
         if op.txn in self.prepared:
             # Recovery may end with a ``Forget`` before the coordinator has received this result.
             result = self.prepared[op.txn].result
-            self.receipts.add(VoteReceipt(op.txn, cache.time_ms, encode_retained(result.parts)))
+            self.vote_receipts.add(
+                VoteReceipt(op.txn, cache.time_ms, encode_retained(result.parts))
+            )
         elif self.outcomes[op.txn][1]:
-            result = self.receipts.result_of(op.txn)
+            result = self.vote_receipts.result_of(op.txn)
         else:
             return Result(Status.ABORTED, number=cache.time_ms)
         return result if op.with_result else Result(Status.OK)
@@ -271,7 +273,7 @@ class Participant:
 
     def expire(self, now_ms: int) -> None:
         """Drop the outcomes past their voting deadline, after which a ``Prepare`` fails anyway."""
-        self.receipts.expire(now_ms)
+        self.vote_receipts.expire(now_ms)
         while self.outcomes:
             txn = next(iter(self.outcomes))
             if self.outcomes[txn][0] >= now_ms:

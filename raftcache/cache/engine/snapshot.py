@@ -171,7 +171,7 @@ def write(state: MachineState) -> Iterator[bytes]:
     )
     prepared = DictCopy(state.participant.prepared)
     outcomes = DictCopy(state.participant.outcomes)
-    receipts = state.participant.receipts
+    receipts = state.participant.vote_receipts
     vote_receipts = receipts.fence, receipts.horizon, [*receipts.table.values()]
     missing_keys = (
         table.cleared,
@@ -412,7 +412,7 @@ class SnapshotReader:
             for txn, until_ms, committed in outcomes:
                 self._participant.outcomes[txn] = until_ms, committed
         elif kind == VOTE_RECEIPTS:
-            receipts = self._participant.receipts
+            receipts = self._participant.vote_receipts
             receipts.fence, receipts.horizon, rows = _decode(payload, _ReceiptRows)
             for receipt in rows:
                 receipts.add(receipt)

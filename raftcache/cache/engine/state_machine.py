@@ -77,13 +77,13 @@ from raftcache.cache.ops import (
     RaiseVersion,
     RandomKey,
     ReadUnchanged,
-    Receipt,
     Result,
     RevokeRefreshLeases,
     Stage,
     Status,
     TakeRefreshLease,
     TwoPhaseCommit,
+    WriteReceipt,
     WriteUsers,
     decode_receipts,
 )
@@ -177,7 +177,7 @@ class Machine:
         """Unencoded replies of the last read batch, which the caller must ``take`` and encode."""
         self.postponed = 0
         """Number of ``POSTPONED`` operations in the last log entry."""
-        self.receipts: list[tuple[Receipt, Results]] = []
+        self.receipts: list[tuple[WriteReceipt, Results]] = []
         """The last log entry's receipts, each with the results of its batch."""
         self.read_meter = Meter()
         """Counter of the CPU cost of the last read batch."""
@@ -382,7 +382,7 @@ class Machine:
         self.cache.expire_some()
         if any(self.sessions.tables):
             self.sessions.expire_some(self.cache.time_ms)
-        if self.participant.outcomes or self.participant.receipts.table:
+        if self.participant.outcomes or self.participant.vote_receipts.table:
             self.participant.expire(self.cache.time_ms)
 
     def _execute_or_postpone(self, op: Any, needed: bool) -> Result:
@@ -515,7 +515,7 @@ class Machine:
             case Forget():
                 return self.participant.forget(op)
             case Fence():
-                return self.participant.receipts.raise_fence(op)
+                return self.participant.vote_receipts.raise_fence(op)
             case Clear():
                 if op.database >= 0 and self.cache.size_of(op.database) < len(self.cache):
                     return Result(Status.PRECONDITION_FAILED)

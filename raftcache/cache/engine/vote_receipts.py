@@ -15,10 +15,13 @@ from raftcache.cache.command_batch import total_value_bytes
 from raftcache.cache.ops import Fence, Result, Status
 
 RETENTION_MS: Final = 30_000
-MAX_BYTES: Final = 2 * 1024 * 1024
+MAX_BYTES: Final = 8 * 1024 * 1024
 """Memory for the vote receipts of a group. The oldest ones are discarded first."""
-MAX_RESULT_BYTES: Final = 256 * 1024
-"""Limits the results in one receipt."""
+RECENT_MS: Final = 2000
+TARGET_BYTES: Final = 2 * 1024 * 1024
+"""Above this size, only the receipts of the last ``RECENT_MS`` are kept, to cover a failover."""
+MAX_RESULT_BYTES: Final = 3 * 1024 * 1024
+"""Limits the results in one receipt. A shared evaluation ends once its results reach 1 MB."""
 _OVERHEAD_BYTES: Final = 384
 _PART_BYTES: Final = 16
 """Typical encoded size of a result without a value."""
@@ -42,7 +45,7 @@ class VoteReceipt(msgspec.Struct, array_like=True, frozen=True, gc=False):
         return _OVERHEAD_BYTES + len(self.parts) + len(self.manifest)
 
 
-decode_receipts: Final = msgspec.msgpack.Decoder(list[VoteReceipt]).decode
+decode_vote_receipts: Final = msgspec.msgpack.Decoder(list[VoteReceipt]).decode
 decode_retained: Final = msgspec.msgpack.Decoder(tuple[Result, ...]).decode
 
 
@@ -83,10 +86,11 @@ class VoteReceipts:
             self.bytes += receipt.cost
 
     def expire(self, now_ms: int) -> None:
-        """Discard the receipts beyond ``RETENTION_MS`` or ``MAX_BYTES``."""
+        """Discard the receipts that exceed the limits on age and memory."""
         while self.table:
             oldest = next(iter(self.table.values()))
-            if self.bytes <= MAX_BYTES and now_ms < oldest.time_ms + RETENTION_MS:
+            retention_ms = RETENTION_MS if self.bytes <= TARGET_BYTES else RECENT_MS
+            if self.bytes <= MAX_BYTES and now_ms < oldest.time_ms + retention_ms:
                 break
             del self.table[oldest.txn]
             self.bytes -= oldest.cost

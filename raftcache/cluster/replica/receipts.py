@@ -1,8 +1,8 @@
-"""Receipts, from which a node learns the outcome of forwarded writes whose reply was lost.
+"""Write receipts, from which a node learns the outcome of single-group writes without a reply.
 
 1. The sender identifies each forwarded batch of writes with an ``Attempt``. The batch may be logged
    only in the attempt's term.
-2. Each log entry has a ``Receipt`` for the forwarded operations that it applies.
+2. Each log entry has a ``WriteReceipt`` for the forwarded operations that it applies.
 3. Every replica retains their results, until a later receipt shows that the sender has them. This
    is not replicated state: snapshots and digests omit it.
 4. Instead of repeating the batch, the sender has the current leader *resolve* the attempt. A leader
@@ -20,7 +20,7 @@ from typing import Final, NamedTuple
 
 from raftcache.cache.command_batch import Results, decode_results, total_value_bytes
 from raftcache.cache.engine.effects import rebase
-from raftcache.cache.ops import Attempt, Receipt, Result, Status
+from raftcache.cache.ops import Attempt, Result, Status, WriteReceipt
 from raftcache.raft.group import RaftGroup
 from raftcache.runtime.buggify import mark
 
@@ -28,7 +28,7 @@ MAX_REPLY_BYTES: Final = 10 * 1024 * 1024
 """Limit on the replies of one batch that are logged or retained. Any default-size value fits."""
 MAX_RETAINED_BYTES: Final = 16 * 1024 * 1024
 """Memory for the results of one group, beyond which the oldest are discarded."""
-RETENTION_S: Final = 60.0
+RETENTION_S: Final = 60
 """The longest timeout of a request. It applies to the last results of an idle or failed sender."""
 RECORD_BYTES: Final = 400
 """Memory overhead of a retained receipt."""
@@ -39,7 +39,7 @@ _RESUBMIT: Final = Result(Status.LOCKED)
 
 
 class _Record(NamedTuple):
-    receipt: Receipt
+    receipt: WriteReceipt
     results: bytes
     """The encoded results of the logged operations."""
     size: int
@@ -47,7 +47,7 @@ class _Record(NamedTuple):
     applied_at: float
 
 
-class Receipts:
+class WriteReceipts:
     """The results that one replica retains for other nodes."""
 
     def __init__(self, raft: RaftGroup, now: Callable[[], float]) -> None:
@@ -58,7 +58,7 @@ class Receipts:
         self._discarded_index = 0
         """The highest log index of a record that was dropped before its sender released it."""
 
-    def record(self, log_index: int, receipt: Receipt, results: Results) -> None:
+    def record(self, log_index: int, receipt: WriteReceipt, results: Results) -> None:
         """Retain the ``results`` of the logged batch that has ``receipt``."""
         attempt, encoded = receipt.attempt, encode_replies(results)
         records = self._records.get(attempt.sender)

@@ -25,7 +25,7 @@ from raftcache.cluster.replica.lock_table import LockTable
 from raftcache.cluster.replica.near_leases import NearLeases
 from raftcache.cluster.replica.proposer import Proposer
 from raftcache.cluster.replica.reader import Reader
-from raftcache.cluster.replica.receipts import Receipts
+from raftcache.cluster.replica.receipts import WriteReceipts
 from raftcache.cluster.replica.settings_writer import SettingsWriter
 from raftcache.cluster.replica.touches import Recency
 from raftcache.raft.clock import GroupClock
@@ -115,7 +115,7 @@ class Replica:
         self.evaluator = Evaluator()  # ``ReplicaManager.add`` replaces it
         expected = host.topology.configurations[group]
         self.raft = RaftGroup(group, expected, options.raft, log, self, host.peers)
-        self.receipts = Receipts(self.raft, runtime.now)
+        self.receipts = WriteReceipts(self.raft, runtime.now)
 
     # -- batches
 

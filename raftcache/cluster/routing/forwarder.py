@@ -25,7 +25,7 @@ from raftcache.cache.command_batch import (
     total_value_bytes,
 )
 from raftcache.cache.engine.registry import spec_of
-from raftcache.cache.ops import Atomic, Attempt, Prepare, Read, Receipt, Result, Set, Status
+from raftcache.cache.ops import Atomic, Attempt, Prepare, Read, Result, Set, Status, WriteReceipt
 from raftcache.cache.result_size import trim_results
 from raftcache.cluster import packing
 from raftcache.cluster.batches import MUTATING_KINDS, PIPELINED_KINDS, Batch
@@ -394,7 +394,7 @@ class Forwarder:
             raise WireError(f"invalid pipeline lengths from {node!r}")
         self._serving[batch] = node, self._peers.incarnation_of(node), message.id
         if message.attempt is not None:
-            batch.receipts = (Receipt(message.attempt),)
+            batch.receipts = (WriteReceipt(message.attempt),)
             self._running.add(message.attempt)
         self._execute(batch)
 
@@ -476,7 +476,9 @@ class Forwarder:
         if not self._memory.admit(batch, results, self._execute):
             return
         chunk_bytes = -1 if len(results) > 1 and buggify("reply in chunks") else MAX_CHUNK_BYTES
-        if results.size > chunk_bytes:
+        if results.size > chunk_bytes and outcome is ProposalOutcome.UNKNOWN:
+            results = Results()  # chunks imply ``APPLIED``, so the sender resolves the whole batch
+        elif results.size > chunk_bytes:
             limit = (
                 self._max_response_bytes
                 if batch.kind in MUTATING_KINDS

@@ -281,7 +281,7 @@ class Transactions:
             overdue_ms = min(max(overdue_ms, extended_ms), transaction.until_ms + RECOVER_MS)
             if txn in self.coordinated:
                 continue
-            if replica.machine.participant.receipts.is_fenced(vote_id):
+            if replica.machine.participant.vote_receipts.is_fenced(vote_id):
                 overdue_ms = now_ms  # another node has lost contact with the coordinator
             if now_ms >= overdue_ms or buggify("transaction recovered early"):
                 if transaction.committed:  # other groups may have discarded their votes

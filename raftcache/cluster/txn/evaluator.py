@@ -7,6 +7,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from raftcache.cache.engine.participant import all_keys
 from raftcache.cache.engine.registry import keys_used, spec_of
 from raftcache.cache.ops import (
     Atomic,
@@ -36,8 +37,7 @@ def needs_all_groups(op: Any, slots: SlotMap) -> bool:
     independent = type(op) is Atomic and op.independent
     ops = op.ops if type(op) is Atomic else (op,)
     return not SINGLE_KEY.issuperset(map(type, ops)) and any(
-        type(each) in (Eval, Packed)
-        or spec_of(each).reads_other_keys(each)
+        _has_undeclared_keys(each)
         or (
             (
                 isinstance(each, Move | Call)
@@ -48,6 +48,18 @@ def needs_all_groups(op: Any, slots: SlotMap) -> bool:
         for each in ops
         if type(each) not in SINGLE_KEY
     )
+
+
+def possible_groups(op: Any, slots: SlotMap) -> Sequence[int]:
+    """Return the groups whose keys ``op`` can use, possibly with duplicates."""
+    op = op.op if type(op) is Idempotent else op
+    if any(map(_has_undeclared_keys, op.ops if type(op) is Atomic else (op,))):
+        return range(slots.groups)
+    return slots.groups_of(all_keys(op))
+
+
+def _has_undeclared_keys(op: Any) -> bool:
+    return type(op) in (Eval, Packed) or spec_of(op).reads_other_keys(op)
 
 
 def final_result(op: Any, result: Result) -> Result:

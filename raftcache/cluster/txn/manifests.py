@@ -26,10 +26,12 @@ class Run(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class Manifest(msgspec.Struct, array_like=True, gc=False):
-    """The content of ``Prepare.manifest``. Only the first vote has the fields after ``indexes``."""
+    """The content of ``Prepare.manifest``. Only the first vote has the fields after ``groups``."""
 
     indexes: list[int]
     """See ``Slice.indexes``."""
+    groups: list[int]
+    """The groups that vote."""
     votes: int = 0
     runs: Sequence[Run] = ()
     is_epoch: bool = False
@@ -65,9 +67,11 @@ class ForwardedRuns:
         """Add manifests to ``requests``, given each slice's ``indexes`` or else the results."""
         if not self.runs:
             return requests
-        manifests = [Manifest([*each]) for each in indexes or [()] * len(requests)]
+        groups = sorted({group for group, _ in requests})
+        manifests = [Manifest([*each], groups) for each in indexes or [()] * len(requests)]
         manifests[0] = Manifest(
             manifests[0].indexes,
+            groups,
             len(requests),
             self.runs,
             self.is_epoch,

@@ -5,13 +5,13 @@
    group that votes yes retains both with its results (see ``cache.engine.vote_receipts``).
 3. If the reply is lost, the sender logs a ``Fence`` in every group, because a script may have used
    any of them. The group returns its receipts, and from then on votes no on stamps up to the fence.
-4. The sender now knows every yes vote that the attempt will ever get. A commit with all of its
-   votes has been applied, and its receipts yield the results. The router resubmits the rest.
+4. A commit with all of its votes has been applied, and its receipts yield the results. The router
+   resubmits the rest, once the groups that they can use and all voters of the commits have replied.
 
 A transaction that was rejected or only read may leave no receipt. Repeating it is correct unless a
 later one of its pipeline has committed, so that one's manifest includes the earlier result.
 
-The outcome stays unknown if a group is unavailable, has discarded a receipt with the same or a
+The outcome stays unknown if such a group is unavailable, has discarded a receipt with the same or a
 higher stamp, or did not retain a large result. Safety does not depend on the clock (Liskov, Shrira
 and Wroclawski, "Efficient at-most-once messages based on synchronized clocks", TOCS 1991). A fence
 also rejects the older batches of other nodes, which the sequencer returns to their senders.
@@ -20,19 +20,20 @@ also rejects the older batches of other nodes, which the sequencer returns to th
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from itertools import islice
 from typing import Any, Final, Protocol
 
 from raftcache.cache.command_batch import Results
-from raftcache.cache.engine.vote_receipts import VoteReceipt, decode_receipts, decode_retained
+from raftcache.cache.engine.vote_receipts import VoteReceipt, decode_retained, decode_vote_receipts
 from raftcache.cache.ops import Atomic, Fence, Idempotent, Result, Status
 from raftcache.cluster.batches import DEADLINE_TOLERANCE_S, Batch
 from raftcache.cluster.messages import Ticket
-from raftcache.cluster.txn.coordinator import STEP_TIMEOUT_S, TXN_BYTES, Round, Transactions
+from raftcache.cluster.slots import SlotMap
+from raftcache.cluster.txn.coordinator import STEP_TIMEOUT_S, TXN_BYTES, Transactions
 from raftcache.cluster.txn.epochs import Member
-from raftcache.cluster.txn.evaluator import final_result
+from raftcache.cluster.txn.evaluator import final_result, possible_groups
 from raftcache.cluster.txn.manifests import Manifest, decode_manifest
 from raftcache.cluster.txn.slices import merge_results
 from raftcache.raft.proposals import ProposalOutcome
@@ -55,9 +56,10 @@ class Clock(Protocol):
 class _Attempt:
     """A forwarded batch with an unknown outcome."""
 
-    def __init__(self, batch: Batch, reported: Sequence[Result]) -> None:
+    def __init__(self, batch: Batch, reported: Sequence[Result], slots: SlotMap) -> None:
         self.batch = batch
         self.ops: list[Any] = [*batch.ops]
+        self.groups = {group for op in self.ops for group in possible_groups(op, slots)}
         self.reported = [*reported] or [_UNKNOWN] * len(self.ops)
         self.timer: Cancellable | None = None
         self.found: dict[int, Result] = {}
@@ -106,7 +108,7 @@ class Resolver:
         batch.in_flight_write = True
         if not self._waiting:
             self._runtime.call_soon(self._send_fence)
-        attempt = self._waiting[batch.ticket] = _Attempt(batch, reported)
+        attempt = self._waiting[batch.ticket] = _Attempt(batch, reported, self._slots)
         if reported:  # a timeout in the router would lose the known results
             delay_s = batch.deadline - DEADLINE_TOLERANCE_S - self._runtime.now()
             attempt.timer = self._runtime.call_later(max(delay_s, 0.0), attempt.end, _UNKNOWN)
@@ -115,35 +117,63 @@ class Resolver:
         attempts, self._waiting = self._waiting, {}
         stamps = [ticket.stamp for ticket in attempts]
         fence = Fence(min(stamps), max(stamps))
-        steps = [(group, fence) for group in range(self._slots.groups)]
         latest = max(float(each.batch.deadline) for each in attempts.values())
         deadline = max(latest, self._runtime.now() + STEP_TIMEOUT_S)
-        Round(self._router, steps, deadline, partial(self._on_fenced, attempts)).begin()
+        resolution = _Resolution(attempts, self._slots, self._runtime.now)
+        for group in range(self._slots.groups):
+            self._router.submit(
+                (fence,), deadline, partial(resolution.on_reply, group), group=group
+            )
 
-    def _on_fenced(self, attempts: Mapping[Ticket, _Attempt], replies: Sequence[Result]) -> None:
-        commits: dict[bytes, list[VoteReceipt]] = defaultdict(list)
-        available = [reply for reply in replies if reply.status is Status.OK]
-        for reply in available:
-            for receipt in decode_receipts(reply.value or b""):
-                commits[receipt.txn[:TXN_BYTES]].append(receipt)
-        for receipts in commits.values():
-            self._collect(attempts, receipts)
-        for ticket, attempt in attempts.items():
-            if _UNKNOWN in attempt.found.values():
-                mark("transaction reply too large for its receipt")
-            if len(available) < len(replies):
-                attempt.end(_UNKNOWN)
-            elif any(ticket.stamp <= reply.number for reply in replies):
-                mark("transaction receipts discarded")
-                attempt.end(_UNKNOWN)
-            else:
-                expired = attempt.batch.deadline <= self._runtime.now()
-                attempt.end(_UNAVAILABLE if expired else _LOCKED)
 
-    def _collect(self, attempts: Mapping[Ticket, _Attempt], receipts: list[VoteReceipt]) -> None:
-        """Add the results of one commit to ``attempts``, if all of its votes were yes."""
-        manifests = [decode_manifest(each.manifest) for each in receipts]
-        head = max(manifests, key=lambda each: each.votes)
+class _Resolution:
+    """The replies to one ``Fence``. An attempt waits only for the groups that it depends on."""
+
+    def __init__(
+        self, attempts: dict[Ticket, _Attempt], slots: SlotMap, now: Callable[[], float]
+    ) -> None:
+        self._attempts, self._slots, self._now = attempts, slots, now
+        self._replies: dict[int, Result] = {}
+        self._commits: dict[bytes, list[tuple[VoteReceipt, Manifest]]] = defaultdict(list)
+        self._voters: set[int] = set()
+        """The groups that vote on any of ``_commits``."""
+
+    def on_reply(self, group: int, results: Sequence[Result]) -> None:
+        reply = self._replies[group] = results[0]
+        if reply.status is Status.OK:
+            for receipt in decode_vote_receipts(reply.value or b""):
+                manifest = decode_manifest(receipt.manifest)
+                self._voters.update(manifest.groups)
+                votes = self._commits[receipt.txn[:TXN_BYTES]]
+                votes.append((receipt, manifest))
+                self._collect(*zip(*votes, strict=True))
+        for ticket, attempt in [*self._attempts.items()]:
+            if (default := self._default_result(ticket, attempt)) is not None:
+                if _UNKNOWN in attempt.found.values():
+                    mark("transaction reply too large for its receipt")
+                self._attempts.pop(ticket).end(default)
+
+    def _default_result(self, ticket: Ticket, attempt: _Attempt) -> Result | None:
+        """Return the result of the transactions without a receipt, or None to await more groups."""
+        if len(attempt.found) == len(attempt.ops):
+            return _UNKNOWN  # there are none
+        groups = attempt.groups | self._voters
+        if max(attempt.found, default=-1) >= len(attempt.found):
+            # An earlier result is missing. A transaction that used no key may have recorded it.
+            groups = {*range(self._slots.groups)}
+        if not groups <= self._replies.keys():
+            return None
+        replies = [self._replies[group] for group in groups]
+        if any(reply.status is not Status.OK for reply in replies):
+            return _UNKNOWN
+        if any(ticket.stamp <= reply.number for reply in replies):
+            mark("transaction receipts discarded")
+            return _UNKNOWN
+        return _UNAVAILABLE if attempt.batch.deadline <= self._now() else _LOCKED
+
+    def _collect(self, receipts: Sequence[VoteReceipt], manifests: Sequence[Manifest]) -> None:
+        """Add the results of one commit to the attempts, if all of its votes were yes."""
+        attempts, head = self._attempts, max(manifests, key=lambda each: each.votes)
         if len(receipts) != head.votes:
             return
         if not any(run.ticket in attempts for run in head.runs):

@@ -18,10 +18,10 @@ from raftcache.cache.ops import (
     Idempotent,
     Incr,
     Query,
-    Receipt,
     Result,
     Set,
     Status,
+    WriteReceipt,
 )
 from raftcache.cluster.batches import Batch
 from raftcache.cluster.messages import BatchKind
@@ -113,7 +113,7 @@ def test_attempt_of_earlier_term_is_not_logged(stage: Stage) -> None:
     replica, outcomes = stage.node(stage.leader(0)).replicas[0], []
     batch = Batch(0, BatchKind.WRITE, lambda _, outcome, __: outcomes.append(outcome))
     batch.ops = CommandBatch([Incr(KEY)])
-    batch.receipts = (Receipt(Attempt(1, 1, 1, replica.raft.log.term - 1, 0)),)
+    batch.receipts = (WriteReceipt(Attempt(1, 1, 1, replica.raft.log.term - 1, 0)),)
     replica.submit(batch)
     stage.until(lambda: bool(outcomes))
     assert (outcomes, stage.read(KEY).status) == ([ProposalOutcome.NOT_APPLIED], Status.NOT_FOUND)
@@ -202,3 +202,11 @@ def test_node_without_replica_resolves_all_batches_after_one_election() -> None:
         stage.wait(0.005)
     assert stage.until(lambda: all(pending)) < 1.0
     assert sorted(count_in(result) for (result,) in pending) == [*range(2, 12)]
+
+
+def test_long_read_before_a_write_is_repeated_in_order(stage: Stage) -> None:
+    stage.write(Execute("rpush", KEY, (b"x",) * 3000))
+    ops = [Execute("rpush", KEY, (b"x",)), Query("lrange", KEY, (b"0", b"-1")), Delete(KEY)]
+    results = lose_reply(stage, stage.followers(0)[0], ops)
+    assert fail_over(stage, results) == [Status.OK] * 3
+    assert results[1].value == b"*3001\r\n" + b"$1\r\nx\r\n" * 3001

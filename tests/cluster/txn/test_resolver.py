@@ -9,8 +9,20 @@ from typing import Any
 import pytest
 
 from raftcache.cache.engine import vote_receipts
-from raftcache.cache.ops import Atomic, Get, Idempotent, Incr, Move, Prepare, Result, Set, Status
+from raftcache.cache.ops import (
+    Atomic,
+    Fence,
+    Get,
+    Idempotent,
+    Incr,
+    Move,
+    Prepare,
+    Result,
+    Set,
+    Status,
+)
 from raftcache.cluster.batches import Batch
+from raftcache.cluster.routing import forwarder
 from raftcache.cluster.txn import coordinator
 from raftcache.config.limits import MAX_ATOMIC_OPERATIONS
 from raftcache.native import ENABLED
@@ -134,7 +146,7 @@ def test_failover_is_invisible(stage: Stage, group: int, votes: int, fault: str)
     stage.lead(1, "n2")
     victim = stage.leader(group)
     check = start_clients(stage, "n3", ENABLED)
-    receipts = stage.node(victim).replicas[group].machine.participant.receipts
+    receipts = stage.node(victim).replicas[group].machine.participant.vote_receipts
     stage.until(lambda: len(receipts.table) >= votes)
     if fault == "kill":
         stage.cluster.crash(victim, power=False)
@@ -273,6 +285,107 @@ def test_pipelines_apply_once_and_in_order_while_fences_race_with_votes(seed: in
         stage.wait(rng.uniform(0.0, 0.02))
         stage.node(rng.choice(stage.followers(0))).router.forwarder.on_down(stage.leader(0))
     stage.until(lambda: all(pending))
-    assert stage.node().replicas[0].machine.participant.receipts.fence
+    assert stage.node().replicas[0].machine.participant.vote_receipts.fence
     for results in pending:
         assert [numbers(each)[:2] for each in results] == [[n, n] for n in range(1, length + 1)]
+
+
+def test_resolver_recovers_large_jobs_moved_across_groups(stage: Stage) -> None:
+    client, job = Client(stage, stage.followers(0)[0]), bytes(1024 * 1024)
+    source, target, workers = stage.key_of(0), stage.key_of(1), [client, client.another()]
+    client.pipeline(("RPUSH", source, job, job, "last"))
+    withhold_replies(stage)
+    for worker in workers:
+        worker.send(("LMOVE", source, target, "LEFT", "LEFT"))
+    stage.wait(0.5)
+    assert client.another().pipeline(("LLEN", target)) == [b":2\r\n"]
+    stage.isolate(stage.leader(0))
+    assert [worker.replies(1)[0][:10] for worker in workers] == [b"$1048576\r\n"] * 2
+    assert client.pipeline(("LLEN", target)) == [b":2\r\n"]
+
+
+def test_vote_receipts_outlast_a_burst_of_large_results(stage: Stage) -> None:
+    stage.lead(0, "n1")
+    stage.lead(1, "n2")
+    stage.set(large := stage.key_of(1, 2), bytes(200_000))
+    withhold_replies(stage)
+    results, node, burst = start_transaction(stage, increments(stage), "n3"), stage.node("n3"), []
+    op = Atomic((*increments(stage, 1).ops, Get(large)))
+    node.sequence([op] * 15, node.now() + 5.0, burst.extend, group=1)
+    stage.until(lambda: bool(burst))
+    stage.isolate("n1")
+    stage.until(lambda: bool(results))
+    assert numbers(results[0]) == [1, 1]
+    stage.wait(vote_receipts.RECENT_MS / 1000)
+    stage.set(large, b"", "n3")
+    participant = stage.node(stage.leader(1)).replicas[1].machine.participant
+    assert participant.vote_receipts.bytes <= vote_receipts.TARGET_BYTES
+
+
+@pytest.mark.parametrize("withheld", [(), (0,), (1,), (0, 1)])
+def test_resolver_does_not_wait_for_unrelated_group(withheld: tuple[int, ...]) -> None:
+    stage = Stage(groups=3)
+    for node in stage.cluster.nodes.values():
+        node.peers.groups[2] = lambda *message: None
+    for group in withheld:
+        withhold_prepares(stage, stage.leader(0), group)
+    assert [*map(numbers, after_lost_reply(stage, increments(stage)))] == [[1, 1]]
+
+
+@pytest.mark.parametrize("is_script", [False, True])
+def test_resolver_waits_for_undeclared_voter(is_script: bool) -> None:
+    stage = Stage(groups=3)
+    stage.lead(0, "n1")
+    stage.lead(2, "n1")
+    client, (one, two, three) = Client(stage, "n2"), map(stage.key_of, range(3))
+    withhold_replies(stage)
+    if is_script:
+        client.send(("EVAL", "return redis.call('INCR',ARGV[1])", "2", one, two, three))
+    else:  # another node's transaction adds a group to the epoch
+        sequencer = stage.node("n1").sequencer
+        sequencer._may_start_epoch = lambda: len(sequencer._pipelines) > 1
+        client.send(("MULTI",), ("INCR", one), ("INCR", two), ("EXEC",))
+        start_transaction(stage, Atomic((Incr(stage.key_of(0, 1)), Incr(three)), True), "n3")
+    stage.wait(0.2)
+    assert stage.read(three).value == b"1"
+    (proposer := stage.node("n1").replicas[2].proposer).pause()
+    stage.node("n1").router.forwarder.to_sequencer = stage.node("n1").sequencer.submit
+    stage.node("n2").router.forwarder.on_down("n1")
+    stage.wait(0.3)
+    proposer.resume()
+    assert client.replies(1 if is_script else 4)[-1].endswith(b":1\r\n")
+
+
+def test_missing_vote_is_resolved_after_large_results(
+    stage: Stage, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    node, results, key = stage.node(stage.followers(0)[0]), list[Result](), stage.key_of(0, 1)
+    stage.set(key, bytes(100))
+    monkeypatch.setattr(forwarder, "MAX_CHUNK_BYTES", 99)
+    monkeypatch.setattr(coordinator, "buggify", lambda name: name == "vote reply lost")
+    read = Atomic((Get(key),), watched=((key, stage.read(key).version),))
+    node.sequence((read, increments(stage)), node.now() + 5.0, results.extend)
+    stage.until(lambda: bool(results))
+    assert (results[0].parts[0].value, numbers(results[1])) == (bytes(100), [1, 1])
+
+
+@pytest.mark.parametrize("cause", [Status.PRECONDITION_FAILED, Status.OUT_OF_MEMORY])
+def test_resolver_reports_rejection_whose_reply_was_lost(cause: Status) -> None:
+    stage = Stage(max_memory="2mb", policy="noeviction")
+    one, two = stage.key_of(0), stage.key_of(1)
+    watched = ((two, stage.set(two, b"old").version),)
+    if cause is Status.PRECONDITION_FAILED:
+        stage.set(two, b"new")
+    else:
+        for number in range(1, 12):
+            stage.set(stage.key_of(1, number), bytes(100_000))
+    op = Atomic((Incr(one), Set(two, bytes(150_000))), watched=watched)
+    via = stage.followers(0)[0]
+    assert [each.status for each in after_lost_reply(stage, op)] == [cause]
+    assert stage.read(one, via).status is Status.NOT_FOUND
+
+
+def test_fence_in_the_far_future_blocks_no_transaction(stage: Stage) -> None:
+    stage.submit(Fence(2**62, 2**62), 1)
+    for count, via in enumerate(stage.cluster.names, start=1):
+        assert numbers(run_transaction(stage, increments(stage), via)) == [count, count]

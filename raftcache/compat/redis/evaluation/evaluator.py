@@ -50,9 +50,9 @@ from raftcache.cache.ops import (
     Op,
     Packed,
     Prepare,
-    Receipt,
     Result,
     Status,
+    WriteReceipt,
 )
 from raftcache.cache.types.allowance import TRIAL_S, Allowance, Claim
 from raftcache.cluster import packing
@@ -227,6 +227,11 @@ class _Pipeline:
         """Whether the latest evaluation was discarded."""
         self.slow = False
         """Whether the next operation has exceeded its trial."""
+
+    def needs_receipt_from(self, index: int) -> bool:
+        """Return whether the pipeline was forwarded and has a write at or after ``index``."""
+        ops, receipts = self.submission.ops, self.submission.batch.receipts
+        return bool(receipts) and not all(_only_reads(ops[x]) for x in range(index, self.stop))
 
 
 class _Evaluation:
@@ -599,6 +604,8 @@ class CommandEvaluator(Evaluator):
                 if serving is not None and light is None:
                     pipeline.reservation = None
                     serving.serve()
+                if deferred and pipeline.needs_receipt_from(index):
+                    break  # see ``_on_replies_built``
         except KeyLockedError as error:
             if isinstance(error, ReservedError):
                 pipeline.reservation = error.is_held
@@ -809,6 +816,8 @@ class CommandEvaluator(Evaluator):
 
     def _on_replies_built(self, pipeline: _Pipeline, replies: Sequence[Result]) -> None:
         pipeline.submission.batch.working = False
+        # No receipt has these replies, so the sender must have them before a later write applies.
+        pipeline.submission.due |= pipeline.needs_receipt_from(pipeline.evaluated)
         results, span = pipeline.submission.results, slice(pipeline.applied, pipeline.evaluated)
         results[span] = [resolve_placeholders(each, replies) for each in results[span]]
         self._accept((pipeline,))
@@ -974,13 +983,15 @@ def _traits(op: Op) -> set[object]:
     return {type(op), *((name, getattr(op, name, None)) for name in ("name", "key", "user", "sha"))}
 
 
-def _receipts(pipelines: Sequence[_Pipeline], version: int) -> Iterator[Receipt]:
+def _receipts(pipelines: Sequence[_Pipeline], version: int) -> Iterator[WriteReceipt]:
     """Yield a receipt with the new replies of each forwarded batch."""
     replies: dict[_Submission, dict[int, Result]] = {}
     for pipeline in pipelines:
         submission, start, stop = pipeline.submission, pipeline.applied, pipeline.stop
         if not submission.batch.receipts:
             continue
+        if pipeline.long_replies:
+            stop = pipeline.evaluated  # no write follows in this attempt
         while stop > start and _only_reads(submission.ops[stop - 1]):
             stop -= 1  # the reads at the end of a pipeline can be repeated
         results = submission.results[start : min(stop, pipeline.evaluated)]
@@ -991,7 +1002,7 @@ def _receipts(pipelines: Sequence[_Pipeline], version: int) -> Iterator[Receipt]
     for submission, by_index in replies.items():
         (receipt,) = submission.batch.receipts
         encoded = encode_replies(Results([*by_index.values()]))
-        yield Receipt(receipt.attempt, receipt.select([*by_index]), encoded, version)
+        yield WriteReceipt(receipt.attempt, receipt.select([*by_index]), encoded, version)
 
 
 def _only_reads(op: Op) -> bool:

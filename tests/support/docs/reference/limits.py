@@ -95,6 +95,22 @@ _CONSTANTS: Final = {
         "cache.engine.participant:MAX_PREPARED_BYTES": "Pending writes of prepared transactions per"
         " group, unless the group's memory budget is larger",
     },
+    "Receipts": {
+        "cluster.replica.receipts:MAX_REPLY_BYTES": "Replies in one write receipt. Beyond this or"
+        " any of the following limits, a failover can leave an"
+        " [outcome unknown](../concepts/consistency.md#exceptions).",
+        "cache.engine.reply_limit:EAGER_ELEMENTS": "Elements that a single-group transaction with"
+        " a write can read, for its reply to be in the write receipt",
+        "cluster.replica.receipts:MAX_RETAINED_BYTES": "Write receipts per replica",
+        "cluster.replica.receipts:RETENTION_S": "Age of a write receipt, in seconds",
+        "cache.engine.vote_receipts:MAX_RESULT_BYTES": "Replies in one vote receipt, which the"
+        " transactions of an epoch share. The largest ones are omitted first.",
+        "cache.engine.vote_receipts:MAX_BYTES": "Vote receipts per replica",
+        "cache.engine.vote_receipts:TARGET_BYTES": "Vote receipts per replica, above which only"
+        " recent ones are retained",
+        "cache.engine.vote_receipts:RECENT_MS": "Age of a recent vote receipt, in milliseconds",
+        "cache.engine.vote_receipts:RETENTION_MS": "Age of a vote receipt, in milliseconds",
+    },
     "HTTP": {
         "server.http.transport.framing:MAX_HOST_BYTES": "Length of the `Host` header",
         "server.http.transport.framing:MAX_FIELDS": "Request headers",
