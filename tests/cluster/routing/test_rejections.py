@@ -81,7 +81,9 @@ def test_http_and_memcached_errors_name_the_group() -> None:
         assert header[7] == status and b": Group 1 " in text
 
 
-def test_retry_without_memory_keeps_unknown_outcome(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_local_write_in_doubt_is_not_reported_as_out_of_memory(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     stage = small_stage(policy="noeviction")
     fill(stage, 1)
     op, via = Idempotent(b"session", 0, Set(stage.key_of(1, 900), VALUE)), stage.leader(1)
