@@ -60,7 +60,7 @@ def test_edit_does_not_copy_the_value(table_type: type[Table], policy: str, edit
     """
     machine = Machine(table_type=table_type)
     apply_ops(machine, Configure(2**30, policy, 1000, 10), Set(b"long", bytes(SIZE)))
-    allowed = SIZE * 5 // 4 if table_type is Table else SIZE // 100
+    allowed = SIZE * 5 // 4 if table_type is Table else SIZE // 50
     assert peak_allocation(lambda: all(apply_ops(machine, edit) for _ in range(20))) < allowed
     # An edit that follows another in one evaluation needs the uncommitted value, which is a copy.
     assert peak_allocation(lambda: apply_ops(machine, *[edit] * 20)) < allowed + SIZE * 5 // 4

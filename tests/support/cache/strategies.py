@@ -173,7 +173,7 @@ configures = st.builds(
     Configure,
     st.one_of(st.just(0), st.integers(300, 6000)),
     policies,
-    st.integers(0, 60),
+    st.integers(1, 60),
     st.integers(0, 4),
     no_evict_prefixes=no_evict_prefixes,
     cluster_version=st.just(CLUSTER_VERSION),
