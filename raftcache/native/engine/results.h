@@ -377,8 +377,8 @@ static int unpack_result(Results *results, OpResultArray *array, Input *input)
     int64_t ttl_ms = -1, number = 0;
     Span value = {NULL, 0};
     int nested = array == &results->parts;
-    if (!unpack_array(input, &fields) || fields < 1 || fields > 8 || !unpack_uint(input, &status)
-        || status > MAX_STATUS || (fields > 1 && !unpack_uint(input, &version))
+    if (!unpack_array(input, &fields) || fields < 1 || fields > 8 || !unpack_uint(input, &status) || status > MAX_STATUS
+        || (fields > 1 && !unpack_uint(input, &version))
         || (fields > 2 && !consume_byte(input, NIL) && !unpack_bin(input, &value))
         || (fields > 3 && !unpack_int(input, &ttl_ms))
         || (fields > 4 && (!unpack_uint(input, &flags) || flags > UINT32_MAX))

@@ -47,9 +47,9 @@ static int admits(const Sessions *sessions, int64_t seq, int has_record, int64_t
     const Table *records = sessions->table;
     if (sessions->ahead_us == 0)
         return has_record
-               || ((int64_t)records->index.count < sessions->max_count && records->used < sessions->max_bytes);
+            || ((int64_t)records->index.count < sessions->max_count && records->used < sessions->max_bytes);
     return unix_ms <= MAX_DATE_MS && seq <= 1000 * unix_ms + sessions->ahead_us
-           && (has_record || (uint64_t)seq > records->version);
+        && (has_record || (uint64_t)seq > records->version);
 }
 
 /* Like ``SessionTable.drop_some`` for dated records that exceed a limit. */

@@ -20,11 +20,20 @@ static const char PREFIX[] = " /v1/keys/", INCR_SUFFIX[] = "/incr", VERSION[] = 
 
 /* Header fields that change the meaning of a request, which Python must then handle. Unknown fields are ignored. */
 static const char *const FALLBACK_FIELDS[] = {
-    "transfer-encoding", "expect",           "content-encoding",
-    "content-range",     "origin",           "sec-fetch-site",
-    "upgrade",           "content-location", "etag",
-    "max-forwards",      "server",           "sec-websocket-key1",
-    "if-modified-since", "if-unmodified-since",
+    "transfer-encoding",
+    "expect",
+    "content-encoding",
+    "content-range",
+    "origin",
+    "sec-fetch-site",
+    "upgrade",
+    "content-location",
+    "etag",
+    "max-forwards",
+    "server",
+    "sec-websocket-key1",
+    "if-modified-since",
+    "if-unmodified-since",
 };
 
 /* Common header fields that must not be repeated (RFC 9110, section 5.3). */
