@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Sequence
-from functools import lru_cache
+from functools import lru_cache, partial
 
 from raftcache.cache.keyspace.hash_slots import SLOTS, ColocationRules
 from raftcache.config.limits import MAX_GROUPS
@@ -44,7 +44,7 @@ class SlotMap:
         """Return a fast test of whether a key belongs to ``group``."""
         if (native := self.native) is None:
             return lambda key: self.group_of(key) == group
-        return lambda key: core.group_of(key, native) == group
+        return partial(core.is_in_group, group, native)
 
     def groups_of(self, keys: Sequence[bytes]) -> list[int]:
         if self.groups == 1:

@@ -217,6 +217,7 @@ static PyObject *set_operations(PyObject *module, PyObject *args)
 
 static PyMethodDef functions[] = {
     {"group_of", FAST(group_of), NULL},
+    {"is_in_group", FAST(is_in_group), NULL},
     {"groups_of", FAST(groups_of), NULL},
     {"glob_matches", FAST(glob_matches), NULL},
     {"encode_entry", encode_entry, METH_VARARGS, NULL},

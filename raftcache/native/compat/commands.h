@@ -468,6 +468,19 @@ static int call_lindex(Call *call)
     return find_indexed(call, &element) && reply_bulk(call, element);
 }
 
+static int call_lset(Call *call)
+{
+    Tree *items = call->parts[0];
+    int64_t index, count = (int64_t)items->count;
+    if (!parse_int64(call->args[0], &index) || index < -count || index >= count)
+        return call->declined = 1;
+    size_t rank = (size_t)((index + count) % count);
+    Element new = {call->args[1], NO_BYTES};
+    add_cost(&call->cost, 1, element_bytes(&new));
+    return (same_spans(element_at(items, rank).key, new.key) || splice_part(items, rank, rank + 1, &new))
+        && put_text(&call->reply, "+OK\r\n");
+}
+
 static int call_ltrim(Call *call)
 {
     Tree *items = call->parts[0];
@@ -1032,6 +1045,7 @@ static const CallSpec CALLS[] = {
     {"hmget", HASH_TYPE, READS, has_args, call_hmget, is_short_hmget},
     {"scard", SET_TYPE, READS, has_no_args, call_scard, NULL},
     {"lindex", LIST_TYPE, READS, has_one_arg, call_lindex, is_short_element},
+    {"lset", LIST_TYPE, WRITES, has_two_args, call_lset, NULL},
     {"ltrim", LIST_TYPE, WRITES, has_two_args, call_ltrim, NULL},
     {"lrem", LIST_TYPE, WRITES, has_two_args, call_lrem, is_short_list},
     {"zrevrange", ZSET_TYPE, READS, has_two_args, call_zrevrange, is_short_reverse_range},

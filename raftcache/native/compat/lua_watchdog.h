@@ -31,7 +31,7 @@
 enum {
     WATCHDOG_POLL_STEPS = 10000, /* instructions between calls of the Lua hook */
     WATCHDOG_STRIDE = 8, /* instructions between readings of the clock */
-    WATCHDOG_LARGE_BYTES = 128 * 1024, /* while a block this large exists, the stride is 1 */
+    WATCHDOG_LARGE_BYTES = 128 * 1024, /* see ``has_slow_block`` */
     WATCHDOG_MAX_BLOCK_BYTES = 4 * 1024 * 1024, /* one string, or an array of 262,144 elements */
     WATCHDOG_MAX_NODES = 4096, /* hash keys of one table; a rehash can be quadratic */
     WATCHDOG_MAX_CHAIN = 1024, /* see watchdog_weigh_chain */
@@ -123,6 +123,9 @@ typedef struct {
     Py_ssize_t used, limit; /* bytes allocated since the watchdog was created */
     Py_ssize_t collected; /* ``used`` after the latest full collection */
     Py_ssize_t large_blocks;
+    /* Whether a large block may be a string or the hash part of a table, which makes the stride 1. A large array does
+     * not, because an instruction passes over it in about 1 ms. */
+    char has_slow_block;
     const LuaGlobals *globals;
     const LuaString *newest; /* the block that the previous call allocated, if it may be a string */
     int chain_count, longest_chain; /* the latter since the latest full collection */
@@ -147,6 +150,7 @@ static int64_t watchdog_tick(const LuaWatchdog *watchdog)
 }
 
 static void watchdog_hook(lua_State *state, lua_Debug *event);
+static void watchdog_weigh_chains(LuaWatchdog *watchdog);
 
 static void watchdog_set_stride(LuaWatchdog *watchdog, int stride)
 {
@@ -160,7 +164,7 @@ static void watchdog_set_stride(LuaWatchdog *watchdog, int stride)
 static int watchdog_arguments_too_large(const LuaWatchdog *watchdog, lua_State *state)
 {
     int count = lua.gettop(state);
-    if (count <= WATCHDOG_MAX_ARGUMENT_BYTES / WATCHDOG_LARGE_BYTES && !watchdog->large_blocks)
+    if (count <= WATCHDOG_MAX_ARGUMENT_BYTES / WATCHDOG_LARGE_BYTES && !watchdog->has_slow_block)
         return 0;
     if (count > WATCHDOG_MAX_ARGUMENTS)
         return 1;
@@ -186,12 +190,14 @@ static void watchdog_hook(lua_State *state, lua_Debug *event)
     LuaWatchdog *watchdog = data;
     if (!watchdog->armed)
         return;
+    if (watchdog->stride == 1 && !watchdog->has_slow_block) /* the newest block may have become a long string */
+        watchdog_weigh_chains(watchdog);
     if (event->event == LUA_HOOKCALL) {
         watchdog->steps++;
         watchdog->exceeded |= watchdog_calls_too_deep(state) || watchdog_arguments_too_large(watchdog, state);
     } else {
         watchdog->steps += watchdog->stride;
-        int stride = watchdog->large_blocks ? 1 : WATCHDOG_STRIDE;
+        int stride = watchdog->has_slow_block ? 1 : WATCHDOG_STRIDE;
         if (stride != watchdog->stride)
             watchdog_set_stride(watchdog, stride);
     }
@@ -243,8 +249,10 @@ static void watchdog_weigh_chains(LuaWatchdog *watchdog)
 {
     const LuaGlobals *globals = watchdog->globals;
     const LuaString *newest = watchdog->newest;
-    if (newest != NULL && globals->chains[newest->hash & (uint32_t)(globals->chain_count - 1)] == newest)
+    if (newest != NULL && globals->chains[newest->hash & (uint32_t)(globals->chain_count - 1)] == newest) {
         watchdog_weigh_chain(watchdog, newest);
+        watchdog->has_slow_block |= newest->length >= WATCHDOG_LARGE_BYTES;
+    }
     if (globals->chain_count < watchdog->chain_count) /* the collector has merged pairs of chains */
         for (int i = 0; i < globals->chain_count; i++)
             watchdog_weigh_chain(watchdog, globals->chains[i]);
@@ -285,6 +293,8 @@ static void *watchdog_allocate(void *data, void *block, size_t old_size, size_t 
         if (block == NULL && size > sizeof(LuaString))
             watchdog->newest = result;
         watchdog->large_blocks += (size >= WATCHDOG_LARGE_BYTES) - (old_size >= WATCHDOG_LARGE_BYTES);
+        watchdog->has_slow_block |= size == WATCHDOG_MAX_NODES * LUA_NODE_BYTES;
+        watchdog->has_slow_block &= watchdog->large_blocks != 0;
         if (size >= WATCHDOG_LARGE_BYTES && watchdog->stride != 1)
             watchdog_set_stride(watchdog, 1);
     }

@@ -7,6 +7,7 @@
 #pragma once
 
 #include "../engine/effects.h"
+#include "../keyspace/slots.h"
 
 /* Maximum length of an ``Atomic`` that C evaluates as a whole. Beyond it, Python calls C once per operation. */
 #define MAX_STEP_OPERATIONS 64
@@ -145,6 +146,22 @@ enum {
     NATIVE_BYTES,
     NATIVE_ITEMS
 };
+/* Indexes of ``KeyReader.native``, which takes the place of ``NATIVE_OWNS`` in a ``ClusterOverlay``. */
+enum { READER_SLOTS, READER_REPLICAS, READER_FOUND, READER_ITEMS };
+
+/* The attributes that C looks up by name. */
+#define ATTRIBUTES(SLOT) \
+    SLOT(NAME_LIVE, "live") \
+    SLOT(NAME_METER, "meter") \
+    SLOT(NAME_UNDO, "undo") \
+    SLOT(NAME_MATCH, "match") \
+    SLOT(NAME_APPLYING, "applying") \
+    SLOT(NAME_MACHINE, "machine") \
+    SLOT(NAME_PARTICIPANT, "participant") \
+    SLOT(NAME_LOCKS, "locks") \
+    SLOT(NAME_CACHE, "cache") \
+    SLOT(NAME_TABLE, "table")
+enum { ATTRIBUTES(SLOT_ENUM) ATTRIBUTE_COUNT };
 
 typedef struct {
     uint8_t code;
@@ -157,7 +174,7 @@ static OpLayout op_layouts[] = {{.code = EXECUTE}, {.code = QUERY},       {.code
                                 {.code = SET},     {.code = INCR},        {.code = EXPIRE}, {.code = DELETE},
                                 {.code = INSPECT}, {.code = EXECUTE_MANY}};
 static PyObject *overlay_type, *pending_type, *python_entry_type, *denyoom_commands;
-static PyObject *live_name, *meter_name, *undo_name, *match_name;
+static PyObject *attribute_names[ATTRIBUTE_COUNT];
 static Py_ssize_t overlay_offsets[OVERLAY_SLOT_COUNT], pending_offsets[PENDING_FIELDS];
 static PyTypeObject TableType;
 
@@ -167,6 +184,7 @@ static PyObject *set_overlay_types(PyObject *module, PyObject *args)
 {
     static const char *const slots[] = {OVERLAY_SLOTS(SLOT_NAME)}, *const fields[] = {OP_FIELDS(SLOT_NAME)};
     static const char *const pending_fields[] = {"entry", "cost", "source", "edits", "keeps_lease"};
+    static const char *const attributes[] = {ATTRIBUTES(SLOT_NAME)};
     PyObject *overlay, *pending, *entry, *denyoom, *operations;
     if (!PyArg_ParseTuple(args, "O!O!O!O!O!", &PyType_Type, &overlay, &PyType_Type, &pending, &PyType_Type, &entry,
                           &PyFrozenSet_Type, &denyoom, &PyTuple_Type, &operations)
@@ -183,10 +201,9 @@ static PyObject *set_overlay_types(PyObject *module, PyObject *args)
                 PyErr_Clear();
         Py_XSETREF(op_layouts[i].type, Py_NewRef(type));
     }
-    live_name = PyUnicode_InternFromString("live"), meter_name = PyUnicode_InternFromString("meter");
-    undo_name = PyUnicode_InternFromString("undo"), match_name = PyUnicode_InternFromString("match");
-    if (PyErr_Occurred())
-        return NULL;
+    for (int i = 0; i < ATTRIBUTE_COUNT; i++)
+        if ((attribute_names[i] = PyUnicode_InternFromString(attributes[i])) == NULL)
+            return NULL;
     Py_XSETREF(pending_type, Py_NewRef(pending));
     Py_XSETREF(python_entry_type, Py_NewRef(entry));
     Py_XSETREF(denyoom_commands, Py_NewRef(denyoom));
@@ -200,6 +217,15 @@ static inline const OpLayout *layout_of(PyObject *op)
         if (op_layouts[i].type == (PyObject *)Py_TYPE(op))
             return &op_layouts[i];
     return NULL;
+}
+
+/* Return the class of the operations with ``code``, which must be in ``op_layouts``. */
+static inline PyObject *operation_type(int code)
+{
+    const OpLayout *layout = op_layouts;
+    while (layout->code != code)
+        layout++;
+    return layout->type;
 }
 
 /* Return a borrowed reference to a field of an operation, or None if its type has no such field. */
@@ -326,14 +352,54 @@ static PyObject *current_state(const Step *step, PyObject *key)
     return state != NULL ? state : PyDict_GetItem(overlay_slot(step->overlay, OVERLAY_PENDING), key);
 }
 
+/* Return a borrowed reference to an attribute, which must not be a property. ``object`` may be NULL after an error. */
+static PyObject *stored_attribute(PyObject *object, int name)
+{
+    PyObject *value = object == NULL ? NULL : PyObject_GetAttr(object, attribute_names[name]);
+    Py_XDECREF(value);
+    return value;
+}
+
+/* Set ``stored`` to the committed entry of ``key``, if any, like ``Overlay._fetch``. */
+static int find_in_group(const Step *step, PyObject *key, Span name, Entry **stored)
+{
+    PyObject *owned = PyObject_CallOneArg(native_item(step, NATIVE_OWNS), key);
+    int usable = owned == Py_True && PySequence_Contains(native_item(step, NATIVE_LOCKS), key) == 0;
+    Py_XDECREF(owned);
+    *stored = usable ? find_live(step->table, name) : NULL;
+    return usable;
+}
+
+/* The same for ``ClusterOverlay._fetch``, if the key is known to be missing or ``KeyReader.table_of`` applies. */
+static int find_in_cluster(PyObject *reader, PyObject *key, Span name, Entry **stored)
+{
+    if (PyTuple_GET_SIZE(reader) != READER_ITEMS || !is_slot_map(PyTuple_GET_ITEM(reader, READER_SLOTS)))
+        return 0;
+    PyObject *found = PyDict_GetItem(PyTuple_GET_ITEM(reader, READER_FOUND), key);
+    if (found != NULL)
+        return PyTuple_GetItem(found, 1) == Py_None;
+    uint8_t group = group_in(PyTuple_GET_ITEM(reader, READER_SLOTS), name.data, name.length);
+    PyObject *replica = PyList_GetItem(PyTuple_GET_ITEM(reader, READER_REPLICAS), group);
+    if (replica == Py_None || stored_attribute(replica, NAME_APPLYING) != Py_False)
+        return 0;
+    PyObject *machine = stored_attribute(replica, NAME_MACHINE);
+    PyObject *locks = stored_attribute(stored_attribute(machine, NAME_PARTICIPANT), NAME_LOCKS);
+    if (locks == NULL || PySequence_Contains(locks, key) != 0)
+        return 0;
+    PyObject *table = stored_attribute(stored_attribute(machine, NAME_CACHE), NAME_TABLE);
+    if (table == NULL || !Py_IS_TYPE(table, &TableType))
+        return 0;
+    *stored = find_live((Table *)table, name);
+    return *stored == NULL || !(*stored)->deadline;
+}
+
 /* Return the committed entry of a key on its first use, and add the key to the overlay's read set. */
 static PyObject *fetch_entry(Step *step, PyObject *key, Span name)
 {
     PyObject *overlay = step->overlay, *owns = native_item(step, NATIVE_OWNS), *value = NULL;
-    PyObject *owned = owns == Py_None ? NULL : PyObject_CallOneArg(owns, key);
-    int usable = owned == Py_True && PySequence_Contains(native_item(step, NATIVE_LOCKS), key) == 0;
-    Py_XDECREF(owned);
-    Entry *stored = usable ? find_live(step->table, name) : NULL;
+    Entry *stored = NULL;
+    int usable = PyTuple_Check(owns) ? find_in_cluster(owns, key, name, &stored)
+                                     : find_in_group(step, key, name, &stored);
     int64_t base, key_bytes;
     if (!usable || !as_natural(native_item(step, NATIVE_BASE), &base)
         || !as_natural(overlay_slot(overlay, OVERLAY_KEY_BYTES), &key_bytes)
@@ -379,7 +445,7 @@ static PyObject *live_entry(Step *step, PyObject *key, Span name)
         Py_RETURN_NONE;
     if (state != NULL && pending_field(state, PENDING_EDITS) != Py_None)
         return NULL; /* applying the edits counts toward the CPU cost */
-    return PyObject_CallMethodOneArg(overlay, live_name, key);
+    return PyObject_CallMethodOneArg(overlay, attribute_names[NAME_LIVE], key);
 }
 
 /* Return a new ``Result``. ``value`` may be NULL. Without ``entry``, only the first three fields are set. */
@@ -592,7 +658,7 @@ static PyObject *step_typed_write(Step *step, const OpLayout *layout, PyObject *
         || op_field(layout, op, OP_GET) == Py_True)
         return NULL;
     if (condition != Py_None) {
-        PyObject *member = layout->code == SET ? PyObject_GetAttr(condition, match_name) : NULL;
+        PyObject *member = layout->code == SET ? PyObject_GetAttr(condition, attribute_names[NAME_MATCH]) : NULL;
         int supported = member != NULL && as_natural(member, &match) && match < IF_ABSENT;
         Py_XDECREF(member);
         if (!supported)
@@ -685,7 +751,7 @@ static int charge_step(const Step *step, int running)
 {
     if (step->cost.steps == 0 && step->cost.bytes == 0)
         return 1;
-    Meter *meter = (Meter *)PyObject_GetAttr(overlay_slot(step->overlay, OVERLAY_CACHE), meter_name);
+    Meter *meter = (Meter *)PyObject_GetAttr(overlay_slot(step->overlay, OVERLAY_CACHE), attribute_names[NAME_METER]);
     int64_t steps = 0, bytes = 0;
     int ok = meter != NULL && Py_IS_TYPE(meter, &MeterType) && as_natural(native_item(step, NATIVE_STEPS), &steps)
         && as_natural(native_item(step, NATIVE_BYTES), &bytes);
@@ -718,7 +784,7 @@ static int put_state(PyObject *overlay, PyObject *undo, PyObject *key, PyObject 
 static int commit_step(const Step *step, const int64_t *before)
 {
     PyObject *overlay = step->overlay, *savepoint = overlay_slot(overlay, OVERLAY_SAVEPOINT);
-    PyObject *undo = savepoint == Py_None || step->count == 0 ? NULL : PyObject_GetAttr(savepoint, undo_name);
+    PyObject *undo = savepoint == Py_None || step->count == 0 ? NULL : stored_attribute(savepoint, NAME_UNDO);
     int ok = !PyErr_Occurred();
     for (size_t i = 0; ok && i < step->count; i++)
         ok = step->states[i] != NULL
@@ -726,7 +792,6 @@ static int commit_step(const Step *step, const int64_t *before)
             : PyDict_SetItem(overlay_slot(overlay, OVERLAY_MISSED), step->keys[i], Py_None) == 0;
     for (int i = 0; ok && i < OVERLAY_COUNTERS; i++)
         ok = step->counters[i] == before[i] || set_overlay_slot(overlay, i, PyLong_FromLongLong(step->counters[i]));
-    Py_XDECREF(undo);
     return ok;
 }
 

@@ -15,10 +15,10 @@ static int parse_called_args(size_t kind, const Span *args, size_t count, size_t
 {
     int ok = 1, arity = RESP_COMMANDS[kind].number;
     if (is_call(op->code)) {
-        ok = (arity > 0 ? count + 2 == (size_t)arity : count + 2 >= (size_t)-arity) && pack_array(scratch, count);
+        ok = (arity > 0 ? count + 2 == (size_t)arity : count + 2 >= (size_t)-arity);
         for (size_t i = 0; ok && i < count; i++)
-            ok = args[i].length <= max_value_bytes && pack_bin(scratch, args[i]);
-        op->name = RESP_COMMANDS[kind].name, op->value = span_of(scratch);
+            ok = args[i].length <= max_value_bytes;
+        op->name = RESP_COMMANDS[kind].name;
         return ok;
     }
     for (size_t i = 0; ok && i < count; i++)
@@ -31,25 +31,44 @@ static int parse_called_args(size_t kind, const Span *args, size_t count, size_t
         == PARSED;
 }
 
-/* Return the result of ``overlay.evaluate`` for ``op`` on the key ``name``, or NULL on a Python error. */
-static PyObject *evaluate_called(PyObject *overlay, Operation op, Span name, int database)
+/* Return the key under which ``database`` stores ``name``, or NULL on a Python error. */
+static PyObject *called_key(PyObject *name, int database)
 {
-    Buffer key = {0}, record = {0};
     uint8_t prefix[DATABASE_PREFIX];
-    int ok = 1;
-    if (database) {
-        put_database(prefix, database);
-        ok = put_bytes(&key, prefix, sizeof prefix) && put_bytes(&key, name.data, name.length);
+    if (!database)
+        return Py_NewRef(name);
+    put_database(prefix, database);
+    PyObject *key = as_bytes((Span){prefix, sizeof prefix});
+    PyBytes_Concat(&key, name);
+    return key;
+}
+
+/* Return ``op`` on ``key`` as a Python object, or NULL on a Python error. ``command`` is the list of all arguments. */
+static PyObject *called_operation(Operation op, PyObject *key, PyObject *command)
+{
+    if (op.code == DELETE)
+        return PyObject_CallOneArg(operation_type(DELETE), key);
+    if (is_call(op.code)) {
+        PyObject *args = PyTuple_New(PyList_GET_SIZE(command) - 2);
+        for (Py_ssize_t i = 0; args != NULL && i < PyTuple_GET_SIZE(args); i++)
+            PyTuple_SET_ITEM(args, i, Py_NewRef(PyList_GET_ITEM(command, i + 2)));
+        PyObject *fields[] = {PyUnicode_FromString(op.name), Py_NewRef(key), args, PyBool_FromLong(op.resp2)};
+        return construct(operation_type(op.code), fields, Py_ARRAY_LENGTH(fields));
     }
-    op.key = database ? span_of(&key) : name;
-    ok = ok && (is_call(op.code) ? pack_call(&record, &op) : pack_single(&record, &op, NULL));
-    free_buffer(&key);
-    PyObject *encoded = finish_bytes(&record, ok);
-    PyObject *object = encoded == NULL ? NULL : PyObject_CallOneArg(decode_op, encoded);
+    Buffer record = {0};
+    PyObject *encoded = finish_bytes(&record, as_key(key, &op.key) && pack_single(&record, &op, NULL));
+    return construct(decode_op, &encoded, 1);
+}
+
+/* Return the result of ``overlay.evaluate`` for ``op`` on the key ``command[index]``, or NULL on a Python error. */
+static PyObject *evaluate_called(PyObject *overlay, Operation op, PyObject *command, size_t index, int database)
+{
+    PyObject *key = called_key(PyList_GET_ITEM(command, index), database);
+    PyObject *object = key == NULL ? NULL : called_operation(op, key, command);
     PyObject *result = object == NULL ? NULL : evaluate_on_overlay(NULL, (PyObject *[]){overlay, object}, 2);
     if (result == Py_None)
         Py_SETREF(result, PyObject_CallMethod(overlay, "evaluate", "O", object));
-    Py_XDECREF(encoded);
+    Py_XDECREF(key);
     Py_XDECREF(object);
     return result;
 }
@@ -110,7 +129,7 @@ static PyObject *call_command(PyObject *module, PyObject *const *argv, Py_ssize_
         reply = Py_NewRef(Py_None);
     else if ((results = new_results()) != NULL) {
         for (size_t i = 1; ok && i <= keys; i++) {
-            PyObject *result = evaluate_called(argv[0], op, args[i], (int)database);
+            PyObject *result = evaluate_called(argv[0], op, argv[1], i, (int)database);
             ok = result != NULL && append_py_result(results, result);
             Py_XDECREF(result);
         }

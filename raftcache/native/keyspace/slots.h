@@ -8,6 +8,7 @@
 #include <string.h>
 
 #include "databases.h"
+#include "objects.h"
 
 #define HASH_SLOTS 16384
 #define PREFIX_FILTER_SIZE 256
@@ -122,6 +123,15 @@ static int check_slot_map_args(PyObject *const *args, Py_ssize_t count)
 static PyObject *group_of(PyObject *module, PyObject *const *args, Py_ssize_t count)
 {
     return check_slot_map_args(args, count) ? group_of_key(args[0], args[1]) : NULL;
+}
+
+/* ``is_in_group(group, slots, key)``: the key comes last for ``functools.partial``. */
+static PyObject *is_in_group(PyObject *module, PyObject *const *args, Py_ssize_t count)
+{
+    PyObject *group = check_arg_count(3, count) ? group_of(module, (PyObject *[]){args[2], args[1]}, 2) : NULL;
+    if (group != NULL)
+        Py_SETREF(group, PyObject_RichCompare(group, args[0], Py_EQ));
+    return group;
 }
 
 static PyObject *groups_of(PyObject *module, PyObject *const *args, Py_ssize_t count)

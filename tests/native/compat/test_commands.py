@@ -62,6 +62,7 @@ NATIVE_COMMANDS = {
     "hmget": "f g",
     "scard": "",
     "lindex": "-1",
+    "lset": "-1 a",
     "ltrim": "0 9",
     "lrem": "-1 a",
     "zrevrange": "0 9",
@@ -121,7 +122,7 @@ class OperationGenerator:
             return random.choice([*TRIMS[5:], b"MAXLEN ~", b"MINID 5", b"MAXLEN 1 x"]).split()
         if name == "lindex":
             return [random.choice(RANKS)]
-        if name == "lrem":
+        if name in ("lrem", "lset"):
             return [random.choice(RANKS), self.member()]
         if name in ("ltrim", "zremrangebyrank"):
             return random.choices(RANKS, k=2)

@@ -6,12 +6,14 @@ import gc
 import sys
 from random import Random
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from msgspec.structs import replace
 
 from raftcache.cache import Machine
 from raftcache.cache.engine.effects import build_changes
+from raftcache.cache.engine.fiber import Fiber
 from raftcache.cache.errors import CrossGroupError, KeyLockedError
 from raftcache.cache.ops import (
     Append,
@@ -37,7 +39,10 @@ from raftcache.cache.ops import (
     Status,
     TakeRefreshLease,
 )
+from raftcache.cache.types.allowance import Allowance, Claim
 from raftcache.cache.types.collection import pack
+from raftcache.cluster.slots import SlotMap
+from raftcache.compat.redis.evaluation.cross_group_overlay import ClusterOverlay, KeyReader
 from raftcache.compat.redis.evaluation.overlay import Overlay, overlay_on
 from raftcache.native import core
 from tests.support.repetitions import seeds
@@ -145,6 +150,59 @@ def test_overlay_results_and_effects_match_python(seed: int) -> None:
         assert changes_of(machine, effects) == changes_of(machine, expected)
         assert effects == replace(expected, changes=effects.changes)
         assert machine.apply(LogCommand(now_ms + 2, (), (effects,))) == [Result(Status.OK)]
+
+
+def test_membership_test_matches_python() -> None:
+    slots = SlotMap(3, ["bull:*:"])
+    for key in (*KEYS, b"bull:mail:1", b"{a}b"):
+        groups = [group for group in range(3) if slots.membership_test(group)(key)]
+        assert groups == [slots.table[slots.slot_of(key)]]
+
+
+@pytest.mark.parametrize("seed", seeds(3, 16))
+def test_cluster_overlay_reads_match_python(seed: int) -> None:
+    """A read from the leader returns another value, which reveals where a key came from."""
+
+    def submit(ops: Any, deadline: float, finish: Any, read_kind: Any) -> None:
+        missing, found = Result(Status.NOT_FOUND), Result(Status.OK, 999, b"remote")
+        finish([missing if int(op.key) % 2 else found for op in ops])
+
+    def new_machine() -> Machine:
+        machine = Machine()
+        strings = [Set(key, random.randbytes(4), random.choice((0, 500))) for key in keys[::3]]
+        hashes = [Execute("hset", key, (b"f", random.randbytes(4))) for key in keys[1::3]]
+        overlay = overlay_on(machine, 1, EPOCH_MS)
+        overlay.evaluate(Atomic((*strings, *hashes)))
+        machine.apply(LogCommand(1, (), (overlay.effects(),), EPOCH_MS))
+        machine.participant.locks.update(dict.fromkeys(random.sample(keys, 20), b"txn"))
+        return machine
+
+    def new_overlay() -> ClusterOverlay:
+        reader = KeyReader(transactions, replicas, float)
+        reader.prefetch(keys[:40])
+        return ClusterOverlay(reader, Machine().cache, EPOCH_MS, Claim(Allowance()))
+
+    def compare() -> None:
+        native, python = new_overlay(), new_overlay()
+        assert native._native
+        python._native = None
+        for key in random.choices(keys, k=400):
+            replica = replicas[random.randrange(2)]
+            replica.applying, replica.machine = random.random() < 0.2, random.choice(machines)
+            op = random.choice((Get(key), Delete(key), Execute("hset", key, (b"g", b"1"))))
+            assert native.evaluate(op) == python.evaluate(op), op
+        assert native.parts() == python.parts()
+
+    random, keys = Random(seed), [b"%d" % number for number in range(200)]
+    machines, transactions = [new_machine(), new_machine()], Mock(slots=SlotMap(3))
+    transactions.router.submit, transactions.router.limits.work.size = submit, 2**30
+    replicas = {
+        group: Mock(machine=machine, applying=False, clock=Mock(now_ms=lambda: 2))
+        for group, machine in enumerate(machines)
+    }
+    fiber = Fiber(Mock(exhausted=False), compare)
+    fiber.start()
+    assert fiber.dead
 
 
 def test_overlay_evaluates_common_operations_in_c() -> None:

@@ -78,7 +78,9 @@ class KeyReader:
         self.found: dict[bytes, tuple[Result, Value | None]] = {}
         """For each key, the result of a ``Get`` and the value, if the key exists."""
         self._single_reads = [0] * transactions.slots.groups
-        self._recent: dict[int, Replica] = {}
+        self._recent: list[Replica | None] = [None] * transactions.slots.groups
+        self.native = transactions.slots.native, self._recent, self.found
+        """The state that ``native/compat/overlay.h`` reads."""
         self._guessed: list[bytes] = []
         self._guessing_runs = 0
         self.bytes = 0
@@ -194,7 +196,7 @@ class KeyReader:
         return _copy(replica, key)
 
     def _recent_replica(self, group: int) -> Replica | None:
-        replica = self._recent.get(group)
+        replica = self._recent[group]
         if replica is None and (replica := self._replicas.get(group)) is not None:
             synchronized = self._single_reads[group] >= MAX_SINGLE_READS
             if not (replica.raft.leader_ready or (synchronized and replica.raft.nearly_caught_up)):
@@ -207,7 +209,7 @@ class KeyReader:
 
         This shortcut lets a script that purges a job queue use 600,000 keys within its deadline.
         """
-        replica = self._recent.get(self.group_of(key))
+        replica = self._recent[self.group_of(key)]
         if replica is None or replica.applying or key in self.found:
             return None
         machine = replica.machine
@@ -216,7 +218,7 @@ class KeyReader:
     def guess_missing(self, key: bytes) -> bool:
         """Return whether to treat ``key`` as missing until ``read_guessed``."""
         group = self.group_of(key)
-        if key in self.found or group in self._recent or self._guessing_runs >= MAX_GUESSING_RUNS:
+        if key in self.found or self._recent[group] or self._guessing_runs >= MAX_GUESSING_RUNS:
             return False
         if self._single_reads[group] >= GUESS_AFTER_READS or buggify("key guessed to be missing"):
             self._guessed.append(key)
@@ -264,11 +266,11 @@ class ClusterOverlay(Overlay):
     all_groups = True
 
     def __init__(self, reader: KeyReader, settings: Cache, now_ms: int, claim: Claim) -> None:
+        self._reader = reader
         super().__init__(
             settings, _NO_SESSIONS, (), now_ms, 0, UNCOMMITTED, lambda key: True, claim
         )
         self.deferred = None
-        self._reader = reader
         self._dates: set[int] = set()
         """The Unix expiration times of the stored keys that the commands have accessed."""
 
@@ -276,6 +278,9 @@ class ClusterOverlay(Overlay):
     def used_keys(self) -> Collection[bytes]:
         """The keys that were read or written."""
         return self._stored.keys()
+
+    def _native_keys(self) -> object:
+        return self._reader.native
 
     def _temporary_bytes(self) -> int:
         return super()._temporary_bytes() + self._reader.bytes

@@ -227,8 +227,12 @@ class Overlay(Transaction):
         """The context for the C extension, or None if only Python may evaluate."""
         if type(cache.table) is not Table and not cache.notifies:  # C records no notifications
             leases, steps, size = cache.refresh_leases.table, cache.limits.steps, cache.limits.size
-            test = None if self.all_groups else owns  # None makes C read keys through ``live``
-            self._native = cache.table, leases, locks, test, version, time_ms, epoch_ms, steps, size
+            keys = self._native_keys()
+            self._native = cache.table, leases, locks, keys, version, time_ms, epoch_ms, steps, size
+
+    def _native_keys(self) -> object:
+        """Return what the C version of ``_fetch`` needs to locate a key."""
+        return self._owns
 
     @property
     def work(self) -> int:

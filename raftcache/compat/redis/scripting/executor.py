@@ -41,6 +41,8 @@ MAX_DENIALS: Final = 16
 """Maximum number of denials per script call that are recorded in ``ACL LOG``."""
 CALLS_PER_CHECKPOINT: Final = 32
 """Commands after which a script checks its limits and may yield to the event loop."""
+MAX_OBSERVED_CALLS: Final = 256
+"""Commands that the sequencer runs in Python, because C cannot detect that they cross groups."""
 _UNKNOWN_COMMAND: Final = "ERR Unknown Redis command called from script"
 _WRONG_ARITY: Final = "ERR Wrong number of args calling Redis command from script"
 _NOT_ALLOWED: Final = "ERR This Redis command is not allowed from script"
@@ -190,7 +192,9 @@ class ScriptCommands:
             checkpoint()
         outcome: Any = None
         written = overlay.written
-        if self._native and (self._crosses or not overlay.all_groups):  # C cannot set ``_crosses``
+        if self._native and (
+            self._calls > MAX_OBSERVED_CALLS or self._crosses or not overlay.all_groups
+        ):
             outcome = core.call_command(
                 overlay, args, version == 3, self._database, self._read_only,
                 executor.max_key_bytes, executor.max_value_bytes,

@@ -63,6 +63,7 @@ async def test_script_that_needs_a_worker_is_rolled_back_and_rerun(lua: Lua) -> 
         "collectgarbage()",
         "coroutine.wrap(function() end)()",
         "('x'):rep(5e6)",
+        "(function(s) s = s" + " .. s" * 29 + " return select('#', s, s, s) end)(('x'):rep(1e5))",
         "('a'):rep(5000):find('.-.-.-a')",
         "cjson.decode(('1'):rep(3e5))",
         "('a'):rep(999):gsub('b', ('%0'):rep(6000))",
