@@ -28,7 +28,12 @@ from typing import Any, Final, Protocol
 from raftcache.cache.command_batch import Results
 from raftcache.cache.engine.vote_receipts import VoteReceipt, decode_retained, decode_vote_receipts
 from raftcache.cache.ops import Atomic, Fence, Idempotent, Result, Status
-from raftcache.cluster.batches import DEADLINE_TOLERANCE_S, Batch
+from raftcache.cluster.batches import (
+    DEADLINE_TOLERANCE_S,
+    Batch,
+    ExtensibleDeadline,
+    FinishCallback,
+)
 from raftcache.cluster.messages import Ticket
 from raftcache.cluster.slots import SlotMap
 from raftcache.cluster.txn.coordinator import STEP_TIMEOUT_S, TXN_BYTES, Transactions
@@ -39,6 +44,9 @@ from raftcache.cluster.txn.slices import merge_results
 from raftcache.raft.proposals import ProposalOutcome
 from raftcache.runtime.buggify import mark
 from raftcache.runtime.effects import Cancellable
+
+EXTENSION_INTERVAL_S: Final = 0.1
+"""Interval at which the attempts adopt the deadline of a ``Fence`` that a slow command delays."""
 
 _UNKNOWN: Final = Result(Status.UNKNOWN)
 _UNAVAILABLE: Final = Result(Status.UNAVAILABLE)
@@ -109,9 +117,13 @@ class Resolver:
         if not self._waiting:
             self._runtime.call_soon(self._send_fence)
         attempt = self._waiting[batch.ticket] = _Attempt(batch, reported, self._slots)
-        if reported:  # a timeout in the router would lose the known results
-            delay_s = batch.deadline - DEADLINE_TOLERANCE_S - self._runtime.now()
-            attempt.timer = self._runtime.call_later(max(delay_s, 0.0), attempt.end, _UNKNOWN)
+        if reported:
+            self._end_at_deadline(attempt)
+
+    def _end_at_deadline(self, attempt: _Attempt) -> None:
+        """Preempt the router's timeout, which would lose the reported results."""
+        delay_s = attempt.batch.deadline - DEADLINE_TOLERANCE_S - self._runtime.now()
+        attempt.timer = self._runtime.call_later(max(delay_s, 0.0), attempt.end, _UNKNOWN)
 
     def _send_fence(self) -> None:
         attempts, self._waiting = self._waiting, {}
@@ -120,10 +132,22 @@ class Resolver:
         latest = max(float(each.batch.deadline) for each in attempts.values())
         deadline = max(latest, self._runtime.now() + STEP_TIMEOUT_S)
         resolution = _Resolution(attempts, self._slots, self._runtime.now)
-        for group in range(self._slots.groups):
-            self._router.submit(
-                (fence,), deadline, partial(resolution.on_reply, group), group=group
-            )
+        replies = [partial(resolution.on_reply, group) for group in range(self._slots.groups)]
+        for group, on_reply in enumerate(replies):
+            self._router.submit((fence,), ExtensibleDeadline(deadline), on_reply, group=group)
+        self._extend(attempts, replies, deadline)
+
+    def _extend(
+        self, attempts: dict[Ticket, _Attempt], replies: Sequence[FinishCallback], initial: float
+    ) -> None:
+        deadline = max(map(self._router.deadline_of, replies))
+        for attempt in attempts.values() if deadline > initial else ():
+            attempt.batch.extend(deadline)
+            if attempt.timer is not None:
+                attempt.timer.cancel()
+                self._end_at_deadline(attempt)
+        if attempts and deadline:
+            self._runtime.call_later(EXTENSION_INTERVAL_S, self._extend, attempts, replies, initial)
 
 
 class _Resolution:

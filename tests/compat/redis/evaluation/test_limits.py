@@ -111,6 +111,21 @@ def test_writes_outlast_a_full_evaluation(monkeypatch: pytest.MonkeyPatch, size:
     assert b"max_command_time (6 s)" in slow.unread
 
 
+@pytest.mark.parametrize("via", [0, 1])
+def test_writes_outlast_an_evaluation_that_a_failover_repeats(
+    monkeypatch: pytest.MonkeyPatch, via: int
+) -> None:
+    scene = Scene(monkeypatch, 3)
+    scene.client = Client(scene.stage, scene.stage.followers(0)[via])
+    scene.start(SLOW["script"])
+    scene.stage.wait(0.05)
+    clients = [(scene.start(each), each) for each in WRITES]
+    scene.stage.wait(4)
+    scene.stage.isolate(scene.stage.leader(0))
+    for client, commands in clients:
+        assert not scene.reply(client, commands).startswith(b"-"), commands
+
+
 @pytest.mark.parametrize("name", SLOW)
 @pytest.mark.parametrize(("connections", "depth"), [(1, 30), (30, 1)])
 def test_slow_series_delays_writes_by_one_evaluation(
