@@ -161,9 +161,11 @@ def test_user_without_lease_permission_reads_without_caching(
     writer.set("near:e", "v")
     with connect(cluster, user="ann", password="secret", near=cachetools.LRUCache(9)) as client:
         hold(client, "near:e")
+        old = near_of(client).copies[b"near:e"]  # its lease expires after the connection closes
         writer.command("ACL", "SETUSER", "ann", "-lease")
         writer.set("near:e", "w")
-        assert client.get("near:e") == b"w" and not near_of(client).copies
+        assert client.get("near:e") == b"w"
+        assert all(copy is old for copy in near_of(client).copies.values())
         wait_until(lambda: "rejected /v1/leases with status 403" in caplog.text, "the warning")
 
 
