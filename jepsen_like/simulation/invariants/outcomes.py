@@ -20,11 +20,13 @@ from jepsen_like.simulation.cluster import Cluster
 from jepsen_like.simulation.knobs import is_reduced
 from jepsen_like.simulation.marks import Marks
 from jepsen_like.workloads.counters import reports_unknown
+from raftcache.cluster.txn.sequencer import EXPIRY_MARGIN_S
 
 NO_LEADER: Final = "unknown: no leader before timeout"
 OVERSIZED: Final = "unknown: oversized reply"
 DISCARDED: Final = "unknown: discarded receipts"
-EXCEPTIONS: Final = (NO_LEADER, OVERSIZED, DISCARDED)
+OWN_TIMEOUT: Final = "unknown: client's timeout too short"
+EXCEPTIONS: Final = (NO_LEADER, OVERSIZED, DISCARDED, OWN_TIMEOUT)
 _RECEIPTS: Final = "cluster.replica.receipts"
 _VOTES: Final = "cache.engine.vote_receipts"
 MARKED: Final = {
@@ -59,6 +61,13 @@ class _Request:
     def timeout_s(self) -> float:
         found = _TIMEOUT_MS.search(self.data)
         return int(found[1]) / 1000 if found else REQUEST_TIMEOUT_S
+
+    @property
+    def has_short_timeout(self) -> bool:
+        """Whether the client's own timeout may expire even without a fault."""
+        if self.data.startswith(b"DELETE /v1/keys?") and b"&timeout=" in self.data:
+            return is_reduced("cluster.prefix_deletion", "SCAN_KEYS")
+        return self.timeout_s < REQUEST_TIMEOUT_S
 
     def timed_out(self, now: float) -> bool:
         return now >= self.sent_at + self.timeout_s - EARLY_S
@@ -103,8 +112,6 @@ class OutcomeChecker:
         since = self._since.get(connection.node, math.inf)
         if request.sent_at < since:
             return
-        if request.timeout_s < REQUEST_TIMEOUT_S and request.timed_out(self._scheduler.now):
-            return  # the client's own timeout, as short as 1 ms, leaves no time for a failover
         counts = self._cluster.counts
         counts["outcomes checked"] += first
         counts["outcomes checked in an election"] += first and request.sent_at < self._leaderless_at
@@ -122,7 +129,10 @@ class OutcomeChecker:
     def _exception_for(self, request: _Request) -> str | None:
         now = self._scheduler.now
         deadline = min(now, request.sent_at + request.timeout_s)
-        if request.timed_out(now) and self._leaderless_at > deadline - RESOLUTION_S:
+        if request.has_short_timeout and request.timed_out(now):
+            return OWN_TIMEOUT
+        expired = request.timed_out(now + EXPIRY_MARGIN_S)  # a sequencer's timeouts end earlier
+        if expired and self._leaderless_at > deadline - RESOLUTION_S:
             return NO_LEADER
         installed = self._cluster.counts["snapshots installed"] > request.snapshots
         for name, (exception, module, limit) in MARKED.items():
