@@ -290,6 +290,8 @@ class WaitQueues:
             yield queued
 
     def _is_held(self, condition: WaitCondition, holders: set[_Queued]) -> bool:
+        if not holders.isdisjoint(self._evaluated.values()):
+            return True  # the pop may yet be discarded
         elements = available(self._value(condition.key), condition)
         return not holders.isdisjoint(self._head(condition, elements))
 

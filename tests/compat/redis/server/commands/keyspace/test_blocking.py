@@ -549,6 +549,30 @@ def test_removal_waits_for_reserved_element(shared: BlockingCluster, command: st
     assert client.replies(1) == [resp_array(shared.a, "x")]
 
 
+def test_reservation_outlasts_pop_that_fails_validation(
+    cluster: BlockingCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    cluster.stage.lead(0, "n1")
+    a, client = cluster.a, cluster.blocked_client(f"BLPOP {cluster.a} 0", "n2")
+    cluster.stage.node("n2").process.pause()
+    cluster.call(f"RPUSH {a} x")
+    cluster.admin.send(("LPOP", a))
+    cluster.stage.wait(GRACE_S / 10)
+    faults = {"effects made to fail validation", "leader runs commands with log entries in flight"}
+
+    def inject_once(name: str) -> bool:
+        pending = name in faults
+        faults.discard(name)
+        return pending
+
+    monkeypatch.setattr("raftcache.compat.redis.evaluation.evaluator.buggify", inject_once)
+    monkeypatch.setattr("raftcache.cluster.replica.proposer.buggify", inject_once)
+    cluster.stage.node("n2").process.resume()
+    assert cluster.admin.replies(1) == [b"$-1\r\n"]
+    assert client.replies(1) == [resp_array(a, "x")]
+    assert cluster.stage.node("n1").replicas[0].metrics.failed_validations == 1
+
+
 def test_reservation_does_not_delay_other_commands(cluster: BlockingCluster) -> None:
     cluster.stage.lead(0, "n1")
     a, client = cluster.a, cluster.blocked_client(f"BLPOP {cluster.a} 0", "n2")
