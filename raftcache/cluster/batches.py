@@ -333,7 +333,10 @@ class Batch:
         return self.finished or self.recalled or 0 < self.deadline <= now
 
     def may_be_logged_in(self, term: int) -> bool:
-        return not self.receipts or all(each.attempt.term == term for each in self.receipts)
+        for receipt in self.receipts:  # noqa: SIM110  (a generator is much slower)
+            if receipt.attempt.term != term:
+                return False
+        return True
 
     def extend(self, deadline: float) -> None:
         """Extend the deadline of the batch and its requests, up to the limit that each allows."""

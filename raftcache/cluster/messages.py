@@ -104,7 +104,7 @@ class ForwardReply(msgspec.Struct, array_like=True, gc=False, tag=1):
     fragments: int = 0
     """Number of ``Fragment`` messages that were sent ahead with the first part of ``results``."""
     position: tuple[int, int] | None = None
-    """The term and commit index of the sender's replica, if it is the leader."""
+    """The leader's term and commit index, for a recipient that may have no replica."""
 
 
 class Fragment(msgspec.Struct, array_like=True, gc=False, tag=16):

@@ -12,7 +12,6 @@ work. The operations beyond it get the result ``POSTPONED``, and the router resu
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from contextlib import suppress
 from typing import Any, Final, NamedTuple, Protocol
 
 from msgspec import MsgspecError
@@ -255,8 +254,10 @@ class Machine:
         batches: EntryReceipts
         if encoded:
             batches = _decode_receipts(encoded, len(commands))
+        elif proposed is None:
+            batches = [(len(commands), ())]
         else:
-            batches = [(len(each), ()) for each in ([commands] if proposed is None else proposed)]
+            batches = [(len(each), ()) for each in proposed]
         first = commands[0] if commands.heavy else None
         staged = self.cache.staged
         early = self._begin(now_ms, epoch_ms, touched, min_version, first)
@@ -729,11 +730,15 @@ class Machine:
 
 def _decode_receipts(encoded: bytes, count: int) -> EntryReceipts:
     """Decode the receipts of a log entry with ``count`` operations, or raise ``ValueError``."""
-    with suppress(MsgspecError):
+    try:
         batches = decode_receipts(encoded)
-        if sum([length for length, _ in batches]) == count:
-            return batches
-    raise ValueError("cannot decode the receipts of the log entry")
+    except MsgspecError as error:
+        raise ValueError(f"cannot decode the receipts of the log entry: {error}") from None
+    for length, _ in batches:
+        count -= length
+    if count:
+        raise ValueError("cannot decode the log entry: its receipts do not match its operations")
+    return batches
 
 
 def _postpone(results: Results, count: int) -> None:

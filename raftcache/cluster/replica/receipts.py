@@ -16,7 +16,9 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
-from typing import Final, NamedTuple
+from typing import Final
+
+import msgspec
 
 from raftcache.cache.command_batch import Results, decode_results, total_value_bytes
 from raftcache.cache.engine.effects import rebase
@@ -38,7 +40,7 @@ OMITTED: Final = Result(Status.UNKNOWN)
 _RESUBMIT: Final = Result(Status.LOCKED)
 
 
-class _Record(NamedTuple):
+class _Record(msgspec.Struct, gc=False):
     receipt: WriteReceipt
     results: bytes
     """The encoded results of the logged operations."""

@@ -488,7 +488,10 @@ class Forwarder:
             self._queue(node, _reply_in_chunks(message_id, limited, chunk_bytes))
             return
         reply = ForwardReply(message_id, outcome.value, results.encode())
-        if batch.receipts and self._topology.leaders[batch.group] == self._topology.node:
+        topology = self._topology
+        if topology.leaders[batch.group] == topology.node and (
+            outcome is not ProposalOutcome.APPLIED or node not in topology.placement[batch.group]
+        ):
             reply.position = self._leaders.position_of(batch.group)
         if outcome is not ProposalOutcome.APPLIED:
             reply.leader = self._topology.leaders[batch.group] or ""
