@@ -73,6 +73,8 @@ class PrefixDeletion:
         for group in groups:
             if status is Status.OK:
                 status = await self._delete_in_group(group)
+        if self._caller is not None and self._caller.revoked:
+            mark("prefix deletion revoked")
         return Status.UNKNOWN if status is not Status.OK and self.maybe_applied else status
 
     async def _revoke_leases(self, groups: Sequence[int]) -> Status:

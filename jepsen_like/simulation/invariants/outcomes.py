@@ -26,7 +26,8 @@ NO_LEADER: Final = "unknown: no leader before timeout"
 OVERSIZED: Final = "unknown: oversized reply"
 DISCARDED: Final = "unknown: discarded receipts"
 OWN_TIMEOUT: Final = "unknown: client's timeout too short"
-EXCEPTIONS: Final = (NO_LEADER, OVERSIZED, DISCARDED, OWN_TIMEOUT)
+REVOKED: Final = "unknown: revoked prefix deletion"
+EXCEPTIONS: Final = (NO_LEADER, OVERSIZED, DISCARDED, OWN_TIMEOUT, REVOKED)
 _RECEIPTS: Final = "cluster.replica.receipts"
 _VOTES: Final = "cache.engine.vote_receipts"
 MARKED: Final = {
@@ -63,9 +64,13 @@ class _Request:
         return int(found[1]) / 1000 if found else REQUEST_TIMEOUT_S
 
     @property
+    def deletes_prefix(self) -> bool:
+        return self.data.startswith(b"DELETE /v1/keys?")
+
+    @property
     def has_short_timeout(self) -> bool:
         """Whether the client's own timeout may expire even without a fault."""
-        if self.data.startswith(b"DELETE /v1/keys?") and b"&timeout=" in self.data:
+        if self.deletes_prefix and b"&timeout=" in self.data:
             return is_reduced("cluster.prefix_deletion", "SCAN_KEYS")
         return self.timeout_s < REQUEST_TIMEOUT_S
 
@@ -134,9 +139,18 @@ class OutcomeChecker:
         expired = request.timed_out(now + EXPIRY_MARGIN_S)  # a sequencer's timeouts end earlier
         if expired and self._leaderless_at > deadline - RESOLUTION_S:
             return NO_LEADER
+        reached = {x for x, at in self._marks.last_reached_at.items() if at >= request.sent_at}
+        if request.deletes_prefix and "prefix deletion revoked" in reached:
+            return REVOKED
+        # A transaction's reply is also oversized if its encoding is deferred.
+        deferred = b"EXEC" in request.data and is_reduced(
+            "cache.engine.reply_limit", "EAGER_ELEMENTS"
+        )
+        if deferred and "receipt omits an oversized reply" in reached:
+            return OVERSIZED
         installed = self._cluster.counts["snapshots installed"] > request.snapshots
         for name, (exception, module, limit) in MARKED.items():
             possible = is_reduced(module, limit) or (installed and exception == DISCARDED)
-            if possible and self._marks.last_reached_at.get(name, -math.inf) >= request.sent_at:
+            if possible and name in reached:
                 return exception
         return None
