@@ -29,7 +29,7 @@ class ProposalOutcome(enum.Enum):
     TOO_LARGE = 5
     """Not applied, because the encoded operations exceed the maximum size of a peer message."""
     BUSY = 6
-    """Not applied, because the leader is working on a large command (see ``can_be_declined``)."""
+    """Not applied, because of a large command or a lock (``can_be_declined``, ``is_expiring``)."""
 
 
 ProposalCallback = Callable[[ProposalOutcome, Any], None]

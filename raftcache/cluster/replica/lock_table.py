@@ -27,9 +27,20 @@ from raftcache.runtime.effects import Runtime
 
 MAX_WAIT_S: Final = 2.5
 """After this wait, a batch ends as ``NOT_APPLIED`` and its sender retries."""
+REPLY_MARGIN_S: Final = 0.1
+"""A blocked forwarded write fails this early, so that it is reported as not applied."""
 LARGE_BATCH_OPERATIONS: Final = 64
 """A partly locked batch of this size waits as a whole until the next timer call."""
 _WHOLE_KEYSPACE_OPS: Final = (Count, RandomKey, Scan)
+
+
+def is_expiring(batch: Batch, waiting_since: float, now: float) -> bool:
+    """Return whether a blocked batch must end as ``BUSY`` before its sender times out.
+
+    A batch with a short timeout still waits for half of it.
+    """
+    margin_s = min(REPLY_MARGIN_S, now - waiting_since)
+    return bool(batch.receipts) and 0 < batch.deadline <= now + margin_s
 
 
 class LockTable:
@@ -146,12 +157,16 @@ class LockTable:
             self.release(split=True)
         self._unsplit.clear()
         if self.waiting:
-            cutoff = self._runtime.now() - (0.0 if force else MAX_WAIT_S)
-            expired = [batch for batch, _ in self.waiting if batch.waiting_since <= cutoff]
-            self.waiting = [each for each in self.waiting if each[0].waiting_since > cutoff]
-            for batch in expired:
+            now, expired = self._runtime.now(), dict[Batch, ProposalOutcome]()
+            for batch, _ in self.waiting:
+                if is_expiring(batch, batch.waiting_since, now):
+                    expired[batch] = ProposalOutcome.BUSY
+                elif force or batch.waiting_since <= now - MAX_WAIT_S:
+                    expired[batch] = ProposalOutcome.NOT_APPLIED
+            self.waiting = [each for each in self.waiting if each[0] not in expired]
+            for batch, outcome in expired.items():
                 batch.waiting_since = 0.0
-                batch.end_attempt(ProposalOutcome.NOT_APPLIED)
+                batch.end_attempt(outcome)
 
 
 def _extend_to_pipelines(batch: Batch, blocked: set[int]) -> None:

@@ -453,7 +453,7 @@ class Router:
         elif outcome is ProposalOutcome.TOO_LARGE:
             self._finish_all(batch, _UNKNOWN if batch.maybe_applied else ENCODED_TOO_LARGE)
         elif outcome is ProposalOutcome.BUSY and not batch.maybe_applied:
-            self._finish_all(batch, DECLINED)
+            self._finish_all(batch, DECLINED if batch.idempotent else BLOCKED)
         elif outcome is ProposalOutcome.UNKNOWN and batch.kind is _SEQUENCE:
             self.resolver.resolve(batch, results)
         elif outcome is ProposalOutcome.AT_LEADER:

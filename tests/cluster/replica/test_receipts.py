@@ -9,6 +9,7 @@ import pytest
 
 from raftcache.cache.command_batch import CommandBatch
 from raftcache.cache.ops import (
+    BLOCKED,
     Append,
     Atomic,
     Attempt,
@@ -17,6 +18,7 @@ from raftcache.cache.ops import (
     Get,
     Idempotent,
     Incr,
+    Prepare,
     Query,
     Result,
     Set,
@@ -26,6 +28,7 @@ from raftcache.cache.ops import (
 from raftcache.cluster.batches import Batch
 from raftcache.cluster.messages import BatchKind
 from raftcache.cluster.replica import proposer, receipts
+from raftcache.cluster.txn import coordinator
 from raftcache.compat.redis.evaluation import evaluator
 from raftcache.raft.proposals import ProposalOutcome
 from tests.support.cluster.stage import Stage
@@ -210,3 +213,20 @@ def test_long_read_before_a_write_is_repeated_in_order(stage: Stage) -> None:
     results = lose_reply(stage, stage.followers(0)[0], ops)
     assert fail_over(stage, results) == [Status.OK] * 3
     assert results[1].value == b"*3001\r\n" + b"$1\r\nx\r\n" * 3001
+
+
+@pytest.mark.parametrize("kind", WRITES)
+def test_write_that_times_out_behind_a_lock_is_not_applied(
+    stage: Stage, kind: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    leader = stage.node(stage.leader(0))
+    until_ms = leader.replicas[0].clock.now_ms() + 10_000
+    part = Atomic((Delete(KEY),))
+    prepare = Prepare(txn=bytes(16), groups=((0, until_ms),), until_ms=until_ms, part=part)
+    monkeypatch.setattr(coordinator, "RECOVER_MS", 6000)
+    leader.router.submit((prepare,), leader.now() + 1.0, lambda _: None, group=0)
+    stage.until(lambda: leader.replicas[0].locked)
+    results = send(stage, stage.followers(0)[0], [WRITES[kind](0)])
+    stage.until(lambda: bool(results), 5.5)
+    assert results == [BLOCKED]
+    assert count_in(stage.write(WRITES[kind](1))) == 1

@@ -878,6 +878,10 @@ class CommandEvaluator(Evaluator):
             if submission.pending:
                 return
             batch.in_flight_write = submission.progress
+            if lock_table.is_expiring(batch, submission.since, now) and all(
+                each.lock is not None for each in submission.pipelines
+            ):
+                submission.due, outcome = True, ProposalOutcome.BUSY
             if not submission.due:
                 return
             outcome = _APPLIED if submission.progress else outcome
