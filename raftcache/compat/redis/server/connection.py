@@ -25,6 +25,7 @@ from raftcache.cache.engine.registry import needs_evaluation, spec_of
 from raftcache.cache.ops import (
     NOT_APPLIED,
     PIPELINE_FULL,
+    Delete,
     Packed,
     Read,
     Result,
@@ -592,9 +593,9 @@ class Connection(ClientConnection):
     def _joins_epoch(self, plan: OpsPlan) -> bool:
         """Return whether a command can go to the sequencer with the preceding write.
 
-        A command on a collection cannot, because transaction epochs do not serve blocked clients.
+        A deletion or a command on a collection cannot, because epochs overtake blocked clients.
         """
-        if len(plan.ops) != 1 or needs_evaluation(plan.ops[0]):
+        if len(plan.ops) != 1 or type(plan.ops[0]) is Delete or needs_evaluation(plan.ops[0]):
             return False
         return Member(plan.ops[0], self._backend.topology.slots).parts is not None
 

@@ -209,6 +209,16 @@ def test_blocked_client_precedes_pop_in_pipeline_with_cross_group_write(
     assert client.replies(1) == [resp_array(a, "x")]
 
 
+def test_blocked_client_precedes_deletion_after_cross_group_rename(
+    cluster: BlockingCluster,
+) -> None:
+    for _ in range(20):  # the order of the messages varies
+        client = cluster.blocked_client(f"BLPOP {cluster.a} 0", "n2")
+        cluster.call(f"RPUSH {cluster.b} x")
+        replies = cluster.admin.pipeline(("RENAME", cluster.b, cluster.a), ("DEL", cluster.a))
+        assert (replies[1], *client.replies(1)) == (integer(0), resp_array(cluster.a, "x"))
+
+
 def test_blocked_client_is_served_by_restore(shared: BlockingCluster) -> None:
     shared.call(f"RPUSH {shared.a2} x")
     payload = shared.call(f"DUMP {shared.a2}").split(b"\r\n", 1)[1][:-2]
