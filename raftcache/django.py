@@ -73,6 +73,7 @@ class Cache(BaseCache):  # type: ignore[misc]
     Attributes:
         client: The client, for locks and other features. Its keys have no prefix. Backends with the
             same location and options share it within a process.
+        namespace: The `Namespace` of this cache's values. Its keys are the results of `make_key`.
 
     Raises:
         NotApplied: A method failed and changed nothing. Errors are never reported as misses.
@@ -92,8 +93,8 @@ class Cache(BaseCache):  # type: ignore[misc]
         if identity not in _clients:
             _create_client(identity, urls, near, options)
         self.client = _clients[identity]
-        self._values = self.client.namespace(codec=_Codec)
-        self._blocking = self._values._keys
+        self.namespace = self.client.namespace(codec=_Codec)
+        self._blocking = self.namespace._keys
 
     def _key(self, key: Any, version: int | None) -> str:
         return str(self.make_and_validate_key(key, version=version))
@@ -181,10 +182,10 @@ class Cache(BaseCache):  # type: ignore[misc]
                     raise
 
     def get(self, key: Any, default: Any = None, version: int | None = None) -> Any:
-        return self._values.get(self._key(key, version), default)
+        return self.namespace.get(self._key(key, version), default)
 
     async def aget(self, key: Any, default: Any = None, version: int | None = None) -> Any:
-        return await self._values.aio.get(self._key(key, version), default)
+        return await self.namespace.aio.get(self._key(key, version), default)
 
     def add(
         self, key: Any, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
@@ -194,7 +195,7 @@ class Cache(BaseCache):  # type: ignore[misc]
     async def aadd(
         self, key: Any, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
     ) -> bool:
-        return await self._add(self._values.aio, key, value, timeout, version)
+        return await self._add(self.namespace.aio, key, value, timeout, version)
 
     def set(
         self, key: Any, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
@@ -204,7 +205,7 @@ class Cache(BaseCache):  # type: ignore[misc]
     async def aset(
         self, key: Any, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
     ) -> None:
-        await self._set(self._values.aio, key, value, timeout, version)
+        await self._set(self.namespace.aio, key, value, timeout, version)
 
     def touch(self, key: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> bool:
         return run(self._touch(self._blocking, key, timeout, version))
@@ -212,31 +213,31 @@ class Cache(BaseCache):  # type: ignore[misc]
     async def atouch(
         self, key: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
     ) -> bool:
-        return await self._touch(self._values.aio, key, timeout, version)
+        return await self._touch(self.namespace.aio, key, timeout, version)
 
     def delete(self, key: Any, version: int | None = None) -> bool:
-        return self._values.delete(self._key(key, version))
+        return self.namespace.delete(self._key(key, version))
 
     async def adelete(self, key: Any, version: int | None = None) -> bool:
-        return await self._values.aio.delete(self._key(key, version))
+        return await self.namespace.aio.delete(self._key(key, version))
 
     def has_key(self, key: Any, version: int | None = None) -> bool:
-        return self._values.exists(self._key(key, version))
+        return self.namespace.exists(self._key(key, version))
 
     async def ahas_key(self, key: Any, version: int | None = None) -> bool:
-        return await self._values.aio.exists(self._key(key, version))
+        return await self.namespace.aio.exists(self._key(key, version))
 
     def incr(self, key: Any, delta: Any = 1, version: int | None = None) -> Any:
         return run(self._incr(self._blocking, key, delta, version))
 
     async def aincr(self, key: Any, delta: Any = 1, version: int | None = None) -> Any:
-        return await self._incr(self._values.aio, key, delta, version)
+        return await self._incr(self.namespace.aio, key, delta, version)
 
     def get_many(self, keys: Iterable[Any], version: int | None = None) -> dict[Any, Any]:
         return run(self._get_many(self._blocking, keys, version))
 
     async def aget_many(self, keys: Iterable[Any], version: int | None = None) -> dict[Any, Any]:
-        return await self._get_many(self._values.aio, keys, version)
+        return await self._get_many(self.namespace.aio, keys, version)
 
     def set_many(
         self, data: Mapping[Any, Any], timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
@@ -246,13 +247,13 @@ class Cache(BaseCache):  # type: ignore[misc]
     async def aset_many(
         self, data: Mapping[Any, Any], timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
     ) -> list[Any]:
-        return await self._set_many(self._values.aio, data, timeout, version)
+        return await self._set_many(self.namespace.aio, data, timeout, version)
 
     def delete_many(self, keys: Iterable[Any], version: int | None = None) -> None:
-        self._values.delete_many([self._key(key, version) for key in keys])
+        self.namespace.delete_many([self._key(key, version) for key in keys])
 
     async def adelete_many(self, keys: Iterable[Any], version: int | None = None) -> None:
-        await self._values.aio.delete_many([self._key(key, version) for key in keys])
+        await self.namespace.aio.delete_many([self._key(key, version) for key in keys])
 
     def clear(self) -> None:
         run(self._clear(self.client._keys))

@@ -21,7 +21,7 @@ The package imports no server code. Members with a leading underscore are privat
 
 from raftcache.client.asynchronous import AsyncClient, AsyncNamespace
 from raftcache.client.blocking import Client, Namespace
-from raftcache.client.caching import CachedFunction
+from raftcache.client.caching import CachedFunction, Uncached
 from raftcache.client.errors import (
     CommandFailed,
     Conflict,
@@ -73,6 +73,7 @@ __all__ = [
     "TooLarge",
     "Transaction",
     "Unavailable",
+    "Uncached",
     "Unreachable",
     "Watch",
     "WrongType",

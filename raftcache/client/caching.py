@@ -15,7 +15,7 @@ from typing import Any, Concatenate, Final, Generic, ParamSpec, TypeVar, overloa
 
 from raftcache.client.connection import Response
 from raftcache.client.dispatcher import Request, Retry
-from raftcache.client.drivers import BLOCKING, Event
+from raftcache.client.drivers import BLOCKING
 from raftcache.client.errors import (
     Conflict,
     Error,
@@ -37,13 +37,15 @@ WAIT_INTERVAL_S: Final = 0.5
 """Time after which a waiting process checks whether the refresh lease has ended."""
 
 
-class _Computation:
-    """One caller's attempt to read or compute a value. Other callers in the process wait for it."""
+class Uncached(Generic[R]):
+    """A result of a cached function that is neither stored nor passed to any other caller.
 
-    def __init__(self, done: Event) -> None:
-        self.done = done
-        self.unstored: bytes | None = None
-        """The value if the cluster could not store it. Otherwise, waiters read the key again."""
+    Args:
+        value: What the caller receives. It does not pass through the codec.
+    """
+
+    def __init__(self, value: R) -> None:
+        self.value = value
 
 
 class Recaching:
@@ -73,32 +75,29 @@ class Recaching:
                 entry, available = None, False
             if entry is not None and self._is_fresh(entry):
                 return keys._decode(entry.value)
-            own, slot = _Computation(driver.event()), (driver.scope(), name)
+            own, slot = driver.event(), (driver.scope(), name)
             try:
                 other = computations.setdefault(slot, own)
                 if other is own:
-                    return keys._decode(await self._obtain(own, name, function, entry, available))
+                    return await self._obtain(name, function, entry, available)
             finally:
                 if computations.get(slot) is own:
                     computations.pop(slot, None)
-                own.done.set()
+                own.set()
             if entry is not None:
                 return keys._decode(entry.value)
-            await driver.wait_for_event(other.done, self._lease_ms / 1000)
-            if other.unstored is not None:
-                return keys._decode(other.unstored)
-            if not other.done.is_set() and computations.get(slot) is other:
+            await driver.wait_for_event(other, self._lease_ms / 1000)
+            if not other.is_set() and computations.get(slot) is other:
                 computations.pop(slot, None)  # the computation has outlasted its lease
 
     async def _obtain(
         self,
-        computation: _Computation,
         name: bytes,
         function: Callable[[], Any],
         entry: Entry[bytes] | None,
         available: bool,
-    ) -> bytes:
-        """Return the encoded value, which either this process or another one has computed."""
+    ) -> Any:
+        """Return the value, which either this process or another one has computed."""
         keys, token = self.keys, 0
         try:
             while available:
@@ -116,14 +115,14 @@ class Recaching:
                     continue
                 entry = entry or entry_of(await keys._wait_for_change(name, 0, WAIT_INTERVAL_S))
                 if entry is not None:
-                    return entry.value
+                    return keys._decode(entry.value)
         except (Unavailable, OutcomeUnknown):
             pass
         try:
             if entry is not None and self._is_fresh(entry):
                 await self._end_lease(name, token)  # the value was stored after the first read
-                return entry.value
-            return await self._compute(computation, name, function, token)
+                return keys._decode(entry.value)
+            return await self._compute(name, function, token)
         except Exception:
             await self._end_lease(name, token)
             raise
@@ -131,26 +130,27 @@ class Recaching:
             keys._driver.spawn(self._end_lease(name, token))
             raise
 
-    async def _compute(
-        self, computation: _Computation, name: bytes, function: Callable[[], Any], token: int
-    ) -> bytes:
-        """Return the encoded result of ``function``, and store it unless ``token`` is 0."""
+    async def _compute(self, name: bytes, function: Callable[[], Any], token: int) -> Any:
+        """Return the result of ``function``, and store it unless ``token`` is 0."""
         keys = self.keys
-        data = keys._encode(await keys._driver.call(function))
+        result = await keys._driver.call(function)
+        if isinstance(result, Uncached):
+            await self._end_lease(name, token)
+            return result.value
+        data = keys._encode(result)
         try:
             if token:
                 await self._store(name, data, keys._ttl_ms, token)
-                return data
+                return keys._decode(data)
         except Conflict:
             _log("not storing %r: it was invalidated, or its refresh lease expired", name)
-            return data
+            return keys._decode(data)
         except (OutOfMemory, TooLarge) as error:
             _log("not storing %r: %s", name, error)
             await self._end_lease(name, token)
         except (Unavailable, OutcomeUnknown) as error:
             _log("not storing %r: %s", name, error)
-        computation.unstored = data
-        return data
+        return keys._decode(data)
 
     async def _store(self, name: bytes, data: bytes, ttl_ms: int, token: int) -> Response:
         query = b"?recache_token=%d" % token + (b"&ttl=%dms" % ttl_ms if ttl_ms else b"")

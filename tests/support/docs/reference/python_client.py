@@ -22,7 +22,7 @@ type of a namespace's values, which is `bytes` without a codec. The classes whos
 `async for`.
 """
 SECTIONS: Final = {
-    "Clients": "Client AsyncClient Namespace AsyncNamespace Entry Codec CachedFunction",
+    "Clients": "Client AsyncClient Namespace AsyncNamespace Entry Codec CachedFunction Uncached",
     "Locks": "Lock AsyncLock",
     "Transactions": "Transaction AsyncTransaction",
     "Watches": "Watch AsyncWatch Changed Removed Resync",
