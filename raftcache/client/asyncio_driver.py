@@ -7,15 +7,15 @@ import contextlib
 import inspect
 import socket
 import threading
-from collections.abc import Callable, Coroutine, Hashable
+from collections.abc import Callable, Coroutine, Hashable, Sequence
 from typing import Any, TypeVar
 
-from raftcache.client.drivers import Event
+from raftcache.client.drivers import Event, System
 
 T = TypeVar("T")
 
 
-class AsyncioDriver:
+class AsyncioDriver(System):
     """A ``Driver`` that uses whichever event loop is running, with ``max_requests`` per loop.
 
     Sockets are registered with the loop only during a wait. One client therefore works in several
@@ -27,16 +27,22 @@ class AsyncioDriver:
         self._thread = threading.local()
         self._tasks: set[asyncio.Task[None]] = set()
 
-    async def wait_for_socket(self, descriptor: int, write: bool, timeout: float) -> None:
+    async def wait_for_socket(
+        self, descriptor: int, write: bool, timeout: float, also: Sequence[int] = ()
+    ) -> None:
         loop = asyncio.get_running_loop()
         ready = loop.create_future()
         (loop.add_writer if write else loop.add_reader)(descriptor, _wake, ready)
+        for other in also:
+            loop.add_reader(other, _wake, ready)
         timer = loop.call_later(timeout, _wake, ready)
         try:
             await ready
         finally:
             timer.cancel()
             (loop.remove_writer if write else loop.remove_reader)(descriptor)
+            for other in also:
+                loop.remove_reader(other)
 
     async def sleep(self, seconds: float) -> None:
         await asyncio.sleep(seconds)

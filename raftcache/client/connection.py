@@ -9,10 +9,8 @@ from __future__ import annotations
 
 import errno
 import os
-import select
 import socket
 from functools import partial
-from time import monotonic
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import urlsplit
@@ -132,7 +130,7 @@ class Connection:
     ``TimeoutError`` at the deadline.
     """
 
-    def __init__(self, node: Node, sock: socket.socket) -> None:
+    def __init__(self, driver: Driver, node: Node, sock: socket.socket) -> None:
         self.node, self.socket = node, sock
         self.used_at = 0.0
         """Time of the last response, on the monotonic clock."""
@@ -141,8 +139,7 @@ class Connection:
         self.unread = b""
         """The start of a response that the client's fast path has read but not parsed."""
         self._would_block: tuple[type[OSError], ...] = (BlockingIOError,)
-        self._poller = select.poll()
-        self._poller.register(sock, select.POLLIN)
+        self._poller = driver.poller(sock)
         self._headers: dict[bytes, bytes] = {}
         self._chunks: list[bytes] = []
         self._events: list[bool] = []
@@ -162,7 +159,7 @@ class Connection:
         """Connect to ``node``, and complete the TLS handshake if the node uses TLS."""
         if node.path is not None:
             return await cls._connect(driver, node, socket.AF_UNIX, node.path, deadline)
-        found = await driver.resolve(node.host, node.port, deadline - monotonic())
+        found = await driver.resolve(node.host, node.port, deadline - driver.monotonic())
         first = node.failures % len(found)
         *others, last = found[first:] + found[:first]
         for family, *_, address in others:
@@ -177,7 +174,7 @@ class Connection:
     async def _connect(
         cls, driver: Driver, node: Node, family: int, address: Any, deadline: float
     ) -> Connection:
-        connection = cls(node, sock := socket.socket(family))
+        connection = cls(driver, node, sock := driver.socket(family))
         try:
             sock.setblocking(False)
             if family != socket.AF_UNIX:
@@ -213,7 +210,7 @@ class Connection:
             await self._wait(driver, write, deadline)
 
     async def _wait(self, driver: Driver, write: bool, deadline: float) -> None:
-        if (remaining := deadline - monotonic()) <= 0:
+        if (remaining := deadline - driver.monotonic()) <= 0:
             raise TimeoutError("timed out")
         await driver.wait_for_socket(self.socket.fileno(), write, remaining)
 
@@ -239,7 +236,7 @@ class Connection:
     async def receive(self, driver: Driver, deadline: float, *, stream: bool = False) -> Response:
         """Receive a response. With ``stream``, leave the body of a 200 to ``receive_chunk``."""
         events, parser = self._events, self._parser
-        if not self.unread and (remaining := deadline - monotonic()) > 0:
+        if not self.unread and (remaining := deadline - driver.monotonic()) > 0:
             # Waiting first saves a read that would block.
             await driver.wait_for_socket(self.socket.fileno(), False, remaining)
         while len(events) < 2:
@@ -256,7 +253,7 @@ class Connection:
             and headers.get(b"connection", b"").lower() != b"close"
             and parser.get_http_version() == "1.1"
         )
-        self.used_at = monotonic()
+        self.used_at = driver.monotonic()
         events.clear()
         self._headers.clear()
         self._chunks.clear()

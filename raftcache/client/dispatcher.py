@@ -15,11 +15,10 @@ import enum
 import os
 import weakref
 from collections.abc import Hashable, Iterable
-from time import monotonic, time
 from typing import TYPE_CHECKING, Any, Final
 
 from raftcache.client.connection import AttemptError, Connection, Node, Response
-from raftcache.client.drivers import Driver, back_off
+from raftcache.client.drivers import BLOCKING, Driver, back_off
 from raftcache.client.errors import Error, NotApplied, OutcomeUnknown, Unavailable, Unreachable
 from raftcache.client.options import (
     DEFAULT_MAX_CONNECTIONS,
@@ -155,9 +154,15 @@ class ProcessState:
 class Dispatcher:
     """The nodes, connections and idempotency keys of a client. All threads and loops share it."""
 
-    def __init__(self, urls: str | Iterable[str] | None, options: Options) -> None:
+    def __init__(
+        self, urls: str | Iterable[str] | None, options: Options, driver: Driver | None = None
+    ) -> None:
+        """The simulator passes a ``driver``, which replaces both threads and asyncio."""
         if unknown := options.keys() - Options.__annotations__.keys():
             raise TypeError(f"unexpected keyword argument {min(unknown)!r}")
+        self.background: Driver = driver or BLOCKING
+        """The driver of work that must continue while the caller's event loop is blocked."""
+        self.monotonic = self.background.monotonic
         self.timeout = seconds(options.get("timeout", DEFAULT_TIMEOUT_S), "timeout")
         self.patience = min(ATTEMPT_TIMEOUT_S, self.timeout / 4)
         """Time in seconds after which the first attempt of an ordinary request is abandoned."""
@@ -178,12 +183,12 @@ class Dispatcher:
         Otherwise they include it, so that a node without a quorum reports in time that nothing was
         applied.
         """
-        self._epoch_s = time() - monotonic()
+        self._epoch_s = self.background.time() - self.monotonic()
         """The estimated cluster time at which the monotonic clock read 0."""
         self._discovered_at = -DISCOVERY_INTERVAL_S
         self._discover_at = 0.0 if options.get("discover", True) else float("inf")
         self._process = ProcessState()
-        self._asyncio: Driver | None = None
+        self._asyncio = driver
         self.near: NearListener | None = None
         if (copies := options.get("near")) is not None:
             from raftcache.client import near_listener
@@ -221,11 +226,11 @@ class Dispatcher:
 
     def take_session(self, process: ProcessState) -> tuple[bytes, int]:
         """Return an idempotency key that no other write is using, and a date for a new write."""
-        now_us = max(0, int((self._epoch_s + monotonic()) * 1e6))
+        now_us = max(0, int((self._epoch_s + self.monotonic()) * 1e6))
         try:
             key, last_us = process.sessions.pop()
         except IndexError:
-            return _new_key(), now_us
+            return _new_key(self.background), now_us
         return key, max(now_us, last_us + 1)
 
     def demote(self, node: Node) -> None:
@@ -244,11 +249,11 @@ class Dispatcher:
         """Return a response that is a success, a 304 or a miss. Otherwise, raise ``Error``."""
         if (response := request.response) is None:
             process, timeout = self.process(), request.timeout or self.timeout
-            started = monotonic() if request.sent_on is None else request.sent_on.used_at
+            started = self.monotonic() if request.sent_on is None else request.sent_on.used_at
             deadline = started + timeout + request.wait
             if request.retry is Retry.WITH_KEY and request.session is None:
                 request.session = self.take_session(process)
-            spare_s = max(0.0, deadline - monotonic() - _min_attempt_s(timeout))
+            spare_s = max(0.0, deadline - self.monotonic() - _min_attempt_s(timeout))
             # A blocking read must not keep other requests, such as the release of a lock, waiting.
             release = None if request.wait else await driver.admit(spare_s)
             if release is None and not request.wait:
@@ -278,7 +283,7 @@ class Dispatcher:
         if request.body:
             patience += len(request.body) / MIN_BYTES_PER_S
         failures: dict[str, str] = {}
-        attempts, connected, sent, now = 0, False, False, monotonic()
+        attempts, connected, sent, now = 0, False, False, self.monotonic()
         while True:
             if self.closed and not request.ignores_close:
                 if request.in_doubt:
@@ -290,7 +295,7 @@ class Dispatcher:
             try:
                 response = await self._attempt(driver, process, node, request, limit, deadline)
             except _DateRejectedError as rejection:
-                request.session, now = (_new_key(), rejection.time_us), monotonic()
+                request.session, now = (_new_key(driver), rejection.time_us), self.monotonic()
                 if deadline - now < _min_attempt_s(timeout):
                     raise _failure(request, "The group is overloaded with writes.") from None
                 continue
@@ -299,7 +304,7 @@ class Dispatcher:
                 failures[attempt] = f"{attempt}: {failure}"
                 connected |= failure.was_sent or failure.is_tls_failure
                 sent |= failure.was_sent
-                if monotonic() - now >= limit * NODE_TIMEOUT_FRACTION:
+                if self.monotonic() - now >= limit * NODE_TIMEOUT_FRACTION:
                     patience *= ATTEMPT_GROWTH
             else:
                 self._healthy = True
@@ -315,7 +320,7 @@ class Dispatcher:
                 if unknown and attempts >= FIRST_CONTACT_ROUNDS * len(self.nodes):
                     break  # the URLs or the TLS settings are probably wrong
                 await back_off(driver, attempts, min(MAX_RETRY_INTERVAL_S, timeout / 20))
-            now = monotonic()
+            now = self.monotonic()
             if deadline - now - request.wait < _min_attempt_s(timeout):
                 break
         raise _failure(request, "\n".join(failures.values()), connected)
@@ -337,17 +342,18 @@ class Dispatcher:
             AttemptError: There was no response, or it was not final.
             OutcomeUnknown: An earlier attempt is in doubt, and this one was rejected.
         """
-        until, once = monotonic() + limit, request.retry is Retry.NEVER
+        until, once = self.monotonic() + limit, request.retry is Retry.NEVER
         sent_on, request.sent_on = request.sent_on, None
         doubted = request.is_repeated = request.in_doubt and sent_on is None
-        connection = sent_on or _take_idle(process, node) or await self.connect(driver, node, until)
+        connection = sent_on or _take_idle(process, node, self.monotonic())
+        connection = connection or await self.connect(driver, node, until)
         try:
             if once:
-                if len(self.nodes) > 1 and monotonic() - connection.used_at > PROBE_AFTER_S:
+                if len(self.nodes) > 1 and self.monotonic() - connection.used_at > PROBE_AFTER_S:
                     await _get(driver, connection, node, b"/healthz", until)
                     if not connection.reusable:
                         connection = await self.connect(driver, node, until)
-                until, limit = deadline, deadline - monotonic()
+                until, limit = deadline, deadline - self.monotonic()
             else:
                 until += request.wait
             is_fast = self._healthy and not (once or request.is_slow)
@@ -386,7 +392,7 @@ class Dispatcher:
         if node_timeout and request.accepts_timeout and response.rejects_timeout:
             # The node's default timeout is at most its ``max_timeout``, and so is short enough.
             request.in_doubt, request.accepts_timeout = doubted, False
-            limit = min(limit, deadline - monotonic() - request.wait)
+            limit = min(limit, deadline - self.monotonic() - request.wait)
             return await self._attempt(driver, process, node, request, limit, deadline)
         if time_us:
             _check_date(request, response, time_us, doubted)
@@ -397,9 +403,9 @@ class Dispatcher:
     def _adjust_clock(self, node: Node, response: Response, time_us: int) -> None:
         """Learn the cluster time from a rejected date, or roughly from a node's first response."""
         if time_us:
-            self._epoch_s = time_us / 1e6 - monotonic()
+            self._epoch_s = time_us / 1e6 - self.monotonic()
         elif not node.reached and (date := response.date):
-            epoch_s = date - monotonic()
+            epoch_s = date - self.monotonic()
             if abs(epoch_s - self._epoch_s) > MAX_CLOCK_ERROR_S:
                 self._epoch_s = epoch_s
 
@@ -435,10 +441,10 @@ class Dispatcher:
         self, driver: Driver, process: ProcessState, source: Node, timeout: float
     ) -> None:
         """Replace the discovered nodes with the members that ``source`` reports."""
-        now = self._discovered_at = monotonic()
+        now = self._discovered_at = self.monotonic()
         self._discover_at = now + MIN_DISCOVERY_INTERVAL_S
         try:
-            connection = _take_idle(process, source)
+            connection = _take_idle(process, source, now)
             connection = connection or await self.connect(driver, source, now + timeout)
             status = await _cluster_status(driver, connection, source, now + timeout)
         except (OSError, AttemptError):
@@ -465,8 +471,8 @@ class Dispatcher:
             process.idle.pop(url, None)  # closes the connections to a former member
 
 
-def _new_key() -> bytes:
-    return os.urandom(16).hex().encode()
+def _new_key(driver: Driver) -> bytes:
+    return driver.urandom(16).hex().encode()
 
 
 def _min_attempt_s(timeout: float) -> float:
@@ -474,14 +480,14 @@ def _min_attempt_s(timeout: float) -> float:
     return min(ATTEMPT_TIMEOUT_S / 4, timeout / 10)
 
 
-def _take_idle(process: ProcessState, node: Node) -> Connection | None:
+def _take_idle(process: ProcessState, node: Node, now: float) -> Connection | None:
     idle = process.idle.get(node.url)
     while idle:
         try:
             connection = idle.pop()
         except IndexError:  # another thread took the last connection
             break
-        if monotonic() - connection.used_at < MAX_IDLE_S and not connection.is_stale():
+        if now - connection.used_at < MAX_IDLE_S and not connection.is_stale():
             return connection
         connection.close()
     return None

@@ -3,7 +3,7 @@
 Every operation is written once, as a coroutine that waits only through a ``Driver``. The methods of
 the blocking driver never suspend, so ``run`` executes such a coroutine without an event loop.
 
-The simulator does not run these drivers, so they use the system's clock and sockets directly.
+Clocks, randomness and sockets also come from the driver, so that the simulator can run the client.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ import select
 import socket
 import threading
 import time
-from collections.abc import Callable, Coroutine, Hashable
+from collections.abc import Callable, Coroutine, Hashable, Sequence
 from typing import Any, Final, Protocol, TypeVar
 
 T = TypeVar("T")
@@ -37,11 +37,33 @@ class Event(Protocol):
     def is_set(self) -> bool: ...
 
 
-class Driver(Protocol):
-    """The operations that differ between threads and asyncio tasks. Times are in seconds."""
+class Poller(Protocol):
+    def poll(self, timeout_ms: float, /) -> object:
+        """Block until a socket is readable, and return a false value on timeout."""
 
-    async def wait_for_socket(self, descriptor: int, write: bool, timeout: float) -> None:
-        """Wait until a socket is readable (or writable, if ``write`` is set), or time out."""
+
+class Driver(Protocol):
+    """What differs between threads, asyncio tasks and the simulator. Times are in seconds."""
+
+    def monotonic(self) -> float: ...
+
+    def boottime(self) -> float:
+        """Return the time on a monotonic clock that also counts while the machine is suspended."""
+
+    def time(self) -> float: ...
+
+    def urandom(self, size: int, /) -> bytes: ...
+
+    def process_name(self) -> str: ...
+
+    def poller(self, sock: socket.socket) -> Poller: ...
+
+    def socket(self, family: int) -> socket.socket: ...
+
+    async def wait_for_socket(
+        self, descriptor: int, write: bool, timeout: float, also: Sequence[int] = ()
+    ) -> None:
+        """Wait until a socket is ready to read or ``write``, or one of ``also`` is readable."""
 
     async def sleep(self, seconds: float) -> None: ...
 
@@ -76,12 +98,40 @@ class Driver(Protocol):
         """Identify the callers that can wait on the same event, such as the tasks of one loop."""
 
 
-class BlockingDriver:
+class System:
+    """The operating system's clocks, randomness and sockets."""
+
+    monotonic = staticmethod(time.monotonic)
+    urandom = staticmethod(os.urandom)
+
+    def boottime(self) -> float:
+        return time.clock_gettime(getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC))
+
+    def time(self) -> float:
+        return time.time()
+
+    def process_name(self) -> str:
+        return f"{socket.gethostname()}:{os.getpid()}"
+
+    def poller(self, sock: socket.socket) -> Poller:
+        poller = select.poll()
+        poller.register(sock, select.POLLIN)
+        return poller
+
+    def socket(self, family: int) -> socket.socket:
+        return socket.socket(family)
+
+
+class BlockingDriver(System):
     """The I/O driver of ``Client``, which blocks the calling thread."""
 
-    async def wait_for_socket(self, descriptor: int, write: bool, timeout: float) -> None:
+    async def wait_for_socket(
+        self, descriptor: int, write: bool, timeout: float, also: Sequence[int] = ()
+    ) -> None:
         poller = select.poll()
         poller.register(descriptor, select.POLLOUT if write else select.POLLIN)
+        for other in also:
+            poller.register(other, select.POLLIN)
         poller.poll(min(timeout, _MAX_WAIT_S) * 1000)
 
     async def sleep(self, seconds: float) -> None:
@@ -136,4 +186,4 @@ def _do_nothing() -> None:
 async def back_off(driver: Driver, failures: int, limit: float) -> None:
     """Sleep for a random time that doubles with ``failures``, and for at most ``limit`` seconds."""
     longest = min(0.002 * 2 ** min(failures, 10), limit)
-    await driver.sleep(max(0.0, longest * (0.5 + os.urandom(1)[0] / 512)))
+    await driver.sleep(max(0.0, longest * (0.5 + driver.urandom(1)[0] / 512)))

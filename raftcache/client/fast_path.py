@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import re
 from os import getpid
-from time import monotonic
 from typing import Final, TypeAlias
 
 from raftcache.client.connection import Connection
@@ -56,7 +55,7 @@ async def attempt_with(driver: Driver, dispatcher: Dispatcher, request: Request)
 
 def _send(dispatcher: Dispatcher, request: Request) -> Connection | None:
     """Send ``request`` on an idle connection and return that connection, or None if not sent."""
-    process, node, now = dispatcher._process, dispatcher.nodes[0], monotonic()
+    process, node, now = dispatcher._process, dispatcher.nodes[0], dispatcher.monotonic()
     if not dispatcher._healthy or now >= dispatcher._discover_at or process.pid != getpid():
         return None
     try:
@@ -86,7 +85,7 @@ def _receive(dispatcher: Dispatcher, request: Request, connection: Connection) -
         (missing, version, length), body = head.groups(), data[head.end() :]
         is_final = not session and b"problem:key-not-found" in body if missing else version
         if is_final and length and int(length) == len(body):
-            process, connection.used_at = dispatcher._process, monotonic()
+            process, connection.used_at = dispatcher._process, dispatcher.monotonic()
             if (idle := process.idle.get(connection.node.url)) is not None:
                 idle.append(connection)
             if session:

@@ -9,8 +9,6 @@ from __future__ import annotations
 import contextlib
 import math
 import os
-import socket
-import time
 from collections.abc import Hashable
 from typing import Any, Final, Self
 
@@ -35,12 +33,6 @@ WAIT_INTERVAL_S: Final = 1.0
 """Timeout of each blocking read on a lock, which bounds the delay if the node fails."""
 MIN_REQUEST_TIMEOUT_S: Final = 1.0
 """Minimum timeout of each request to acquire a lock, even if less of the lock's timeout remains."""
-_CLOCK: Final[int] = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
-
-
-def _now() -> float:
-    """Return the time on a clock that also counts while the machine is suspended."""
-    return time.clock_gettime(_CLOCK)
 
 
 class _Hold:
@@ -61,6 +53,7 @@ class _LockBase:
         self, keys: Operations[Any], key: Key, ttl: Duration, timeout: Duration | None
     ) -> None:
         self._keys, self._key, self._name = keys, key, keys._name(key)
+        self._now = keys._driver.boottime
         self._ttl_ms = milliseconds(ttl)
         if not self._ttl_ms:
             raise InvalidRequest("The ttl of a lock must be finite.")
@@ -96,23 +89,25 @@ class _LockBase:
         return hold is not None and hold.pid == os.getpid() and self._is_valid(hold)
 
     def _is_valid(self, hold: _Hold) -> bool:
-        return not hold.lost and _now() < hold.renewed_at + self._ttl * VALID_FRACTION
+        return not hold.lost and self._now() < hold.renewed_at + self._ttl * VALID_FRACTION
 
     def _request_timeout(self, deadline: float) -> float | None:
         """Return the timeout of one request to acquire the lock, or None for the default."""
         if not self._timeout:
             return None
-        return min(self._keys._dispatcher.timeout, max(deadline - _now(), MIN_REQUEST_TIMEOUT_S))
+        return min(
+            self._keys._dispatcher.timeout, max(deadline - self._now(), MIN_REQUEST_TIMEOUT_S)
+        )
 
     async def _acquire(self) -> None:
         keys, driver = self._keys, self._keys._driver
         if (own := self._holds.get(driver.caller())) is not None and own.pid == os.getpid():
             raise RuntimeError("The lock is already acquired. Locks are not reentrant.")
-        deadline, holder = _now() + self._timeout, f"{socket.gethostname()}:{os.getpid()}".encode()
+        deadline, holder = self._now() + self._timeout, driver.process_name().encode()
         while True:
             request, sent_at = (
                 keys._put_request(self._name, holder, self._ttl_ms, IF_ABSENT),
-                _now(),
+                self._now(),
             )
             request.timeout = self._request_timeout(deadline)
             try:
@@ -128,7 +123,7 @@ class _LockBase:
                 if request.in_doubt:
                     driver.spawn(self._abandon(request))
                 raise
-            while version and (remaining := deadline - _now()) > 0:
+            while version and (remaining := deadline - self._now()) > 0:
                 try:
                     wait = min(remaining, WAIT_INTERVAL_S)
                     timeout = self._request_timeout(deadline - wait)
@@ -136,10 +131,10 @@ class _LockBase:
                     if response.status != 304:
                         break
                 except Unavailable:  # the nodes may only have reached max_watchers
-                    if _now() < deadline:
+                    if self._now() < deadline:
                         break
             else:
-                if _now() >= deadline:
+                if self._now() >= deadline:
                     raise LockTimeout(f"Timed out waiting for the lock {self._key!r}.")
         self._holds = {k: v for k, v in list(self._holds.items()) if v.pid == hold.pid}
         self._holds[driver.caller()] = hold
@@ -157,7 +152,10 @@ class _LockBase:
         query = b"/expire?ttl=%dms&fencing_token=%d" % (self._ttl_ms, hold.token)
         request = Request(Retry.WITH_KEY, b"POST", key_target(self._name, query), body=b"")
         # Leave time to try other nodes before the lock expires.
-        request.timeout, sent_at = min(self._keys._dispatcher.timeout, max(self._ttl, 0.2)), _now()
+        request.timeout, sent_at = (
+            min(self._keys._dispatcher.timeout, max(self._ttl, 0.2)),
+            self._now(),
+        )
         try:
             hold.lost = (await self._keys._send(request)).status == 404
         except Conflict:
@@ -167,14 +165,14 @@ class _LockBase:
 
     async def _keep_alive(self, hold: _Hold) -> None:
         driver, interval = self._keys._driver, self._ttl / RENEWALS_PER_TTL
-        pause = hold.renewed_at + interval - _now()
+        pause = hold.renewed_at + interval - self._now()
         while not hold.lost:
             await driver.wait_for_event(hold.released, max(pause, 0))
             if hold.released.is_set() or self._keys._dispatcher.closed or hold.pid != os.getpid():
                 return
             try:
                 await self._renew(hold)
-                pause = hold.renewed_at + interval - _now()
+                pause = hold.renewed_at + interval - self._now()
             except (Error, RuntimeError):
                 pause = min(interval / 4, WAIT_INTERVAL_S)
 

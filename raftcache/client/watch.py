@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import binascii
 from collections import deque
-from time import monotonic
 from typing import Any, Final, NamedTuple, Self, TypeAlias
 
 from raftcache.client.connection import Connection
@@ -92,7 +91,9 @@ class _WatchBase:
                 await self._connect()
                 continue
             try:
-                self._parse(await connection.receive_chunk(driver, monotonic() + MAX_SILENCE_S))
+                self._parse(
+                    await connection.receive_chunk(driver, driver.monotonic() + MAX_SILENCE_S)
+                )
             except OSError:
                 dispatcher.demote(connection.node)
                 await driver.sleep(RECONNECT_INTERVAL_S)

@@ -135,7 +135,7 @@ def test_discovery_closes_idle_connections_to_removed_member(stub: StubFactory) 
     removed = Node("http://removed", b"", None, "own")
     dispatcher.nodes += (removed,)
     with socket.socket() as sock:
-        dispatcher.process().idle[removed.url] = [Connection(removed, sock)]
+        dispatcher.process().idle[removed.url] = [Connection(BLOCKING, removed, sock)]
         run(dispatcher.send(BLOCKING, Request(Retry.READ, b"GET", b"/healthz")))
         assert removed not in dispatcher.nodes
         assert sock.fileno() == -1

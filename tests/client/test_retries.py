@@ -11,7 +11,7 @@ from http.client import HTTPConnection
 import pytest
 
 from raftcache import AsyncClient, Client, OutcomeUnknown
-from raftcache.client import dispatcher
+from raftcache.client.drivers import System
 from raftcache.testing.cluster import Cluster
 from tests.support.cli.stub import StubFactory
 
@@ -40,7 +40,7 @@ def post(
 @pytest.fixture(params=[-36_000, 36_000])
 def key(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> str:
     """Make the client's wall clock wrong by 10 hours, and return an unused key."""
-    monkeypatch.setattr(dispatcher, "time", lambda: time.time() + request.param)
+    monkeypatch.setattr(System, "time", lambda _: time.time() + request.param)
     return str(request.node.name)
 
 
