@@ -21,8 +21,8 @@ from raftcache.config import Settings
 from raftcache.config.memory import container_limit, effective_max_memory, resident_bound
 from raftcache.config.settings import PROTOCOLS
 from raftcache.native import ENABLED, core
+from raftcache.network_errors import describe_address_error
 from raftcache.node import LayoutMismatchError, Node
-from raftcache.runtime.addresses import describe_address_error
 from raftcache.runtime.effects import AsyncioRuntime, Runtime
 from raftcache.runtime.huge_pages import HugePages
 from raftcache.runtime.process import cgroup_limit_bytes, resident_bytes

@@ -29,6 +29,11 @@ from raftcache.client.options import (
     seconds,
     tls_context,
 )
+from raftcache.network_errors import (
+    describe_address_error,
+    describe_tls_failure,
+    rejects_certificate,
+)
 
 if TYPE_CHECKING:
     from raftcache.client.near_listener import NearListener
@@ -556,16 +561,12 @@ def _check_final(request: Request, response: Response, doubted: bool) -> None:
 
 
 def _describe(error: OSError, node: Node, *, connected: bool) -> AttemptError:
-    from raftcache.runtime.addresses import describe_address_error
-
     if node.tls is not None:
         import ssl
 
-        from raftcache.runtime import tls
-
         # With TLS 1.3, the rejection of the client's certificate arrives in place of a response.
-        if isinstance(error, ssl.SSLError) and (not connected or tls.rejects_certificate(error)):
-            reason = tls.describe_failure(error, "the node", "your")
+        if isinstance(error, ssl.SSLError) and (not connected or rejects_certificate(error)):
+            reason = describe_tls_failure(error, "the node", "your")
             return AttemptError(reason, was_sent=False, is_tls_failure=True)
     if connected:
         reason = f"no response: {error.strerror or error}"

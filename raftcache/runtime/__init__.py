@@ -3,9 +3,8 @@
 - ``effects``: the interface to clocks, randomness, tasks, network and disk, which the simulator
   replaces.
 - ``disk``: durable file operations built on system calls. The simulator replaces only the calls.
-- ``addresses``: readable messages for connection and bind errors.
 - ``file_watcher``: reloading of files that change while a node runs.
-- ``tls``: TLS contexts and readable handshake errors.
+- ``tls``: TLS contexts and decryption.
 - ``certificates``: creation of certificates and revocation lists.
 - ``mutual_tls``: sans-I/O TLS between nodes, which the simulator replaces.
 - ``tick``: ordering of work within an event-loop iteration, and the limit on the time that it

@@ -20,6 +20,9 @@ from dataclasses import dataclass, field
 from functools import lru_cache
 from typing import Final, NamedTuple, Protocol
 
+from raftcache.network_errors import (
+    describe_tls_failure,
+)
 from raftcache.runtime import tls
 
 MAX_HANDSHAKE_BYTES: Final = 64 * 1024
@@ -247,7 +250,7 @@ def _describe_error(error: ssl.SSLError, method: PeerAuthMethod) -> str:
         return SECRET_MISMATCH
     if reason.endswith("ALERT_HANDSHAKE_FAILURE"):
         return "the peer has no certificate (peer_cert_file)"
-    return tls.describe_failure(error, "the peer", "this node's")
+    return describe_tls_failure(error, "the peer", "this node's")
 
 
 def _context(files: Credentials, server: bool) -> ssl.SSLContext:

@@ -1,4 +1,4 @@
-"""Helpers for Python's ``ssl``: contexts from PEM data, decryption and readable errors."""
+"""Helpers for Python's ``ssl``: contexts from PEM data, and decryption."""
 
 from __future__ import annotations
 
@@ -11,52 +11,13 @@ import tempfile
 from collections.abc import Iterator, Mapping
 from typing import Any, Final, NoReturn, cast
 
+from raftcache.network_errors import format_tls_reason
+
 RECORD_BYTES: Final = 16 * 1024
 """Maximum size of the plaintext of a TLS record (RFC 8446, section 5.1)."""
 
 _CERTIFICATE: Final = "CERTIFICATE"
 _CRL: Final = "X509 CRL"
-_UNKNOWN_CA: Final = "is not signed by a trusted CA"
-_VERIFICATION: Final[Mapping[int, str]] = {
-    2: _UNKNOWN_CA,
-    3: "is signed by a CA that has no configured revocation list",
-    7: _UNKNOWN_CA,
-    8: "is signed by a CA that has no configured revocation list",
-    9: "is not yet valid",
-    10: "has expired",
-    11: "cannot be verified: the revocation list is not yet valid",
-    12: "cannot be verified: the revocation list has expired",
-    18: _UNKNOWN_CA,
-    19: _UNKNOWN_CA,
-    20: _UNKNOWN_CA,
-    21: _UNKNOWN_CA,
-    23: "was revoked",
-    26: "is not valid for this purpose (extended key usage)",
-}
-"""Descriptions of certificate verification errors, by OpenSSL ``X509_V_ERR_*`` code."""
-_NAME_MISMATCH_CODES: Final = (62, 64)
-_REASONS: Final[Mapping[str, str]] = {
-    "ALERT_CERTIFICATE_EXPIRED": "{other} reports that {own} certificate has expired",
-    "ALERT_CERTIFICATE_REVOKED": "{other} reports that {own} certificate was revoked",
-    "ALERT_UNKNOWN_CA": "{other} does not trust the CA of {own} certificate",
-    "ALERT_DECRYPT_ERROR": "{other} does not trust the signature on {own} certificate",
-    "ALERT_CERTIFICATE_REQUIRED": "{other} requires a certificate, but none was presented",
-    "ALERT_UNSUPPORTED_CERTIFICATE": (
-        "{other} reports that {own} certificate is not valid for this purpose"
-    ),
-    "ALERT_BAD_CERTIFICATE": (
-        "{other} rejected {own} certificate, possibly because of its names or validity period"
-    ),
-    "ALERT_CERTIFICATE_UNKNOWN": "{other} rejected {own} certificate",
-    "ALERT_HANDSHAKE_FAILURE": "{other} requires a certificate or has no cipher in common",
-    "ALERT_PROTOCOL_VERSION": "{other} uses an incompatible TLS version",
-    "PEER_DID_NOT_RETURN_A_CERTIFICATE": "{other} did not present a certificate",
-    "UNSUPPORTED_PROTOCOL": "{other} supports only outdated TLS versions",
-    "NO_SHARED_CIPHER": "{other} has no cipher in common",
-    "WRONG_VERSION_NUMBER": "{other} does not use TLS on this port",
-    "RECORD_LAYER_FAILURE": "{other} does not use TLS on this port",
-}
-"""Message templates for handshake errors, by the suffix of OpenSSL's reason name."""
 
 
 def context(
@@ -108,7 +69,7 @@ def _load_certificate(ssl_context: ssl.SSLContext, cert: bytes, key: bytes) -> N
             if error.reason in ("KEY_VALUES_MISMATCH", "NO_CERTIFICATE_ASSIGNED"):
                 raise ValueError("the private key does not match the certificate") from None
             raise ValueError(
-                f"cannot load the certificate or key: {_format_reason(error)}"
+                f"cannot load the certificate or key: {format_tls_reason(error)}"
             ) from None
 
 
@@ -117,7 +78,7 @@ def _trust(ssl_context: ssl.SSLContext, blocks: list[bytes], description: str) -
         try:
             ssl_context.load_verify_locations(file)
         except ssl.SSLError as error:
-            raise ValueError(f"cannot load {description}: {_format_reason(error)}") from None
+            raise ValueError(f"cannot load {description}: {format_tls_reason(error)}") from None
 
 
 def certificates_in(content: bytes, description: str) -> list[bytes]:
@@ -191,32 +152,3 @@ def names_of(certificate: Mapping[str, Any] | None) -> tuple[str, ...]:
     alternative = certificate.get("subjectAltName", ())
     others = [value for kind, value in alternative if kind in ("DNS", "URI", "email")]
     return tuple(dict.fromkeys([*common, *others]))
-
-
-def describe_failure(error: ssl.SSLError, other: str = "the peer", own: str = "our") -> str:
-    """Describe a failed handshake, with names such as "the client" and "this node's"."""
-    if isinstance(error, ssl.SSLCertVerificationError):
-        if error.verify_code in _NAME_MISMATCH_CODES:
-            name = error.verify_message.rpartition(" for ")[2].rstrip(".")
-            return f"{other}'s certificate is not valid for the name {name}"
-        problem = _VERIFICATION.get(error.verify_code, f"was rejected: {error.verify_message}")
-        return f"{other}'s certificate {problem}"
-    if isinstance(error, (ssl.SSLEOFError, ssl.SSLZeroReturnError)):
-        return f"{other} closed the connection during the TLS handshake"
-    reason = getattr(error, "reason", None) or ""
-    template = next((text for end, text in _REASONS.items() if reason.endswith(end)), None)
-    return (
-        f"TLS: {_format_reason(error)}"
-        if template is None
-        else template.format(other=other, own=own)
-    )
-
-
-def rejects_certificate(error: ssl.SSLError) -> bool:
-    """Return whether ``error`` is an alert with which the peer rejected the local certificate."""
-    reason = getattr(error, "reason", None) or ""
-    return re.search("ALERT_.*(CERTIFICATE|_CA|DECRYPT_E)", reason) is not None
-
-
-def _format_reason(error: ssl.SSLError) -> str:
-    return (getattr(error, "reason", None) or "malformed").lower().replace("_", " ")

@@ -24,7 +24,11 @@ from pathlib import Path
 from typing import Any, Final
 from urllib.parse import urlsplit
 
-from raftcache.runtime.addresses import describe_address_error
+from raftcache.network_errors import (
+    describe_address_error,
+    describe_tls_failure,
+    rejects_certificate,
+)
 from raftcache.tools.errors import UsageError
 
 DEFAULT_URL: Final = "http://127.0.0.1:8001"
@@ -330,18 +334,16 @@ def certificate_rejection_reason(error: BaseException) -> str | None:
 
     A node that rejects the certificate has not read the request.
     """
-    from raftcache.runtime import tls
 
-    if isinstance(error, ssl.SSLError) and tls.rejects_certificate(error):
+    if isinstance(error, ssl.SSLError) and rejects_certificate(error):
         return describe_tls_error(error)
     return None
 
 
 def describe_tls_error(error: ssl.SSLError) -> str:
     """Describe a TLS handshake failure and suggest a remedy if one is known."""
-    from raftcache.runtime import tls
 
-    return add_tls_hint(tls.describe_failure(error, "the node", "your"))
+    return add_tls_hint(describe_tls_failure(error, "the node", "your"))
 
 
 def add_tls_hint(reason: str) -> str:

@@ -15,7 +15,7 @@ import pytest
 import redis
 
 from raftcache.config.settings import PROTOCOLS
-from raftcache.runtime.tls import describe_failure
+from raftcache.network_errors import describe_tls_failure
 from raftcache.testing.ports import HOST
 from tests.support.processes.tls import (
     GREETING,
@@ -110,7 +110,7 @@ def test_plaintext_client_on_tls_port_gets_protocol_error(
 def test_tls_on_plaintext_port_fails_fast_and_is_logged(secured: TlsCluster, protocol: str) -> None:
     with pytest.raises(ssl.SSLError) as raised:
         secured.connect(secured.strict.plain[protocol])
-    assert "does not use TLS" in describe_failure(raised.value)
+    assert "does not use TLS" in describe_tls_failure(raised.value)
     secured.strict.wait_for_log("TLS is not enabled on this port")
 
 
@@ -155,7 +155,7 @@ def test_invalid_client_certificate_is_rejected_with_reason(
     context.maximum_version = version
     with pytest.raises(ssl.SSLError) as raised:
         can_read_greeting(secured.connect(node.ports["resp"], context), "resp")
-    assert client_error in describe_failure(raised.value)
+    assert client_error in describe_tls_failure(raised.value)
     node.wait_for_log(logged, since)
 
 

@@ -18,6 +18,7 @@ from typing import Final, NamedTuple, Protocol
 
 import structlog
 
+from raftcache.network_errors import describe_address_error
 from raftcache.raft import messages as wire
 from raftcache.raft.batching import Batching
 from raftcache.raft.member_list import MemberList
@@ -28,7 +29,6 @@ from raftcache.raft.transport.identity import Membership, MembershipState
 from raftcache.raft.transport.link import HANDSHAKE_TIMEOUT_S, NOT_CONNECTED_REASON, PeerLink
 from raftcache.raft.transport.secure_stream import PeerAuthError
 from raftcache.runtime import cluster_version
-from raftcache.runtime.addresses import describe_address_error
 from raftcache.runtime.buggify import buggify, mark
 from raftcache.runtime.effects import Cancellable, Listener, Runtime
 from raftcache.runtime.mutual_tls import Tls

@@ -22,6 +22,9 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
 import structlog
 
 from raftcache.config import Settings
+from raftcache.network_errors import (
+    describe_tls_failure,
+)
 from raftcache.runtime import tls
 from raftcache.runtime.effects import Cancellable, Runtime
 from raftcache.runtime.file_watcher import WatchedFiles
@@ -242,7 +245,7 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         except ssl.SSLWantReadError:
             self._socket.write(self._outgoing.read())
         except ssl.SSLError as error:
-            self._report(tls.describe_failure(error, "the client", "this node's"))
+            self._report(describe_tls_failure(error, "the client", "this node's"))
             self._failed = True
             # Do not close: if the client has sent more data, a reset would destroy the alert.
             self._socket.write(self._outgoing.read())
@@ -300,7 +303,7 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         except ssl.SSLZeroReturnError:
             ended = True
         except ssl.SSLError as error:
-            self.fail(tls.describe_failure(error, "the client", "this node's"))
+            self.fail(describe_tls_failure(error, "the client", "this node's"))
             return
         if plain := b"".join(chunks):
             self._connection.data_received(plain)
