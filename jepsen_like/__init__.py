@@ -11,6 +11,7 @@
 - ``mutants``: injects bugs into the code to show that the tests detect them.
 - ``live``: runs clusters of real processes under real faults.
 - ``controls``: third-party systems, known to be correct or incorrect, that validate the harness.
+- ``database``: counts stale reads of a cache in front of a real PostgreSQL.
 - ``report``: charts, timelines and progress output.
 
 See README.md for the commands.

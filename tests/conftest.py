@@ -42,6 +42,7 @@ MARKERS_BY_PATH: Final = {
 SHARED_FIXTURE_DIRS: Final = (
     "tests/docker/",
     "tests/packages/",
+    "tests/postgres/",
     "tests/tls/",
     "tests/compat/redis/migrate/",
 )
