@@ -6,7 +6,7 @@
 # names. It does not find a phrase that is wrapped across two lines.
 terms=$(sed -n "s/^  '\([^']*\)':.*/\1/p" "$(dirname "$0")/Terms.yml" | sed 's/ /[ _]/g' | paste -sd'|')
 git --no-pager grep --no-index --exclude-standard -nIioP "(?<![a-z0-9])(?:$terms)(?![a-z0-9])" -- "$@" \
-    ':!*Terms.yml' ':!LICENSE' ':!tests/fuzz/corpus'
+    ':!*Terms.yml' ':!*LICENSE*' ':!tests/fuzz/corpus'
 case $? in
     0) echo "Replace these phrases with the terms listed in $(dirname "$0")/Terms.yml." >&2; exit 1 ;;
     1) exit 0 ;;

@@ -334,7 +334,6 @@ def certificate_rejection_reason(error: BaseException) -> str | None:
 
     A node that rejects the certificate has not read the request.
     """
-
     if isinstance(error, ssl.SSLError) and rejects_certificate(error):
         return describe_tls_error(error)
     return None
@@ -342,7 +341,6 @@ def certificate_rejection_reason(error: BaseException) -> str | None:
 
 def describe_tls_error(error: ssl.SSLError) -> str:
     """Describe a TLS handshake failure and suggest a remedy if one is known."""
-
     return add_tls_hint(describe_tls_failure(error, "the node", "your"))
 
 

@@ -9,6 +9,7 @@ import re
 import pytest
 
 from tests.support.http.server import RunningServer
+from tests.support.paths import ROOT
 
 
 async def test_index_redirects_only_browsers(http: RunningServer) -> None:
@@ -33,6 +34,12 @@ async def test_docs_page_uses_only_local_files_that_its_policy_allows(http: Runn
     for script in ((await http.send("GET", source)).body, inline.encode()):
         assert b"SwaggerUIBundle" in script
         assert f"'sha256-{base64.b64encode(hashlib.sha256(script).digest()).decode()}'" in policy
+
+
+@pytest.mark.parametrize("name", ["swagger-ui-bundle.js", "swagger-ui.css"])
+async def test_docs_file_has_recorded_checksum(http: RunningServer, name: str) -> None:
+    checksum = hashlib.sha256((await http.send("GET", f"/docs/{name}")).body).hexdigest()
+    assert checksum in (ROOT / "raftcache/server/http/api/swagger-ui/README.md").read_text()
 
 
 @pytest.mark.parametrize("name", ["swagger-ui.js", "../__init__.py", "swagger-ui.css/..%2FLICENSE"])

@@ -1,15 +1,14 @@
 """``/`` and ``/docs``: the index of the API and its interactive reference.
 
-The reference is Swagger UI, which renders ``/openapi.json``. Its script and style sheet come from
-the ``flask-swagger-ui`` package, which tracks Swagger UI releases. Only those two files are read;
-neither that package nor Flask is imported. Each file has a fixed route, so no part of a request
-becomes a file name. The content security policy keeps the page from contacting any other host.
+The reference is Swagger UI, which renders ``/openapi.json``. Its script and style sheet are in
+``swagger-ui/``. Each file has a fixed route, so no part of a request becomes a file name. The
+content security policy keeps the page from contacting any other host.
 """
 
 from __future__ import annotations
 
+import gzip
 from functools import cache
-from importlib.metadata import distribution
 from pathlib import Path
 from typing import Annotated, Final
 
@@ -145,8 +144,7 @@ async def docs_style(request: web.Request, query: AnyQuery) -> web.Response:
 @cache
 def _read_file(name: str) -> bytes:
     """Return a file of Swagger UI. It is read on first use, because the script is about 2 MB."""
-    path = distribution("flask-swagger-ui").locate_file(f"flask_swagger_ui/dist/{name}")
-    return Path(str(path)).read_bytes()
+    return gzip.decompress((Path(__file__).parent / "swagger-ui" / f"{name}.gz").read_bytes())
 
 
 @cache
