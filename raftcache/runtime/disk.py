@@ -9,6 +9,7 @@ contains no logic.
 from __future__ import annotations
 
 import contextlib
+import fcntl
 import mmap
 import os
 from collections.abc import Callable, Iterator
@@ -90,14 +91,18 @@ class OperatingSystem:
         return os.fstat(descriptor).st_size
 
     def fdatasync(self, descriptor: int, /) -> None:
-        os.fdatasync(descriptor)
+        if hasattr(os, "fdatasync") and not hasattr(fcntl, "F_FULLFSYNC"):
+            os.fdatasync(descriptor)
+        else:
+            self.fsync(descriptor)
 
     def fsync(self, descriptor: int, /) -> None:
-        os.fsync(descriptor)
+        if hasattr(fcntl, "F_FULLFSYNC"):  # on macOS, fsync does not flush the disk cache
+            fcntl.fcntl(descriptor, fcntl.F_FULLFSYNC)
+        else:
+            os.fsync(descriptor)
 
     def flock(self, descriptor: int, /) -> None:
-        import fcntl
-
         fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
 
     def rename(self, path: str, new: str, /) -> None:

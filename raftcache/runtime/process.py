@@ -77,5 +77,8 @@ def allow_open_files(count: int) -> int:
         return count
     if soft < count:
         soft = count if hard == resource.RLIM_INFINITY else min(count, hard)
-        resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
+        try:
+            resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
+        except (ValueError, OSError):  # macOS has a lower maximum than its hard limit
+            return allow_open_files(soft // 2)
     return soft

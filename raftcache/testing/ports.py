@@ -6,6 +6,8 @@ from collections import deque
 from pathlib import Path
 from typing import Final
 
+from raftcache.runtime.process import OTHER_OPEN_FILES, allow_open_files
+
 HOST: Final = "127.0.0.1"
 LOWEST_PORT: Final = 10_000
 EPHEMERAL_RANGE_FILE: Final = Path("/proc/sys/net/ipv4/ip_local_port_range")
@@ -31,6 +33,7 @@ def free_ports(count: int) -> list[int]:
     Raises:
         PortsError: Not enough ports are free.
     """
+    allow_open_files(MAX_RESERVED + OTHER_OPEN_FILES)  # the default on macOS is 256
     try:
         first_ephemeral = int(EPHEMERAL_RANGE_FILE.read_text().split()[0])
     except OSError:
