@@ -177,9 +177,11 @@ class Connection:
         connection = cls(driver, node, sock := driver.socket(family))
         try:
             sock.setblocking(False)
-            if family != socket.AF_UNIX:
+            if node.path is None:
                 sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             code = sock.connect_ex(address)
+            if code == errno.EWOULDBLOCK and node.path is None:  # Windows
+                code = errno.EINPROGRESS
             while code in (errno.EINPROGRESS, errno.EALREADY):
                 await connection._wait(driver, True, deadline)
                 code = sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
@@ -229,12 +231,11 @@ class Connection:
             else:
                 if count == len(data):
                     return
-                data = memoryview(data)[count:]
-                continue
+                data = memoryview(data)[count:]  # gevent returns 0 if a TLS socket is full
             await self._wait(driver, True, deadline)
 
     async def receive(self, driver: Driver, deadline: float, *, stream: bool = False) -> Response:
-        """Receive a response. With ``stream``, leave the body of a 200 to ``receive_chunk``."""
+        """Receive a response. With ``stream``, leave the body of a 200 to ``read_chunk``."""
         events, parser = self._events, self._parser
         if not self.unread and (remaining := deadline - driver.monotonic()) > 0:
             # Waiting first saves a read that would block.
@@ -259,13 +260,13 @@ class Connection:
         self._chunks.clear()
         return response
 
-    async def receive_chunk(self, driver: Driver, deadline: float) -> bytes:
-        """Return the next part of a streamed body. The end of the body raises ``OSError``."""
+    def read_chunk(self) -> bytes:
+        """Return what has arrived of a streamed body. The end of the body raises ``OSError``."""
         while not self._chunks:
             if len(self._events) > 1:
                 raise ConnectionError("the node ended the stream")
             if not self._read():
-                await self._wait(driver, False, deadline)
+                break
         data = b"".join(self._chunks)
         self._chunks.clear()
         return data

@@ -17,6 +17,12 @@ from collections.abc import Callable, Coroutine, Hashable, Sequence
 from typing import Any, Final, Protocol, TypeVar
 
 T = TypeVar("T")
+LEASE_CLOCK: Final[int] = getattr(time, "CLOCK_BOOTTIME", getattr(time, "CLOCK_MONOTONIC", 0))
+"""A clock that runs during a suspend. On macOS, ``CLOCK_MONOTONIC`` does, unlike ``monotonic``."""
+clock_gettime: Final[Callable[[int], float]] = getattr(
+    time, "clock_gettime", lambda _: time.perf_counter()
+)
+"""On Windows, this reads ``QueryPerformanceCounter``, which also runs during a suspend."""
 
 
 def run(coroutine: Coroutine[Any, Any, T]) -> T:
@@ -105,7 +111,7 @@ class System:
     urandom = staticmethod(os.urandom)
 
     def boottime(self) -> float:
-        return time.clock_gettime(getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC))
+        return clock_gettime(LEASE_CLOCK)
 
     def time(self) -> float:
         return time.time()

@@ -5,6 +5,10 @@ no I/O, so the simulator runs it unchanged. ``near_listener`` connects it to a n
 
 Safety depends only on the clock, which every read consults. If revocations are not received or not
 processed, writers wait until the leases have expired.
+
+No method waits for a lock, because a signal handler or a finalizer may use the client, or raise an
+exception, in the middle of any of them. A revocation therefore only has to mark copies. Changes to
+the ``cachetools`` cache are optional, and are skipped while another one is in progress.
 """
 
 from __future__ import annotations
@@ -13,19 +17,15 @@ import binascii
 import contextlib
 import json
 import math
-import sys
-import threading
-import time
 from collections.abc import Callable
+from os import getpid
 from types import MethodType
 from typing import Final
 
 from cachetools import Cache
 
-CLOCK: Final[int | None] = getattr(
-    time, "CLOCK_MONOTONIC" if sys.platform == "darwin" else "CLOCK_BOOTTIME", None
-)
-"""Unlike ``time.monotonic``, this clock runs during a suspend, so leases still expire."""
+from raftcache.client.drivers import LEASE_CLOCK, clock_gettime
+
 FORGET_AFTER_S: Final = 600.0
 """Time for which the client keeps its record of an expired near cache lease."""
 
@@ -45,10 +45,12 @@ class Copy:
     Its length is that of the key and the value, so ``getsizeof=len`` limits a cache in bytes.
     """
 
-    __slots__ = ("expires_at", "key", "lease", "read_at", "ttl", "until", "value", "version")
+    __slots__ = ("expires_at", "generation", "key", "lease", "read_at", "ttl", "until", "value", "version")
 
-    def __init__(self, key: bytes, read_at: float) -> None:
+    def __init__(self, key: bytes, read_at: float, generation: object) -> None:
         self.key = key
+        self.generation = generation
+        """The cache's generation when the read began, or None once the copy is revoked."""
         self.read_at = read_at
         """The time just before the read request was sent."""
         self.value: bytes | None = None
@@ -65,10 +67,6 @@ class Copy:
     def __len__(self) -> int:
         return len(self.key) + len(self.value or b"")
 
-    def invalidate(self) -> None:
-        """Make the copy permanently unusable."""
-        self.until = self.expires_at = -math.inf
-
 
 class NearCache:
     """The cached keys of one process, and their leases. All methods are thread-safe.
@@ -79,30 +77,32 @@ class NearCache:
     def __init__(
         self,
         copies: Cache[bytes, Copy],
-        clock_gettime: Callable[[int], float] = time.clock_gettime,
+        clock_gettime: Callable[[int], float] = clock_gettime,
     ) -> None:
         if not isinstance(copies, Cache):
             raise TypeError("near must be a cachetools cache, such as cachetools.LRUCache(10_000).")
-        if CLOCK is None:
-            raise NotImplementedError("The near cache is available only on Linux and macOS.")
         copies.clear()
-        self.copies, self._clock_gettime, self._clock = copies, clock_gettime, CLOCK
-        # The base class only looks into a dict, so a hit needs no lock.
+        self.copies, self._clock_gettime = copies, clock_gettime
+        # The base class only looks into a dict, which is safe during an update.
         self._peek: Callable[[bytes], Copy] = MethodType(Cache.__getitem__, copies)
-        self.lock = threading.Lock()
+        self._updating: dict[None, object] = {}
+        """The token of the ``_update`` call in progress, if any."""
+        self._generation = object()
+        """Replaced to revoke all copies at once."""
+        self._pid = getpid()
         self.holder: str | None = None
         """The client ID for requesting leases, or None while ``/v1/leases`` is disconnected."""
         self.prefixes: tuple[bytes, ...] = ()
         """Prefixes of the keys that the cluster allows to be cached."""
         self._leases: dict[int, _Lease] = {}
         """The leases by session ID."""
-        self._reads: dict[bytes, list[Copy]] = {}
-        """The reads in flight whose results may still be cached, by key."""
+        self._reads: set[Copy] = set()
+        """The reads in flight."""
         self._released = False
 
     def now(self) -> float:
         """Return the time in seconds on the clock by which leases expire."""
-        return self._clock_gettime(self._clock)
+        return self._clock_gettime(LEASE_CLOCK)
 
     # -- reads
 
@@ -112,40 +112,49 @@ class NearCache:
             copy = self._peek(key)
         except KeyError:
             return None
-        if self._clock_gettime(self._clock) < copy.until:
-            return copy
-        return self._revalidate(copy)
+        if self._clock_gettime(LEASE_CLOCK) >= copy.until:
+            self._update(self._revalidate, copy)
+            if self.now() >= copy.until:
+                return None
+        # This must follow the revalidation: a lease is renewed once a revocation is acknowledged.
+        # uWSGI forks without running Python's hooks.
+        return copy if copy.generation is self._generation and self._pid == getpid() else None
 
-    def _revalidate(self, copy: Copy) -> Copy | None:
-        """Return ``copy`` if its lease has been renewed since the last check.
+    def _update(self, change: Callable[..., object], *args: object) -> None:
+        """Call ``change`` with exclusive access to ``copies``, unless another caller has it."""
+        token = object()
+        try:
+            # Unlike with a lock, the exception handler can always determine who has the access.
+            if self._updating.setdefault(None, token) is token:
+                change(*args)
+                self._updating.clear()
+        except BaseException:
+            if self._updating.get(None) is token:
+                self.copies.clear()  # its order or its size may be half updated
+                self._updating.clear()
+            raise
+
+    def _revalidate(self, copy: Copy) -> None:
+        """Extend the validity of ``copy`` if its lease has been renewed since the last check.
 
         Only this call counts as an access for the eviction policy, which therefore sees at most one
         hit per lease period.
         """
-        with self.lock:
-            if self.copies.get(copy.key) is not copy:
-                return None
+        if self.copies.get(copy.key) is copy:  # an evicted copy receives no revocations
             copy.until = min(copy.lease.until, copy.expires_at)
-            return copy if self.now() < copy.until else None
 
     def begin_read(self, key: bytes) -> Copy:
         """Register a read before it is sent. ``end_read`` must follow, even if the read fails."""
-        copy = Copy(key, self.now())
-        with self.lock:
-            self._reads.setdefault(key, []).append(copy)
+        self._reads.add(copy := Copy(key, self.now(), self._generation))
         return copy
 
     def end_read(self, copy: Copy, grant: bytes | None) -> None:
         """Cache the completed ``copy`` if ``grant``, the ``Raftcache-Lease`` header, allows it."""
-        with self.lock:
-            reads = self._reads.get(copy.key, [])
-            if copy not in reads:
-                return  # the key was revoked, possibly after the node had granted this copy
-            reads.remove(copy)
-            if not reads:
-                del self._reads[copy.key]
-            if grant is not None and not self._released:
-                self._store(copy, *map(int, grant.split()))
+        try:
+            if grant is not None and copy.generation is self._generation and not self._released:
+                self._update(self._store, copy, *map(int, grant.split()))
+        finally:
+            self._reads.discard(copy)
 
     def _store(self, copy: Copy, session: int, lease_ms: int, ttl_ms: int) -> None:
         start = copy.read_at
@@ -157,8 +166,7 @@ class NearCache:
         if ttl_ms >= 0:
             copy.expires_at = start + ttl_ms / 1000
         copy.until = min(lease.until, copy.expires_at)
-        self._drop(copy.key)
-        with contextlib.suppress(ValueError):  # the copy is larger than the whole cache
+        if self.copies.getsizeof(copy) <= self.copies.maxsize:
             self.copies[copy.key] = copy
 
     # -- messages
@@ -181,16 +189,18 @@ class NearCache:
 
     def _revoke(self, keys: list[bytes] | None) -> None:
         """Drop the copies of ``keys``, or all copies, including those that are still in transit."""
-        with self.lock:
-            for key in [*self._reads, *Cache.__iter__(self.copies)] if keys is None else keys:
-                self._reads.pop(key, None)
-                self._drop(key)
-
-    def _drop(self, key: bytes) -> None:
-        # A ``TTLCache`` hides its expired items from ``pop``, but not from ``_peek``.
-        if Cache.__contains__(self.copies, key):
-            self._peek(key).invalidate()
-            self.copies.pop(key, None)
+        if keys is None:
+            self._generation = object()
+            self._update(self.copies.clear)
+            return
+        # The reads come first, because a copy is stored before it leaves them.
+        for copy in self._reads.copy():
+            if copy.key in keys:
+                copy.generation = None
+        for key in keys:
+            with contextlib.suppress(KeyError):
+                self._peek(key).generation = None
+                self._update(self.copies.pop, key, None)
 
     def release(self) -> str:
         """Stop caching permanently, and return the message that releases the leases."""
@@ -203,5 +213,6 @@ class NearCache:
 
         The parent acknowledges revocations without knowing that the child has the same copies.
         """
-        self.lock, self.holder = threading.Lock(), None
+        self.holder, self._updating, self._reads = None, {}, set()
         self._revoke(None)
+        self._pid = getpid()

@@ -73,35 +73,61 @@ class _WatchBase:
         """Received data after the last complete event."""
         self._connection: Connection | None = None
         self._process: ProcessState | None = None
-        self._closed = False
+        self._received_at = 0.0
+        self._closed = self._warned = False
 
     def close(self) -> None:
         """End the iteration. A thread or task that is waiting for an event returns within 5 s."""
         self._closed = True
         self._connection = None  # closes the socket once no reader refers to it
 
-    async def _next(self) -> WatchEvent | None:
-        """Return the next event, or None once the stream or the client is closed."""
+    async def _wait_for_event(self) -> bool:
+        """Wait until ``_events`` is not empty. Return False once the stream or client is closed."""
         dispatcher, driver = self._keys._dispatcher, self._keys._driver
         while not (self._closed or dispatcher.closed):
             if self._events:
-                return self._events.popleft()
+                return True
             connection, self._connection = self._connection, None
             if connection is None or self._process is not dispatcher.process():
                 await self._connect()
                 continue
             try:
-                self._parse(
-                    await connection.receive_chunk(driver, driver.monotonic() + MAX_SILENCE_S)
-                )
-            except OSError:
+                if data := connection.read_chunk():
+                    self._parse(data)
+                    self._received_at, self._warned = driver.monotonic(), False
+                remaining = self._received_at + MAX_SILENCE_S - driver.monotonic()
+                if remaining <= 0:
+                    raise TimeoutError("no events; the node is down, or a proxy buffers the stream")
+            except OSError as error:
+                connection.close()
+                self._warn(f"{connection.node.url}: {error}")
                 dispatcher.demote(connection.node)
                 await driver.sleep(RECONNECT_INTERVAL_S)
-            else:
-                # After an interruption, the stream resumes from the cursor on a new connection.
-                self._connection = connection
+                continue
+            # After an interruption above, the stream resumes from the cursor on a new connection.
+            # An interrupted wait keeps the connection, so a caller can poll with short timeouts.
+            self._connection = connection
+            if not data:
+                await driver.wait_for_socket(connection.socket.fileno(), False, remaining)
         self._connection = None
-        return None
+        return False
+
+    def _take_event(self) -> WatchEvent:
+        """Remove and return the first event, which stays in place if the call is interrupted."""
+        event, count = self._events[0], len(self._events)
+        try:
+            return self._events.popleft()
+        except BaseException:  # signal handlers also run between a call and the use of its result
+            if len(self._events) < count:
+                self._events.appendleft(event)
+            raise
+
+    def _warn(self, reason: str) -> None:
+        import logging
+
+        if not self._warned:
+            self._warned = True
+            logging.getLogger("raftcache.client").warning("watch disconnected: %s", reason)
 
     async def _connect(self) -> None:
         headers = b"Last-Event-ID: %b\r\n" % self._cursor if self._cursor else b""
@@ -109,7 +135,8 @@ class _WatchBase:
         request.is_stream = True
         self._process, self._partial = self._keys._dispatcher.process(), bytearray()
         try:
-            self._connection = (await self._keys._send(request)).stream
+            stream = (await self._keys._send(request)).stream
+            self._received_at, self._connection = self._keys._driver.monotonic(), stream
         except Unavailable:
             if not self._cursor:
                 raise
@@ -122,14 +149,16 @@ class _WatchBase:
 
         self._partial += data
         *blocks, self._partial = self._partial.split(b"\n\n")
+        events, cursor = self._events.copy(), self._cursor
         for block in blocks:
             fields = dict(line.partition(b": ")[::2] for line in bytes(block).split(b"\n"))
             kind = fields.get(b"event")
             if kind == b"resync":
-                self._events.append(Resync(json.loads(fields[b"data"])["reason"]))
+                events.append(Resync(json.loads(fields[b"data"])["reason"]))
             elif kind == b"change":
-                self._events.extend([*map(self._event, json.loads(fields[b"data"])["changes"])])
-            self._cursor = fields.get(b"id", self._cursor)
+                events.extend(map(self._event, json.loads(fields[b"data"])["changes"]))
+            cursor = fields.get(b"id", cursor)
+        self._events, self._cursor = events, cursor  # together, so that no event is repeated
 
     def _event(self, change: dict[str, Any]) -> WatchEvent:
         text = change.get("key")
@@ -145,9 +174,9 @@ class Watch(_WatchBase):
         return self
 
     def __next__(self) -> WatchEvent:
-        if (event := run(self._next())) is None:
+        if not run(self._wait_for_event()):
             raise StopIteration
-        return event
+        return self._take_event()
 
     def __enter__(self) -> Self:
         return self
@@ -163,9 +192,9 @@ class AsyncWatch(_WatchBase):
         return self
 
     async def __anext__(self) -> WatchEvent:
-        if (event := await self._next()) is None:
+        if not await self._wait_for_event():
             raise StopAsyncIteration
-        return event
+        return self._take_event()
 
     async def __aenter__(self) -> Self:
         return self

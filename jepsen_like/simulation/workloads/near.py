@@ -18,7 +18,6 @@ from __future__ import annotations
 
 import asyncio
 import copy
-import threading
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
@@ -136,7 +135,7 @@ class _Holder:
     def fork(self, cluster: Cluster) -> _Holder:
         """Return a child process that starts with a copy of this process's memory."""
         child = _Holder(cluster, self.rate)
-        child.cache = copy.deepcopy(self.cache, {id(self.cache.lock): threading.Lock()})
+        child.cache = copy.deepcopy(self.cache)
         child.cache.after_fork()
         return child
 
