@@ -7,12 +7,19 @@ import contextlib
 import inspect
 import socket
 import threading
+import weakref
 from collections.abc import Callable, Coroutine, Hashable, Sequence
-from typing import Any, TypeVar
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from typing import Any, Final, TypeVar
 
-from raftcache.client.drivers import Event, System
+from raftcache.client.drivers import Event, System, block_until_ready
 
 T = TypeVar("T")
+RECHECK_INTERVAL_S: Final = 0.5
+"""Longest wait that an interruption can leave without a wakeup."""
+MAX_WAITING_THREADS: Final = 1024
+"""Limits the sockets for which a client can wait at once if the loop lacks ``add_reader``."""
 
 
 class AsyncioDriver(System):
@@ -26,23 +33,27 @@ class AsyncioDriver(System):
         self._max_requests = max_requests
         self._thread = threading.local()
         self._tasks: set[asyncio.Task[None]] = set()
+        self._waiting_threads = ThreadPoolExecutor(MAX_WAITING_THREADS, "raftcache")
 
-    async def wait_for_socket(
-        self, descriptor: int, write: bool, timeout: float, also: Sequence[int] = ()
-    ) -> None:
+    async def wait_for_socket(self, descriptor: int, write: bool, timeout: float) -> None:
+        await self.wait_for_sockets([(descriptor, write)], timeout)
+
+    async def wait_for_sockets(self, sockets: Sequence[tuple[int, bool]], timeout: float) -> None:
         loop = asyncio.get_running_loop()
         ready = loop.create_future()
-        (loop.add_writer if write else loop.add_reader)(descriptor, _wake, ready)
-        for other in also:
-            loop.add_reader(other, _wake, ready)
         timer = loop.call_later(timeout, _wake, ready)
         try:
+            for descriptor, write in sockets:
+                (loop.add_writer if write else loop.add_reader)(descriptor, _wake, ready)
             await ready
+        except NotImplementedError:  # the default loop on Windows
+            wait = partial(block_until_ready, sockets, min(timeout, RECHECK_INTERVAL_S))
+            sockets = ()
+            await loop.run_in_executor(self._waiting_threads, wait)
         finally:
+            for descriptor, write in sockets:
+                (loop.remove_writer if write else loop.remove_reader)(descriptor)
             timer.cancel()
-            (loop.remove_writer if write else loop.remove_reader)(descriptor)
-            for other in also:
-                loop.remove_reader(other)
 
     async def sleep(self, seconds: float) -> None:
         await asyncio.sleep(seconds)
@@ -57,17 +68,34 @@ class AsyncioDriver(System):
     async def admit(self, timeout: float) -> Callable[[], None] | None:
         loop, thread = asyncio.get_running_loop(), self._thread
         if getattr(thread, "loop", None) is not loop:
-            thread.loop, thread.slots = loop, asyncio.Semaphore(self._max_requests)
-        slots: asyncio.Semaphore = thread.slots
-        if not slots.locked():
-            await slots.acquire()
-            return slots.release
-        if not timeout:
+            thread.queue, thread.loop = [], loop
+        # The first requests in the queue have the slots. Unlike with a semaphore, a slot is not
+        # lost if an exception from a signal handler prevents its release.
+        queue: list[weakref.ref[asyncio.Future[None]]] = thread.queue
+        admitted, limit = loop.create_future(), self._max_requests
+
+        def release() -> None:
+            queue.remove(weakref.ref(admitted))
+            if len(queue) >= limit and (successor := queue[limit - 1]()) is not None:
+                _wake(successor)
+
+        if len(queue) >= limit and not timeout:
             return None
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(timeout):
-                await slots.acquire()
-                return slots.release
+        queue.append(place := weakref.ref(admitted))
+        if len(queue) <= limit:
+            return release
+        deadline = loop.time() + timeout
+        try:
+            while (remaining := deadline - loop.time()) > 0:
+                queue[:limit] = [each for each in queue[:limit] if each() is not None]
+                if place not in queue[:limit]:
+                    await asyncio.wait([admitted], timeout=min(remaining, RECHECK_INTERVAL_S))
+                if admitted.done() or place in queue[:limit]:
+                    return release
+        except BaseException:
+            release()
+            raise
+        queue.remove(place)
         return None
 
     def event(self) -> Event:

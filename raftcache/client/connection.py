@@ -130,7 +130,7 @@ class Connection:
     ``TimeoutError`` at the deadline.
     """
 
-    def __init__(self, driver: Driver, node: Node, sock: socket.socket) -> None:
+    def __init__(self, node: Node, sock: socket.socket) -> None:
         self.node, self.socket = node, sock
         self.used_at = 0.0
         """Time of the last response, on the monotonic clock."""
@@ -139,7 +139,6 @@ class Connection:
         self.unread = b""
         """The start of a response that the client's fast path has read but not parsed."""
         self._would_block: tuple[type[OSError], ...] = (BlockingIOError,)
-        self._poller = driver.poller(sock)
         self._headers: dict[bytes, bytes] = {}
         self._chunks: list[bytes] = []
         self._events: list[bool] = []
@@ -174,7 +173,7 @@ class Connection:
     async def _connect(
         cls, driver: Driver, node: Node, family: int, address: Any, deadline: float
     ) -> Connection:
-        connection = cls(driver, node, sock := driver.socket(family))
+        connection = cls(node, sock := driver.socket(family))
         try:
             sock.setblocking(False)
             if node.path is None:
@@ -218,7 +217,11 @@ class Connection:
 
     def is_stale(self) -> bool:
         """Return whether the peer has closed this idle connection or sent unexpected data."""
-        return bool(self._poller.poll(0))
+        try:
+            self.socket.recv(1)
+        except OSError as error:
+            return not isinstance(error, self._would_block)
+        return True
 
     async def send(self, driver: Driver, data: bytes | memoryview, deadline: float) -> None:
         """Send a request. If this raises ``OSError``, the request was not sent completely."""

@@ -43,11 +43,6 @@ class Event(Protocol):
     def is_set(self) -> bool: ...
 
 
-class Poller(Protocol):
-    def poll(self, timeout_ms: float, /) -> object:
-        """Block until a socket is readable, and return a false value on timeout."""
-
-
 class Driver(Protocol):
     """What differs between threads, asyncio tasks and the simulator. Times are in seconds."""
 
@@ -62,14 +57,13 @@ class Driver(Protocol):
 
     def process_name(self) -> str: ...
 
-    def poller(self, sock: socket.socket) -> Poller: ...
-
     def socket(self, family: int) -> socket.socket: ...
 
-    async def wait_for_socket(
-        self, descriptor: int, write: bool, timeout: float, also: Sequence[int] = ()
-    ) -> None:
-        """Wait until a socket is ready to read or ``write``, or one of ``also`` is readable."""
+    async def wait_for_socket(self, descriptor: int, write: bool, timeout: float) -> None:
+        """Wait until a socket is readable (or writable, if ``write`` is set). May return early."""
+
+    async def wait_for_sockets(self, sockets: Sequence[tuple[int, bool]], timeout: float) -> None:
+        """Like ``wait_for_socket``, but wait until any of several sockets is ready."""
 
     async def sleep(self, seconds: float) -> None: ...
 
@@ -104,6 +98,24 @@ class Driver(Protocol):
         """Identify the callers that can wait on the same event, such as the tasks of one loop."""
 
 
+def block_until_ready(sockets: Sequence[tuple[int, bool]], timeout: float) -> bool:
+    """Block as in ``Driver.wait_for_sockets``, and return whether a socket is ready.
+
+    ``select`` is inspected on each call, because gevent and eventlet may patch it at any time.
+    """
+    timeout = max(0.0, min(timeout, _MAX_WAIT_S))
+    if hasattr(select, "poll"):
+        poller = select.poll()
+        for descriptor, write in sockets:
+            poller.register(descriptor, select.POLLOUT if write else select.POLLIN)
+        return bool(poller.poll(timeout * 1000))
+    # On Windows and under eventlet, ``select`` accepts descriptors above 1023.
+    readers = [descriptor for descriptor, write in sockets if not write]
+    writers = [descriptor for descriptor, write in sockets if write]
+    # Windows reports a failed connection attempt only in the third list.
+    return any(select.select(readers, writers, writers, timeout))
+
+
 class System:
     """The operating system's clocks, randomness and sockets."""
 
@@ -119,11 +131,6 @@ class System:
     def process_name(self) -> str:
         return f"{socket.gethostname()}:{os.getpid()}"
 
-    def poller(self, sock: socket.socket) -> Poller:
-        poller = select.poll()
-        poller.register(sock, select.POLLIN)
-        return poller
-
     def socket(self, family: int) -> socket.socket:
         return socket.socket(family)
 
@@ -131,14 +138,11 @@ class System:
 class BlockingDriver(System):
     """The I/O driver of ``Client``, which blocks the calling thread."""
 
-    async def wait_for_socket(
-        self, descriptor: int, write: bool, timeout: float, also: Sequence[int] = ()
-    ) -> None:
-        poller = select.poll()
-        poller.register(descriptor, select.POLLOUT if write else select.POLLIN)
-        for other in also:
-            poller.register(other, select.POLLIN)
-        poller.poll(min(timeout, _MAX_WAIT_S) * 1000)
+    async def wait_for_socket(self, descriptor: int, write: bool, timeout: float) -> None:
+        block_until_ready([(descriptor, write)], timeout)
+
+    async def wait_for_sockets(self, sockets: Sequence[tuple[int, bool]], timeout: float) -> None:
+        block_until_ready(sockets, timeout)
 
     async def sleep(self, seconds: float) -> None:
         time.sleep(seconds)  # noqa: ASYNC251
@@ -187,6 +191,15 @@ BLOCKING: Final = BlockingDriver()
 
 def _do_nothing() -> None:
     pass
+
+
+def is_from_signal_handler(error: BaseException) -> bool:
+    """Return whether a signal handler raised ``error``, as the time limits of job queues do."""
+    import signal
+    import traceback
+
+    handlers = [getattr(signal.getsignal(x), "__code__", None) for x in signal.Signals]
+    return any(frame.f_code in handlers for frame, _ in traceback.walk_tb(error.__traceback__))
 
 
 async def back_off(driver: Driver, failures: int, limit: float) -> None:

@@ -14,7 +14,7 @@ from typing import Final, TypeAlias
 
 from raftcache.client.connection import Connection
 from raftcache.client.dispatcher import MAX_IDLE_S, Dispatcher, Request
-from raftcache.client.drivers import Driver
+from raftcache.client.drivers import Driver, block_until_ready
 
 Result: TypeAlias = tuple[bytes | None, bytes] | None
 """The decimal version (None for a miss) and the body, or None to defer to ``Dispatcher.send``."""
@@ -36,7 +36,7 @@ def attempt(dispatcher: Dispatcher, request: Request) -> Result:
     """Send a ``GET``, or a ``PUT`` with an idempotency key, and block until the response."""
     if (connection := _send(dispatcher, request)) is None:
         return None
-    connection._poller.poll(dispatcher.patience * 1000)
+    block_until_ready([(connection.socket.fileno(), False)], dispatcher.patience)
     return _receive(dispatcher, request, connection)
 
 

@@ -26,6 +26,8 @@ from cachetools import Cache
 
 from raftcache.client.drivers import LEASE_CLOCK, clock_gettime
 
+RELEASE: Final = json.dumps({"release": True})
+"""The message that releases all leases."""
 FORGET_AFTER_S: Final = 600.0
 """Time for which the client keeps its record of an expired near cache lease."""
 
@@ -45,7 +47,17 @@ class Copy:
     Its length is that of the key and the value, so ``getsizeof=len`` limits a cache in bytes.
     """
 
-    __slots__ = ("expires_at", "generation", "key", "lease", "read_at", "ttl", "until", "value", "version")
+    __slots__ = (
+        "expires_at",
+        "generation",
+        "key",
+        "lease",
+        "read_at",
+        "ttl",
+        "until",
+        "value",
+        "version",
+    )
 
     def __init__(self, key: bytes, read_at: float, generation: object) -> None:
         self.key = key
@@ -206,7 +218,7 @@ class NearCache:
         """Stop caching permanently, and return the message that releases the leases."""
         self._released, self.holder = True, None
         self._revoke(None)
-        return json.dumps({"release": True})
+        return RELEASE
 
     def after_fork(self) -> None:
         """Discard the parent's state in a child process.

@@ -9,7 +9,6 @@ from __future__ import annotations
 import contextlib
 import logging
 import os
-import select
 import socket
 import threading
 import weakref
@@ -23,12 +22,11 @@ from wsproto.utilities import ProtocolError
 
 from raftcache.client.connection import AttemptError, Connection, Node
 from raftcache.client.drivers import BLOCKING, Driver, run
-from raftcache.client.near import NearCache
+from raftcache.client.near import RELEASE, NearCache
 
 PING_INTERVAL_S: Final = 1.0
 SILENCE_S: Final = 3.0
 """Time without data after which the near cache listener connects to another node."""
-CONNECT_TIMEOUT_S: Final = 1.0
 RETRY_INTERVAL_S: Final = 0.2
 """Pause before reconnecting after the connection to every node has failed."""
 REJECTED_INTERVAL_S: Final = 10.0
@@ -38,6 +36,12 @@ STARTUP_WAIT_S: Final = 0.25
 STOP_WAIT_S: Final = 0.5
 """Maximum time that ``close`` waits for the listener thread to release the near cache leases."""
 
+_PROXY_HINT: Final = "A proxy in front of the nodes must allow WebSocket upgrades."
+_HINTS: Final = {
+    401: "Check the credentials.",
+    403: f"The user needs the ACL rule +lease. {_PROXY_HINT}",
+    503: "The node is unavailable, or has reached max_near_cache_holders.",
+}
 _log: Final = logging.getLogger("raftcache.client")
 
 
@@ -57,91 +61,124 @@ class NearListener:
     """A near cache and its listener thread, which starts at the first read in each process."""
 
     def __init__(self, dispatcher: _Connector, copies: Cache[Any, Any]) -> None:
-        if any(each.cache.copies is copies for each in list(_listeners) if not each._stopped):
+        if any(x.cache.copies is copies for x in list(_listeners) if not x._receiver.stopped):
             raise ValueError("The near cache is in use by another client. Create one per client.")
         self.cache: NearCache = NearCache(copies)
         self._dispatcher = weakref.ref(dispatcher)
-        self._stopped: bool = False
-        self._warned = False
-        self._reset()
+        self._receiver: _Receiver = _Receiver(self._dispatcher, self.cache)
         _listeners.add(self)
-        weakref.finalize(dispatcher, self._stop)  # also runs when the interpreter exits
-
-    def _reset(self) -> None:
-        self._pid = os.getpid()
-        self._thread: threading.Thread | None = None
-        self._sockets: tuple[socket.socket, ...] = ()
-        """The socket pair that wakes the listener thread when it must stop."""
-        self._connection: Connection | None = None
-        self._starting_until = 0.0
+        weakref.finalize(dispatcher, self.close)  # also runs when the interpreter exits
 
     def after_fork(self) -> None:
         """Discard the cached copies, thread and sockets inherited from the parent process."""
-        self.cache.after_fork()
-        for each in (*self._sockets, self._connection):
-            if each is not None:
-                each.close()
-        self._reset()
+        self._receiver.close_sockets()
+        if not self._receiver.stopped:
+            self.cache.after_fork()
+            self._receiver = _Receiver(self._dispatcher, self.cache)
 
     async def holder_for(self, driver: Driver, key: bytes) -> str | None:
         """Return the client ID for requesting a lease on ``key``, or None for an uncached read."""
-        if self._thread is None:
-            self._start()
-        while self._starting_until and monotonic() < self._starting_until:
+        self._receiver.start()
+        while monotonic() < self._receiver.starting_until:
             await driver.sleep(0.001)
         return self.cache.holder if key.startswith(self.cache.prefixes) else None
 
-    def _start(self) -> None:
-        with self.cache.lock:
-            if self._thread is not None or self._stopped:
-                return
-            self._sockets = socket.socketpair()
-            self._starting_until = monotonic() + STARTUP_WAIT_S
-            self._thread = threading.Thread(target=self._run, name="raftcache-near", daemon=True)
-        with contextlib.suppress(RuntimeError):  # the interpreter is exiting
-            self._thread.start()
-
     def close(self) -> None:
         """Drop all copies and release the leases, so that no writer waits for this client."""
-        self.cache.release()
-        self._stop()
+        if not self._receiver.stopped:  # afterward, another client may be using the same cache
+            self.cache.release()
+        self._receiver.stop()
 
-    def _stop(self) -> None:
-        self._stopped, thread = True, self._thread
-        if thread is not None and thread.is_alive() and self._pid == os.getpid():
+
+class _Receiver:
+    """The listener thread of one process.
+
+    Under gevent and eventlet, the thread survives a fork. It must then end without using the cache,
+    which belongs to the child, or the connection, which belongs to the parent.
+    """
+
+    def __init__(self, dispatcher: weakref.ref[_Connector], cache: NearCache) -> None:
+        self._dispatcher, self._cache, self._pid = dispatcher, cache, os.getpid()
+        self.stopped = False
+        self.starting_until = 0.0
+        self._running = threading.Lock()
+        self._thread: threading.Thread | None = None
+        self._sockets: tuple[socket.socket, ...] = ()
+        """The socket pair that wakes the thread when it must stop."""
+        self._connection: Connection | None = None
+        self._warnings: set[str] = set()
+        """The kinds of failures that were logged since the last stable connection."""
+
+    def start(self) -> None:
+        """Start the thread unless it is running. A later call repeats an interrupted start."""
+        if self._running.locked() or self.stopped or monotonic() < self.starting_until:
+            return
+        self.starting_until = monotonic() + STARTUP_WAIT_S
+        try:
+            threading.Thread(target=self._run, name="raftcache-near", daemon=True).start()
+        except RuntimeError:  # the interpreter is exiting
+            self.starting_until = 0.0
+
+    def stop(self) -> None:
+        """Release the leases and end the thread. The cache must already be released."""
+        self.stopped = True
+        if self._thread is not None and self._pid == os.getpid():
             self._sockets[1].close()
-            if thread is not threading.current_thread():
-                thread.join(STOP_WAIT_S)
+            # A finalizer or signal handler cannot wait in the thread itself or in a greenlet hub.
+            with contextlib.suppress(RuntimeError, AssertionError):
+                self._thread.join(STOP_WAIT_S)
+
+    def close_sockets(self) -> None:
+        for each in (*self._sockets, self._connection):
+            if each is not None:
+                each.close()
 
     # -- in the thread
 
+    def _is_active(self) -> bool:
+        return not self.stopped and self._pid == os.getpid()
+
     def _run(self) -> None:
-        failed: set[str] = set()
-        while not self._stopped:
-            node = next((each for each in self._nodes() if each.url not in failed), None)
+        if not self._running.acquire(blocking=False):
+            return
+        try:
+            self._sockets, self._thread = socket.socketpair(), threading.current_thread()
+            self._keep_connected()
+        except OSError as error:  # eventlet also raises it if a child has reused the descriptors
+            self._warn("sockets", str(error))
+        finally:
+            self.starting_until = 0.0
+            self.close_sockets()
+            self._running.release()
+
+    def _keep_connected(self) -> None:
+        failures: dict[str, str] = {}
+        pause_s, is_retry = RETRY_INTERVAL_S, False
+        while self._is_active():
+            node = next((each for each in self._nodes() if each.url not in failures), None)
             if node is None:
-                failed.clear()
-                self._wait(None, RETRY_INTERVAL_S)
+                if is_retry and not self._warnings:  # a single failure may be a routine restart
+                    self._warn("disconnected", "; ".join(failures.values()))
+                self._wait(None, pause_s)
+                failures, pause_s, is_retry = {}, RETRY_INTERVAL_S, True
                 continue
-            pause_s, started = 0.0, monotonic()
+            started = monotonic()
             try:
                 self._listen(node)
-            except _RejectedError as error:
-                self._warn(f"{node.url} rejected /v1/leases with status {error}")
-                pause_s = REJECTED_INTERVAL_S
-            except (OSError, ProtocolError, ValueError) as error:
-                _log.debug("near cache connection to %s failed: %s", node.url, error)
-            finally:
+            except (_RejectedError, AttemptError, OSError, ProtocolError, ValueError) as error:
                 # An isolated node accepts the connection, but closes it at the first ping.
-                if self.cache.holder is not None and monotonic() - started > SILENCE_S:
-                    failed.clear()
-                self.cache.holder, self._starting_until = None, 0.0
+                if self._cache.holder is not None and monotonic() - started > SILENCE_S:
+                    failures, is_retry = {}, False
+                    self._warnings.clear()
+                failures[node.url] = f"{node.url}: {error}"
+                if isinstance(error, _RejectedError):
+                    self._warn(str(error), failures[node.url])
+                    pause_s = REJECTED_INTERVAL_S
+            finally:
+                if self._pid == os.getpid():
+                    self._cache.holder, self.starting_until = None, 0.0
                 if self._connection is not None:
                     self._connection.close()
-            failed.add(node.url)
-            self._wait(None, pause_s)
-        for each in self._sockets:
-            each.close()
 
     def _nodes(self) -> tuple[Node, ...]:
         dispatcher = self._dispatcher()
@@ -150,10 +187,7 @@ class NearListener:
     def _connect(self, node: Node) -> Connection:
         if (dispatcher := self._dispatcher()) is None:
             raise ConnectionError("the client is closed")
-        try:
-            return run(dispatcher.connect(BLOCKING, node, monotonic() + CONNECT_TIMEOUT_S))
-        except AttemptError as error:
-            raise ConnectionError(str(error)) from None
+        return run(dispatcher.connect(BLOCKING, node, monotonic() + SILENCE_S))
 
     def _listen(self, node: Node) -> None:
         """Process the messages from ``node`` until the connection fails or the client is closed."""
@@ -162,13 +196,14 @@ class NearListener:
 
         def send(*messages: events.Event) -> None:
             data = b"".join(map(protocol.send, messages))
-            run(connection.send(BLOCKING, data, monotonic() + SILENCE_S))
+            if self._pid == os.getpid():
+                run(connection.send(BLOCKING, data, monotonic() + SILENCE_S))
 
         (_, host), *headers = (line.split(b": ", 1) for line in node.head.splitlines())
         fields = [(name, value) for name, value in headers]
         send(events.Request(host.decode(), "/v1/leases", extra_headers=fields))
-        is_open, ping_at, fail_at = False, 0.0, monotonic() + CONNECT_TIMEOUT_S
-        while not self._stopped:
+        is_open, ping_at, fail_at = False, 0.0, monotonic() + SILENCE_S
+        while self._is_active():
             replies: list[events.Event] = []
             for event in self._receive(connection, protocol):
                 fail_at = monotonic() + SILENCE_S
@@ -181,20 +216,22 @@ class NearListener:
                     replies.append(event.response())
                 elif isinstance(event, events.AcceptConnection):
                     is_open = True
-                elif isinstance(event, events.RejectConnection) and event.status_code < 500:
-                    raise _RejectedError(event.status_code)
+                elif isinstance(event, events.RejectConnection):
+                    status, hint = event.status_code, _HINTS.get(event.status_code, _PROXY_HINT)
+                    kind = _RejectedError if status < 500 else ConnectionError
+                    raise kind(f"rejected /v1/leases with status {status}. {hint}")
                 elif not isinstance(event, events.Pong):
                     raise ConnectionError(f"unexpected {event}")
             if (now := monotonic()) >= fail_at:
-                raise TimeoutError("timed out")
+                raise TimeoutError("timed out" if is_open else f"no response. {_PROXY_HINT}")
             if is_open and now >= ping_at:
                 ping_at = now + PING_INTERVAL_S
                 replies.append(events.Ping())
             if replies:
                 send(*replies)
             self._wait(connection, (min(ping_at, fail_at) if is_open else fail_at) - now)
-        if is_open:
-            send(events.TextMessage(self.cache.release()))
+        if is_open and self._pid == os.getpid():
+            send(events.TextMessage(RELEASE))
             # Closing a socket with unread data resets the connection, and may lose the message.
             deadline = monotonic() + STOP_WAIT_S
             while (remaining := deadline - monotonic()) > 0 and not any(
@@ -211,40 +248,23 @@ class NearListener:
         return protocol.events()
 
     def _on_message(self, text: str) -> list[events.Event]:
-        reply = self.cache.receive(text)
-        self._starting_until = 0.0
-        if not self.cache.prefixes:
-            self._warn("the near_cache_prefixes setting is empty")
+        reply = self._cache.receive(text)
+        self.starting_until = 0.0
+        if not self._cache.prefixes:
+            self._warn("prefixes", "the near_cache_prefixes setting is empty")
         return [] if reply is None else [events.TextMessage(reply)]
 
     def _wait(self, connection: Connection | None, seconds: float) -> None:
         """Wait for up to ``seconds`` until ``connection`` is readable or the thread must stop."""
-        poller = select.poll()
-        poller.register(self._sockets[0], select.POLLIN)
+        sockets = [(self._sockets[0].fileno(), False)]
         if connection is not None:
-            poller.register(connection.socket, select.POLLIN)
-        poller.poll(max(0.0, seconds) * 1000)
+            sockets.append((connection.socket.fileno(), False))
+        run(BLOCKING.wait_for_sockets(sockets, seconds))
 
-    def _warn(self, reason: str) -> None:
-        if not self._warned:
-            self._warned = True
+    def _warn(self, kind: str, reason: str) -> None:
+        if kind not in self._warnings and self._is_active():
+            self._warnings.add(kind)
             _log.warning("reading without the near cache: %s", reason)
 
 
 _listeners: Final[weakref.WeakSet[NearListener]] = weakref.WeakSet()
-_forking: Final = threading.local()
-
-
-def _before_fork() -> None:
-    """Lock all near caches, so that the child process inherits them in a consistent state."""
-    _forking.locks = [listener.cache.lock for listener in list(_listeners)]
-    for lock in _forking.locks:
-        lock.acquire()
-
-
-def _after_fork_in_parent() -> None:
-    for lock in _forking.__dict__.pop("locks", ()):
-        lock.release()
-
-
-os.register_at_fork(before=_before_fork, after_in_parent=_after_fork_in_parent)
