@@ -51,6 +51,7 @@ nav:
   - Develop:
       - Read and write keys: develop/http.md
       - Python client: develop/python.md
+      - Cache a database: develop/database.md
       - Compare-and-set and locks: develop/compare-and-set.md
       - Watch keys for changes: develop/watch.md
       - Idempotent retries: develop/idempotent-retries.md

@@ -30,6 +30,7 @@ DEDICATED_TESTS = {
     "docs/develop/cache-stampedes.md": "tests/docs/test_recipes.py",
     "docs/develop/client-failover.md": "tests/docs/test_recipes.py",
     "docs/develop/compare-and-set.md": "tests/docs/test_recipes.py",
+    "docs/develop/database.md": "tests/postgres/test_applications.py",
     "docs/develop/frameworks.md": "tests/docs/test_recipes.py",
     "docs/develop/http.md": "tests/docs/test_recipes.py",
     "docs/develop/idempotent-retries.md": "tests/docs/test_recipes.py",

@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from typing import Any, Final
 
 import raftcache
+from raftcache import postgres
 from tests.support.docs.reference.markdown import join, wrap
 
 INTRODUCTION: Final = """
@@ -21,6 +22,9 @@ type of a namespace's values, which is `bytes` without a codec. The classes whos
 `Async` have the same methods as their counterparts, for use with `await`, `async with` and
 `async for`.
 """
+POSTGRES_INTRODUCTION: Final = (
+    "Import these names from `raftcache.postgres`. See [Cache a database](../develop/database.md)."
+)
 SECTIONS: Final = {
     "Clients": "Client AsyncClient Namespace AsyncNamespace Entry Codec CachedFunction Uncached",
     "Locks": "Lock AsyncLock",
@@ -63,8 +67,8 @@ def _members(cls: type) -> Iterator[tuple[str, Any]]:
                 yield name, member
 
 
-def _class(name: str) -> Iterator[str]:
-    cls = getattr(raftcache, name)
+def _class(name: str, module: Any = raftcache) -> Iterator[str]:
+    cls = getattr(module, name)
     yield f"### {name}"
     if name.endswith("Client"):
         yield _signature(name, cls.__init__).replace(" -> None", "")
@@ -84,4 +88,7 @@ def render() -> str:
     blocks = [INTRODUCTION]
     for title, names in SECTIONS.items():
         blocks += [f"## {title}", *(block for name in names.split() for block in _class(name))]
+    blocks += ["## PostgreSQL", POSTGRES_INTRODUCTION]
+    for name in ("PostgresCache", "AsyncPostgresCache", "InvalidationFailed"):
+        blocks += _class(name, postgres)
     return join(*blocks)
