@@ -67,6 +67,7 @@ from raftcache.cluster.txn.sequencer import Sequencer
 from raftcache.cluster.watch.watchers import Watches
 from raftcache.config import Settings, split_address
 from raftcache.config.memory import capacity_bytes, reserve_bytes
+from raftcache.config.types import LOCK_PREFIX
 from raftcache.native import ENABLED
 from raftcache.raft.log import Log
 from raftcache.raft.log_entries import CORRUPTION_REMEDY, CorruptDataError
@@ -670,7 +671,7 @@ def _replica_options(settings: Settings, hosted: int, *, native: bool) -> Replic
         policy=settings.policy,
         idempotency_key_ttl_ms=int(settings.idempotency_key_ttl * 1000),
         max_idempotency_keys=settings.max_idempotency_keys,
-        no_evict_prefixes=_prefixes(settings.no_evict_prefixes),
+        no_evict_prefixes=_prefixes((LOCK_PREFIX, *settings.no_evict_prefixes)),
         events=settings.notify_keyspace_events,
         near_cache_prefixes=_prefixes(settings.near_cache_prefixes),
         near_cache_lease_ms=round(settings.near_cache_lease * 1000),

@@ -892,7 +892,7 @@ class ReferenceModel(SessionModel):
             or not 0 <= op.idempotency_key_ttl_ms <= MAX_TTL_MS
             or not 0 <= op.max_idempotency_keys < 2**32
             or len(op.cluster_id) > 64
-            or max(len(op.no_evict_prefixes), len(op.near_cache_prefixes)) > 64
+            or max(len(op.no_evict_prefixes), len(op.near_cache_prefixes)) > 65
         ):
             return Result(Status.INVALID)
         old = self.settings

@@ -129,8 +129,7 @@ class AsyncNamespace(Operations[V]):
         """Return a lock, which is not acquired yet. Durations are seconds or a `timedelta`.
 
         Args:
-            key: The lock's key. Including the namespace, it should start with `lock:`, so that the
-                default eviction policy never evicts it.
+            key: The lock's name. Its key is `lock:`, the namespace's prefix and the name.
             ttl: Time after which the lock expires if this process stops renewing it.
             timeout: Maximum time to acquire the lock. A request may exceed it by up to 1 second. 0
                 tries once, within the client's timeout. None has no limit.

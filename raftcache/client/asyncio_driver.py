@@ -13,7 +13,7 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import Any, Final, TypeVar
 
-from raftcache.client.drivers import Event, System, block_until_ready
+from raftcache.client.drivers import BLOCKING, Caller, Event, Lifetime, System, block_until_ready
 
 T = TypeVar("T")
 RECHECK_INTERVAL_S: Final = 0.5
@@ -32,6 +32,7 @@ class AsyncioDriver(System):
     def __init__(self, max_requests: int) -> None:
         self._max_requests = max_requests
         self._thread = threading.local()
+        self._callers = weakref.WeakKeyDictionary[asyncio.Task[Any], Caller]()
         self._tasks: set[asyncio.Task[None]] = set()
         self._waiting_threads = ThreadPoolExecutor(MAX_WAITING_THREADS, "raftcache")
 
@@ -137,8 +138,16 @@ class AsyncioDriver(System):
     def expose(self, coroutine: Coroutine[Any, Any, Any]) -> Any:
         return coroutine
 
-    def caller(self) -> Hashable:
-        return asyncio.current_task()
+    def caller(self) -> Lifetime:
+        task = None
+        with contextlib.suppress(RuntimeError):  # no loop is running
+            task = asyncio.current_task()
+        if task is None:
+            return BLOCKING.caller()
+        if task not in self._callers:
+            self._callers[task] = Caller()
+            task.add_done_callback(self._callers.pop)
+        return weakref.ref(self._callers[task])
 
     def scope(self) -> Hashable:
         return asyncio.get_running_loop()

@@ -108,6 +108,8 @@ class Request:
     """Whether the response reports failures per operation."""
     ignores_close = False
     """Whether the request is sent even if the client is closed."""
+    is_essential = False
+    """Whether the request renews or releases a lock."""
     in_doubt = False
     is_repeated = False
     """Whether the last attempt followed an attempt whose outcome is unknown."""

@@ -8,11 +8,14 @@ Clocks, randomness and sockets also come from the driver, so that the simulator 
 
 from __future__ import annotations
 
+import contextlib
+import functools
 import os
 import select
 import socket
 import threading
 import time
+import weakref
 from collections.abc import Callable, Coroutine, Hashable, Sequence
 from typing import Any, Final, Protocol, TypeVar
 
@@ -23,6 +26,8 @@ clock_gettime: Final[Callable[[int], float]] = getattr(
     time, "clock_gettime", lambda _: time.perf_counter()
 )
 """On Windows, this reads ``QueryPerformanceCounter``, which also runs during a suspend."""
+Lifetime = Callable[[], object]
+"""A weak reference, which returns None once what it stands for has ended."""
 
 
 def run(coroutine: Coroutine[Any, Any, T]) -> T:
@@ -36,7 +41,7 @@ def run(coroutine: Coroutine[Any, Any, T]) -> T:
 
 
 class Event(Protocol):
-    """A ``threading.Event`` or an ``asyncio.Event``."""
+    """A flag for which threads or tasks can wait."""
 
     def set(self) -> None: ...
 
@@ -91,8 +96,8 @@ class Driver(Protocol):
     def expose(self, coroutine: Coroutine[Any, Any, Any]) -> Any:
         """Return the coroutine's result when blocking, or an awaitable under asyncio."""
 
-    def caller(self) -> Hashable:
-        """Return the identity of the current thread or task."""
+    def caller(self) -> Lifetime:
+        """Return the identity of the current thread or task, which is never reused."""
 
     def scope(self) -> Hashable:
         """Identify the callers that can wait on the same event, such as the tasks of one loop."""
@@ -135,6 +140,37 @@ class System:
         return socket.socket(family)
 
 
+class Caller:
+    """An object that exists as long as its thread or task runs."""
+
+
+@functools.cache
+def _thread_data(kind: type) -> object:
+    """Return the instance of ``threading.local``, a class that gevent may replace at any time."""
+    return kind()
+
+
+class _ThreadEvent:
+    """Unlike ``threading.Event``, it has no mutex that an interruption could leave locked."""
+
+    def __init__(self) -> None:
+        self._is_set, self._gate = False, threading.Lock()
+        self._gate.acquire()
+
+    def is_set(self) -> bool:
+        return self._is_set
+
+    def set(self) -> None:
+        self._is_set = True
+        if self._gate.locked():
+            with contextlib.suppress(RuntimeError):  # another thread was faster
+                self._gate.release()
+
+    def wait(self, timeout: float) -> None:
+        if not self._is_set and self._gate.acquire(timeout=max(timeout, 0)):
+            self.set()  # wakes the next waiter
+
+
 class BlockingDriver(System):
     """The I/O driver of ``Client``, which blocks the calling thread."""
 
@@ -154,7 +190,7 @@ class BlockingDriver(System):
         return _do_nothing  # the number of threads limits the requests
 
     def event(self) -> Event:
-        return threading.Event()
+        return _ThreadEvent()
 
     async def wait_for_event(self, event: Any, timeout: float) -> None:
         event.wait(min(timeout, _MAX_WAIT_S))
@@ -177,8 +213,8 @@ class BlockingDriver(System):
     def expose(self, coroutine: Coroutine[Any, Any, Any]) -> Any:
         return run(coroutine)
 
-    def caller(self) -> Hashable:
-        return threading.get_ident()
+    def caller(self) -> Lifetime:
+        return weakref.ref(vars(_thread_data(threading.local)).setdefault("caller", Caller()))
 
     def scope(self) -> Hashable:
         return None

@@ -2,48 +2,190 @@
 
 A lock is a key that is created with ``If-None-Match: *`` and a TTL. Renewal and release are
 conditional on the fencing token, so they succeed only if the lock was held without interruption.
+
+A signal handler can raise an exception anywhere, even in a ``finally`` clause. The module therefore
+takes no mutex, and cleanup only saves time: a lock is renewed only while the objects that can
+release it exist, and a waiter keeps its place in the queue only while it runs.
 """
 
 from __future__ import annotations
 
 import contextlib
+import functools
 import math
 import os
-from collections.abc import Hashable
-from typing import Any, Final, Self
+import weakref
+from collections import deque
+from collections.abc import Callable, Coroutine
+from typing import Any, Final, Generic, Self, TypeVar
 
-from raftcache.client.dispatcher import Request, Retry
-from raftcache.client.drivers import Event, run
+from raftcache.client.dispatcher import Dispatcher, ProcessState, Request, Retry
+from raftcache.client.drivers import Driver, Lifetime, run
 from raftcache.client.errors import (
     Conflict,
     Error,
+    Forbidden,
     InvalidRequest,
     LockLost,
     LockTimeout,
     OutcomeUnknown,
+    TooLarge,
     Unavailable,
 )
-from raftcache.client.operations import IF_ABSENT, Key, Operations, key_target
-from raftcache.client.options import Duration, milliseconds, seconds
+from raftcache.client.operations import (
+    IF_ABSENT,
+    Key,
+    Operations,
+    batch_request,
+    key_target,
+    to_base64,
+)
+from raftcache.client.options import DEFAULT_TIMEOUT_S, Duration, milliseconds, seconds
 
+T = TypeVar("T")
+
+LOCK_PREFIX: Final = b"lock:"
+"""Precedes the namespace in a lock's key. No eviction policy evicts such keys."""
 RENEWALS_PER_TTL: Final = 3
 VALID_FRACTION: Final = 0.95
 """Fraction of its TTL during which a lock counts as held. The rest allows for clock drift."""
 WAIT_INTERVAL_S: Final = 1.0
-"""Timeout of each blocking read on a lock, which bounds the delay if the node fails."""
+"""Longest single wait, which bounds the delay if a node or another waiter fails."""
 MIN_REQUEST_TIMEOUT_S: Final = 1.0
 """Minimum timeout of each request to acquire a lock, even if less of the lock's timeout remains."""
+YIELD_FRACTION: Final = 0.2
+MAX_YIELD_S: Final = 0.02
+"""After a release, a process waits for ``YIELD_FRACTION`` of the time that it held the lock, up to
+this limit. Otherwise, a loop would always reacquire the lock before other processes can react."""
+_NOT_ACQUIRED: Final = "This thread or task has not acquired the lock, or has already released it."
 
 
 class _Hold:
     """One acquisition of a lock."""
 
-    def __init__(self, token: int, renewed_at: float, released: Event) -> None:
-        self.token, self.released = token, released
-        self.renewed_at = renewed_at
+    def __init__(self, name: bytes, ttl_ms: int, owner: Lifetime) -> None:
+        self.name, self.ttl_ms, self.ttl = name, ttl_ms, ttl_ms / 1000
+        self.owner, self.pid = owner, os.getpid()
+        self.needs: tuple[Lifetime, ...] = ()
+        """The objects without which the lock cannot be released."""
+        self.token = 0
+        self.acquired_at = 0.0
+        self.renewed_at = 0.0
         """Time at which the last successful acquire or renew request was first sent."""
-        self.lost = False
-        self.pid = os.getpid()
+        self.ended = self.lost = self._warned = False
+
+    @property
+    def in_use(self) -> bool:
+        return not self.ended and all(each() is not None for each in self.needs)
+
+    def is_valid(self, now: float) -> bool:
+        return not self.lost and now < self.renewed_at + self.ttl * VALID_FRACTION
+
+    def warn(self, reason: str) -> None:
+        import logging
+
+        if not self._warned:
+            self._warned, key = True, self.name.decode(errors="replace")
+            logging.getLogger("raftcache.client").warning("lock lost: %r %s", key, reason)
+
+
+async def _renew(dispatcher: Dispatcher, driver: Driver, holds: list[_Hold]) -> None:
+    """Extend the locks with one request, and mark those that are lost."""
+    operations = [
+        {
+            "op": "expire",
+            "key_base64": to_base64(hold.name),
+            "ttl_ms": hold.ttl_ms,
+            "if_fencing_token": hold.token,
+        }
+        for hold in holds
+    ]
+    request, sent_at = batch_request(Retry.REPEATABLE, operations), driver.boottime()
+    request.is_essential = True
+    # Leave time to try other nodes before the locks expire.
+    request.timeout = min(DEFAULT_TIMEOUT_S, max(holds[0].ttl, 0.2))
+    try:
+        results = (await dispatcher.send(driver, request)).json()["results"]
+    except (Forbidden, TooLarge) as error:
+        if len(holds) == 1 or (isinstance(error, Forbidden) and error.problem != "forbidden"):
+            raise
+        # One denied key rejects the whole batch.
+        try:
+            await _renew(dispatcher, driver, holds[::2])
+        finally:
+            await _renew(dispatcher, driver, holds[1::2])
+        return
+    for hold, result in zip(holds, results, strict=True):
+        hold.lost = result["code"] in (404, 412)
+        if result["code"] == 200:
+            hold.renewed_at = sent_at
+
+
+class _Waiter:
+    def __init__(self, driver: Driver) -> None:
+        self.may_compete, self.seen_at = driver.event(), driver.boottime()
+
+
+def _wake_first(queue: deque[_Waiter], now: float) -> None:
+    """Let the first waiter compete. If it has stopped running, the next one takes its place."""
+    with contextlib.suppress(IndexError, ValueError):  # other threads change the queue too
+        (first := queue[0]).may_compete.set()
+        if now > first.seen_at + 2 * WAIT_INTERVAL_S:
+            queue.remove(first)
+            queue[0].may_compete.set()
+
+
+class _Registry:
+    """The held locks and the waiters of one client in one process."""
+
+    def __init__(self) -> None:
+        self.queues = weakref.WeakValueDictionary[object, deque[_Waiter]]()
+        self.yielding = b"", 0.0
+        """The lock that was released last, and the time until which other processes come first."""
+        self._holds: dict[int, dict[_Hold, None]] = {}
+        """By the magnitude of the TTL, so that a long TTL's slow renewal delays no short one."""
+        self._renewers: dict[int, object] = {}
+
+    def keep_alive(self, dispatcher: Dispatcher, hold: _Hold) -> None:
+        magnitude = hold.ttl_ms.bit_length()
+        self._holds.setdefault(magnitude, {})[hold] = None
+        if magnitude not in self._renewers:
+            dispatcher.background.spawn(self._run_renewer(dispatcher, magnitude, hold.ttl))
+
+    async def _run_renewer(self, dispatcher: Dispatcher, magnitude: int, ttl: float) -> None:
+        holds, claim = self._holds[magnitude], object()
+        # The claim ends before each check of ``holds``, so a new hold always gets a renewer.
+        while holds and self._renewers.setdefault(magnitude, claim) is claim:
+            try:
+                await dispatcher.background.sleep(min(ttl / 20, WAIT_INTERVAL_S))
+                await _renew_due(dispatcher, holds)
+            finally:
+                del self._renewers[magnitude]
+
+
+async def _renew_due(dispatcher: Dispatcher, holds: dict[_Hold, None]) -> None:
+    """Renew the holds that are due, and remove those that are over."""
+    driver, due = dispatcher.background, []
+    for hold in list(holds):
+        if dispatcher.closed or hold.pid != os.getpid():
+            del holds[hold]
+        elif hold.lost or not hold.in_use:
+            del holds[hold]
+            if not hold.ended:
+                abandoned = "expires because its thread, task, with block or Lock object is gone"
+                hold.warn("expired or was removed" if hold.lost else abandoned)
+        elif driver.boottime() >= hold.renewed_at + hold.ttl / RENEWALS_PER_TTL:
+            due.append(hold)
+    try:
+        if due:
+            await _renew(dispatcher, driver, due)
+    except Exception as error:
+        for hold in due:
+            if not hold.ended and not hold.is_valid(driver.boottime()):
+                hold.warn(f"was not renewed in time: {error}")
+
+
+_registries: Final = weakref.WeakKeyDictionary[ProcessState, _Registry]()
 
 
 class _LockBase:
@@ -52,165 +194,211 @@ class _LockBase:
     def __init__(
         self, keys: Operations[Any], key: Key, ttl: Duration, timeout: Duration | None
     ) -> None:
-        self._keys, self._key, self._name = keys, key, keys._name(key)
-        self._now = keys._driver.boottime
+        self._keys, self._key, self._name = keys, key, LOCK_PREFIX + keys._name(key)
+        self._driver, self._now = keys._driver, keys._driver.boottime
         self._ttl_ms = milliseconds(ttl)
         if not self._ttl_ms:
             raise InvalidRequest("The ttl of a lock must be finite.")
-        self._ttl = self._ttl_ms / 1000
         self._timeout = (
             math.inf if timeout is None else seconds(timeout, "timeout", allow_zero=True)
         )
-        self._holds: dict[Hashable, _Hold] = {}
-        """The acquisitions of the lock, by thread or task. At most one of them is still valid."""
-
-    def _owner(self) -> Hashable:
-        """Return the only thread or task that has acquired the lock, or else the caller."""
-        owners = list(self._holds)
-        return owners[0] if len(owners) == 1 else self._keys._driver.caller()
+        self._holds: dict[_Hold, None] = {}
+        """The acquisitions of all threads or tasks. At most one of them is still valid."""
+        self._entering: dict[Lifetime, _Hold] = {}
+        """By owner, the hold of a ``with`` statement that is about to call ``__enter__``."""
 
     @property
     def token(self) -> int:
         """The fencing token, which is greater than that of every earlier holder of the lock.
 
         Raises:
-            RuntimeError: The lock has not been acquired.
+            RuntimeError: This thread or task has not acquired the lock.
         """
-        if (hold := self._holds.get(self._owner())) is None:
-            raise RuntimeError("The lock has not been acquired.")
+        if (hold := self._hold_of(self._driver.caller())) is None or hold.pid != os.getpid():
+            raise RuntimeError(_NOT_ACQUIRED)
         return hold.token
 
     @property
     def held(self) -> bool:
-        """Whether the lock is acquired, was last renewed within its TTL, and its client is open."""
+        """Whether this thread or task holds the lock, renewed within its TTL by an open client."""
         if self._keys._dispatcher.closed:
             return False
-        hold = self._holds.get(self._owner())
-        return hold is not None and hold.pid == os.getpid() and self._is_valid(hold)
+        hold = self._hold_of(self._driver.caller())
+        return hold is not None and hold.pid == os.getpid() and hold.is_valid(self._now())
 
-    def _is_valid(self, hold: _Hold) -> bool:
-        return not hold.lost and self._now() < hold.renewed_at + self._ttl * VALID_FRACTION
+    def _registry(self) -> _Registry:
+        process = self._keys._dispatcher.process()
+        return _registries.get(process) or _registries.setdefault(process, _Registry())
+
+    def _hold_of(self, owner: Lifetime) -> _Hold | None:
+        for hold in reversed(list(self._holds)):
+            if not hold.in_use:
+                self._holds.pop(hold, None)
+            elif hold.owner is owner:
+                return hold
+        return None
+
+    def _new_hold(self) -> _Hold:
+        hold = _Hold(self._name, self._ttl_ms, self._driver.caller())
+        hold.needs = hold.owner, weakref.ref(self)
+        return hold
+
+    def _begin(self) -> _Hold:
+        """Return the hold of the caller's ``with`` statement, or else a new one."""
+        hold = self._entering.pop(self._driver.caller(), None)
+        return hold if hold is not None and hold.in_use else self._new_hold()
+
+    def _end(self, hold: _Hold | None = None) -> _Hold | None:
+        """Stop renewing ``hold`` if it is acquired, or else the caller's hold, and return it."""
+        if hold is None or not hold.token or hold.ended:
+            self._entering.pop(owner := self._driver.caller(), None)
+            hold = self._hold_of(owner)
+        if hold is not None:
+            hold.ended = True
+        return hold
 
     def _request_timeout(self, deadline: float) -> float | None:
         """Return the timeout of one request to acquire the lock, or None for the default."""
         if not self._timeout:
             return None
-        return min(
-            self._keys._dispatcher.timeout, max(deadline - self._now(), MIN_REQUEST_TIMEOUT_S)
-        )
+        remaining = max(deadline - self._now(), MIN_REQUEST_TIMEOUT_S)
+        return min(self._keys._dispatcher.timeout, remaining)
 
-    async def _acquire(self) -> None:
-        keys, driver = self._keys, self._keys._driver
-        if (own := self._holds.get(driver.caller())) is not None and own.pid == os.getpid():
+    async def _acquire(self, hold: _Hold) -> None:
+        """Wait behind the other waiters of this process, then compete with other processes."""
+        if (own := self._hold_of(hold.owner)) is not None and own.pid == os.getpid():
             raise RuntimeError("The lock is already acquired. Locks are not reentrant.")
-        deadline, holder = self._now() + self._timeout, driver.process_name().encode()
-        while True:
-            request, sent_at = (
-                keys._put_request(self._name, holder, self._ttl_ms, IF_ABSENT),
-                self._now(),
-            )
-            request.timeout = self._request_timeout(deadline)
-            try:
-                token = int((await keys._send(request)).headers[b"raftcache-fencing-token"])
-                hold = _Hold(token, sent_at, driver.event())
-                # After a failover, the recorded response may be older than the TTL.
-                if self._is_valid(hold) or await self._renew(hold):
-                    break
-                version = 0
-            except Conflict as conflict:
-                version = conflict.version
-            except BaseException:
-                if request.in_doubt:
-                    driver.spawn(self._abandon(request))
-                raise
-            while version and (remaining := deadline - self._now()) > 0:
-                try:
-                    wait = min(remaining, WAIT_INTERVAL_S)
-                    timeout = self._request_timeout(deadline - wait)
-                    response = await keys._wait_for_change(self._name, version, wait, timeout)
-                    if response.status != 304:
-                        break
-                except Unavailable:  # the nodes may only have reached max_watchers
-                    if self._now() < deadline:
-                        break
-            else:
-                if self._now() >= deadline:
+        driver, registry, deadline = self._driver, self._registry(), self._now() + self._timeout
+        queue = registry.queues.setdefault((driver.scope(), self._name), deque())
+        waiter, version = _Waiter(driver), 0
+        try:
+            queue.append(waiter)
+            while True:
+                now = waiter.seen_at = self._now()
+                wait = min(deadline - now, WAIT_INTERVAL_S)
+                yielded, until = registry.yielding
+                _wake_first(queue, now)
+                if wait > 0 and not waiter.may_compete.is_set():
+                    await driver.wait_for_event(waiter.may_compete, wait)
+                elif wait > 0 and version:
+                    version = await self._wait(version, wait, deadline)
+                elif wait > 0 and yielded == self._name and now < until:
+                    await driver.sleep(max(until - now, 0.001))
+                elif version:
                     raise LockTimeout(f"Timed out waiting for the lock {self._key!r}.")
-        self._holds = {k: v for k, v in list(self._holds.items()) if v.pid == hold.pid}
-        self._holds[driver.caller()] = hold
-        driver.spawn(self._keep_alive(hold))
+                elif not (version := await self._try(hold, deadline)):
+                    break
+        finally:
+            with contextlib.suppress(ValueError):
+                queue.remove(waiter)
+            _wake_first(queue, self._now())
+        hold.acquired_at = self._now()
+        try:
+            self._holds[hold] = None
+            registry.keep_alive(self._keys._dispatcher, hold)
+        except BaseException:
+            hold.ended = True
+            raise
+
+    async def _wait(self, version: int, wait: float, deadline: float) -> int:
+        """Wait for a change of the key. Return 0 if the lock may be free, or else ``version``."""
+        timeout = self._request_timeout(deadline - wait)
+        try:
+            response = await self._keys._wait_for_change(self._name, version, wait, timeout)
+        except Unavailable:  # the nodes may only have reached max_watchers
+            return 0 if self._now() < deadline else version
+        return version if response.status == 304 else 0
+
+    async def _try(self, hold: _Hold, deadline: float) -> int:
+        """Create the key and return 0, or return a version after which to try again."""
+        keys, holder = self._keys, self._driver.process_name().encode()
+        request = keys._put_request(self._name, holder, self._ttl_ms, IF_ABSENT)
+        request.timeout = self._request_timeout(deadline)
+        hold.renewed_at, hold.lost = self._now(), False
+        try:
+            hold.token = int((await keys._send(request)).headers[b"raftcache-fencing-token"])
+            # After a failover, the recorded response may be older than the TTL.
+            if self._now() >= hold.renewed_at + hold.ttl / RENEWALS_PER_TTL:
+                await _renew(keys._dispatcher, self._driver, [hold])
+        except Conflict as conflict:
+            return conflict.version or 1
+        except BaseException as error:
+            if request.in_doubt:
+                keys._dispatcher.background.spawn(self._abandon(request))
+            if isinstance(error, Forbidden) and error.problem == "forbidden":
+                rules = f"~{(LOCK_PREFIX + keys._prefix).decode(errors='replace')}*"
+                error.args = (f"{error} Locks need the ACL rules {rules} +get +set +expire +del.",)
+            raise
+        return 0 if hold.is_valid(self._now()) else hold.token
 
     async def _abandon(self, acquisition: Request) -> None:
         """Release the lock if an interrupted acquisition was applied. Otherwise, it expires."""
+        dispatcher = self._keys._dispatcher
         acquisition.timeout = None
         with contextlib.suppress(Error, RuntimeError):
-            response = await self._keys._send(acquisition)
-            await self._delete(int(response.headers[b"raftcache-fencing-token"]))
+            response = await dispatcher.send(dispatcher.background, acquisition)
+            token = int(response.headers[b"raftcache-fencing-token"])
+            await self._delete(dispatcher.background, token)
 
-    async def _renew(self, hold: _Hold) -> bool:
-        """Extend the lock, and return whether it is still held."""
-        query = b"/expire?ttl=%dms&fencing_token=%d" % (self._ttl_ms, hold.token)
-        request = Request(Retry.WITH_KEY, b"POST", key_target(self._name, query), body=b"")
-        # Leave time to try other nodes before the lock expires.
-        request.timeout, sent_at = (
-            min(self._keys._dispatcher.timeout, max(self._ttl, 0.2)),
-            self._now(),
-        )
-        try:
-            hold.lost = (await self._keys._send(request)).status == 404
-        except Conflict:
-            hold.lost = True
-        hold.renewed_at = sent_at
-        return not hold.lost
-
-    async def _keep_alive(self, hold: _Hold) -> None:
-        driver, interval = self._keys._driver, self._ttl / RENEWALS_PER_TTL
-        pause = hold.renewed_at + interval - self._now()
-        while not hold.lost:
-            await driver.wait_for_event(hold.released, max(pause, 0))
-            if hold.released.is_set() or self._keys._dispatcher.closed or hold.pid != os.getpid():
-                return
-            try:
-                await self._renew(hold)
-                pause = hold.renewed_at + interval - self._now()
-            except (Error, RuntimeError):
-                pause = min(interval / 4, WAIT_INTERVAL_S)
-
-    async def _delete(self, token: int) -> bool:
+    async def _delete(self, driver: Driver, token: int) -> bool:
         target = key_target(self._name, b"?fencing_token=%d" % token)
         request = Request(Retry.WITH_KEY, b"DELETE", target)
-        request.ignores_close = True
+        request.ignores_close = request.is_essential = True
         try:
-            return (await self._keys._send(request)).status != 404
+            return (await self._keys._dispatcher.send(driver, request)).status != 404
         except Conflict:
             return False
 
-    async def _release(self, *, quiet: bool = False) -> None:
-        """Release the lock. If ``quiet`` is set, do not report its loss."""
-        if (hold := self._holds.pop(self._owner(), None)) is None:
-            raise RuntimeError("The lock has not been acquired.")
-        if hold.pid != os.getpid():
-            return  # the lock belongs to the parent process
-        hold.released.set()
-        was_held = self._is_valid(hold)
+    async def _release(self, hold: _Hold | None, *, quiet: bool = False) -> None:
+        """Delete the key of an ended hold. If ``quiet`` is set, only log its loss."""
+        if hold is None and not quiet:
+            raise RuntimeError(_NOT_ACQUIRED)
+        if hold is None or hold.pid != os.getpid():
+            return
+        was_held = hold.is_valid(self._now())
+        pause = min((self._now() - hold.acquired_at) * YIELD_FRACTION, MAX_YIELD_S)
         # If the lock cannot be deleted, it expires.
         with contextlib.suppress(Unavailable, OutcomeUnknown):
-            was_held = not hold.lost and await self._delete(hold.token)
-        if not was_held and not quiet:
-            raise LockLost(f"The lock {self._key!r} expired or was removed while it was held.")
+            was_held = not hold.lost and await self._delete(self._driver, hold.token)
+        self._registry().yielding = self._name, self._now() + pause
+        if not was_held:
+            hold.warn("expired or was removed")
+            if not quiet:
+                raise LockLost(f"The lock {self._key!r} expired or was removed while it was held.")
+
+
+class _ExitMethod(Generic[T]):
+    """A decorator for ``__exit__`` that ties a hold to its ``with`` statement.
+
+    The statement looks up ``__exit__`` before it calls ``__enter__``, and has the only reference to
+    the result. That reference ends with the statement, even if an interruption skips the call.
+    """
+
+    def __init__(self, method: Callable[..., T]) -> None:
+        self._method = method
+
+    def __get__(self, lock: _LockBase | None, kind: object = None) -> Callable[..., T]:
+        if lock is None:
+            return self._method
+        hold = lock._new_hold()
+        bound = functools.partial(self._method, lock, hold=hold)
+        hold.needs = (weakref.ref(bound),)
+        lock._entering[hold.owner] = hold
+        return bound
 
 
 class Lock(_LockBase):
     """A distributed lock and context manager, which a daemon thread renews while it is held.
 
-    Several threads may share the object. The lock is not reentrant, and a forked child does not
-    inherit it.
+    Several threads may share the object, but each sees and releases only its own acquisition. The
+    lock is neither reentrant nor fair, and a forked child does not inherit it.
     """
 
     def acquire(self) -> None:
         """Wait for the lock and acquire it.
 
-        Creates the key with `If-None-Match: *`, and then renews it 3 times per TTL.
+        Creates the key with `If-None-Match: *`, and then renews it about 3 times per TTL, until it
+        is released, the caller's thread ends, or this object is no longer referenced.
 
         Raises:
             LockTimeout: Another client held the lock until the timeout.
@@ -219,7 +407,12 @@ class Lock(_LockBase):
                 The client removes the key in the background, or else it expires.
             RuntimeError: The caller has already acquired the lock.
         """
-        run(self._acquire())
+        hold = self._begin()
+        try:
+            return run(self._acquire(hold))
+        except BaseException:
+            hold.ended = True
+            raise
 
     def release(self) -> None:
         """Release the lock. If the cluster is unavailable, the lock expires instead.
@@ -228,32 +421,44 @@ class Lock(_LockBase):
 
         Raises:
             LockLost: The lock may not have been held for the whole time since `acquire`.
-            RuntimeError: The lock has not been acquired.
+            RuntimeError: The caller has not acquired the lock.
         """
-        run(self._release())
+        try:
+            run(self._release(self._end()))
+        except BaseException:
+            self._end()  # in case the first call was interrupted
+            raise
 
     def __enter__(self) -> Self:
         self.acquire()
         return self
 
-    def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
-        run(self._release(quiet=kind is not None))
+    @_ExitMethod
+    def __exit__(self, kind: object, *_: object, hold: _Hold | None = None) -> None:
+        run(self._release(self._end(hold), quiet=kind is not None))
 
 
 class AsyncLock(_LockBase):
-    """A `Lock` for `async with`. A task renews it, so a blocked event loop can lose the lock."""
+    """A `Lock` for `async with`, which is renewed even while the event loop is blocked.
 
-    async def acquire(self) -> None:
-        """Wait for the lock and acquire it. The errors are those of `Lock.acquire`."""
-        await self._acquire()
+    It belongs to the task that calls `acquire`, even if `asyncio.wait_for` or a `TaskGroup` awaits
+    the result in another task.
+    """
 
-    async def release(self) -> None:
-        """Release the lock. The errors are those of `Lock.release`."""
-        await self._release()
+    def acquire(self) -> Coroutine[Any, Any, None]:
+        """Wait for the lock and acquire it. See `Lock.acquire`."""
+        return self._acquire(self._begin())
+
+    def release(self) -> Coroutine[Any, Any, None]:
+        """Release the lock. See `Lock.release`."""
+        return self._release(self._end())
 
     async def __aenter__(self) -> Self:
-        await self._acquire()
+        await self.acquire()
         return self
 
-    async def __aexit__(self, kind: type[BaseException] | None, *_: object) -> None:
-        await self._release(quiet=kind is not None)
+    @_ExitMethod
+    def __aexit__(
+        self, kind: object, *_: object, hold: _Hold | None = None
+    ) -> Coroutine[Any, Any, None]:
+        return self._release(self._end(hold), quiet=kind is not None)

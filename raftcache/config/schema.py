@@ -187,7 +187,7 @@ class SettingsSchema(BaseSettings, Limits):
         "Eviction policy. `cache-lru` evicts the least recently used entry, but never job queues,"
         " locks or sessions. `allkeys-lru` can evict any entry, and `volatile-lru` only entries"
         " with a TTL. `lfu`, `s3fifo` or `random` can replace `lru`, and `cache-` can be omitted."
-        " `volatile-ttl` and `noeviction` behave as in Redis.",
+        " `volatile-ttl` and `noeviction` behave as in Redis. No policy evicts `lock:` keys.",
         redis="maxmemory-policy",
         default="cache-lru",
     )
@@ -201,7 +201,8 @@ class SettingsSchema(BaseSettings, Limits):
     near_cache_prefixes: Prefixes = setting(
         "Cache",
         "Prefixes of keys that clients may keep in a near cache. A write to such a key waits until"
-        " the clients have dropped their copies. These keys are never evicted.",
+        " the clients have dropped their copies. These keys are never evicted, and must not"
+        " include `lock:` keys.",
         default=(),
         shown_default="none",
     )

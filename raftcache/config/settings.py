@@ -16,6 +16,7 @@ from raftcache.config.schema import SettingsSchema
 from raftcache.config.tuning import MAX_LEASE_S
 from raftcache.config.types import (
     DURATION,
+    LOCK_PREFIX,
     Bind,
     Member,
     format_value,
@@ -192,6 +193,11 @@ def _value_problems(s: Settings) -> Iterator[str]:
         yield (
             f"near_cache_lease: {_seconds(s.near_cache_lease)} must be at most half of"
             f" default_timeout ({_seconds(s.default_timeout)}), because a write may wait that long"
+        )
+    if any(LOCK_PREFIX.startswith(each[: len(LOCK_PREFIX)]) for each in s.near_cache_prefixes):
+        yield (
+            f"near_cache_prefixes: must not match keys that start with {LOCK_PREFIX!r}, because a"
+            " reader could delay the renewal of a lock"
         )
     if s.max_frame < FRAME_OVERHEAD_BYTES + s.max_payload_bytes:
         yield (

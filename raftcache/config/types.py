@@ -213,6 +213,8 @@ def event_flags(value: object) -> str:
 
 _ALL_EVENTS: Final = "g$lshzxetd"
 MAX_PREFIXES: Final = 64
+LOCK_PREFIX: Final = "lock:"
+"""Keys with this prefix are never evicted or near-cached, whatever the settings."""
 MAX_PATTERN_LENGTH: Final = 64
 ADDRESS: Final = ValueSyntax("HOST:PORT", "an address such as 10.0.0.1:7001 or [::1]:7001")
 BINDS: Final = ValueSyntax(
@@ -238,7 +240,7 @@ NAMES: Final = ValueSyntax(
 PEER_NAMES: Final = ValueSyntax("IDS", "node ids such as n4 or cache-*, separated by commas")
 PREFIXES: Final = ValueSyntax(
     "PREFIXES",
-    f"at most {MAX_PREFIXES} non-empty key prefixes, such as lock:,session:",
+    f"at most {MAX_PREFIXES} non-empty key prefixes, such as rate:,flag:",
 )
 PATTERNS: Final = ValueSyntax(
     "PATTERNS",

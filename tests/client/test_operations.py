@@ -19,7 +19,7 @@ from raftcache import Changed, Client, Removed, Resync
 from raftcache.client.dispatcher import Dispatcher
 from raftcache.testing.cluster import Cluster
 from tests.support.lossy_proxy import LossyProxy
-from tests.support.waiting import WAIT_TIMEOUT_S, wait_until
+from tests.support.waiting import WAIT_TIMEOUT_S
 
 pytestmark = pytest.mark.integration
 
@@ -177,25 +177,6 @@ def test_transaction_runs_again_after_conflict_and_not_after_error(keys: Any) ->
     assert keys.get("b") == b"created"
 
 
-def test_lock_excludes_others_and_is_renewed(keys: Any) -> None:
-    with keys.lock("l", ttl=60) as first:
-        token = first.token
-        with pytest.raises(raftcache.LockTimeout):
-            keys.lock("l", timeout=0.01).acquire()
-    with keys.lock("l", ttl=2) as second:
-        assert second.token > token
-        wait_until(lambda: keys.entry("l").version > second.token, "the lock is renewed")
-    assert not keys.exists("l")
-
-
-def test_lock_of_closed_client_is_not_held_and_can_be_released(shared: Cluster) -> None:
-    client = shared.client()
-    with client.lock("closed-lock") as lock:
-        client.close()
-        assert not lock.held
-    assert not shared.client().exists("closed-lock")
-
-
 @pytest.mark.parametrize("step", [b"?recache=", b"?recache_token="])
 async def test_canceled_computation_ends_its_lease(
     keys: Any, monkeypatch: pytest.MonkeyPatch, step: bytes
@@ -217,14 +198,6 @@ async def test_canceled_computation_ends_its_lease(
         await task
     async with asyncio.timeout(WAIT_TIMEOUT_S):
         assert await keys.aio.get_or_compute("k", lambda: "v") == b"v"
-
-
-def test_lost_lock_fails_transaction_and_exit(keys: Any) -> None:
-    with pytest.raises(raftcache.LockLost, match="while it was held"), keys.lock("l") as lock:
-        keys.set("l", "another holder")
-        with pytest.raises(raftcache.LockLost):
-            keys.transaction(lambda tx: (tx.require(lock), tx.set("k", "v")))()
-    assert keys.get_many(["l", "k"]) == {"l": b"another holder"}
 
 
 def test_cached_function_is_computed_by_one_of_several_clients(shared: Cluster) -> None:

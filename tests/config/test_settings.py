@@ -24,7 +24,7 @@ from raftcache.config.reference import rows
 from raftcache.config.tuning import MAX_LEASE_S, Tuning
 from raftcache.testing.local_cluster import settings_toml
 
-PREFIXES = "at most 64 non-empty key prefixes, such as lock:,session:"
+PREFIXES = "at most 64 non-empty key prefixes, such as rate:,flag:"
 ADDRESSES = (
     "peer-host:port/http-host:port, optionally followed by /redis-host:port and"
     " /memcached-host:port"
@@ -358,6 +358,8 @@ def test_missing_or_malformed_file_is_rejected(tmp_path: Path) -> None:
             {"default_timeout": "2m", "tuning": ["max_timeout=1m"]},
             "default_timeout: 2m must be at most max_timeout",
         ),
+        ({"near_cache_prefixes": "lo"}, "near_cache_prefixes: must not match"),
+        ({"near_cache_prefixes": "lock:shop:"}, "near_cache_prefixes: must not match"),
         ({"tuning": ["max_memory=1gb"]}, "tuning: unknown parameter 'max_memory'"),
         ({"tuning": ["max_wait"]}, "max_wait: invalid value ''; expected a duration"),
         ({"tuning": ["max_frame=8mb"]}, "max_frame: 8mb must be at least 33mb"),

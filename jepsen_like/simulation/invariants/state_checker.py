@@ -754,7 +754,7 @@ def replicated_settings(settings: Settings) -> Configure:
         policy=settings.policy,
         idempotency_key_ttl_ms=round(settings.idempotency_key_ttl * 1000),
         max_idempotency_keys=settings.max_idempotency_keys,
-        no_evict_prefixes=tuple(sorted(prefix.encode() for prefix in settings.no_evict_prefixes)),
+        no_evict_prefixes=tuple(sorted(map(str.encode, ("lock:", *settings.no_evict_prefixes)))),
         cluster_version=CLUSTER_VERSION,
         events=settings.notify_keyspace_events,
         near_cache_prefixes=tuple(sorted(x.encode() for x in settings.near_cache_prefixes)),

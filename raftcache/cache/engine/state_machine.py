@@ -111,7 +111,7 @@ MAX_READ_WORK: Final = 4 * 1024 * 1024
 """The work budget of one read batch."""
 MIN_EDIT_BYTES: Final = 16 * 1024
 """Minimum string length at which an edit is charged for copying the whole string."""
-MAX_NO_EVICT_PREFIXES: Final = 64
+MAX_NO_EVICT_PREFIXES: Final = 65  # the setting's limit, plus ``lock:``
 """Bounded because every written key is compared with the prefixes that share its first byte."""
 _OK: Final = Status.OK  # enum member lookup is about 10 times slower
 

@@ -1,8 +1,9 @@
 """Key names that are protected from eviction (see ``docs/concepts/eviction.md``).
 
-``no_evict_prefixes`` applies under every policy. The ``cache-*`` policies also protect the names
-below, which job queues, locks and session stores use by default. Queues with arbitrary names are
-lists, streams or sorted sets without a TTL, which ``Cache.is_pinned`` protects by their type.
+``no_evict_prefixes``, to which a node always adds ``lock:``, applies under every policy. The
+``cache-*`` policies also protect the names below, which job queues, locks and session stores use by
+default. Queues with arbitrary names are lists, streams or sorted sets without a TTL, which
+``Cache.is_pinned`` protects by their type.
 
 The built-in names determine which entries a replica evicts, so changing them after a release
 requires a new cluster version. Protected keys can cause writes to fail, so a prefix must be

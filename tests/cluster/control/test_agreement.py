@@ -153,7 +153,7 @@ def test_shared_settings_change_only_with_majority() -> None:
     after = settings_of(stage)
     assert (after.policy, after.no_evict_prefixes, after.max_idempotency_keys) == (
         "cache-random",
-        (b"other:",),
+        (b"lock:", b"other:"),
         1,
     )
     assert stage.node().status().pending_settings == ()

@@ -67,12 +67,16 @@ async def test_noeviction_rejects_writes_with_oom(served: Served) -> None:
     assert await wire.call("SET", "new", VALUE) == b"+OK\r\n"
 
 
-@with_settings(policy="allkeys-lru", no_evict_prefixes=("lock:",))
-async def test_no_evict_prefix_protects_lock_from_eviction(served: Served) -> None:
-    assert await served.call("SET", "lock:a", "ann", "NX", "EX", 600) == b"+OK\r\n"
-    assert set(await fill(served)) == {b"+OK\r\n"}
-    assert await served.call("EXISTS", "page:0") == b":0\r\n"
-    assert await served.call("SET", "lock:a", "bob", "NX", "EX", 600) == b"$-1\r\n"
+@with_settings(no_evict_prefixes=tuple(f"own{n}:" for n in range(64)))
+@pytest.mark.parametrize("policy", ["allkeys-lru", "allkeys-lfu", "volatile-lru", "volatile-ttl"])
+async def test_locks_and_no_evict_prefixes_survive_any_policy(served: Served, policy: str) -> None:
+    for key in ("lock:a", "own63:a", "other"):
+        assert await served.call("SET", key, "ann", "EX", 600) == b"+OK\r\n"
+    assert await served.call("CONFIG", "SET", "maxmemory-policy", policy) == b"+OK\r\n"
+    for number in range(20):
+        await served.call("SET", f"page:{number}", VALUE, "EX", 6000)
+    assert await served.call("EXISTS", "other") == b":0\r\n"
+    assert await served.call("EXISTS", "lock:a", "own63:a") == b":2\r\n"
 
 
 @pytest.mark.parametrize(
