@@ -39,18 +39,18 @@ class AsyncioDriver(System):
     async def wait_for_socket(self, descriptor: int, write: bool, timeout: float) -> None:
         await self.wait_for_sockets([(descriptor, write)], timeout)
 
-    async def wait_for_sockets(self, sockets: Sequence[tuple[int, bool]], timeout: float) -> None:
+    async def wait_for_sockets(self, sockets: Sequence[tuple[int, bool]], timeout: float) -> bool:
         loop = asyncio.get_running_loop()
-        ready = loop.create_future()
+        ready: asyncio.Future[bool] = loop.create_future()
         timer = loop.call_later(timeout, _wake, ready)
         try:
             for descriptor, write in sockets:
-                (loop.add_writer if write else loop.add_reader)(descriptor, _wake, ready)
-            await ready
+                (loop.add_writer if write else loop.add_reader)(descriptor, _wake, ready, True)
+            return await ready
         except NotImplementedError:  # the default loop on Windows
             wait = partial(block_until_ready, sockets, min(timeout, RECHECK_INTERVAL_S))
             sockets = ()
-            await loop.run_in_executor(self._waiting_threads, wait)
+            return await loop.run_in_executor(self._waiting_threads, wait)
         finally:
             for descriptor, write in sockets:
                 (loop.remove_writer if write else loop.remove_reader)(descriptor)
@@ -72,7 +72,7 @@ class AsyncioDriver(System):
             thread.queue, thread.loop = [], loop
         # The first requests in the queue have the slots. Unlike with a semaphore, a slot is not
         # lost if an exception from a signal handler prevents its release.
-        queue: list[weakref.ref[asyncio.Future[None]]] = thread.queue
+        queue: list[weakref.ref[asyncio.Future[bool]]] = thread.queue
         admitted, limit = loop.create_future(), self._max_requests
 
         def release() -> None:
@@ -153,6 +153,6 @@ class AsyncioDriver(System):
         return asyncio.get_running_loop()
 
 
-def _wake(future: asyncio.Future[None]) -> None:
+def _wake(future: asyncio.Future[bool], is_ready: bool = False) -> None:
     if not future.done():
-        future.set_result(None)
+        future.set_result(is_ready)

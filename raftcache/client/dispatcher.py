@@ -109,7 +109,7 @@ class Request:
     ignores_close = False
     """Whether the request is sent even if the client is closed."""
     is_essential = False
-    """Whether the request renews or releases a lock."""
+    """Whether the request needs no slot, and uses its whole timeout even in a known outage."""
     in_doubt = False
     is_repeated = False
     """Whether the last attempt followed an attempt whose outcome is unknown."""
@@ -430,9 +430,12 @@ class Dispatcher:
                 response = await _get(driver, connection, anonymous, b"/healthz", deadline)
                 digest = response.headers.get(b"raftcache-cluster-digest")
                 expected = sha256(node.cluster_id.encode()).hexdigest().encode()
-                if digest != expected or not connection.reusable:
+                if digest != expected:
                     connection.close()
                     raise AttemptError("not a member of this cluster", was_sent=False)
+                if not connection.reusable:  # a node closes an unauthenticated connection
+                    connection.close()
+                    connection = await Connection.open(driver, node, deadline)
         except OSError as error:
             raise _describe(error, node, connected=False) from None
         return connection

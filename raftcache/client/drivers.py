@@ -67,8 +67,8 @@ class Driver(Protocol):
     async def wait_for_socket(self, descriptor: int, write: bool, timeout: float) -> None:
         """Wait until a socket is readable (or writable, if ``write`` is set). May return early."""
 
-    async def wait_for_sockets(self, sockets: Sequence[tuple[int, bool]], timeout: float) -> None:
-        """Like ``wait_for_socket``, but wait until any of several sockets is ready."""
+    async def wait_for_sockets(self, sockets: Sequence[tuple[int, bool]], timeout: float) -> bool:
+        """Like ``wait_for_socket``, but for any of several sockets. Return whether one is ready."""
 
     async def sleep(self, seconds: float) -> None: ...
 
@@ -177,8 +177,8 @@ class BlockingDriver(System):
     async def wait_for_socket(self, descriptor: int, write: bool, timeout: float) -> None:
         block_until_ready([(descriptor, write)], timeout)
 
-    async def wait_for_sockets(self, sockets: Sequence[tuple[int, bool]], timeout: float) -> None:
-        block_until_ready(sockets, timeout)
+    async def wait_for_sockets(self, sockets: Sequence[tuple[int, bool]], timeout: float) -> bool:
+        return block_until_ready(sockets, timeout)
 
     async def sleep(self, seconds: float) -> None:
         time.sleep(seconds)  # noqa: ASYNC251

@@ -66,6 +66,7 @@ class Cluster:
         nodes: Number of nodes.
         directory: Directory for data and logs. Defaults to a temporary directory that is removed on
             exit.
+        tls: Whether the client ports use TLS, with a new CA in the subdirectory ``certs``.
         **settings: Settings for every node, such as ``max_memory="64mb"``. See
             docs/reference/configuration.md.
 
@@ -82,7 +83,12 @@ class Cluster:
     """
 
     def __init__(
-        self, nodes: int = 3, *, directory: Path | None = None, **settings: object
+        self,
+        nodes: int = 3,
+        *,
+        directory: Path | None = None,
+        tls: bool = False,
+        **settings: object,
     ) -> None:
         if nodes < 1:
             raise ValueError(f"nodes must be at least 1, got {nodes}")
@@ -105,6 +111,7 @@ class Cluster:
                 nodes=nodes,
                 port=0,
                 directory=directory,
+                tls=tls,
                 memory=bool(settings.pop("memory", False)),
                 settings={
                     "replication": nodes,
@@ -141,11 +148,13 @@ class Cluster:
         """Return a new client of all nodes, starting with node 1. It is closed with the cluster.
 
         Args:
-            **options: Arguments for ``Client``. By default, it has the cluster's password, and a
-                near cache if the cluster has ``near_cache_prefixes``.
+            **options: Arguments for ``Client``. By default, it has the cluster's credentials, and
+                a near cache if the cluster has ``near_cache_prefixes``.
         """
         if "token" not in options:
             options.setdefault("password", self._password)
+        if not options.keys() & {"ca_file", "cert_file"}:
+            options.setdefault("tls", self._local.context)
         if self._has_near_keys:
             options.setdefault("near", LRUCache(NEAR_CACHE_KEYS))
         client = Client([node.http_url for node in self.nodes], **options)
@@ -165,6 +174,11 @@ class Cluster:
     def nodes(self) -> list[NodeAddresses]:
         """The addresses of all nodes, for Redis Cluster or Sentinel clients."""
         return [self.node(number) for number in self._numbers]
+
+    @property
+    def environment(self) -> dict[str, str]:
+        """The environment variables that give a client the password and the TLS files."""
+        return {"RAFTCACHE_PASSWORD": self._password, **self._local.tls_environment}
 
     def log(self, number: int) -> str:
         """Return the log of node ``number`` so far, including output from before any restart."""
@@ -215,7 +229,12 @@ class Cluster:
         """Suspend the given nodes with SIGSTOP.
 
         Their connections stay open, but requests receive no response until ``resume`` is called.
+
+        Raises:
+            TypeError: No node is specified.
         """
+        if not numbers:
+            raise TypeError("at least one node number is required")
         self._signal(numbers, signal.SIGSTOP)
         self._paused.update(numbers)
         self._route()
@@ -321,7 +340,7 @@ class Cluster:
         headers = {"Authorization": f"Basic {token}"}
         try:
             response = http_client.request_node(
-                self._process(number).url, "GET", path, None, headers, 2
+                self._process(number).url, "GET", path, None, headers, 2, self._local.context
             )
         except (http_client.UnavailableError, http_client.OutcomeUnknownError):
             return None
@@ -366,8 +385,11 @@ class Cluster:
 
     def _addresses(self, resp: int, http: int, memcached: int) -> NodeAddresses:
         user = f"default:{quote(self._password, safe='')}@" if self._password else ""
+        secure = "s" if self._local.certs else ""
         return NodeAddresses(
-            f"redis://{user}{HOST}:{resp}", f"http://{HOST}:{http}", (HOST, memcached)
+            f"redis{secure}://{user}{HOST}:{resp}",
+            f"http{secure}://{HOST}:{http}",
+            (HOST, memcached),
         )
 
 

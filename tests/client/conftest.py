@@ -8,18 +8,20 @@ import pytest
 
 from raftcache.testing.cluster import Cluster
 from tests.support.cli.fixtures import dead_url, stub
+from tests.support.processes.secure import credentials_of, secure_cluster
 
 __all__ = ["dead_url", "stub"]
 
 
 @pytest.fixture(scope="package")
 def running_cluster() -> Iterator[Cluster]:
-    with Cluster(groups=2, memory=True, near_cache_prefixes="near:,:1:near:") as cluster:
+    with secure_cluster(groups=2, memory=True, near_cache_prefixes="near:,:1:near:") as cluster:
         yield cluster
 
 
 @pytest.fixture
-def shared(running_cluster: Cluster) -> Cluster:
+def shared(running_cluster: Cluster) -> Iterator[Cluster]:
     """Return the shared cluster, with all nodes running. Tests must use keys of their own."""
     running_cluster.heal()
-    return running_cluster
+    with credentials_of(running_cluster):
+        yield running_cluster

@@ -16,6 +16,8 @@ import pytest
 
 import raftcache
 from raftcache.testing.cluster import Cluster
+from raftcache.tools.http_client import auth_headers, ssl_context
+from tests.support.processes.secure import credentials_of, secure_cluster
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.integration
@@ -26,7 +28,10 @@ SET_ALL = "for i = 2, #ARGV do redis.call('SET', ARGV[i], ARGV[1]) end"
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[Cluster]:
     settings: Any = {"near_cache_prefixes": "near:", "near_cache_lease": LEASE_S, "groups": 3}
-    with Cluster(memory=True, max_near_cache_holders=3, **settings) as running:
+    with (
+        secure_cluster(memory=True, max_near_cache_holders=3, **settings) as running,
+        credentials_of(running),
+    ):
         yield running
 
 
@@ -65,7 +70,8 @@ def test_response_with_lease_forbids_http_caching(
 ) -> None:
     writer.set("near:stored", "v")
     url = f"{cluster.node(2).http_url}/v1/keys/near:stored?holder={'0' * 32}.n2"
-    with urllib.request.urlopen(url) as response:
+    request = urllib.request.Request(url, headers=auth_headers())
+    with urllib.request.urlopen(request, context=ssl_context()) as response:
         assert response.headers["Cache-Control"] == "no-store"
 
 
@@ -170,7 +176,8 @@ def test_user_without_lease_permission_reads_without_caching(
 
 
 async def test_leases_endpoint_rejects_abuse(cluster: Cluster) -> None:
-    async with aiohttp.ClientSession(cluster.node(1).http_url) as session:
+    url, connector = cluster.node(1).http_url, aiohttp.TCPConnector(ssl=ssl_context())
+    async with aiohttp.ClientSession(url, connector=connector, headers=auth_headers()) as session:
         for target in ("/v1/leases", "/v1/keys/a?holder=x"):
             assert (await session.get(target)).status == 400
         for message, code in (("{", 1008), ('{"ack": 1}', 1008), ("{}", 1008), ("x" * 999, 1009)):
