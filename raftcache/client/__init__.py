@@ -12,10 +12,13 @@ The package imports no server code. Members with a leading underscore are privat
 - ``near``: the near cache, without I/O. ``near_listener``: the thread that receives its
   revocations.
 - ``fast_path``: the first attempt of a ``get`` or ``set``.
-- ``dispatcher``: failover, retries, discovery and the connection pool.
+- ``dispatcher``: the entry point of requests.
+- ``pool``: discovery, the connection pool and other state that requests share.
+- ``call``: failover, hedging and outages. ``subtasks``: overlapping attempts in one thread.
+- ``request``: requests, and what a response proves about their outcome.
 - ``connection``: HTTP/1.1 on a non-blocking socket.
 - ``drivers``, ``asyncio_driver``: waiting in a thread or in an asyncio task.
-- ``options``: the arguments of a client.
+- ``options``: the arguments of a client. ``credentials``: its password and TLS files.
 - ``errors``: the exceptions.
 """
 

@@ -9,12 +9,13 @@ from typing import Any, Concatenate, ParamSpec, Self, TypeVar, Unpack, overload
 
 from raftcache.client import caching
 from raftcache.client.caching import CachedFunction
-from raftcache.client.dispatcher import Dispatcher, Request, Retry
+from raftcache.client.dispatcher import Dispatcher
 from raftcache.client.drivers import Driver
 from raftcache.client.errors import InvalidRequest
 from raftcache.client.locks import AsyncLock
 from raftcache.client.operations import Codec, Key, Operations, json_request, to_base64, to_bytes
 from raftcache.client.options import Duration, Options, seconds
+from raftcache.client.request import Request, Retry
 from raftcache.client.transactions import AsyncTransaction, position_of_transaction, transact
 from raftcache.client.watch import AsyncWatch
 
@@ -265,6 +266,7 @@ class AsyncClient(AsyncNamespace[bytes]):
             raise InvalidRequest("The target must be a percent-encoded path.")
         request = Request(Retry.READ, b"GET", target.encode())
         request.is_slow = request.accepts_timeout = target.startswith("/v1/keys?")
+        request.needs_quorum = request.is_slow
         return (await self._send(request)).json()
 
     async def close(self) -> None:

@@ -12,7 +12,7 @@ from typing import Any, Concatenate, Generic, ParamSpec, Self, TypeVar, Unpack, 
 
 from raftcache.client.asynchronous import AsyncClient, AsyncNamespace
 from raftcache.client.caching import CachedFunction
-from raftcache.client.dispatcher import Dispatcher, Request, Retry
+from raftcache.client.dispatcher import Dispatcher
 from raftcache.client.drivers import BLOCKING, run
 from raftcache.client.fast_path import attempt
 from raftcache.client.locks import Lock
@@ -26,6 +26,7 @@ from raftcache.client.operations import (
     version_of,
 )
 from raftcache.client.options import Duration, Options
+from raftcache.client.request import Request, Retry
 from raftcache.client.transactions import Transaction, position_of_transaction, transact
 from raftcache.client.watch import Watch
 

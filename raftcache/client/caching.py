@@ -14,7 +14,6 @@ from collections.abc import Callable
 from typing import Any, Concatenate, Final, Generic, ParamSpec, TypeVar, overload
 
 from raftcache.client.connection import Response
-from raftcache.client.dispatcher import Request, Retry
 from raftcache.client.drivers import BLOCKING
 from raftcache.client.errors import (
     Conflict,
@@ -27,6 +26,7 @@ from raftcache.client.errors import (
 )
 from raftcache.client.operations import IF_ABSENT, Entry, Key, Operations, entry_of, key_target
 from raftcache.client.options import Duration, milliseconds
+from raftcache.client.request import Request, Retry
 
 P = ParamSpec("P")
 Q = ParamSpec("Q")

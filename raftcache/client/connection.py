@@ -17,8 +17,13 @@ from urllib.parse import urlsplit
 
 from httptools import HttpParserError, HttpParserUpgrade, HttpResponseParser
 
-from raftcache.client.drivers import Driver
+from raftcache.client.drivers import Driver, is_from_signal_handler
 from raftcache.client.errors import Error, error_for
+from raftcache.network_errors import (
+    describe_address_error,
+    describe_tls_failure,
+    rejects_certificate,
+)
 
 if TYPE_CHECKING:
     import ssl
@@ -29,11 +34,30 @@ _PROBLEM_PREFIX: Final = "urn:raftcache:problem:"
 
 
 class AttemptError(Exception):
-    """A failed attempt. ``was_sent`` means that the node may have received the request."""
+    """A failed attempt.
 
-    def __init__(self, reason: str, *, was_sent: bool = True, is_tls_failure: bool = False) -> None:
+    Attributes:
+        was_sent: Whether the node may have received the request.
+        is_tls_failure: Whether one side rejected the other's certificate or protocol.
+        problem: The problem type, if a node has responded.
+    """
+
+    def __init__(
+        self,
+        reason: str,
+        *,
+        was_sent: bool = True,
+        is_tls_failure: bool = False,
+        is_timeout: bool = False,
+        problem: str = "",
+    ) -> None:
         super().__init__(reason)
         self.was_sent, self.is_tls_failure = was_sent, is_tls_failure
+        self.is_timeout, self.problem = is_timeout, problem
+
+    def detached(self) -> AttemptError:
+        """Return a copy without the traceback, which would keep the client alive."""
+        return AttemptError(str(self), **vars(self))
 
 
 class Node:
@@ -43,18 +67,28 @@ class Node:
         self, url: str, authorization: bytes, tls: ssl.SSLContext | None, cluster_id: str = ""
     ) -> None:
         self.url, self.cluster_id = url, cluster_id
-        self.tls = tls if url.startswith("https:") else None
         self.path = url.removeprefix("unix:") if url.startswith("unix:") else None
         parts = urlsplit("//localhost" if self.path else url)
-        self.host, self.port = parts.hostname or "", parts.port or (443 if self.tls else 80)
-        self.head = b"Host: %b\r\n" % parts.netloc.encode()
-        """The header lines that every request to this node includes."""
-        if authorization:
-            self.head += b"Authorization: %b\r\n" % authorization
+        self.host = parts.hostname or ""
+        self.port = parts.port or (443 if parts.scheme == "https" else 80)
+        self._host_line = b"Host: %b\r\n" % parts.netloc.encode()
+        self.use(authorization, tls)
+        self.failure: AttemptError | None = None
+        """Why the node does not respond, or None if it is presumed to."""
         self.failures = 0
         """Number of failed attempts, used to rotate through the addresses of the host name."""
         self.reached = False
         """Whether the node has ever responded."""
+
+    def use(self, authorization: bytes, tls: ssl.SSLContext | None) -> None:
+        """Use these credentials from now on."""
+        self.tls = tls if self.url.startswith("https:") else None
+        self.head = self._host_line + (authorization and b"Authorization: %b\r\n" % authorization)
+        """The header lines that every request to this node includes."""
+
+    def anonymous(self) -> Node:
+        """Return the same address without the password, which another server must not receive."""
+        return Node(self.url, b"", self.tls)
 
 
 class Response:
@@ -78,6 +112,10 @@ class Response:
             except ValueError:
                 raise Error("The response is not JSON. Check the URL of the cluster.") from None
         return self._json
+
+    @property
+    def is_success(self) -> bool:
+        return self.status < 300 or self.status == 304 or self.is_miss
 
     @property
     def is_miss(self) -> bool:
@@ -120,7 +158,10 @@ class Response:
             pass
         # A proxy may return any 5xx status after it has forwarded the request.
         status = 502 if self.status >= 500 else self.status
-        return error_for(status, "", f"HTTP status {self.status} without a problem document")
+        message = f"HTTP status {self.status} from a proxy or another server, not from a node"
+        if b"HTTPS" in self.body or self.headers.get(b"location", b"").startswith(b"https:"):
+            message += ". It appears to require https://"
+        return error_for(status, "", message)
 
 
 class Connection:
@@ -293,6 +334,36 @@ class Connection:
         self.socket.close()
 
     __del__ = close
+
+
+def describe(error: OSError, node: Node, *, connected: bool) -> AttemptError:
+    """Convert the error of a connection to ``node``."""
+    if is_from_signal_handler(error):
+        raise error
+    is_timeout = isinstance(error, TimeoutError)
+    if node.tls is not None:
+        import ssl
+
+        # With TLS 1.3, the rejection of the client's certificate arrives in place of a response.
+        if isinstance(error, ssl.SSLError) and (not connected or rejects_certificate(error)):
+            reason = describe_tls_failure(error, "the node", "your")
+            is_closed = isinstance(
+                error, ssl.SSLEOFError | ssl.SSLZeroReturnError | ssl.SSLSyscallError
+            )
+            return AttemptError(reason, was_sent=False, is_tls_failure=not is_closed)
+    if connected:
+        reason = f"no response: {error.strerror or error}"
+        # The Redis and memcached ports disconnect without a reply, as does a node that crashes.
+        if isinstance(error, ConnectionError) and not node.reached and not node.cluster_id:
+            reason += (
+                ". The address does not appear to speak HTTP. Unless the node is down, this is"
+                " probably the wrong port: use the HTTP port, not the Redis or memcached port."
+            )
+        return AttemptError(reason, is_timeout=is_timeout)
+    if node.path is not None:
+        return AttemptError(str(error.strerror or error), was_sent=False)
+    reason = describe_address_error(error, node.host, node.port)
+    return AttemptError(reason, was_sent=False, is_timeout=is_timeout)
 
 
 _NO_LISTENER: Final = (

@@ -238,7 +238,11 @@ def is_from_signal_handler(error: BaseException) -> bool:
     return any(frame.f_code in handlers for frame, _ in traceback.walk_tb(error.__traceback__))
 
 
+def backoff_s(driver: Driver, failures: int, limit: float) -> float:
+    """Return a random time that doubles with ``failures``, and is at most ``limit`` seconds."""
+    longest = min(0.002 * 2.0 ** min(failures, 10), limit)
+    return max(0.0, longest * (0.5 + driver.urandom(1)[0] / 512))
+
+
 async def back_off(driver: Driver, failures: int, limit: float) -> None:
-    """Sleep for a random time that doubles with ``failures``, and for at most ``limit`` seconds."""
-    longest = min(0.002 * 2 ** min(failures, 10), limit)
-    await driver.sleep(max(0.0, longest * (0.5 + driver.urandom(1)[0] / 512)))
+    await driver.sleep(backoff_s(driver, failures, limit))

@@ -40,7 +40,7 @@ class Conflict(NotApplied):
 
 
 class Forbidden(NotApplied):
-    """Authentication failed (HTTP 401), or the user lacks a permission (HTTP 403)."""
+    """Authentication (HTTP 401) or TLS negotiation failed, or a permission is missing (403)."""
 
 
 class OutOfMemory(NotApplied):
@@ -120,6 +120,7 @@ _BY_PROBLEM: Mapping[str, type[Error]] = {
 _BY_STATUS: Mapping[int, type[Error]] = {
     401: Forbidden,
     403: Forbidden,
+    407: Forbidden,
     412: Conflict,
     413: TooLarge,
     414: TooLarge,
@@ -129,11 +130,19 @@ _BY_STATUS: Mapping[int, type[Error]] = {
 }
 
 
+def log_warning(message: str, *arguments: object) -> None:
+    import logging  # slow to import
+
+    logging.getLogger("raftcache.client").warning(message, *arguments)
+
+
 def error_for(status: int, problem: str, message: str, version: int = 0) -> Error:
     """Return the exception for an HTTP status code and the last part of a problem type."""
     if problem == "precondition-failed":  # the node's message explains HTTP headers
         state = f"exists and has version {version}" if version else "does not exist"
         message = f"The condition is not met: the key {state}. Nothing was applied."
+    elif problem == "unauthorized":  # the rest of the node's message explains HTTP headers
+        message = message.partition(" Use Basic")[0] + " Check the client's user and password."
     elif problem == "wrong-type":
         message = message.replace("POST /v1/commands", "Redis commands")
     default = OutcomeUnknown if status >= 500 else InvalidRequest

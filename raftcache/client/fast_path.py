@@ -13,8 +13,10 @@ from os import getpid
 from typing import Final, TypeAlias
 
 from raftcache.client.connection import Connection
-from raftcache.client.dispatcher import MAX_IDLE_S, Dispatcher, Request
+from raftcache.client.dispatcher import Dispatcher
 from raftcache.client.drivers import Driver, block_until_ready
+from raftcache.client.pool import MAX_IDLE_S
+from raftcache.client.request import Request
 
 Result: TypeAlias = tuple[bytes | None, bytes] | None
 """The decimal version (None for a miss) and the body, or None to defer to ``Dispatcher.send``."""
@@ -56,7 +58,7 @@ async def attempt_with(driver: Driver, dispatcher: Dispatcher, request: Request)
 def _send(dispatcher: Dispatcher, request: Request) -> Connection | None:
     """Send ``request`` on an idle connection and return that connection, or None if not sent."""
     process, node, now = dispatcher._process, dispatcher.nodes[0], dispatcher.monotonic()
-    if not dispatcher._healthy or now >= dispatcher._discover_at or process.pid != getpid():
+    if not dispatcher.is_healthy or now >= dispatcher._discover_at or process.pid != getpid():
         return None
     try:
         if request.body is not None:
@@ -92,5 +94,5 @@ def _receive(dispatcher: Dispatcher, request: Request, connection: Connection) -
                 process.sessions.append(session)
             return None if missing else version, body
     connection.unread = data
-    request.sent_on, request.in_doubt = connection, session is not None
+    request.sent_on, request.doubts = connection, 1
     return None

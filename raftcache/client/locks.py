@@ -19,7 +19,7 @@ from collections import deque
 from collections.abc import Callable, Coroutine
 from typing import Any, Final, Generic, Self, TypeVar
 
-from raftcache.client.dispatcher import Dispatcher, ProcessState, Request, Retry
+from raftcache.client.dispatcher import Dispatcher
 from raftcache.client.drivers import Driver, Lifetime, run
 from raftcache.client.errors import (
     Conflict,
@@ -41,6 +41,8 @@ from raftcache.client.operations import (
     to_base64,
 )
 from raftcache.client.options import DEFAULT_TIMEOUT_S, Duration, milliseconds, seconds
+from raftcache.client.pool import ProcessState
+from raftcache.client.request import Request, Retry
 
 T = TypeVar("T")
 

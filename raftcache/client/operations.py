@@ -22,7 +22,7 @@ from typing import (
 from urllib.parse import quote_from_bytes
 
 from raftcache.client.connection import Response
-from raftcache.client.dispatcher import MAX_NODE_TIMEOUT_S, Dispatcher, Request, Retry
+from raftcache.client.dispatcher import Dispatcher
 from raftcache.client.drivers import Driver, back_off
 from raftcache.client.errors import (
     Conflict,
@@ -37,6 +37,7 @@ from raftcache.client.errors import (
 )
 from raftcache.client.fast_path import attempt_with
 from raftcache.client.options import Duration, integer, milliseconds, seconds
+from raftcache.client.request import MAX_NODE_TIMEOUT_S, Request, Retry
 
 if TYPE_CHECKING:
     from raftcache.client.near import NearCache
@@ -383,7 +384,9 @@ class Operations(Generic[V]):
             raise InvalidRequest(message)
         else:
             target = key_target(self._name(key), b"?consistency=" + quote(consistency.encode()))
-            entry = entry_of(await self._send(Request(Retry.READ, b"GET", target)))
+            request = Request(Retry.READ, b"GET", target)
+            request.needs_quorum = consistency != "stale"
+            entry = entry_of(await self._send(request))
         return entry and Entry(self._decode(entry.value), entry.version, entry.ttl)
 
     async def exists(self, key: Key) -> bool:

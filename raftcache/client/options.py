@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import binascii
 import math
 import operator
 import os
@@ -72,23 +71,25 @@ def integer(value: int, name: str, minimum: int = -(2**63)) -> int:
     return value
 
 
-def _getenv(name: str) -> str | None:
+def getenv(name: str) -> str | None:
     return os.environ.get(f"RAFTCACHE_{name}") or None
 
 
-def parse_urls(urls: str | Iterable[str] | None, options: Options) -> tuple[list[str], bytes]:
-    """Return the base URLs of the initial nodes, and the value of the ``Authorization`` header."""
+def parse_urls(urls: str | Iterable[str] | None, options: Options) -> tuple[list[str], Options]:
+    """Return the base URLs of the initial nodes, and the options with a URL's credentials."""
     if urls is None:
-        urls = _getenv("URLS") or DEFAULT_URL
+        urls = getenv("URLS") or DEFAULT_URL
     texts = [text.strip() for text in (urls.split(",") if isinstance(urls, str) else urls)]
-    secure = any(map(options.get, ("tls", "ca_file", "cert_file")))
-    secure = secure or any(map(_getenv, ("TLS_CA_FILE", "TLS_CERT_FILE")))
+    has_tls_options = any(map(options.get, ("tls", "ca_file", "cert_file", "key_file")))
+    secure = has_tls_options or any(map(getenv, ("TLS_CA_FILE", "TLS_CERT_FILE")))
     user, password, token = options.get("user"), options.get("password"), options.get("token")
     if token is not None and (user is not None or password is not None):
         raise ValueError("token cannot be combined with user or password.")
     found = []
     for number, text in enumerate(filter(None, texts), start=1):
         if text.startswith("unix:"):
+            if "@/" in text or "?" in text:  # as in redis-py; messages would reveal the password
+                raise ValueError(f"URL {number} is invalid: unix: must be followed only by a path")
             found.append("unix:" + text.removeprefix("unix:").removeprefix("//"))
             continue
         try:
@@ -99,7 +100,7 @@ def parse_urls(urls: str | Iterable[str] | None, options: Options) -> tuple[list
             valid = valid and address.isascii() and " " not in address
         except ValueError:
             valid = False
-        if not valid or parts.path.strip("/") or parts.query:
+        if not valid or parts.path.strip("/") or parts.query or parts.fragment:
             # The URL may contain a password.
             raise ValueError(f"URL {number} is invalid: expected a base URL such as {DEFAULT_URL}")
         if parts.password is not None and user is None and password is None:
@@ -107,42 +108,10 @@ def parse_urls(urls: str | Iterable[str] | None, options: Options) -> tuple[list
         found.append(f"{parts.scheme}://{address}")
     if not found:
         raise ValueError("At least one URL is required.")
-    return [*dict.fromkeys(found)], _authorization(user, password, token)
-
-
-def _authorization(user: str | None, password: str | None, token: str | None) -> bytes:
-    if token is not None:
-        if not token.isprintable():
-            raise ValueError("token must not contain control characters.")
-        return b"Bearer " + token.encode()
-    if password is None:
-        user, password = user or _getenv("USER"), _getenv("PASSWORD")
-        if password is None and (path := _getenv("PASSWORD_FILE")):
-            with open(path, "rb") as file:
-                lines = file.read().splitlines()
-            password = next((os.fsdecode(line) for line in lines if line.strip()), None)
-    if not user and not password:
-        return b""
-    credentials = f"{user or 'default'}:{password or ''}".encode("utf-8", "surrogateescape")
-    return b"Basic " + binascii.b2a_base64(credentials, newline=False)
-
-
-def tls_context(options: Options) -> ssl.SSLContext:
-    import ssl
-
-    if (context := options.get("tls")) is not None:
-        return context
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # like curl, accept a non-root CA
-    if ca_file := options.get("ca_file") or _getenv("TLS_CA_FILE"):
-        context.load_verify_locations(ca_file)
-    else:
-        context.set_default_verify_paths()
-    if crl_file := _getenv("TLS_CRL_FILE"):
-        context.verify_flags |= ssl.VERIFY_CRL_CHECK_CHAIN
-        context.load_verify_locations(crl_file)
-    if cert_file := options.get("cert_file"):
-        context.load_cert_chain(cert_file, options.get("key_file"))
-    elif cert_file := _getenv("TLS_CERT_FILE"):
-        context.load_cert_chain(cert_file, _getenv("TLS_KEY_FILE"))
-    return context
+    schemes = {url.partition(":")[0] for url in found}
+    if "http" in schemes and (has_tls_options or "https" in schemes):
+        raise InvalidRequest(
+            "An http:// URL cannot be combined with TLS options or an https:// URL, because it"
+            " would send credentials and data in plaintext. Use https://."
+        )
+    return [*dict.fromkeys(found)], {**options, "user": user, "password": password}

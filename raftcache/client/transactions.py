@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, Generic, TypeVar, overload
 
-from raftcache.client.dispatcher import Request, Retry
 from raftcache.client.drivers import back_off, is_from_signal_handler, run
 from raftcache.client.errors import Error, LockLost, WrongType
 from raftcache.client.locks import AsyncLock, Lock
@@ -24,6 +23,7 @@ from raftcache.client.operations import (
     to_base64,
 )
 from raftcache.client.options import Duration, integer, milliseconds
+from raftcache.client.request import Request, Retry
 
 V = TypeVar("V")
 T = TypeVar("T")

@@ -10,11 +10,13 @@ import binascii
 from collections import deque
 from typing import Any, Final, NamedTuple, Self, TypeAlias
 
+from raftcache.client.call import MAX_RETRY_INTERVAL_S
 from raftcache.client.connection import Connection
-from raftcache.client.dispatcher import ProcessState, Request, Retry
 from raftcache.client.drivers import run
 from raftcache.client.errors import InvalidRequest, Unavailable
 from raftcache.client.operations import Key, Operations, quote, to_bytes
+from raftcache.client.pool import ProcessState
+from raftcache.client.request import Request, Retry
 
 MAX_SILENCE_S: Final = 3.0
 """Time without an event after which a stream is abandoned. A node sends one every second."""
@@ -140,6 +142,7 @@ class _WatchBase:
         except Unavailable:
             if not self._cursor:
                 raise
+            await self._keys._driver.sleep(MAX_RETRY_INTERVAL_S)
         except RuntimeError:
             if not self._keys._dispatcher.closed:
                 raise

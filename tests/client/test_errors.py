@@ -15,8 +15,9 @@ import pytest
 import raftcache
 from raftcache import Client
 from raftcache.client.connection import Connection, Node
-from raftcache.client.dispatcher import Dispatcher, Request, Retry
+from raftcache.client.dispatcher import Dispatcher
 from raftcache.client.drivers import BLOCKING, run
+from raftcache.client.request import Request, Retry
 from raftcache.testing.cluster import Cluster
 from tests.support.cli.stub import Stub, StubFactory
 
@@ -135,7 +136,7 @@ def test_discovery_closes_idle_connections_to_removed_member(stub: StubFactory) 
     removed = Node("http://removed", b"", None, "own")
     dispatcher.nodes += (removed,)
     with socket.socket() as sock:
-        dispatcher.process().idle[removed.url] = [Connection(BLOCKING, removed, sock)]
+        dispatcher.process().idle[removed.url] = [Connection(removed, sock)]
         run(dispatcher.send(BLOCKING, Request(Retry.READ, b"GET", b"/healthz")))
         assert removed not in dispatcher.nodes
         assert sock.fileno() == -1
@@ -282,5 +283,8 @@ def test_cached_function_is_computed_while_cluster_is_unreachable(dead_url: str)
 def test_client_imports_neither_server_nor_slow_modules() -> None:
     code = "import raftcache, sys; raftcache.Client(); print(*sys.modules)"
     modules = subprocess.check_output([sys.executable, "-c", code], text=True).split()
-    assert {x.split(".")[1] for x in modules if x.startswith("raftcache.")} == {"client"}
+    assert {x.split(".")[1] for x in modules if x.startswith("raftcache.")} == {
+        "client",
+        "network_errors",
+    }
     assert not {"asyncio", "aiohttp", "ssl", "wsproto", "cachetools"} & set(modules)

@@ -19,7 +19,8 @@ import pytest
 import raftcache
 from raftcache import Client
 from raftcache.client import locks
-from raftcache.client.dispatcher import Dispatcher, Request
+from raftcache.client.dispatcher import Dispatcher
+from raftcache.client.request import Request
 from raftcache.testing.cluster import Cluster
 from tests.support.waiting import WAIT_TIMEOUT_S, wait_until
 

@@ -16,7 +16,7 @@ import redis
 from cachetools import LRUCache
 from pymemcache.client.base import Client as Memcached
 
-from raftcache import Client, Forbidden, Unavailable
+from raftcache import Client, Forbidden
 from raftcache.testing.ports import HOST, free_ports
 from raftcache.tools import http_client
 from tests.support.cli.runner import invoke, terminal
@@ -48,9 +48,9 @@ async def test_python_client_over_mutual_tls_and_unix_socket(secured: TlsCluster
         wait_until(lambda: client._keys._near.holder, "the WebSocket of the near cache")
     with Client(f"unix:{secured.strict.unix['http']}", **options) as client:
         assert client.get("greeting") == GREETING
-    with pytest.raises(Unavailable, match="requires a certificate"):
+    with pytest.raises(Forbidden, match="requires a certificate"):
         Client(secured.strict.url, **options).set("k", "v")
-    with pytest.raises(Unavailable, match="not signed by a trusted CA"):
+    with pytest.raises(Forbidden, match="not signed by a trusted CA"):
         Client(secured.other.url, password=PASSWORD).get("greeting")
     with pytest.raises(Forbidden):
         Client(secured.other.url, **options | {"password": "wrong"}).get("greeting")

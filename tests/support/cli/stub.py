@@ -20,11 +20,14 @@ class RecordedRequest(NamedTuple):
 class Stub:
     """An HTTP server that records requests and returns the same response to each.
 
-    With status 0, it closes the connection without responding.
+    With status 0, it closes the connection without responding. ``before_response`` may delay a
+    response. ``status`` and ``body`` may be changed.
     """
 
     def __init__(self, status: int = 200, body: bytes = b"", **headers: str) -> None:
         self.requests: list[RecordedRequest] = []
+        self.status, self.body = status, body
+        self.before_response: Callable[[str], object] = lambda target: None
         stub = self
 
         class Handler(BaseHTTPRequestHandler):
@@ -33,6 +36,8 @@ class Stub:
                 stub.requests.append(
                     RecordedRequest(self.command, self.path, dict(self.headers), content)
                 )
+                stub.before_response(self.path)
+                status, body = stub.status, stub.body
                 if status == 0:
                     self.close_connection = True
                     return

@@ -1,0 +1,372 @@
+"""The attempts of one request: failover, hedging and outages.
+
+An attempt is never abandoned before the deadline. The next one starts when the latest has failed,
+or when no data has moved for a while, and the first final response wins (hedged requests, in Dean
+and Barroso, "The Tail at Scale", 2013).
+
+A timeout does not show whether the request or the cluster is at fault. After half of its timeout, a
+call therefore *probes* every node with ``GET /healthz``. If the call then fails, and either no node
+has responded or one has reported a group as unavailable, an *outage* begins. Until a request
+succeeds again, calls send one attempt to each node that responds, and only probe the others. An
+attempt still has the whole timeout, so requests to available groups succeed. Unanswered probes are
+passed on to the next call, which notices a late response without a background thread.
+"""
+
+from __future__ import annotations
+
+import math
+from functools import partial
+from typing import Final
+
+from raftcache.client.connection import AttemptError, Connection, Node, Response, describe
+from raftcache.client.drivers import Driver, backoff_s
+from raftcache.client.errors import Error, Forbidden, Unavailable, Unreachable
+from raftcache.client.pool import Pool
+from raftcache.client.request import RejectedError, Request, Retry, get
+from raftcache.client.subtasks import Subtask, wait_for_any
+
+HEDGE_AFTER_S: Final = 1.0
+"""Silence after which another attempt starts, capped at 25% of the timeout."""
+HEDGE_GROWTH: Final = 3
+"""Factor by which further attempts wait longer, so that a slow cluster receives few duplicates."""
+MIN_BYTES_PER_S: Final = 1_000_000
+"""Assumed rate at which a body leaves the socket buffers, which looks like silence."""
+LARGE_BODY_BYTES: Final = 65_536
+"""Size from which an upload may outlast the node's default timeout."""
+MAX_RETRY_INTERVAL_S: Final = 0.2
+FIRST_CONTACT_ROUNDS: Final = 3
+"""Attempts per URL before a wrong configuration is reported. Each may reach another backend."""
+CHECK_AFTER_S: Final = 0.1
+"""Idle time after which a connection is checked before sending a non-retryable request."""
+PROBE_WAIT_S: Final = 0.2
+"""Silence after which a call stops waiting for its probes during an outage."""
+PROBE_INTERVAL_S: Final = 1.0
+"""Time after such a wait during which reads send no new probes to silent nodes."""
+
+
+class Call:
+    """One execution of ``request``, until its final response or its deadline."""
+
+    def __init__(self, pool: Pool, driver: Driver, request: Request) -> None:
+        self._pool, self._driver, self._request = pool, driver, request
+        self._process = pool._process
+        self._timeout = request.timeout or pool.timeout
+        self.started_at = request.sent_on.used_at if request.sent_on else driver.monotonic()
+        self.deadline = self.started_at + self._timeout + request.wait
+        self.last_start = self.deadline - request.wait - min(HEDGE_AFTER_S / 4, self._timeout / 10)
+        """A later attempt would only leave the request in doubt. Nodes also time out then."""
+        self._attempts: list[Subtask] = []
+        self._count = 0
+        self._latest: Subtask | None = None
+        self._progress_at, self._delay = self.started_at, 0.0
+        """The next attempt is due ``_delay`` after the last start, failure or transfer of data."""
+        self._probes: list[Subtask] = []
+        self._probed: set[Node] = set()
+        self._inherited: list[Subtask] = []
+        """Probes of earlier calls that this call does not wait for."""
+        self._failures: dict[Node, AttemptError] = {}
+        self._rejection = ""
+
+    async def run(self) -> tuple[Node, Response]:
+        """Return the final response and its sender, or raise ``Error``."""
+        driver = self._driver
+        try:
+            if self._process.probes and self._fails_fast:
+                await self._inherit_probes()
+            while (wake_at := self._schedule(driver.monotonic())) is not None:
+                running = self._attempts + self._probes
+                if result := self._step():
+                    return result
+                if len(running) > len(self._attempts) + len(self._probes):
+                    continue
+                if await wait_for_any(driver, running, wake_at - driver.monotonic()):
+                    self._progress_at = driver.monotonic()
+            await driver.sleep(0)  # a caller's retry loop must not starve other tasks
+            raise self._give_up()
+        finally:
+            for subtask in self._attempts + self._probes:
+                subtask.close()
+
+    # -- scheduling
+
+    @property
+    def _fails_fast(self) -> bool:
+        return self._pool.outage_since is not None and not self._request.is_essential
+
+    def _schedule(self, now: float) -> float | None:
+        """Start what is due. Return when more is due, or None if the call has failed."""
+        request = self._request
+        if request.sent_on is not None:
+            self._start(request.sent_on.node)
+            return now
+        can_retry = self._can_retry(now)
+        if not (can_retry or self._attempts):
+            return None
+        wake_at = min(self.deadline, self._schedule_probes(now))
+        if not can_retry:
+            return wake_at
+        if not self._candidates():
+            if self._attempts:
+                return wake_at
+            # A rare caller waits longer, or else a distant node could never respond in time.
+            idle_s = self.started_at - self._process.probed_at
+            until = self._progress_at + max(PROBE_WAIT_S, min(idle_s / 10, HEDGE_AFTER_S))
+            return min(wake_at, until) if self._awaits_probes and now < until else None
+        if now >= self._progress_at + self._delay:
+            if self._latest is not None:
+                self._pool.demote(self._latest.node)
+                self._process.idle.pop(self._latest.node.url, None)
+            self._progress_at = now
+            for node in self._candidates()[:1]:
+                self._start(node)
+        return min(wake_at, self._progress_at + self._delay)
+
+    def _can_retry(self, now: float) -> bool:
+        request, nodes = self._request, self._pool.nodes
+        is_due = now >= self._progress_at + self._delay
+        if self._pool.closed and not request.ignores_close and is_due:
+            if not request.in_doubt:
+                raise RuntimeError("The client is closed.")
+            self._rejection = "The client was closed."
+        if request.in_doubt and (self._rejection or request.retry is Retry.NEVER):
+            return False
+        if self._count >= FIRST_CONTACT_ROUNDS * len(nodes) and not request.in_doubt:
+            known = any(x.reached or not x.failure or x.failure.was_sent for x in nodes)
+            if not known or self._is_misconfigured():
+                return False
+        return now < self.last_start
+
+    def _candidates(self) -> tuple[Node, ...]:
+        """Return the nodes that may receive the next attempt, in order of preference."""
+        if not self._fails_fast:
+            return self._pool.nodes
+        tried = [node for node, failure in self._failures.items() if failure.problem]
+        return tuple(x for x in self._pool.nodes if not x.failure and x not in tried)
+
+    def _start(self, node: Node) -> None:
+        request = self._request
+        self._latest = Subtask(self._driver, node, self._attempt)
+        self._attempts.append(self._latest)
+        self._count += 1
+        surplus = max(0, len(self._attempts) - min(2, len(self._pool.nodes)))
+        self._delay = min(HEDGE_AFTER_S, self._timeout / 4) * HEDGE_GROWTH**surplus
+        if request.retry is not Retry.NEVER:
+            upload_s = len(request.body or b"") / MIN_BYTES_PER_S
+            self._delay += request.wait + min(upload_s, self._timeout / 2)
+
+    def _step(self) -> tuple[Node, Response] | None:
+        """Advance all attempts and probes, and return the first final response."""
+        request, pool = self._request, self._pool
+        for attempt in self._attempts[:]:
+            try:
+                if response := attempt.step():
+                    return attempt.node, response
+            except RejectedError as rejection:
+                self._attempts.remove(attempt)
+                self._rejection = str(rejection)
+            except AttemptError as failure:
+                self._attempts.remove(attempt)
+                self._record(attempt.node, failure)
+                if attempt is self._latest:
+                    pool.demote(attempt.node)
+                    self._latest, self._progress_at, self._delay = None, pool.monotonic(), 0
+                    if self._count >= len(pool.nodes) and not self._fails_fast:
+                        limit = min(MAX_RETRY_INTERVAL_S, self._timeout / 20)
+                        self._delay = backoff_s(self._driver, self._count, limit)
+            if request.retry is Retry.NEVER and request.in_doubt:
+                for unsent in [each for each in self._attempts if each is not attempt]:
+                    self._attempts.remove(unsent)
+                    unsent.close()
+                self._latest = attempt
+                break
+        for probe in self._probes[:]:
+            try:
+                if not probe.step():
+                    continue
+                probe.node.failure = None
+            except AttemptError as failure:
+                probe.node.failure = failure.detached()
+            self._probes.remove(probe)
+        return None
+
+    def _record(self, node: Node, failure: AttemptError) -> None:
+        failure = failure.detached()
+        if failure.is_timeout and self._driver.monotonic() >= self.deadline:
+            self._failures.setdefault(node, failure)  # an earlier failure is more informative
+        else:
+            self._failures[node] = failure
+            node.failure = None if failure.problem else failure
+
+    # -- outages
+
+    def _schedule_probes(self, now: float) -> float:
+        """Start the probes that are due, and return when more are due."""
+        nodes, served_at = self._pool.nodes, self._pool.served_at
+        probe_all_at = max(self.started_at + self._request.wait, served_at) + self._timeout / 2
+        if self._timeout < self._pool.timeout:
+            probe_all_at = math.inf
+        if now >= probe_all_at:
+            due, probe_all_at = list(nodes), math.inf
+        elif self._fails_fast:
+            is_recent = now < self._process.probed_at + PROBE_INTERVAL_S
+            skips_silent = is_recent and self._request.retry is Retry.READ
+            due = [x for x in nodes if (f := x.failure) and not (f.is_timeout and skips_silent)]
+        else:
+            return probe_all_at
+        for node in due:
+            if node not in self._probed:
+                self._probed.add(node)
+                self._pool.update_credentials(node)
+                probe = partial(_probe, deadline=self.deadline + self._pool.timeout)
+                self._probes.append(Subtask(self._driver, node, probe))
+        return probe_all_at
+
+    async def _inherit_probes(self) -> None:
+        for node in self._pool.nodes:
+            if (probe := self._process.probes.pop(node.url, None)) and node.failure:
+                self._probes.append(probe)
+        if not await wait_for_any(self._driver, self._probes, 0):
+            self._inherited = self._probes[:]
+
+    @property
+    def _awaits_probes(self) -> bool:
+        return any(probe not in self._inherited for probe in self._probes)
+
+    def _is_misconfigured(self) -> bool:
+        """Whether no node is usable, and TLS was rejected at a URL that the application gave."""
+        failures = [(node, node.failure) for node in self._pool.nodes]
+        return all(failure for _, failure in failures) and any(
+            failure and failure.is_tls_failure and not node.cluster_id for node, failure in failures
+        )
+
+    def _give_up(self) -> Error:
+        """Return the exception for the caller, and record what is known about the nodes."""
+        pool, request, now = self._pool, self._request, self._driver.monotonic()
+        if self._rejection and request.in_doubt:
+            return request.failure(self._rejection)
+        has_timed_out = now >= self.last_start
+        if self._awaits_probes:
+            self._process.probed_at = now
+        for probe in self._probes[:]:
+            if has_timed_out or probe.node.failure:
+                probe.node.failure = AttemptError("no response: timed out", is_timeout=True)
+                if self._process.probes.get(probe.node.url) is None:
+                    self._probes.remove(probe)
+                    self._process.probes[probe.node.url] = probe
+        down = {node: failure for node in pool.nodes if (failure := node.failure)}
+        failures = down | self._failures
+        reason = "\n".join(f"{node.url}: {failure}" for node, failure in failures.items())
+        if self._is_misconfigured():
+            return request.failure(reason, Forbidden)
+        if not failures:
+            return request.failure("Timed out before the request could be sent.")
+        if pool.discovery_error:
+            reason += f"\nOther members could not be discovered: {pool.discovery_error}"
+        connected = any(x.was_sent or x.is_tls_failure for x in failures.values())
+        is_down = len(down) == len(pool.nodes)
+        is_down |= any(failure.problem == "unavailable" for failure in failures.values())
+        is_conclusive = bool(self._probed) if has_timed_out else not connected
+        if is_down and is_conclusive and pool.served_at < now - 0.75 * self._timeout:
+            pool.begin_outage(reason)
+        return request.failure(reason, Unavailable if connected else Unreachable)
+
+    # -- attempts
+
+    async def _attempt(self, driver: Driver, node: Node) -> Response:
+        """Return a final response of ``node``, or raise ``AttemptError`` or ``RejectedError``."""
+        pool, request = self._pool, self._request
+        while True:
+            head, has_timeout = node.head, request.accepts_timeout
+            response = await self._exchange(driver, node)
+            time_us = response.accepted_time_us(is_batch=request.is_batch) if request.session else 0
+            pool.adjust_clock(node, response, time_us)
+            node.reached = True
+            if response.status == 401:
+                pool.update_credentials(node)
+            if response.status == 401 and node.head != head:
+                request.resolve_doubt()
+            elif has_timeout and response.rejects_timeout:
+                # The node's default timeout is at most its ``max_timeout``, and so is short enough.
+                request.resolve_doubt()
+                request.accepts_timeout = False
+            elif time_us and request.needs_new_date(response, time_us):
+                request.session, self._rejection = (pool.new_key(), time_us), ""
+                if driver.monotonic() >= self.last_start:
+                    raise AttemptError(
+                        "the date of the write was rejected", problem="time-rejected"
+                    )
+            else:
+                request.check_final(response)
+                return response
+
+    async def _exchange(self, driver: Driver, node: Node) -> Response:
+        """Send the request, unless the fast path has done so, and return the response."""
+        pool, request, deadline = self._pool, self._request, self.deadline
+        sent_on, request.sent_on = request.sent_on, None
+        connection = sent_on or await self._connection(driver, node)
+        is_complete = sent_on is not None
+        try:
+            if sent_on is None:
+                # The doubt also remains if the caller is interrupted from here on.
+                request.doubts += 1
+                data = request.encode(node, self._node_timeout())
+                try:
+                    await connection.send(driver, data, deadline)
+                    is_complete = True
+                except TimeoutError:
+                    raise
+                except OSError:
+                    pass  # the node may have rejected a large body and closed the connection
+            response = await connection.receive(driver, deadline, stream=request.is_stream)
+        except OSError as error:
+            connection.close()
+            self._process.idle.pop(node.url, None)  # the others have probably failed too
+            failure = describe(error, node, connected=True)
+            if not (is_complete and failure.was_sent):
+                request.resolve_doubt()
+            raise failure.detached() from None  # raising a local variable creates a cycle
+        except BaseException:
+            connection.close()
+            raise
+        if response.stream is None:
+            connection.reusable &= is_complete
+            pool.put_idle(self._process, connection)
+        return response
+
+    async def _connection(self, driver: Driver, node: Node) -> Connection:
+        """Return a connection. A request that cannot be repeated first checks for a frozen node."""
+        pool = self._pool
+        connection = await pool.take_connection(driver, node, self.deadline)
+        if (
+            self._request.retry is Retry.NEVER
+            and len(pool.nodes) > 1
+            and len(self._attempts) == 1  # otherwise, the cause of the silence may be latency
+            and driver.monotonic() - connection.used_at > CHECK_AFTER_S
+            and (connection.used_at or node.tls is None)  # a handshake is as good as a check
+        ):
+            await get(driver, connection, node, b"/healthz", self.deadline)
+            if not connection.reusable:
+                connection.close()
+                connection = await pool.connect(driver, node, self.deadline)
+        return connection
+
+    def _node_timeout(self) -> float:
+        """Return the ``timeout`` parameter, or 0 so that the node can use its C fast path."""
+        request = self._request
+        is_plain = request.retry is not Retry.NEVER and len(request.body or b"") < LARGE_BODY_BYTES
+        if is_plain and self._pool.is_healthy and not request.is_slow:
+            return 0.0
+        return max(0.001, self.last_start - self._driver.monotonic())
+
+
+async def _probe(driver: Driver, node: Node, deadline: float) -> Response:
+    """Return any response that is not a server error, or raise ``AttemptError``."""
+    try:
+        connection = await Connection.open(driver, node, deadline)
+    except OSError as error:
+        raise describe(error, node, connected=False) from None
+    response = await get(driver, connection, node.anonymous(), b"/healthz", deadline)
+    connection.close()
+    if response.status >= 500 and not response.error().problem:
+        raise AttemptError(str(response.error()))
+    return response

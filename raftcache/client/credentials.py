@@ -1,0 +1,88 @@
+"""The password and the TLS context of a client, which follow changes to their files."""
+
+from __future__ import annotations
+
+import binascii
+import os
+from typing import TYPE_CHECKING
+
+from raftcache.client.errors import log_warning
+from raftcache.client.options import Options, getenv
+
+if TYPE_CHECKING:
+    import ssl
+
+
+class Credentials:
+    """The value of the ``Authorization`` header and, if ``secure`` is set, the TLS context."""
+
+    def __init__(self, options: Options, *, secure: bool) -> None:
+        self._user, password = options.get("user"), options.get("password")
+        files: dict[str, str | os.PathLike[str] | None] = {}
+        if (token := options.get("token")) is not None:
+            if not token.isprintable():
+                raise ValueError("token must not contain control characters.")
+        elif password is None:
+            self._user, password = self._user or getenv("USER"), getenv("PASSWORD")
+            files["password"] = None if password else getenv("PASSWORD_FILE")
+        self.authorization = self._basic(password) if token is None else b"Bearer " + token.encode()
+        self.tls = options.get("tls")
+        self._creates_context = secure and self.tls is None
+        if self._creates_context:
+            files["ca"] = options.get("ca_file") or getenv("TLS_CA_FILE")
+            files["crl"] = getenv("TLS_CRL_FILE")
+            files["cert"], files["key"] = options.get("cert_file"), options.get("key_file")
+            if not files["cert"]:
+                files["cert"], files["key"] = getenv("TLS_CERT_FILE"), getenv("TLS_KEY_FILE")
+        self._files = {name: os.path.abspath(path) for name, path in files.items() if path}
+        self._loaded: object = None
+        self._reload_error = ""
+        self._load()
+
+    def reload(self) -> None:
+        """Load the files if they have changed. If that fails, keep the previous content."""
+        try:
+            self._load()
+            self._reload_error = ""
+        except OSError as error:
+            if self._reload_error != str(error):
+                self._reload_error = str(error)
+                log_warning("credentials reload failed: %s", error)
+
+    def _load(self) -> None:
+        state = [(x.st_ino, x.st_ctime_ns, x.st_size) for x in map(os.stat, self._files.values())]
+        if state == self._loaded:
+            return
+        if path := self._files.get("password"):
+            with open(path, "rb") as file:
+                lines = [line for line in file.read().splitlines() if line.strip()]
+            if lines:
+                self.authorization = self._basic(os.fsdecode(lines[0]))
+        if self._creates_context:
+            self.tls = self._create_context()
+        self._loaded = state
+
+    def _basic(self, password: str | None) -> bytes:
+        if not self._user and not password:
+            return b""
+        pair = f"{self._user or 'default'}:{password or ''}".encode("utf-8", "surrogateescape")
+        return b"Basic " + binascii.b2a_base64(pair, newline=False)
+
+    def _create_context(self) -> ssl.SSLContext:
+        import ssl
+
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # like curl, accept a non-root CA
+        try:
+            if path := self._files.get("ca"):
+                context.load_verify_locations(path)
+            else:
+                context.set_default_verify_paths()
+            if path := self._files.get("crl"):
+                context.verify_flags |= ssl.VERIFY_CRL_CHECK_CHAIN
+                context.load_verify_locations(path)
+            if path := self._files.get("cert"):
+                context.load_cert_chain(path, self._files.get("key"))
+        except OSError as error:
+            raise OSError(f"Cannot load {path} or its key: {error}") from None
+        return context

@@ -1,0 +1,229 @@
+"""The state that the requests of a client share: nodes, connections, keys and the outage.
+
+The module takes no locks, so a ``fork`` or a ``KeyboardInterrupt`` cannot leave one held. Threads
+share only lists and dicts, whose ``pop`` is atomic, and values that are replaced as a whole.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import os
+from collections.abc import Hashable, Iterable
+from typing import Any, Final
+
+from raftcache.client.connection import AttemptError, Connection, Node, Response, describe
+from raftcache.client.credentials import Credentials
+from raftcache.client.drivers import Driver
+from raftcache.client.errors import (
+    Error,
+    log_warning,
+)
+from raftcache.client.options import (
+    DEFAULT_MAX_CONNECTIONS,
+    DEFAULT_TIMEOUT_S,
+    Options,
+    integer,
+    parse_urls,
+    seconds,
+)
+from raftcache.client.request import MAX_CLOCK_ERROR_S, Request, get
+from raftcache.client.subtasks import Subtask
+
+MAX_IDLE_S: Final = 50.0
+"""Age at which an idle connection is discarded. Many load balancers drop it after 60 seconds."""
+DISCOVERY_INTERVAL_S: Final = 60.0
+MIN_DISCOVERY_INTERVAL_S: Final = 1.0
+
+
+class ProcessState:
+    """The state that a forked child must not share with its parent."""
+
+    def __init__(self) -> None:
+        self.pid = os.getpid()
+        self.idle: dict[str, list[Connection]] = {}
+        """Idle connections by URL."""
+        self.probes: dict[str, Subtask] = {}
+        """Unanswered probes by URL. A call removes those that it continues."""
+        self.probed_at = 0.0
+        """Time at which a call last stopped waiting for a probe."""
+        self.sessions: list[tuple[bytes, int]] = []
+        """Idempotency keys that no write is using, each with the date of its last write."""
+        self.computations: dict[Hashable, Any] = {}
+        """The ``get_or_compute`` calls in progress, by scope and key."""
+
+
+class Pool:
+    """The nodes, connections and idempotency keys of a client. All threads and loops share it."""
+
+    def __init__(self, urls: str | Iterable[str] | None, options: Options, driver: Driver) -> None:
+        if unknown := options.keys() - Options.__annotations__.keys():
+            raise TypeError(f"unexpected keyword argument {min(unknown)!r}")
+        self.background: Driver = driver
+        """The driver of work that must continue while the caller's event loop is blocked."""
+        self.monotonic = self.background.monotonic
+        self.timeout = seconds(options.get("timeout", DEFAULT_TIMEOUT_S), "timeout")
+        self.max_connections = integer(
+            options.get("max_connections", DEFAULT_MAX_CONNECTIONS), "max_connections", 1
+        )
+        seeds, options = parse_urls(urls, options)
+        self._credentials = Credentials(options, secure=any(x.startswith("https:") for x in seeds))
+        self.nodes = tuple(map(self._node, seeds))
+        """The nodes in the order in which they are tried."""
+        self.closed = False
+        self.outage_since: float | None = None
+        self.served_at = -math.inf
+        """Time of the last success that needed a quorum, apart from those on the fast path."""
+        self.discovery_error = ""
+        self.is_healthy = False
+        """Whether the last attempt received a final response.
+
+        If so, requests omit the ``timeout`` parameter, which a node's C fast path does not support.
+        Otherwise they include it, so that a node without a quorum reports in time that nothing was
+        applied.
+        """
+        self._epoch_s = self.background.time() - self.monotonic()
+        """The estimated cluster time at which the monotonic clock read 0."""
+        self._discovered_at = -DISCOVERY_INTERVAL_S
+        self._discover_at = 0.0 if options.get("discover", True) else float("inf")
+        self._process = ProcessState()
+
+    def take_session(self, process: ProcessState) -> tuple[bytes, int]:
+        """Return an idempotency key that no other write is using, and a date for a new write."""
+        now_us = max(0, int((self._epoch_s + self.monotonic()) * 1e6))
+        try:
+            key, last_us = process.sessions.pop()
+        except IndexError:
+            return self.new_key(), now_us
+        return key, max(now_us, last_us + 1)
+
+    def new_key(self) -> bytes:
+        return self.background.urandom(16).hex().encode()
+
+    def demote(self, node: Node) -> None:
+        """Record a failed or silent attempt at ``node``, and prefer all other nodes."""
+        node.failures += 1
+        self.is_healthy = False
+        if self._discover_at != float("inf"):
+            self._discover_at = self._discovered_at + MIN_DISCOVERY_INTERVAL_S
+        nodes = [each for each in self.nodes if each is not node]
+        if node.cluster_id and not node.reached:
+            # Behind a load balancer, no member may be reachable. Alternate with the seeds.
+            nodes.sort(key=lambda each: bool(each.cluster_id) and not each.reached)
+        self.nodes = (*nodes, node) if len(nodes) < len(self.nodes) else tuple(nodes)
+
+    def begin_outage(self, reason: str) -> None:
+        now, self.is_healthy = self.monotonic(), False
+        if self.outage_since is None:
+            self.outage_since = now
+            log_warning("cluster unavailable: %s", reason.replace("\n", "; "))
+
+    def _record_response(self, node: Node, request: Request, response: Response) -> None:
+        """Prefer ``node`` from now on, and end an outage if the response needed a quorum."""
+        node.failure = None
+        if not self.is_healthy:
+            self.nodes = tuple(sorted(self.nodes, key=lambda each: each is not node))
+        if request.needs_quorum and (response.is_success or response.status == 412):
+            self.served_at = self.monotonic()
+            since, self.outage_since = self.outage_since, None
+            self._process.probes.clear()
+            if since is not None:
+                log_warning("cluster available again after %.1f s", self.served_at - since)
+        self.is_healthy = self.outage_since is None
+
+    def adjust_clock(self, node: Node, response: Response, time_us: int) -> None:
+        """Learn the cluster time from a rejected date, or roughly from a node's first response."""
+        if time_us:
+            self._epoch_s = time_us / 1e6 - self.monotonic()
+        elif not node.reached and (date := response.date):
+            epoch_s = date - self.monotonic()
+            if abs(epoch_s - self._epoch_s) > MAX_CLOCK_ERROR_S:
+                self._epoch_s = epoch_s
+
+    async def connect(self, driver: Driver, node: Node, deadline: float) -> Connection:
+        """Connect to ``node``, or raise ``AttemptError``.
+
+        A discovered address is verified: in the client's network, it may lead to another cluster.
+        """
+        self.update_credentials(node)
+        try:
+            connection = await Connection.open(driver, node, deadline)
+            if node.cluster_id:
+                from hashlib import sha256
+
+                response = await get(driver, connection, node.anonymous(), b"/healthz", deadline)
+                digest = response.headers.get(b"raftcache-cluster-digest")
+                if digest != sha256(node.cluster_id.encode()).hexdigest().encode():
+                    connection.close()
+                    reason = str(response.error()) if response.status >= 400 else ""
+                    raise AttemptError(reason or "not a member of this cluster", was_sent=False)
+                if not connection.reusable:  # a node closes an unauthenticated connection
+                    connection.close()
+                    connection = await Connection.open(driver, node, deadline)
+        except OSError as error:
+            raise describe(error, node, connected=False) from None
+        return connection
+
+    def update_credentials(self, node: Node) -> None:
+        self._credentials.reload()
+        node.use(self._credentials.authorization, self._credentials.tls)
+
+    def _node(self, url: str, cluster_id: str = "") -> Node:
+        return Node(url, self._credentials.authorization, self._credentials.tls, cluster_id)
+
+    async def take_connection(self, driver: Driver, node: Node, deadline: float) -> Connection:
+        """Return an idle connection or a new one."""
+        idle = self._process.idle.get(node.url)
+        while idle:
+            try:
+                connection = idle.pop()
+            except IndexError:  # another thread took the last connection
+                break
+            if self.monotonic() - connection.used_at < MAX_IDLE_S and not connection.is_stale():
+                return connection
+            connection.close()
+        return await self.connect(driver, node, deadline)
+
+    def put_idle(self, process: ProcessState, connection: Connection) -> None:
+        idle = process.idle.setdefault(connection.node.url, [])
+        if connection.reusable and len(idle) < self.max_connections and not self.closed:
+            idle.append(connection)
+        else:
+            connection.close()
+
+    async def _discover(
+        self, driver: Driver, process: ProcessState, source: Node, deadline: float
+    ) -> None:
+        """Replace the discovered nodes with the members that ``source`` reports."""
+        now = self._discovered_at = self.monotonic()
+        self._discover_at = now + MIN_DISCOVERY_INTERVAL_S
+        try:
+            connection = await self.take_connection(driver, source, deadline)
+            response = await get(driver, connection, source, b"/v1/cluster", deadline)
+        except AttemptError:
+            return
+        self.put_idle(process, connection)
+        status: Any = None
+        with contextlib.suppress(Error):
+            status = response.json()
+        if not (isinstance(status, dict) and (cluster_id := status.get("cluster_id"))):
+            if response.status < 500:  # for example, the user lacks the permission
+                self._discover_at = now + 10 * DISCOVERY_INTERVAL_S
+                self.discovery_error = str(response.error()) if response.status == 403 else ""
+            return
+        self.discovery_error = ""
+        self._discover_at = now + DISCOVERY_INTERVAL_S
+        # The source comes last, because a seed probably reaches it under another name.
+        members = sorted(status["members"], key=lambda member: member["self"])
+        scheme = "http:" if source.tls is None else "https:"  # never downgrade to plaintext
+        urls = [member["url"] for member in members if member["url"].startswith(scheme)]
+        nodes = [
+            node
+            for node in self.nodes
+            if not node.cluster_id or (node.url in urls and node.cluster_id == cluster_id)
+        ]
+        known = {node.url for node in nodes}
+        added = [url for url in dict.fromkeys(urls) if url not in known]
+        self.nodes = (*nodes, *(self._node(x, cluster_id) for x in added))
+        for url in set(process.idle).difference(known, added):
+            process.idle.pop(url, None)  # closes the connections to a former member

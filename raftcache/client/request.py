@@ -1,0 +1,176 @@
+"""Requests, and what a response proves about their outcome.
+
+A write keeps its idempotency key and its date across attempts. An attempt is *in doubt* from when
+it is sent until its own response proves that it was not applied. Attempts may overlap. While any
+other one is in doubt, a write can end only with its recorded result or with ``OutcomeUnknown``.
+Otherwise, a rejected date is replaced.
+"""
+
+from __future__ import annotations
+
+import enum
+from typing import Final
+
+from raftcache.client.connection import AttemptError, Connection, Node, Response, describe
+from raftcache.client.drivers import Driver
+from raftcache.client.errors import CommandFailed, Error, NotApplied, OutcomeUnknown, Unavailable
+
+MAX_NODE_TIMEOUT_S: Final = 60.0
+"""Maximum ``timeout`` parameter that the client sends, the nodes' default ``max_timeout``."""
+MAX_CLOCK_ERROR_S: Final = 2.0
+"""Deviation from the cluster time above which the local wall clock is ignored."""
+_RETRY_STATUSES: Final = (408, 429, 500, 502, 503, 504)
+_STATUSES_OF_ANY_ATTEMPT: Final = (404, 409, 412)
+"""Final even after an attempt in doubt: every attempt receives them, or they are stored results."""
+_STATUSES_OF_ONE_ATTEMPT: Final = (400, 413, 507)
+"""Statuses of a batch operation that do not show whether an earlier attempt was applied.
+
+Limits may differ between nodes, and free memory changes over time.
+"""
+
+
+class RejectedError(Exception):
+    """Further attempts are futile, but one that is in doubt may still return the result."""
+
+
+class Retry(enum.Enum):
+    """How a request may be repeated after an attempt whose outcome is unknown."""
+
+    READ = enum.auto()
+    """A read, which can always be repeated and never has an unknown outcome."""
+    WITH_KEY = enum.auto()
+    """A write that can be repeated with the same idempotency key."""
+    REPEATABLE = enum.auto()
+    """A write that can always be repeated, because applying it twice is harmless."""
+    NEVER = enum.auto()
+
+
+class Request:
+    """An HTTP request, and the state that its attempts share. Header lines end with CRLF."""
+
+    timeout: float | None = None
+    """Timeout in seconds for all attempts together, if it differs from the client's timeout."""
+    wait = 0.0
+    """Seconds for which the node may intentionally delay the response, as in a blocking read."""
+    accepts_timeout = True
+    """Whether the request may include the ``timeout`` parameter."""
+    is_slow = False
+    """Whether the node may use its whole timeout, so that every attempt must pass one."""
+    needs_quorum = True
+    """Whether a success shows that an outage has ended."""
+    is_stream = False
+    """Whether the caller reads the body from ``Response.stream``."""
+    is_batch = False
+    """Whether the response reports failures per operation."""
+    ignores_close = False
+    """Whether the request is sent even if the client is closed."""
+    is_essential = False
+    """Whether the request needs no slot, and uses its whole timeout even in a known outage."""
+    doubts = 0
+    """Number of attempts that were sent and may have been executed."""
+    is_repeated = False
+    """Whether another attempt was in doubt when the last response arrived."""
+    sent_on: Connection | None = None
+    """The connection on which the fast path sent the first attempt, at its ``used_at``."""
+    session: tuple[bytes, int] | None = None
+    """The idempotency key and the date in microseconds."""
+    response: Response | None = None
+    """The final response to a write, which a repeated ``Dispatcher.send`` returns."""
+
+    def __init__(
+        self,
+        retry: Retry,
+        method: bytes,
+        target: bytes,
+        headers: bytes = b"",
+        body: bytes | None = None,
+    ) -> None:
+        self.retry, self.method, self.target = retry, method, target
+        self.headers, self.body = headers, body
+
+    def encode(self, node: Node, node_timeout: float = 0.0) -> bytes:
+        """Encode the request, with a nonzero ``node_timeout`` as its ``timeout`` parameter."""
+        target, headers, body = self.target, self.headers, self.body
+        if node_timeout and self.accepts_timeout:
+            timeout_ms = max(1, int(min(node_timeout, MAX_NODE_TIMEOUT_S) * 1000))
+            target += b"%btimeout=%dms" % (b"&" if b"?" in target else b"?", timeout_ms)
+        if self.session is not None:
+            headers += b"Idempotency-Key: %b\r\nIdempotency-Time: %d\r\n" % self.session
+        if body is not None:
+            headers += b"Content-Length: %d\r\n" % len(body)
+        parts = self.method, target, node.head, headers, body or b""
+        return b"%b %b HTTP/1.1\r\n%b%b\r\n%b" % parts
+
+    @property
+    def in_doubt(self) -> bool:
+        return self.doubts > 0 and self.retry is not Retry.READ
+
+    def resolve_doubt(self) -> None:
+        """Record that one attempt was not applied."""
+        self.doubts -= 1
+
+    def failure(self, reason: str, kind: type[NotApplied] = Unavailable) -> Error:
+        """Return the exception to raise after all attempts have failed."""
+        if self.in_doubt:
+            return OutcomeUnknown(f"{reason}\nThe write may or may not have been applied.")
+        return kind(reason)
+
+    def needs_new_date(self, response: Response, time_us: int) -> bool:
+        """Handle a rejected date. Return False if the only attempt has executed part of a batch."""
+        assert self.session is not None
+        is_repeated, results = self.doubts > 1, response.json().get("results", ())
+        if all("time_us" in each or each["code"] == 503 for each in results):
+            self.resolve_doubt()
+        if not is_repeated:
+            return not self.in_doubt
+        ahead_s = (self.session[1] - time_us) / 1e6
+        if 0 < ahead_s <= MAX_CLOCK_ERROR_S:
+            raise AttemptError("the write is dated in the future", problem="time-rejected")
+        raise RejectedError(
+            f"A retry was rejected: its date differs from the cluster time by {ahead_s:+.1f} s."
+            " The local clock is wrong, or the cluster no longer has records of this age."
+        )
+
+    def check_final(self, response: Response) -> None:
+        """Raise ``AttemptError`` or ``RejectedError`` unless ``response`` ends the request."""
+        status = response.status
+        self.is_repeated = self.in_doubt and self.doubts > 1
+        if status == 200 and self.is_batch:
+            self._check_batch(response)
+        if response.is_success:
+            return
+        error = response.error()
+        if isinstance(error, NotApplied):
+            self.resolve_doubt()
+        if status in _RETRY_STATUSES or (status >= 500 and not error.problem):
+            raise AttemptError(str(error), problem=error.problem)
+        is_result = status in _STATUSES_OF_ANY_ATTEMPT or isinstance(error, CommandFailed)
+        if self.is_repeated and not (is_result and error.problem):
+            raise RejectedError(f"A retry was rejected: {error}")
+
+    def _check_batch(self, response: Response) -> None:
+        results = response.json()["results"]
+        if all(each["code"] in (424, 503, *_STATUSES_OF_ONE_ATTEMPT) for each in results):
+            self.resolve_doubt()
+        for each in results if self.is_repeated else ():
+            if each["code"] in _STATUSES_OF_ONE_ATTEMPT:
+                raise RejectedError(f"A retry was rejected: {each.get('detail', '')}")
+        for each in results:
+            if each["code"] in _RETRY_STATUSES:
+                if each["status"] == "result_discarded":
+                    raise RejectedError(each["detail"])
+                raise AttemptError(each.get("detail", each["status"]), problem=each["status"])
+
+
+async def get(
+    driver: Driver, connection: Connection, node: Node, target: bytes, deadline: float
+) -> Response:
+    """Send one ``GET`` with the credentials of ``node``, or raise ``AttemptError``."""
+    try:
+        await connection.send(driver, Request(Retry.READ, b"GET", target).encode(node), deadline)
+        return await connection.receive(driver, deadline)
+    except BaseException as error:
+        connection.close()
+        if isinstance(error, OSError):
+            raise describe(error, connection.node, connected=True) from None
+        raise

@@ -1,0 +1,178 @@
+"""Tests of overlapping attempts and of outages, against stub servers."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import threading
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import pytest
+
+from raftcache import Client, Forbidden, OutcomeUnknown, Unavailable
+from raftcache.client import call
+from tests.support.cli.stub import Stub, StubFactory
+from tests.support.waiting import WAIT_TIMEOUT_S, wait_until
+
+pytestmark = pytest.mark.integration
+Invoke = Callable[..., Any]
+
+
+@pytest.fixture(autouse=True)
+def early_hedging(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(call, "HEDGE_AFTER_S", 0.05)
+
+
+@pytest.fixture(params=["blocking", "asyncio"])
+def invoke(request: pytest.FixtureRequest) -> Invoke:
+    """Return a function that calls a client's method, under asyncio in a new loop each time."""
+    if request.param == "blocking":
+        return lambda client, name, *args: getattr(client, name)(*args)
+    return lambda client, name, *args: asyncio.run(getattr(client.aio, name)(*args))
+
+
+@pytest.fixture
+def thawed() -> Iterator[threading.Event]:
+    yield (event := threading.Event())
+    event.set()
+
+
+@pytest.fixture
+def frozen(stub: StubFactory, thawed: threading.Event) -> Stub:
+    node = stub(200, b"v", ETag='"1"')
+    node.before_response = lambda _: thawed.wait()
+    return node
+
+
+def problem(kind: str, **fields: object) -> bytes:
+    return json.dumps({"type": f"urn:raftcache:problem:{kind}", "detail": kind, **fields}).encode()
+
+
+def connect(*nodes: Stub, timeout: float = WAIT_TIMEOUT_S) -> Client:
+    return Client([node.url for node in nodes], discover=False, timeout=timeout)
+
+
+def attempts(node: Stub, key: str = "") -> list[dict[str, str]]:
+    return [each.headers for each in node.requests if each.target.startswith(f"/v1/keys/{key}")]
+
+
+def delay_until_hedged(slow: Stub, other: Stub) -> None:
+    slow.before_response = lambda _: wait_until(lambda: other.requests, "the second attempt")
+
+
+def events(caplog: pytest.LogCaptureFixture) -> list[str]:
+    own = [x.getMessage() for x in caplog.records if x.thread == threading.get_ident()]
+    return [message.split()[1].rstrip(":") for message in own]
+
+
+def test_slow_response_is_used_after_another_attempt_has_started(
+    stub: StubFactory, frozen: Stub, invoke: Invoke
+) -> None:
+    slow, first = stub(200, ETag='"7"'), iter([True])
+
+    def respond_only_to_first_attempt(target: str) -> None:
+        if not next(first, False):
+            frozen.before_response(target)
+        wait_until(lambda: frozen.requests, "the second attempt")
+
+    slow.before_response = respond_only_to_first_attempt
+    assert invoke(connect(slow, frozen), "set", "k", "v") == 7
+    sent = attempts(slow) + attempts(frozen)
+    assert len({(x["Idempotency-Key"], x["Idempotency-Time"]) for x in sent}) == 1
+
+
+def test_frozen_backend_of_only_url_is_bypassed(frozen: Stub, thawed: threading.Event) -> None:
+    first = iter([True])
+    frozen.before_response = lambda _: next(first, False) and thawed.wait()
+    assert connect(frozen).get("k") == b"v"
+
+
+@pytest.mark.parametrize(
+    ("status", "body"),
+    [(403, problem("forbidden")), (409, problem("idempotency-time-rejected", time_us=2**60))],
+    ids=["permission", "date"],
+)
+def test_rejection_of_first_attempt_leaves_second_in_doubt(
+    stub: StubFactory, frozen: Stub, status: int, body: bytes
+) -> None:
+    delay_until_hedged(slow := stub(status, body), frozen)
+    with pytest.raises(OutcomeUnknown):
+        connect(slow, frozen, timeout=0.7).set("k", "v")
+    assert len({each["Idempotency-Time"] for each in attempts(slow)}) == 1
+
+
+def test_rejection_of_all_overlapping_attempts_is_not_applied(stub: StubFactory) -> None:
+    slow, other = (stub(403, problem("forbidden")) for _ in range(2))
+    delay_until_hedged(slow, other)
+    with pytest.raises(Forbidden):
+        connect(slow, other).set("k", "v")
+
+
+def test_command_is_sent_once_if_a_node_resumes(
+    stub: StubFactory, frozen: Stub, thawed: threading.Event
+) -> None:
+    other = stub(200, b'{"result": 1}')
+    frozen.body = other.body
+    other.before_response = lambda _: (thawed.set(), threading.Event().wait(0.2))
+    assert connect(frozen, other).command("INCR", "k") == 1
+    assert [each.method for each in frozen.requests + other.requests].count("POST") == 1
+
+
+@pytest.mark.parametrize("fault", ["silence", "disconnect", "proxy", "quorum"])
+def test_outage_ends_retries_until_recovery_and_is_logged_once(
+    frozen: Stub,
+    thawed: threading.Event,
+    invoke: Invoke,
+    fault: str,
+    caplog: pytest.LogCaptureFixture,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    client, cause = connect(frozen, timeout=0.4), "timed out"
+    if fault != "silence":
+        thawed.set()
+        frozen.status, frozen.body, cause = {
+            "disconnect": (0, b"", "closed"),
+            "proxy": (502, b"<html>", "502 from a proxy"),
+            "quorum": (503, problem("unavailable"), "unavailable"),
+        }[fault]
+        monkeypatch.setattr(call, "PROBE_WAIT_S", WAIT_TIMEOUT_S)
+
+    def is_outage_known() -> bool:
+        with contextlib.suppress(Unavailable):
+            invoke(client, "get", "first")
+        return bool(events(caplog))
+
+    wait_until(is_outage_known, "the outage")
+    client._keys._dispatcher.timeout = 3600  # a call that does not fail early now hangs
+    for arguments in ("set", "k", "v"), ("get", "k"):
+        with pytest.raises(Unavailable, match=cause):
+            invoke(client, *arguments)
+    assert len(attempts(frozen, "k")) == (2 if fault == "quorum" else 0)
+    monkeypatch.setattr(call, "PROBE_WAIT_S", WAIT_TIMEOUT_S)
+    frozen.status, frozen.body = 200, b"v"
+    thawed.set()
+    assert invoke(client, "delete", "k")
+    assert invoke(client, "get", "k") == b"v"
+    assert events(caplog) == ["unavailable", "available"]
+
+
+def test_timeout_of_one_request_is_not_an_outage(
+    frozen: Stub, thawed: threading.Event, caplog: pytest.LogCaptureFixture
+) -> None:
+    with pytest.raises((OutcomeUnknown, Unavailable)):
+        connect(frozen).command("PING", timeout=0.1)
+    frozen.before_response = lambda target: "slow" in target and thawed.wait()
+    with pytest.raises(Unavailable):
+        connect(frozen, timeout=1.5).get("slow")
+    assert not events(caplog)
+
+
+def test_lock_is_released_during_outage(stub: StubFactory) -> None:
+    node = stub(200, ETag='"1"', **{"Raftcache-Fencing-Token": "1"})
+    with (client := connect(node, timeout=0.7)).lock("l", ttl=3600):
+        node.status = 502
+        with pytest.raises(Unavailable):
+            client.get("k")
+    assert any(each.method != "GET" and each.method != "PUT" for each in node.requests)
