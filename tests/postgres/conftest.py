@@ -1,22 +1,29 @@
-"""Real PostgreSQL servers, shared by the tests of this directory."""
+"""Real PostgreSQL servers and a cluster, shared by the tests of this directory."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import contextlib
+from collections.abc import AsyncIterator, Iterator
 from urllib.parse import urlsplit
 
+import psycopg
 import pytest
 
 from jepsen_like.database import postgres
 from jepsen_like.database.programs import command, run
+from raftcache.testing.cluster import Cluster
 from raftcache.testing.ports import HOST, free_ports
+from tests.support.postgres import SCHEMA, Row
+from tests.support.processes.secure import secure_cluster
 
-SETTINGS = {"fsync": "off", "max_prepared_transactions": 4}
+SETTINGS = {"fsync": "off", "lock_timeout": "60s", "max_prepared_transactions": 4}
 
 
 @pytest.fixture(scope="package")
 def database_url() -> Iterator[str]:
     with postgres.postgres(**SETTINGS) as url:
+        with psycopg.connect(url) as connection:
+            connection.execute(SCHEMA)
         yield url
 
 
@@ -54,3 +61,16 @@ def pgbouncer_url(database_url: str) -> Iterator[str]:
         )
         with postgres.serve([*command("pgbouncer", "pgbouncer"), str(configuration)], port) as url:
             yield url
+
+
+@pytest.fixture(scope="module")
+def secure() -> Iterator[Cluster]:
+    with secure_cluster(groups=2, near_cache_prefixes="near:") as cluster:
+        yield cluster
+
+
+@pytest.fixture
+async def row(secure: Cluster, database_url: str) -> AsyncIterator[Row]:
+    secure.heal()
+    async with contextlib.AsyncExitStack() as stack:
+        yield Row(secure, database_url, stack)
