@@ -13,7 +13,7 @@ from typing import Final
 
 import psycopg
 
-from jepsen_like.database import shop
+from examples import shop
 from jepsen_like.database.postgres import postgres
 from jepsen_like.database.programs import ProgramError
 from jepsen_like.database.workers import PRODUCTS, READERS, WRITERS, Application

@@ -22,7 +22,7 @@ import psycopg
 from cachetools import LRUCache
 
 import raftcache
-from jepsen_like.database.shop import PAGE, PRICE, RAISE_PRICE, Shop
+from examples.shop import PAGE, PRICE, RAISE_PRICE, Shop
 
 READERS: Final = 4
 WRITERS: Final = 2

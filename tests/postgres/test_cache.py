@@ -170,7 +170,7 @@ async def test_canceled_invalidation_prevents_commit(row: Row, driver: str) -> N
 
 @pytest.mark.parametrize("policy", ["allkeys-lru", "noeviction"])
 async def test_full_cache_returns_no_stale_row(row: Row, policy: str) -> None:
-    with secure_cluster(nodes=1, groups=1, max_memory="1mb", eviction_policy=policy) as row.cluster:
+    with secure_cluster(nodes=1, groups=1, max_memory="1mb", policy=policy) as row.cluster:
         reader, writer = await row.session(), await row.session()
         names = map(str, itertools.count())
 
