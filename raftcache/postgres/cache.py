@@ -135,7 +135,8 @@ class _Protocol(Generic[V]):
                 return self._values._decode(await query())
             stored_as += TAG_SUFFIX + hashlib.sha256(generations).hexdigest()[:32].encode()
         fill = functools.partial(_fill, database, name, query)
-        return self._values._decode(await self._get_or_fill(stored_as, fill, ttl))
+        data = await self._get_or_fill(stored_as, fill, ttl)
+        return self._values._decode(await query() if data is None else data)
 
     async def _generations(
         self, database: Database, names: list[bytes], ttl: Duration | None
@@ -155,7 +156,7 @@ class _Protocol(Generic[V]):
 
     def _get_or_fill(
         self, name: bytes, fill: Callable[[], Any], ttl: Duration | None
-    ) -> Awaitable[bytes]:
+    ) -> Awaitable[bytes | None]:
         return self._raw.get_or_compute(name, lambda: self._driver.expose(fill()), ttl=ttl)
 
 
@@ -164,12 +165,12 @@ async def _may_store(database: Database, name: bytes) -> bool:
 
 
 async def _new_generation(database: Database, name: bytes) -> object:
-    return os.urandom(16).hex() if await _may_store(database, name) else Uncached(b"")
+    return os.urandom(16).hex() if await _may_store(database, name) else Uncached(None)
 
 
 async def _fill(database: Database, name: bytes, query: Callable[[], Awaitable[bytes]]) -> object:
     if not await _may_store(database, name):
-        return Uncached(await query())
+        return Uncached(None)  # release the lease before the query, so that no reader waits for it
     data = await query()
     if database.in_transaction() and await database.scalar(TRANSACTION_ID) is not None:
         return Uncached(data)  # the query itself has written

@@ -25,7 +25,9 @@ class Database(abc.ABC):
 
 class _Psycopg(Database):
     def in_transaction(self) -> bool:
-        return bool(self.connection.info.transaction_status)  # PQTRANS_IDLE is 0
+        # A pipeline is an implicit transaction, which the transaction status does not show.
+        info = self.connection.info
+        return bool(info.transaction_status or info.pipeline_status)  # 0 is idle, and off
 
     async def scalar(self, statement: str) -> Any:
         cursor = self.connection.cursor(row_factory=lambda _: tuple)

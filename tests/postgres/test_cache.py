@@ -13,6 +13,7 @@ import sqlalchemy
 from sqlalchemy import orm
 
 import raftcache
+from raftcache.client.caching import DEFAULT_LEASE_MS
 from raftcache.client.drivers import run
 from raftcache.postgres import AsyncPostgresCache, InvalidationFailed, PostgresCache
 from tests.support.postgres import DRIVERS, Row, Session, resolve
@@ -67,9 +68,11 @@ async def test_shared_client_does_not_share_unstored_result(row: Row, commits: b
 
 
 async def test_read_that_cannot_store_does_not_delay_fill(row: Row) -> None:
+    row.driver = "psycopg-async"
     reader, report = await row.session(), await row.session()
     await report.execute("SET TRANSACTION ISOLATION LEVEL SERIALIZABLE")
-    await report.read(after_query=reader.read_until_hit)
+    async with asyncio.timeout(DEFAULT_LEASE_MS / 1000 / 2):
+        await report.read(after_query=reader.read_until_hit)
     assert reader.loads == 1
 
 
