@@ -43,7 +43,7 @@ endif
 endif
 
 .DEFAULT_GOAL := help
-.PHONY: help demo test test-compat test-integration test-e2e test-nightly sim mutants lint format bench wheel dist docs docs-serve clean
+.PHONY: help demo demo-database test test-compat test-integration test-e2e test-nightly sim mutants lint format bench wheel dist docs docs-serve clean
 
 help: ## List the available targets
 	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / { printf "  make %-17s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -56,6 +56,9 @@ demo: $(VENV)/installed ## Start a local three-node cluster (Ctrl-C to stop)
 	@if [ -t 0 ]; then set -m; fi; $(BIN)/raftcache demo $(DEMO_FLAGS) || { status=$$?; \
 	    [ $$status -gt 2 ] || echo 'To pass options through make, use DEMO_FLAGS, as in: make demo DEMO_FLAGS="--port 0"'; \
 	    exit $$status; }
+
+demo-database: $(VENV)/installed $(VENV)/psycopg ## Cache PostgreSQL under crashes, and count the stale reads (1 minute)
+	@$(BIN)/python -m jepsen_like.database $(DEMO_FLAGS)
 
 test: $(VENV)/installed-dev ## Run the default tests (about 4 minutes)
 	@$(call pytest,not (compat or slow or integration or e2e or nightly))
@@ -182,6 +185,11 @@ $(VENV)/installed-dev: pyproject.toml setup.py $(NATIVE) | $(VENV)/bin/python
 	@echo 'Installing raftcache and its development dependencies into $(VENV) ...'
 	@$(call install,'.[dev]')
 	@touch $(VENV)/installed $@
+
+$(VENV)/psycopg: | $(VENV)/installed
+	@echo 'Installing psycopg into $(VENV) ...'
+	@$(call quietly,$(BIN)/python -m pip install 'psycopg[binary]>=3.2')
+	@touch $@
 
 $(RELEASE)/installed: pyproject.toml | $(VENV)/bin/python
 	@echo 'Installing the packaging tools into $(RELEASE) ...'
