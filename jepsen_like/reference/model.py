@@ -91,6 +91,7 @@ from raftcache.cache.ops import (
     QueryVote,
     RaiseVersion,
     RandomKey,
+    ReleaseRefreshLease,
     Restore,
     Result,
     RevokeRefreshLeases,
@@ -557,7 +558,7 @@ class ReferenceModel(SessionModel):
         version = 0 if entry is None else entry.version
         expired = not version and self.absent_since(op.key) == op.version
         if self._lease_token(op.key) is not None or not (op.version == version or expired):
-            return Result(Status.PRECONDITION_FAILED)
+            return Result(Status.PRECONDITION_FAILED, number=self._lease_token(op.key) or 0)
         self.version += 1
         self.refresh_leases[op.key] = RefreshLease(self.time_ms + op.ttl_ms, self.version)
         return Result(Status.CREATED, number=self.version)
@@ -658,6 +659,10 @@ class ReferenceModel(SessionModel):
                 for key in [*self.refresh_leases]:
                     if key.startswith(op.prefix) and not database_of(key):
                         del self.refresh_leases[key]
+                return Result(Status.OK)
+            case ReleaseRefreshLease():
+                if op.token in (0, self._lease_token(op.key)):
+                    self.refresh_leases.pop(op.key, None)
                 return Result(Status.OK)
             case TakeRefreshLease():
                 return self._take_lease(op)

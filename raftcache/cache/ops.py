@@ -278,13 +278,20 @@ class TakeRefreshLease(msgspec.Struct, array_like=True, frozen=True, gc=False, t
 
     ``version`` is the version of the entry that the client read, or 0 if the key was missing. If
     the lease is granted, the result is ``CREATED``, and its ``number`` is the token for
-    ``Match.REFRESH_LEASE``. See ``cache.keyspace.refresh_leases``.
+    ``Match.REFRESH_LEASE``. Otherwise, ``number`` is the token of the current lease, if any.
     """
 
     key: bytes
     version: int
     ttl_ms: int
     """Duration of the lease."""
+
+
+class ReleaseRefreshLease(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=91):
+    """End the refresh lease on a key if it has ``token``, or in any case if ``token`` is 0."""
+
+    key: bytes
+    token: int
 
 
 class RevokeRefreshLeases(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=38):
@@ -870,6 +877,7 @@ Write = (
     | RaiseVersion
     | ConfigOverride
     | TakeRefreshLease
+    | ReleaseRefreshLease
     | RevokeRefreshLeases
     | Atomic
     | Packed

@@ -45,10 +45,10 @@ LIST_PATH: Final = "/v1/keys"
 class ModelRequest:
     """A single-key request, a batch or a request on a key prefix.
 
-    ``method`` is an HTTP method or one of these pseudo-methods: ``INCR`` and ``EXPIRE`` for a
-    ``POST`` with that action, ``BATCH`` for a batch, and ``CHECK`` for that operation of a batch.
-    ``LIST``, ``LIST_VALUES`` and ``DELETE_PREFIX`` list, read and delete all keys with the prefix
-    ``key``.
+    ``method`` is an HTTP method or one of these pseudo-methods: ``INCR``, ``EXPIRE`` and
+    ``RELEASE`` for a ``POST`` with that action, ``BATCH`` for a batch, and ``CHECK`` for that
+    operation of a batch. ``LIST``, ``LIST_VALUES`` and ``DELETE_PREFIX`` list, read and delete all
+    keys with the prefix ``key``.
     """
 
     method: str
@@ -78,6 +78,9 @@ def check_response(state: KeyspaceState, request: ModelRequest, actual: Response
         candidates = [key for key in state.keys if key.startswith(request.key.encode())]
         live_keys = {key.decode() for key in candidates if state.lookup(key) is not None}
         return actual.status == 200 and set(json.loads(actual.body)["keys"]) == live_keys
+    if request.method == "RELEASE":
+        state.recache_leases.pop(state.qualify(request.key.encode()), None)
+        return actual.status == 204
     if request.method == "LIST_VALUES":
         return actual.status == 200 and _check_entries(state, request, json.loads(actual.body))
     if request.method == "DELETE_PREFIX":

@@ -204,7 +204,7 @@ class HttpTester(Tester):
         if rng.random() < 0.7:
             token = state.recache_tokens.get(state.qualify(key.encode()))
             await self._send_and_check(replace(put, recache_token=token))
-        for request in (delete, read):
+        for request in (delete, read, ModelRequest("RELEASE", key), read):
             await self._send_and_check(request)
 
     async def _exercise_lock(self) -> None:
@@ -508,7 +508,7 @@ def _encode(request: ModelRequest) -> EncodedRequest:
         query["ttl"] = f"{request.ttl_ms}ms"
     if method == "INCR":
         query["by"] = str(request.by)
-    if method in ("INCR", "EXPIRE"):
+    if method in ("INCR", "EXPIRE", "RELEASE"):
         target, method = f"{target}/{method.lower()}", "POST"
     options = "&".join(f"{name}={value}" for name, value in query.items())
     return method, f"{target}?{options}" if options else target, body, lines

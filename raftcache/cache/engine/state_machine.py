@@ -76,6 +76,7 @@ from raftcache.cache.ops import (
     RaiseVersion,
     RandomKey,
     ReadUnchanged,
+    ReleaseRefreshLease,
     Result,
     RevokeRefreshLeases,
     Stage,
@@ -503,6 +504,9 @@ class Machine:
                 return self._execute_idempotent(op)
             case TakeRefreshLease():
                 return self.cache.refresh_leases.acquire(self.cache.table, op)
+            case ReleaseRefreshLease():
+                self.cache.refresh_leases.release(op.key, op.token, self.cache.time_ms)
+                return Result(Status.OK)
             case RevokeRefreshLeases():
                 self.cache.add_work(LEASE_WORK * len(self.cache.refresh_leases.table))
                 self.cache.refresh_leases.revoke_prefix(op.prefix)

@@ -22,6 +22,7 @@ from raftcache.cache.ops import (
     QueryVote,
     RaiseVersion,
     Read,
+    ReleaseRefreshLease,
     RevokeRefreshLeases,
     Stage,
     TakeRefreshLease,
@@ -37,7 +38,8 @@ _CHANGE_NO_KEY: Final = frozenset(
     (
         *Read.__args__,
         *(Configure, ConfigOverride, RaiseVersion, WriteUsers),
-        *(TakeRefreshLease, RevokeRefreshLeases, Stage, QueryVote, Forget, Fence),
+        *(TakeRefreshLease, ReleaseRefreshLease, RevokeRefreshLeases),
+        *(Stage, QueryVote, Forget, Fence),
         Decide,  # the changes count as those of the ``Prepare``, which locks their keys
     )
 )

@@ -58,8 +58,9 @@ class RefreshLeases:
         version = 0 if entry is None else entry.version
         # If the value that the client read has expired since, grant a lease for the missing key.
         expired = not version and table.missing_since(op.key) == op.version
-        if self.token(op.key, table.time_ms) is not None or not (version == op.version or expired):
-            return Result(Status.PRECONDITION_FAILED)
+        current = self.token(op.key, table.time_ms) or 0
+        if current or not (version == op.version or expired):
+            return Result(Status.PRECONDITION_FAILED, number=current)
         key_hash = hash_of(op.key)
         self.table.pop(key_hash, None)
         if len(self.table) >= MAX_LEASES:
@@ -73,6 +74,11 @@ class RefreshLeases:
         """Return the token of the unexpired lease on ``key``, if any."""
         lease = self.table.get(hash_of(key))
         return lease.token if lease is not None and now_ms < lease.until_ms else None
+
+    def release(self, key: bytes, token: int, now_ms: int) -> None:
+        """Apply ``ReleaseRefreshLease``, for a holder that has no value to store."""
+        if token in (0, self.token(key, now_ms)):
+            self.revoke(key)
 
     def revoke(self, key: bytes) -> None:
         """End the lease on a key that a client has modified or deleted, if there is one."""

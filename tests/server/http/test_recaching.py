@@ -102,3 +102,13 @@ async def test_recache_token_is_rejected_after_invalidation(http: RunningServer)
 async def test_recache_lease_is_limited_to_max_wait(http: RunningServer) -> None:
     assert await recache_status(http, "?recache=3650d") == (404, "granted")
     assert http.service.writes[0][0] == TakeRefreshLease(b"k", 0, int(SMALL.max_wait * 1000))
+
+
+async def test_release_ends_only_lease_with_its_token(http: RunningServer) -> None:
+    granted = await http.send("GET", "/v1/keys/k?recache=10s")
+    token = int(granted.headers["raftcache-recache-token"])
+    for expected in ("granted", "pending"):
+        assert (await http.send("POST", f"/v1/keys/k/release?recache_token={token}")).code == 204
+        assert await recache_status(http) == (404, expected)
+    await http.send("POST", "/v1/keys/k/release")
+    assert await recache_status(http) == (404, "granted")

@@ -12,7 +12,7 @@ positive_data_acceptance.enabled = false
 negative_data_rejection.expected-statuses = [400, 401, 404, 405, 412, 413, 414, 415, 417, 422, 431]
 
 [[operations]]
-include-path-regex = "^/v1/keys/.key./(incr|expire)$"
+include-path-regex = "^/v1/keys/.key./(incr|expire|release)$"
 checks.unsupported_method.enabled = false
 checks.allow_header_conformance.enabled = false
 """

@@ -19,6 +19,7 @@ from raftcache.cache.ops import (
     Idempotent,
     Incr,
     Match,
+    ReleaseRefreshLease,
     Result,
     Set,
     Status,
@@ -119,6 +120,7 @@ _VERSION_HEADERS: Final[Json] = {
 }
 RECACHE: Final = "Raftcache-Recache"
 RECACHE_TOKEN: Final = "Raftcache-Recache-Token"
+RECACHE_PENDING: Final = "Raftcache-Recache-Pending"
 _RECACHE: Final[Json] = {
     RECACHE: {
         "description": (
@@ -134,6 +136,13 @@ _RECACHE: Final[Json] = {
             " `granted`, unless the cluster could not record the refresh lease."
         ),
         "schema": {"type": "integer", "minimum": 1},
+    },
+    RECACHE_PENDING: {
+        "description": (
+            "With `pending`, the token of the current lease, or 0 if the key has just changed. It"
+            " shows when another client takes over. Never store a value with it."
+        ),
+        "schema": {"type": "integer", "minimum": 0},
     },
 }
 _CONDITION_FAILURES: Final = {
@@ -290,6 +299,13 @@ class ExpireQuery(WriteQuery, frozen=True, kw_only=True):
     ]
 
 
+class ReleaseQuery(TimeoutQuery, frozen=True):
+    recache_token: Annotated[
+        Token | None,
+        Meta(description="Release the lease only if it has this `Raftcache-Recache-Token`."),
+    ] = None
+
+
 @endpoint(
     "getKey",
     "GET /v1/keys/{key}",
@@ -359,6 +375,8 @@ async def get(request: web.Request, query: ReadQuery) -> web.Response:
         headers[RECACHE] = "pending" if another else "granted"
         if lease.status is Status.CREATED:
             headers[RECACHE_TOKEN] = str(lease.number)
+        elif another:
+            headers[RECACHE_PENDING] = str(lease.number)
         outcome = headers[RECACHE] if another or RECACHE_TOKEN in headers else "unrecorded"
         server_of(request).counters.recaches[outcome] += 1
     if result.status is not Status.OK:
@@ -469,6 +487,26 @@ async def expire(request: web.Request, query: ExpireQuery) -> web.Response:
         request, query, Expire(key_of(request), ttl_ms, _condition(request, query))
     )
     return json_response(ExpireResponse(result.version, ttl_ms or None), _version_headers(result))
+
+
+@endpoint(
+    "releaseRefreshLease",
+    "POST /v1/keys/{key}/release",
+    acl_command="set",
+    responses={204: Content(None, "The lease was released, or had already ended")},
+    problems=(*OPERATION_PROBLEMS, ProblemType.KEY_TOO_LARGE),
+)
+async def release(request: web.Request, query: ReleaseQuery) -> web.Response:
+    """Release a refresh lease.
+
+    Lets the next read with `recache` obtain the lease, for example after a computation has failed.
+    The key does not change.
+    """
+    operation = ReleaseRefreshLease(key_of(request), query.recache_token or 0)
+    result = await execute(request, operation, deadline_of(request, query))
+    if result.status is not Status.OK:
+        raise problem_for_result(result)
+    return web.Response(status=204)
 
 
 def _condition(request: web.Request, query: WriteQuery) -> Condition | None:

@@ -89,6 +89,10 @@ $ curl -X DELETE 'http://127.0.0.1:8001/v1/keys?prefix=greet'
 $ curl -X POST 'http://127.0.0.1:8001/v1/keys/visits/incr?by=5'
 {"value":5,"version":1798300586293676}
 """,
+    "releaseRefreshLease": """
+$ curl -i -X POST 'http://127.0.0.1:8001/v1/keys/report/release?recache_token=17'
+HTTP/1.1 204 No Content
+""",
     "expireKey": """
 $ curl -X POST 'http://127.0.0.1:8001/v1/keys/visits/expire?ttl=1m'
 {"version":1798300586293677,"ttl_ms":60000}
