@@ -85,15 +85,17 @@ class AsyncNamespace(Operations[V]):
         cached. Durations are seconds or a `timedelta`.
 
         Args:
-            function: Takes no arguments. With `AsyncClient`, it may be a coroutine function.
+            function: Takes no arguments. With `AsyncClient`, it may be a coroutine function. It
+                can return `Uncached(value)` to prevent storing.
             ttl: Time to live. Defaults to that of the namespace.
-            refresh: Recompute the value when it expires within this time.
+            refresh: Recompute the value when it expires within this time. If the function then
+                raises an exception, it is logged, and the old value is returned if it still exists.
             lease: Maximum time for the computation. After that, another client takes over, and the
-                result is not stored. Defaults to `refresh`, or else to 30 seconds.
+                result is not stored. Defaults to 30 seconds, or to `refresh` if that is longer.
             codec: Defaults to the codec of the namespace.
 
         Returns:
-            The value. It always passes through the codec, so a hit and a miss have the same type.
+            The value. It passes through the codec, so a hit and a miss have the same type.
 
         Raises:
             InvalidRequest: `refresh` is not shorter than the TTL.
@@ -118,7 +120,8 @@ class AsyncNamespace(Operations[V]):
 
         Args:
             key: A format string with the function's parameters, such as `"user:{self.id}:{year}"`,
-                or a function that takes the same arguments and returns the key.
+                or a function that takes the same parameters and returns the key. It receives all
+                arguments, including defaults, by position where possible.
 
         Raises:
             TypeError: A field of `key` is not a parameter of the decorated function.

@@ -1,8 +1,14 @@
 """``get_or_compute`` and ``cached``: cached results with stampede protection.
 
-Among processes, a refresh lease selects the one that computes a value. The value is stored with the
-lease's token, so a result that was computed before an invalidation is never stored after it. Within
-a process, one caller per key competes for the lease, and the others wait for that caller.
+Among processes, a refresh lease selects the one that computes a value. Within a process, one caller
+per key competes for the lease, and the others wait for that caller.
+
+Two rules ensure that a call never returns a value that was invalidated before the call began:
+
+- A result is stored only with the token of a lease that was granted before the function started.
+- A result reaches another caller only through the cluster.
+
+A caller that cannot obtain the lease, or has waited long enough, computes a value for itself.
 """
 
 from __future__ import annotations
@@ -14,17 +20,18 @@ from collections.abc import Callable
 from typing import Any, Concatenate, Final, Generic, ParamSpec, TypeVar, overload
 
 from raftcache.client.connection import Response
-from raftcache.client.drivers import BLOCKING
+from raftcache.client.drivers import BLOCKING, Driver
 from raftcache.client.errors import (
     Conflict,
     Error,
     InvalidRequest,
+    NotApplied,
     OutcomeUnknown,
     OutOfMemory,
     TooLarge,
     Unavailable,
 )
-from raftcache.client.operations import IF_ABSENT, Entry, Key, Operations, entry_of, key_target
+from raftcache.client.operations import Entry, Key, Operations, entry_of, key_target
 from raftcache.client.options import Duration, milliseconds
 from raftcache.client.request import Request, Retry
 
@@ -33,7 +40,14 @@ Q = ParamSpec("Q")
 R = TypeVar("R")
 
 DEFAULT_LEASE_MS: Final = 30_000
-WAIT_INTERVAL_S: Final = 0.5
+MAX_WAITS: Final = 2
+"""Number of other computations that a call waits for, each for at most its own lease duration.
+
+With 1, one failure or invalidation would cause a stampede. Without a limit, the callers of a
+function whose results are never stored would run one after another.
+"""
+MIN_POLL_INTERVAL_S: Final = 0.02
+MAX_POLL_INTERVAL_S: Final = 0.25
 """Time after which a waiting process checks whether the refresh lease has ended."""
 
 
@@ -48,6 +62,17 @@ class Uncached(Generic[R]):
         self.value = value
 
 
+class _Claim:
+    """One caller's attempt to obtain a lease and store a value. Other local callers wait for it."""
+
+    def __init__(self, driver: Driver, duration_s: float) -> None:
+        self.caller, self.done = driver.caller(), driver.event()
+        self.until = driver.monotonic() + duration_s
+        """When the claim expires, in case its caller hangs or an interruption leaves it behind."""
+        self.token = 0
+        """The token of the lease that the caller must still use or release."""
+
+
 class Recaching:
     """The settings and the logic of ``get_or_compute`` for the namespace ``keys``."""
 
@@ -58,8 +83,9 @@ class Recaching:
         self._refresh_ms = 0 if refresh is None else milliseconds(refresh, "refresh")
         if keys._ttl_ms and self._refresh_ms >= keys._ttl_ms:
             raise InvalidRequest("refresh must be shorter than ttl.")
-        lease_ms = self._refresh_ms if lease is None else milliseconds(lease, "lease")
-        self._lease_ms = lease_ms or DEFAULT_LEASE_MS
+        lease_ms = 0 if lease is None else milliseconds(lease, "lease")
+        # A node grants a lease only on a value that expires within the lease's duration.
+        self._lease_ms = lease_ms or max(DEFAULT_LEASE_MS, self._refresh_ms)
 
     def _is_fresh(self, entry: Entry[bytes]) -> bool:
         return entry.ttl is None or entry.ttl * 1000 >= self._refresh_ms
@@ -67,126 +93,160 @@ class Recaching:
     async def get(self, key: Key, function: Callable[[], Any]) -> Any:
         """Return the stored value of ``key``, or compute it with ``function``."""
         keys, driver = self.keys, self.keys._driver
-        name, computations = keys._name(key), keys._dispatcher.process().computations
-        while True:
+        name, claims = keys._name(key), keys._dispatcher.process().computations
+        entry = None
+        for waits_left in range(MAX_WAITS, -1, -1):
             try:
-                entry, available = await keys._read(name), True
+                entry = await keys._read(name)
             except Unavailable:
-                entry, available = None, False
+                break
             if entry is not None and self._is_fresh(entry):
-                return keys._decode(entry.value)
-            own, slot = driver.event(), (driver.scope(), name)
+                break
+            own, slot = _Claim(driver, self._lease_ms / 1000), (driver.scope(), name)
             try:
-                other = computations.setdefault(slot, own)
-                if other is own:
-                    return await self._obtain(name, function, entry, available)
-            finally:
-                if computations.get(slot) is own:
-                    computations.pop(slot, None)
-                own.set()
-            if entry is not None:
-                return keys._decode(entry.value)
-            await driver.wait_for_event(other, self._lease_ms / 1000)
-            if not other.is_set() and computations.get(slot) is other:
-                computations.pop(slot, None)  # the computation has outlasted its lease
-
-    async def _obtain(
-        self,
-        name: bytes,
-        function: Callable[[], Any],
-        entry: Entry[bytes] | None,
-        available: bool,
-    ) -> Any:
-        """Return the value, which either this process or another one has computed."""
-        keys, token = self.keys, 0
-        try:
-            while available:
-                target = key_target(name, b"?recache=%dms" % self._lease_ms)
-                request = Request(Retry.REPEATABLE, b"GET", target)
-                response = await keys._driver.shield(
-                    keys._send(request), lambda late: self._end_lease(name, _token_of(late))
-                )
-                entry = entry_of(response)
-                if response.headers.get(b"raftcache-recache") == b"granted":
-                    token = _token_of(response)
+                other = claims.setdefault(slot, own)
+                if other is own or other.until <= driver.monotonic():
+                    claims[slot] = own
+                    with contextlib.suppress(Unavailable, OutcomeUnknown):
+                        entry = await self._acquire(own, name, waits_left)
+                    if own.token and not (entry and self._is_fresh(entry)):
+                        return await self._fill(own, name, function, entry is not None)
                     break
-                if entry is None and request.is_repeated:
-                    await self._end_lease_of_missing(name)  # the lost response may have granted it
-                    continue
-                entry = entry or entry_of(await keys._wait_for_change(name, 0, WAIT_INTERVAL_S))
-                if entry is not None:
-                    return keys._decode(entry.value)
-        except (Unavailable, OutcomeUnknown):
-            pass
-        try:
-            if entry is not None and self._is_fresh(entry):
-                await self._end_lease(name, token)  # the value was stored after the first read
-                return keys._decode(entry.value)
-            return await self._compute(name, function, token)
-        except Exception:
-            await self._end_lease(name, token)
-            raise
-        except BaseException:  # do not delay a cancellation
-            keys._driver.spawn(self._end_lease(name, token))
-            raise
+            finally:
+                if claims.get(slot) is own:
+                    claims.pop(slot, None)
+                own.done.set()
+                if own.token:
+                    self._release_in_background(name, own.token)
+            # A recursive call or a signal handler must not wait for the call that it interrupted.
+            if entry is not None or not waits_left or other.caller == own.caller:
+                break
+            remaining_s = min(own.until, other.until) - driver.monotonic()
+            await driver.wait_for_event(other.done, max(0.0, remaining_s))
+        if entry is not None:
+            return keys._decode(entry.value)
+        result = await driver.call(function)
+        return result.value if isinstance(result, Uncached) else keys._decode(keys._encode(result))
 
-    async def _compute(self, name: bytes, function: Callable[[], Any], token: int) -> Any:
-        """Return the result of ``function``, and store it unless ``token`` is 0."""
-        keys = self.keys
-        result = await keys._driver.call(function)
-        if isinstance(result, Uncached):
-            await self._end_lease(name, token)
-            return result.value
-        data = keys._encode(result)
+    async def _acquire(self, claim: _Claim, name: bytes, waits_left: int) -> Entry[bytes] | None:
+        """Wait for a value or the lease. Return the value, if any, and set ``claim.token``."""
+        keys, driver = self.keys, self.keys._driver
+        awaited, since = None, 0.0
+        while True:
+            sent_at = driver.monotonic()
+            response = await driver.shield(
+                self._request_lease(name, awaited),
+                functools.partial(self._decline, name),
+            )
+            claim.token = _token_of(response)
+            pending = _pending_of(response)
+            if pending is None or response.status != 404:
+                claim.until = sent_at + self._lease_ms / 1000
+                return entry_of(response)
+            if pending != awaited:
+                awaited, since, waits_left = pending, driver.monotonic(), waits_left - 1
+            if waits_left < 0 or sent_at - since > self._lease_ms / 1000:
+                return None
+            interval = min(max(MIN_POLL_INTERVAL_S, sent_at - since), MAX_POLL_INTERVAL_S)
+            if entry := entry_of(await keys._wait_for_change(name, 0, interval)):
+                return entry
+
+    async def _request_lease(self, name: bytes, awaited: int | None) -> Response:
+        """Read a key with ``recache``, and release a lease whose grant may have been lost.
+
+        ``awaited`` is the token of another client's lease, if an earlier request found one.
+        """
+        target = key_target(name, b"?recache=%dms" % self._lease_ms)
+        request = Request(Retry.REPEATABLE, b"GET", target)
         try:
-            if token:
-                await self._store(name, data, keys._ttl_ms, token)
-                return keys._decode(data)
-        except Conflict:
-            _log("not storing %r: it was invalidated, or its refresh lease expired", name)
-            return keys._decode(data)
-        except (OutOfMemory, TooLarge) as error:
-            _log("not storing %r: %s", name, error)
-            await self._end_lease(name, token)
-        except (Unavailable, OutcomeUnknown) as error:
-            _log("not storing %r: %s", name, error)
+            response = await self.keys._send(request)
+        except BaseException as error:
+            if awaited is None and not isinstance(error, NotApplied):
+                self._release_in_background(name, 0)
+            raise
+        if request.is_repeated and (pending := _pending_of(response)) and pending != awaited:
+            await self.keys._send(_release_request(name, pending))
+        return response
+
+    async def _decline(self, name: bytes, response: Response) -> None:
+        if token := _token_of(response):
+            self._release_in_background(name, token)
+
+    async def _fill(
+        self, claim: _Claim, name: bytes, function: Callable[[], Any], is_refresh: bool
+    ) -> Any:
+        """Return the result of ``function``, and store it with the claim's lease if possible."""
+        keys = self.keys
+        try:
+            result = await keys._driver.call(function)
+            if isinstance(result, Uncached):
+                await self._abandon(claim, name)
+                return result.value
+            data = keys._encode(result)
+        except Exception as error:
+            await self._abandon(claim, name)
+            with contextlib.suppress(Error):
+                # The old value may have been invalidated or have expired since it was read.
+                if is_refresh and (entry := await keys._read(name)):
+                    _warn("refresh failed: key=%r", name, exc_info=error)
+                    return keys._decode(entry.value)
+            raise
+        await self._store(claim, name, data)
         return keys._decode(data)
 
-    async def _store(self, name: bytes, data: bytes, ttl_ms: int, token: int) -> Response:
-        query = b"?recache_token=%d" % token + (b"&ttl=%dms" % ttl_ms if ttl_ms else b"")
-        request = Request(Retry.WITH_KEY, b"PUT", key_target(name, query), body=data)
-        return await self.keys._send(request)
+    async def _store(self, claim: _Claim, name: bytes, data: bytes) -> None:
+        keys, ttl_ms = self.keys, self.keys._ttl_ms
+        query = b"?recache_token=%d" % claim.token + (b"&ttl=%dms" % ttl_ms if ttl_ms else b"")
+        try:
+            await keys._send(Request(Retry.WITH_KEY, b"PUT", key_target(name, query), body=data))
+        except Conflict:
+            if keys._driver.monotonic() >= claim.until:
+                _warn("result not stored: the function took longer than its lease: key=%r", name)
+        except (OutOfMemory, TooLarge) as error:
+            _warn("result not stored: key=%r error=%s", name, error)
+            await self._abandon(claim, name)
+        except (Unavailable, OutcomeUnknown):
+            return  # ``get`` releases the lease without delaying the caller
+        claim.token = 0
 
-    async def _end_lease(self, name: bytes, token: int) -> None:
-        """End a refresh lease without storing a new value, so that the next caller need not wait.
+    async def _abandon(self, claim: _Claim, name: bytes) -> None:
+        with contextlib.suppress(Error):
+            await self.keys._send(_release_request(name, claim.token))
+            claim.token = 0
 
-        Only a write ends a lease. An existing value is therefore stored again with its own TTL.
-        """
-        if not token:
-            return
-        with contextlib.suppress(Error, RuntimeError):
-            if (entry := await self.keys._read(name)) is None:
-                await self._end_lease_of_missing(name)
-            else:
-                ttl_ms = 0 if entry.ttl is None else max(1, int(entry.ttl * 1000))
-                await self._store(name, entry.value, ttl_ms, token)
+    def _release_in_background(self, name: bytes, token: int) -> None:
+        dispatcher, request = self.keys._dispatcher, _release_request(name, token)
 
-    async def _end_lease_of_missing(self, name: bytes) -> None:
-        """End the refresh lease on a key by deleting the key, if it is still missing."""
-        with contextlib.suppress(Conflict):
-            await self.keys._send(Request(Retry.WITH_KEY, b"DELETE", key_target(name), IF_ABSENT))
+        async def release() -> None:
+            with contextlib.suppress(Error):  # the lease expires instead
+                await dispatcher.send(dispatcher.background, request)
+
+        dispatcher.background.spawn(release())
+
+
+def _release_request(name: bytes, token: int) -> Request:
+    """Return the request that releases the lease with ``token``, or any lease for 0."""
+    target = key_target(name, b"/release?recache_token=%d" % token if token else b"/release")
+    request = Request(Retry.REPEATABLE, b"POST", target, body=b"")
+    request.ignores_close = True
+    return request
 
 
 def _token_of(response: Response) -> int:
     """Return the token of the refresh lease that ``response`` grants, or 0 if it grants none."""
-    granted = response.headers.get(b"raftcache-recache") == b"granted"
-    return int(response.headers.get(b"raftcache-recache-token", 0)) if granted else 0
+    return int(response.headers.get(b"raftcache-recache-token", 0))
 
 
-def _log(message: str, *arguments: object) -> None:
+def _pending_of(response: Response) -> int | None:
+    """Return the token of the lease that prevented a grant, or 0 if a write prevented it."""
+    token = response.headers.get(b"raftcache-recache-pending")
+    return None if token is None else int(token)
+
+
+def _warn(message: str, *arguments: object, exc_info: Exception | None = None) -> None:
     import logging
 
-    logging.getLogger("raftcache.client").info(message, *arguments)
+    logging.getLogger("raftcache.client").warning(message, *arguments, exc_info=exc_info)
 
 
 class CachedFunction(Generic[P, R]):
@@ -260,16 +320,19 @@ def decorator(
             raise TypeError('cached needs a key and a function: use @cached("report:{year}").')
         signature = inspect.signature(function)
 
-        def format_key(*args: Any, **kwargs: Any) -> str:
-            bound = signature.bind(*args, **kwargs)
+        def key_of(*args: Any, **kwargs: Any) -> Key:
+            # Every way to pass the same arguments must lead to the same key.
+            bound = signature.bind(*args, **dict(sorted(kwargs.items())))
             bound.apply_defaults()
-            return str(key).format_map(bound.arguments)
+            if isinstance(key, str):
+                return key.format_map(bound.arguments)
+            return key(*bound.args, **bound.kwargs)
 
         for _, field, _, _ in string.Formatter().parse(key) if isinstance(key, str) else ():
             if field is not None and re.split(r"[.\[]", field)[0] not in signature.parameters:
                 raise TypeError(f"The field {{{field}}} of the key is not a parameter name.")
         driver = keys._dispatcher.asyncio if inspect.iscoroutinefunction(function) else BLOCKING
         recaching = Recaching(keys._using(driver), refresh, lease)
-        return CachedFunction(function, recaching, format_key if isinstance(key, str) else key)
+        return CachedFunction(function, recaching, key_of)
 
     return decorate

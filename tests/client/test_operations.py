@@ -223,22 +223,6 @@ def test_cached_result_is_not_stored_after_invalidation_or_error(either: Any, ke
     assert either.get_or_compute("k", lambda: "newer", ttl=600, refresh=100) == b"newer"
 
 
-def test_failed_computation_keeps_a_concurrent_write(
-    keys: Any, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    send = Dispatcher.send
-
-    async def write_before_deletion(dispatcher: Dispatcher, driver: Any, request: Any) -> Any:
-        if request.method == b"DELETE":
-            keys.set("k", "written")
-        return await send(dispatcher, driver, request)
-
-    monkeypatch.setattr(Dispatcher, "send", write_before_deletion)
-    with pytest.raises(ZeroDivisionError):
-        keys.get_or_compute("k", lambda: 1 / 0)
-    assert keys.get("k") == b"written"
-
-
 def test_watch_reports_changes_of_its_prefix(keys: Any) -> None:
     with keys.watch(prefix="a") as events:
         assert next(events) == Resync("start")
