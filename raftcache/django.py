@@ -6,27 +6,30 @@ import math
 import os
 import pickle
 import threading
-from collections.abc import Iterable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from typing import Any, Final
+from urllib.parse import quote
 
+from asgiref.sync import sync_to_async
 from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache, default_key_func
 
 from raftcache.client import (
-    AsyncNamespace,
     Client,
     Conflict,
     InvalidRequest,
     OutcomeUnknown,
     PartiallyApplied,
+    Transaction,
     WrongType,
 )
-from raftcache.client.drivers import run
 
 _clients: Final[dict[str, Client]] = {}
 """The clients of this process by their configuration. Django creates a backend per thread."""
 _creating: Final[dict[int, threading.Lock]] = {}
 """A lock for each process ID, so that a forked child does not inherit a held lock."""
 _CLEAR_ATTEMPTS: Final = 3
+_MISSING: Final = object
+"""A class, because ``update`` copies its default."""
 
 
 class _Codec:
@@ -52,17 +55,26 @@ def _create_client(identity: str, urls: str | list[str], near: Any, options: Any
             _clients[identity] = Client(urls or None, near=near, **options)
 
 
+def _in_thread(name: str) -> Callable[..., Awaitable[Any]]:
+    """Return the ``async`` form of a method. Pickling can run queries, so it needs a thread."""
+
+    async def method(self: Cache, *args: Any, **kwargs: Any) -> Any:
+        return await sync_to_async(getattr(self, name))(*args, **kwargs)
+
+    return method
+
+
 class Cache(BaseCache):  # type: ignore[misc]
-    """Django's cache API (`BaseCache`) on a `Client`. The `async` methods do not use threads.
+    """Django's cache API (`BaseCache`) on a `Client`. The `async` methods run in a thread.
 
     Values are pickled, as in Django's own backends, except that 64-bit integers are decimal text,
     so that the cluster can increment them. A `timeout` is in seconds: None never expires, and 0 or
     less expires the key at once. `version` is Django's key version, not raftcache's.
 
-    - `add` and `incr` are atomic. `incr` raises `ValueError` for a missing key.
-    - `set_many` is not atomic. If only some of the keys fail, it returns those keys.
-    - `clear` deletes the keys with this cache's `KEY_PREFIX`. With a custom `KEY_FUNCTION`, it
-      deletes all keys of the cluster.
+    - `add`, `incr` and `incr_version` are atomic. Incrementing a missing key is a `ValueError`.
+    - `get_or_set` has the guarantees of `Namespace.get_or_compute`, with the default lease.
+    - `set_many` is not atomic. If only some of the values cannot be stored, it returns their keys.
+    - `clear` deletes the keys with this cache's `KEY_PREFIX`, in all versions.
 
     Args:
         location: `LOCATION`: base URLs, as a list or separated by commas or semicolons. If it is
@@ -76,10 +88,13 @@ class Cache(BaseCache):  # type: ignore[misc]
         namespace: The `Namespace` of this cache's values. Its keys are the results of `make_key`.
 
     Raises:
-        NotApplied: A method failed and changed nothing. Errors are never reported as misses.
+        NotApplied: A method failed and changed nothing. Only `get_or_set` treats an outage as a
+            miss.
         OutcomeUnknown: A write may have been applied.
         PartiallyApplied: `delete_many` deleted only some of the keys.
     """
+
+    key_func: Callable[[Any, Any, Any], Any]
 
     def __init__(self, location: str | Iterable[str], params: Mapping[str, Any]) -> None:
         super().__init__(params)
@@ -93,8 +108,18 @@ class Cache(BaseCache):  # type: ignore[misc]
         if identity not in _clients:
             _create_client(identity, urls, near, options)
         self.client = _clients[identity]
-        self.namespace = self.client.namespace(codec=_Codec)
-        self._blocking = self.namespace._keys
+        self.namespace = self.client.namespace("django:", codec=_Codec)
+        self._custom_key_func = None if self.key_func is default_key_func else self.key_func
+        self.key_func = self._scoped_key
+
+    def _scope(self, key_prefix: Any) -> str:
+        """Return the start of this cache's keys. No scope is a prefix of another."""
+        return quote(str(key_prefix), safe="") + ("/" if self._custom_key_func else ":")
+
+    def _scoped_key(self, key: Any, key_prefix: Any, version: Any) -> str:
+        if self._custom_key_func:
+            return f"{self._scope(key_prefix)}{self._custom_key_func(key, key_prefix, version)}"
+        return f"{self._scope(key_prefix)}{version}:{key!s}"
 
     def _key(self, key: Any, version: int | None) -> str:
         return str(self.make_and_validate_key(key, version=version))
@@ -104,159 +129,113 @@ class Cache(BaseCache):  # type: ignore[misc]
         timeout = self.default_timeout if timeout is DEFAULT_TIMEOUT else timeout
         return math.inf if timeout is None else max(0.0, float(timeout))
 
-    async def _add(
-        self, values: AsyncNamespace[Any], key: Any, value: Any, timeout: Any, version: int | None
+    def get(self, key: Any, default: Any = None, version: int | None = None) -> Any:
+        return self.namespace.get(self._key(key, version), default)
+
+    def get_or_set(
+        self, key: Any, default: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
+    ) -> Any:
+        if ttl := self.get_backend_timeout(timeout):
+            function = default if callable(default) else lambda: default
+            return self.namespace.get_or_compute(self._key(key, version), function, ttl=ttl)
+        return super().get_or_set(key, default, timeout, version)  # stores nothing
+
+    def add(
+        self, key: Any, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
     ) -> bool:
         if ttl := self.get_backend_timeout(timeout):
-            return await values.add(self._key(key, version), value, ttl=ttl)
-        return not await values.exists(self._key(key, version))
+            return self.namespace.add(self._key(key, version), value, ttl=ttl)
+        return not self.has_key(key, version)
 
-    async def _set(
-        self, values: AsyncNamespace[Any], key: Any, value: Any, timeout: Any, version: int | None
+    def set(
+        self, key: Any, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
     ) -> None:
         if ttl := self.get_backend_timeout(timeout):
-            await values.set(self._key(key, version), value, ttl=ttl)
+            self.namespace.set(self._key(key, version), value, ttl=ttl)
         else:
-            await values.delete(self._key(key, version))
+            self.delete(key, version)
 
-    async def _touch(
-        self, values: AsyncNamespace[Any], key: Any, timeout: Any, version: int | None
-    ) -> bool:
+    def touch(self, key: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> bool:
         if ttl := self.get_backend_timeout(timeout):
-            return await values.expire(self._key(key, version), ttl) is not None
-        return await values.delete(self._key(key, version))
+            return self.namespace.expire(self._key(key, version), ttl) is not None
+        return self.delete(key, version)
 
-    async def _incr(
-        self, values: AsyncNamespace[Any], key: Any, delta: Any, version: int | None
-    ) -> Any:
-        name, missing = self._key(key, version), object
+    def delete(self, key: Any, version: int | None = None) -> bool:
+        return self.namespace.delete(self._key(key, version))
+
+    def has_key(self, key: Any, version: int | None = None) -> bool:
+        return self.namespace.exists(self._key(key, version))
+
+    def incr(self, key: Any, delta: Any = 1, version: int | None = None) -> Any:
+        name = self._key(key, version)
         try:
             if type(delta) is int:
-                return await values.incr(name, delta, create=False)
+                return self.namespace.incr(name, delta, create=False)
         except Conflict:
             raise ValueError(f"Key '{key}' not found.") from None
         except (WrongType, InvalidRequest):
             pass  # a float, or a result with more than 64 bits
 
         def add(value: Any) -> Any:
-            if value is missing:
+            if value is _MISSING:
                 raise ValueError(f"Key '{key}' not found.")
             return value + delta
 
-        return await values.update(name, add, default=missing)
+        return self.namespace.update(name, add, default=_MISSING)
 
-    async def _get_many(
-        self, values: AsyncNamespace[Any], keys: Iterable[Any], version: int | None
-    ) -> dict[Any, Any]:
+    def incr_version(self, key: Any, delta: int = 1, version: int | None = None) -> int:
+        version = self.version if version is None else version
+        old, new = self._key(key, version), self._key(key, version + delta)
+
+        def move(tx: Transaction[Any]) -> bool:
+            value = tx.get(old, _MISSING)
+            tx.delete(old)  # even a missing key may have a computation in progress
+            if value is _MISSING:
+                return False
+            if ttl := self.get_backend_timeout():
+                tx.set(new, value, ttl=ttl)
+            else:
+                tx.delete(new)
+            return True
+
+        if not self.namespace.transaction(move)():
+            raise ValueError(f"Key '{key}' not found.")
+        return version + delta
+
+    def get_many(self, keys: Iterable[Any], version: int | None = None) -> dict[Any, Any]:
         names = {self._key(key, version): key for key in keys}
-        return {names[name]: value for name, value in (await values.get_many(names)).items()}
+        return {names[name]: value for name, value in self.namespace.get_many(names).items()}
 
-    async def _set_many(
-        self,
-        values: AsyncNamespace[Any],
-        data: Mapping[Any, Any],
-        timeout: Any,
-        version: int | None,
+    def set_many(
+        self, data: Mapping[Any, Any], timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
     ) -> list[Any]:
+        if not (ttl := self.get_backend_timeout(timeout)):
+            self.delete_many(data, version)
+            return []
         names = {self._key(key, version): key for key in data}
         try:
-            if ttl := self.get_backend_timeout(timeout):
-                await values.set_many({name: data[key] for name, key in names.items()}, ttl=ttl)
-            else:
-                await values.delete_many(names)
+            self.namespace.set_many({name: data[key] for name, key in names.items()}, ttl=ttl)
         except PartiallyApplied as error:
             return [names[name] for name in error.errors]
         return []
 
-    async def _clear(self, client: Any) -> None:
-        """Delete the keys with this cache's prefix, or all keys if the prefix is not known."""
+    def delete_many(self, keys: Iterable[Any], version: int | None = None) -> None:
+        self.namespace.delete_many([self._key(key, version) for key in keys])
+
+    def clear(self) -> None:
         for attempt in range(1, _CLEAR_ATTEMPTS + 1):
             try:
-                if self.key_func is default_key_func:
-                    await client.delete_prefix(f"{self.key_prefix}:")
-                else:
-                    await client.flush()
+                self.namespace.delete_prefix(self._scope(self.key_prefix))
                 return
             except OutcomeUnknown:
                 if attempt == _CLEAR_ATTEMPTS:
                     raise
 
-    def get(self, key: Any, default: Any = None, version: int | None = None) -> Any:
-        return self.namespace.get(self._key(key, version), default)
-
-    async def aget(self, key: Any, default: Any = None, version: int | None = None) -> Any:
-        return await self.namespace.aio.get(self._key(key, version), default)
-
-    def add(
-        self, key: Any, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
-    ) -> bool:
-        return run(self._add(self._blocking, key, value, timeout, version))
-
-    async def aadd(
-        self, key: Any, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
-    ) -> bool:
-        return await self._add(self.namespace.aio, key, value, timeout, version)
-
-    def set(
-        self, key: Any, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
-    ) -> None:
-        run(self._set(self._blocking, key, value, timeout, version))
-
-    async def aset(
-        self, key: Any, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
-    ) -> None:
-        await self._set(self.namespace.aio, key, value, timeout, version)
-
-    def touch(self, key: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> bool:
-        return run(self._touch(self._blocking, key, timeout, version))
-
-    async def atouch(
-        self, key: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
-    ) -> bool:
-        return await self._touch(self.namespace.aio, key, timeout, version)
-
-    def delete(self, key: Any, version: int | None = None) -> bool:
-        return self.namespace.delete(self._key(key, version))
-
-    async def adelete(self, key: Any, version: int | None = None) -> bool:
-        return await self.namespace.aio.delete(self._key(key, version))
-
-    def has_key(self, key: Any, version: int | None = None) -> bool:
-        return self.namespace.exists(self._key(key, version))
-
-    async def ahas_key(self, key: Any, version: int | None = None) -> bool:
-        return await self.namespace.aio.exists(self._key(key, version))
-
-    def incr(self, key: Any, delta: Any = 1, version: int | None = None) -> Any:
-        return run(self._incr(self._blocking, key, delta, version))
-
-    async def aincr(self, key: Any, delta: Any = 1, version: int | None = None) -> Any:
-        return await self._incr(self.namespace.aio, key, delta, version)
-
-    def get_many(self, keys: Iterable[Any], version: int | None = None) -> dict[Any, Any]:
-        return run(self._get_many(self._blocking, keys, version))
-
-    async def aget_many(self, keys: Iterable[Any], version: int | None = None) -> dict[Any, Any]:
-        return await self._get_many(self.namespace.aio, keys, version)
-
-    def set_many(
-        self, data: Mapping[Any, Any], timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
-    ) -> list[Any]:
-        return run(self._set_many(self._blocking, data, timeout, version))
-
-    async def aset_many(
-        self, data: Mapping[Any, Any], timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
-    ) -> list[Any]:
-        return await self._set_many(self.namespace.aio, data, timeout, version)
-
-    def delete_many(self, keys: Iterable[Any], version: int | None = None) -> None:
-        self.namespace.delete_many([self._key(key, version) for key in keys])
-
-    async def adelete_many(self, keys: Iterable[Any], version: int | None = None) -> None:
-        await self.namespace.aio.delete_many([self._key(key, version) for key in keys])
-
-    def clear(self) -> None:
-        run(self._clear(self.client._keys))
-
-    async def aclear(self) -> None:
-        await self._clear(self.client.aio)
+    # ``BaseCache`` composes these of other operations, instead of calling the methods above.
+    aget_or_set = _in_thread("get_or_set")
+    ahas_key = _in_thread("has_key")
+    aincr = _in_thread("incr")
+    aincr_version = _in_thread("incr_version")
+    aget_many = _in_thread("get_many")
+    aset_many = _in_thread("set_many")
+    adelete_many = _in_thread("delete_many")

@@ -15,7 +15,9 @@ __all__ = ["dead_url", "stub"]
 
 @pytest.fixture(scope="package")
 def running_cluster() -> Iterator[Cluster]:
-    with secure_cluster(groups=2, memory=True, near_cache_prefixes="near:,:1:near:") as cluster:
+    with secure_cluster(
+        groups=2, memory=True, near_cache_prefixes="near:,django::1:near:"
+    ) as cluster:
         yield cluster
 
 

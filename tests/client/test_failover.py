@@ -50,15 +50,15 @@ except ValueError:
     pass
 assert cache.set_many({"a": 1, "b": [2]}, timeout=None) == []
 assert cache.get_many(["a", "b", "c"]) == {"a": 1, "b": [2]}
-assert cache.client.entry(":1:a").ttl is None
-assert cache.touch("a", 60) and not cache.touch("c") and cache.client.entry(":1:a").ttl <= 60
+assert cache.client.entry("django::1:a").ttl is None
+assert cache.touch("a", 60) and not cache.touch("c") and cache.client.entry("django::1:a").ttl <= 60
 cache.set("a", 2, timeout=0)
 assert not cache.has_key("a") and cache.get_or_set("a", lambda: 3) == 3
 assert cache.delete("a") and not cache.delete("a")
 assert asyncio.run(cache.aget_or_set("async", 1)) == 1 and asyncio.run(cache.aincr("async")) == 2
 assert ThreadPoolExecutor().submit(lambda: caches["default"].client).result() is cache.client
 cache.set("near:flag", "on")
-while cache.client._keys._near.get(b":1:near:flag") is None:
+while cache.client._keys._near.get(b"django::1:near:flag") is None:
     assert cache.get("near:flag") == "on"
 cache.client.set("not django", "kept")
 cache.clear()

@@ -81,7 +81,7 @@ assert SessionStore(session.session_key)["user"] == "ann"
 import redis
 
 prefix = ":1:django.contrib.sessions.cache"
-assert list(redis.Redis(port=6379).scan_iter(f"{prefix}*"))
+assert list(redis.Redis(port=6379).scan_iter(f"*{prefix}*"))
 """
 DJANGO_WORKER = """
 from django.http import HttpResponse
@@ -195,6 +195,8 @@ def compute():
 assert cached("report", compute) == cached("report", None) == "report 1"
 cache.expire("report", 5)
 assert cached("report", compute) == cached("report", None) == "report 2"
+assert cached("slow", lambda: cache.delete("slow") and "outdated") == "outdated"
+assert cached("slow", lambda: "new") == "new"
 """
 RATE_LIMIT = """
 assert [allowed("ann", 3) for _ in range(5)] == [True] * 3 + [False] * 2
