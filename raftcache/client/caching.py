@@ -20,7 +20,7 @@ from collections.abc import Callable
 from typing import Any, Concatenate, Final, Generic, ParamSpec, TypeVar, overload
 
 from raftcache.client.connection import Response
-from raftcache.client.drivers import BLOCKING, Driver
+from raftcache.client.drivers import BLOCKING, Driver, is_from_signal_handler
 from raftcache.client.errors import (
     Conflict,
     Error,
@@ -185,9 +185,11 @@ class Recaching:
             data = keys._encode(result)
         except Exception as error:
             await self._abandon(claim, name)
+            if not is_refresh or is_from_signal_handler(error):
+                raise
             with contextlib.suppress(Error):
                 # The old value may have been invalidated or have expired since it was read.
-                if is_refresh and (entry := await keys._read(name)):
+                if entry := await keys._read(name):
                     _warn("refresh failed: key=%r", name, exc_info=error)
                     return keys._decode(entry.value)
             raise

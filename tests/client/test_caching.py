@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import signal
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -131,6 +132,16 @@ def test_failed_refresh_returns_value_only_while_it_exists(keys: Any, caplog: An
     with pytest.raises(ZeroDivisionError):
         keys.get_or_compute("k", lambda: 1 / 0, lease=LONG)
     assert keys.get_or_compute("k", lambda: "new", lease=LONG) == b"new" == keys.get("k")
+
+
+def test_refresh_does_not_hide_exception_of_signal_handler(keys: Any) -> None:
+    keys.set("k", "old", ttl=100)
+    previous = signal.signal(signal.SIGUSR1, lambda *_: 1 / 0)
+    try:
+        with pytest.raises(ZeroDivisionError):
+            keys.get_or_compute("k", lambda: signal.raise_signal(signal.SIGUSR1), refresh=LONG)
+    finally:
+        signal.signal(signal.SIGUSR1, previous)
 
 
 def test_slow_function_is_limited_by_lease_and_not_by_refresh(keys: Any, caplog: Any) -> None:

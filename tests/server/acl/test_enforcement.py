@@ -79,7 +79,9 @@ def test_every_call_succeeds_with_sufficient_permissions() -> None:
     expected_failures |= {"GET /v1/keys/<none>?recache=5s", "GET /metrics"}
     expected_failures |= {"xreadgroup GROUP streams c STREAMS <x> >"}
     expected_failures |= {call for call in calls.MEMCACHED if "noreply" in call}
-    expected_failures |= {call for call in calls.HTTP if "_token=" in call}
+    expected_failures |= {
+        call for call in calls.HTTP if "_token=" in call and "/release" not in call
+    }
     failed = set()
     for port, code_path in (("resp", "alone"), ("http", "kept_alive"), ("memcached", "alone")):
         for call in (each for each in CALLS[port] if not each.startswith("!")):

@@ -159,7 +159,7 @@ HTTP: Final = {
     "PUT /v1/keys/<s> v": "set",
     "PUT /v1/keys/<s>?ttl=100 v": "set",
     "PUT /v1/keys/<none>?keep_ttl=true&flags=1 v": "set",
-    "POST /v1/keys/<s>/release": "set",
+    "POST /v1/keys/<s>/release?recache_token=1": "set",
     "DELETE /v1/keys/<s>": "del",
     "POST /v1/keys/<n>/incr?by=2&ttl=100": "incrby",
     "PUT /v1/keys/<s>?fencing_token=1 v": "set",
