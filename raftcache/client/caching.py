@@ -218,6 +218,7 @@ class Recaching:
 
     def _release_in_background(self, name: bytes, token: int) -> None:
         dispatcher, request = self.keys._dispatcher, _release_request(name, token)
+        request.is_essential = True  # otherwise, the lease would outlast a short outage
 
         async def release() -> None:
             with contextlib.suppress(Error):  # the lease expires instead

@@ -332,7 +332,7 @@ class HttpTester(Tester):
         method, target, body, lines = _encode(request)
         idempotent = sequenced or (method not in ("GET", "HEAD") and self._rng.random() < 0.4)
         # Each group stores and drops the results for an idempotency key separately.
-        idempotent &= not (self._spans_groups and request.parts)
+        idempotent &= not (self._spans_groups and request.parts) and request.method != "RELEASE"
         # Only writes are deduplicated. The reads of a retried batch return current values.
         methods = {part.method for part in request.parts}
         repeatable = idempotent and "GET" not in methods and methods != {"CHECK"}
