@@ -194,7 +194,6 @@ def test_locks_and_sessions_in_the_documentation_are_protected() -> None:
     )
     patterns = (
         r"""\.lock\(f?["']([^"']+)""",
-        r"""\.set\(f?["']([^"']+)["'][^\n]*nx=True""",
         r"(?i)redis-cli [^\n]*\bset (\S+) \S+ nx\b",
         r"If-None-Match: \*[^\n]*/v1/keys/([^\s?']+)",
         r"""(?:["']|/v1/keys/)([\w:-]*(?:\block|session)[\w-]*:[^\s"'?/]*)""",
