@@ -9,6 +9,7 @@ IS_USABLE := import ensurepip, os, sys, sysconfig; \
 PYTHON ?= $(shell /usr/bin/python3 -c '$(IS_USABLE)' 2>/dev/null && echo /usr/bin/python3 || echo python3)
 LOG := $(VENV)/install.log
 NATIVE := $(shell find raftcache/native -name '*.[ch]')
+BUILD_INPUTS := pyproject.toml setup.py raftcache/client/pyproject.toml build/editable $(NATIVE)
 C_FILES := $(shell find raftcache jepsen_like -name '*.[ch]')
 PURE_MARKER := raftcache/native/PURE_PYTHON
 RELEASE := $(VENV)/release
@@ -106,22 +107,27 @@ bench: $(VENV)/installed-dev ## Run the benchmarks and write docs/reference/benc
 
 # Building the wheel from the sdist verifies that the sdist is complete. auditwheel selects the oldest
 # compatible manylinux tag, and fails if the C extension is missing.
-wheel: $(RELEASE)/installed | $(VENV)/compiler ## Build a binary wheel and an sdist in dist/
+wheel: $(RELEASE)/installed | $(VENV)/compiler ## Build the wheels and sdists of the client and the server in dist/
 	@rm -rf dist
 	@echo 'Building ...'
 	@$(call quietly,LDFLAGS="$$LDFLAGS -s" $(RELEASE)/bin/python -m build --outdir dist .)
 	@$(call quietly,PATH="$(abspath $(RELEASE))/bin:$$PATH" auditwheel repair --wheel-dir dist dist/*.whl)
 	@rm dist/*-linux_*.whl
+	@$(call quietly,$(RELEASE)/bin/python -m build --outdir dist raftcache/client)
 	@ls dist/*
 
-dist: wheel ## Build and smoke-test the wheel, then write an SBOM and checksums
+dist: wheel ## Build and smoke-test the wheels, then write an SBOM and checksums
 	@$(BIN)/python -m venv --clear --without-pip $(SMOKE_VENV)
 	@$(call quietly,$(RELEASE)/bin/pip --python $(SMOKE_VENV) install $(NO_COMPILER) dist/*.whl)
 	@$(SMOKE_VENV)/bin/python .ci/try_installed.py
-	@sed 's/^dynamic = .*/version = "$(VERSION)"/' pyproject.toml >$(SMOKE_VENV)/pyproject.toml
+	@# cyclonedx-py reads only static metadata, and would record the local path of the client's wheel.
+	@sed -e 's/^dynamic = .*/version = "$(VERSION)"/' \
+	    -e '/^\[project.optional/,/^server = /c dependencies = ["raftcache-client",' \
+	    pyproject.toml >$(SMOKE_VENV)/pyproject.toml
+	@rm $(SMOKE_VENV)/lib/*/site-packages/raftcache_client-*/direct_url.json
 	@cd $(SMOKE_VENV) && $(abspath $(RELEASE))/bin/cyclonedx-py environment -E --output-reproducible \
 	    --pyproject pyproject.toml --output-file $(CURDIR)/dist/raftcache-$(VERSION).cdx.json .
-	@cd dist && sha256sum raftcache-* >SHA256SUMS
+	@cd dist && sha256sum raftcache* >SHA256SUMS
 	@ls dist/*.json dist/SHA256SUMS
 
 docs: $(VENV)/installed-dev ## Regenerate the reference pages and build the documentation site in build/site
@@ -176,12 +182,15 @@ ifneq ($(wildcard $(PURE_MARKER)),)
 endif
 endif
 
-$(VENV)/installed: pyproject.toml setup.py $(NATIVE) | $(VENV)/bin/python
+# The installation creates this directory and imports through it. If it is missing, reinstall.
+build/editable:
+
+$(VENV)/installed: $(BUILD_INPUTS) | $(VENV)/bin/python
 	@echo 'Installing raftcache into $(VENV) ...'
 	@$(call install,.)
 	@touch $@
 
-$(VENV)/installed-dev: pyproject.toml setup.py $(NATIVE) | $(VENV)/bin/python
+$(VENV)/installed-dev: $(BUILD_INPUTS) | $(VENV)/bin/python
 	@echo 'Installing raftcache and its development dependencies into $(VENV) ...'
 	@$(call install,'.[dev]')
 	@touch $(VENV)/installed $@

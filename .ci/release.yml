@@ -45,6 +45,7 @@ jobs:
         with:
           name: sources
           path: |
+            dist/raftcache_client-*.whl
             dist/*.tar.gz
             dist/*.tgz
             dist/*.cdx.json
@@ -58,7 +59,7 @@ jobs:
     steps:
       - uses: actions/download-artifact@v5
         with: { merge-multiple: true }
-      - run: sha256sum raftcache-* >SHA256SUMS
+      - run: sha256sum raftcache* >SHA256SUMS
       - run: gh release create "$GITHUB_REF_NAME" --draft --notes 'See CHANGELOG.md.' ./*
         env:
           GH_TOKEN: ${{ github.token }}

@@ -15,10 +15,12 @@ RUN python3 -m venv /opt/raftcache
 # EXTRAS is a comma-separated list of optional dependency groups.
 ARG EXTRAS
 COPY pyproject.toml ./
+COPY raftcache/client/pyproject.toml client.toml
 RUN python3 -c 'import sys, tomllib; \
-project = tomllib.load(open("pyproject.toml", "rb"))["project"]; \
-extras = [project["optional-dependencies"][name] for name in sys.argv[1].split(",") if name]; \
-print("\n".join(sum(extras, project["dependencies"])))' "$EXTRAS" > requirements.txt \
+server, client = (tomllib.load(open(name, "rb")) for name in ("pyproject.toml", "client.toml")); \
+required = server["dependency-groups"]["server"] + client["project"]["dependencies"]; \
+extras = [server["project"]["optional-dependencies"][name] for name in sys.argv[1].split(",") if name]; \
+print("\n".join(sum(extras, required)))' "$EXTRAS" > requirements.txt \
     && /opt/raftcache/bin/pip install -r requirements.txt
 # Install a compiler and Python headers for the C extension, unless the base image has them. They
 # are not copied to the final stage.
@@ -31,7 +33,7 @@ COPY README.md LICENSE setup.py ./
 COPY raftcache raftcache
 # To reduce the image size, remove lupa's runtimes other than Lua 5.1 and strip debug symbols from
 # the largest wheels.
-RUN LDFLAGS=-s /opt/raftcache/bin/pip install --no-deps . \
+RUN LDFLAGS=-s /opt/raftcache/bin/pip install --no-deps . ./raftcache/client \
     && /opt/raftcache/bin/python -Ic 'import raftcache.native' \
     && rm /opt/raftcache/lib/python3*/site-packages/lupa/lua5[2-9]*.so \
         /opt/raftcache/lib/python3*/site-packages/lupa/luajit*.so \

@@ -22,7 +22,7 @@ from raftcache.testing.launcher import kill_on_parent_exit
 
 MAX_SEEDS: Final = 1000
 NATIVE: Final = "raftcache/native"
-SOURCE: Final = str(Path(raftcache.__path__[0]).parent)
+SOURCE: Final = str(Path(raftcache.__path__[0]).resolve().parent)
 _VIOLATION: Final = re.compile(r"seed (\d+): (.+?) at \d+\.\d+ s: .*?(?: --branch (\S+)\])?$")
 """Captures the seed, the kind of violation and the ``--branch`` argument."""
 
@@ -47,8 +47,7 @@ def build_mutant(mutant: Mutant, root: Path) -> None:
     if any(path.startswith(NATIVE) for path in mutant.paths):
         for built in (root / NATIVE).glob("*.so"):
             built.unlink()
-        shutil.copy(source / "setup.py", root)
-        build = [sys.executable, "setup.py", "build_ext", "--inplace"]
+        build = [sys.executable, str(source / "setup.py"), "build_ext", "--inplace"]
         subprocess.run(build, cwd=root, capture_output=True)
         if not list((root / NATIVE).glob("*.so")):
             raise PatchError(f"{mutant.name}: failed to build {NATIVE}")

@@ -8,7 +8,7 @@ import zlib
 from pathlib import Path
 from typing import Final
 
-DIRECTORY: Final = Path(__file__).absolute().parent
+DIRECTORY: Final = Path(__file__).resolve().parent
 OPT_IN: Final = "RAFTCACHE_PURE_PYTHON"
 """The environment variable that selects pure Python if it is 1, at build time and at run time."""
 MARKER: Final = "PURE_PYTHON"

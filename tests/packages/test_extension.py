@@ -29,6 +29,7 @@ def checkout(tmp_path: Path) -> Path:
     root = tmp_path / "checkout"
     ignore_build_output = shutil.ignore_patterns("*.so", "__pycache__", MARKER)
     shutil.copytree(DIRECTORY, root / NATIVE, ignore=ignore_build_output)
+    shutil.copytree(ROOT / "raftcache/client", root / "raftcache/client")
     for name in "setup.py", "pyproject.toml", "README.md", "LICENSE", "raftcache/__init__.py":
         shutil.copy(ROOT / name, root / name)
     return root
@@ -83,6 +84,7 @@ def test_pure_python_wheel_needs_no_compiler_and_no_variable(
     installed = Path(tmp_path, "installed")
     with zipfile.ZipFile(wheel) as archive:
         archive.extractall(installed)
+    (installed / "raftcache/__init__.py").touch(exist_ok=False)  # belongs to the client
     assert load(installed) == "_disabled"
     assert (installed / NATIVE / "_core.pyi").exists()
     assert not (checkout / NATIVE / MARKER).exists()
@@ -96,17 +98,24 @@ def test_pure_python_editable_install_removes_a_stale_extension(checkout: Path) 
     assert load(checkout) == "_disabled"
 
 
-def test_editable_install_is_importable_from_the_parent_of_the_checkout(
+def test_editable_install_exposes_only_the_packages_and_is_not_shadowed(
     checkout: Path, tmp_path: Path
 ) -> None:
+    """The working directory and site-packages both contain a directory named raftcache."""
     checkout = checkout.rename(tmp_path / "raftcache")
+    (checkout / "docs").mkdir()
+    shutil.copytree(checkout / "raftcache", tmp_path / "installed/raftcache")
     result = build(checkout, "editable", CC="false", **PURE)
     assert result.returncode == 0, result.stderr
     with zipfile.ZipFile(next(checkout.glob("dist/*.whl"))) as archive:
         archive.extractall(tmp_path / "installed")
-    code = "import site; site.addsitedir('installed'); import raftcache; print(raftcache.__file__)"
-    output = subprocess.check_output([sys.executable, "-S", "-c", code], cwd=tmp_path, text=True)
-    assert output.strip() == str(checkout / "raftcache/__init__.py")
+    code = """if True:
+        import importlib.util, site
+        site.addsitedir("installed")
+        assert importlib.util.find_spec("docs") is None
+        print(importlib.util.find_spec("raftcache").origin)"""
+    output = subprocess.check_output([sys.executable, "-ES", "-c", code], cwd=tmp_path, text=True)
+    assert Path(output.strip()).samefile(checkout / "raftcache/__init__.py")
 
 
 @pytest.mark.skipif(not ENABLED, reason="needs a C compiler")

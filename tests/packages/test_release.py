@@ -22,6 +22,8 @@ from tests.support.docs.pages import read
 from tests.support.paths import ROOT
 from tests.support.programs import from_conda_forge
 
+CLIENT_PROJECT = "raftcache/client/pyproject.toml"
+
 
 def test_changelog_cluster_version_and_chart_match_version() -> None:
     versions = re.findall(r"^## (.*)$", read("CHANGELOG.md"), re.MULTILINE)
@@ -57,7 +59,7 @@ def test_package_data_covers_all_data_files() -> None:
         for path in (ROOT / package).rglob("[!.]*.*")
         if path.suffix not in (".py", ".md", ".so") and "__pycache__" not in path.parts
     }
-    assert data_files <= included
+    assert data_files - included == {ROOT / "raftcache/py.typed", ROOT / CLIENT_PROJECT}
 
 
 def plan_make(checkout: Path, *arguments: str) -> subprocess.CompletedProcess[str]:
@@ -101,25 +103,32 @@ def test_distribution_is_complete_and_has_sbom(dist: Path) -> None:
     """``make dist`` has already installed and smoke-tested the wheel."""
     subprocess.run(["sha256sum", "--check", "SHA256SUMS"], cwd=dist, check=True)
     assert (dist / f"raftcache-{__version__}.tar.gz").exists()
-    (wheel,) = dist.glob("*.whl")
-    assert "manylinux" in wheel.name
+    assert (dist / f"raftcache_client-{__version__}.tar.gz").exists()
+    (server,) = map(zipfile.ZipFile, dist.glob("raftcache-*manylinux*.whl"))
+    client = zipfile.ZipFile(dist / f"raftcache_client-{__version__}-py3-none-any.whl")
+    metadata = server.read(f"raftcache-{__version__}.dist-info/METADATA").decode()
+    assert f"Requires-Dist: raftcache-client=={__version__}\n" in metadata
     checkout = dist.parent
     files = [path for name in ("raftcache", "jepsen_like") for path in (checkout / name).rglob("*")]
     required = {str(x.relative_to(checkout)) for x in files if x.is_file() and x.suffix != ".md"}
-    assert required <= {*zipfile.ZipFile(wheel).namelist()}
+    required -= {CLIENT_PROJECT, "raftcache/client/packaging/hook.py"}
+    required = {name for name in required if "__pycache__" not in name}
+    assert required <= {*server.namelist()} ^ {*client.namelist()}
     text = (dist / f"raftcache-{__version__}.cdx.json").read_text()
     sbom = json.loads(text)
     assert sbom["metadata"]["component"]["version"] == __version__
     names = {each["name"].lower() for each in sbom["components"]}
-    assert {"aiohttp", "multidict", "pysyncobj"} <= names
+    assert {"aiohttp", "multidict", "pysyncobj", "raftcache-client"} <= names
+    graph = {each["ref"]: each.get("dependsOn") for each in sbom["dependencies"]}
+    assert f"raftcache-client=={__version__}" in graph["root-component"]
     assert not {"pip", "pytest", "auditwheel"} & names
     assert str(checkout) not in text
 
 
 @pytest.mark.nightly
 def test_pipx_runs_demo_without_compiler(dist: Path, tmp_path: Path) -> None:
-    tools, empty = tmp_path / "tools", tmp_path / "empty"
-    empty.mkdir()
+    tools, work = tmp_path / "tools", tmp_path / "work"
+    shutil.copytree(dist, work / "dist")
     subprocess.run([sys.executable, "-m", "venv", tools], check=True)
     subprocess.run([tools / "bin/pip", "install", "--quiet", "pipx"], check=True)
     environment = {k: v for k, v in os.environ.items() if k != "PYTHONPATH"}
@@ -127,9 +136,9 @@ def test_pipx_runs_demo_without_compiler(dist: Path, tmp_path: Path) -> None:
     assert shutil.which("cc", path=environment["PATH"]) is None
     page = read("docs/getting-started/installation.md")
     (line,) = re.findall(r"^pipx run .* demo$", page, re.MULTILINE)
-    command = ["/bin/sh", "-c", f"exec {line.replace('dist/', f'{dist}/')} --port 0"]
+    command = ["/bin/sh", "-c", f"exec {line} --port 0"]
     with subprocess.Popen(
-        command, cwd=empty, env=environment, stdout=subprocess.PIPE, text=True
+        command, cwd=work, env=environment, stdout=subprocess.PIPE, text=True
     ) as demo:
         try:
             assert demo.stdout is not None

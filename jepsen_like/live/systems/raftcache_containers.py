@@ -39,7 +39,7 @@ from raftcache.config.settings import ENV_PREFIX
 from raftcache.config.tuning import Tuning
 from raftcache.testing.launcher import STOP_TIMEOUT_S
 
-COMPOSE: Final = Path(raftcache.__file__).parents[1] / "docker" / "compose.yaml"
+COMPOSE: Final = Path(raftcache.__file__).resolve().parents[1] / "docker" / "compose.yaml"
 MAX_NODES: Final = 5
 """Number of nodes that the Compose file defines."""
 MAX_MACHINES: Final = 7
