@@ -10,6 +10,7 @@ import cachetools
 import pytest
 
 from raftcache.client.near import NearCache
+from tests.support.clients.interruptions import Interruptions, time_limit
 
 
 class Holder:
@@ -97,3 +98,44 @@ def test_released_cache_stores_nothing() -> None:
 def test_malformed_message_is_not_acknowledged(text: str) -> None:
     with pytest.raises(ValueError):
         Holder().cache.receive(text)
+
+
+@pytest.mark.parametrize("kind", [cachetools.LRUCache, cachetools.LFUCache])
+@pytest.mark.parametrize("action", ["raise", "revoke", "revoke all", "release"])
+def test_cache_survives_interruption_at_any_line(kind: Any, action: str) -> None:
+    def handler() -> None:
+        if action == "raise":
+            time_limit()
+        elif action == "release":
+            holder.cache.release()
+        else:
+            holder.revoke(*((b"a", b"b") if action == "revoke" else ()))
+        holder.fill(b"y")
+        revoked.append(holder)
+
+    revoked: list[Holder] = []
+    for _ in (interruptions := Interruptions("client/near.py", "cachetools")):
+        holder = Holder(kind(2))
+        holder.fill(b"x")
+        holder.fill(b"a")
+        holder.cache.copies.get(b"a")
+        holder.now += 1
+        read = holder.cache.begin_read(b"b")
+        with interruptions.calling(handler):
+            holder.cache.end_read(read, b"1 500 -1")  # evicts x and renews a
+            holder.valid()
+        if holder not in revoked:
+            holder.revoke(b"a", b"b")
+        assert holder.valid() == b""
+        if action != "release":
+            for key in (b"d", b"e", b"c"):
+                holder.fill(key)
+            assert holder.valid() == b"c"
+            assert len(holder.cache.copies) == holder.cache.copies.currsize == 2
+
+
+def test_copies_are_invalid_after_fork_without_hooks(monkeypatch: pytest.MonkeyPatch) -> None:
+    holder = Holder()
+    holder.fill(b"a")
+    monkeypatch.setattr("raftcache.client.near.getpid", lambda: 0)
+    assert holder.valid() == b""

@@ -41,6 +41,20 @@ def python() -> Path:
 
 
 @cache
+def directory(name: str, *requirements: str) -> Path:
+    """Return a directory with the given Python packages, for ``PYTHONPATH``."""
+    target = HOME / name
+    installed = target / "requirements.txt"
+    with apt_lock():  # other test processes may need the same directory
+        if not installed.exists() or installed.read_text().split() != [*requirements]:
+            shutil.rmtree(target, ignore_errors=True)
+            pip = sys.executable, "-m", "pip", "install", "--no-compile"
+            _run(*pip, "--target", target, *requirements)
+            installed.write_text("\n".join(requirements))
+    return target
+
+
+@cache
 def node(*only: str) -> tuple[Path, Path]:
     """Return the Node.js executable and a directory with the ``node/package.json`` packages.
 
