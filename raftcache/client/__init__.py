@@ -16,8 +16,9 @@ The package imports no server code. Members with a leading underscore are privat
 - ``pool``: discovery, the connection pool and other state that requests share.
 - ``call``: failover, hedging and outages. ``subtasks``: overlapping attempts in one thread.
 - ``request``: requests, and what a response proves about their outcome.
-- ``connection``: HTTP/1.1 on a non-blocking socket.
+- ``connection``: HTTP/1.1 on a non-blocking socket. ``tls``: its encryption.
 - ``drivers``, ``asyncio_driver``: waiting in a thread or in an asyncio task.
+- ``threads``: background threads, also under gevent and eventlet.
 - ``options``: the arguments of a client. ``credentials``: its password and TLS files.
 - ``errors``: the exceptions.
 """

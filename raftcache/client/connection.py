@@ -28,8 +28,9 @@ from raftcache.network_errors import (
 if TYPE_CHECKING:
     import ssl
 
+    from raftcache.client.tls import TlsSocket
+
 _RECEIVE_BYTES: Final = 65_536
-"""Size of a read. It exceeds a TLS record, so that no decrypted data stays in OpenSSL's buffer."""
 _PROBLEM_PREFIX: Final = "urn:raftcache:problem:"
 
 
@@ -172,14 +173,14 @@ class Connection:
     """
 
     def __init__(self, node: Node, sock: socket.socket) -> None:
-        self.node, self.socket = node, sock
+        self.node = node
+        self.socket: socket.socket | TlsSocket = sock
         self.used_at = 0.0
         """Time of the last response, on the monotonic clock."""
         self.reusable = False
         """Whether the last response is complete and permits another request."""
         self.unread = b""
         """The start of a response that the client's fast path has read but not parsed."""
-        self._would_block: tuple[type[OSError], ...] = (BlockingIOError,)
         self._headers: dict[bytes, bytes] = {}
         self._chunks: list[bytes] = []
         self._events: list[bool] = []
@@ -229,27 +230,23 @@ class Connection:
             if code not in (0, errno.EISCONN):
                 raise OSError(code, os.strerror(code))
             if node.tls is not None:
-                await connection._start_tls(driver, node.tls, node.host, deadline)
+                await connection._start_tls(driver, sock, node.tls, deadline)
         except BaseException:
             connection.close()
             raise
         return connection
 
     async def _start_tls(
-        self, driver: Driver, context: ssl.SSLContext, host: str, deadline: float
+        self, driver: Driver, sock: socket.socket, context: ssl.SSLContext, deadline: float
     ) -> None:
-        import ssl
+        from raftcache.client.tls import TlsSocket
 
-        self._would_block = ssl.SSLWantReadError, ssl.SSLWantWriteError
-        self.socket = sock = context.wrap_socket(
-            self.socket, server_hostname=host, do_handshake_on_connect=False
-        )
+        self.socket = tls = TlsSocket(sock, context, self.node.host)
         while True:
             try:
-                return sock.do_handshake()
-            except self._would_block as error:
-                write = isinstance(error, ssl.SSLWantWriteError)
-            await self._wait(driver, write, deadline)
+                return tls.do_handshake()
+            except BlockingIOError:
+                await self._wait(driver, bool(tls.unsent), deadline)
 
     async def _wait(self, driver: Driver, write: bool, deadline: float) -> None:
         if (remaining := deadline - driver.monotonic()) <= 0:
@@ -261,7 +258,7 @@ class Connection:
         try:
             self.socket.recv(1)
         except OSError as error:
-            return not isinstance(error, self._would_block)
+            return not isinstance(error, BlockingIOError)
         return True
 
     async def send(self, driver: Driver, data: bytes | memoryview, deadline: float) -> None:
@@ -270,12 +267,13 @@ class Connection:
         while True:
             try:
                 count = self.socket.send(data)
-            except self._would_block:
+            except BlockingIOError:
                 pass
             else:
                 if count == len(data):
                     return
-                data = memoryview(data)[count:]  # gevent returns 0 if a TLS socket is full
+                data = memoryview(data)[count:]
+                continue
             await self._wait(driver, True, deadline)
 
     async def receive(self, driver: Driver, deadline: float, *, stream: bool = False) -> Response:
@@ -319,7 +317,7 @@ class Connection:
         """Pass available data to the parser. Return False if there is none."""
         try:
             data, self.unread = self.unread or self.socket.recv(_RECEIVE_BYTES), b""
-        except self._would_block:
+        except BlockingIOError:
             return False
         if not data:
             raise ConnectionError("the connection was closed")

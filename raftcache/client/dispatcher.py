@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Final
 
 from raftcache.client.call import HEDGE_AFTER_S, Call
 from raftcache.client.connection import Response
-from raftcache.client.drivers import BLOCKING, Driver
+from raftcache.client.drivers import BACKGROUND, Driver
 from raftcache.client.options import (
     Options,
 )
@@ -27,7 +27,7 @@ class Dispatcher(Pool):
         self, urls: str | Iterable[str] | None, options: Options, driver: Driver | None = None
     ) -> None:
         """The simulator passes a ``driver``, which replaces both threads and asyncio."""
-        super().__init__(urls, options, driver or BLOCKING)
+        super().__init__(urls, options, driver or BACKGROUND)
         self.patience = min(HEDGE_AFTER_S, self.timeout / 4)
         """Seconds for which the fast path waits for a response."""
         self._asyncio = driver

@@ -19,6 +19,8 @@ import weakref
 from collections.abc import Callable, Coroutine, Hashable, Sequence
 from typing import Any, Final, Protocol, TypeVar
 
+from raftcache.client.threads import start_thread, unpatched
+
 T = TypeVar("T")
 LEASE_CLOCK: Final[int] = getattr(time, "CLOCK_BOOTTIME", getattr(time, "CLOCK_MONOTONIC", 0))
 """A clock that runs during a suspend. On macOS, ``CLOCK_MONOTONIC`` does, unlike ``monotonic``."""
@@ -103,7 +105,9 @@ class Driver(Protocol):
         """Identify the callers that can wait on the same event, such as the tasks of one loop."""
 
 
-def block_until_ready(sockets: Sequence[tuple[int, bool]], timeout: float) -> bool:
+def block_until_ready(
+    sockets: Sequence[tuple[int, bool]], timeout: float, select: Any = select
+) -> bool:
     """Block as in ``Driver.wait_for_sockets``, and return whether a socket is ready.
 
     ``select`` is inspected on each call, because gevent and eventlet may patch it at any time.
@@ -137,7 +141,8 @@ class System:
         return f"{socket.gethostname()}:{os.getpid()}"
 
     def socket(self, family: int) -> socket.socket:
-        return socket.socket(family)
+        # A gevent socket belongs to one thread. Only the waits have to yield to other greenlets.
+        return unpatched("socket").socket(family)  # type: ignore[no-any-return]
 
 
 class Caller:
@@ -175,7 +180,7 @@ class BlockingDriver(System):
     """The I/O driver of ``Client``, which blocks the calling thread."""
 
     async def wait_for_socket(self, descriptor: int, write: bool, timeout: float) -> None:
-        block_until_ready([(descriptor, write)], timeout)
+        await self.wait_for_sockets([(descriptor, write)], timeout)
 
     async def wait_for_sockets(self, sockets: Sequence[tuple[int, bool]], timeout: float) -> bool:
         return block_until_ready(sockets, timeout)
@@ -208,7 +213,7 @@ class BlockingDriver(System):
         return await coroutine  # a thread cannot be canceled
 
     def spawn(self, coroutine: Coroutine[Any, Any, None]) -> None:
-        threading.Thread(target=run, args=(coroutine,), name="raftcache", daemon=True).start()
+        start_thread(run, coroutine)
 
     def expose(self, coroutine: Coroutine[Any, Any, Any]) -> Any:
         return run(coroutine)
@@ -220,9 +225,23 @@ class BlockingDriver(System):
         return None
 
 
+class BackgroundDriver(BlockingDriver):
+    """The I/O driver of the client's own threads, which bypasses gevent and eventlet."""
+
+    async def wait_for_sockets(self, sockets: Sequence[tuple[int, bool]], timeout: float) -> bool:
+        return block_until_ready(sockets, timeout, unpatched("select"))
+
+    async def sleep(self, seconds: float) -> None:
+        unpatched("time").sleep(seconds)
+
+    async def resolve(self, host: str, port: int, timeout: float) -> list[Any]:
+        return list(unpatched("socket").getaddrinfo(host, port, type=socket.SOCK_STREAM))
+
+
 _MAX_WAIT_S: Final = 86_400.0
 """Longest single wait. The system calls reject much longer timeouts."""
 BLOCKING: Final = BlockingDriver()
+BACKGROUND: Final = BackgroundDriver()
 
 
 def _do_nothing() -> None:

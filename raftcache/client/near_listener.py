@@ -10,7 +10,6 @@ import contextlib
 import logging
 import os
 import socket
-import threading
 import weakref
 from collections.abc import Iterator
 from time import monotonic
@@ -21,8 +20,9 @@ from wsproto import ConnectionType, WSConnection, events
 from wsproto.utilities import ProtocolError
 
 from raftcache.client.connection import AttemptError, Connection, Node
-from raftcache.client.drivers import BLOCKING, Driver, run
+from raftcache.client.drivers import BACKGROUND, Driver, is_from_signal_handler, run
 from raftcache.client.near import RELEASE, NearCache
+from raftcache.client.threads import start_thread, unpatched
 
 PING_INTERVAL_S: Final = 1.0
 SILENCE_S: Final = 3.0
@@ -61,100 +61,76 @@ class NearListener:
     """A near cache and its listener thread, which starts at the first read in each process."""
 
     def __init__(self, dispatcher: _Connector, copies: Cache[Any, Any]) -> None:
-        if any(x.cache.copies is copies for x in list(_listeners) if not x._receiver.stopped):
+        if any(each.cache.copies is copies for each in list(_listeners) if not each._stopped):
             raise ValueError("The near cache is in use by another client. Create one per client.")
+        if any(node.tls for node in dispatcher.nodes):
+            import raftcache.client.tls  # noqa: F401  # in the thread, it could race with a fork
         self.cache: NearCache = NearCache(copies)
         self._dispatcher = weakref.ref(dispatcher)
-        self._receiver: _Receiver = _Receiver(self._dispatcher, self.cache)
+        self._stopped: bool = False
+        self._warnings: set[str] = set()
+        """The kinds of failures that were logged since the last stable connection."""
+        self._reset()
         _listeners.add(self)
         weakref.finalize(dispatcher, self.close)  # also runs when the interpreter exits
 
+    def _reset(self) -> None:
+        self._pid = os.getpid()
+        self._running = unpatched("_thread").allocate_lock()
+        """Held by the listener thread."""
+        self._sockets: tuple[socket.socket, ...] = ()
+        """The socket pair that wakes the listener thread when it must stop."""
+        self._connection: Connection | None = None
+        self._starting_until = 0.0
+
     def after_fork(self) -> None:
         """Discard the cached copies, thread and sockets inherited from the parent process."""
-        self._receiver.close_sockets()
-        if not self._receiver.stopped:
-            self.cache.after_fork()
-            self._receiver = _Receiver(self._dispatcher, self.cache)
+        self.cache.after_fork()
+        for each in (*self._sockets, self._connection):
+            if each is not None:
+                each.close()
+        self._reset()
 
     async def holder_for(self, driver: Driver, key: bytes) -> str | None:
         """Return the client ID for requesting a lease on ``key``, or None for an uncached read."""
-        self._receiver.start()
-        while monotonic() < self._receiver.starting_until:
+        if not (self._running.locked() or self._stopped or monotonic() < self._starting_until):
+            self._starting_until = monotonic() + STARTUP_WAIT_S
+            try:
+                start_thread(self._run, socket.socketpair())
+            except (RuntimeError, OSError) as error:
+                self._starting_until = 0.0
+                if is_from_signal_handler(error):
+                    raise
+                self._warn("thread", str(error))
+        while monotonic() < self._starting_until:
             await driver.sleep(0.001)
         return self.cache.holder if key.startswith(self.cache.prefixes) else None
 
     def close(self) -> None:
         """Drop all copies and release the leases, so that no writer waits for this client."""
-        if not self._receiver.stopped:  # afterward, another client may be using the same cache
+        if not self._stopped:  # afterward, another client may be using the same cache
             self.cache.release()
-        self._receiver.stop()
-
-
-class _Receiver:
-    """The listener thread of one process.
-
-    Under gevent and eventlet, the thread survives a fork. It must then end without using the cache,
-    which belongs to the child, or the connection, which belongs to the parent.
-    """
-
-    def __init__(self, dispatcher: weakref.ref[_Connector], cache: NearCache) -> None:
-        self._dispatcher, self._cache, self._pid = dispatcher, cache, os.getpid()
-        self.stopped = False
-        self.starting_until = 0.0
-        self._running = threading.Lock()
-        self._thread: threading.Thread | None = None
-        self._sockets: tuple[socket.socket, ...] = ()
-        """The socket pair that wakes the thread when it must stop."""
-        self._connection: Connection | None = None
-        self._warnings: set[str] = set()
-        """The kinds of failures that were logged since the last stable connection."""
-
-    def start(self) -> None:
-        """Start the thread unless it is running. A later call repeats an interrupted start."""
-        if self._running.locked() or self.stopped or monotonic() < self.starting_until:
-            return
-        self.starting_until = monotonic() + STARTUP_WAIT_S
-        try:
-            threading.Thread(target=self._run, name="raftcache-near", daemon=True).start()
-        except RuntimeError:  # the interpreter is exiting
-            self.starting_until = 0.0
-
-    def stop(self) -> None:
-        """Release the leases and end the thread. The cache must already be released."""
-        self.stopped = True
-        if self._thread is not None and self._pid == os.getpid():
+        self._stopped = True
+        if self._sockets and self._pid == os.getpid():
             self._sockets[1].close()
-            # A finalizer or signal handler cannot wait in the thread itself or in a greenlet hub.
-            with contextlib.suppress(RuntimeError, AssertionError):
-                self._thread.join(STOP_WAIT_S)
-
-    def close_sockets(self) -> None:
-        for each in (*self._sockets, self._connection):
-            if each is not None:
-                each.close()
+            if self._running.acquire(timeout=STOP_WAIT_S):
+                self._running.release()
 
     # -- in the thread
 
-    def _is_active(self) -> bool:
-        return not self.stopped and self._pid == os.getpid()
-
-    def _run(self) -> None:
-        if not self._running.acquire(blocking=False):
-            return
-        try:
-            self._sockets, self._thread = socket.socketpair(), threading.current_thread()
-            self._keep_connected()
-        except OSError as error:  # eventlet also raises it if a child has reused the descriptors
-            self._warn("sockets", str(error))
-        finally:
-            self.starting_until = 0.0
-            self.close_sockets()
-            self._running.release()
+    def _run(self, sockets: tuple[socket.socket, socket.socket]) -> None:
+        with sockets[0], sockets[1]:
+            if self._running.acquire(blocking=False):  # several reads may have started a thread
+                try:
+                    self._sockets = sockets
+                    self._keep_connected()
+                finally:
+                    self._running.release()
 
     def _keep_connected(self) -> None:
         failures: dict[str, str] = {}
         pause_s, is_retry = RETRY_INTERVAL_S, False
-        while self._is_active():
+        while not self._stopped:
             node = next((each for each in self._nodes() if each.url not in failures), None)
             if node is None:
                 if is_retry and not self._warnings:  # a single failure may be a routine restart
@@ -167,7 +143,7 @@ class _Receiver:
                 self._listen(node)
             except (_RejectedError, AttemptError, OSError, ProtocolError, ValueError) as error:
                 # An isolated node accepts the connection, but closes it at the first ping.
-                if self._cache.holder is not None and monotonic() - started > SILENCE_S:
+                if self.cache.holder is not None and monotonic() - started > SILENCE_S:
                     failures, is_retry = {}, False
                     self._warnings.clear()
                 failures[node.url] = f"{node.url}: {error}"
@@ -175,8 +151,7 @@ class _Receiver:
                     self._warn(str(error), failures[node.url])
                     pause_s = REJECTED_INTERVAL_S
             finally:
-                if self._pid == os.getpid():
-                    self._cache.holder, self.starting_until = None, 0.0
+                self.cache.holder, self._starting_until = None, 0.0
                 if self._connection is not None:
                     self._connection.close()
 
@@ -187,7 +162,7 @@ class _Receiver:
     def _connect(self, node: Node) -> Connection:
         if (dispatcher := self._dispatcher()) is None:
             raise ConnectionError("the client is closed")
-        return run(dispatcher.connect(BLOCKING, node, monotonic() + SILENCE_S))
+        return run(dispatcher.connect(BACKGROUND, node, monotonic() + SILENCE_S))
 
     def _listen(self, node: Node) -> None:
         """Process the messages from ``node`` until the connection fails or the client is closed."""
@@ -196,14 +171,13 @@ class _Receiver:
 
         def send(*messages: events.Event) -> None:
             data = b"".join(map(protocol.send, messages))
-            if self._pid == os.getpid():
-                run(connection.send(BLOCKING, data, monotonic() + SILENCE_S))
+            run(connection.send(BACKGROUND, data, monotonic() + SILENCE_S))
 
         (_, host), *headers = (line.split(b": ", 1) for line in node.head.splitlines())
         fields = [(name, value) for name, value in headers]
         send(events.Request(host.decode(), "/v1/leases", extra_headers=fields))
         is_open, ping_at, fail_at = False, 0.0, monotonic() + SILENCE_S
-        while self._is_active():
+        while not self._stopped:
             replies: list[events.Event] = []
             for event in self._receive(connection, protocol):
                 fail_at = monotonic() + SILENCE_S
@@ -230,27 +204,27 @@ class _Receiver:
             if replies:
                 send(*replies)
             self._wait(connection, (min(ping_at, fail_at) if is_open else fail_at) - now)
-        if is_open and self._pid == os.getpid():
+        if is_open:
             send(events.TextMessage(RELEASE))
             # Closing a socket with unread data resets the connection, and may lose the message.
             deadline = monotonic() + STOP_WAIT_S
             while (remaining := deadline - monotonic()) > 0 and not any(
                 isinstance(x, events.CloseConnection) for x in self._receive(connection, protocol)
             ):
-                run(BLOCKING.wait_for_socket(connection.socket.fileno(), False, remaining))
+                run(BACKGROUND.wait_for_socket(connection.socket.fileno(), False, remaining))
 
     def _receive(self, connection: Connection, protocol: WSConnection) -> Iterator[events.Event]:
         """Return the events in the data that has arrived, without waiting."""
-        with contextlib.suppress(*connection._would_block):
+        with contextlib.suppress(BlockingIOError):
             if not (data := connection.socket.recv(65_536)):
                 raise ConnectionError("the connection was closed")
             protocol.receive_data(data)
         return protocol.events()
 
     def _on_message(self, text: str) -> list[events.Event]:
-        reply = self._cache.receive(text)
-        self.starting_until = 0.0
-        if not self._cache.prefixes:
+        reply = self.cache.receive(text)
+        self._starting_until = 0.0
+        if not self.cache.prefixes:
             self._warn("prefixes", "the near_cache_prefixes setting is empty")
         return [] if reply is None else [events.TextMessage(reply)]
 
@@ -259,10 +233,10 @@ class _Receiver:
         sockets = [(self._sockets[0].fileno(), False)]
         if connection is not None:
             sockets.append((connection.socket.fileno(), False))
-        run(BLOCKING.wait_for_sockets(sockets, seconds))
+        run(BACKGROUND.wait_for_sockets(sockets, seconds))
 
     def _warn(self, kind: str, reason: str) -> None:
-        if kind not in self._warnings and self._is_active():
+        if kind not in self._warnings and not self._stopped:
             self._warnings.add(kind)
             _log.warning("reading without the near cache: %s", reason)
 

@@ -46,7 +46,7 @@ def python(
     path = f"{HOSTS / system}:{HOSTS}:{packages.directory('hosts', *LIBRARIES.split())}"
     with tempfile.TemporaryFile("a+") as log:
         process = subprocess.Popen(
-            [sys.executable, *arguments],
+            [sys.executable, "-Wignore", *arguments],
             env=os.environ | variables | {"PYTHONPATH": path},
             stderr=log,
             pass_fds=pass_fds,

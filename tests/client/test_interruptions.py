@@ -57,9 +57,7 @@ async def test_watch_progresses_if_every_wait_is_canceled(client: raftcache.Clie
 
 
 @pytest.mark.parametrize("action", ["raise", "read", "close"])
-def test_near_listener_survives_interruption_at_any_line(
-    shared: Cluster, action: str
-) -> None:
+def test_near_listener_survives_interruption_at_any_line(shared: Cluster, action: str) -> None:
     def read() -> bool:
         assert reader.get("near:interrupted") is None
         return bool(copies)

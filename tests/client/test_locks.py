@@ -237,13 +237,13 @@ def test_locks_share_renewals_that_survive_a_denied_key(client: Client, shared: 
     rules = ("on", ">sesame", "~acl:*", "+get", "+set", "+expire", "+del")
     client.command("ACL", "SETUSER", "locker", *rules)
     with shared.client(user="locker", password="sesame", near=None) as user:
-        keys, threads = user.namespace("acl:"), threading.active_count()
+        keys, threads = user.namespace("acl:"), len(sys._current_frames())
         with pytest.raises(raftcache.Forbidden, match=r"~lock:acl:\*"):
             keys.lock("l").acquire()
         client.command("ACL", "SETUSER", "locker", "~lock:acl:*")
         for lock in (held := [keys.lock(str(number)) for number in range(20)]):
             lock.acquire()
-        assert threading.active_count() < threads + len(held) / 2
+        assert len(sys._current_frames()) < threads + len(held) / 2
         client.command("ACL", "SETUSER", "locker", "resetkeys", "~lock:acl:1*")
         for _ in range(2):
             wait_for_renewal(client, "lock:acl:10")

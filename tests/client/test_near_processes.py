@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import os
-import threading
+import sys
 import urllib.request
 from collections.abc import Iterator
 from typing import Any
@@ -148,14 +148,14 @@ def test_forked_child_does_not_use_copies_of_its_parent(
 
 
 def test_unused_client_ends_its_thread_and_frees_its_cache(cluster: Cluster) -> None:
-    copies, earlier = cachetools.LRUCache[Any, Any](10), {*threading.enumerate()}
+    copies, earlier = cachetools.LRUCache[Any, Any](10), {*sys._current_frames()}
     client = connect(cluster, near=copies)
     hold(client, "near:d")
     with pytest.raises(ValueError, match="another client"):
         connect(cluster, near=copies)
-    (thread,) = {x for x in threading.enumerate() if x.name == "raftcache-near"} - earlier
+    (thread,) = sys._current_frames().keys() - earlier
     del client
-    wait_until(lambda: not thread.is_alive(), "the exit")
+    wait_until(lambda: thread not in sys._current_frames(), "the exit")
     connect(cluster, near=copies).close()
     assert not copies
 

@@ -18,10 +18,12 @@ def patch(moment):
 patch("first")
 
 import asyncio
+import logging
 import resource
 import threading
 import time
 import uuid
+from logging.handlers import BufferingHandler
 
 import cachetools
 
@@ -77,7 +79,10 @@ def exercise_greenlets():
     exercise()
     with cache.lock(str(uuid.uuid4()), ttl=3):  # raises LockLost unless a real thread renews it
         os.system("sleep 4")
-    time.sleep(0.3)  # an error at the end of that thread would be printed
+    logging.getLogger("raftcache.client").addHandler(log := BufferingHandler(10))
+    cache.lock(str(uuid.uuid4()), ttl=3).acquire()
+    while not log.buffer:  # that thread logs the abandoned lock
+        time.sleep(0.05)
 
 
 def exercise_loops():
