@@ -20,7 +20,7 @@ from collections.abc import Callable
 from typing import Any, Concatenate, Final, Generic, ParamSpec, TypeVar, overload
 
 from raftcache.client.connection import Response
-from raftcache.client.drivers import BLOCKING, Driver, is_from_signal_handler
+from raftcache.client.drivers import BLOCKING, Driver, propagate_interruption
 from raftcache.client.errors import (
     Conflict,
     Error,
@@ -185,7 +185,8 @@ class Recaching:
             data = keys._encode(result)
         except Exception as error:
             await self._abandon(claim, name)
-            if not is_refresh or is_from_signal_handler(error):
+            propagate_interruption(error)
+            if not is_refresh:
                 raise
             with contextlib.suppress(Error):
                 # The old value may have been invalidated or have expired since it was read.

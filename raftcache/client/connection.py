@@ -17,7 +17,7 @@ from urllib.parse import urlsplit
 
 from httptools import HttpParserError, HttpParserUpgrade, HttpResponseParser
 
-from raftcache.client.drivers import Driver, is_from_signal_handler
+from raftcache.client.drivers import Driver, propagate_interruption
 from raftcache.client.errors import Error, error_for
 from raftcache.network_errors import (
     describe_address_error,
@@ -257,8 +257,10 @@ class Connection:
         """Return whether the peer has closed this idle connection or sent unexpected data."""
         try:
             self.socket.recv(1)
+        except BlockingIOError:
+            return False
         except OSError as error:
-            return not isinstance(error, BlockingIOError)
+            propagate_interruption(error)
         return True
 
     async def send(self, driver: Driver, data: bytes | memoryview, deadline: float) -> None:
@@ -336,8 +338,7 @@ class Connection:
 
 def describe(error: OSError, node: Node, *, connected: bool) -> AttemptError:
     """Convert the error of a connection to ``node``."""
-    if is_from_signal_handler(error):
-        raise error
+    propagate_interruption(error)
     is_timeout = isinstance(error, TimeoutError)
     if node.tls is not None:
         import ssl

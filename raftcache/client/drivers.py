@@ -12,6 +12,7 @@ import contextlib
 import functools
 import os
 import select
+import signal
 import socket
 import threading
 import time
@@ -248,13 +249,13 @@ def _do_nothing() -> None:
     pass
 
 
-def is_from_signal_handler(error: BaseException) -> bool:
-    """Return whether a signal handler raised ``error``, as the time limits of job queues do."""
-    import signal
-    import traceback
-
-    handlers = [getattr(signal.getsignal(x), "__code__", None) for x in signal.Signals]
-    return any(frame.f_code in handlers for frame, _ in traceback.walk_tb(error.__traceback__))
+def propagate_interruption(error: Exception) -> None:
+    """Raise ``error`` if it came from a signal handler, such as the ``TimeoutError`` of a job."""
+    entry = None if getattr(error, "errno", None) else error.__traceback__
+    while entry and (entry := entry.tb_next):
+        handlers = (getattr(signal.getsignal(each), "__code__", None) for each in signal.Signals)
+        if entry.tb_frame.f_code in handlers:
+            raise error
 
 
 def backoff_s(driver: Driver, failures: int, limit: float) -> float:

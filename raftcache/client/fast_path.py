@@ -14,7 +14,7 @@ from typing import Final, TypeAlias
 
 from raftcache.client.connection import Connection
 from raftcache.client.dispatcher import Dispatcher
-from raftcache.client.drivers import Driver, block_until_ready
+from raftcache.client.drivers import Driver, block_until_ready, propagate_interruption
 from raftcache.client.pool import MAX_IDLE_S
 from raftcache.client.request import Request
 
@@ -72,7 +72,8 @@ def _send(dispatcher: Dispatcher, request: Request) -> Connection | None:
         data = request.encode(node)
         # A node does not execute an incomplete request.
         return connection if connection.socket.send(data) == len(data) else None
-    except (LookupError, OSError):
+    except (LookupError, OSError) as error:
+        propagate_interruption(error)
         return None
 
 
@@ -80,7 +81,8 @@ def _receive(dispatcher: Dispatcher, request: Request, connection: Connection) -
     """Read the response to ``request`` without waiting."""
     try:
         data = connection.socket.recv(MAX_RESPONSE_BYTES)
-    except OSError:
+    except OSError as error:
+        propagate_interruption(error)
         data = b""
     session = request.session
     if head := _match_head(data):

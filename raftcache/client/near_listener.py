@@ -20,7 +20,7 @@ from wsproto import ConnectionType, WSConnection, events
 from wsproto.utilities import ProtocolError
 
 from raftcache.client.connection import AttemptError, Connection, Node
-from raftcache.client.drivers import BACKGROUND, Driver, is_from_signal_handler, run
+from raftcache.client.drivers import BACKGROUND, Driver, propagate_interruption, run
 from raftcache.client.near import RELEASE, NearCache
 from raftcache.client.threads import start_thread, unpatched
 
@@ -99,8 +99,7 @@ class NearListener:
                 start_thread(self._run, socket.socketpair())
             except (RuntimeError, OSError) as error:
                 self._starting_until = 0.0
-                if is_from_signal_handler(error):
-                    raise
+                propagate_interruption(error)
                 self._warn("thread", str(error))
         while monotonic() < self._starting_until:
             await driver.sleep(0.001)

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, Generic, TypeVar, overload
 
-from raftcache.client.drivers import back_off, is_from_signal_handler, run
+from raftcache.client.drivers import back_off, propagate_interruption, run
 from raftcache.client.errors import Error, LockLost, WrongType
 from raftcache.client.locks import AsyncLock, Lock
 from raftcache.client.operations import (
@@ -180,9 +180,10 @@ async def transact(
         transaction = kind(keys)
         try:
             result = await keys._driver.call(function, transaction)
+        except Error:
+            raise
         except Exception as error:
-            if isinstance(error, Error) or is_from_signal_handler(error):
-                raise
+            propagate_interruption(error)
             # The function may have failed only because it read keys at different times.
             if await transaction._commit(transaction._commit_request(write=False)):
                 raise

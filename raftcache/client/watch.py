@@ -12,8 +12,8 @@ from typing import Any, Final, NamedTuple, Self, TypeAlias
 
 from raftcache.client.call import MAX_RETRY_INTERVAL_S
 from raftcache.client.connection import Connection
-from raftcache.client.drivers import run
-from raftcache.client.errors import InvalidRequest, Unavailable
+from raftcache.client.drivers import propagate_interruption, run
+from raftcache.client.errors import InvalidRequest, Unavailable, log_warning
 from raftcache.client.operations import Key, Operations, quote, to_bytes
 from raftcache.client.pool import ProcessState
 from raftcache.client.request import Request, Retry
@@ -101,8 +101,11 @@ class _WatchBase:
                 if remaining <= 0:
                     raise TimeoutError("no events; the node is down, or a proxy buffers the stream")
             except OSError as error:
+                propagate_interruption(error)
                 connection.close()
-                self._warn(f"{connection.node.url}: {error}")
+                if not self._warned:
+                    self._warned = True
+                    log_warning("watch disconnected: %s: %s", connection.node.url, str(error))
                 dispatcher.demote(connection.node)
                 await driver.sleep(RECONNECT_INTERVAL_S)
                 continue
@@ -123,13 +126,6 @@ class _WatchBase:
             if len(self._events) < count:
                 self._events.appendleft(event)
             raise
-
-    def _warn(self, reason: str) -> None:
-        import logging
-
-        if not self._warned:
-            self._warned = True
-            logging.getLogger("raftcache.client").warning("watch disconnected: %s", reason)
 
     async def _connect(self) -> None:
         headers = b"Last-Event-ID: %b\r\n" % self._cursor if self._cursor else b""

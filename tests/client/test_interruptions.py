@@ -106,6 +106,26 @@ def test_transaction_with_conflict_propagates_time_limit(client: raftcache.Clien
         signal.signal(signal.SIGUSR2, previous)
 
 
+def test_timeout_error_of_signal_handler_is_not_retried(client: raftcache.Client) -> None:
+    def handler(*_: object) -> None:
+        raised.append(TimeoutError())
+        raise raised[-1]
+
+    previous = signal.signal(signal.SIGUSR2, handler)
+    try:
+        for _ in (interruptions := Interruptions("client/tls.py")):
+            raised: list[TimeoutError] = []
+            try:
+                with interruptions.calling(lambda: signal.raise_signal(signal.SIGUSR2)):
+                    client.exists("interrupted:missing")
+                    client.get("interrupted:missing")
+            except TimeoutError as error:
+                raised.remove(error)
+            assert not raised
+    finally:
+        signal.signal(signal.SIGUSR2, previous)
+
+
 async def test_request_slot_survives_any_interruption(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("raftcache.client.asyncio_driver.RECHECK_INTERVAL_S", 0.01)
     driver, running = AsyncioDriver(1), set()
