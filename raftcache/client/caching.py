@@ -222,6 +222,8 @@ class Recaching:
         request.is_essential = True  # otherwise, the lease would outlast a short outage
 
         async def release() -> None:
+            if not token:  # do not overtake the interrupted request for the lease
+                await dispatcher.background.sleep(MAX_POLL_INTERVAL_S)
             with contextlib.suppress(Error):  # the lease expires instead
                 await dispatcher.send(dispatcher.background, request)
 
