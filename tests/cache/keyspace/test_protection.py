@@ -193,7 +193,7 @@ def test_locks_and_sessions_in_the_documentation_are_protected() -> None:
         for block in blocks(page, language)
     )
     patterns = (
-        r"""\.lock\(f?["']([^"']+)""",
+        r"""\br\.lock\(f?["']([^"']+)""",  # redis-py; the Python client adds the prefix
         r"(?i)redis-cli [^\n]*\bset (\S+) \S+ nx\b",
         r"If-None-Match: \*[^\n]*/v1/keys/([^\s?']+)",
         r"""(?:["']|/v1/keys/)([\w:-]*(?:\block|session)[\w-]*:[^\s"'?/]*)""",
