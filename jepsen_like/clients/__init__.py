@@ -14,6 +14,7 @@ The clients run on any event loop and use a clock supplied by the caller, so rea
 ``http_connection``     HTTP/1.1 over a request connection
 ``event_stream``        parser for the server-sent events of a watch stream
 ``http_client``         client for the raftcache HTTP API
+``python_client``       adapter for raftcache's Python client
 ``resp``                encoding of RESP commands and parsing of RESP2 and RESP3 replies
 ``resp_client``         RESP client, and a connection that receives push messages
 ``memcached_protocol``  encoding of memcached requests and parsing of replies

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
-import re
 from collections import OrderedDict
 from typing import Any, Final
 from urllib.parse import quote
@@ -15,22 +13,6 @@ from jepsen_like.clients.target import OutcomeUnknown, Rejected, StorageFull
 MAX_CACHED_VERSIONS: Final = 50_000
 GRACE_S: Final = 0.2
 """How much shorter the server's timeout is than the client's, so that the response arrives."""
-MAX_DATES: Final = 20
-"""Number of dates that one attempt of a write tries."""
-
-
-class DateNeededError(Rejected):
-    """The node has rejected a plain idempotency key or a date. It accepts ``time_us``, if not 0."""
-
-    def __init__(self, time_us: int) -> None:
-        super().__init__("idempotency key or date rejected")
-        self.time_us = time_us
-
-
-def check_idempotency(response: Response) -> None:
-    """Raise ``DateNeededError`` if ``response`` rejects a write's idempotency key or date."""
-    if match := re.search(rb'"time_us":(\d+)|too-many-idempotency|"sessions_full"', response.body):
-        raise DateNeededError(int(match[1] or 0))
 
 
 class VersionCache:
@@ -41,8 +23,6 @@ class VersionCache:
 
     def __init__(self) -> None:
         self._etags: OrderedDict[tuple[str, str], bytes] = OrderedDict()  # key, value -> ETag
-        self.in_doubt: dict[str, bytes] = {}
-        """The headers of the writes whose outcome is unknown, by idempotency key."""
 
     def record(self, key: str, value: str, etag: bytes | None) -> None:
         if etag is not None:
@@ -61,35 +41,7 @@ class HttpClient:
         self._connection = HttpConnection(address)
         self._versions = versions
 
-    async def invoke(
-        self,
-        op: str,
-        key: str,
-        args: tuple[Any, ...],
-        timeout_s: float,
-        idempotency_key: str | None = None,
-    ) -> Any:
-        if idempotency_key is None:
-            return await self._invoke(op, key, args, timeout_s, b"")
-        in_doubt, name = self._versions.in_doubt, idempotency_key.encode()
-        # A write uses a plain key if the group has capacity, and otherwise a date.
-        headers = in_doubt.get(idempotency_key, b"Idempotency-Key: %b\r\n" % name)
-        deadline = (loop := asyncio.get_running_loop()).time() + timeout_s
-        for _ in range(MAX_DATES):
-            try:
-                return await self._invoke(op, key, args, timeout_s, headers)
-            except OutcomeUnknown:
-                in_doubt[idempotency_key] = headers
-                raise
-            except DateNeededError as error:
-                if idempotency_key in in_doubt or (timeout_s := deadline - loop.time()) <= 0:
-                    raise
-                headers = b"Idempotency-Key: %b\r\nIdempotency-Time: %d\r\n" % (name, error.time_us)
-        raise Rejected(f"{MAX_DATES} dates were rejected")
-
-    async def _invoke(
-        self, op: str, key: str, args: tuple[Any, ...], timeout_s: float, headers: bytes
-    ) -> Any:
+    async def invoke(self, op: str, key: str, args: tuple[Any, ...], timeout_s: float) -> Any:
         path = "/v1/keys/" + quote(key, safe="")
         match op:
             case "get":
@@ -101,19 +53,19 @@ class HttpClient:
                 return await self._get(path, key, query, timeout_s)
             case "set" | "ttl":
                 query = f"ttl={args[1]}ms" if op == "ttl" else ""
-                response = await self._write("PUT", path, query, args[0], timeout_s, headers)
+                response = await self._write("PUT", path, query, args[0], timeout_s)
                 return self._was_created(response, key, args[0])
             case "cas":
-                return await self._cas(path, key, args, timeout_s, headers)
+                return await self._cas(path, key, args, timeout_s)
             case "incr":
                 query = f"by={args[0]}"
-                response = await self._write("POST", path + "/incr", query, "", timeout_s, headers)
+                response = await self._write("POST", path + "/incr", query, "", timeout_s)
                 return None if response.status == 409 else int(json.loads(response.body)["value"])
             case "del":
-                response = await self._write("DELETE", path, "", "", timeout_s, headers)
+                response = await self._write("DELETE", path, "", "", timeout_s)
                 return response.status == 204
             case "txn":
-                return await self._txn(args, timeout_s, headers)
+                return await self._txn(args, timeout_s)
             case "batch":
                 return await self._batch(args, timeout_s)
         raise ValueError(f"the HTTP client does not support {op}")
@@ -132,7 +84,6 @@ class HttpClient:
         limit_ms = max(1, int((timeout_s - GRACE_S) * 1000))
         target = f"{path}?{query}{'&' if query else ''}timeout={limit_ms}ms"
         response = await self._connection.request(method, target, body, timeout_s, headers)
-        check_idempotency(response)
         if response.status == 503:
             problem = response.body.decode(errors="replace")
             full = json.loads(problem)["type"].endswith("storage-full")
@@ -154,7 +105,7 @@ class HttpClient:
         return value
 
     async def _write(
-        self, method: str, path: str, query: str, value: str, timeout_s: float, headers: bytes
+        self, method: str, path: str, query: str, value: str, timeout_s: float, headers: bytes = b""
     ) -> Response:
         response = await self._send(method, path, query, value.encode(), timeout_s, headers)
         if response.status not in (200, 201, 204, 404, 409, 412):
@@ -171,9 +122,7 @@ class HttpClient:
         self._versions.record(key, value, response.headers.get(b"etag"))
         return response.status == 201
 
-    async def _cas(
-        self, path: str, key: str, args: tuple[Any, ...], timeout_s: float, headers: bytes
-    ) -> bool:
+    async def _cas(self, path: str, key: str, args: tuple[Any, ...], timeout_s: float) -> bool:
         """Compare and set with a conditional PUT, first reading the key if its ETag is unknown.
 
         No value is written twice, so comparing ETags is equivalent to comparing values.
@@ -188,16 +137,16 @@ class HttpClient:
                     return False
                 etag = self._versions.etag_of(key, expected) or b"?"
             condition = b"If-Match: " + etag + b"\r\n"
-        response = await self._write("PUT", path, "", new, timeout_s, condition + headers)
+        response = await self._write("PUT", path, "", new, timeout_s, condition)
         if response.status == 412:
             return False
         self._was_created(response, key, new)
         return True
 
-    async def _txn(self, micro_ops: tuple[Any, ...], timeout_s: float, headers: bytes) -> list[Any]:
+    async def _txn(self, micro_ops: tuple[Any, ...], timeout_s: float) -> list[Any]:
         operations = [_encode_operation(*micro_op) for micro_op in micro_ops]
         body = {"atomic": True, "operations": operations}
-        results = await self._send_batch(body, timeout_s, headers)
+        results = await self._send_batch(body, timeout_s)
         # The other parts are aborted, which would look like an ordinary rejection.
         if any(result["status"] == "limit_exceeded" for result in results):
             raise ValueError(
@@ -214,7 +163,7 @@ class HttpClient:
 
     async def _batch(self, parts: tuple[Any, ...], timeout_s: float) -> list[Any]:
         operations = [_encode_operation(name, key, *args) for name, key, args in parts]
-        items = await self._send_batch(operations, timeout_s, b"")
+        items = await self._send_batch(operations, timeout_s)
         results: list[Any] = []
         for (name, key, args), item in zip(parts, items, strict=True):
             try:
@@ -228,11 +177,9 @@ class HttpClient:
             results.append(result)
         return results
 
-    async def _send_batch(
-        self, body: Any, timeout_s: float, headers: bytes
-    ) -> list[dict[str, Any]]:
+    async def _send_batch(self, body: Any, timeout_s: float) -> list[dict[str, Any]]:
         packed = json.dumps(body).encode()
-        headers += b"Content-Type: application/json\r\n"
+        headers = b"Content-Type: application/json\r\n"
         response = await self._send("POST", "/v1/batch", "", packed, timeout_s, headers)
         if response.status != 200:
             raise ValueError(f"unexpected response to a batch: {response.status} {response.body!r}")

@@ -43,8 +43,6 @@ class KeyKind(enum.Enum):
     """May be evicted at any time, because the test fills the memory of its group."""
     PROTECTED = ("kept", 2)
     """In the group whose memory the test fills, but listed in ``no_evict_prefixes``."""
-    IDEMPOTENT_REGISTER = ("o", 3)
-    IDEMPOTENT_COUNTER = ("p", 3)
     BATCH_REGISTER = ("b", 12)
     BATCH_COUNTER = ("d", 6)
     HASH = ("h", 2)

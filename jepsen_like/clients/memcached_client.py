@@ -37,16 +37,7 @@ class MemcachedClient:
         self._versions = versions
         self._meta = itertools.cycle((False, False, True))
 
-    async def invoke(
-        self,
-        op: str,
-        key: str,
-        args: tuple[Any, ...],
-        timeout_s: float,
-        idempotency_key: str | None = None,
-    ) -> Any:
-        if idempotency_key is not None:
-            raise ValueError("the memcached protocol does not support idempotency keys")
+    async def invoke(self, op: str, key: str, args: tuple[Any, ...], timeout_s: float) -> Any:
         meta = next(self._meta)
         if op == "batch":
             return await self._batch(args, meta, timeout_s)

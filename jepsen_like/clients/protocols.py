@@ -19,10 +19,6 @@ class ClientProtocol(NamedTuple):
 
 PROTOCOLS: Final = {
     "http": ClientProtocol(HttpClient, ("append", "order", "commands")),
-    "resp": ClientProtocol(
-        lambda address, _: RespClient(address, ifeq=True), ("lease", "idempotent")
-    ),
-    "memcached": ClientProtocol(
-        MemcachedClient, ("lease", "idempotent", "stale", "txn", "append", "commands")
-    ),
+    "resp": ClientProtocol(lambda address, _: RespClient(address, ifeq=True), ("lease",)),
+    "memcached": ClientProtocol(MemcachedClient, ("lease", "stale", "txn", "append", "commands")),
 }

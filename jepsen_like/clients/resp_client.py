@@ -87,16 +87,7 @@ class RespClient:
         self._ifeq = ifeq
         self._cas_count = itertools.count()
 
-    async def invoke(
-        self,
-        op: str,
-        key: str,
-        args: tuple[Any, ...],
-        timeout_s: float,
-        idempotency_key: str | None = None,
-    ) -> Any:
-        if idempotency_key is not None:
-            raise ValueError("RESP does not support idempotency keys")
+    async def invoke(self, op: str, key: str, args: tuple[Any, ...], timeout_s: float) -> Any:
         match op:
             case "stale":
                 return await self._stale(key, timeout_s)

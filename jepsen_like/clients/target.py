@@ -19,7 +19,6 @@ OPERATIONS: Final = (
     "del",
     "txn",
     "append",
-    "idempotent",
     "batch",
     "order",
     "no-evict",
@@ -54,8 +53,6 @@ tuple of strings. They are executed atomically, and the result lists their repli
 The remaining items are capabilities:
 
 - ``append``: ``txn`` may contain ``append``.
-- ``idempotent``: writes accept an idempotency key. Retrying a write with the same key, through any
-  node, has no further effect and returns the original result.
 - ``order``: operations of a batch on the same key are applied in order.
 - ``no-evict``: keys with the prefix ``kept`` are never evicted.
 
@@ -87,14 +84,7 @@ class RequestTimeout(OutcomeUnknown):
 class Client(Protocol):
     """Client of one node, used by one worker for one operation at a time."""
 
-    async def invoke(
-        self,
-        op: str,
-        key: str,
-        args: tuple[Any, ...],
-        timeout_s: float,
-        idempotency_key: str | None = None,
-    ) -> Any:
+    async def invoke(self, op: str, key: str, args: tuple[Any, ...], timeout_s: float) -> Any:
         """Execute one of ``OPERATIONS`` and return its result.
 
         The call ends within about ``timeout_s`` seconds, however the node behaves. The client

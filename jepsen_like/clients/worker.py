@@ -1,7 +1,7 @@
 """Workers: Jepsen-style processes that execute and record one operation at a time.
 
 A worker behaves like a well-written client. It retries rejected operations on another node until
-their deadline. Reads and writes with an idempotency key are also retried after an unknown outcome.
+their deadline. After an unknown outcome, it retries only reads; the Python client retries writes.
 A node that failed is avoided for a while. All attempts form one operation in the history, from the
 start of the first attempt to the end of the last.
 """
@@ -57,8 +57,6 @@ class WorkerContext:
     """
     on_protocol_error: Callable[[str], None]
     """Called with a description of each reply that violates the protocol."""
-    idempotency_prefix: str
-    """Prefix that makes the idempotency keys of this run unique."""
     on_failure: Callable[[str, Rejected | OutcomeUnknown], None] | None = None
     """Called with the node and the exception of each failed attempt."""
 
@@ -92,7 +90,6 @@ class Worker:
         self._workload = workload
         self._clients: dict[str, Client] = {}
         self._avoided_until: dict[str, float] = {}  # node -> time until which it is avoided
-        self._idempotency_key_count = 0
         self._pipelines = 0
         self.stopped = False
 
@@ -142,12 +139,6 @@ class Worker:
         shared = self._shared
         deadline = shared.clock() + shared.pace.operation_timeout_s
         ordered = batched and shared.target.supports(self._protocol, "order")
-        idempotency_key = None
-        if parts[0].request.idempotent:
-            self._idempotency_key_count += 1
-            idempotency_key = (
-                f"{shared.idempotency_prefix}-{self._number}-{self._idempotency_key_count}"
-            )
         remaining, attempts = parts, 0
         while True:
             node, client = self._select_client()
@@ -160,7 +151,7 @@ class Worker:
                 if batched:
                     results = await client.invoke("batch", "", calls, timeout_s)
                 else:
-                    results = [await client.invoke(*calls[0], timeout_s, idempotency_key)]
+                    results = [await client.invoke(*calls[0], timeout_s)]
             except (Rejected, OutcomeUnknown) as failure:
                 # Drop the traceback, which would form a reference cycle with this frame.
                 results = [failure.with_traceback(None)] * len(remaining)
@@ -177,11 +168,7 @@ class Worker:
                         shared.on_failure(node, result)
             if any(part.ok is not True for part in remaining):
                 self._avoid(node)
-            remaining = [
-                x
-                for x in remaining
-                if x.ok is False or (x.ok is None and idempotency_key is not None)
-            ]
+            remaining = [x for x in remaining if x.ok is False]
             if not remaining or shared.clock() >= deadline or self.stopped:
                 return
             attempts += 1
@@ -243,17 +230,13 @@ class _Part:
     storage_full: bool = False
     """Whether the last attempt was rejected because of full disks."""
     pipeline: int | None = None
-    maybe_applied: bool = False
-    """Whether an attempt to write had an unknown outcome, which a later rejection cannot undo."""
 
     def record_attempt(self, result: Any, end: int, pipeline: int | None) -> None:
         self.end, self.pipeline = end, pipeline
         self.storage_full = isinstance(result, StorageFull)
         if isinstance(result, Rejected | OutcomeUnknown):
-            self.maybe_applied |= (
-                isinstance(result, OutcomeUnknown) and not self.request.is_read_only
-            )
-            self.ok = None if self.maybe_applied else False
+            maybe_applied = isinstance(result, OutcomeUnknown) and not self.request.is_read_only
+            self.ok = None if maybe_applied else False
         else:
             self.ok, self.result = True, result
 

@@ -27,7 +27,6 @@ WORKLOADS: Final[dict[str, tuple[KeyKind, ...]]] = {
     "expiry": (KeyKind.EXPIRING,),
     "eviction": (KeyKind.EVICTABLE,),
     "no-evict": (KeyKind.PROTECTED,),
-    "idempotent": (KeyKind.IDEMPOTENT_REGISTER, KeyKind.IDEMPOTENT_COUNTER),
     "batch": (KeyKind.BATCH_REGISTER, KeyKind.BATCH_COUNTER),
     **TYPES,
     PYTHON_WORKLOAD: (KeyKind.NEAR,),
@@ -46,7 +45,6 @@ REQUIRED_OPERATIONS: Final = {
     "expiry": ("get", "ttl"),
     "eviction": ("get", "set"),
     "no-evict": ("get", "set", "no-evict"),
-    "idempotent": ("get", "set", "incr", "idempotent"),
     "batch": ("get", "set", "incr", "del", "batch"),
     **dict.fromkeys(TYPES, ("commands",)),
     PYTHON_WORKLOAD: ("get", "set", PYTHON),
@@ -63,8 +61,6 @@ SHARES: Final = {
     KeyKind.EXPIRING: 16,
     KeyKind.EVICTABLE: 8,
     KeyKind.PROTECTED: 3,
-    KeyKind.IDEMPOTENT_REGISTER: 4,
-    KeyKind.IDEMPOTENT_COUNTER: 4,
     KeyKind.BATCH_REGISTER: 5,
     KeyKind.BATCH_COUNTER: 3,
     **dict.fromkeys(COLLECTIONS, 16),
@@ -98,8 +94,6 @@ class WorkloadRequest:
     key: Key
     op: str
     args: tuple[Any, ...]
-    idempotent: bool = False
-    """Whether the write carries an idempotency key."""
 
     @property
     def is_read_only(self) -> bool:
@@ -168,7 +162,6 @@ class Workload:
             kind
             for kind in KeyKind
             if kind in kinds_of(names)
-            and (supports("idempotent") or kind not in WORKLOADS["idempotent"])
             and kind not in self._unsupported_kinds
             and (supports("batch") or kind not in WORKLOADS["batch"])
         ]
@@ -186,7 +179,11 @@ class Workload:
                 return self._final_request(final_key)
         if keys.ending or not self._kinds:
             return None
-        if self._protocol == PYTHON and self._rng.random() < NEAR_SHARE:
+        if (
+            self._protocol == PYTHON
+            and KeyKind.NEAR in keys.in_use
+            and self._rng.random() < NEAR_SHARE
+        ):
             return WorkloadRequest(self._rng.choice(keys.in_use[KeyKind.NEAR]), "get", ())
         (kind,) = self._rng.choices(self._kinds, cum_weights=self._weights)
         in_use = keys.in_use[kind]
@@ -213,24 +210,20 @@ class Workload:
         match key.kind:
             case KeyKind.COUNTER | KeyKind.BATCH_COUNTER:
                 return self._read(key) if roll < 0.3 else self._incr(key)
-            case KeyKind.IDEMPOTENT_COUNTER:
-                return self._read(key) if roll < 0.3 else self._incr(key, idempotent=True)
             case KeyKind.TRANSACTION:
                 return self._transaction(key)
             case KeyKind.EXPIRING:
                 return self._expiring(key, roll)
-            case KeyKind.IDEMPOTENT_REGISTER:
-                return self._register(key, roll, idempotent=True)
         return self._register(key, roll)
 
-    def _register(self, key: Key, roll: float, idempotent: bool = False) -> WorkloadRequest:
+    def _register(self, key: Key, roll: float) -> WorkloadRequest:
         if roll < 0.45:
             return self._read(key)
         if roll < 0.52 and self._supports("del"):
-            return WorkloadRequest(key, "del", (), idempotent)
+            return WorkloadRequest(key, "del", ())
         if roll < 0.75 and self._supports("cas"):
-            return WorkloadRequest(key, "cas", (key.value, self._next_value()), idempotent)
-        return WorkloadRequest(key, "set", (self._next_value(),), idempotent)
+            return WorkloadRequest(key, "cas", (key.value, self._next_value()))
+        return WorkloadRequest(key, "set", (self._next_value(),))
 
     def _batch(self, key: Key) -> WorkloadBatch:
         """Generate a batch that starts with ``key`` and often repeats keys, to test the order."""
@@ -263,8 +256,8 @@ class Workload:
             return WorkloadRequest(key, "del", ())
         return WorkloadRequest(key, "set", (self._next_value(),))
 
-    def _incr(self, key: Key, idempotent: bool = False) -> WorkloadRequest:
-        return WorkloadRequest(key, "incr", (self._rng.choice(self._deltas),), idempotent)
+    def _incr(self, key: Key) -> WorkloadRequest:
+        return WorkloadRequest(key, "incr", (self._rng.choice(self._deltas),))
 
     def _read(self, key: Key) -> WorkloadRequest:
         roll = self._rng.random()

@@ -36,15 +36,7 @@ class EtcdClient:
     def __init__(self, address: tuple[str, int]) -> None:
         self._connection = HttpConnection(address)
 
-    async def invoke(
-        self,
-        op: str,
-        key: str,
-        args: tuple[Any, ...],
-        timeout_s: float,
-        idempotency_key: str | None = None,
-    ) -> Any:
-        del idempotency_key
+    async def invoke(self, op: str, key: str, args: tuple[Any, ...], timeout_s: float) -> Any:
         name = _b64(key)
         match op:
             case "get":

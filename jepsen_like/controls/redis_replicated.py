@@ -44,19 +44,12 @@ class SentinelClient:
         self._node = ""
         self._refreshed_at = 0.0
 
-    async def invoke(
-        self,
-        op: str,
-        key: str,
-        args: tuple[Any, ...],
-        timeout_s: float,
-        idempotency_key: str | None = None,
-    ) -> Any:
+    async def invoke(self, op: str, key: str, args: tuple[Any, ...], timeout_s: float) -> Any:
         primary = self._primary
         if primary is None or time.monotonic() - self._refreshed_at > PRIMARY_REFRESH_INTERVAL_S:
             primary = await self._refresh_primary(min(timeout_s, STATUS_TIMEOUT_S))
         try:
-            return await primary.invoke(op, key, args, timeout_s, idempotency_key)
+            return await primary.invoke(op, key, args, timeout_s)
         except (Rejected, OutcomeUnknown):
             # The server may no longer be the primary.
             await primary.close()

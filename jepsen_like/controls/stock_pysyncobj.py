@@ -44,14 +44,7 @@ class StockClient:
     def __init__(self, address: tuple[str, int]) -> None:
         self._connection = RequestConnection(address, LineParser)
 
-    async def invoke(
-        self,
-        op: str,
-        key: str,
-        args: tuple[Any, ...],
-        timeout_s: float,
-        idempotency_key: str | None = None,
-    ) -> Any:
+    async def invoke(self, op: str, key: str, args: tuple[Any, ...], timeout_s: float) -> Any:
         match op:
             case "get":
                 return (await self.send({"op": "get", "key": key}, timeout_s))["value"]

@@ -307,7 +307,6 @@ class LiveRun:
             ),
             now=self._now,
             on_protocol_error=lambda text: self.violation("invalid response", text),
-            idempotency_prefix=f"{plan.seed}-{time.time_ns():x}",
             on_failure=self.faults.check_graceful if graceful else None,
         )
         protocols = (*system.protocols, *[PYTHON] * (PYTHON_WORKLOAD in plan.workloads))

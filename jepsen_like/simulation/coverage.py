@@ -80,6 +80,8 @@ COUNTERS: Final = (
     "watch streams resumed",
     "blocking reads",
     "near cache hits",
+    "locks acquired",
+    "cached calls",
     "unknown outcomes",
     "failed attempts",
     "native leak checks",

@@ -19,6 +19,7 @@ from jepsen_like.simulation.commands.http_tester import HttpTester
 from jepsen_like.simulation.commands.memcached_tester import MemcachedTester
 from jepsen_like.simulation.commands.redis_tester import RedisTester
 from jepsen_like.simulation.workloads import near, watch
+from jepsen_like.simulation.workloads.applications import ApplicationWorkload
 from jepsen_like.simulation.workloads.backups import SimBackupWorkload
 from jepsen_like.simulation.workloads.changes import ChangeWorkload
 from jepsen_like.simulation.workloads.notifications import NotificationWorkload
@@ -221,6 +222,14 @@ TESTERS: Final[Mapping[str, Focus]] = {
         code=("cluster.replica.near_leases", "cluster.replica.near_holders"),
         faults=(*_FAILOVER, "clock-drift", "clients"),
         settings=near.SETTINGS,
+    ),
+    "client": Focus(
+        clients=lambda run: [ApplicationWorkload(run)],
+        strict=True,
+        code=("cache.engine.sessions", "cluster.watch"),
+        faults=(*_FAILOVER, "clock-drift", "stop"),
+        settings=watch.SETTINGS,
+        rate=50.0,
     ),
 }
 """Features that are checked by dedicated clients (testers), in addition to the workers."""

@@ -46,14 +46,7 @@ class ScriptedSystem(FakeSystem):
     async def close(self) -> None:
         pass
 
-    async def invoke(
-        self,
-        op: str,
-        key: str,
-        args: tuple[Any, ...],
-        timeout_s: float,
-        idempotency_key: str | None = None,
-    ) -> Any:
+    async def invoke(self, op: str, key: str, args: tuple[Any, ...], timeout_s: float) -> Any:
         self.received.append([name for name, _, _ in args])
         return next(self.script)
 
@@ -87,7 +80,6 @@ async def run_batch(
         pace=Pacing(0.0),
         now=time.monotonic_ns,
         on_protocol_error=invalid.append,
-        idempotency_prefix="",
     )
     workload.worker = Worker(3, STRIDE, "one", random.Random(1), shared, workload)
     await workload.worker.run()

@@ -171,14 +171,6 @@ async def test_clients_return_same_results_on_all_protocols(system: RaftcacheSys
         assert await invoke("stale", *system.staleness_ms[protocol][:1], key="nowhere") is None
         await client.close()
 
-    # An operation with an idempotency key is applied once.
-    first, second = system.connect("n1", "http"), system.connect("n3", "http")
-    assert await first.invoke("incr", "c", (5,), 5.0, idempotency_key="token") == 5
-    assert await second.invoke("incr", "c", (5,), 5.0, idempotency_key="token") == 5
-    assert await second.invoke("get", "c", (), 5.0) == "5"
-    await first.close()
-    await second.close()
-
 
 async def test_feature_round_deletes_only_keys_and_users_of_rounds(system: RaftcacheSystem) -> None:
     client = system.connect("n1", "resp")

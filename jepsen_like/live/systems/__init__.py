@@ -4,7 +4,6 @@
 - ``processes``: the base class that runs nodes as child processes.
 - ``raftcache_processes``: raftcache as ``raftcache serve`` processes.
 - ``raftcache_containers``: raftcache in Docker containers.
-- ``python_client``: test clients that use raftcache's Python client and its near cache.
 - ``proxy``: a network of TCP proxies on loopback.
 - ``namespaces``: a network of Linux network namespaces.
 - ``usage_probe``: measures the memory, file descriptors and disk space of a node.

@@ -23,6 +23,9 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
 
+from cachetools import LRUCache
+
+from jepsen_like.clients import python_client
 from jepsen_like.clients.connection import REQUEST_TIMEOUT_S, TlsAddress
 from jepsen_like.clients.http_client import HttpClient, VersionCache
 from jepsen_like.clients.keys import KeyKind
@@ -38,11 +41,11 @@ from jepsen_like.live.system import (
     StartError,
     SystemOptions,
 )
-from jepsen_like.live.systems import python_client
 from jepsen_like.live.systems.machine_faults import MachineFaults
 from jepsen_like.live.systems.namespaces import NamespaceNetwork
 from jepsen_like.live.systems.processes import PROCESS_FAULTS, ProcessSystem, node_names
 from jepsen_like.live.systems.proxy import ProxyNetwork
+from raftcache import AsyncClient
 from raftcache.cluster.placement import place_groups
 from raftcache.cluster.slots import SlotMap
 from raftcache.config.settings import ENV_PREFIX, Settings
@@ -256,7 +259,10 @@ class RaftcacheSystem(ProcessSystem):
                 scheme = "http" if self._context is None else "https"
                 addresses = (self.network.client(x, "http") for x in (node, *self.nodes))
                 urls = [f"{scheme}://{format_address(address)}" for address in addresses]
-                self._python_clients[node] = python_client.PythonClient(urls, self._context)
+                library = AsyncClient(
+                    urls, timeout=python_client.TIMEOUT_S, tls=self._context, near=LRUCache(100)
+                )
+                self._python_clients[node] = python_client.PythonClient(library)
             return self._python_clients[node]
         return PROTOCOLS[protocol].client(self.address(node, protocol), self._versions)
 

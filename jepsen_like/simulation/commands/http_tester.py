@@ -13,7 +13,6 @@ from typing import Any, Final
 from urllib.parse import quote
 
 from jepsen_like.clients.connection import RequestConnection
-from jepsen_like.clients.http_client import DateNeededError, check_idempotency
 from jepsen_like.clients.http_connection import Response, ResponseParser
 from jepsen_like.clients.target import OutcomeUnknown, Rejected
 from jepsen_like.simulation.cluster import HTTP_PORT, REQUEST_TIMEOUT_S, Cluster
@@ -44,6 +43,14 @@ IGNORED_HEADERS: Final = (
 
 EncodedRequest = tuple[str, str, bytes, list[str]]
 """An HTTP request as a tuple of method, request target (path and query), body and header lines."""
+
+
+class DateNeededError(Rejected):
+    """The node has rejected a plain idempotency key or a date. It accepts ``time_us``, if not 0."""
+
+    def __init__(self, time_us: int) -> None:
+        super().__init__("idempotency key or date rejected")
+        self.time_us = time_us
 
 
 class HttpTester(Tester):
@@ -456,8 +463,9 @@ class HttpTester(Tester):
             actual: Response = (await connection.exchange(message, TIMEOUT_S))[0]
         if actual.headers.get(b"connection", b"").lower() == b"close":
             connection.abort()
-        if any(line.startswith("Idempotency-Key") for line in lines):
-            check_idempotency(actual)
+        match = re.search(rb'"time_us":(\d+)|too-many-idempotency|"sessions_full"', actual.body)
+        if match and any(line.startswith("Idempotency-Key") for line in lines):
+            raise DateNeededError(int(match[1] or 0))
         if actual.status in (408, 503) and not target.startswith("/readyz"):
             raise Rejected(actual.body.decode())
         if actual.status == 504:

@@ -1,4 +1,4 @@
-"""A watch client that resumes its stream on different nodes during disaster scenarios."""
+"""A watch of the Python client during disaster scenarios."""
 
 from __future__ import annotations
 
@@ -7,19 +7,14 @@ from contextlib import suppress
 from itertools import count
 from typing import Final
 
-from jepsen_like.clients.connection import PipelinedConnection
-from jepsen_like.clients.event_stream import EventStreamParser, StreamEvent
 from jepsen_like.clients.target import OutcomeUnknown, Rejected
 from jepsen_like.simulation.cluster import Cluster
 from jepsen_like.simulation.workloads.target import SimTarget
+from raftcache import Resync
 from raftcache.cluster.slots import SlotMap
 
 PREFIX: Final = "watched-"
 WRITE_INTERVAL_S: Final = 0.5
-CONNECTED_S: Final = (1.0, 30.0, 30.0)
-"""Possible durations, in seconds, for which the watch stream stays connected to one node."""
-RECONNECT_S: Final = 0.2
-EVENT_TIMEOUT_S: Final = 3.0
 
 
 class DisasterWatcher:
@@ -34,7 +29,6 @@ class DisasterWatcher:
         self._cluster, self._target = cluster, target
         self._random = cluster.scheduler.make_rng("disaster watcher")
         self._slots = SlotMap(cluster.groups)
-        self._cursor = ""
         self._versions: dict[bytes, int] = {}
         """The keys written or reported since the last ``resync``, with their reported versions."""
         self._stopped = False
@@ -57,28 +51,15 @@ class DisasterWatcher:
             await asyncio.sleep(WRITE_INTERVAL_S)
 
     async def _follow(self) -> None:
-        while True:
-            node = self._random.choice(self._cluster.names)
-            connection = PipelinedConnection(node, EventStreamParser())
-            with suppress(OSError, TimeoutError, OutcomeUnknown):
-                await self._target.open(connection, "http")
-                try:
-                    async with asyncio.timeout(self._random.choice(CONNECTED_S)):
-                        await self._receive(connection)
-                finally:
-                    connection.transport.abort()
-            await asyncio.sleep(RECONNECT_S)
-
-    async def _receive(self, connection: PipelinedConnection) -> None:
-        target = f"/v1/watch?prefix={PREFIX}&timeout=1s&cursor={self._cursor}"
-        request = f"GET {target} HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n"
-        connection.transport.write(request.encode())
-        while True:
-            async with asyncio.timeout(EVENT_TIMEOUT_S):
-                event: StreamEvent = await connection.reply()
-            self._cluster.counts["watch resyncs" if event.kind == "resync" else "watch events"] += 1
-            self._cursor = event.cursor
-            self._versions = {} if event.kind == "resync" else self._versions | event.changes
+        nodes = self._random.sample(self._cluster.names, len(self._cluster.names))
+        async for event in self._target.python_client(nodes, self._target.process).watch(
+            prefix=PREFIX
+        ):
+            self._cluster.counts["watch resyncs" if type(event) is Resync else "watch events"] += 1
+            if isinstance(event, Resync):
+                self._versions = {}
+            else:
+                self._versions[event.key.encode()] = getattr(event, "version", 0)
 
     def differences(self) -> dict[bytes, tuple[int, int]]:
         """Return the reported and the stored version of each key for which they differ."""

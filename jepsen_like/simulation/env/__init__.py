@@ -8,4 +8,5 @@
 - ``tls``: a substitute for OpenSSL.
 - ``disk``: file system calls, and the data that a crash keeps, tears or loses.
 - ``runtime``: the ``Runtime`` of one simulated process.
+- ``client_driver``: the ``Driver`` of the Python client.
 """

@@ -13,6 +13,7 @@ import contextlib
 from collections import deque
 from collections.abc import Callable, Coroutine
 from contextvars import Context
+from functools import partial
 from typing import Any, Final, Protocol, cast
 
 from jepsen_like.simulation.env.scheduler import Handle, Scheduler
@@ -295,6 +296,20 @@ class SimLoop(asyncio.AbstractEventLoop):
         self, protocol_factory: Callable[[], asyncio.Protocol], host: str, port: int, **_: Any
     ) -> SimServer:
         return SimServer(self.network.listen(self._process, host, port, protocol_factory))
+
+    def add_reader(self, fd: Any, callback: Any, *args: Any, write: bool = False) -> None:  # type: ignore[override]
+        """Wait for the ``SimSocket`` ``fd``, which has one reader or writer at a time."""
+        fd.on_ready = partial(callback, *args)
+        if fd.is_ready(write):
+            self.call_soon(fd.on_ready)
+
+    def add_writer(self, fd: Any, callback: Any, *args: Any) -> None:  # type: ignore[override]
+        self.add_reader(fd, callback, *args, write=True)
+
+    def remove_reader(self, fd: Any) -> Any:
+        fd.on_ready = None
+
+    remove_writer = remove_reader
 
     def create_future(self) -> asyncio.Future[Any]:
         return asyncio.Future(loop=self)

@@ -365,7 +365,7 @@ class LeakChecker:
         scheduler.run(scheduler.now + PARTIAL_REQUEST_S)
         # TCP keep-alive, which is not simulated, would detect these half-open connections.
         for connection in list(self._cluster.network.connections.values()):
-            if connection.client.host == CLIENTS and connection.client.lost:
+            if connection.client.host.startswith(CLIENTS) and connection.client.lost:
                 connection.kill()
         clients.crash()
 
@@ -413,7 +413,7 @@ class LeakChecker:
         for connection in self._cluster.network.connections.values():
             for end in (connection.client, connection.server):
                 if end.process is process and not end.lost:
-                    other = "client" if connection.client.host == CLIENTS else "node"
+                    other = "client" if connection.client.host.startswith(CLIENTS) else "node"
                     yield f"connection to a {other}"
         files = self._cluster.disks[node.name].entries
         for kind, paths in (("open", runtime.system_calls.open_paths()), ("file", [*files])):

@@ -58,7 +58,6 @@ class WorkerPool:
             ),
             now=target.now,
             on_protocol_error=lambda text: scheduler.violation("invalid response", text),
-            idempotency_prefix="token",
         )
         self._stopped = False
         self.must_succeed_from: int | None = None
@@ -98,7 +97,7 @@ class WorkerPool:
         self.stop_workers()
 
     def _start_workers(self, shared: WorkerContext) -> None:
-        """Start new workers, whose unique numbers prefix their values and idempotency keys."""
+        """Start new workers, whose unique numbers prefix their values."""
         first = len(self._workers)
         target = self._target
         protocols = ("resp",) if TYPES.keys() >= {*self._workloads} else target.protocols
@@ -106,8 +105,7 @@ class WorkerPool:
             rng = self._scheduler.make_rng(f"client/{number}")
             protocol = protocols[number % len(protocols)]
             workload = Workload(number, rng, self._keys, target, protocol, self._workloads)
-            stride = STRIDE
-            worker = Worker(number, stride, protocol, rng, shared, workload)
+            worker = Worker(number, STRIDE, protocol, rng, shared, workload)
             self._workers.append(worker)
             target.spawn(worker.run())
 

@@ -6,15 +6,21 @@ import asyncio
 import contextlib
 import random
 import traceback
-from collections.abc import Coroutine, Iterator, Mapping
-from typing import Any, Final
+from collections.abc import Coroutine, Iterable, Iterator, Mapping
+from typing import Any, Final, Unpack
 
 from jepsen_like.clients.host import HANG_S, ClientHost
 from jepsen_like.clients.http_client import VersionCache
 from jepsen_like.clients.protocols import PROTOCOLS
+from jepsen_like.clients.python_client import TIMEOUT_S, UNSUPPORTED, PythonClient
 from jepsen_like.clients.target import OPERATIONS, Client, OutcomeUnknown, Rejected, RequestTimeout
+from jepsen_like.clients.workloads import PYTHON
 from jepsen_like.simulation.cluster import CLIENTS, PORTS, READONLY_STALENESS_S, Cluster
+from jepsen_like.simulation.env.client_driver import SimDriver
 from jepsen_like.simulation.env.process import Process
+from raftcache import AsyncClient
+from raftcache.client.dispatcher import Dispatcher
+from raftcache.client.options import DEFAULT_MAX_CONNECTIONS, Options
 from raftcache.cluster.replica.evaluator import BUSY_S
 from raftcache.cluster.slots import SlotMap
 
@@ -37,7 +43,7 @@ class SimTarget(ClientHost):
     It reports a violation if a healthy node does not reply within the request timeout.
     """
 
-    protocols: tuple[str, ...] = tuple(PROTOCOLS)
+    protocols: tuple[str, ...] = (*PROTOCOLS, PYTHON)
     staleness_ms: Mapping[str, tuple[int, ...]] = {
         "http": (0, 10, 100, 1000),
         "resp": (int(READONLY_STALENESS_S * 1000),),
@@ -51,6 +57,7 @@ class SimTarget(ClientHost):
         self.groups, self.counts = cluster.groups, cluster.counts
         self._slots = SlotMap(cluster.groups)
         self._versions = VersionCache()
+        self._python_clients: dict[str, AsyncClient] = {}
         self._last_ns = 0
         self.running = 0
         """Number of running client tasks that issue requests."""
@@ -75,7 +82,13 @@ class SimTarget(ClientHost):
         self._last_ns = max(self._last_ns + 1, int(self._scheduler.now * 1e9))
         return self._last_ns
 
-    def spawn(self, coroutine: Coroutine[Any, Any, None], *, sends_requests: bool = True) -> None:
+    def spawn(
+        self,
+        coroutine: Coroutine[Any, Any, None],
+        *,
+        sends_requests: bool = True,
+        process: Process | None = None,
+    ) -> None:
         self.running += sends_requests
 
         def on_done(task: asyncio.Task[None]) -> None:
@@ -84,8 +97,8 @@ class SimTarget(ClientHost):
                 details = "".join(traceback.format_exception(error))
                 self._scheduler.violation("unhandled client exception", details)
 
-        loop = self.process.loop
-        self.process.call_soon(lambda: loop.create_task(coroutine).add_done_callback(on_done))
+        loop = (process or self.process).loop
+        loop.call_soon(lambda: loop.create_task(coroutine).add_done_callback(on_done))
 
     async def think(self, seconds: float) -> None:
         """Sleep for ``seconds``, and at least until ``paused_until``."""
@@ -168,13 +181,26 @@ class SimTarget(ClientHost):
     def log(self, message: str) -> None:
         self._scheduler.log("client", message)
 
+    def python_client(
+        self, nodes: Iterable[str], process: Process, **options: Unpack[Options]
+    ) -> AsyncClient:
+        driver = SimDriver(process, options.get("max_connections", DEFAULT_MAX_CONNECTIONS))
+        urls = [f"http://{node}:{PORTS['http']}" for node in nodes]
+        return AsyncClient._sharing(Dispatcher(urls, options, driver), driver)
+
     # -- Target
 
     def supports(self, protocol: str, op: str) -> bool:
-        return op not in PROTOCOLS[protocol].unsupported
+        return op not in (UNSUPPORTED if protocol == PYTHON else PROTOCOLS[protocol].unsupported)
 
     def connect(self, node: str, protocol: str) -> Client:
         """Return a client for ``node`` whose requests are traced and checked for hangs."""
+        if protocol == PYTHON:
+            if node not in self._python_clients:
+                self._python_clients[node] = self.python_client(
+                    [node], self.process, timeout=TIMEOUT_S
+                )
+            return _MonitoredClient(PythonClient(self._python_clients[node]), self, node)
         client = PROTOCOLS[protocol].client(self.address(node, protocol), self._versions)
         return _MonitoredClient(client, self, node)
 
@@ -193,18 +219,11 @@ class _MonitoredClient:
         self._node = node
         self.close = client.close
 
-    async def invoke(
-        self,
-        op: str,
-        key: str,
-        args: tuple[Any, ...],
-        timeout_s: float,
-        idempotency_key: str | None = None,
-    ) -> Any:
+    async def invoke(self, op: str, key: str, args: tuple[Any, ...], timeout_s: float) -> Any:
         description = f"{op} {key}"
         try:
             with self._target.detect_hang(self._node, description):
-                result = await self._client.invoke(op, key, args, timeout_s, idempotency_key)
+                result = await self._client.invoke(op, key, args, timeout_s)
         except (Rejected, OutcomeUnknown) as failure:
             self._target.log(f"{self._node} {description} {args}: {failure!r}")
             raise

@@ -35,14 +35,7 @@ class StoreClient:
     def __init__(self, address: tuple[str, int]) -> None:
         self._connection = HttpConnection(address)
 
-    async def invoke(
-        self,
-        op: str,
-        key: str,
-        args: tuple[Any, ...],
-        timeout_s: float,
-        idempotency_key: str | None = None,
-    ) -> Any:
+    async def invoke(self, op: str, key: str, args: tuple[Any, ...], timeout_s: float) -> Any:
         """Execute one of ``Store.operations``."""
         if op == "get":
             response = await self._connection.request("GET", f"/{key}", b"", timeout_s)

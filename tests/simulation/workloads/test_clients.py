@@ -11,9 +11,7 @@ pytestmark = pytest.mark.integration
 
 
 def test_workers_write_unique_values() -> None:
-    """The checkers and idempotency keys rely on uniqueness, even across the two worker replacements
-    of a fault-free run.
-    """
+    """The checkers rely on uniqueness, even across the worker replacements of a fault-free run."""
     history = run(1, Options(seconds=2.0, groups=1, families=())).history
     writes = [(each.args[0], each.key, each.start) for each in history if each.op == "set"]
     assert len({(value, key) for value, key, _ in writes}) == len(writes) > 0

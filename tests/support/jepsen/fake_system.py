@@ -53,7 +53,6 @@ class FakeSystem:
         self.previous: dict[str, str | None] = {}
         self.expired: dict[str, str] = {}
         self.expiries: dict[str, float] = {}
-        self.tokens: dict[str, Any] = {}
         self.down: set[str] = set()
         self.log: list[str] = []
         self.writes = 0
@@ -212,33 +211,18 @@ class FakeClient:
         self.fake = fake
         self.node = node
 
-    async def invoke(
-        self,
-        op: str,
-        key: str,
-        args: tuple[Any, ...],
-        timeout_s: float,
-        idempotency_key: str | None = None,
-    ) -> Any:
+    async def invoke(self, op: str, key: str, args: tuple[Any, ...], timeout_s: float) -> Any:
         fake = self.fake
         if self.node in fake.down:
             raise Rejected("down")
         await asyncio.sleep(fake.random.random() * 0.003)
         if op == "batch":
             return await self.batch(args)
-        # Retries are rare, so the defect applies every one of them again.
-        if (
-            idempotency_key is not None
-            and idempotency_key in fake.tokens
-            and fake.defect != "applied twice"
-        ):
-            result = fake.tokens[idempotency_key]
-        else:
+        result = fake.apply(op, key, args)
+        if fake.triggers("applied twice"):
             result = fake.apply(op, key, args)
-            if idempotency_key is not None:
-                fake.tokens[idempotency_key] = result
         await asyncio.sleep(fake.random.random() * 0.003)
-        if fake.random.random() < (0.03 if idempotency_key is None else 0.2):
+        if fake.random.random() < 0.03:
             raise (
                 Rejected("no")
                 if fake.triggers("rejected but applied")

@@ -1,4 +1,4 @@
-"""Test clients that use ``raftcache.AsyncClient`` with a near cache, for the ``client`` workload.
+"""Test clients that use ``raftcache.AsyncClient``.
 
 The library performs its own failover and retries. Its results enter the history like any others, so
 the check covers reads from the near cache and writes that the library has sent more than once.
@@ -6,41 +6,27 @@ the check covers reads from the near cache and writes that the library has sent 
 
 from __future__ import annotations
 
-import ssl
-import time
-from collections.abc import Sequence
+import asyncio
 from typing import Any, Final
-
-from cachetools import LRUCache
 
 import raftcache
 from jepsen_like.clients.target import OutcomeUnknown, Rejected, StorageFull
 
-UNSUPPORTED: Final = ("stale", "idempotent", "batch", "order", "commands")
+UNSUPPORTED: Final = ("stale", "batch", "order", "commands")
 TIMEOUT_S: Final = 2.0
 """The library's timeout for a request, including its retries."""
-NEAR_CACHE_KEYS: Final = 100
 
 
 class PythonClient:
-    """A ``target.Client`` that several workers share. It tries ``urls`` in order."""
+    """A ``target.Client`` that several workers share."""
 
-    def __init__(self, urls: Sequence[str], context: ssl.SSLContext | None) -> None:
-        self.library = raftcache.AsyncClient(
-            urls, timeout=TIMEOUT_S, tls=context, near=LRUCache(NEAR_CACHE_KEYS)
-        )
+    def __init__(self, library: raftcache.AsyncClient) -> None:
+        self.library = library
         self.near_cache_hits = 0
 
-    async def invoke(
-        self,
-        op: str,
-        key: str,
-        args: tuple[Any, ...],
-        timeout_s: float,
-        idempotency_key: str | None = None,
-    ) -> Any:
+    async def invoke(self, op: str, key: str, args: tuple[Any, ...], timeout_s: float) -> Any:
         try:
-            return await self._invoke(op, key, args, time.monotonic() + timeout_s)
+            return await self._invoke(op, key, args, asyncio.get_running_loop().time() + timeout_s)
         except raftcache.OutcomeUnknown as error:
             raise OutcomeUnknown(str(error)) from None
         except raftcache.Unavailable as error:
@@ -53,8 +39,8 @@ class PythonClient:
         library = self.library
         match op:
             case "get":
-                assert library._near is not None
-                self.near_cache_hits += library._near.get(key.encode()) is not None
+                if library._near is not None:
+                    self.near_cache_hits += library._near.get(key.encode()) is not None
                 return _text(await library.get(key))
             case "lease":
                 entry = await library.entry(key, consistency="lease")
@@ -97,7 +83,7 @@ async def _execute(
     tx: raftcache.AsyncTransaction[bytes], micro_ops: tuple[Any, ...], deadline: float
 ) -> list[Any]:
     """Execute the micro-operations of a ``txn``, and return their results."""
-    if time.monotonic() > deadline:
+    if asyncio.get_running_loop().time() > deadline:
         raise Rejected("the transaction conflicted until the timeout")
     results: list[Any] = []
     for name, key, *args in micro_ops:
