@@ -9,11 +9,11 @@ Clocks, randomness and sockets also come from the driver, so that the simulator 
 from __future__ import annotations
 
 import contextlib
-import functools
 import os
 import select
 import signal
 import socket
+import sys
 import threading
 import time
 import weakref
@@ -30,7 +30,7 @@ clock_gettime: Final[Callable[[int], float]] = getattr(
 )
 """On Windows, this reads ``QueryPerformanceCounter``, which also runs during a suspend."""
 Lifetime = Callable[[], object]
-"""A weak reference, which returns None once what it stands for has ended."""
+"""A weak reference, which returns a false value once what it stands for has ended."""
 
 
 def run(coroutine: Coroutine[Any, Any, T]) -> T:
@@ -150,12 +150,6 @@ class Caller:
     """An object that exists as long as its thread or task runs."""
 
 
-@functools.cache
-def _thread_data(kind: type) -> object:
-    """Return the instance of ``threading.local``, a class that gevent may replace at any time."""
-    return kind()
-
-
 class _ThreadEvent:
     """Unlike ``threading.Event``, it has no mutex that an interruption could leave locked."""
 
@@ -220,7 +214,9 @@ class BlockingDriver(System):
         return run(coroutine)
 
     def caller(self) -> Lifetime:
-        return weakref.ref(vars(_thread_data(threading.local)).setdefault("caller", Caller()))
+        if threading.local.__module__.startswith(("gevent", "eventlet")):
+            return weakref.ref(sys.modules["greenlet"].getcurrent())  # false once it has ended
+        return weakref.ref(vars(_thread_data).setdefault("caller", Caller()))
 
     def scope(self) -> Hashable:
         return None
@@ -241,6 +237,7 @@ class BackgroundDriver(BlockingDriver):
 
 _MAX_WAIT_S: Final = 86_400.0
 """Longest single wait. The system calls reject much longer timeouts."""
+_thread_data: Final = threading.local()
 BLOCKING: Final = BlockingDriver()
 BACKGROUND: Final = BackgroundDriver()
 

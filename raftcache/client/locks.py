@@ -78,7 +78,7 @@ class _Hold:
 
     @property
     def in_use(self) -> bool:
-        return not self.ended and all(each() is not None for each in self.needs)
+        return not self.ended and all(each() for each in self.needs)
 
     def is_valid(self, now: float) -> bool:
         return not self.lost and now < self.renewed_at + self.ttl * VALID_FRACTION

@@ -228,8 +228,8 @@ async def test_lock_waiters_send_few_requests(keys: Any, sent: list[Request]) ->
         async with keys.aio.lock("l"):
             await asyncio.sleep(0)
 
-    await asyncio.gather(*(work() for _ in range(40)))
-    assert len(sent) <= 40 * 8
+    await asyncio.gather(*(work() for _ in range(25)))
+    assert len(sent) <= 25 * 6
 
 
 @pytest.mark.usefixtures("renew_often")
