@@ -31,6 +31,7 @@ from raftcache.client.errors import (
     OutcomeUnknown,
     TooLarge,
     Unavailable,
+    log_warning,
 )
 from raftcache.client.operations import (
     IF_ABSENT,
@@ -84,11 +85,9 @@ class _Hold:
         return not self.lost and now < self.renewed_at + self.ttl * VALID_FRACTION
 
     def warn(self, reason: str) -> None:
-        import logging
-
         if not self._warned:
             self._warned, key = True, self.name.decode(errors="replace")
-            logging.getLogger("raftcache.client").warning("lock lost: %r %s", key, reason)
+            log_warning("lock lost: %r %s", key, reason)
 
 
 async def _renew(dispatcher: Dispatcher, driver: Driver, holds: list[_Hold]) -> None:
