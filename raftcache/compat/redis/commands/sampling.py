@@ -42,6 +42,14 @@ def cursor_argument(text: bytes) -> int:
     return number % 2**64
 
 
+def pattern_argument(pattern: bytes) -> bytes:
+    if len(pattern) > MAX_PATTERN_BYTES:
+        raise LimitError(
+            f"ERR pattern of {len(pattern)} bytes exceeds the limit of {MAX_PATTERN_BYTES}"
+        )
+    return pattern
+
+
 def scan_options(args: Args) -> ScanOptions:
     """Parse the options after the cursor. As in Redis, they are ignored if the key is missing."""
     parsed, rest = ScanOptions(), iter(args[1:] if args.found else ())
@@ -54,9 +62,7 @@ def scan_options(args: Args) -> ScanOptions:
         elif (value := next(rest, None)) is None:
             raise RedisError(SYNTAX)
         elif option == b"MATCH":
-            if len(value) > MAX_PATTERN_BYTES:
-                raise LimitError(f"ERR pattern is longer than {MAX_PATTERN_BYTES} bytes")
-            parsed = parsed._replace(pattern=value)
+            parsed = parsed._replace(pattern=pattern_argument(value))
         elif option == b"COUNT" and (count := integer_argument(value)) > 0:
             parsed = parsed._replace(limit=count)
         else:

@@ -17,7 +17,7 @@ from raftcache.cache.errors import LimitError, RedisError
 from raftcache.cache.keyspace.scan import matcher
 from raftcache.cache.ops import Count, Delete, RandomKey, Read, Result, Scan, Status, decode_keys
 from raftcache.compat.redis.commands.arguments import check_flush
-from raftcache.compat.redis.commands.sampling import cursor_argument
+from raftcache.compat.redis.commands.sampling import cursor_argument, pattern_argument
 from raftcache.compat.redis.evaluation.overlay import Overlay
 from raftcache.compat.redis.server.commands.keyspace.scan import PAGE_SIZE, scan_options
 from raftcache.compat.redis.server.replies import NULL, OK, bulk, checked, integer
@@ -94,7 +94,7 @@ class KeyspaceView:
     # -- commands
 
     def keys(self, args: list[bytes]) -> bytes:
-        return self._list(args[1])
+        return self._list(pattern_argument(args[1]))
 
     def scan(self, args: list[bytes]) -> bytes:
         """Handle ``SCAN``, by returning all keys in one page."""

@@ -160,9 +160,22 @@ def test_too_many_arguments_are_rejected(name: str, limit: int) -> None:
 
 
 async def test_oversized_pattern_is_rejected(served: Served) -> None:
-    for args in (("KEYS",), ("SCAN", "0", "MATCH"), ("CONFIG", "GET")):
-        rejected = await served.call(*args, "*" * 2 * MAX_OPTION_BYTES)
-        assert rejected.startswith(b"-ERR the options of "), args
+    rejected = await served.call("KEYS", "*" * 2 * MAX_OPTION_BYTES)
+    assert rejected.startswith(b"-ERR the options of ")
+    await served.call("SADD", "set", "a")
+    script = "EVAL", "return redis.call(unpack(ARGV))", "0"
+    for args in (
+        ("KEYS",),
+        (*script, "KEYS"),
+        ("SCAN", "0", "MATCH"),
+        (*script, "SCAN", "0", "MATCH"),
+        ("SSCAN", "set", "0", "MATCH"),
+        ("CONFIG", "GET"),
+        ("COMMAND", "LIST", "FILTERBY", "PATTERN"),
+        ("PUBSUB", "CHANNELS"),
+    ):
+        rejected = await served.call(*args, "*" * (MAX_OPTION_BYTES + 1))
+        assert b"pattern of 513 bytes exceeds the limit of 512" in rejected, args
         assert not (await served.call(*args, "*" * MAX_OPTION_BYTES)).startswith(b"-"), args
 
 

@@ -142,7 +142,7 @@ _CONSTANTS: Final = {
         ),
         "compat.redis.commands.sampling:MAX_REPEATED": (
             "Elements that `SRANDMEMBER`, `HRANDFIELD` or"
-            " `ZRANDMEMBER` returns for a negative count"
+            " `ZRANDMEMBER` returns for a negative count (`max_repeated_members`)"
         ),
         "compat.redis.commands.bitmaps:MAX_BITFIELD_ARGS": "Arguments of `BITFIELD`",
         "compat.redis.commands.lcs:MAX_BYTES": "Length of a string in `LCS`",

@@ -6,6 +6,7 @@ from functools import cache, partial
 
 from raftcache.cache.keyspace.glob import glob
 from raftcache.compat.redis.commands.arguments import SYNTAX
+from raftcache.compat.redis.commands.sampling import pattern_argument
 from raftcache.compat.redis.commands.spec import MAX_ATOMIC_KEYS, TABLE, CommandSpec
 from raftcache.compat.redis.server.permissions import key_flags
 from raftcache.compat.redis.server.plans import Plan
@@ -79,7 +80,7 @@ def _list_names(args: list[bytes]) -> list[str]:
     if kind == b"ACLCAT":
         return names_in_category(value.decode(errors="replace"))
     if kind == b"PATTERN":
-        pattern = glob(value)
+        pattern = glob(pattern_argument(value))
         return [name for name in names if pattern.matches(name.encode())]
     raise RedisError(SYNTAX)
 

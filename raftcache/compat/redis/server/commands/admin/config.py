@@ -20,6 +20,7 @@ from raftcache.cache.databases import DATABASES
 from raftcache.cache.keyspace.eviction import RULES
 from raftcache.cache.keyspace.glob import glob
 from raftcache.cache.ops import ConfigOverride, Status
+from raftcache.compat.redis.commands.sampling import pattern_argument
 from raftcache.compat.redis.commands.spec import SERVER, CommandSpec
 from raftcache.compat.redis.server.backend import Backend
 from raftcache.compat.redis.server.commands.admin.slowlog import MAX_ENTRIES, SlowLog
@@ -114,7 +115,7 @@ def config(session: Session, args: list[bytes]) -> Plan:
     backend, name = session.backend, args[1].upper()
     if name == b"GET":
         settings = _configuration(backend)
-        globs = [glob(arg.lower()) for arg in args[2:]]
+        globs = [glob(pattern_argument(arg).lower()) for arg in args[2:]]
         found = {k: v for k, v in settings.items() if any(g.matches(k.encode()) for g in globs)}
         return encode(found, session.resp3)
     if name == b"RESETSTAT":

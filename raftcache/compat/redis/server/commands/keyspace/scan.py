@@ -24,7 +24,7 @@ from raftcache.cache.databases import database_of, name_of
 from raftcache.cache.ops import Delete, RandomKey, Result, Scan, Status, decode_keys
 from raftcache.cluster.replica.scans import MAX_COUNT
 from raftcache.compat.redis.commands.arguments import SYNTAX, integer_argument, options
-from raftcache.compat.redis.commands.sampling import cursor_argument
+from raftcache.compat.redis.commands.sampling import cursor_argument, pattern_argument
 from raftcache.compat.redis.commands.spec import CommandSpec
 from raftcache.compat.redis.server.plans import CHUNK_KEYS, InGroups, Plan, Steps
 from raftcache.compat.redis.server.replies import (
@@ -92,7 +92,7 @@ def scan_options(args: list[bytes]) -> tuple[bytes | None, int, bytes | None]:
     pattern, count, kind = None, DEFAULT_COUNT, None
     for name, value in options(args):
         if name == b"MATCH":
-            pattern = value
+            pattern = pattern_argument(value)
         elif name == b"COUNT":
             count = integer_argument(value)
             if count < 1:
@@ -196,7 +196,7 @@ def _collect_keys(
 
 @_command("keys", 2, "readonly", acl="+dangerous", summary="Returns the keys that match a pattern.")
 def keys(session: Session, args: list[bytes]) -> Plan:
-    return _keys(session, session.groups(), args[1])
+    return _keys(session, session.groups(), pattern_argument(args[1]))
 
 
 def _keys(
