@@ -56,6 +56,8 @@ RESTRICTIONS: Final = {
     "If-Unmodified-Since": "Thu, 01 Jan 1970 00:00:00 GMT",
     "Idempotency-Key": "a",
     "Idempotency-Sequence": "1",
+    "Raftcache-TTL-Ms": "1",
+    "raftcache-fencing-token": "1",
 }
 CHUNKED: Final = {"Transfer-Encoding": "chunked"}
 

@@ -36,6 +36,9 @@ static const char *const FALLBACK_FIELDS[] = {
     "if-unmodified-since",
 };
 
+/* Python rejects a write with such a field. */
+static const char RESPONSE_FIELD_PREFIX[] = "raftcache-";
+
 /* Common header fields that must not be repeated (RFC 9110, section 5.3). */
 static const char *const SINGLETON_FIELDS[] = {"user-agent", "content-type", "authorization"};
 
@@ -208,6 +211,9 @@ static int parse_fields(const FastPath *fastpath, const Client *client, Input *i
         for (size_t i = 0; i < sizeof FALLBACK_FIELDS / sizeof *FALLBACK_FIELDS; i++)
             if (equals_ignore_case(name, FALLBACK_FIELDS[i]))
                 return 0;
+        Span start = {name.data, sizeof RESPONSE_FIELD_PREFIX - 1};
+        if (name.length >= start.length && equals_ignore_case(start, RESPONSE_FIELD_PREFIX))
+            return 0;
         for (size_t i = 0; i < sizeof SINGLETON_FIELDS / sizeof *SINGLETON_FIELDS; i++)
             if (equals_ignore_case(name, SINGLETON_FIELDS[i]) && seen[i]++)
                 return 0;

@@ -171,12 +171,18 @@ def _deadline(request: web.Request) -> float:
 
 @web.middleware
 async def reject_undeclared(request: web.Request, handler: Handler) -> web.StreamResponse:
-    """Reject a body, or a restriction on a write, that the endpoint would ignore."""
+    """Reject a body, or a header of a write, that the endpoint would ignore."""
     endpoint = request[ENDPOINT]
     for name in () if endpoint.method == "GET" else _RESTRICTING_HEADERS:
         if name in request.headers and all(x["name"] != name for x in endpoint.request_headers):
             raise bad_request(
                 f"This endpoint does not support {name}, so nothing was applied. Omit the header."
+            )
+    for name in () if endpoint.method == "GET" else request.headers:
+        if name.lower().startswith("raftcache-"):
+            raise bad_request(
+                f"This endpoint does not support {name[:40]}, so nothing was applied. Use a query"
+                " parameter, such as ttl, flags or fencing_token."
             )
     if endpoint.body is None:
         await reject_body(request)

@@ -404,8 +404,10 @@ def test_http_allocation_failure_leaves_other_writes_of_the_batch_intact(
     assert failures
 
 
-@pytest.mark.parametrize("field", ["Proxy-Connection: close", "Sec-WebSocket-Key1: x"])
-def test_http_fields_that_end_the_connection_take_the_python_path(field: str) -> None:
+@pytest.mark.parametrize(
+    "field", ["Proxy-Connection: close", "Sec-WebSocket-Key1: x", "Raftcache-TTL-Ms: 1"]
+)
+def test_http_fields_that_close_or_reject_take_the_python_path(field: str) -> None:
     client = HttpClient(*shared_server(True))
     client.send("DELETE", "/v1/keys/missing", field)
     assert not client.connection.pending_operations
