@@ -28,6 +28,8 @@ _DATA_PATHS: Final = tuple(
 )
 CACHE_CONTROL: Final[Json] = {"Cache-Control": {"schema": {"type": "string"}}}
 """OpenAPI description of the ``Cache-Control`` header, for ``Content.headers``."""
+EXAMPLE_KEY: Final = "docs-example"
+"""The start of every key in the examples."""
 AUTHORIZED_BY_HANDLER: Final = ""
 """The ``acl_command`` of an endpoint whose handler checks the permissions itself."""
 
@@ -42,6 +44,8 @@ class Content(NamedTuple):
     """Response headers, as OpenAPI header objects."""
     example: Any = None
     """A sample request body that prefills the form in ``/docs``."""
+    required: bool = True
+    """Whether a request must have the body."""
 
 
 @dataclass(slots=True)
@@ -65,6 +69,8 @@ class Endpoint:
     request_headers: Sequence[Json] = ()
     """Supported request headers, as OpenAPI parameter objects."""
     body: Content | None = None
+    examples: Json = field(default_factory=dict)
+    """Parameter values that prefill the form in ``/docs``. They must not affect real data."""
     all_keys: int | None = None
     """The access mode required on all keys, for endpoints such as backups."""
     any_database: bool = False

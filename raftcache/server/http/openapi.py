@@ -58,6 +58,8 @@ _TAG_BY_PREFIX: Final = {
 }
 """The OpenAPI tag for each URL path prefix. The first match wins."""
 _REFERENCE: Final = "#/components/schemas/{name}"
+_BINARY: Final = {"contentMediaType": "application/octet-stream"}
+"""Raw bytes have no JSON type (OpenAPI 3.1.1, "Working with Binary Data")."""
 _PROBLEM_HEADERS: Final[dict[int, Json]] = {
     401: {"WWW-Authenticate": {"required": True, "schema": {"type": "string"}}},
     405: {"Allow": {"required": True, "schema": {"type": "string"}}},
@@ -101,12 +103,12 @@ def build_document(limits: Limits, has_auth: bool = False) -> Json:
     schemas = dict(zip(map(repr, types), found, strict=False))
     _refine(schemas, components, limits)
     paths: Json = {}
-    for each in ENDPOINTS:
+    documented = (each for each in ENDPOINTS if not each.path.startswith("/docs/"))
+    for each in sorted(documented, key=_position):
         operation = _operation(each, schemas, limits, has_auth)
-        path = paths.setdefault(each.path, {"parameters": _path_parameters(each.path, limits)})
+        path = paths.setdefault(each.path, {})
         path[each.method.lower()] = operation
-        if each.method == "GET" and each.accesses_data:
-            path["head"] = _head_operation(operation)
+    paths["/v1/keys/{key}"]["head"] = _head_operation(paths["/v1/keys/{key}"]["get"])
     result: Json = {
         "openapi": "3.1.0",
         "info": {
@@ -127,11 +129,20 @@ def build_document(limits: Limits, has_auth: bool = False) -> Json:
     return result
 
 
+def _position(endpoint: Endpoint) -> tuple[bool, bool]:
+    """Return a sort key that puts the operations on one key first, and then those on a prefix."""
+    return "{key}" not in endpoint.path, endpoint.path != "/v1/keys"
+
+
 def _operation(endpoint: Endpoint, schemas: Json, limits: Limits, has_auth: bool) -> Json:
     limit_values = {name: getattr(limits, name) for name in Limits.model_fields}
     summary, _, description = (inspect.getdoc(endpoint.handler) or "").partition("\n\n")
     summary = summary.rstrip(".")
     problems = [*REQUEST_PROBLEMS, *endpoint.problems]
+    parameters = [*_path_parameters(endpoint.path, limits), *_query_parameters(endpoint)]
+    for parameter in parameters:
+        if parameter["name"] in endpoint.examples:
+            parameter["example"] = endpoint.examples[parameter["name"]]
     operation: Json = {
         "tags": [
             next(tag for path, tag in _TAG_BY_PREFIX.items() if endpoint.path.startswith(path))
@@ -139,7 +150,7 @@ def _operation(endpoint: Endpoint, schemas: Json, limits: Limits, has_auth: bool
         "operationId": endpoint.operation_id,
         "summary": summary,
         "description": description.format(**limit_values),
-        "parameters": [*_query_parameters(endpoint), *endpoint.request_headers],
+        "parameters": [*parameters, *endpoint.request_headers],
     }
     if endpoint.acl_command:
         operation["x-acl-command"] = endpoint.acl_command
@@ -149,7 +160,8 @@ def _operation(endpoint: Endpoint, schemas: Json, limits: Limits, has_auth: bool
         operation["security"] = []
     if endpoint.body is not None:
         text = endpoint.body.description.format(**limit_values)
-        operation["requestBody"] = {"required": True, **_content(endpoint.body, schemas, text)}
+        content = _content(endpoint.body, schemas, text)
+        operation["requestBody"] = {"required": endpoint.body.required, **content}
     operation["responses"] = {
         str(status): {
             "headers": declared.headers,
@@ -164,12 +176,11 @@ def _content(content: Content, schemas: Json, description: str) -> Json:
     if content.body_type is None:
         return {"description": description}
     if isinstance(content.body_type, str):
-        text = {"schema": {"type": "string"}} if content.body_type.startswith("text/") else {}
-        media: Json = {content.body_type: text}
+        raw = {"schema": {"type": "string"} if content.body_type.startswith("text/") else _BINARY}
+        media: Json = {content.body_type: raw}
         if content.example is not None:  # a form can only upload a file as a binary body
-            media = {
-                "text/plain": {"schema": {"type": "string"}, "example": content.example}
-            } | media
+            either = {"anyOf": [{"type": "string"}, _BINARY]}  # generators use the first media type
+            media = {"text/plain": {"schema": either, "example": content.example}} | media
         return {"description": description, "content": media}
     schema = {"schema": schemas[repr(content.body_type)]}
     if content.example is not None:
@@ -182,8 +193,8 @@ def _head_operation(operation: Json) -> Json:
         status: {name: part for name, part in response.items() if name != "content"}
         for status, response in operation["responses"].items()
     }
-    name = "head" + operation["operationId"].removeprefix("get")
-    return operation | {"operationId": name, "responses": responses}
+    summary = "Get the headers of a key"
+    return operation | {"operationId": "headKey", "summary": summary, "responses": responses}
 
 
 def _problems(kinds: Iterable[ProblemType]) -> Json:
@@ -259,9 +270,12 @@ def _refine(schemas: Json, components: Json, limits: Limits) -> None:
     """Add the constraints that types cannot express: limits and mutually exclusive fields."""
     for name, schema in components.items():
         schema["additionalProperties"] = False
+        for declared in schema["properties"].values():
+            declared.pop("default", None)  # openapi-typescript would make the property required
         if name.endswith("Operation"):
             fields = schema["properties"]
             fields["key"] |= {"minLength": 1, "maxLength": limits.max_key_bytes}
+            fields["key_base64"] |= {"minLength": 4}
             exclusive = [pair for pair in _EXCLUSIVE_FIELDS if pair[0] in fields]
             if name == "ExpireOperation":
                 exclusive.append(("ttl", "ttl_ms"))

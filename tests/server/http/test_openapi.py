@@ -6,8 +6,8 @@ is fixed, so failures are reproducible.
 
 Some checks are configured with what a schema cannot express. Oversized input gives 413, 414 or 431
 rather than 400. The paths under ``/v1/keys/`` overlap, since ``a/incr`` is a key for every method
-except POST. One check is disabled, because a request that matches the schema may still be rejected
-(a TTL above the maximum, a reused idempotency key).
+except POST. A request that matches the schema may be rejected only for one of the reasons in
+``tests.support.http.openapi_hooks``.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from aiohttp import web
 from raftcache.config.limits import Limits
 from raftcache.server.http.api.admin import health
 from raftcache.server.http.openapi import build_document
-from raftcache.server.http.problems import ProblemType
+from raftcache.server.http.problems import ProblemType, bad_request
 from tests.support.http.fake_service import FakeService
 from tests.support.http.openapi import fuzz
 from tests.support.http.server import RecordedMetrics, http_server, listening
@@ -36,7 +36,7 @@ async def test_server_conforms_to_openapi_document(
     async with listening(http_server(FakeService(), limits, observed)) as port:
         status, output = await fuzz(port, tmp_path, "--exclude-path-regex", REAL_NODE_PATHS)
     assert status == 0, output[-20_000:]
-    assert "Tested: 28" in output, output[-2000:]
+    assert "Tested: 25" in output, output[-2000:]
     assert {code for _, code in observed.requests if code >= 500} == set()
     assert {200, 201, 204, 400, 404, 405, 412} <= {code for _, code in observed.requests}
 
@@ -47,10 +47,11 @@ async def test_server_conforms_to_openapi_document(
     [
         web.Response(status=418),
         web.Response(status=500),
+        bad_request("No reason.").response(),
         web.Response(content_type="image/png", body=b"png"),
         web.Response(status=400, content_type="application/problem+json", body=b'{"oops": true}'),
     ],
-    ids=["undocumented status", "5xx", "undocumented media type", "wrong body"],
+    ids=["undocumented status", "5xx", "valid request", "undocumented media type", "wrong body"],
 )
 async def test_fuzzer_detects_nonconforming_server(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, reply: web.Response

@@ -55,17 +55,17 @@ def directory(name: str, *requirements: str) -> Path:
 
 
 @cache
-def node(*only: str) -> tuple[Path, Path]:
-    """Return the Node.js executable and a directory with the ``node/package.json`` packages.
+def node(*only: str, project: Path = PROGRAMS / "node") -> tuple[Path, Path]:
+    """Return the Node.js executable and a directory with the dependencies of ``project``.
 
     If ``only`` is given, only those packages are installed.
     """
     program, npm = shutil.which("node"), shutil.which("npm")
     if program is None or npm is None:
         program, npm = _install_node_from_pypi()
-    directory = HOME / "-".join(("node", *only))
+    directory = HOME / "-".join((project.name, *only))
     directory.mkdir(parents=True, exist_ok=True)
-    manifest = (PROGRAMS / "node" / "package.json").read_bytes()
+    manifest = (project / "package.json").read_bytes()
     if only:
         versions = json.loads(manifest)["dependencies"]
         manifest = json.dumps({"dependencies": {name: versions[name] for name in only}}).encode()

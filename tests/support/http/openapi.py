@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import sys
 from pathlib import Path
 
 CONFIGURATION = """
 [checks]
-positive_data_acceptance.enabled = false
+positive_data_acceptance.expected-statuses = ["2xx", "3xx", 404, 409, 412, 422]
 negative_data_rejection.expected-statuses = [400, 401, 404, 405, 412, 413, 414, 415, 417, 422, 431]
 
 [[operations]]
@@ -30,9 +31,19 @@ async def fuzz(port: int, directory: Path, *options: str) -> tuple[int, str]:
         *("--phases", "examples,coverage,fuzzing", "--no-color"),
         *("--seed", "1", "--max-examples", str(EXAMPLES), *options),
         cwd=directory,
+        env=os.environ | {"SCHEMATHESIS_HOOKS": str(Path(__file__).with_name("openapi_hooks.py"))},
         stdout=asyncio.subprocess.PIPE,
         stderr=asyncio.subprocess.STDOUT,
     )
     output, _ = await process.communicate()
     assert process.returncode is not None
     return process.returncode, output.decode(errors="replace")
+
+
+EXAMPLE_REJECTIONS = {
+    "forceRecovery": 409,
+    "removeMembers": 409,
+    "skipEntry": 409,
+    "getBackupPage": 410,
+}
+"""The status of each operation whose example names a missing token, node, entry or backup."""

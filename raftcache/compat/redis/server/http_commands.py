@@ -22,7 +22,7 @@ from raftcache.runtime.tick import Tick
 from raftcache.server.acl.categories import COMMAND_CATEGORIES
 from raftcache.server.http.api.batch import TRANSACTION_PERMISSIONS, read_json
 from raftcache.server.http.api.operations import Base64
-from raftcache.server.http.endpoint import AUTHORIZED_BY_HANDLER, Content, endpoint
+from raftcache.server.http.endpoint import AUTHORIZED_BY_HANDLER, EXAMPLE_KEY, Content, endpoint
 from raftcache.server.http.problems import (
     BODY_PROBLEMS,
     OPERATION_PROBLEMS,
@@ -117,7 +117,7 @@ _encode: Final = msgspec.json.Encoder().encode
         Body,
         'A single command, such as `["HSET", "user:1", "name", "Ann"]`, or a list of at most'
         " {max_batch_operations} commands. At most {max_batch_bytes} bytes.",
-        example=["HSET", "user:1", "name", "Ann"],
+        example=["HSET", f"{EXAMPLE_KEY}-user", "name", "Ann"],
     ),
     responses={
         200: Content(CommandsResponse, "The replies to the Redis commands, converted to JSON")

@@ -210,6 +210,7 @@ async def bootstrap(request: web.Request, query: TimeoutQuery) -> web.Response:
     "POST /v1/cluster/force-recovery",
     acl_command="cluster|reset",
     audited=True,
+    examples={"tokens": "0.0"},
     responses={200: Content(Recovered, "The groups were recovered from this node's replicas")},
     problems=(ProblemType.RECOVERY_NOT_NEEDED, ProblemType.CHANGE_REJECTED),
 )
@@ -243,6 +244,7 @@ def _split_commas(text: str) -> tuple[str, ...]:
     "DELETE /v1/cluster/members/{ids}",
     acl_command="cluster|forget",
     audited=True,
+    examples={"ids": "example-node"},
     responses={
         202: Content(
             None, "Removal of the members has started; `GET /v1/cluster` reports its progress"
@@ -274,6 +276,7 @@ async def remove_members(request: web.Request, query: RemoveQuery) -> web.Respon
     "POST /v1/cluster/groups/{group}/transfer",
     acl_command="cluster|failover",
     audited=True,
+    examples={"group": 0, "to": "n1"},
     responses={204: Content(None, "Leadership was transferred")},
     problems=(*OPERATION_PROBLEMS, ProblemType.NOT_FOUND),
 )
@@ -298,6 +301,7 @@ async def transfer(request: web.Request, query: TransferQuery) -> web.Response:
     "POST /v1/cluster/groups/{group}/skip-entry",
     acl_command="cluster|reset",
     audited=True,
+    examples={"group": 0},
     responses={
         202: Content(
             None,

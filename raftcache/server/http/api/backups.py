@@ -375,6 +375,7 @@ def _saved_users(value: bytes) -> list[SavedUser]:
     "GET /v1/backups/{backup}",
     acl_command="backup",
     all_keys=READ,
+    examples={"backup": "example-backup", "group": 0, "node": "n1", "page": 0},
     responses={
         200: Content(
             PAGE_TYPE,
@@ -405,6 +406,7 @@ async def backup_page(request: web.Request, query: PageQuery) -> web.Response:
     "PUT /v1/backups/{backup}",
     acl_command="backup",
     all_keys=READ,
+    examples={"backup": "example-backup"},
     responses={
         204: Content(None, "All nodes were notified to keep their snapshots for this backup")
     },
@@ -423,6 +425,7 @@ async def renew_backup(request: web.Request, query: Query) -> web.Response:
     "DELETE /v1/backups/{backup}",
     acl_command="backup",
     all_keys=READ,
+    examples={"backup": "example-backup"},
     responses={
         204: Content(None, "All nodes were notified to release their snapshots for this backup")
     },
@@ -495,6 +498,7 @@ def _max_page_bytes(limits: Limits) -> int:
     acl_command="restore-backup",
     all_keys=WRITE,
     audited=True,
+    examples={"version": 0},
     responses={
         204: Content(None, "All subsequent writes get higher versions than the keys in the backup")
     },
@@ -519,7 +523,12 @@ async def restore_version(request: web.Request, query: VersionQuery) -> web.Resp
     acl_command="restore-backup",
     all_keys=WRITE,
     audited=True,
-    body=Content(PAGE_TYPE, "A backup page, as returned by `getBackupPage`."),
+    body=Content(
+        PAGE_TYPE,
+        "A backup page, as returned by `getBackupPage`. Defaults to an empty page.",
+        required=False,
+    ),
+    examples={"session": "example-restore", "seq": 0},
     responses={200: Content(Restored, "The keys in the backup page were restored", CACHE_CONTROL)},
     problems=(
         *BODY_PROBLEMS,
@@ -545,7 +554,7 @@ async def restore(request: web.Request, query: RestoreQuery) -> web.Response:
     body = await read_body(request, _max_page_bytes(limits), ProblemType.BATCH_TOO_LARGE, query)
     await service.tick.pause()
     try:
-        records = decode_page(body)
+        records = decode_page(body) if body else []
     except ValueError as error:
         raise bad_request(f"The body is not a valid backup page: {error}.") from None
     await service.tick.pause()
@@ -622,6 +631,7 @@ def _within_limits(records: Sequence[Record], limits: Limits, now_ms: int) -> It
     body=Content(
         list[SavedUser],
         "The ACL users to restore, from the `users` field that `POST /v1/backups` returned.",
+        example=[],
     ),
     responses={204: Content(None, "All nodes enforce the restored users")},
     problems=(

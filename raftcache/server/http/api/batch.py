@@ -35,7 +35,7 @@ from raftcache.server.http.api.operations import (
     make_idempotent,
     parse,
 )
-from raftcache.server.http.endpoint import AUTHORIZED_BY_HANDLER, Content, endpoint
+from raftcache.server.http.endpoint import AUTHORIZED_BY_HANDLER, EXAMPLE_KEY, Content, endpoint
 from raftcache.server.http.json_limits import check_structure
 from raftcache.server.http.problems import (
     BODY_PROBLEMS,
@@ -175,7 +175,7 @@ class BatchQuery(TimeoutQuery, frozen=True):
         BatchRequest | list[Operation],
         f"At most {{max_batch_operations}} operations ({MAX_ATOMIC_OPERATIONS} with `atomic`) and"
         f" {{max_batch_bytes}} bytes.",
-        example=[{"op": "incr", "key": "visits"}, {"op": "get", "key": "greeting"}],
+        example=[{"op": "incr", "key": f"{EXAMPLE_KEY}-visits"}, {"op": "get", "key": EXAMPLE_KEY}],
     ),
     responses={
         200: Content(BatchResponse, "The result of each operation of the batch, in request order")

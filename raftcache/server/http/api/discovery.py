@@ -34,7 +34,32 @@ const responseBody = (Original, {React}) => props => {
   }, [value]);
   return h("div", null, h(Original, props), text && h("pre", {className: "microlight"}, text));
 };
+// Swagger UI displays only complete responses, so end a stream after 3 s.
+async function startOfStream(response) {
+  const reader = response.body.getReader(), chunks = [];
+  setTimeout(() => reader.cancel(), 3000);
+  for (let chunk; !(chunk = await reader.read()).done;) chunks.push(chunk.value);
+  return new Response(new Blob([...chunks, ": This page displays the first 3 seconds."]), response);
+}
+const firstMessage = url => new Promise((resolve, reject) => {
+  const socket = new WebSocket(url.replace("http", "ws"));
+  socket.onclose = () => reject(new Error("The WebSocket handshake failed."));
+  socket.onmessage = ({data}) => {
+    resolve(Object.defineProperty(Response.json(JSON.parse(data)), "status", {value: 101}));
+    socket.close();
+  };
+});
+async function userFetch(target, request) {
+  // The page's own URL may contain credentials, which fetch rejects.
+  const {pathname, search} = new URL(target, location), url = location.origin + pathname + search;
+  const response = await fetch(url, request);
+  // A WebSocket would hide the response to a denied request. 400 means that it is permitted.
+  if (pathname === "/v1/leases" && response.status === 400) return firstMessage(url);
+  return pathname === "/v1/watch" && response.ok ? startOfStream(response) : response;
+}
 SwaggerUIBundle({
+  requestInterceptor: request => Object.assign(request, {userFetch}),
+  syntaxHighlight: false,  // it blocks the page while it renders a large response
   url: "/openapi.json", dom_id: "#reference", deepLinking: true, defaultModelsExpandDepth: 0,
   validatorUrl: null, plugins: [() => ({wrapComponents: {responseBody}})],
 });

@@ -35,7 +35,7 @@ from raftcache.server.http.conditions import (
     read_status,
     write_condition,
 )
-from raftcache.server.http.endpoint import CACHE_CONTROL, Content, Json, endpoint
+from raftcache.server.http.endpoint import CACHE_CONTROL, EXAMPLE_KEY, Content, Json, endpoint
 from raftcache.server.http.problems import (
     BODY_PROBLEMS,
     OPERATION_PROBLEMS,
@@ -85,7 +85,7 @@ _IDEMPOTENCY_SEQUENCE: Final[Json] = {
         " of the highest number is retained. A lower number returns 409, which does not mean that"
         " an earlier attempt was not applied. Requires `Idempotency-Key`."
     ),
-    "schema": {"type": "integer", "minimum": 0, "maximum": INT64_MAX, "default": 0},
+    "schema": {"type": "integer", "minimum": 0, "maximum": INT64_MAX},
 }
 _IDEMPOTENCY_TIME: Final[Json] = {
     "name": "Idempotency-Time",
@@ -250,9 +250,9 @@ class PutQuery(WriteQuery, frozen=True):
         Meta(description="Time to live, at least 1 ms. By default, the key does not expire."),
     ] = None
     keep_ttl: Annotated[
-        Literal["true", "false"],
+        bool,
         Meta(description="Keep the key's current TTL when replacing its value."),
-    ] = "false"
+    ] = False
     flags: Annotated[
         int,
         Meta(
@@ -292,10 +292,7 @@ class IncrQuery(WriteQuery, frozen=True):
 class ExpireQuery(WriteQuery, frozen=True, kw_only=True):
     ttl: Annotated[
         Duration,
-        Meta(
-            description="New time to live of the key, counted from now. 0 removes the TTL.",
-            examples=["30s"],
-        ),
+        Meta(description="New time to live of the key, counted from now. 0 removes the TTL."),
     ]
 
 
@@ -311,6 +308,7 @@ class ReleaseQuery(TimeoutQuery, frozen=True):
     "GET /v1/keys/{key}",
     acl_command="get",
     request_headers=CONDITION_HEADERS,
+    examples={"key": EXAMPLE_KEY},
     responses={
         200: Content(
             "application/octet-stream", "The key's value, exactly as it was stored", _ENTRY_HEADERS
@@ -403,6 +401,7 @@ async def get(request: web.Request, query: ReadQuery) -> web.Response:
         " is not supported.",
         example="hello",
     ),
+    examples={"key": EXAMPLE_KEY},
     responses={
         200: Content(None, "The value was replaced", _VERSION_HEADERS),
         201: Content(None, "The key was created", _VERSION_HEADERS),
@@ -415,19 +414,14 @@ async def put(request: web.Request, query: PutQuery) -> web.Response:
     Creates the key or replaces its value. Use `If-Match` for compare-and-set, or `If-None-Match: *`
     to create the key only if it does not exist.
     """
-    key, condition, keep_ttl, ttl_ms = (
-        key_of(request),
-        _condition(request, query),
-        query.keep_ttl == "true",
-        0,
-    )
+    key, condition, ttl_ms = key_of(request), _condition(request, query), 0
     if query.ttl is not None:
-        if keep_ttl:
+        if query.keep_ttl:
             raise bad_request("ttl and keep_ttl=true are mutually exclusive.")
         ttl_ms = check_ttl(query.ttl, zero_hint="omit ttl for a key that does not expire")
     limit = server_of(request).limits.max_value_bytes
     value = await read_body(request, limit, ProblemType.VALUE_TOO_LARGE, query)
-    operation = Set(key, value, ttl_ms, query.flags, condition, keep_ttl)
+    operation = Set(key, value, ttl_ms, query.flags, condition, query.keep_ttl)
     return put_response(await _write(request, query, operation))
 
 
@@ -436,6 +430,7 @@ async def put(request: web.Request, query: PutQuery) -> web.Response:
     "DELETE /v1/keys/{key}",
     acl_command="del",
     request_headers=(*CONDITION_HEADERS, *IDEMPOTENCY_HEADERS),
+    examples={"key": EXAMPLE_KEY},
     responses={204: Content(None, "The key was deleted")},
     problems=(*WRITE_PROBLEMS, ProblemType.KEY_NOT_FOUND),
 )
@@ -450,6 +445,7 @@ async def delete(request: web.Request, query: WriteQuery) -> web.Response:
     "POST /v1/keys/{key}/incr",
     acl_command="incrby",
     request_headers=(*CONDITION_HEADERS, *IDEMPOTENCY_HEADERS),
+    examples={"key": f"{EXAMPLE_KEY}-visits"},
     responses={200: Content(IncrResponse, "The counter's value after the increment", ETAG)},
     problems=(
         *WRITE_PROBLEMS,
@@ -477,6 +473,7 @@ async def incr(request: web.Request, query: IncrQuery) -> web.Response:
     "POST /v1/keys/{key}/expire",
     acl_command="expire",
     request_headers=(*CONDITION_HEADERS, *IDEMPOTENCY_HEADERS),
+    examples={"key": f"{EXAMPLE_KEY}-visits", "ttl": "30s"},
     responses={200: Content(ExpireResponse, "The TTL was updated", _VERSION_HEADERS)},
     problems=(*WRITE_PROBLEMS, ProblemType.KEY_NOT_FOUND),
 )
@@ -493,6 +490,7 @@ async def expire(request: web.Request, query: ExpireQuery) -> web.Response:
     "releaseRefreshLease",
     "POST /v1/keys/{key}/release",
     acl_command="set",
+    examples={"key": EXAMPLE_KEY},
     responses={204: Content(None, "The lease was released, or had already ended")},
     problems=(*OPERATION_PROBLEMS, ProblemType.KEY_TOO_LARGE),
 )

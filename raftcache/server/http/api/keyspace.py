@@ -24,7 +24,7 @@ from raftcache.cluster.service import results_from_groups
 from raftcache.server.acl import WRITE, RequiredPermissions
 from raftcache.server.http.api.batch import BatchQuery, text_or_binary
 from raftcache.server.http.api.operations import Base64
-from raftcache.server.http.endpoint import CACHE_CONTROL, Content, endpoint
+from raftcache.server.http.endpoint import CACHE_CONTROL, EXAMPLE_KEY, Content, endpoint
 from raftcache.server.http.problems import (
     OPERATION_PROBLEMS,
     ProblemError,
@@ -287,6 +287,7 @@ def _entry(key: bytes, result: Result, *, binary: bool) -> KeyEntry:
     "DELETE /v1/keys",
     acl_command="del",
     audited=True,
+    examples={"prefix": EXAMPLE_KEY},
     responses={200: Content(PrefixDeleted, "All keys with the prefix were deleted")},
     problems=OPERATION_PROBLEMS,
 )

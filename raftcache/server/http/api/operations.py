@@ -189,7 +189,8 @@ class IncrOperation(_Conditional, tag="incr", frozen=True):
 
     acl_command = "incrby"
     by: Annotated[
-        Int64, msgspec.Meta(description="Amount to add to the counter; may be negative.")
+        Int64,
+        msgspec.Meta(description="Amount to add to the counter; may be negative. Defaults to 1."),
     ] = 1
     ttl: Duration | UnsetType = UNSET
     ttl_ms: Milliseconds | UnsetType = UNSET

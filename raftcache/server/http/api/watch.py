@@ -19,7 +19,7 @@ from raftcache.cluster.watch.cursors import MalformedCursorError
 from raftcache.cluster.watch.watchers import Scope, TooManyWatchersError, Watcher, WatchEvent
 from raftcache.server.acl import READ, RequiredPermissions
 from raftcache.server.http.conditions import read_status
-from raftcache.server.http.endpoint import CACHE_CONTROL, Content, Json, endpoint
+from raftcache.server.http.endpoint import CACHE_CONTROL, EXAMPLE_KEY, Content, Json, endpoint
 from raftcache.server.http.problems import (
     RETRY_AFTER_S,
     ProblemError,
@@ -78,6 +78,7 @@ class WatchQuery(TimeoutQuery, frozen=True):
     acl_command="get",
     any_database=True,
     request_headers=(_LAST_EVENT_ID,),
+    examples={"key": EXAMPLE_KEY},
     responses={200: Content("text/event-stream", "A stream of server-sent events", CACHE_CONTROL)},
     problems=(ProblemType.UNAVAILABLE, ProblemType.TOO_MANY_WATCHERS, ProblemType.KEY_TOO_LARGE),
 )

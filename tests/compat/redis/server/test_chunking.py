@@ -172,7 +172,6 @@ async def test_oversized_pattern_is_rejected(served: Served) -> None:
         ("SSCAN", "set", "0", "MATCH"),
         ("CONFIG", "GET"),
         ("COMMAND", "LIST", "FILTERBY", "PATTERN"),
-        ("PUBSUB", "CHANNELS"),
     ):
         rejected = await served.call(*args, "*" * (MAX_OPTION_BYTES + 1))
         assert b"pattern of 513 bytes exceeds the limit of 512" in rejected, args

@@ -119,12 +119,13 @@ def render() -> str:
     sections: dict[str, list[str]] = {tag: [] for tag in _SECTIONS}
     index: dict[str, list[tuple[str, str]]] = {tag: [] for tag in _SECTIONS}
     for endpoint in sorted(ENDPOINTS, key=lambda each: order.index(each.operation_id)):
-        path = document["paths"][endpoint.path]
+        if (path := document["paths"].get(endpoint.path)) is None:
+            continue
         operation = path[endpoint.method.lower()]
         route, (tag,) = f"{endpoint.method} {endpoint.path}", operation["tags"]
         anchor = re.sub(r"[^\w -]", "", operation["summary"]).lower().replace(" ", "-")
         index[tag].append((f"[`{route}`](#{anchor})", operation["summary"]))
-        sections[tag].append(_operation(route, endpoint.acl_command, path["parameters"], operation))
+        sections[tag].append(_operation(route, endpoint.acl_command, operation))
     common = [each.type for each in REQUEST_PROBLEMS]
     schemas, docstrings = document["components"]["schemas"], dict(_attribute_docstrings())
     page = join(
@@ -143,7 +144,7 @@ def render() -> str:
     return re.sub(r"\b(\d{7,})\sbytes", lambda size: f"{int(size[1]) / 1024**2:g} MB", page)
 
 
-def _operation(route: str, acl: str | None, path_parameters: list[Json], operation: Json) -> str:
+def _operation(route: str, acl: str | None, operation: Json) -> str:
     parameters = (
         (
             f"`{x['name']}`",
@@ -151,7 +152,7 @@ def _operation(route: str, acl: str | None, path_parameters: list[Json], operati
             _type(x["schema"]),
             _describe(x, x["schema"], x.get("required")),
         )
-        for x in (*path_parameters, *operation["parameters"])
+        for x in operation["parameters"]
     )
     rule = {None: "No ACL rule is required.", "": "Each operation needs its own ACL rule."}
     if route == "GET /":
@@ -253,8 +254,6 @@ def _schema(name: str, schema: Json, docstrings: dict[tuple[str, str], str]) -> 
             declared["description"] = f"`{declared['enum'][0]}`."
         elif "description" not in declared:
             declared["description"] = docstrings[name, "data" if field == "$base64" else field]
-        if not is_request:
-            declared.pop("default", None)
         required = is_request and field in schema["required"]
         fields.append((f"`{field}`", _type(declared), _describe(declared, declared, required)))
     exclusive = (

@@ -1,0 +1,1 @@
+export default { output: { path: "generated", tsConfigPath: `${process.cwd()}/tsconfig.json` } };

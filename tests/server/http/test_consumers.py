@@ -1,0 +1,91 @@
+"""Tests of the programs that consume the OpenAPI document: ``/docs`` and client generators."""
+
+from __future__ import annotations
+
+import json
+import shutil
+import subprocess
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+
+import raftcache.compat.install  # noqa: F401  (declares /v1/commands)
+from raftcache.config.limits import Limits
+from raftcache.server.http.openapi import build_document
+from raftcache.testing.cluster import Cluster
+from tests.support.clients import packages
+from tests.support.http.openapi import EXAMPLE_REJECTIONS
+from tests.support.paths import ROOT
+from tests.support.programs import apt_lock, program
+
+pytestmark = pytest.mark.e2e
+
+PROJECT = ROOT / "tests/server/http/consumers"
+GENERATORS = {
+    "hey_api": "openapi-ts -i {url}/openapi.json",
+    "openapi_fetch": "openapi-typescript {url}/openapi.json -o generated.ts",
+}
+
+
+@pytest.fixture
+def node(tmp_path: Path) -> Callable[..., str]:
+    """Return a function that runs Node.js in a copy of ``PROJECT`` and returns its output."""
+    with apt_lock():  # test workers share the installation
+        executable, installed = packages.node(project=PROJECT)
+    shutil.copytree(PROJECT, tmp_path, dirs_exist_ok=True)
+    (tmp_path / "node_modules").symlink_to(installed / "node_modules")
+
+    def run(*arguments: str) -> str:
+        result = subprocess.run(
+            [executable, *arguments], cwd=tmp_path, capture_output=True, text=True, check=False
+        )
+        assert result.returncode == 0, result.stdout + result.stderr
+        return result.stdout
+
+    return run
+
+
+@pytest.mark.parametrize(("host", "password"), [("127.0.0.1", ""), ("cache.internal", "sesame")])
+def test_docs_page_executes_every_operation(
+    node: Callable[..., str], host: str, password: str
+) -> None:
+    """For a plaintext host other than the local one, a browser omits ``Sec-Fetch-Site``."""
+    browser = program("chromium", "chromium")
+    with Cluster(1, memory=True, password=password or None) as cluster:
+        if password:
+            rules = "on", ">reader", "+command|docs", "+lease"
+            cluster.client().command("ACL", "SETUSER", "reader", *rules)
+        cluster.client().set("docs-example", "stored earlier")
+        url = cluster.http_url.replace("127.0.0.1", host)
+        output = json.loads(node("docs_page.mjs", browser, url, password))
+    responses = output["responses"]
+    assert output["errors"] == []
+    assert len(responses) == sum(map(len, build_document(Limits())["paths"].values()))
+    others = {name: text[:3] for name, text in responses.items() if not text.startswith("20")}
+    expected = EXAMPLE_REJECTIONS | {"holdLeases": 101, "headKey": 404}  # after deleteKey
+    assert others == {name: str(status) for name, status in expected.items()}
+    assert "stored earlier" in responses["getKey"]
+    assert "event: resync" in responses["watch"]
+    assert '"holder"' in responses["holdLeases"]
+
+
+@pytest.mark.parametrize("name", GENERATORS)
+def test_generated_typescript_client_compiles_and_runs(
+    node: Callable[..., str], name: str, tmp_path: Path
+) -> None:
+    options = {"strict": True, "target": "es2022", "module": "nodenext", "skipLibCheck": True}
+    configuration = {"compilerOptions": options, "files": [f"{name}.ts"]}
+    (tmp_path / "tsconfig.json").write_text(json.dumps(configuration))
+    with Cluster(1, memory=True) as cluster:
+        url = cluster.http_url
+        node(*f"node_modules/.bin/{GENERATORS[name]}".format(url=url).split())
+        node("node_modules/.bin/tsc")
+        assert json.loads(node(f"{name}.js", url)) == {
+            "text": "text",
+            "bytes": [0, 255, 128],
+            "flags": 7,
+            "expires": True,
+            "count": 5,
+        }
+        assert cluster.client().get("a//b ?é") == b"\x00\xff\x80"

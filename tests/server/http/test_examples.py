@@ -1,0 +1,110 @@
+"""Tests of the defaults and examples in the OpenAPI document, which ``/docs`` sends."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from typing import Any
+from urllib.parse import urlencode
+
+import aiohttp
+
+import raftcache.compat.install  # noqa: F401  (declares /v1/commands)
+from raftcache.config.limits import Limits
+from raftcache.server.http import HttpServer
+from raftcache.server.http.endpoint import ENDPOINTS, EXAMPLE_KEY, Json
+from raftcache.server.http.openapi import build_document
+from raftcache.server.http.query import parse_query
+from tests.support.http.openapi import EXAMPLE_REJECTIONS
+from tests.support.http.server import listening
+from tests.support.resp.server import Served, served
+
+__all__ = ["served"]
+
+HANDSHAKE = {
+    "Connection": "upgrade",
+    "Upgrade": "websocket",
+    "Sec-WebSocket-Version": "13",
+    "Sec-WebSocket-Key": "A" * 22 + "==",
+}
+
+
+def operations() -> Iterator[Json]:
+    for path, item in build_document(Limits())["paths"].items():
+        for method, operation in item.items():
+            yield operation | {"method": method.upper(), "path": path}
+
+
+def text(value: Any) -> str:
+    return value if isinstance(value, str) else json.dumps(value)
+
+
+def parameters(operation: Json, location: str, extra: Json) -> dict[str, str]:
+    """Return the prefilled and the ``extra`` parameters of one location."""
+    return {
+        each["name"]: text(extra[each["name"]] if each["name"] in extra else each["example"])
+        for each in operation["parameters"]
+        if each["in"] == location
+        and (each["name"] in extra or "example" in each or each.get("required"))
+    }
+
+
+async def status_of(session: aiohttp.ClientSession, operation: Json, extra: Json) -> int:
+    headers, body = parameters(operation, "header", extra), None
+    if operation.get("requestBody", {}).get("required"):
+        headers["Content-Type"], media = next(iter(operation["requestBody"]["content"].items()))
+        body = text(media["example"])
+    async with session.request(
+        operation["method"],
+        operation["path"].format(**parameters(operation, "path", extra)),
+        params=parameters(operation, "query", extra),
+        headers=headers | (HANDSHAKE if "101" in operation["responses"] else {}),
+        data=body,
+    ) as response:
+        return response.status
+
+
+def test_sending_a_default_equals_omitting_it() -> None:
+    """A handler sees only the parsed query, and nothing else has a default."""
+    queries = {each.operation_id: each.query for each in ENDPOINTS}
+    queries["headKey"], checked = queries["getKey"], 0
+    for operation in operations():
+        query = queries[operation["operationId"]]
+        for each in operation["parameters"]:
+            if each["in"] == "query" and "default" in each["schema"]:
+                sent = parameters(operation, "query", {each["name"]: each["schema"]["default"]})
+                omitted = {name: sent[name] for name in sent if name != each["name"]}
+                assert parse_query(urlencode(sent), query) == parse_query(urlencode(omitted), query)
+                checked += 1
+    assert checked == json.dumps(build_document(Limits())).count('"default":') > 0
+
+
+async def test_every_example_is_accepted_and_spares_other_keys(served: Served) -> None:
+    server = HttpServer(served.server.context, served.node.metrics.front_end("http"))
+    async with (
+        listening(server) as port,
+        aiohttp.ClientSession(f"http://127.0.0.1:{port}") as session,
+    ):
+        wire = await served.connect()
+        for operation in operations():
+            name = operation["operationId"]
+            optional = [
+                {each["name"]: example}
+                for each in operation["parameters"]
+                for example in each["schema"].get("examples", ())
+            ]
+            for extra in ({}, *optional):
+                await wire.call("MSET", EXAMPLE_KEY, 1, f"{EXAMPLE_KEY}-visits", 1, "greeting", 1)
+                status = await status_of(session, operation, extra)
+                if name in EXAMPLE_REJECTIONS:
+                    assert status == EXAMPLE_REJECTIONS[name], (name, extra)
+                else:
+                    assert status < 400 or (extra and status == 412), (name, extra)
+                assert name == "flush" or await wire.call("GET", "greeting") == b"$1\r\n1\r\n"
+
+
+def test_document_starts_with_keys_and_omits_files() -> None:
+    names = [each["operationId"] for each in operations()]
+    assert names[:2] == ["getKey", "putKey"]
+    declared = {each.operation_id for each in ENDPOINTS}
+    assert declared ^ {*names} == {"headKey", "getDocsScript", "getDocsStyle"}

@@ -1,0 +1,51 @@
+"""Schemathesis hooks, with the valid reasons to reject a request that matches its schema."""
+
+from __future__ import annotations
+
+import re
+from typing import Any
+
+import schemathesis
+from schemathesis.openapi.checks import RejectedPositiveData
+
+REASONS = (
+    # OpenAPI cannot relate one parameter to another.
+    "requires an Idempotency-Key",
+    "Send either Idempotency-Time or Idempotency-Sequence",
+    "Send only one condition",
+    "requires a linearizable read",
+    "requires consistency=stale",
+    "are mutually exclusive",
+    "cannot be combined with a tag list",
+    "check (operation )?requires",
+    # A schema cannot limit a duration, or the bytes of a string.
+    "The (TTL|timeout|wait) must be",
+    r"has \d+ bytes; the limit is",
+    "is not a whole number of milliseconds",
+    "must be printable UTF-8",
+    # JSON Schema counts 1.0 as an integer, but a version in that form may have been rounded.
+    "expected an integer, got a floating-point",
+    # msgspec allows one array type per union, so the schema can mix commands and arguments.
+    r"command \d+, element \d+: expected",
+    "requires a WebSocket handshake",
+)
+
+
+@schemathesis.hook
+def before_call(context: Any, case: Any, kwargs: Any) -> None:
+    """Omit the tag ``0``, which Schemathesis generates as valid in spite of the pattern."""
+    if case.meta is not None and case.meta.generation.mode.is_positive:
+        for name in ("If-Match", "If-None-Match"):
+            if case.headers.get(name) == "0":
+                del case.headers[name]
+
+
+@schemathesis.hook
+def filter_failure(context: Any, failure: Any, case: Any, response: Any) -> bool:
+    if not isinstance(failure, RejectedPositiveData):
+        return True
+    if case.method == "HEAD":  # the response has no reason, but GET has the same parameters
+        return False
+    if "holder" in case.query:  # the fake node has no leases
+        return False
+    return not re.search("|".join(REASONS), response.text)
