@@ -75,6 +75,7 @@ nav:
       - Add, remove and replace nodes: operate/scaling.md
       - Rolling restarts and upgrades: operate/rolling-upgrades.md
       - Change settings: operate/change-settings.md
+      - Load balancers and proxies: operate/load-balancers.md
       - TLS: operate/tls.md
       - Authentication and ACLs: operate/authentication.md
       - Backup and restore: operate/backup-restore.md
