@@ -333,7 +333,9 @@ class Connection:
         """Close the socket without a shutdown, which would affect a parent or child process."""
         self.socket.close()
 
-    __del__ = close
+    def __del__(self) -> None:
+        if hasattr(self, "socket"):  # the constructor may have been interrupted
+            self.close()
 
 
 def describe(error: OSError, node: Node, *, connected: bool) -> AttemptError:

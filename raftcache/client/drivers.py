@@ -143,7 +143,7 @@ class System:
 
     def socket(self, family: int) -> socket.socket:
         # A gevent socket belongs to one thread. Only the waits have to yield to other greenlets.
-        return unpatched("socket").socket(family)  # type: ignore[no-any-return]
+        return unpatched(socket).socket(family)  # type: ignore[no-any-return]
 
 
 class Caller:
@@ -226,13 +226,13 @@ class BackgroundDriver(BlockingDriver):
     """The I/O driver of the client's own threads, which bypasses gevent and eventlet."""
 
     async def wait_for_sockets(self, sockets: Sequence[tuple[int, bool]], timeout: float) -> bool:
-        return block_until_ready(sockets, timeout, unpatched("select"))
+        return block_until_ready(sockets, timeout, unpatched(select))
 
     async def sleep(self, seconds: float) -> None:
-        unpatched("time").sleep(seconds)
+        unpatched(time).sleep(seconds)
 
     async def resolve(self, host: str, port: int, timeout: float) -> list[Any]:
-        return list(unpatched("socket").getaddrinfo(host, port, type=socket.SOCK_STREAM))
+        return list(unpatched(socket).getaddrinfo(host, port, type=socket.SOCK_STREAM))
 
 
 _MAX_WAIT_S: Final = 86_400.0

@@ -17,6 +17,8 @@ import binascii
 import contextlib
 import json
 import math
+import mmap
+import sys
 from collections.abc import Callable
 from os import getpid
 from types import MethodType
@@ -30,6 +32,21 @@ RELEASE: Final = json.dumps({"release": True})
 """The message that releases all leases."""
 FORGET_AFTER_S: Final = 600.0
 """Time for which the client keeps its record of an expired near cache lease."""
+_MADV_WIPEONFORK: Final = 18
+
+
+def _fork_detector() -> bytes | mmap.mmap:
+    """Return memory whose first byte is 1 only in this process, or always 0 if that is unsupported.
+
+    uWSGI forks without running Python's hooks, and ``getpid`` would double the cost of a hit.
+    """
+    if sys.platform == "linux":
+        with contextlib.suppress(OSError):
+            page = mmap.mmap(-1, 1, mmap.MAP_PRIVATE)
+            page.madvise(_MADV_WIPEONFORK)
+            page[0] = 1
+            return page
+    return b"\0"
 
 
 class _Lease:
@@ -101,7 +118,7 @@ class NearCache:
         """The token of the ``_update`` call in progress, if any."""
         self._generation = object()
         """Replaced to revoke all copies at once."""
-        self._pid = getpid()
+        self._pid, self._unforked = getpid(), _fork_detector()
         self.holder: str | None = None
         """The client ID for requesting leases, or None while ``/v1/leases`` is disconnected."""
         self.prefixes: tuple[bytes, ...] = ()
@@ -129,8 +146,9 @@ class NearCache:
             if self.now() >= copy.until:
                 return None
         # This must follow the revalidation: a lease is renewed once a revocation is acknowledged.
-        # uWSGI forks without running Python's hooks.
-        return copy if copy.generation is self._generation and self._pid == getpid() else None
+        if copy.generation is self._generation and (self._unforked[0] or self._pid == getpid()):
+            return copy
+        return None
 
     def _update(self, change: Callable[..., object], *args: object) -> None:
         """Call ``change`` with exclusive access to ``copies``, unless another caller has it."""
@@ -227,4 +245,4 @@ class NearCache:
         """
         self.holder, self._updating, self._reads = None, {}, set()
         self._revoke(None)
-        self._pid = getpid()
+        self._pid, self._unforked = getpid(), _fork_detector()

@@ -6,6 +6,7 @@ processes. wsproto implements the WebSocket protocol.
 
 from __future__ import annotations
 
+import _thread
 import contextlib
 import logging
 import os
@@ -76,7 +77,7 @@ class NearListener:
 
     def _reset(self) -> None:
         self._pid = os.getpid()
-        self._running = unpatched("_thread").allocate_lock()
+        self._running = unpatched(_thread).allocate_lock()
         """Held by the listener thread."""
         self._sockets: tuple[socket.socket, ...] = ()
         """The socket pair that wakes the listener thread when it must stop."""

@@ -6,20 +6,22 @@ or blocks, and would survive a fork. These threads must wait only through ``unpa
 
 from __future__ import annotations
 
+import _thread
 import sys
 import threading
 from collections.abc import Callable
-from types import SimpleNamespace
+from types import ModuleType, SimpleNamespace
 from typing import Any, Final
 
 _current: Final = threading.local()
 
 
-def unpatched(name: str) -> Any:
-    """Return an imported standard module as it was before monkey patching."""
+def unpatched(module: ModuleType) -> Any:
+    """Return a standard module as it was before monkey patching."""
+    name = module.__name__
     if originals := getattr(sys.modules.get("gevent.monkey"), "saved", {}).get(name):
-        return SimpleNamespace(**vars(sys.modules[name]) | originals)
-    return sys.modules["eventlet.patcher"].original(name) if _uses_eventlet() else sys.modules[name]
+        return SimpleNamespace(**vars(module) | originals)
+    return sys.modules["eventlet.patcher"].original(name) if _uses_eventlet() else module
 
 
 def _uses_eventlet() -> bool:
@@ -42,7 +44,7 @@ def start_thread(function: Callable[..., object], *args: object) -> None:
         _current.hub = hub
         function(*args)
 
-    unpatched("_thread").start_new_thread(main, ())
+    unpatched(_thread).start_new_thread(main, ())
 
 
 def _log_in_hub(record: Any) -> bool:

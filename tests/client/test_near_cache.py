@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 from base64 import b64encode
 from typing import Any
 
@@ -134,8 +135,11 @@ def test_cache_survives_interruption_at_any_line(kind: Any, action: str) -> None
             assert len(holder.cache.copies) == holder.cache.copies.currsize == 2
 
 
-def test_copies_are_invalid_after_fork_without_hooks(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
+def test_copies_are_invalid_after_fork_without_hooks() -> None:
     holder = Holder()
     holder.fill(b"a")
-    monkeypatch.setattr("raftcache.client.near.getpid", lambda: 0)
-    assert holder.valid() == b""
+    if not (pid := os.fork()):
+        os._exit(len(holder.valid()))
+    assert os.waitpid(pid, 0)[1] == 0
+    assert holder.valid() == b"a"

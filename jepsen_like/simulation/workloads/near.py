@@ -135,7 +135,7 @@ class _Holder:
     def fork(self, cluster: Cluster) -> _Holder:
         """Return a child process that starts with a copy of this process's memory."""
         child = _Holder(cluster, self.rate)
-        child.cache = copy.deepcopy(self.cache)
+        child.cache = copy.deepcopy(self.cache, {id(self.cache._unforked): b"\0"})
         child.cache.after_fork()
         return child
 
