@@ -240,8 +240,8 @@ class Client(Namespace[bytes]):
             in the cluster's `near_cache_prefixes`. Reads of these copies are linearizable.
 
     Raises:
-        ValueError: A URL is invalid, `token` is combined with `user` or `password`, or another
-            client uses the `near` cache.
+        ValueError: A URL is invalid, an `http` URL is combined with TLS, `token` is combined with
+            `user` or `password`, or another client uses the `near` cache.
         OSError: The password file or a TLS file cannot be loaded.
     """
 

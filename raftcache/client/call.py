@@ -39,9 +39,11 @@ FIRST_CONTACT_ROUNDS: Final = 3
 CHECK_AFTER_S: Final = 0.1
 """Idle time after which a connection is checked before sending a non-retryable request."""
 PROBE_WAIT_S: Final = 0.2
-"""Silence after which a call stops waiting for its probes during an outage."""
+"""Silence after which a read stops waiting for its probes in an outage. Writes wait twice that."""
 PROBE_INTERVAL_S: Final = 1.0
 """Time after such a wait during which reads send no new probes to silent nodes."""
+ELECTION_WAIT_S: Final = 2.0
+"""Time after the return of a node during which calls retry, although the outage has not ended."""
 
 
 class Call:
@@ -110,7 +112,8 @@ class Call:
                 return wake_at
             # A rare caller waits longer, or else a distant node could never respond in time.
             idle_s = self.started_at - self._process.probed_at
-            until = self._progress_at + max(PROBE_WAIT_S, min(idle_s / 10, HEDGE_AFTER_S))
+            wait_s = PROBE_WAIT_S * (1 if request.retry is Retry.READ else 2)
+            until = self._progress_at + max(wait_s, min(idle_s / 10, HEDGE_AFTER_S))
             return min(wake_at, until) if self._awaits_probes and now < until else None
         if now >= self._progress_at + self._delay:
             if self._latest is not None:
@@ -141,6 +144,8 @@ class Call:
         if not self._fails_fast:
             return self._pool.nodes
         tried = [node for node, failure in self._failures.items() if failure.problem]
+        if self._driver.monotonic() < self._pool.node_returned_at + ELECTION_WAIT_S:
+            tried = []
         return tuple(x for x in self._pool.nodes if not x.failure and x not in tried)
 
     def _start(self, node: Node) -> None:
@@ -170,7 +175,7 @@ class Call:
                 if attempt is self._latest:
                     pool.demote(attempt.node)
                     self._latest, self._progress_at, self._delay = None, pool.monotonic(), 0
-                    if self._count >= len(pool.nodes) and not self._fails_fast:
+                    if self._count >= len(pool.nodes):
                         limit = min(MAX_RETRY_INTERVAL_S, self._timeout / 20)
                         self._delay = backoff_s(self._driver, self._count, limit)
             if request.retry is Retry.NEVER and request.in_doubt:
@@ -183,7 +188,11 @@ class Call:
             try:
                 if not probe.step():
                     continue
-                probe.node.failure = None
+                previous, probe.node.failure = probe.node.failure, None
+                if previous and (
+                    previous.is_timeout or (probe.node.reached and not previous.was_sent)
+                ):
+                    pool.node_returned_at = pool.monotonic()
             except AttemptError as failure:
                 probe.node.failure = failure.detached()
             self._probes.remove(probe)

@@ -22,7 +22,7 @@ class NotApplied(Error):
 
 
 class Unavailable(NotApplied):
-    """No node could serve the request before the timeout. The operation is safe to retry."""
+    """No node could serve the request in time, or there is an outage. It is safe to retry."""
 
 
 class Unreachable(Unavailable):

@@ -72,6 +72,7 @@ class Pool:
         """The nodes in the order in which they are tried."""
         self.closed = False
         self.outage_since: float | None = None
+        self.node_returned_at = -math.inf
         self.served_at = -math.inf
         """Time of the last success that needed a quorum, apart from those on the fast path."""
         self.discovery_error = ""

@@ -188,7 +188,17 @@ def test_credentials_come_from_arguments_then_url_then_environment(
     assert sent == ["Basic YTpi", "Basic dTpA", "Basic ZGVmYXVsdDpl"]
 
 
-@pytest.mark.parametrize("url", ["", "redis://u:sesame@h", "http://h/path", "http://h:port"])
+@pytest.mark.parametrize(
+    "url",
+    [
+        "",
+        "redis://u:sesame@h",
+        "http://h/path",
+        "http://h:port",
+        "http://sesame:1#2@h",
+        "unix://:sesame@/s",
+    ],
+)
 def test_invalid_url_is_rejected_without_echoing_it(url: str) -> None:
     with pytest.raises(ValueError, match="URL") as caught:
         Client(url)

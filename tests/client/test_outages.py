@@ -158,6 +158,23 @@ def test_outage_ends_retries_until_recovery_and_is_logged_once(
     assert events(caplog) == ["unavailable", "available"]
 
 
+def test_write_waits_for_election_after_node_returns(
+    frozen: Stub, thawed: threading.Event, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with pytest.raises(Unavailable):
+        (client := connect(frozen, timeout=0.4)).get("first")
+    client._keys._dispatcher.timeout = WAIT_TIMEOUT_S
+    for name in "PROBE_WAIT_S", "ELECTION_WAIT_S":
+        monkeypatch.setattr(call, name, WAIT_TIMEOUT_S)
+
+    def elect_at_third_attempt(target: str) -> None:
+        frozen.status = 503 if len(attempts(frozen, "k")) < 3 else 200
+
+    frozen.body, frozen.before_response = problem("unavailable"), elect_at_third_attempt
+    thawed.set()
+    assert client.delete("k")
+
+
 def test_timeout_of_one_request_is_not_an_outage(
     frozen: Stub, thawed: threading.Event, caplog: pytest.LogCaptureFixture
 ) -> None:
