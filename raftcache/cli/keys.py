@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import base64
 import json
+import logging
 import os
 import sys
 from collections.abc import Iterator
@@ -317,6 +318,7 @@ def _duration(text: str, name: str, zero_hint: str = "") -> float:
 def _connect(addresses: list[str] | None, timeout: str) -> Iterator[raftcache.Client]:
     """Provide a client, and turn its errors into a message and an exit status."""
     seconds, urls = _duration(timeout, "--timeout"), http_client.base_urls(addresses)
+    logging.getLogger("raftcache.client").addHandler(logging.NullHandler())  # ``_fail`` reports
     secure = any(url.startswith("https:") for url in urls)
     try:
         with raftcache.Client(

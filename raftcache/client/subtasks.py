@@ -66,8 +66,10 @@ class _SuspendingDriver:
         await _suspend((descriptor, write))
 
     async def resolve(self, host: str, port: int, timeout: float) -> list[Any]:
+        """Resolve a name in the background, because a DNS server can be silent too."""
         driver, deadline = self._driver, self.monotonic() + timeout
-        if driver.scope() is None:  # the blocking driver never suspends
+        is_numeric = ":" in host or host.replace(".", "").isdecimal()
+        if is_numeric and driver.scope() is None:  # the blocking driver never suspends
             return await driver.resolve(host, port, timeout)
         outcome: list[list[Any] | OSError] = []
 
@@ -77,7 +79,10 @@ class _SuspendingDriver:
             except OSError as error:
                 outcome.append(error)
 
-        driver.spawn(look_up())
+        try:
+            driver.spawn(look_up())
+        except RuntimeError:  # no thread can be started while the interpreter exits
+            await look_up()
         while not outcome:
             if self.monotonic() >= deadline:
                 raise TimeoutError("timed out")

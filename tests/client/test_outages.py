@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import json
+import socket
 import threading
 from collections.abc import Callable, Iterator
 from typing import Any
@@ -81,6 +82,18 @@ def test_slow_response_is_used_after_another_attempt_has_started(
     assert invoke(connect(slow, frozen), "set", "k", "v") == 7
     sent = attempts(slow) + attempts(frozen)
     assert len({(x["Idempotency-Key"], x["Idempotency-Time"]) for x in sent}) == 1
+
+
+def test_silent_dns_server_does_not_prevent_failover(
+    stub: StubFactory, thawed: threading.Event, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    node, resolve = stub(200, b"v", ETag='"1"'), socket.getaddrinfo
+
+    def hang_for_name(host: str, *args: Any, **kwargs: Any) -> Any:
+        return thawed.wait() if host == "silent" else resolve(host, *args, **kwargs)
+
+    monkeypatch.setattr(socket, "getaddrinfo", hang_for_name)
+    assert Client(["silent", node.url.replace("127.0.0.1", "localhost")]).get("k") == b"v"
 
 
 def test_frozen_backend_of_only_url_is_bypassed(frozen: Stub, thawed: threading.Event) -> None:
