@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import threading
 from collections.abc import Callable
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
@@ -31,6 +32,10 @@ class Stub:
         stub = self
 
         class Handler(BaseHTTPRequestHandler):
+            def handle(self) -> None:
+                with contextlib.suppress(ConnectionError):  # the client may have stopped waiting
+                    super().handle()
+
             def respond(self) -> None:
                 content = self.rfile.read(int(self.headers.get("Content-Length", 0)))
                 stub.requests.append(
