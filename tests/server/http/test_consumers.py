@@ -65,7 +65,6 @@ def test_docs_page_executes_every_operation(
     others = {name: text[:3] for name, text in responses.items() if not text.startswith("20")}
     expected = EXAMPLE_REJECTIONS | {"holdLeases": 101, "headKey": 404}  # after deleteKey
     assert others == {name: str(status) for name, status in expected.items()}
-    assert "stored earlier" in responses["getKey"]
     assert "event: resync" in responses["watch"]
     assert '"holder"' in responses["holdLeases"]
 

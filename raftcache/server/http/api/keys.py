@@ -292,7 +292,10 @@ class IncrQuery(WriteQuery, frozen=True):
 class ExpireQuery(WriteQuery, frozen=True, kw_only=True):
     ttl: Annotated[
         Duration,
-        Meta(description="New time to live of the key, counted from now. 0 removes the TTL."),
+        Meta(
+            description="New time to live of the key, counted from now. 0 removes the TTL.",
+            examples=["30s"],
+        ),
     ]
 
 

@@ -6,7 +6,7 @@ import { chromium } from "playwright-core";
 const [executablePath, url, password] = process.argv.slice(2);
 const args = ["--host-resolver-rules=MAP cache.internal 127.0.0.1", "--no-proxy-server"];
 const browser = await chromium.launch({ executablePath, args: [...args, "--disable-gpu"] });
-const page = await browser.newPage({ viewport: { width: 700, height: 400 } });
+const page = await browser.newPage({ viewport: { width: 700, height: 800 } });
 const errors = [], responses = {};
 page.setDefaultTimeout(120_000);
 page.on("pageerror", error => errors.push(error.message));
@@ -28,6 +28,8 @@ for (const block of await page.locator(".opblock").all()) {
   await click(".try-out__btn");
   await click(".execute");
   const response = block.locator(".live-responses-table .response, .validation-errors");
+  // The page displays a binary value after the rest of the response.
+  if (name === "getKey") await response.getByText("stored earlier").waitFor();
   responses[name] = (await response.innerText()).trim();
   await click(".opblock-summary-control");
 }
