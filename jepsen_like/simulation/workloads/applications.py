@@ -140,7 +140,9 @@ class ApplicationWorkload:
                 await asyncio.sleep(POLL_INTERVAL_S)
 
     async def _call(self, client: AsyncClient) -> None:
-        @client.namespace(codec=json, ttl=TTL_S).cached(lambda: self._cached_key, refresh=TTL_S / 2)
+        values = client.namespace(codec=json, ttl=TTL_S)
+
+        @values.cached(lambda: self._cached_key, refresh=TTL_S / 2, lease=TTL_S)
         async def read() -> int:
             value = self._source
             await asyncio.sleep(self._rng.choice((0.0, 0.05, 0.3, 0.6)) * TTL_S)
