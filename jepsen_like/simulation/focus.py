@@ -323,7 +323,7 @@ _FLUSHES: Final = " ".join(("alone", *FLUSH_TESTERS))
 _ROTATIONS: Final[tuple[tuple[str, ...], ...]] = (
     (_FLUSHES, *TESTERS, "alone redis", "single-node"),
     (*reversed([*TESTERS]), "pipelines", "http", "contention", "watch", "near", "queues"),
-    (*[*TESTERS][::2], "redis", *[*TESTERS][1::2], "pipelines"),
+    (*[*TESTERS][::2], "redis", "client", *[*TESTERS][1::2], "pipelines"),
     (*TOPICS,),
     (*chain.from_iterable((name, "", "", "") for name in COLLECTIONS),),
 )

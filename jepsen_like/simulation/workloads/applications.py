@@ -1,7 +1,7 @@
 """Applications that use the Python client's locks, cached functions, retries and watches.
 
 Each application is a process with a wrong clock, whose tasks share one client and are canceled at
-random. It is paused or cut off between the commit of a write and its response.
+random. It is paused or cut off while it holds the lock, and between a commit and its response.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ import math
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from itertools import count
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import raftcache
 from jepsen_like.faults.partitions import CutMode, bidirectional_links
@@ -29,8 +29,15 @@ TTL_S: Final = 1.0
 """Duration of locks, refresh leases and cached values."""
 CLOCK_ERRORS_S: Final = (0.0, 1.5, -1.5, 3600.0, -3600.0)
 CANCEL_AFTER_S: Final = (0.002, 0.02, 0.2, *[None] * 7)
-DISRUPTION_PROBABILITY: Final = 0.1
-DISRUPTIONS_S: Final = (0.0, 0.0, 0.2, 1.5)
+DISRUPTION_PROBABILITY: Final = 0.2
+DISRUPTIONS: Final = (
+    *[(CutMode.REFUSE, 0.0), (CutMode.REFUSE, 1.2)] * 2,
+    (CutMode.STALL, 0.3),
+    (None, 1.2),
+)
+"""How an application is cut off (None pauses it), and for how many seconds."""
+OVERTIME_S: Final = 1.7
+"""Disruptions continue while the cluster recovers, because few writes commit before that."""
 POLL_INTERVAL_S: Final = 0.05
 SETTLE_S: Final = 8.0
 """Time after the end of the workload by which the lock must be free and the watches up to date."""
@@ -40,8 +47,10 @@ class ApplicationWorkload:
     def __init__(self, run: SimRun) -> None:
         self._run, self._target = run, run.target
         self._rng = run.target.make_rng("applications")
-        self._processes: list[Process] = []
+        self._writers: dict[str, Any] = {}
+        """The process that last began to write each key."""
         self._healthy_since = self._stopped_at = math.inf
+        self._disrupt_until = run.options.seconds + OVERTIME_S if run.faults else 0.0
         self._numbers = count()
         self._stored: dict[str, ReferenceEntry] = {}
         self._token = 0
@@ -63,11 +72,10 @@ class ApplicationWorkload:
             process.clock.jump(rng.choice(CLOCK_ERRORS_S))
             self._run.cluster.network.attach(process)
             target.process.closers.append(process.crash)
-            self._processes.append(process)
             client = target.python_client(
                 [rng.choice(target.nodes)], process, timeout=1.0, max_connections=rng.choice((2, 9))
             )
-            for step in (self._lock, self._lock, self._call, self._call, self._increment):
+            for step in (self._lock, self._call, self._increment) * 2:
                 target.spawn(self._repeat(step, client), process=process)
             target.spawn(self._watch(client), process=process, sends_requests=False)
 
@@ -81,7 +89,7 @@ class ApplicationWorkload:
     def _on_entry(self, group: int, index: int, model: ReferenceModel) -> None:
         for name in model.changed:
             key = name.decode("latin-1").removeprefix("lock:")
-            if key not in self._allowed and key not in (self._cached_key, self._lock_name):
+            if key not in self._writers:
                 continue
             if name not in model.entries:
                 self._stored.pop(key, None)
@@ -91,14 +99,13 @@ class ApplicationWorkload:
                 self._expect(not evictable, "lock can be evicted", name)
                 for unreported in self._unreported if key in self._allowed else ():
                     unreported[key] = group, index
-                if self._rng.random() < DISRUPTION_PROBABILITY:
-                    self._disrupt(self._rng.choice(self._processes))
+                if self._rng.random() < DISRUPTION_PROBABILITY / (1 if key in self._allowed else 4):
+                    self._disrupt(self._writers[key])
 
-    def _disrupt(self, process: Process) -> None:
-        if self._run.marks.suspended or not self._run.faults:
+    def _disrupt(self, process: Any) -> None:
+        if self._target.time_s >= self._disrupt_until:
             return
-        network, seconds = self._run.cluster.network, self._rng.choice(DISRUPTIONS_S)
-        cut = self._rng.choice((None, CutMode.STALL, CutMode.REFUSE, CutMode.REFUSE))
+        network, (cut, seconds) = self._run.cluster.network, self._rng.choice(DISRUPTIONS)
         self._target.log(f"{process.name}: {cut or 'pause'} for {seconds} s")
         if cut is None:
             process.pause()
@@ -123,16 +130,21 @@ class ApplicationWorkload:
             except (raftcache.Unavailable, raftcache.OutcomeUnknown, raftcache.LockLost) as error:
                 self._target.log(details := f"{step.__name__} since {began:.6f}: {error!r}")
                 self._expect(began < self._healthy_since, "client failed without a fault", details)
-            await self._target.think(self._rng.uniform(0.0, 0.5))
+            await asyncio.sleep(self._rng.uniform(0.0, 0.3))
+            if self._target.time_s >= self._disrupt_until:
+                await self._target.think(0.3)
 
     async def _lock(self, client: AsyncClient) -> None:
         """Check that the log has the holder's token while ``held``, which excludes all others."""
+        process = self._writers[self._lock_name] = self._run.scheduler.current
         async with client.lock(self._lock_name, ttl=TTL_S, timeout=0.5) as lock:
             self._target.counts["locks acquired"] += 1
             if lock.held:
                 self._expect(lock.token > self._token, "fencing token did not increase", lock.token)
                 self._token = lock.token
-            until = self._target.time_s + self._rng.choice((0.01, 0.01, 0.1, 1.3)) * TTL_S
+            if is_long := self._rng.random() < 0.3:
+                self._disrupt(process)
+            until = self._target.time_s + (1.4 * TTL_S if is_long else POLL_INTERVAL_S / 2)
             while lock.held and self._target.time_s < until:
                 entry = self._stored.get(self._lock_name)
                 owned = entry and (entry.token or entry.version) == lock.token
@@ -146,6 +158,7 @@ class ApplicationWorkload:
         async def read() -> int:
             value = self._source
             await asyncio.sleep(self._rng.choice((0.0, 0.05, 0.3, 0.6)) * TTL_S)
+            self._writers[self._cached_key] = self._run.scheduler.current
             return value
 
         if self._rng.random() < 0.4:
@@ -158,7 +171,7 @@ class ApplicationWorkload:
 
     async def _increment(self, client: AsyncClient) -> None:
         key = next(x for n in self._numbers if not self._target.evicts(x := f"{COUNTERS}{n}"))
-        self._allowed[key] = {0, 1}
+        self._allowed[key], self._writers[key] = {0, 1}, self._run.scheduler.current
         try:
             try:
                 await client.incr(key)
