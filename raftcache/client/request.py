@@ -112,7 +112,9 @@ class Request:
     def failure(self, reason: str, kind: type[NotApplied] = Unavailable) -> Error:
         """Return the exception to raise after all attempts have failed."""
         if self.in_doubt:
-            return OutcomeUnknown(f"The write may or may not have been applied. Attempts:\n{reason}")
+            return OutcomeUnknown(
+                f"The write may or may not have been applied. Attempts:\n{reason}"
+            )
         return kind(reason)
 
     def needs_new_date(self, response: Response, time_us: int) -> bool:
