@@ -811,7 +811,7 @@ class ReferenceModel(SessionModel):
         if not shift and self.on_valid_effects is not None:
             self.on_valid_effects(op)
         self._write_effects(op)
-        if shift and self._has_protected_keys and not self._fits(before, grows=False):
+        if shift and not self._fits(before, grows=False):
             self._roll_back(before, version)
             return Result(Status.PRECONDITION_FAILED)
         for key in self._reads:
@@ -826,11 +826,6 @@ class ReferenceModel(SessionModel):
             else:
                 self._remember(name, seq, digest, shifted(result, op.version, shift))
         return Result(Status.OK, number=shift)
-
-    @property
-    def _has_protected_keys(self) -> bool:
-        settings = self.settings
-        return not settings.policy.startswith("allkeys") or bool(_protected_prefixes(settings))
 
     def _decide(self, op: Decide) -> None:
         transaction = self.prepared.get(op.txn)

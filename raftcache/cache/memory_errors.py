@@ -49,7 +49,8 @@ def describe_memory_error(result: Result) -> str:
         )
     return (
         f"{group_name(result)} is out of memory, so nothing was applied. Its nodes are full of keys"
-        " that are protected by the eviction policy (cache-lru protects sessions, locks and job"
-        " queues) or by no_evict_prefixes, or other groups did not release memory in time. Delete"
-        " protected keys in any group, raise max_memory, add nodes or change the policy."
+        " that start with lock: or are protected by the eviction policy (cache-lru protects"
+        " sessions and job queues) or by no_evict_prefixes, or other groups did not release memory"
+        " in time. Delete protected keys in any group, raise max_memory, add nodes or change the"
+        " policy."
     )

@@ -424,9 +424,9 @@ class Machine:
             return Result(Status.LOCKED)
         result = self._export(op, needed) if type(op) is Export else self._execute(op)
         table = self.cache.table
-        if self.cache.has_pinned and (table.unclassified_bytes or self.cache.next_rule):
+        if table.unclassified_bytes or self.cache.next_rule:
             self.cache.classify(RECLASSIFIED_PER_OPERATION)
-        if self.cache.has_pinned and table.used > table.budget:
+        if table.used > table.budget:
             table.evict(EVICTIONS_PER_OPERATION)
         return result
 
@@ -470,11 +470,7 @@ class Machine:
             charge_entry(cache, len(result.value))
         events = events_of(cache, op, before > 0, evaluated) if cache.notifies else None
         if not isinstance(effect, Effect):
-            if (
-                cache.has_pinned
-                and needs_memory(op)
-                and not cache.has_capacity({key: size_of(effect)})
-            ):
+            if needs_memory(op) and not cache.has_capacity({key: size_of(effect)}):
                 return Result(Status.OUT_OF_MEMORY)
             cache.table.version += 1
             cache.store(key, effect)

@@ -292,9 +292,7 @@ class Transaction:
     def reserve(self) -> bool:
         """Reserve versions for the changes, or return False if memory is full of pinned entries."""
         cache = self.cache
-        if cache.has_pinned and not cache.has_capacity(
-            sizes_of(self._changed), renames=not self._needs_memory
-        ):
+        if not cache.has_capacity(sizes_of(self._changed), renames=not self._needs_memory):
             return False
         cache.table.version = self._version
         for key in self._missed:

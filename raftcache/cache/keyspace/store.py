@@ -56,7 +56,7 @@ COUNTERS: Final = ("hits", "misses", "evictions", "evictions_early", "expiration
 """Names of a table's statistics counters."""
 CARRIED_OVER: Final = (
     *COUNTERS,
-    *("time_ms", "version", "cleared", "entry_bytes", "budget", "evicted", "has_pinned"),
+    *("time_ms", "version", "cleared", "entry_bytes", "budget", "evicted"),
     *("changed", "events"),
 )
 """Attributes that are copied to the new, empty ``Table`` when all entries are deleted."""
@@ -131,9 +131,6 @@ class Cache:
         self.protected: ProtectedKeys = protected_keys(
             prefixes, built_in=self.scope is EvictionScope.CACHE
         )
-        self.has_pinned: bool = self.scope is not EvictionScope.ALL or len(prefixes) > 0
-        """Whether the current rule can pin entries."""
-        self.table.has_pinned = self.has_pinned
 
     def __len__(self) -> int:
         return len(self.table)
@@ -177,7 +174,7 @@ class Cache:
         pinned, so this may first classify some of them.
         """
         table = self.table
-        if not self.has_pinned or not table.budget:
+        if not table.budget:
             return True
         before = after = 0
         for key, size in paced(changed.items()):
@@ -201,7 +198,7 @@ class Cache:
     def store(self, key: bytes, new: Entry | Edit, *, space_reserved: bool = False) -> None:
         """Store or edit an entry that ``fits``, evicting others unless ``space_reserved``."""
         if isinstance(new, Edit):
-            pinned = self.has_pinned and self.is_pinned(key, cast(Entry, self.table.find(key)))
+            pinned = self.is_pinned(key, cast(Entry, self.table.find(key)))
             self.table.edit(key, new, pinned, space_reserved)
         else:
             self.table.store(key, new, self.is_pinned(key, new), space_reserved)
@@ -375,8 +372,8 @@ class Cache:
 
     @property
     def changing_policy(self) -> bool:
-        """Whether unclassified entries may be pinned, which disables the C fast path."""
-        return self.has_pinned and (self.table.unclassified > 0 or self.next_rule is not None)
+        """Whether entries await classification, which disables the C fast path."""
+        return self.table.unclassified > 0 or self.next_rule is not None
 
     def next_deadline_ms(self) -> int | None:
         """Return the group clock time at which a log entry is needed for cleanup, or None."""
@@ -405,7 +402,7 @@ class Cache:
     def classify(self, limit: int) -> None:
         """Classify up to ``limit`` entries, and switch to ``next_rule`` once none remain."""
         if self.table.unclassified:
-            self.table.classify(limit, self.is_pinned if self.has_pinned else None)
+            self.table.classify(limit, self.is_pinned)
         if self.next_rule is not None and not self.table.unclassified:
             rule, self.next_rule = self.next_rule, None
             self.switch_rule(rule)

@@ -187,8 +187,6 @@ class Table:
         self.older = Queue()
         self.unclassified_keys = Queue(), Queue()
         """The keys that were evictable before the policy change, and those that were pinned."""
-        self.has_pinned = False
-        """Whether the settings can pin entries. If so, unclassified entries are not evicted."""
         self.time_ms = 0
         """The timestamp of the last applied log entry, in milliseconds."""
         self.version = 0
@@ -258,7 +256,7 @@ class Table:
     @property
     def pinned(self) -> int:
         """Number of entries that cannot be evicted at present."""
-        return len(self.pinned_keys) + (self.unclassified if self.has_pinned else 0)
+        return len(self.pinned_keys) + self.unclassified
 
     @property
     def evictable(self) -> int:
@@ -517,9 +515,8 @@ class Table:
         self.evictions += evicted
 
     def _victim(self, spared: set[bytes]) -> bytes:
-        for queue in (self.older, *(() if self.has_pinned else self.unclassified_keys)):
-            if queue:
-                return next(iter(queue))  # ``_classify_on_access`` has removed the ``spared`` keys
+        if self.older:
+            return next(iter(self.older))  # ``_classify_on_access`` has removed the ``spared`` keys
         return self.order.victim(spared)
 
     # -- policy changes
@@ -537,16 +534,16 @@ class Table:
         self.policy, self.ghosts, self.age = policy, Ghosts(), 0
         self.order = ORDERS[policy](self)
 
-    def classify(self, limit: int, is_pinned: Callable[[bytes, Entry], bool] | None) -> None:
+    def classify(self, limit: int, is_pinned: Callable[[bytes, Entry], bool]) -> None:
         """Move up to ``limit`` unclassified entries to their new queues."""
         for _ in range(min(limit, self.unclassified)):
             key = next(chain(*self.unclassified_keys))
-            pinned = is_pinned is not None and is_pinned(key, _unpacked(self.entries[key]))
+            pinned = is_pinned(key, _unpacked(self.entries[key]))
             self._assign_queue(key, pinned, used=False)
 
     def _classify_on_access(self, key: bytes) -> bool:
         """Classify an accessed key if possible, and return whether the policy now tracks it."""
-        if key in self.older or (not self.has_pinned and self.is_unclassified(key)):
+        if key in self.older:
             self._assign_queue(key, False, used=True)
         return key not in self.pinned_keys and not self.is_unclassified(key)
 

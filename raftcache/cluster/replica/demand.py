@@ -64,10 +64,8 @@ class BudgetSource(Protocol):
 
 def usage(machine: Machine) -> tuple[int, int]:
     """Return a group's used and non-evictable bytes, including prepared transactions."""
-    cache, prepared = machine.cache, machine.participant.bytes
-    table = cache.table
-    pinned = table.pinned_bytes + (table.unclassified_bytes if cache.has_pinned else 0)
-    return table.used + prepared, pinned + prepared
+    table, prepared = machine.cache.table, machine.participant.bytes
+    return table.used + prepared, table.pinned_bytes + table.unclassified_bytes + prepared
 
 
 def entry_overhead(work: int) -> int:

@@ -741,7 +741,7 @@ static int is_memory_ample(const Step *step)
     const Table *table = step->table;
     int64_t pinned = cost_of_queue(table, PINNED) + cost_of_queue(table, UNCLASSIFIED)
         + cost_of_queue(table, UNCLASSIFIED_PINNED);
-    return !table->budget || !table->has_pinned
+    return !table->budget
         || (overlay_slot(step->overlay, OVERLAY_PINNED_BYTES) == Py_None
             && pinned + step->counters[OVERLAY_TOTAL_COST] <= table->budget);
 }

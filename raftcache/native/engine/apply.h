@@ -77,10 +77,8 @@ static inline int matches_any(PyObject *index, Span name, int exact)
 }
 
 /* Like ``Cache.is_pinned``, but ignores the value type. */
-static int is_pinned(const Table *table, const ApplyContext *ctx, Span key, int64_t deadline)
+static int is_pinned(const ApplyContext *ctx, Span key, int64_t deadline)
 {
-    if (!table->has_pinned)
-        return 0;
     if (ctx->scope == SCOPE_NOTHING || (ctx->scope == SCOPE_VOLATILE && deadline == 0))
         return 1;
     if (database_of(key.data, key.length))
@@ -92,7 +90,7 @@ static int is_pinned(const Table *table, const ApplyContext *ctx, Span key, int6
 static int has_capacity(Table *table, const ApplyContext *ctx, Span key, int64_t cost)
 {
     int64_t pinned_bytes = cost_of_queue(table, PINNED);
-    if (!table->has_pinned || !table->budget || pinned_bytes + cost <= table->budget)
+    if (!table->budget || pinned_bytes + cost <= table->budget)
         return 1;
     Entry *old = find_entry(table, key);
     int64_t old_cost = old == NULL ? 0 : cost_of(table, old);
@@ -110,7 +108,7 @@ static int store_entry(Table *table, const ApplyContext *ctx, Span key, Content 
         return add_status(ctx, OUT_OF_MEMORY);
     content->version = ++table->version;
     int64_t ttl_ms = content->deadline ? content->deadline - table->time_ms : -1;
-    int stored = store_content(table, key, content, is_pinned(table, ctx, key, content->deadline), 0);
+    int stored = store_content(table, key, content, is_pinned(ctx, key, content->deadline), 0);
     if (stored < 0 || !add_result(ctx, stored == STORED_NEW ? CREATED : OK, content->version, ttl_ms, number))
         return 0;
     if (content->token && ctx->results != NULL)
@@ -367,7 +365,7 @@ static PyObject *table_run(Table *table, PyObject *args)
         if (outcome < 0)
             break;
         ok = outcome
-            && (table->used <= table->budget || !table->has_pinned || !table->budget
+            && (table->used <= table->budget || !table->budget
                 || evict(table, table->budget, EVICTIONS_PER_OPERATION, 0));
     }
     PyBuffer_Release(&view);

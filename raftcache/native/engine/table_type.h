@@ -432,14 +432,10 @@ static PyObject *table_classify(Table *table, PyObject *const *args, Py_ssize_t 
     for (; !PyErr_Occurred() && limit > 0 && unclassified_count(table) > 0; limit--) {
         Entry *entry = queue_oldest(
             &table->queues[table->queues[UNCLASSIFIED].live ? UNCLASSIFIED : UNCLASSIFIED_PINNED]);
-        int pinned = 0;
-        if (args[1] != Py_None) {
-            PyObject *verdict = PyObject_CallFunction(args[1], "NN", key_as_bytes(entry), as_entry(entry));
-            pinned = verdict == Py_True;
-            Py_XDECREF(verdict);
-        }
-        if (!PyErr_Occurred())
-            reclassify(table, entry, pinned, 0);
+        PyObject *verdict = PyObject_CallFunction(args[1], "NN", key_as_bytes(entry), as_entry(entry));
+        if (verdict != NULL)
+            reclassify(table, entry, verdict == Py_True, 0);
+        Py_XDECREF(verdict);
     }
     return PyErr_Occurred() ? NULL : Py_NewRef(Py_None);
 }
@@ -563,7 +559,6 @@ static PyMemberDef table_members[] = {
     INT64_MEMBER(misses, 0),
     INT64_MEMBER(creations, READONLY),
     INT64_MEMBER(used, READONLY),
-    {"has_pinned", T_BOOL, offsetof(Table, has_pinned), 0, NULL},
     {"version", T_ULONGLONG, offsetof(Table, version), 0, NULL},
     {"cleared", T_ULONGLONG, offsetof(Table, cleared), 0, NULL},
     {"ghosts", T_OBJECT, offsetof(Table, ghosts), 0, NULL},

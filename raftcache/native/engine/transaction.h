@@ -176,7 +176,7 @@ static OpResult *evaluate(Transaction *transaction, Results *results, const Comm
         content.token = content.token ? content.token : content.version;
         uint32_t change_count = transaction->changed.count;
         OpResult *res = stage_write(transaction, array, key, &content, 1, 0);
-        if (table->has_pinned && transaction->changed.count > change_count) {
+        if (transaction->changed.count > change_count) {
             /* The entry may change its eviction protection, in which case the old one is removed first. */
             Change *staged = &transaction->changes[change_count];
             staged->value_ref = content.object != NULL ? Py_NewRef(content.object) : as_bytes(content.value);
@@ -239,7 +239,7 @@ static int has_capacity_for_all(const Transaction *transaction)
 {
     Table *table = transaction->table;
     int64_t old_cost = 0, new_cost = 0, pinned_bytes = cost_of_queue(table, PINNED);
-    if (!table->has_pinned || !table->budget)
+    if (!table->budget)
         return 1;
     for (uint32_t i = 0; i < transaction->changed.count; i++) {
         const Change *each = &transaction->changes[i];
@@ -313,7 +313,7 @@ static int apply_changes(Transaction *transaction)
         if (each->replaced || each->removed)
             continue;
         int pinned = (each->queue && transaction->ctx->scope == SCOPE_CACHE && !each->content.deadline)
-            || is_pinned(table, transaction->ctx, changed->keys[i], each->content.deadline);
+            || is_pinned(transaction->ctx, changed->keys[i], each->content.deadline);
         if (store_content(table, changed->keys[i], &each->content, pinned, 1) < 0)
             return 0;
     }

@@ -54,8 +54,6 @@ typedef struct {
     uint8_t policy_epoch;
     /* Number of entries that are collections. */
     int64_t collections;
-    /* Whether entries can be protected from eviction. If so, unclassified entries are not evicted. */
-    char has_pinned;
     int policy;
     /* RANDOM: lazily built array of the leading chunks of its queue, which has no gaps. */
     Chunk **chunks;
@@ -150,7 +148,7 @@ static inline int predates_policy(Table *table, Entry *entry)
 
 static inline size_t evictable_count(const Table *table)
 {
-    return table->index.count - table->queues[PINNED].live - (table->has_pinned ? unclassified_count(table) : 0);
+    return table->index.count - table->queues[PINNED].live - unclassified_count(table);
 }
 
 /* Return the first open snapshot in the list ``snapshot`` if it may still read ``entry``, or else NULL. */
@@ -353,9 +351,8 @@ static Entry *victim_of_random(Table *table)
 static Entry *next_victim(Table *table)
 {
     Entry *victim = NULL;
-    for (int number = OLDER; number <= (table->has_pinned ? OLDER : UNCLASSIFIED_PINNED); number++)
-        if (table->queues[number].live > 0)
-            return queue_oldest(&table->queues[number]); /* ``track_entry`` has moved spared entries out */
+    if (table->queues[OLDER].live > 0)
+        return queue_oldest(&table->queues[OLDER]); /* ``track_entry`` has moved spared entries out */
     switch (table->policy) {
     case LFU: {
         int64_t count = table->age;
@@ -608,8 +605,7 @@ static int reclassify(Table *table, Entry *entry, int pinned, int accessed)
 /* Like ``Table._classify_on_access``. Returns whether the policy now tracks the entry, or -1 on an error. */
 static int track_entry(Table *table, Entry *entry)
 {
-    if (predates_policy(table, entry) && !(table->has_pinned && is_unclassified(table, entry))
-        && !reclassify(table, entry, 0, 1))
+    if (predates_policy(table, entry) && !is_unclassified(table, entry) && !reclassify(table, entry, 0, 1))
         return -1;
     return !entry->pinned && !is_unclassified(table, entry);
 }

@@ -635,7 +635,7 @@ class Overlay(Transaction):
     def _is_memory_ample(self, cost: int) -> bool:
         """Return whether all changes and ``cost`` fit the budget, even if none is evictable."""
         table = self.cache.table
-        if not (table.budget and self.cache.has_pinned):
+        if not table.budget:
             return True
         used = table.pinned_bytes + table.unclassified_bytes + self._total_cost
         return self._pinned_bytes is None and used + cost <= table.budget
