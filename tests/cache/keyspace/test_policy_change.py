@@ -88,10 +88,10 @@ def test_least_recently_used_keys_are_evicted_during_policy_change(
     with at_pace(PACE):
         change(machine, policy)
         machine.apply(LogCommand(0, (key(0),), (Get(key(1)), Set(key(2), b"v" * 20))))
+        assert machine.cache.table.unclassified > 0
         for start in range(ENTRIES, ENTRIES + 1500, 50):
             write(machine, range(start, start + 50))
             assert machine.stats.bytes <= ENTRIES * COST
-        assert machine.cache.table.unclassified > 0
     if ORDERS[RULES[policy][0]].uses_recency:
         expected = {key(number) for number in (0, 1, 2, *range(1503, ENTRIES + 1500))}
         assert set(contents(machine)) == expected
