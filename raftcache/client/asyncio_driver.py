@@ -13,7 +13,7 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import Any, Final, TypeVar
 
-from raftcache.client.drivers import BLOCKING, Caller, Event, Lifetime, System, block_until_ready
+from raftcache.client.drivers import BLOCKING, Caller, Event, System, block_until_ready
 
 T = TypeVar("T")
 RECHECK_INTERVAL_S: Final = 0.5
@@ -138,16 +138,20 @@ class AsyncioDriver(System):
     def expose(self, coroutine: Coroutine[Any, Any, Any]) -> Any:
         return coroutine
 
-    def caller(self) -> Lifetime:
+    def caller(self) -> Caller:
         task = None
         with contextlib.suppress(RuntimeError):  # no loop is running
             task = asyncio.current_task()
         if task is None:
             return BLOCKING.caller()
         if task not in self._callers:
-            self._callers[task] = Caller()
-            task.add_done_callback(self._callers.pop)
-        return weakref.ref(self._callers[task])
+            reference = weakref.ref(task)
+            self._callers[task] = Caller(lambda: (own := reference()) and not own.done())
+            task.add_done_callback(self._end_caller)
+        return self._callers[task]
+
+    def _end_caller(self, task: asyncio.Task[Any]) -> None:
+        self._callers.pop(task).was_canceled = task.cancelled()
 
     def scope(self) -> Hashable:
         return asyncio.get_running_loop()

@@ -318,7 +318,7 @@ class Call:
             if sent_on is None:
                 # The doubt also remains if the caller is interrupted from here on.
                 request.doubts += 1
-                data = request.encode(node, self._node_timeout())
+                data = request.encode(node, request.node_timeout or self._node_timeout())
                 try:
                     await connection.send(driver, data, deadline)
                     is_complete = True
@@ -339,13 +339,13 @@ class Call:
             raise
         if response.stream is None:
             connection.reusable &= is_complete
-            pool.put_idle(self._process, connection)
+            pool.put_idle(self._process, connection, request.renewer)
         return response
 
     async def _connection(self, driver: Driver, node: Node) -> Connection:
         """Return a connection. A request that cannot be repeated first checks for a frozen node."""
-        pool = self._pool
-        connection = await pool.take_connection(driver, node, self.deadline)
+        pool, renewer = self._pool, self._request.renewer if self._request.is_essential else 0
+        connection = await pool.take_connection(driver, node, self.deadline, renewer)
         if (
             self._request.retry is Retry.NEVER
             and len(pool.nodes) > 1

@@ -65,6 +65,7 @@ class Dispatcher(Pool):
             self.process()
             self.near.close()
         self._process.idle.clear()
+        self._process.reserved.clear()
         self._process.probes.clear()
 
     async def send(self, driver: Driver, request: Request) -> Response:
@@ -90,7 +91,10 @@ class Dispatcher(Pool):
                 process.sessions.append(request.session)
             if (now := self.monotonic()) >= self._discover_at and response.status != 401:
                 limit = self.patience + now - call.started_at
-                await self._discover(driver, process, node, min(now + limit, call.deadline))
+                if request.renewer and driver is self.background:  # must not delay the next renewal
+                    driver.spawn(self._discover(driver, process, node, now + limit))
+                else:
+                    await self._discover(driver, process, node, min(now + limit, call.deadline))
         if response.is_success:
             return response
         raise response.error()

@@ -30,7 +30,7 @@ clock_gettime: Final[Callable[[int], float]] = getattr(
 )
 """On Windows, this reads ``QueryPerformanceCounter``, which also runs during a suspend."""
 Lifetime = Callable[[], object]
-"""A weak reference, which returns a false value once what it stands for has ended."""
+"""Like a weak reference, returns a false value once what it stands for has ended."""
 
 
 def run(coroutine: Coroutine[Any, Any, T]) -> T:
@@ -99,7 +99,7 @@ class Driver(Protocol):
     def expose(self, coroutine: Coroutine[Any, Any, Any]) -> Any:
         """Return the coroutine's result when blocking, or an awaitable under asyncio."""
 
-    def caller(self) -> Lifetime:
+    def caller(self) -> Caller:
         """Return the identity of the current thread or task, which is never reused."""
 
     def scope(self) -> Hashable:
@@ -147,7 +147,14 @@ class System:
 
 
 class Caller:
-    """An object that exists as long as its thread or task runs."""
+    """A thread, greenlet or task."""
+
+    def __init__(self, is_running: Lifetime) -> None:
+        self.is_running, self.was_canceled = is_running, False
+
+
+class _ThreadMarker:
+    """An object that exists as long as its thread runs."""
 
 
 class _ThreadEvent:
@@ -213,10 +220,13 @@ class BlockingDriver(System):
     def expose(self, coroutine: Coroutine[Any, Any, Any]) -> Any:
         return run(coroutine)
 
-    def caller(self) -> Lifetime:
+    def caller(self) -> Caller:
         if threading.local.__module__.startswith(("gevent", "eventlet")):
-            return weakref.ref(sys.modules["greenlet"].getcurrent())  # false once it has ended
-        return weakref.ref(vars(_thread_data).setdefault("caller", Caller()))
+            current = sys.modules["greenlet"].getcurrent()  # false once it has ended
+        else:
+            current = vars(_thread_data).setdefault("marker", _ThreadMarker())
+        caller: Caller = vars(current).setdefault("_raftcache_caller", Caller(weakref.ref(current)))
+        return caller
 
     def scope(self) -> Hashable:
         return None

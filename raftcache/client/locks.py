@@ -6,6 +6,10 @@ conditional on the fencing token, so they succeed only if the lock was held with
 A signal handler can raise an exception anywhere, even in a ``finally`` clause. The module therefore
 takes no mutex, and cleanup only saves time: a lock is renewed only while the objects that can
 release it exist, and a waiter keeps its place in the queue only while it runs.
+
+Locks whose TTLs have the same power of 2 share a *renewer* with its own thread and connection.
+It sends one batch at a time, and a node waits at most 25% of the TTL for a slow group. The locks in
+other groups thus survive both the batch that they wait for and their own.
 """
 
 from __future__ import annotations
@@ -20,7 +24,7 @@ from collections.abc import Callable, Coroutine
 from typing import Any, Final, Generic, Self, TypeVar
 
 from raftcache.client.dispatcher import Dispatcher
-from raftcache.client.drivers import Driver, Lifetime, run
+from raftcache.client.drivers import Caller, Driver, Lifetime, run
 from raftcache.client.errors import (
     Conflict,
     Error,
@@ -37,7 +41,7 @@ from raftcache.client.operations import (
     IF_ABSENT,
     Key,
     Operations,
-    batch_request,
+    json_request,
     key_target,
     to_base64,
 )
@@ -66,20 +70,23 @@ _NOT_ACQUIRED: Final = "This thread or task has not acquired the lock, or has al
 class _Hold:
     """One acquisition of a lock."""
 
-    def __init__(self, name: bytes, ttl_ms: int, owner: Lifetime) -> None:
-        self.name, self.ttl_ms, self.ttl = name, ttl_ms, ttl_ms / 1000
-        self.owner, self.pid = owner, os.getpid()
-        self.needs: tuple[Lifetime, ...] = ()
-        """The objects without which the lock cannot be released."""
+    def __init__(self, lock: _LockBase) -> None:
+        self.name, self.ttl_ms, self.ttl = lock._name, lock._ttl_ms, lock._ttl_ms / 1000
+        self.owner, self.pid = lock._driver.caller(), os.getpid()
+        self.releaser: Lifetime = weakref.ref(lock)
+        """The object without which the lock cannot be released."""
         self.token = 0
-        self.acquired_at = 0.0
+        self.acquired_at = math.inf
         self.renewed_at = 0.0
         """Time at which the last successful acquire or renew request was first sent."""
         self.ended = self.lost = self._warned = False
 
     @property
     def in_use(self) -> bool:
-        return not self.ended and all(each() for each in self.needs)
+        releaser = self.releaser()
+        if isinstance(releaser, _LockBase) and self.owner.was_canceled:
+            return False
+        return releaser is not None and not self.ended
 
     def is_valid(self, now: float) -> bool:
         return not self.lost and now < self.renewed_at + self.ttl * VALID_FRACTION
@@ -101,10 +108,12 @@ async def _renew(dispatcher: Dispatcher, driver: Driver, holds: list[_Hold]) -> 
         }
         for hold in holds
     ]
-    request, sent_at = batch_request(Retry.REPEATABLE, operations), driver.boottime()
-    request.is_essential = True
-    # Leave time to try other nodes before the locks expire.
-    request.timeout = min(DEFAULT_TIMEOUT_S, max(holds[0].ttl, 0.2))
+    # Without ``is_batch``, the failure of one operation does not discard the other results.
+    request = json_request(Retry.REPEATABLE, b"/v1/batch", operations)
+    request.is_essential, request.needs_quorum = True, False
+    request.renewer = holds[0].ttl_ms.bit_length()
+    request.node_timeout = min(DEFAULT_TIMEOUT_S, max(min(each.ttl for each in holds) / 4, 0.1))
+    request.timeout, sent_at = 2 * request.node_timeout, driver.boottime()
     try:
         results = (await dispatcher.send(driver, request)).json()["results"]
     except (Forbidden, TooLarge) as error:
@@ -120,6 +129,9 @@ async def _renew(dispatcher: Dispatcher, driver: Driver, holds: list[_Hold]) -> 
         hold.lost = result["code"] in (404, 412)
         if result["code"] == 200:
             hold.renewed_at = sent_at
+    if failures := [each["status"] for each in results if each["code"] >= 500]:
+        dispatcher.demote(dispatcher.nodes[0])  # the node may be cut off from a leader
+        raise Unavailable(f"A group did not confirm the renewal of a lock: {failures[0]}.")
 
 
 class _Waiter:
@@ -166,19 +178,20 @@ class _Registry:
 
 async def _renew_due(dispatcher: Dispatcher, holds: dict[_Hold, None]) -> None:
     """Renew the holds that are due, and remove those that are over."""
-    driver, due = dispatcher.background, []
+    driver, ages = dispatcher.background, {}
     for hold in list(holds):
         if dispatcher.closed or hold.pid != os.getpid():
             del holds[hold]
         elif hold.lost or not hold.in_use:
             del holds[hold]
             if not hold.ended:
-                abandoned = "expires because its thread, task, with block or Lock object is gone"
+                abandoned = "expires because its task was canceled or nothing can release it"
                 hold.warn("expired or was removed" if hold.lost else abandoned)
-        elif driver.boottime() >= hold.renewed_at + hold.ttl / RENEWALS_PER_TTL:
-            due.append(hold)
+        else:
+            ages[hold] = (driver.boottime() - hold.renewed_at) / hold.ttl * RENEWALS_PER_TTL
+    due = [hold for hold in ages if ages[hold] >= 0.5]  # the next batch could be too late
     try:
-        if due:
+        if max(ages.values(), default=0) >= 1:
             await _renew(dispatcher, driver, due)
     except Exception as error:
         for hold in due:
@@ -195,6 +208,9 @@ class _LockBase:
     def __init__(
         self, keys: Operations[Any], key: Key, ttl: Duration, timeout: Duration | None
     ) -> None:
+        import json  # noqa: F401 - a renewer cannot import once file descriptors are exhausted
+        import logging  # noqa: F401
+
         self._keys, self._key, self._name = keys, key, LOCK_PREFIX + keys._name(key)
         self._driver, self._now = keys._driver, keys._driver.boottime
         self._ttl_ms = milliseconds(ttl)
@@ -205,7 +221,9 @@ class _LockBase:
         )
         self._holds: dict[_Hold, None] = {}
         """The acquisitions of all threads or tasks. At most one of them is still valid."""
-        self._entering: dict[Lifetime, _Hold] = {}
+        self._is_shared = False
+        """Whether acquisitions have overlapped, so that only its owner identifies a hold."""
+        self._entering: dict[Caller, _Hold] = {}
         """By owner, the hold of a ``with`` statement that is about to call ``__enter__``."""
 
     @property
@@ -215,7 +233,7 @@ class _LockBase:
         Raises:
             RuntimeError: This thread or task has not acquired the lock.
         """
-        if (hold := self._hold_of(self._driver.caller())) is None or hold.pid != os.getpid():
+        if (hold := self._own_hold()) is None or hold.pid != os.getpid():
             raise RuntimeError(_NOT_ACQUIRED)
         return hold.token
 
@@ -224,36 +242,37 @@ class _LockBase:
         """Whether this thread or task holds the lock, renewed within its TTL by an open client."""
         if self._keys._dispatcher.closed:
             return False
-        hold = self._hold_of(self._driver.caller())
+        hold = self._own_hold()
         return hold is not None and hold.pid == os.getpid() and hold.is_valid(self._now())
 
     def _registry(self) -> _Registry:
         process = self._keys._dispatcher.process()
         return _registries.get(process) or _registries.setdefault(process, _Registry())
 
-    def _hold_of(self, owner: Lifetime) -> _Hold | None:
-        for hold in reversed(list(self._holds)):
+    def _acquired(self) -> list[_Hold]:
+        for hold in list(self._holds):
             if not hold.in_use:
                 self._holds.pop(hold, None)
-            elif hold.owner is owner:
+        return [hold for hold in list(self._holds) if hold.acquired_at < math.inf]
+
+    def _own_hold(self, *, is_exit: bool = False) -> _Hold | None:
+        """Return the hold that the caller has acquired, or that has unambiguously passed to it."""
+        for hold in reversed(self._acquired()):
+            has_passed = not self._is_shared and (is_exit or not hold.owner.is_running())
+            if has_passed or hold.owner is self._driver.caller():
                 return hold
         return None
-
-    def _new_hold(self) -> _Hold:
-        hold = _Hold(self._name, self._ttl_ms, self._driver.caller())
-        hold.needs = hold.owner, weakref.ref(self)
-        return hold
 
     def _begin(self) -> _Hold:
         """Return the hold of the caller's ``with`` statement, or else a new one."""
         hold = self._entering.pop(self._driver.caller(), None)
-        return hold if hold is not None and hold.in_use else self._new_hold()
+        return hold if hold is not None and hold.in_use else _Hold(self)
 
-    def _end(self, hold: _Hold | None = None) -> _Hold | None:
+    def _end(self, hold: _Hold | None = None, *, is_exit: bool = False) -> _Hold | None:
         """Stop renewing ``hold`` if it is acquired, or else the caller's hold, and return it."""
         if hold is None or not hold.token or hold.ended:
-            self._entering.pop(owner := self._driver.caller(), None)
-            hold = self._hold_of(owner)
+            self._entering.pop(self._driver.caller(), None)
+            hold = self._own_hold(is_exit=is_exit and not (hold and hold.ended))
         if hold is not None:
             hold.ended = True
         return hold
@@ -266,9 +285,21 @@ class _LockBase:
         return min(self._keys._dispatcher.timeout, remaining)
 
     async def _acquire(self, hold: _Hold) -> None:
-        """Wait behind the other waiters of this process, then compete with other processes."""
-        if (own := self._hold_of(hold.owner)) is not None and own.pid == os.getpid():
+        if any(each.owner is hold.owner and each.pid == hold.pid for each in self._acquired()):
             raise RuntimeError("The lock is already acquired. Locks are not reentrant.")
+        try:
+            self._holds[hold] = None
+            if len(self._holds) > 1:
+                self._is_shared = True
+            await self._compete(hold)
+            hold.acquired_at = self._now()
+            self._registry().keep_alive(self._keys._dispatcher, hold)
+        except BaseException:
+            hold.ended = True
+            raise
+
+    async def _compete(self, hold: _Hold) -> None:
+        """Wait behind the other waiters of this process, then compete with other processes."""
         driver, registry, deadline = self._driver, self._registry(), self._now() + self._timeout
         queue = registry.queues.setdefault((driver.scope(), self._name), deque())
         waiter, version = _Waiter(driver), 0
@@ -293,13 +324,6 @@ class _LockBase:
             with contextlib.suppress(ValueError):
                 queue.remove(waiter)
             _wake_first(queue, self._now())
-        hold.acquired_at = self._now()
-        try:
-            self._holds[hold] = None
-            registry.keep_alive(self._keys._dispatcher, hold)
-        except BaseException:
-            hold.ended = True
-            raise
 
     async def _wait(self, version: int, wait: float, deadline: float) -> int:
         """Wait for a change of the key. Return 0 if the lock may be free, or else ``version``."""
@@ -314,7 +338,7 @@ class _LockBase:
         """Create the key and return 0, or return a version after which to try again."""
         keys, holder = self._keys, self._driver.process_name().encode()
         request = keys._put_request(self._name, holder, self._ttl_ms, IF_ABSENT)
-        request.timeout = self._request_timeout(deadline)
+        request.timeout, request.renewer = self._request_timeout(deadline), hold.ttl_ms.bit_length()
         hold.renewed_at, hold.lost = self._now(), False
         try:
             hold.token = int((await keys._send(request)).headers[b"raftcache-fencing-token"])
@@ -381,9 +405,9 @@ class _ExitMethod(Generic[T]):
     def __get__(self, lock: _LockBase | None, kind: object = None) -> Callable[..., T]:
         if lock is None:
             return self._method
-        hold = lock._new_hold()
+        hold = _Hold(lock)
         bound = functools.partial(self._method, lock, hold=hold)
-        hold.needs = (weakref.ref(bound),)
+        hold.releaser = weakref.ref(bound)
         lock._entering[hold.owner] = hold
         return bound
 
@@ -399,7 +423,7 @@ class Lock(_LockBase):
         """Wait for the lock and acquire it.
 
         Creates the key with `If-None-Match: *`, and then renews it about 3 times per TTL, until it
-        is released, the caller's thread ends, or this object is no longer referenced.
+        is released or this object is no longer referenced.
 
         Raises:
             LockTimeout: Another client held the lock until the timeout.
@@ -408,7 +432,7 @@ class Lock(_LockBase):
                 The client removes the key in the background, or else it expires.
             RuntimeError: The caller has already acquired the lock.
         """
-        hold = self._begin()
+        hold = _Hold(self)
         try:
             return run(self._acquire(hold))
         except BaseException:
@@ -431,35 +455,35 @@ class Lock(_LockBase):
             raise
 
     def __enter__(self) -> Self:
-        self.acquire()
+        run(self._acquire(self._begin()))
         return self
 
     @_ExitMethod
     def __exit__(self, kind: object, *_: object, hold: _Hold | None = None) -> None:
-        run(self._release(self._end(hold), quiet=kind is not None))
+        run(self._release(self._end(hold, is_exit=True), quiet=kind is not None))
 
 
 class AsyncLock(_LockBase):
     """A `Lock` for `async with`, which is renewed even while the event loop is blocked.
 
     It belongs to the task that calls `acquire`, even if `asyncio.wait_for` or a `TaskGroup` awaits
-    the result in another task.
+    the result in another task. If the calling task is canceled before `release`, the lock expires.
     """
 
     def acquire(self) -> Coroutine[Any, Any, None]:
         """Wait for the lock and acquire it. See `Lock.acquire`."""
-        return self._acquire(self._begin())
+        return self._acquire(_Hold(self))
 
     def release(self) -> Coroutine[Any, Any, None]:
         """Release the lock. See `Lock.release`."""
         return self._release(self._end())
 
     async def __aenter__(self) -> Self:
-        await self.acquire()
+        await self._acquire(self._begin())
         return self
 
     @_ExitMethod
     def __aexit__(
         self, kind: object, *_: object, hold: _Hold | None = None
     ) -> Coroutine[Any, Any, None]:
-        return self._release(self._end(hold), quiet=kind is not None)
+        return self._release(self._end(hold, is_exit=True), quiet=kind is not None)

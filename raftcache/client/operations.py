@@ -697,7 +697,7 @@ class Operations(Generic[V]):
     async def delete_prefix(self, prefix: Key = "", *, timeout: Duration | None = None) -> int:
         """Delete all keys with a prefix, and return their number. The deletion is not atomic.
 
-        Sends `DELETE /v1/keys?prefix=`.
+        Sends `DELETE /v1/keys?prefix=`. Locks remain, unless the prefix starts with `lock:`.
 
         Args:
             prefix: In a namespace, the empty prefix deletes all keys of the namespace.

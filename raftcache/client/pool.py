@@ -43,6 +43,8 @@ class ProcessState:
         self.pid = os.getpid()
         self.idle: dict[str, list[Connection]] = {}
         """Idle connections by URL."""
+        self.reserved: dict[int, Connection] = {}
+        """The idle connection of each lock renewer (see ``Request.renewer``)."""
         self.probes: dict[str, Subtask] = {}
         """Unanswered probes by URL. A call removes those that it continues."""
         self.probed_at = 0.0
@@ -172,9 +174,16 @@ class Pool:
     def _node(self, url: str, cluster_id: str = "") -> Node:
         return Node(url, self._credentials.authorization, self._credentials.tls, cluster_id)
 
-    async def take_connection(self, driver: Driver, node: Node, deadline: float) -> Connection:
+    async def take_connection(
+        self, driver: Driver, node: Node, deadline: float, renewer: int = 0
+    ) -> Connection:
         """Return an idle connection or a new one."""
         idle = self._process.idle.get(node.url)
+        if own := self._process.reserved.pop(renewer, None):
+            if own.node is node:
+                idle = [own]
+            else:
+                self.put_idle(self._process, own, renewer)
         while idle:
             try:
                 connection = idle.pop()
@@ -185,7 +194,12 @@ class Pool:
             connection.close()
         return await self.connect(driver, node, deadline)
 
-    def put_idle(self, process: ProcessState, connection: Connection) -> None:
+    def put_idle(self, process: ProcessState, connection: Connection, renewer: int = 0) -> None:
+        if renewer and connection.reusable and not self.closed:
+            older, process.reserved[renewer] = process.reserved.pop(renewer, None), connection
+            if older is None:
+                return
+            connection = older
         idle = process.idle.setdefault(connection.node.url, [])
         if connection.reusable and len(idle) < self.max_connections and not self.closed:
             idle.append(connection)

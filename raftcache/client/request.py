@@ -66,6 +66,10 @@ class Request:
     """Whether the request is sent even if the client is closed."""
     is_essential = False
     """Whether the request needs no slot, and uses its whole timeout even in a known outage."""
+    node_timeout = 0.0
+    """If nonzero, the ``timeout`` parameter of every attempt."""
+    renewer = 0
+    """If nonzero, the connection is then reserved for the essential requests with this value."""
     doubts = 0
     """Number of attempts that were sent and may have been executed."""
     is_repeated = False

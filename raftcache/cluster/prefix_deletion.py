@@ -17,6 +17,7 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Final
 
 from raftcache.cache.keyspace.glob import prefix_pattern
+from raftcache.cache.keyspace.protection import LOCK_PREFIX
 from raftcache.cache.ops import (
     NOT_APPLIED,
     DeleteMany,
@@ -93,7 +94,10 @@ class PrefixDeletion:
             )
             if page.status is not Status.OK:
                 return page.status
-            for chunk in _chunks(decode_keys(page.value)):
+            keys = decode_keys(page.value)
+            if not self._prefix.startswith(LOCK_PREFIX):
+                keys = [key for key in keys if not key.startswith(LOCK_PREFIX)]
+            for chunk in _chunks(keys):
                 (result,) = await results_from_groups(
                     self._service,
                     DeleteMany(tuple(chunk)),

@@ -317,7 +317,7 @@ class SettingsSchema(BaseSettings, Limits):
         " the limit on open files is too low. At the limit, the node first closes connections"
         " that are unauthenticated or have sent no request, then idle HTTP connections. If there"
         " are none, new clients can run only administrative requests such as /healthz, /metrics,"
-        " INFO and CLIENT LIST.",
+        " INFO and CLIENT LIST, and HTTP batches that only renew lock: keys.",
         redis="maxclients",
         default=10_000,
         ge=1,

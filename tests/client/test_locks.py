@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import itertools
+import json
 import multiprocessing
 import signal
 import sys
@@ -19,6 +20,7 @@ import pytest
 import raftcache
 from raftcache import Client
 from raftcache.client import locks
+from raftcache.client.connection import AttemptError, Response
 from raftcache.client.dispatcher import Dispatcher
 from raftcache.client.request import Request
 from raftcache.testing.cluster import Cluster
@@ -143,17 +145,82 @@ async def test_lock_that_cannot_be_released_expires(
     keys: Any, stored: Any, caplog: pytest.LogCaptureFixture
 ) -> None:
     async def acquire() -> None:
-        await of_task.acquire()
+        await lock.acquire()
+        task.cancel()
 
-    of_thread, of_task = keys.lock("thread", ttl=0.5), keys.aio.lock("task", ttl=0.5)
-    in_thread(of_thread.acquire)
-    assert not in_thread(lambda: of_thread.held)  # usually has the same thread identifier
+    lock = keys.aio.lock("task", ttl=0.5)
     await asyncio.wait([task := asyncio.create_task(acquire())])
+    await asyncio.sleep(0)
     keys.lock("dropped", ttl=0.5).acquire()
     wait_until(lambda: not [*stored.keys()], "the locks expire")
-    warnings = [f":{name}' expires because" for name in ("thread", "task", "dropped")]
+    warnings = [f":{name}' expires because" for name in ("task", "dropped")]
     wait_until(lambda: all(each in caplog.text for each in warnings), "the losses are logged")
-    await task
+
+
+@pytest.mark.usefixtures("renew_often")
+async def test_lock_outlives_its_thread_or_task(keys: Any, stored: Any) -> None:
+    async def set_up() -> None:  # as in a fixture of pytest-asyncio
+        await of_task.acquire()
+        stack.push_async_callback(of_task.release)
+        await stack.enter_async_context(keys.aio.lock("stack"))
+
+    of_thread, of_task = keys.lock("thread"), keys.aio.lock("task")
+    async with contextlib.AsyncExitStack() as stack:
+        in_thread(lambda: (of_thread.__exit__, of_thread.acquire()))
+        stack.callback(of_thread.release)
+        await asyncio.to_thread(stack.enter_context, keys.lock("pool"))
+        await asyncio.create_task(set_up())
+        assert (of_task.held, of_thread.held) == (True, True)
+        for name in ("thread", "pool", "task", "stack"):
+            wait_for_renewal(stored, name)
+    assert not [*stored.keys()]
+
+
+def test_lock_of_ended_thread_does_not_pass_to_a_competitor(keys: Any) -> None:
+    in_thread((lock := keys.lock("l", timeout=0)).acquire)
+    with pytest.raises(raftcache.LockTimeout):
+        lock.acquire()
+    with pytest.raises(RuntimeError, match="has not acquired"):
+        lock.release()
+
+
+def test_lock_survives_deletion_of_shorter_prefix(client: Client) -> None:
+    with client.lock("prefix"):
+        client.set("locket", "v")
+        client.delete_prefix("lock")
+        assert not client.exists("locket")
+
+
+@pytest.mark.usefixtures("renew_often")
+def test_lock_is_renewed_in_outage_without_free_descriptors(
+    shared: Cluster, client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def connect(*_: object) -> None:
+        raise AttemptError("Too many open files", was_sent=False)
+
+    with shared.client(near=None) as holder, holder.lock("files"), monkeypatch.context() as patch:
+        patch.setattr(holder._keys._dispatcher, "connect", connect)
+        holder._keys._dispatcher.begin_outage("a test")
+        for _ in range(3):
+            holder._keys._dispatcher.process().idle.clear()
+            wait_for_renewal(client, "lock:files")
+
+
+@pytest.mark.usefixtures("renew_often")
+def test_lock_renewal_counts_despite_unavailable_group(
+    keys: Any, monkeypatch: pytest.MonkeyPatch, sent: list[Request]
+) -> None:
+    def fail_second(response: Response) -> Any:
+        document = json.loads(response.body)
+        for result in document.get("results", ())[1:]:
+            result.update(code=503, status="unavailable")
+        return document
+
+    with keys.lock("healthy") as healthy, keys.lock("slow") as slow:
+        monkeypatch.setattr(Response, "json", fail_second)
+        renewed, failed = healthy._own_hold(), slow._own_hold()
+        wait_until(lambda: renewed.renewed_at > failed.renewed_at + 0.3, "one lock is renewed")
+        assert 0 < sent[-1].node_timeout <= renewed.ttl / 4
 
 
 class Interruption(BaseException):

@@ -19,6 +19,7 @@ from typing import Final
 
 from raftcache.cache.databases import name_of
 
+LOCK_PREFIX: Final = b"lock:"
 BUILT_IN_PREFIXES: Final = (
     # Job queues
     b"apscheduler.",
@@ -36,7 +37,7 @@ BUILT_IN_PREFIXES: Final = (
     b"stat:failed:",  # Sidekiq
     b"stat:processed:",
     # Locks
-    b"lock:",
+    LOCK_PREFIX,
     b"locks:",
     b"locked:",  # cashews
     b"lock-signal:",  # python-redis-lock

@@ -140,7 +140,10 @@ async def control_access(request: web.Request, handler: Handler) -> web.StreamRe
         await authenticate(request)
         connection.reset_revocation()
         authorize(request)
-    if endpoint.accesses_data and not connection.claim_regular_slot():
+    # The handler of a batch rejects it unless it renews locks.
+    if endpoint.accesses_data and not (
+        connection.claim_regular_slot() or endpoint.path == "/v1/batch"
+    ):
         raise disconnect_problem(DisconnectReason.TOO_MANY_CLIENTS)
     request[_ADMITTED] = endpoint
     try:

@@ -223,7 +223,7 @@ class ConnectionLimiter:
 
     There are ``max_clients`` regular slots and ``RESERVED_SLOTS`` reserved ones. Every connection
     is accepted, and gets a reserved slot if no regular slot is free. In a reserved slot, a client
-    may only administer the node, for example to check its health or to find out why it is full. If
+    may only renew locks or administer the node, for example to find out why it is full. If
     the client sends any other request, it is moved to a regular slot.
 
     To free a regular slot, the limiter disconnects *unestablished* clients, which are those that

@@ -116,6 +116,17 @@ async def test_client_beyond_max_clients_gets_503(
     await small.until(lambda: slots.count == 0)
 
 
+@pytest.mark.parametrize(("key", "code"), [(b"lock:a", 200), (b"a", 503)])
+async def test_client_beyond_max_clients_can_renew_locks(
+    small: RunningServer, slots: ConnectionLimiter, key: bytes, code: int
+) -> None:
+    slots.max_clients = 0
+    body, wire = b'[{"op":"expire","key":"%b","ttl_ms":1000}]' % key, await small.connect()
+    wire.send(request("POST", "/v1/batch", body, {"Content-Type": "application/json"}))
+    assert (await wire.read_response()).code == code
+    wire.close()
+
+
 async def test_connection_reset_does_not_affect_other_clients(
     small: RunningServer, slots: ConnectionLimiter
 ) -> None:

@@ -13,8 +13,9 @@ import msgspec
 from aiohttp import web
 from msgspec import Meta
 
+from raftcache.cache.keyspace.protection import LOCK_PREFIX
 from raftcache.cache.memory_errors import MEMORY_ERRORS
-from raftcache.cache.ops import CLIENT_STATUSES, NOT_APPLIED, Result, Status
+from raftcache.cache.ops import CLIENT_STATUSES, NOT_APPLIED, Expire, Result, Status
 from raftcache.cache.result_size import trim_results
 from raftcache.cluster.txn.sequencer import TIMEOUTS
 from raftcache.config.limits import MAX_ATOMIC_OPERATIONS
@@ -47,6 +48,7 @@ from raftcache.server.http.problems import (
 from raftcache.server.http.query import TimeoutQuery
 from raftcache.server.http.request import (
     caller_of,
+    connection_of,
     deadline_of,
     read_body,
     require,
@@ -57,7 +59,9 @@ from raftcache.server.http.request import (
     user_of,
 )
 from raftcache.server.http.responses import JSON_HEADERS
+from raftcache.server.http.transport.connection import disconnect_problem
 from raftcache.server.http.transport.protocol import handler_of
+from raftcache.server.net.connection import DisconnectReason
 from raftcache.server.net.limits import SMALL_BYTES
 from raftcache.server.recaching import flags_of
 
@@ -218,6 +222,8 @@ async def batch(request: web.Request, query: BatchQuery) -> web.Response:
         ops += convert(operations[chunk], limits, chunk.start)
         if not user_of(request).unrestricted:
             _require_permissions(request, operations[chunk], ops[chunk])
+    if connection_of(request).reserved and not all(map(_renews_lock, ops)):
+        raise disconnect_problem(DisconnectReason.TOO_MANY_CLIENTS)
     if session is not None:
         ops = make_idempotent(ops, session, sequence_of(request))
     results: list[Result] = []
@@ -244,6 +250,10 @@ async def batch(request: web.Request, query: BatchQuery) -> web.Response:
                     await service.tick.pause()
         encoded[-1] = b"]}" if returned else b'{"results":[]}'
         return web.Response(headers=JSON_HEADERS, body=b"".join(encoded))
+
+
+def _renews_lock(op: Item) -> bool:
+    return isinstance(op, Expire) and op.key.startswith(LOCK_PREFIX)
 
 
 def _require_permissions(

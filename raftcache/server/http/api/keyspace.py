@@ -298,6 +298,7 @@ async def delete_prefix(request: web.Request, query: DeleteQuery) -> web.Respons
     leases under the prefix. The deletion is not atomic, and keys that are created meanwhile may
     remain. After status 504, the deletion is incomplete, and `deleted` in the problem document is
     a lower bound of the number of deleted keys. Repeat the request to complete the deletion.
+    Keys that start with `lock:` are deleted only if the prefix also starts with `lock:`.
 
     The user also needs the ACL rule `+scan`, and write permission on all keys that can start with
     the prefix. Conditional and idempotency headers are rejected.
