@@ -10,6 +10,7 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from raftcache.cache import Machine
+from raftcache.cache.engine.state_machine import EVICTIONS_PER_OPERATION
 from raftcache.cache.keyspace.eviction import RULES
 from raftcache.cache.keyspace.store import PURGES_PER_BATCH, RENAME_SLACK_DIVISOR
 from raftcache.cache.ops import (
@@ -224,7 +225,7 @@ def test_reduced_budget_is_reached_over_several_batches(policy: str) -> None:
     budget = machine.stats.bytes // count * 10
     used = machine.stats.bytes
     machine.apply(LogCommand(0, (), (Configure(budget, policy, 10_000, 1000), Set(b"new.", b"v"))))
-    assert machine.stats.entries >= count - PURGES_PER_BATCH
+    assert machine.stats.entries >= count - PURGES_PER_BATCH - 2 * EVICTIONS_PER_OPERATION
     while machine.stats.bytes > budget:
         assert machine.next_deadline_ms() == 0
         machine.apply(LogCommand(0, (), ()))

@@ -222,11 +222,11 @@ async def batch(request: web.Request, query: BatchQuery) -> web.Response:
         ops += convert(operations[chunk], limits, chunk.start)
         if not user_of(request).unrestricted:
             _require_permissions(request, operations[chunk], ops[chunk])
-    if connection_of(request).reserved and not all(map(_renews_lock, ops)):
-        raise disconnect_problem(DisconnectReason.TOO_MANY_CLIENTS)
     if session is not None:
         ops = make_idempotent(ops, session, sequence_of(request))
     results: list[Result] = []
+    if connection_of(request).reserved and not all(map(_renews_lock, ops)):
+        raise disconnect_problem(DisconnectReason.TOO_MANY_CLIENTS)
     if atomic and ops:
         results = await service.batch(ops, deadline, atomic=True, caller=caller_of(request))
     else:
