@@ -25,7 +25,7 @@ from raftcache.client import (
 
 _clients: Final[dict[str, Client]] = {}
 """The clients of this process by their configuration. Django creates a backend per thread."""
-_creating: Final[dict[int, threading.Lock]] = {}
+_creating: Final[dict[int, threading.RLock]] = {}
 """A lock for each process ID, so that a forked child does not inherit a held lock."""
 _CLEAR_ATTEMPTS: Final = 3
 _MISSING: Final = object
@@ -45,14 +45,14 @@ class _Codec:
 
 
 def _create_client(identity: str, urls: str | list[str], near: Any, options: Any) -> None:
-    """Add a client to ``_clients``, unless another thread does so first."""
+    """Add a client to ``_clients``, unless another thread or a signal handler does so first."""
     if isinstance(near, int):
         from cachetools import LRUCache
 
         near = LRUCache(near) if near else None
-    with _creating.setdefault(os.getpid(), threading.Lock()):
+    with _creating.setdefault(os.getpid(), threading.RLock()):
         if identity not in _clients:
-            _clients[identity] = Client(urls or None, near=near, **options)
+            _clients.setdefault(identity, Client(urls or None, near=near, **options))
 
 
 def _in_thread(name: str) -> Callable[..., Awaitable[Any]]:

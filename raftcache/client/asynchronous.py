@@ -223,8 +223,8 @@ class AsyncClient(AsyncNamespace[bytes]):
             arguments: The command's name and arguments, such as `"HGET", "user:1", "name"`.
             timeout: Seconds or a `timedelta`. Replaces the client's timeout, for example for a
                 blocking command.
-            idempotent: Whether the command is harmless to repeat, as a read is. Otherwise, it is
-                not retried after an attempt whose outcome is unknown.
+            idempotent: Whether the command is harmless to repeat even after later commands, as a
+                read is. Otherwise, it is not retried after an attempt whose outcome is unknown.
 
         Returns:
             The RESP3 reply, with strings as `bytes`, arrays as lists and maps as dicts. An infinite

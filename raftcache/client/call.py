@@ -10,6 +10,10 @@ has responded or one has reported a group as unavailable, an *outage* begins. Un
 succeeds again, calls send one attempt to each node that responds, and only probe the others. An
 attempt still has the whole timeout, so requests to available groups succeed. Unanswered probes are
 passed on to the next call, which notices a late response without a background thread.
+
+One group can stay unavailable while requests to the others succeed. The client does not know the
+group of a key. In such a *group outage*, a call therefore follows the rules of an outage from its
+first ``unavailable`` response on. A node holds requests during a normal election.
 """
 
 from __future__ import annotations
@@ -19,9 +23,9 @@ from functools import partial
 from typing import Final
 
 from raftcache.client.connection import AttemptError, Connection, Node, Response, describe
-from raftcache.client.drivers import Driver, backoff_s
+from raftcache.client.drivers import Driver, backoff_s, propagate_interruption
 from raftcache.client.errors import Error, Forbidden, Unavailable, Unreachable
-from raftcache.client.pool import Pool
+from raftcache.client.pool import Pool, probe_node
 from raftcache.client.request import RejectedError, Request, Retry, get
 from raftcache.client.subtasks import Subtask, wait_for_any
 
@@ -43,7 +47,7 @@ PROBE_WAIT_S: Final = 0.2
 PROBE_INTERVAL_S: Final = 1.0
 """Time after such a wait during which reads send no new probes to silent nodes."""
 ELECTION_WAIT_S: Final = 2.0
-"""Time after the return of a node during which calls retry, although the outage has not ended."""
+"""Time after the return of a node or a group during which calls retry despite an outage."""
 
 
 class Call:
@@ -62,11 +66,14 @@ class Call:
         self._latest: Subtask | None = None
         self._progress_at, self._delay = self.started_at, 0.0
         """The next attempt is due ``_delay`` after the last start, failure or transfer of data."""
+        self._probe_all_at = self.deadline - self._timeout / 2
         self._probes: list[Subtask] = []
         self._probed: set[Node] = set()
         self._inherited: list[Subtask] = []
         """Probes of earlier calls that this call does not wait for."""
         self._failures: dict[Node, AttemptError] = {}
+        self._lacks_group = False
+        """Whether a node has returned ``unavailable``."""
         self._rejection = ""
 
     async def run(self) -> tuple[Node, Response]:
@@ -93,7 +100,8 @@ class Call:
 
     @property
     def _fails_fast(self) -> bool:
-        return self._pool.outage_since is not None and not self._request.is_essential
+        is_known = self._lacks_group and self.started_at < self._pool.group_outage_until
+        return (is_known or self._pool.outage_since is not None) and not self._request.is_essential
 
     def _schedule(self, now: float) -> float | None:
         """Start what is due. Return when more is due, or None if the call has failed."""
@@ -104,7 +112,8 @@ class Call:
         can_retry = self._can_retry(now)
         if not (can_retry or self._attempts):
             return None
-        wake_at = min(self.deadline, self._schedule_probes(now))
+        self._start_probes(now)
+        wake_at = min(self.deadline, self._probe_all_at)
         if not can_retry:
             return wake_at
         if not self._candidates():
@@ -118,7 +127,6 @@ class Call:
         if now >= self._progress_at + self._delay:
             if self._latest is not None:
                 self._pool.demote(self._latest.node)
-                self._process.idle.pop(self._latest.node.url, None)
             self._progress_at = now
             for node in self._candidates()[:1]:
                 self._start(node)
@@ -141,12 +149,13 @@ class Call:
 
     def _candidates(self) -> tuple[Node, ...]:
         """Return the nodes that may receive the next attempt, in order of preference."""
+        responding = tuple(node for node in self._pool.nodes if not node.failure)
         if not self._fails_fast:
-            return self._pool.nodes
-        tried = [node for node, failure in self._failures.items() if failure.problem]
+            return responding if responding and not self._count else self._pool.nodes
         if self._driver.monotonic() < self._pool.node_returned_at + ELECTION_WAIT_S:
-            tried = []
-        return tuple(x for x in self._pool.nodes if not x.failure and x not in tried)
+            return responding
+        tried = [node for node, failure in self._failures.items() if failure.problem]
+        return tuple(node for node in responding if node not in tried)
 
     def _start(self, node: Node) -> None:
         request = self._request
@@ -200,6 +209,7 @@ class Call:
 
     def _record(self, node: Node, failure: AttemptError) -> None:
         failure = failure.detached()
+        self._lacks_group |= failure.problem == "unavailable"
         if failure.is_timeout and self._driver.monotonic() >= self.deadline:
             self._failures.setdefault(node, failure)  # an earlier failure is more informative
         else:
@@ -208,27 +218,22 @@ class Call:
 
     # -- outages
 
-    def _schedule_probes(self, now: float) -> float:
-        """Start the probes that are due, and return when more are due."""
-        nodes, served_at = self._pool.nodes, self._pool.served_at
-        probe_all_at = max(self.started_at + self._request.wait, served_at) + self._timeout / 2
-        if self._timeout < self._pool.timeout:
-            probe_all_at = math.inf
-        if now >= probe_all_at:
-            due, probe_all_at = list(nodes), math.inf
-        elif self._fails_fast:
-            is_recent = now < self._process.probed_at + PROBE_INTERVAL_S
+    def _start_probes(self, now: float) -> None:
+        process, nodes, due = self._process, self._pool.nodes, []
+        if self._fails_fast:
+            is_recent = now < process.probed_at + PROBE_INTERVAL_S
             skips_silent = is_recent and self._request.retry is Retry.READ
             due = [x for x in nodes if (f := x.failure) and not (f.is_timeout and skips_silent)]
-        else:
-            return probe_all_at
+        if now >= self._probe_all_at:
+            self._probe_all_at = math.inf
+            if self._timeout >= self._pool.timeout and now >= process.may_probe_all_at:
+                due, process.may_probe_all_at = list(nodes), now + self._pool.timeout / 10
         for node in due:
             if node not in self._probed:
                 self._probed.add(node)
                 self._pool.update_credentials(node)
-                probe = partial(_probe, deadline=self.deadline + self._pool.timeout)
+                probe = partial(probe_node, deadline=self.deadline + self._pool.timeout)
                 self._probes.append(Subtask(self._driver, node, probe))
-        return probe_all_at
 
     async def _inherit_probes(self) -> None:
         for node in self._pool.nodes:
@@ -273,10 +278,12 @@ class Call:
             reason += f"\nOther members could not be discovered: {pool.discovery_error}"
         connected = any(x.was_sent or x.is_tls_failure for x in failures.values())
         is_down = len(down) == len(pool.nodes)
-        is_down |= any(failure.problem == "unavailable" for failure in failures.values())
+        is_down |= self._lacks_group and now >= pool.group_outage_until
         is_conclusive = bool(self._probed) if has_timed_out else not connected
         if is_down and is_conclusive and pool.served_at < now - 0.75 * self._timeout:
             pool.begin_outage(reason)
+        if self._lacks_group and (is_conclusive or self._fails_fast):
+            pool.extend_group_outage(reason)
         return request.failure(reason, Unavailable if connected else Unreachable)
 
     # -- attempts
@@ -301,9 +308,7 @@ class Call:
             elif time_us and request.needs_new_date(response, time_us):
                 request.session, self._rejection = (pool.new_key(), time_us), ""
                 if driver.monotonic() >= self.last_start:
-                    raise AttemptError(
-                        "the date of the write was rejected", problem="time-rejected"
-                    )
+                    raise AttemptError("the write's date was rejected", problem="time-rejected")
             else:
                 request.check_final(response)
                 return response
@@ -322,10 +327,8 @@ class Call:
                 try:
                     await connection.send(driver, data, deadline)
                     is_complete = True
-                except TimeoutError:
-                    raise
-                except OSError:
-                    pass  # the node may have rejected a large body and closed the connection
+                except OSError as error:  # a node rejects a large body and closes the connection
+                    propagate_interruption(error)
             response = await connection.receive(driver, deadline, stream=request.is_stream)
         except OSError as error:
             connection.close()
@@ -345,7 +348,9 @@ class Call:
     async def _connection(self, driver: Driver, node: Node) -> Connection:
         """Return a connection. A request that cannot be repeated first checks for a frozen node."""
         pool, renewer = self._pool, self._request.renewer if self._request.is_essential else 0
-        connection = await pool.take_connection(driver, node, self.deadline, renewer)
+        # Whatever has silenced another attempt, such as a firewall, may affect idle connections.
+        used_since = self.started_at if len(self._attempts) > 1 else 0.0
+        connection = await pool.take_connection(driver, node, self.deadline, renewer, used_since)
         if (
             self._request.retry is Retry.NEVER
             and len(pool.nodes) > 1
@@ -362,20 +367,9 @@ class Call:
     def _node_timeout(self) -> float:
         """Return the ``timeout`` parameter, or 0 so that the node can use its C fast path."""
         request = self._request
+        if request.is_stream and self._fails_fast:  # a node delays a watch even without a quorum
+            return HEDGE_AFTER_S / 2
         is_plain = request.retry is not Retry.NEVER and len(request.body or b"") < LARGE_BODY_BYTES
         if is_plain and self._pool.is_healthy and not request.is_slow:
             return 0.0
         return max(0.001, self.last_start - self._driver.monotonic())
-
-
-async def _probe(driver: Driver, node: Node, deadline: float) -> Response:
-    """Return any response that is not a server error, or raise ``AttemptError``."""
-    try:
-        connection = await Connection.open(driver, node, deadline)
-    except OSError as error:
-        raise describe(error, node, connected=False) from None
-    response = await get(driver, connection, node.anonymous(), b"/healthz", deadline)
-    connection.close()
-    if response.status >= 500 and not response.error().problem:
-        raise AttemptError(str(response.error()))
-    return response

@@ -87,10 +87,6 @@ class Node:
         self.head = self._host_line + (authorization and b"Authorization: %b\r\n" % authorization)
         """The header lines that every request to this node includes."""
 
-    def anonymous(self) -> Node:
-        """Return the same address without the password, which another server must not receive."""
-        return Node(self.url, b"", self.tls)
-
 
 class Response:
     """A complete HTTP response. The names in ``headers`` are lowercase."""
@@ -197,19 +193,22 @@ class Connection:
 
     @classmethod
     async def open(cls, driver: Driver, node: Node, deadline: float) -> Connection:
-        """Connect to ``node``, and complete the TLS handshake if the node uses TLS."""
-        if node.path is not None:
-            return await cls._connect(driver, node, socket.AF_UNIX, node.path, deadline)
-        found = await driver.resolve(node.host, node.port, deadline - driver.monotonic())
-        first = node.failures % len(found)
-        *others, last = found[first:] + found[:first]
-        for family, *_, address in others:
-            try:
-                return await cls._connect(driver, node, family, address, deadline)
-            except OSError as error:
-                if error.errno not in _NO_LISTENER:
-                    raise
-        return await cls._connect(driver, node, last[0], last[-1], deadline)
+        """Connect to ``node`` and complete any TLS handshake, or raise ``AttemptError``."""
+        try:
+            if node.path is not None:
+                return await cls._connect(driver, node, socket.AF_UNIX, node.path, deadline)
+            found = await driver.resolve(node.host, node.port, deadline - driver.monotonic())
+            first = node.failures % len(found)
+            *others, last = found[first:] + found[:first]
+            for family, *_, address in others:
+                try:
+                    return await cls._connect(driver, node, family, address, deadline)
+                except OSError as error:
+                    if error.errno not in _NO_LISTENER:
+                        raise
+            return await cls._connect(driver, node, last[0], last[-1], deadline)
+        except OSError as error:
+            raise describe(error, node, connected=False) from None
 
     @classmethod
     async def _connect(

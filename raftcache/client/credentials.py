@@ -6,6 +6,7 @@ import binascii
 import os
 from typing import TYPE_CHECKING
 
+from raftcache.client.drivers import propagate_interruption
 from raftcache.client.errors import log_warning
 from raftcache.client.options import Options, getenv
 
@@ -27,7 +28,7 @@ class Credentials:
             files["password"] = None if password else getenv("PASSWORD_FILE")
         self.authorization = self._basic(password) if token is None else b"Bearer " + token.encode()
         self.tls = options.get("tls")
-        self._creates_context = secure and self.tls is None
+        self._creates_context = self.tls is None and (secure or bool(options.get("ca_file")))
         if self._creates_context:
             files["ca"] = options.get("ca_file") or getenv("TLS_CA_FILE")
             files["crl"] = getenv("TLS_CRL_FILE")
@@ -45,6 +46,7 @@ class Credentials:
             self._load()
             self._reload_error = ""
         except OSError as error:
+            propagate_interruption(error)
             if self._reload_error != str(error):
                 self._reload_error = str(error)
                 log_warning("credentials reload failed: %s", error)
@@ -84,5 +86,6 @@ class Credentials:
             if path := self._files.get("cert"):
                 context.load_cert_chain(path, self._files.get("key"))
         except OSError as error:
+            propagate_interruption(error)
             raise OSError(f"Cannot load {path} or its key: {error}") from None
         return context

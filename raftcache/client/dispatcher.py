@@ -10,9 +10,7 @@ from typing import TYPE_CHECKING, Final
 from raftcache.client.call import HEDGE_AFTER_S, Call
 from raftcache.client.connection import Response
 from raftcache.client.drivers import BACKGROUND, Driver
-from raftcache.client.options import (
-    Options,
-)
+from raftcache.client.options import Options
 from raftcache.client.pool import Pool, ProcessState
 from raftcache.client.request import Request, Retry
 
@@ -76,7 +74,7 @@ class Dispatcher(Pool):
             if not (request.wait or request.is_essential or request.sent_on):
                 release = await driver.admit(max(0.0, call.last_start - self.monotonic()))
                 if release is None:
-                    raise request.failure("All connections are busy. Raise max_connections.")
+                    raise request.failure("All max_connections are busy waiting for the cluster.")
             try:
                 if request.retry is Retry.WITH_KEY and request.session is None:
                     request.session = self.take_session(process)

@@ -18,6 +18,7 @@ import threading
 import time
 import weakref
 from collections.abc import Callable, Coroutine, Hashable, Sequence
+from functools import partial
 from typing import Any, Final, Protocol, TypeVar
 
 from raftcache.client.threads import start_thread, unpatched
@@ -260,9 +261,15 @@ def propagate_interruption(error: Exception) -> None:
     """Raise ``error`` if it came from a signal handler, such as the ``TimeoutError`` of a job."""
     entry = None if getattr(error, "errno", None) else error.__traceback__
     while entry and (entry := entry.tb_next):
-        handlers = (getattr(signal.getsignal(each), "__code__", None) for each in signal.Signals)
-        if entry.tb_frame.f_code in handlers:
+        if entry.tb_frame.f_code in (_code_of(signal.getsignal(each)) for each in signal.Signals):
             raise error
+
+
+def _code_of(handler: Any) -> object:
+    if isinstance(handler, partial):
+        return _code_of(handler.func)
+    is_object = callable(handler) and not hasattr(handler, "__code__")
+    return getattr(handler.__call__ if is_object else handler, "__code__", None)
 
 
 def backoff_s(driver: Driver, failures: int, limit: float) -> float:

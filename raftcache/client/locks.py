@@ -359,7 +359,7 @@ class _LockBase:
     async def _abandon(self, acquisition: Request) -> None:
         """Release the lock if an interrupted acquisition was applied. Otherwise, it expires."""
         dispatcher = self._keys._dispatcher
-        acquisition.timeout = None
+        acquisition.timeout, acquisition.is_essential = None, True
         with contextlib.suppress(Error, RuntimeError):
             response = await dispatcher.send(dispatcher.background, acquisition)
             token = int(response.headers[b"raftcache-fencing-token"])

@@ -12,13 +12,10 @@ import os
 from collections.abc import Hashable, Iterable
 from typing import Any, Final
 
-from raftcache.client.connection import AttemptError, Connection, Node, Response, describe
+from raftcache.client.connection import AttemptError, Connection, Node, Response
 from raftcache.client.credentials import Credentials
 from raftcache.client.drivers import Driver
-from raftcache.client.errors import (
-    Error,
-    log_warning,
-)
+from raftcache.client.errors import Error, log_warning
 from raftcache.client.options import (
     DEFAULT_MAX_CONNECTIONS,
     DEFAULT_TIMEOUT_S,
@@ -34,6 +31,8 @@ MAX_IDLE_S: Final = 50.0
 """Age at which an idle connection is discarded. Many load balancers drop it after 60 seconds."""
 DISCOVERY_INTERVAL_S: Final = 60.0
 MIN_DISCOVERY_INTERVAL_S: Final = 1.0
+GROUP_OUTAGE_S: Final = 30.0
+"""Time without a failed call after which a group outage ends, and the interval of its log event."""
 
 
 class ProcessState:
@@ -49,6 +48,8 @@ class ProcessState:
         """Unanswered probes by URL. A call removes those that it continues."""
         self.probed_at = 0.0
         """Time at which a call last stopped waiting for a probe."""
+        self.may_probe_all_at = 0.0
+        """Keeps concurrent slow calls from each opening a connection to every node."""
         self.sessions: list[tuple[bytes, int]] = []
         """Idempotency keys that no write is using, each with the date of its last write."""
         self.computations: dict[Hashable, Any] = {}
@@ -75,6 +76,7 @@ class Pool:
         self.closed = False
         self.outage_since: float | None = None
         self.node_returned_at = -math.inf
+        self.group_outage_until = self._group_logged_at = -math.inf
         self.served_at = -math.inf
         """Time of the last success that needed a quorum, apart from those on the fast path."""
         self.discovery_error = ""
@@ -121,6 +123,12 @@ class Pool:
             self.outage_since = now
             log_warning("cluster unavailable: %s", reason.replace("\n", "; "))
 
+    def extend_group_outage(self, reason: str) -> None:
+        self.group_outage_until = (now := self.monotonic()) + GROUP_OUTAGE_S
+        if self.outage_since is None and now >= self._group_logged_at + GROUP_OUTAGE_S:
+            self._group_logged_at = now
+            log_warning("some keys unavailable: %s", reason.replace("\n", "; "))
+
     def _record_response(self, node: Node, request: Request, response: Response) -> None:
         """Prefer ``node`` from now on, and end an outage if the response needed a quorum."""
         node.failure = None
@@ -131,6 +139,7 @@ class Pool:
             since, self.outage_since = self.outage_since, None
             self._process.probes.clear()
             if since is not None:
+                self.node_returned_at = self.served_at
                 log_warning("cluster available again after %.1f s", self.served_at - since)
         self.is_healthy = self.outage_since is None
 
@@ -149,22 +158,12 @@ class Pool:
         A discovered address is verified: in the client's network, it may lead to another cluster.
         """
         self.update_credentials(node)
-        try:
-            connection = await Connection.open(driver, node, deadline)
-            if node.cluster_id:
-                from hashlib import sha256
-
-                response = await get(driver, connection, node.anonymous(), b"/healthz", deadline)
-                digest = response.headers.get(b"raftcache-cluster-digest")
-                if digest != sha256(node.cluster_id.encode()).hexdigest().encode():
-                    connection.close()
-                    reason = str(response.error()) if response.status >= 400 else ""
-                    raise AttemptError(reason or "not a member of this cluster", was_sent=False)
-                if not connection.reusable:  # a node closes an unauthenticated connection
-                    connection.close()
-                    connection = await Connection.open(driver, node, deadline)
-        except OSError as error:
-            raise describe(error, node, connected=False) from None
+        connection = await Connection.open(driver, node, deadline)
+        if node.cluster_id:
+            await _check(driver, connection, deadline)
+            if not connection.reusable:  # a node closes an unauthenticated connection
+                connection.close()
+                connection = await Connection.open(driver, node, deadline)
         return connection
 
     def update_credentials(self, node: Node) -> None:
@@ -175,23 +174,21 @@ class Pool:
         return Node(url, self._credentials.authorization, self._credentials.tls, cluster_id)
 
     async def take_connection(
-        self, driver: Driver, node: Node, deadline: float, renewer: int = 0
+        self, driver: Driver, node: Node, deadline: float, renewer: int = 0, used_since: float = 0.0
     ) -> Connection:
         """Return an idle connection or a new one."""
-        idle = self._process.idle.get(node.url)
+        idle = self._process.idle.get(node.url, [])
         if own := self._process.reserved.pop(renewer, None):
             if own.node is node:
-                idle = [own]
+                idle, used_since = [own], 0.0
             else:
                 self.put_idle(self._process, own, renewer)
-        while idle:
-            try:
-                connection = idle.pop()
-            except IndexError:  # another thread took the last connection
-                break
-            if self.monotonic() - connection.used_at < MAX_IDLE_S and not connection.is_stale():
-                return connection
-            connection.close()
+        used_since = max(used_since, self.monotonic() - MAX_IDLE_S)
+        with contextlib.suppress(IndexError):
+            while connection := idle.pop():
+                if connection.used_at > used_since and not connection.is_stale():
+                    return connection
+                connection.close()
         return await self.connect(driver, node, deadline)
 
     def put_idle(self, process: ProcessState, connection: Connection, renewer: int = 0) -> None:
@@ -230,7 +227,7 @@ class Pool:
         self._discover_at = now + DISCOVERY_INTERVAL_S
         # The source comes last, because a seed probably reaches it under another name.
         members = sorted(status["members"], key=lambda member: member["self"])
-        scheme = "http:" if source.tls is None else "https:"  # never downgrade to plaintext
+        scheme = "https:" if self._credentials.tls else "http:"  # never downgrade to plaintext
         urls = [member["url"] for member in members if member["url"].startswith(scheme)]
         nodes = [
             node
@@ -242,3 +239,23 @@ class Pool:
         self.nodes = (*nodes, *(self._node(x, cluster_id) for x in added))
         for url in set(process.idle).difference(known, added):
             process.idle.pop(url, None)  # closes the connections to a former member
+
+
+async def probe_node(driver: Driver, node: Node, deadline: float) -> Response:
+    with contextlib.closing(await Connection.open(driver, node, deadline)) as connection:
+        return await _check(driver, connection, deadline)
+
+
+async def _check(driver: Driver, connection: Connection, deadline: float) -> Response:
+    """Check without the password that a node of this cluster responds."""
+    from hashlib import sha256
+
+    node = connection.node
+    response = await get(driver, connection, Node(node.url, b"", node.tls), b"/healthz", deadline)
+    digest = sha256(node.cluster_id.encode()).hexdigest().encode()
+    is_foreign = node.cluster_id and response.headers.get(b"raftcache-cluster-digest") != digest
+    if is_foreign or (response.status >= 500 and not response.error().problem):
+        connection.close()
+        reason = str(response.error()) if response.status >= 400 else "not a member of this cluster"
+        raise AttemptError(reason, was_sent=not is_foreign)
+    return response

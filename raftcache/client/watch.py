@@ -130,7 +130,7 @@ class _WatchBase:
     async def _connect(self) -> None:
         headers = b"Last-Event-ID: %b\r\n" % self._cursor if self._cursor else b""
         request = Request(Retry.READ, b"GET", self._target, headers)
-        request.is_stream = True
+        request.is_stream, request.is_essential = True, bool(self._cursor)
         self._process, self._partial = self._keys._dispatcher.process(), bytearray()
         try:
             stream = (await self._keys._send(request)).stream

@@ -2,9 +2,15 @@
 
 from __future__ import annotations
 
+import contextlib
+import json
+import socketserver
 import ssl
+import threading
+import time
 import traceback
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -43,12 +49,16 @@ def test_configuration_error_is_named_and_is_not_an_outage(
     url, foreign = shared.node(1).http_url, CaDirectory(tmp_path)
     foreign.init()
     cert, key = foreign.issue("app", node=False)
+    with monkeypatch.context() as patch:
+        patch.setattr("raftcache.tools.ca.time", SimpleNamespace(time=lambda: time.time() - 1e6))
+        expired = shared._local.certs.issue("expired", node=False, days=1)
     shared.client().command("ACL", "SETUSER", "nobody", "on", f">{PASSWORD}")
     clients = {
         "password is invalid": Client(url, password=f"{PASSWORD}!"),
         "permission": Client(url, user="nobody"),
         "not signed by a trusted CA": Client(url, ca_file=foreign.ca),
         "does not trust": Client(url, cert_file=cert, key_file=key),
+        "has expired": Client(url, cert_file=expired[0], key_file=expired[1]),
         "not valid for the name": Client(url.replace("127.0.0.1", "127.1")),
         "requires TLS": Client(url.replace("https", "http")),
     }
@@ -123,3 +133,22 @@ def test_lock_watch_and_near_cache_survive_rotation(
                 with client.watch("other") as on_new_connection:
                     next(on_new_connection)
                 assert lock.held
+
+
+@pytest.mark.integration
+def test_unix_socket_does_not_lead_tls_client_to_plaintext_members(tmp_path: Path) -> None:
+    (authority := CaDirectory(tmp_path)).init()
+    members = [{"url": url, "self": False} for url in ("http://a", "https://b")]
+    body = json.dumps({"cluster_id": "c", "members": members}).encode()
+
+    class Handler(socketserver.BaseRequestHandler):
+        def handle(self) -> None:
+            while self.request.recv(4096):
+                head = b"HTTP/1.1 200 OK\r\nContent-Length: %d\r\n\r\n" % len(body)
+                self.request.sendall(head + body)
+
+    with contextlib.chdir(tmp_path), socketserver.UnixStreamServer("s", Handler) as server:
+        threading.Thread(target=server.handle_request, daemon=True).start()
+        with Client("unix:s", ca_file=authority.ca) as client:
+            client.get_json("/v1/cluster")
+            assert [node.url for node in client._keys._dispatcher.nodes] == ["unix:s", "https://b"]

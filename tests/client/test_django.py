@@ -10,6 +10,7 @@ import pytest
 from asgiref.sync import async_to_sync
 from django.utils.asyncio import async_unsafe
 
+from raftcache import Client
 from raftcache.cache.keyspace.protection import protected_keys
 from raftcache.client.dispatcher import Dispatcher
 from raftcache.django import Cache
@@ -105,6 +106,20 @@ def test_sessions_are_protected_from_eviction(shared: Cluster) -> None:
     names = cache.client.keys()
     (name,) = (each for each in names if each.endswith("cache-protected"))
     assert name.encode() in protected_keys((), built_in=True)
+
+
+def test_backend_can_be_created_during_creation_of_another(
+    dead_url: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def interrupt(*args: Any, **options: Any) -> Client:
+        monkeypatch.setattr("raftcache.django.Client", Client)
+        of_handler.append(Cache(dead_url, params))
+        return Client(*args, **options)
+
+    of_handler: list[Cache] = []
+    params = {"OPTIONS": {"user": "interrupted"}}
+    monkeypatch.setattr("raftcache.django.Client", interrupt)
+    assert Cache(dead_url, params).client is of_handler[0].client
 
 
 class Lazy:

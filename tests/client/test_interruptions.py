@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import signal
 from collections.abc import Iterator
+from functools import partial
 from typing import Any
 
 import cachetools
@@ -13,6 +14,7 @@ import pytest
 
 import raftcache
 from raftcache.client.asyncio_driver import AsyncioDriver
+from raftcache.client.credentials import Credentials
 from raftcache.testing.cluster import Cluster
 from tests.support.cli.stub import StubFactory
 from tests.support.clients.interruptions import Interruptions, TimeLimitError, time_limit
@@ -102,6 +104,25 @@ def test_transaction_with_conflict_propagates_time_limit(client: raftcache.Clien
     try:
         with pytest.raises(TimeLimitError):
             conflict()
+    finally:
+        signal.signal(signal.SIGUSR2, previous)
+
+
+@pytest.mark.parametrize("kind", ["method", "object", "partial"])
+def test_timeout_error_of_any_callable_ends_reload_of_credentials(
+    kind: str, dead_url: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    class Limit:
+        def __call__(self, *_: object) -> None:
+            raise TimeoutError
+
+    handlers = {"method": Limit().__call__, "object": Limit(), "partial": partial(Limit(), 1)}
+    client = raftcache.Client(dead_url)
+    monkeypatch.setattr(Credentials, "_load", lambda _: signal.raise_signal(signal.SIGUSR2))
+    previous = signal.signal(signal.SIGUSR2, handlers[kind])
+    try:
+        with pytest.raises(TimeoutError):
+            client.get("k")
     finally:
         signal.signal(signal.SIGUSR2, previous)
 

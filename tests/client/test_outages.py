@@ -9,11 +9,15 @@ import socket
 import threading
 from collections.abc import Callable, Iterator
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
 from raftcache import Client, Forbidden, OutcomeUnknown, Unavailable
 from raftcache.client import call
+from raftcache.client.connection import AttemptError, Node
+from raftcache.client.drivers import BLOCKING, run
+from raftcache.client.pool import probe_node
 from tests.support.cli.stub import Stub, StubFactory
 from tests.support.waiting import WAIT_TIMEOUT_S, wait_until
 
@@ -206,3 +210,49 @@ def test_lock_is_released_during_outage(stub: StubFactory) -> None:
         with pytest.raises(Unavailable):
             client.get("k")
     assert any(each.method != "GET" and each.method != "PUT" for each in node.requests)
+
+
+def test_unavailable_group_fails_early_while_others_work(
+    stub: StubFactory,
+    frozen: Stub,
+    invoke: Invoke,
+    caplog: pytest.LogCaptureFixture,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(call, "ELECTION_WAIT_S", 0)
+    node = stub(503, problem("unavailable"), ETag='"1"')
+    client = connect(node, frozen, timeout=0.6)
+    wait_until(lambda: client.get_or_compute("first", lambda: "v") and events(caplog), "the outage")
+    client._keys._dispatcher.timeout = 3600
+    monkeypatch.setattr(call, "HEDGE_AFTER_S", 900)
+    for _ in range(3):
+        node.status = 200
+        assert invoke(client, "set", "k-alive", "v") == 1
+        node.status = 503
+        assert invoke(client, "get_or_compute", "k-dead", lambda: "v") == b"v"
+    assert len(attempts(node, "k-dead")) == 3
+    assert not attempts(frozen, "k")
+    assert events(caplog) == ["unavailable", "available", "keys"]
+
+
+def test_new_watch_does_not_wait_for_quorum_during_outage(stub: StubFactory) -> None:
+    client = connect(node := stub(503, problem("unavailable")))
+    client._keys._dispatcher.begin_outage("no quorum")
+    with pytest.raises(Unavailable):
+        next(client.watch("k"))
+    assert node.requests[0].target.endswith("timeout=25ms")
+
+
+def test_foreign_server_does_not_count_as_responding_node(stub: StubFactory) -> None:
+    foreign = Node(stub(200).url, b"", None, cluster_id="other")
+    with pytest.raises(AttemptError, match="not a member"):
+        run(probe_node(BLOCKING, foreign, BLOCKING.monotonic() + WAIT_TIMEOUT_S))
+
+
+async def test_concurrent_slow_calls_share_probes(
+    frozen: Stub, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(call, "probe_node", probe := Mock(wraps=probe_node))
+    client = connect(frozen, timeout=0.6).aio
+    await asyncio.gather(*(client.get("k") for _ in range(20)), return_exceptions=True)
+    assert probe.call_count < 20
