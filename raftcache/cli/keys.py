@@ -107,7 +107,7 @@ def _query(client: raftcache.Client, *arguments: str | bytes) -> Any:
     try:
         return client.command(*arguments, idempotent=True)
     except raftcache.OutcomeUnknown as error:
-        raise raftcache.Unavailable(str(error).rpartition("\n")[0]) from None
+        raise raftcache.Unavailable(str(error).partition("\n")[2]) from None
 
 
 def _to_json(reply: Any) -> Any:
