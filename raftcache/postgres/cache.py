@@ -46,8 +46,9 @@ LOCKS: Final = 1024
 
 A collision only prevents a result from being stored.
 """
-TAG_SUFFIX: Final = b"\0tag"
-"""Follows a key in the name of its generation. PostgreSQL's text cannot contain a NUL."""
+TAG_SUFFIX: Final = b"\x1ftag"
+"""Follows a key in the name of its generation. nginx would reject NUL as the separator."""
+DEFAULT_LEASE_S: Final = 10
 
 # A session's own lock does not fail its test, so the transaction ID must mark it as a writer.
 LOCK: Final = f"""SELECT pg_current_xact_id()::text::bigint,
@@ -77,8 +78,8 @@ def _lock_of(name: bytes) -> int:
 class _Protocol(Generic[V]):
     """The implementation of ``PostgresCache`` and ``AsyncPostgresCache``."""
 
-    def __init__(self, values: AsyncNamespace[V]) -> None:
-        self._values, self._driver = values, values._driver
+    def __init__(self, values: AsyncNamespace[V], lease: Duration) -> None:
+        self._values, self._driver, self._lease = values, values._driver, lease
         self._raw = AsyncNamespace[bytes](values._dispatcher, values._driver)
         self._raw._ttl_ms = values._ttl_ms
 
@@ -157,7 +158,9 @@ class _Protocol(Generic[V]):
     def _get_or_fill(
         self, name: bytes, fill: Callable[[], Any], ttl: Duration | None
     ) -> Awaitable[bytes | None]:
-        return self._raw.get_or_compute(name, lambda: self._driver.expose(fill()), ttl=ttl)
+        return self._raw.get_or_compute(
+            name, lambda: self._driver.expose(fill()), ttl=ttl, lease=self._lease
+        )
 
 
 async def _may_store(database: Database, name: bytes) -> bool:
@@ -186,12 +189,14 @@ class PostgresCache(_Protocol[V]):
     Args:
         namespace: Provides the prefix, the codec and the default TTL. Nothing else may store values
             under its keys.
+        lease: Time for which readers wait for another reader's query, in seconds or as a
+            `timedelta`. The result of a slower query is not stored. Defaults to 10 seconds.
     """
 
-    def __init__(self, namespace: Namespace[V]) -> None:
+    def __init__(self, namespace: Namespace[V], *, lease: Duration = DEFAULT_LEASE_S) -> None:
         if not isinstance(namespace, Namespace):
             raise TypeError("PostgresCache needs a Namespace. For asyncio, use AsyncPostgresCache.")
-        super().__init__(namespace._keys)
+        super().__init__(namespace._keys, lease)
 
     def read(
         self,
@@ -240,10 +245,10 @@ class PostgresCache(_Protocol[V]):
 class AsyncPostgresCache(_Protocol[V]):
     """A `PostgresCache` for an `AsyncNamespace` and an `AsyncConnection`."""
 
-    def __init__(self, namespace: AsyncNamespace[V]) -> None:
+    def __init__(self, namespace: AsyncNamespace[V], *, lease: Duration = DEFAULT_LEASE_S) -> None:
         if not isinstance(namespace, AsyncNamespace):
             raise TypeError("AsyncPostgresCache needs an AsyncNamespace, such as namespace.aio.")
-        super().__init__(namespace)
+        super().__init__(namespace, lease)
 
     async def read(
         self,

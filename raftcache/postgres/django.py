@@ -15,7 +15,7 @@ from raftcache.client import InvalidRequest
 from raftcache.client.drivers import BLOCKING
 from raftcache.client.options import Duration
 from raftcache.django import Cache
-from raftcache.postgres.cache import PostgresCache
+from raftcache.postgres.cache import DEFAULT_LEASE_S, PostgresCache
 from raftcache.postgres.connections import Database, require_postgres
 
 V = TypeVar("V")
@@ -72,6 +72,7 @@ def read(
     *,
     tags: Iterable[str] = (),
     ttl: Duration | None = None,
+    lease: Duration = DEFAULT_LEASE_S,
     using: str = DEFAULT_DB_ALIAS,
     cache: str = DEFAULT_CACHE_ALIAS,
 ) -> V:
@@ -79,6 +80,7 @@ def read(
 
     Args:
         ttl: Seconds or a `timedelta`. Defaults to the cache's `TIMEOUT`.
+        lease: See `PostgresCache`.
         using: The entry of `DATABASES` that `load` queries.
         cache: An entry of `CACHES`.
 
@@ -94,7 +96,7 @@ def read(
     with contextlib.ExitStack() as stack:
         for alias in set(connections) - {using}:
             stack.enter_context(connections[alias].execute_wrapper(_reject_query))
-        values: PostgresCache[V] = PostgresCache(backend.namespace)
+        values: PostgresCache[V] = PostgresCache(backend.namespace, lease=lease)
         return values.read(database, name, load, tags=tag_names, ttl=ttl)
 
 

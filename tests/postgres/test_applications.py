@@ -37,7 +37,7 @@ assert other.execute(may_store).fetchone() == (True,)
 httpx.put(f"{KEY}?ttl=5m&recache_token={token}", content="2").raise_for_status()
 assert products.read(db, "price:7", None) == 2
 products.read(db, "page", lambda: "old", tags=["price:7"])
-assert httpx.delete(KEY).status_code == httpx.delete(f"{KEY}%00tag").status_code == 204
+assert httpx.delete(KEY).status_code == httpx.delete(f"{KEY}%1Ftag").status_code == 204
 assert products.read(db, "page", lambda: "new", tags=["price:7"]) == "new"
 """
 

@@ -212,7 +212,7 @@ async def test_invalidate_after_commit_is_rejected(row: Row, driver: str, autoco
         await writer.invalidate()
 
 
-@pytest.mark.parametrize("key", [["list"], 7, None, "reserved\0tag"], ids=ascii)
+@pytest.mark.parametrize("key", [["list"], 7, None, "reserved\x1ftag"], ids=ascii)
 async def test_invalid_key_prevents_commit(row: Row, key: object) -> None:
     writer = await row.session()
     await writer.update()
