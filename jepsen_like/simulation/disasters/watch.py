@@ -1,4 +1,4 @@
-"""A watch of the Python client during disaster scenarios."""
+"""Watches of the Python client during disaster scenarios. One starts at each node."""
 
 from __future__ import annotations
 
@@ -29,42 +29,42 @@ class DisasterWatcher:
         self._cluster, self._target = cluster, target
         self._random = cluster.scheduler.make_rng("disaster watcher")
         self._slots = SlotMap(cluster.groups)
-        self._versions: dict[bytes, int] = {}
-        """The keys written or reported since the last ``resync``, with their reported versions."""
+        self._versions: dict[str, dict[bytes, int]] = {node: {} for node in cluster.names}
+        """For each watch, the reported version of each key written since the last ``resync``."""
         self._stopped = False
 
     def start(self) -> None:
         self._target.spawn(self._write())
-        self._target.spawn(self._follow(), sends_requests=False)
+        for node, versions in self._versions.items():
+            self._target.spawn(self._follow(node, versions), sends_requests=False)
 
     def stop(self) -> None:
-        """Stop writing. The stream continues until the run ends."""
+        """Stop writing. The streams continue until the run ends."""
         self._stopped = True
 
     async def _write(self) -> None:
         keys = (f"{PREFIX}{number}" for number in count())
         while not self._stopped:
             key, node = next(keys), self._random.choice(self._cluster.names)
-            self._versions[key.encode()] = 0
+            for versions in self._versions.values():
+                versions[key.encode()] = 0
             with suppress(Rejected, OutcomeUnknown):
                 await self._target.http(node, "PUT", f"/v1/keys/{key}?timeout=500ms", b"v")
             await asyncio.sleep(WRITE_INTERVAL_S)
 
-    async def _follow(self) -> None:
-        nodes = self._random.sample(self._cluster.names, len(self._cluster.names))
-        async for event in self._target.python_client(nodes, self._target.process).watch(
-            prefix=PREFIX
-        ):
+    async def _follow(self, node: str, versions: dict[bytes, int]) -> None:
+        client = self._target.python_client((node, *self._cluster.names), self._target.process)
+        async for event in client.watch(prefix=PREFIX):
             self._cluster.counts["watch resyncs" if type(event) is Resync else "watch events"] += 1
             if isinstance(event, Resync):
-                self._versions = {}
+                versions.clear()
             else:
-                self._versions[event.key.encode()] = getattr(event, "version", 0)
+                versions[event.key.encode()] = getattr(event, "version", 0)
 
     def differences(self) -> dict[bytes, tuple[int, int]]:
         """Return the reported and the stored version of each key for which they differ."""
         differences = {}
-        for key, reported in self._versions.items():
+        for key, reported in (x for each in self._versions.values() for x in each.items()):
             for _, replica in self._cluster.replicas(self._slots.group_of(key)):
                 entry = replica.machine.cache.table.find(key)
                 if (stored := 0 if entry is None else entry.version) != reported:
