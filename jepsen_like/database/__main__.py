@@ -87,6 +87,7 @@ def main() -> int:
     add("--faults", nargs="+", choices=FAULTS, default=["kill"], help="faults of the cache leader")
     add("--rounds", type=int, default=2, help="minimum number of faults per strategy")
     add("--reads", type=int, default=0, help="minimum number of reads per strategy")
+    add("--reads-per-commit", type=int, default=100, help="minimum ratio of reads to commits")
     options = parser.parse_args()
     print("Starting PostgreSQL and 3 raftcache nodes ...", flush=True)
     with postgres() as database_url, Cluster(near_cache_prefixes=["near:"]) as cluster:
@@ -98,7 +99,10 @@ def main() -> int:
             f" on {PRODUCTS} rows.\nSome queries stall, and some writers roll back or are killed."
         )
         cache_urls = [node.http_url for node in cluster.nodes]
-        results = {each: Application(each, database_url, cache_urls) for each in options.strategies}
+        results = {
+            each: Application(each, database_url, cache_urls, options.reads_per_commit)
+            for each in options.strategies
+        }
         for strategy, application in results.items():
             print(f"\n{STRATEGIES[strategy]}", flush=True)
             measure(application, cluster, options)

@@ -29,8 +29,6 @@ WRITERS: Final = 2
 PRODUCTS: Final = 20
 PAGES: Final = 2
 TTL_S: Final = 300
-READS_PER_COMMIT: Final = 100
-"""Writers wait for this ratio, so that the hit ratio does not drop on a slow machine."""
 WRITE_INTERVAL_S: Final = 0.2
 READ_INTERVAL_S: Final = 0.002
 PRICES_PER_PAGE: Final = 20
@@ -108,8 +106,7 @@ class Worker:
     """One process of the application."""
 
     def __init__(self, db: Connection, shop: Shop, records: list[Record], number: int) -> None:
-        self._db, self._shop = db, shop
-        self._records, self._record = records, records[number]
+        self._db, self._shop, self._record = db, shop, records[number]
         self._published = [record.prices for record in records]
 
     def browse(self) -> None:
@@ -139,9 +136,6 @@ class Worker:
 
     def write(self) -> None:
         """Run a transaction, and possibly crash directly before or after its ``COMMIT``."""
-        time.sleep(WRITE_INTERVAL_S)
-        if sum(each.reads - each.commits * READS_PER_COMMIT for each in self._records) < 0:
-            return
         product, price = random.randrange(PRODUCTS), 0
         commits = random.random() >= ROLLBACK_RATE
 
@@ -171,9 +165,12 @@ class Worker:
 class Application:
     """The workers for one strategy: ``aside``, ``remote`` or ``near``."""
 
-    def __init__(self, strategy: str, database_url: str, cache_urls: list[str]) -> None:
+    def __init__(
+        self, strategy: str, database_url: str, cache_urls: list[str], reads_per_commit: int
+    ) -> None:
         self._strategy, self._database_url, self._cache_urls = strategy, database_url, cache_urls
         self._records = multiprocessing.RawArray(Record, READERS + WRITERS)
+        self._reads_per_commit = reads_per_commit
         self.stopped = False
 
     def total(self, counter: str) -> int:
@@ -211,10 +208,15 @@ class Application:
         namespace = client.namespace(f"{self._strategy}:", codec=json, ttl=TTL_S)
         shop = (CacheAsideShop if self._strategy == "aside" else Shop)(db, namespace)
         worker = Worker(db, shop, list(self._records), number)
-        step = worker.browse if number < READERS else worker.write
         try:
             while True:
-                step()
+                if number < READERS:
+                    worker.browse()
+                    continue
+                time.sleep(WRITE_INTERVAL_S)
+                # Without this limit, the hit ratio would drop on a slow machine.
+                if self.total("commits") * self._reads_per_commit <= self.total("reads"):
+                    worker.write()
         except raftcache.Error:
             if number < READERS and self._strategy != "aside":
                 raise  # the read should have used the database
