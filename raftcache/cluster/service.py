@@ -182,7 +182,10 @@ class Service(Protocol):
         finish: FinishCallback,
         caller: Caller | None = None,
     ) -> None:
-        """Apply ``op`` atomically, even across groups. ``finish`` receives one result."""
+        """Apply ``op`` atomically, even across groups. ``finish`` receives one result.
+
+        An ``Idempotent`` may contain only the operations of an HTTP batch.
+        """
         ...
 
     def sequence(

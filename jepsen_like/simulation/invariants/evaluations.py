@@ -203,9 +203,9 @@ class Evaluations:
                 return effects
 
         class RecordingClusterOverlay(Recorder, ClusterOverlay):
-            def parts(self, groups: Iterable[int] = ()) -> list[tuple[int, Effects]]:
+            def parts(self) -> list[tuple[int, Effects]]:
                 read = {key: x and (x.deadline, x.date) for key, x in self._stored.items()}
-                parts = super().parts(groups)
+                parts = super().parts()
                 if not any(_has_script(op) for op, _ in self.evaluated):
                     used = [part for _, part in parts if keys_of(part)]
                     whole = _CrossGroupEvaluation(

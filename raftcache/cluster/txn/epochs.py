@@ -25,7 +25,6 @@ from raftcache.cache.ops import (
     Call,
     Delete,
     Get,
-    Idempotent,
     Inspect,
     Move,
     Result,
@@ -84,7 +83,7 @@ class Member:
     @property
     def shares_evaluation(self) -> bool:
         """Whether the sequencer evaluates the transaction and may commit it with others."""
-        return self.evaluated and type(self.op) is not Idempotent and not self.may_wait
+        return self.evaluated and not self.may_wait
 
     def result(self, parts: tuple[Result, ...]) -> Result:
         """Return the result of the transaction, given the results of its ``parts`` in an epoch."""

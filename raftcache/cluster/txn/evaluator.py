@@ -64,12 +64,12 @@ def _has_undeclared_keys(op: Any) -> bool:
 
 def final_result(op: Any, result: Result) -> Result:
     """Convert the result of evaluating ``op`` to the form that its submitter receives."""
-    return packing.pack_result(result) if type(op) is Packed else without_versions(result)
+    return packing.pack_result(result) if type(op) is Packed else _without_versions(result)
 
 
-def without_versions(result: Result) -> Result:
+def _without_versions(result: Result) -> Result:
     """Clear the versions and fencing tokens, which are provisional in an evaluation."""
-    return replace(result, version=0, token=0, parts=tuple(map(without_versions, result.parts)))
+    return replace(result, version=0, token=0, parts=tuple(map(_without_versions, result.parts)))
 
 
 class CrossGroupEvaluator:
@@ -92,7 +92,7 @@ class CrossGroupEvaluator:
         Each operation is atomic.
 
         Args:
-            ops: ``Simple`` or ``Atomic`` operations, or a single ``Idempotent``.
+            ops: ``Simple`` or ``Atomic`` operations.
             finish: Receives the results of at least one operation. Their key versions are 0. The
                 remaining operations were not applied. If the first of several operations writes a
                 near-cacheable key, its result is ``LOCKED`` and it must be evaluated alone. If it

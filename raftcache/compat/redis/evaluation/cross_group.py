@@ -24,7 +24,6 @@ from raftcache.cache.command_batch import total_value_bytes
 from raftcache.cache.engine.fiber import Fiber, checkpoint, checkpointed, wait
 from raftcache.cache.engine.participant import all_keys
 from raftcache.cache.engine.registry import keys_used
-from raftcache.cache.engine.sessions import fingerprint
 from raftcache.cache.errors import TrialExpiredError
 from raftcache.cache.keyspace.store import Cache
 from raftcache.cache.keyspace.table import Table
@@ -56,12 +55,7 @@ from raftcache.cluster.txn.coordinator import (
     extra_time_s,
     votes_of,
 )
-from raftcache.cluster.txn.evaluator import (
-    CrossGroupEvaluator,
-    Renew,
-    final_result,
-    without_versions,
-)
+from raftcache.cluster.txn.evaluator import CrossGroupEvaluator, Renew, final_result
 from raftcache.cluster.txn.manifests import ForwardedRuns
 from raftcache.cluster.txn.slices import SLICE_BYTES, SLICE_KEYS
 from raftcache.compat.redis.evaluation.cross_group_overlay import (
@@ -165,9 +159,7 @@ class _Evaluation:
         self.claim.on_trial = len(ops) > 1
         self._owner, self._transactions = owner, owner.transactions
         self._runtime, self._deadline = owner.transactions.runtime, deadline
-        first = ops[0]
-        self._idempotent = first if type(first) is Idempotent else None
-        self._ops: Sequence[Any] = ops if self._idempotent is None else (first.op,)
+        self._ops = ops
         self._near_prefixes = owner.near_prefixes if len(ops) > 1 else ()
         """Near cache prefixes, which operations that are evaluated together must not write.
 
@@ -184,6 +176,7 @@ class _Evaluation:
 
     def run(self) -> Sequence[Result]:
         """Evaluate and commit leading operations, retrying conflicts until the deadline."""
+        assert Idempotent not in map(type, self._ops), "the effects would omit the session"
         self._ops = [self._unpack(op) if type(op) is Packed else op for op in self._ops]
         locking = buggify("cross-group evaluation locks its keys at once")
         while self._runtime.now() < self._deadline:
@@ -288,7 +281,6 @@ class _Evaluation:
 
     def _attempt(self, reader: KeyReader) -> Sequence[Result] | None:
         """Evaluate and commit the operations once. Return their results, or None to retry."""
-        home = [] if self._idempotent is None else [reader.group_of(self._idempotent_key())]
         with self._renewing(reader):
             reader.prefetch(self._keys)
             try:
@@ -300,14 +292,14 @@ class _Evaluation:
                 return [error.result]
             except TrialExpiredError:
                 return [POSTPONED]
-            parts = overlay.parts(home)
-        if not home and not any(part.changes or part.missed for _, part in parts):
+            parts = overlay.parts()
+        if not any(part.changes or part.missed for _, part in parts):
             locked = set() if self._lock is None else self._lock.keys
             if locked.issuperset(self._keys):
                 return results
             if self._lock is None and len(self._keys) <= SLICE_KEYS:
                 return results if self._validate(parts) else None
-        return self._commit(parts, results, home)
+        return self._commit(parts, results)
 
     def _evaluate(self, reader: KeyReader) -> tuple[ClusterOverlay, Sequence[Result]]:
         """Evaluate leading operations on a new overlay, and drop the rest from ``_ops``.
@@ -347,11 +339,6 @@ class _Evaluation:
         self._evaluation_s = self._runtime.now() - started
         return overlay, results
 
-    def _idempotent_key(self) -> bytes:
-        """Return the key whose group stores the idempotency session."""
-        op = self._ops[0]
-        return op.key or b""
-
     def _validate(self, parts: Sequence[tuple[int, Effects]]) -> bool:
         """Return whether the keys that the evaluation has read are unchanged. Nothing is logged."""
         read = Atomic((), watched=tuple(each for _, part in parts for each in part.reads))
@@ -361,12 +348,9 @@ class _Evaluation:
         return results[0].status is Status.OK
 
     def _commit(
-        self, parts: Sequence[tuple[int, Effects]], results: Sequence[Result], home: list[int]
+        self, parts: Sequence[tuple[int, Effects]], results: Sequence[Result]
     ) -> Sequence[Result] | None:
-        """Commit ``parts``, or return None on a conflict. ``home`` is any session's group."""
-        # The group of the session may report the evaluation's own failure instead of voting yes.
-        # That vote must come last, because the failure is valid only if all others are yes.
-        parts = sorted(parts, key=lambda each: each[0] in home)
+        """Commit ``parts``, or return None on a conflict."""
         transactions, groups = self._transactions, [group for group, _ in parts]
         size = max((size_of(part) for _, part in checkpointed(parts)), default=0)
         if extra_s := extra_time_s(groups, size, len(self._keys)):
@@ -385,11 +369,6 @@ class _Evaluation:
                 parts, votes_of(txn, voters), strict=True
             )
         ]
-        if (op := self._idempotent) is not None:
-            index = groups.index(home[0]) if results[0].status is Status.OK else -1
-            evaluated = without_versions(results[0]), fingerprint(op.op)
-            prepare = replace(requests[index][1], session=(op.session, op.seq), evaluated=evaluated)
-            requests[index] = home[0], prepare
         # The voting deadlines are fixed, so the deadline of an attempt is not extensible.
         deadline = min(float(self._deadline), self._runtime.now() + coordinator.ATTEMPT_TIMEOUT_S)
         forwarded = self._forwarded
@@ -410,9 +389,6 @@ class _Evaluation:
     def _rejection(self, votes: Sequence[Result]) -> Sequence[Result] | None:
         """Return the results of an aborted transaction, or None if it should be retried."""
         statuses = {vote.status for vote in votes}
-        for vote in votes:
-            if vote.status is Status.CREATED:  # an earlier attempt of the session has committed
-                return [replace(vote, status=Status.OK)]
         if DECLINED in votes:
             return [DECLINED]
         reason = next((vote for vote in votes if vote.status not in _TRANSIENT), None)

@@ -14,7 +14,7 @@ al., "Calvin", SIGMOD 2012).
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any, Final
 
 from msgspec.structs import replace
@@ -319,10 +319,10 @@ class ClusterOverlay(Overlay):
         # may convert the same Unix time differently.
         return change if not new.date or new.date in self._dates else replace(change, ttl_ms=0)
 
-    def parts(self, groups: Iterable[int] = ()) -> list[tuple[int, Effects]]:
-        """Split the effects into slices, in group order. Each of ``groups`` gets at least one."""
+    def parts(self) -> list[tuple[int, Effects]]:
+        """Split the effects into slices, in group order."""
         whole, group_of = self.effects(list_reads=True), self._reader.group_of
-        parts: dict[int, list[_Part]] = {group: [_Part()] for group in groups}
+        parts: dict[int, list[_Part]] = {}
         part_of: dict[bytes, _Part] = {}
 
         def assign(key: bytes, size: int, first: bool = False) -> _Part:

@@ -11,13 +11,10 @@ import pytest
 from raftcache.cache.engine import staging
 from raftcache.cache.ops import (
     Atomic,
-    Condition,
     Delete,
     Eval,
     Get,
-    Idempotent,
     Incr,
-    Match,
     Move,
     ReadUnchanged,
     Result,
@@ -156,14 +153,6 @@ def test_cross_group_scripts_of_a_pipeline_share_one_commit() -> None:
     assert entries(stage, 1) - before < 10
 
 
-def test_cross_group_retry_in_same_session_returns_first_result(stage: Stage) -> None:
-    one, two = stage.key_of(0), stage.key_of(1)
-    stage.set(one, b"1")
-    op = Idempotent(b"session", 0, Atomic((Move(one, two), Incr(two))))
-    assert [run_transaction(stage, op, via).parts[1].number for via in ("n1", "n2")] == [2, 2]
-    assert stage.read(two).value == b"2"
-
-
 def test_cross_group_effects_are_split_into_several_votes(
     stage: Stage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -212,19 +201,6 @@ def test_cross_group_script_with_staged_effects_is_not_starved_by_writes(
     increment()
     result = run_transaction(stage, Atomic((Eval(hot, b"", args=(hot, copy)),)))
     assert result.status is Status.OK and stage.read(copy).value == result.parts[0].value
-
-
-def test_cross_group_failure_in_a_session_is_not_delivered_unvalidated() -> None:
-    def script(op: Eval, overlay: Overlay) -> Result:
-        overlay.evaluate(Get(other))
-        stage.node().router.leaders.no_leader_expected = lambda group: group == 1  # type: ignore[method-assign]
-        return Result(Status.OK)
-
-    stage = with_script(script)
-    home, other = stage.key_of(0), stage.key_of(1)
-    fails = Set(home, b"", condition=Condition(Match.EXISTS))
-    op = Idempotent(b"session", 0, Atomic((Eval(home, b""), fails)))
-    assert run_transaction(stage, op).status is Status.UNAVAILABLE
 
 
 def test_long_cross_group_script_extends_the_timeouts_of_its_commit() -> None:
