@@ -17,6 +17,7 @@ from raftcache import OutOfMemory, Unavailable, Uncached
 from raftcache.client.caching import MAX_WAITS
 from raftcache.client.dispatcher import Dispatcher
 from raftcache.testing.cluster import Cluster
+from tests.support.clients.interruptions import signal_handler
 from tests.support.waiting import WAIT_TIMEOUT_S, wait_until
 
 pytestmark = pytest.mark.integration
@@ -136,12 +137,8 @@ def test_failed_refresh_returns_value_only_while_it_exists(keys: Any, caplog: An
 
 def test_refresh_does_not_hide_exception_of_signal_handler(keys: Any) -> None:
     keys.set("k", "old", ttl=100)
-    previous = signal.signal(signal.SIGUSR1, lambda *_: 1 / 0)
-    try:
-        with pytest.raises(ZeroDivisionError):
-            keys.get_or_compute("k", lambda: signal.raise_signal(signal.SIGUSR1), refresh=LONG)
-    finally:
-        signal.signal(signal.SIGUSR1, previous)
+    with signal_handler(signal.SIGUSR1, lambda *_: 1 / 0), pytest.raises(ZeroDivisionError):
+        keys.get_or_compute("k", lambda: signal.raise_signal(signal.SIGUSR1), refresh=LONG)
 
 
 def test_slow_function_is_limited_by_lease_and_not_by_refresh(keys: Any, caplog: Any) -> None:

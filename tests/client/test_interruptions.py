@@ -17,14 +17,16 @@ from raftcache.client.asyncio_driver import AsyncioDriver
 from raftcache.client.credentials import Credentials
 from raftcache.testing.cluster import Cluster
 from tests.support.cli.stub import StubFactory
-from tests.support.clients.interruptions import Interruptions, TimeLimitError, time_limit
+from tests.support.clients.interruptions import (
+    Interruptions,
+    TimeLimitError,
+    signal_handler,
+    time_limit,
+)
 from tests.support.waiting import WAIT_TIMEOUT_S, wait_until
 
-pytestmark = [
-    pytest.mark.integration,
-    # An exception in a finalizer cannot propagate.
-    pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning"),
-]
+# An exception in a finalizer cannot propagate.
+pytestmark = pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
 
 
 @pytest.fixture
@@ -33,6 +35,7 @@ def client(shared: Cluster) -> Iterator[raftcache.Client]:
         yield connected
 
 
+@pytest.mark.nightly
 def test_watch_delivers_each_event_once_after_any_interruption(client: raftcache.Client) -> None:
     with client.watch("interrupted:watch") as watch:
         next(watch)
@@ -46,6 +49,7 @@ def test_watch_delivers_each_event_once_after_any_interruption(client: raftcache
             assert [event.version for event in events] == versions
 
 
+@pytest.mark.integration
 async def test_watch_progresses_if_every_wait_is_canceled(client: raftcache.Client) -> None:
     async with client.aio.watch("interrupted:poll") as watch, asyncio.timeout(WAIT_TIMEOUT_S):
         await anext(watch)
@@ -58,6 +62,7 @@ async def test_watch_progresses_if_every_wait_is_canceled(client: raftcache.Clie
         assert event == ("interrupted:poll", version)
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("action", ["raise", "read", "close"])
 def test_near_listener_survives_interruption_at_any_line(shared: Cluster, action: str) -> None:
     def read() -> bool:
@@ -79,6 +84,7 @@ def test_near_listener_survives_interruption_at_any_line(shared: Cluster, action
         assert not copies
 
 
+@pytest.mark.nightly
 def test_transaction_is_atomic_after_any_interruption(client: raftcache.Client) -> None:
     keys = client.namespace("{interrupted}")
 
@@ -93,6 +99,7 @@ def test_transaction_is_atomic_after_any_interruption(client: raftcache.Client) 
         assert keys.get("a") == keys.get("b")
 
 
+@pytest.mark.integration
 def test_transaction_with_conflict_propagates_time_limit(client: raftcache.Client) -> None:
     @client.transaction
     def conflict(tx: Any) -> None:
@@ -100,14 +107,11 @@ def test_transaction_with_conflict_propagates_time_limit(client: raftcache.Clien
             client.incr("interrupted:a")
             signal.raise_signal(signal.SIGUSR2)
 
-    previous = signal.signal(signal.SIGUSR2, lambda *_: time_limit())
-    try:
-        with pytest.raises(TimeLimitError):
-            conflict()
-    finally:
-        signal.signal(signal.SIGUSR2, previous)
+    with signal_handler(signal.SIGUSR2, lambda *_: time_limit()), pytest.raises(TimeLimitError):
+        conflict()
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("kind", ["method", "object", "partial"])
 def test_timeout_error_of_any_callable_ends_reload_of_credentials(
     kind: str, dead_url: str, monkeypatch: pytest.MonkeyPatch
@@ -119,21 +123,17 @@ def test_timeout_error_of_any_callable_ends_reload_of_credentials(
     handlers = {"method": Limit().__call__, "object": Limit(), "partial": partial(Limit(), 1)}
     client = raftcache.Client(dead_url)
     monkeypatch.setattr(Credentials, "_load", lambda _: signal.raise_signal(signal.SIGUSR2))
-    previous = signal.signal(signal.SIGUSR2, handlers[kind])
-    try:
-        with pytest.raises(TimeoutError):
-            client.get("k")
-    finally:
-        signal.signal(signal.SIGUSR2, previous)
+    with signal_handler(signal.SIGUSR2, handlers[kind]), pytest.raises(TimeoutError):
+        client.get("k")
 
 
+@pytest.mark.integration
 def test_timeout_error_of_signal_handler_is_not_retried(client: raftcache.Client) -> None:
     def handler(*_: object) -> None:
         raised.append(TimeoutError())
         raise raised[-1]
 
-    previous = signal.signal(signal.SIGUSR2, handler)
-    try:
+    with signal_handler(signal.SIGUSR2, handler):
         for _ in (interruptions := Interruptions("client/tls.py")):
             raised: list[TimeoutError] = []
             try:
@@ -143,10 +143,9 @@ def test_timeout_error_of_signal_handler_is_not_retried(client: raftcache.Client
             except TimeoutError as error:
                 raised.remove(error)
             assert not raised
-    finally:
-        signal.signal(signal.SIGUSR2, previous)
 
 
+@pytest.mark.integration
 async def test_request_slot_survives_any_interruption(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("raftcache.client.asyncio_driver.RECHECK_INTERVAL_S", 0.01)
     driver, running = AsyncioDriver(1), set()
@@ -164,6 +163,7 @@ async def test_request_slot_survives_any_interruption(monkeypatch: pytest.Monkey
             await asyncio.gather(request(), request(), request())
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("status", [400, 502])
 def test_failed_upgrade_is_logged_once(
     stub: StubFactory, caplog: pytest.LogCaptureFixture, monkeypatch: Any, status: int
@@ -178,6 +178,7 @@ def test_failed_upgrade_is_logged_once(
     assert f"status {status}. A proxy" in message
 
 
+@pytest.mark.integration
 async def test_disconnected_watch_is_logged_once(
     stub: StubFactory, caplog: pytest.LogCaptureFixture
 ) -> None:

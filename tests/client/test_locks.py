@@ -24,6 +24,7 @@ from raftcache.client.connection import AttemptError, Response
 from raftcache.client.dispatcher import Dispatcher
 from raftcache.client.request import Request
 from raftcache.testing.cluster import Cluster
+from tests.support.clients.interruptions import signal_handler
 from tests.support.waiting import WAIT_TIMEOUT_S, wait_until
 
 pytestmark = pytest.mark.integration
@@ -281,13 +282,10 @@ def test_lock_in_signal_handler_overtakes_interrupted_waiter(
 
     blocker, lock, tokens = keys.lock("l"), keys.lock("l"), []
     blocker.acquire()
-    previous = signal.signal(signal.SIGUSR1, handle)
-    try:
+    with signal_handler(signal.SIGUSR1, handle):
         threading.Thread(target=signal_waiter).start()
         with lock:
             assert lock.token > tokens[0]
-    finally:
-        signal.signal(signal.SIGUSR1, previous)
 
 
 async def test_lock_waiters_send_few_requests(keys: Any, sent: list[Request]) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import opcode
+import signal
 import sys
 from collections.abc import Callable, Iterator
 from types import FrameType
@@ -16,6 +17,15 @@ class TimeLimitError(Exception):
 
 def time_limit() -> None:
     raise TimeLimitError
+
+
+@contextlib.contextmanager
+def signal_handler(number: int, handler: Callable[..., object]) -> Iterator[None]:
+    previous = signal.signal(number, handler)
+    try:
+        yield
+    finally:
+        signal.signal(number, previous)
 
 
 class Interruptions:
