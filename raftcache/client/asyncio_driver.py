@@ -36,9 +36,6 @@ class AsyncioDriver(System):
         self._tasks: set[asyncio.Task[None]] = set()
         self._waiting_threads = ThreadPoolExecutor(MAX_WAITING_THREADS, "raftcache")
 
-    async def wait_for_socket(self, descriptor: int, write: bool, timeout: float) -> None:
-        await self.wait_for_sockets([(descriptor, write)], timeout)
-
     async def wait_for_sockets(self, sockets: Sequence[tuple[int, bool]], timeout: float) -> bool:
         loop = asyncio.get_running_loop()
         ready: asyncio.Future[bool] = loop.create_future()

@@ -30,6 +30,7 @@ from raftcache.client.errors import (
     OutOfMemory,
     TooLarge,
     Unavailable,
+    log_warning,
 )
 from raftcache.client.operations import Entry, Key, Operations, entry_of, key_target
 from raftcache.client.options import Duration, milliseconds
@@ -191,7 +192,7 @@ class Recaching:
             with contextlib.suppress(Error):
                 # The old value may have been invalidated or have expired since it was read.
                 if entry := await keys._read(name):
-                    _warn("refresh failed: key=%r", name, exc_info=error)
+                    log_warning("refresh failed: key=%r", name, exc_info=error)
                     return keys._decode(entry.value)
             raise
         await self._store(claim, name, data)
@@ -204,9 +205,9 @@ class Recaching:
             await keys._send(Request(Retry.WITH_KEY, b"PUT", key_target(name, query), body=data))
         except Conflict:
             if keys._driver.monotonic() >= claim.until:
-                _warn("result not stored: the function took longer than its lease: key=%r", name)
+                log_warning("result not stored: function took longer than its lease: key=%r", name)
         except (OutOfMemory, TooLarge) as error:
-            _warn("result not stored: key=%r error=%s", name, error)
+            log_warning("result not stored: key=%r error=%s", name, error)
             await self._abandon(claim, name)
         except (Unavailable, OutcomeUnknown):
             return  # ``get`` releases the lease without delaying the caller
@@ -247,12 +248,6 @@ def _pending_of(response: Response) -> int | None:
     """Return the token of the lease that prevented a grant, or 0 if a write prevented it."""
     token = response.headers.get(b"raftcache-recache-pending")
     return None if token is None else int(token)
-
-
-def _warn(message: str, *arguments: object, exc_info: Exception | None = None) -> None:
-    import logging
-
-    logging.getLogger("raftcache.client").warning(message, *arguments, exc_info=exc_info)
 
 
 class CachedFunction(Generic[P, R]):

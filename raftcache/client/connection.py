@@ -250,7 +250,7 @@ class Connection:
     async def _wait(self, driver: Driver, write: bool, deadline: float) -> None:
         if (remaining := deadline - driver.monotonic()) <= 0:
             raise TimeoutError("timed out")
-        await driver.wait_for_socket(self.socket.fileno(), write, remaining)
+        await driver.wait_for_sockets([(self.socket.fileno(), write)], remaining)
 
     def is_stale(self) -> bool:
         """Return whether the peer has closed this idle connection or sent unexpected data."""
@@ -282,7 +282,7 @@ class Connection:
         events, parser = self._events, self._parser
         if not self.unread and (remaining := deadline - driver.monotonic()) > 0:
             # Waiting first saves a read that would block.
-            await driver.wait_for_socket(self.socket.fileno(), False, remaining)
+            await driver.wait_for_sockets([(self.socket.fileno(), False)], remaining)
         while len(events) < 2:
             if not self._read():
                 await self._wait(driver, False, deadline)

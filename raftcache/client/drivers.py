@@ -68,11 +68,11 @@ class Driver(Protocol):
 
     def socket(self, family: int) -> socket.socket: ...
 
-    async def wait_for_socket(self, descriptor: int, write: bool, timeout: float) -> None:
-        """Wait until a socket is readable (or writable, if ``write`` is set). May return early."""
-
     async def wait_for_sockets(self, sockets: Sequence[tuple[int, bool]], timeout: float) -> bool:
-        """Like ``wait_for_socket``, but for any of several sockets. Return whether one is ready."""
+        """Wait for any of the (descriptor, write) pairs, and return whether one is ready.
+
+        May return early.
+        """
 
     async def sleep(self, seconds: float) -> None: ...
 
@@ -181,9 +181,6 @@ class _ThreadEvent:
 
 class BlockingDriver(System):
     """The I/O driver of ``Client``, which blocks the calling thread."""
-
-    async def wait_for_socket(self, descriptor: int, write: bool, timeout: float) -> None:
-        await self.wait_for_sockets([(descriptor, write)], timeout)
 
     async def wait_for_sockets(self, sockets: Sequence[tuple[int, bool]], timeout: float) -> bool:
         return block_until_ready(sockets, timeout)

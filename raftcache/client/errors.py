@@ -130,10 +130,10 @@ _BY_STATUS: Mapping[int, type[Error]] = {
 }
 
 
-def log_warning(message: str, *arguments: object) -> None:
+def log_warning(message: str, *arguments: object, exc_info: Exception | None = None) -> None:
     import logging  # slow to import
 
-    logging.getLogger("raftcache.client").warning(message, *arguments)
+    logging.getLogger("raftcache.client").warning(message, *arguments, exc_info=exc_info)
 
 
 def error_for(status: int, problem: str, message: str, version: int = 0) -> Error:

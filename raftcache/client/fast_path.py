@@ -49,7 +49,7 @@ async def attempt_with(driver: Driver, dispatcher: Dispatcher, request: Request)
     try:
         if (connection := _send(dispatcher, request)) is None:
             return None
-        await driver.wait_for_socket(connection.socket.fileno(), False, dispatcher.patience)
+        await driver.wait_for_sockets([(connection.socket.fileno(), False)], dispatcher.patience)
         return _receive(dispatcher, request, connection)
     finally:
         release()

@@ -211,7 +211,7 @@ class NearListener:
             while (remaining := deadline - monotonic()) > 0 and not any(
                 isinstance(x, events.CloseConnection) for x in self._receive(connection, protocol)
             ):
-                run(BACKGROUND.wait_for_socket(connection.socket.fileno(), False, remaining))
+                run(BACKGROUND.wait_for_sockets([(connection.socket.fileno(), False)], remaining))
 
     def _receive(self, connection: Connection, protocol: WSConnection) -> Iterator[events.Event]:
         """Return the events in the data that has arrived, without waiting."""

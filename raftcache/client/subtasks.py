@@ -62,8 +62,8 @@ class _SuspendingDriver:
     def __init__(self, driver: Driver) -> None:
         self._driver, self.monotonic, self.socket = driver, driver.monotonic, driver.socket
 
-    async def wait_for_socket(self, descriptor: int, write: bool, timeout: float) -> None:
-        await _suspend((descriptor, write))
+    async def wait_for_sockets(self, sockets: Iterable[tuple[int, bool]], timeout: float) -> None:
+        await _suspend(*sockets)
 
     async def resolve(self, host: str, port: int, timeout: float) -> list[Any]:
         """Resolve a name in the background, because a DNS server can be silent too."""

@@ -113,7 +113,7 @@ class _WatchBase:
             # An interrupted wait keeps the connection, so a caller can poll with short timeouts.
             self._connection = connection
             if not data:
-                await driver.wait_for_socket(connection.socket.fileno(), False, remaining)
+                await driver.wait_for_sockets([(connection.socket.fileno(), False)], remaining)
         self._connection = None
         return False
 
