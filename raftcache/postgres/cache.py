@@ -18,12 +18,10 @@ stored under a name that depends on their generations, and its key counts as one
 from __future__ import annotations
 
 import contextlib
-import functools
 import hashlib
-import os
 import zlib
 from collections.abc import Awaitable, Callable, Iterable
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final, Generic, TypeVar, cast
 
 from raftcache.client import (
     AsyncNamespace,
@@ -48,6 +46,8 @@ A collision only prevents a result from being stored.
 """
 TAG_SUFFIX: Final = b"\x1ftag"
 """Follows a key in the name of its generation. nginx would reject NUL as the separator."""
+TAG_TTL_S: Final = 86_400
+"""The results that share a tag can have different TTLs, and all become unreachable with it."""
 DEFAULT_LEASE_S: Final = 10
 
 # A session's own lock does not fail its test, so the transaction ID must mark it as a writer.
@@ -111,7 +111,7 @@ class _Protocol(Generic[V]):
         except Error as error:
             raise InvalidationFailed(
                 f"Cannot invalidate the cache ({type(error).__name__}), so the database transaction"
-                f" was aborted. Roll it back and retry it. The cache reported: {error}"
+                f" was aborted. Roll it back. The cache reported: {error}"
             ) from error
 
     async def _read(
@@ -131,53 +131,64 @@ class _Protocol(Generic[V]):
 
         stored_as = name
         if tag_names:
-            generations = await self._generations(database, sorted({name, *tag_names}), ttl)
-            if generations is None:
+            ttls = dict.fromkeys(tag_names, TAG_TTL_S) | {name: ttl}
+            if (generations := await self._generations(database, ttls)) is None:
                 return self._values._decode(await query())
             stored_as += TAG_SUFFIX + hashlib.sha256(generations).hexdigest()[:32].encode()
-        fill = functools.partial(_fill, database, name, query)
-        data = await self._get_or_fill(stored_as, fill, ttl)
+        data = await self._get_or_fill(database, stored_as, query, ttl)
         return self._values._decode(await query() if data is None else data)
 
     async def _generations(
-        self, database: Database, names: list[bytes], ttl: Duration | None
+        self, database: Database, ttls: dict[bytes, Duration | None]
     ) -> bytes | None:
         """Return the concatenated generations of tags, or None if one of them cannot be stored."""
         try:
-            found = await self._raw.get_many(name + TAG_SUFFIX for name in names)
+            found = await self._raw.get_many(name + TAG_SUFFIX for name in ttls)
         except Unavailable:
             return None
+
+        async def generate() -> bytes:
+            return self._driver.urandom(16)
+
         generations = b""
-        for name in names:
-            tag, fill = name + TAG_SUFFIX, functools.partial(_new_generation, database, name)
-            if not (generation := found.get(tag) or await self._get_or_fill(tag, fill, ttl)):
+        for name, ttl in sorted(ttls.items()):
+            tag = name + TAG_SUFFIX
+            generation = found.get(tag) or await self._get_or_fill(database, tag, generate, ttl)
+            if generation is None:
                 return None
             generations += generation
         return generations
 
-    def _get_or_fill(
-        self, name: bytes, fill: Callable[[], Any], ttl: Duration | None
-    ) -> Awaitable[bytes | None]:
-        return self._raw.get_or_compute(
+    async def _get_or_fill(
+        self,
+        database: Database,
+        name: bytes,
+        query: Callable[[], Awaitable[bytes]],
+        ttl: Duration | None,
+    ) -> bytes | None:
+        """Return the stored or queried value, or None if the caller must query without storing."""
+        may_store = MAY_STORE.format(lock=_lock_of(name.partition(TAG_SUFFIX)[0]))
+
+        async def fill() -> object:
+            if not await database.scalar(may_store):
+                return Uncached(None)  # release the lease, so that no reader waits for the query
+            data = await query()
+            if database.in_transaction() and await database.scalar(TRANSACTION_ID) is not None:
+                return Uncached(data)  # the query itself has written
+            return data
+
+        # A writer must not wait for a lease, whose holder may be waiting for the writer's locks.
+        if database.in_transaction():
+            try:
+                value = await self._raw.get(name)
+            except Unavailable:
+                return None
+            if value is not None or not await database.scalar(may_store):
+                return value
+        value = await self._raw.get_or_compute(
             name, lambda: self._driver.expose(fill()), ttl=ttl, lease=self._lease
         )
-
-
-async def _may_store(database: Database, name: bytes) -> bool:
-    return bool(await database.scalar(MAY_STORE.format(lock=_lock_of(name))))
-
-
-async def _new_generation(database: Database, name: bytes) -> object:
-    return os.urandom(16).hex() if await _may_store(database, name) else Uncached(None)
-
-
-async def _fill(database: Database, name: bytes, query: Callable[[], Awaitable[bytes]]) -> object:
-    if not await _may_store(database, name):
-        return Uncached(None)  # release the lease before the query, so that no reader waits for it
-    data = await query()
-    if database.in_transaction() and await database.scalar(TRANSACTION_ID) is not None:
-        return Uncached(data)  # the query itself has written
-    return data
+        return cast(bytes | None, value)
 
 
 class PostgresCache(_Protocol[V]):
@@ -214,7 +225,7 @@ class PostgresCache(_Protocol[V]):
 
         Args:
             connection: A `Connection` of psycopg 3 or SQLAlchemy 2.
-            load: Must query `connection`, and must not reuse the results of earlier queries.
+            load: Must query `connection`, and must neither reuse earlier results nor roll back.
             tags: Further keys whose invalidation invalidates this result.
             ttl: Seconds or a `timedelta`. Defaults to the namespace's TTL.
 

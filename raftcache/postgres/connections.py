@@ -66,6 +66,7 @@ def adapt(connection: Any, class_name: str, driver: Driver) -> Database:
             return adapter(connection, driver)
     raise TypeError(
         f"Expected psycopg's or SQLAlchemy's {class_name} to PostgreSQL,"
-        f" not {kind.__module__}.{kind.__name__}. For a Session, pass session.connection()."
-        " For Django, use raftcache.postgres.django."
+        f" not {kind.__module__}.{kind.__name__}. For Django, use raftcache.postgres.django. For a"
+        " Session, pass session.connection(), but never use the session in load: its objects can"
+        " be outdated or uncommitted."
     )

@@ -6,6 +6,7 @@ import contextlib
 from collections.abc import Callable, Iterable
 from typing import Any, Final, TypeVar
 
+from django.apps import apps
 from django.core.cache import DEFAULT_CACHE_ALIAS, caches
 from django.core.exceptions import ImproperlyConfigured
 from django.db import DEFAULT_DB_ALIAS, IntegrityError, connections, models, router, transaction
@@ -46,11 +47,15 @@ def _backend(alias: str) -> Cache:
     return backend
 
 
-def _full_keys(backend: Cache, keys: Iterable[str]) -> Iterable[str]:
+def _full_keys(backend: Cache, using: str, keys: Iterable[str]) -> Iterable[str]:
+    # Only test databases get their own keys: a pooler can give one database several names.
+    settings = connections[using].settings_dict
+    is_test = str(settings["NAME"]).startswith(settings["TEST"]["NAME"] or "test_")
+    version = settings["NAME"] if is_test else KEY_VERSION
     for key in keys:
         if not isinstance(key, str):  # make_key would accept a list, and match nothing
             raise TypeError(f"A key must be str, not {type(key).__name__}.")
-        yield backend.make_key(key, version=KEY_VERSION)
+        yield backend.make_key(key, version=version)
 
 
 def _collection(keys: Iterable[str]) -> Iterable[str]:
@@ -90,7 +95,7 @@ def read(
         TypeError: The database is not PostgreSQL.
     """
     backend, database = _backend(cache), _Django(using)
-    name, *tag_names = _full_keys(backend, [key, *_collection(tags)])
+    name, *tag_names = _full_keys(backend, using, [key, *_collection(tags)])
     if ttl is None and not (ttl := backend.get_backend_timeout()):
         return load()  # a TIMEOUT of 0 disables the cache
     with contextlib.ExitStack() as stack:
@@ -109,7 +114,8 @@ def invalidate(*keys: str, using: str = DEFAULT_DB_ALIAS, cache: str = DEFAULT_C
     """
     with transaction.mark_for_rollback_on_error(using):
         backend = _backend(cache)
-        PostgresCache(backend.namespace).invalidate(_Django(using), *_full_keys(backend, keys))
+        names = _full_keys(backend, using, keys)
+        PostgresCache(backend.namespace).invalidate(_Django(using), *names)
 
 
 class CachedModel(models.Model):  # type: ignore[misc]
@@ -149,11 +155,23 @@ class CachedModel(models.Model):  # type: ignore[misc]
 
 def _stored_keys(instance: CachedModel, using: str) -> set[str] | None:
     """Lock the row and return its keys, or None if it is missing. The instance may be outdated."""
-    if instance.pk is None or isinstance(instance.pk, models.Expression):
-        return None
-    rows = type(instance)._base_manager.using(using).select_related(None).order_by()
-    for row in rows.select_for_update(no_key=True).filter(pk=instance.pk):
-        return {*_collection(row.cache_keys())}
+    rows = []
+    for model in apps.get_models():  # parents, children and proxies can have their own keys
+        if issubclass(model, CachedModel) and (lookup := _shared_key(instance, model)):
+            query = model._base_manager.using(using).select_related(None).order_by()
+            rows += query.select_for_update(no_key=True).filter(**lookup)
+    return {key for row in rows for key in _collection(row.cache_keys())} if rows else None
+
+
+def _shared_key(instance: CachedModel, model: type[CachedModel]) -> dict[str, Any] | None:
+    """Return the primary key of the instance in a table that ``model`` also uses."""
+    for table in type(instance), *instance._meta.get_parent_list():
+        if issubclass(model, table):
+            value = getattr(instance, table._meta.pk.attname)
+            if value is None and (link := instance._meta.get_ancestor_link(table)):
+                value = getattr(instance, link.attname)
+            if value is not None and not isinstance(value, models.Expression):
+                return {table._meta.pk.name: value}
     return None
 
 

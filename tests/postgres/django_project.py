@@ -57,10 +57,16 @@ Product = guide.Product
 class Book(Product):
     pages = models.IntegerField(default=1)
 
+    def cache_keys(self):
+        return ["books"]
+
 
 class Offer(Product):
     class Meta:
         proxy = True
+
+    def cache_keys(self):
+        return ["offers"]
 
 
 class Review(CachedModel):
@@ -116,6 +122,7 @@ CHANGES = {
     "deferred": (lambda _: set_price(Product.objects.only("price").get()), [5]),
     "proxy": (lambda _: set_price(Offer.objects.get()), [5]),
     "child": (lambda _: set_price(Book.objects.get()), [5]),
+    "child by ID": (lambda x: Book(id=x.pk, category="coffee", price=5).save(), []),
     "fixture": (load_fixture, [5]),
     "create": (lambda _: Product.objects.create(category="tea", price=5), [5, 10]),
     "asave": (lambda _: async_to_sync(Product(category="tea", price=5).asave)(), [5, 10]),
@@ -137,6 +144,27 @@ def test_outdated_instance_invalidates_stored_keys(product):
     assert prices("coffee") == [10]
     set_price(product, update_fields=["price"])
     assert prices("coffee") == [5]
+
+
+@pytest.mark.parametrize("change", [set_price, Product.delete])
+@pytest.mark.parametrize("key", ["books", "offers"])
+def test_parent_invalidates_keys_of_subclasses(product, change, key):
+    read(key, lambda: "old")
+    change(product)
+    assert read(key, lambda: "new") == "new"
+
+
+def test_new_child_invalidates_old_keys_of_parent():
+    parent = Product.objects.create(category="coffee", price=1)
+    assert prices("coffee") == [1]
+    Book(product_ptr=parent, category="tea", price=1).save()
+    assert prices("coffee") == []
+
+
+def test_test_database_has_own_keys(monkeypatch):
+    read("key", lambda: "production")
+    monkeypatch.setitem(connection.settings_dict, "NAME", "test_shop")
+    assert read("key", lambda: "test") == "test"
 
 
 def test_cascade_invalidates(product):

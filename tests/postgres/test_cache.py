@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 import itertools
 import sqlite3
 
@@ -13,9 +14,9 @@ import sqlalchemy
 from sqlalchemy import orm
 
 import raftcache
-from raftcache.client.caching import DEFAULT_LEASE_MS
 from raftcache.client.drivers import run
 from raftcache.postgres import AsyncPostgresCache, InvalidationFailed, PostgresCache
+from raftcache.postgres.cache import DEFAULT_LEASE_S
 from tests.support.postgres import DRIVERS, Row, Session, resolve
 from tests.support.processes.secure import secure_cluster
 
@@ -71,9 +72,28 @@ async def test_read_that_cannot_store_does_not_delay_fill(row: Row) -> None:
     row.driver = "psycopg-async"
     reader, report = await row.session(), await row.session()
     await report.execute("SET TRANSACTION ISOLATION LEVEL SERIALIZABLE")
-    async with asyncio.timeout(DEFAULT_LEASE_MS / 1000 / 2):
+    async with asyncio.timeout(DEFAULT_LEASE_S / 2):
         await report.read(after_query=reader.read_until_hit)
     assert reader.loads == 1
+
+
+async def test_writer_does_not_wait_for_fill(row: Row) -> None:
+    row.driver = "psycopg-async"
+    reader, writer = await row.session(), await row.session()
+    await writer.update()
+    async with asyncio.timeout(DEFAULT_LEASE_S / 2):
+        await reader.read(after_query=writer.read)
+    assert writer.loads == 1
+
+
+async def test_tag_outlives_short_result(row: Row) -> None:
+    reader = await row.session()
+    read = functools.partial(reader.cache.read, reader.connection, tags=[row.key])
+    read(f"{row.key}:short", lambda: 1, ttl=1)
+    read(f"{row.key}:long", lambda: 2, ttl=300)
+    while read(f"{row.key}:short", lambda: 0):
+        await asyncio.sleep(0.1)
+    assert read(f"{row.key}:long", pytest.fail) == 2
 
 
 @pytest.mark.parametrize("tagging", ["plain", "tag"])

@@ -295,9 +295,7 @@ MUTANTS = {
         invalidation_before_update, {"pg_current_xact_id()": "0", **NO_TRANSACTION_CHECK}
     ),
     "lock test": Mutant(fill_before_commit, {"ELSE false": "ELSE true"}),
-    "lock test for tags": Mutant(
-        fill_before_commit, {".hex() if await _may_store(database, name)": ".hex() if True"}, "tag"
-    ),
+    "lock test for tags": Mutant(fill_before_commit, {".partition(TAG_SUFFIX)[0]": ""}, "tag"),
     "standby": Mutant(lagging_standby, {"pg_is_in_recovery()": "false"}),
     "isolation": Mutant(old_snapshot, {"<> 'read committed'": "IS NULL"}),
     "write before load": Mutant(load_rolls_back, {"IS NOT NULL THEN": "= NULL THEN"}),
@@ -306,8 +304,8 @@ MUTANTS = {
     "transaction": Mutant(autocommit, NO_TRANSACTION_CHECK, driver="sqlalchemy"),
     "key deletion": Mutant(slow_fill, {"[*names, ": "["}),
     "tag deletion": Mutant(slow_fill, {", *(name + TAG_SUFFIX for name in names)]": "]"}, "tag"),
-    "key is a tag": Mutant(read_after_commit, {"{name, *tag_names}": "tag_names"}, "key"),
-    "new generation": Mutant(read_after_commit, {"urandom(16).hex()": "__doc__"}, "tag"),
+    "key is a tag": Mutant(read_after_commit, {" | {name: ttl}": ""}, "key"),
+    "new generation": Mutant(read_after_commit, {"self._driver.urandom": "bytes"}, "tag"),
 }
 
 
