@@ -282,6 +282,8 @@ class CachedFunction(Generic[P, R]):
             Whether a result was cached. For an `async def` function, await it.
         """
         keys = self._recaching.keys
+        if args and not self._bound:
+            _check_receiver(self._function, args[0])
         return keys._driver.expose(keys.delete(self.key(*args, **kwargs)))
 
     @overload
@@ -303,6 +305,18 @@ class CachedFunction(Generic[P, R]):
         if self._bound:
             return getattr, (self._bound[0], self._function.__name__)
         return self._function.__qualname__
+
+
+def _check_receiver(method: Callable[..., object], receiver: object) -> None:
+    """Reject ``Class.method.invalidate(2)``, which would take 2 as ``self`` and miss the key."""
+    import inspect
+
+    if next(iter(inspect.signature(method).parameters), "") not in ("self", "cls"):
+        return
+    owner = getattr(method, "__qualname__", "").rpartition(".")[0].rpartition(".")[2]
+    classes = receiver.__class__.__mro__ + (receiver.__mro__ if isinstance(receiver, type) else ())
+    if owner.isidentifier() and all(each.__name__ != owner for each in classes):
+        raise TypeError(f"A method of {owner} needs its instance or class as the first argument.")
 
 
 def decorator(

@@ -348,6 +348,9 @@ class Call:
     async def _connection(self, driver: Driver, node: Node) -> Connection:
         """Return a connection. A request that cannot be repeated first checks for a frozen node."""
         pool, renewer = self._pool, self._request.renewer if self._request.is_essential else 0
+        if self._request.is_follow_up and self._count == 1:
+            # Replace the interrupted call's connection, and leave the idle ones to other calls.
+            return await pool.connect(driver, node, self.deadline)
         # Whatever has silenced another attempt, such as a firewall, may affect idle connections.
         used_since = self.started_at if len(self._attempts) > 1 else 0.0
         connection = await pool.take_connection(driver, node, self.deadline, renewer, used_since)

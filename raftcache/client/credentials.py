@@ -34,7 +34,10 @@ class Credentials:
             files["crl"] = getenv("TLS_CRL_FILE")
             files["cert"], files["key"] = options.get("cert_file"), options.get("key_file")
             if not files["cert"]:
-                files["cert"], files["key"] = getenv("TLS_CERT_FILE"), getenv("TLS_KEY_FILE")
+                files["cert"] = getenv("TLS_CERT_FILE")
+                files["key"] = files["key"] or getenv("TLS_KEY_FILE")
+            if options.get("key_file") and not files["cert"]:
+                raise ValueError("key_file requires cert_file or RAFTCACHE_TLS_CERT_FILE.")
         self._files = {name: os.path.abspath(path) for name, path in files.items() if path}
         self._loaded: object = None
         self._reload_error = ""

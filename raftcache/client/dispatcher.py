@@ -1,15 +1,22 @@
-"""The entry point of all requests of a client, and its life cycle across ``fork`` and ``close``."""
+"""The entry point of all requests of a client, and its life cycle across ``fork`` and ``close``.
+
+A caller's deadline can interrupt every call before it fails over, detects an outage or completes a
+handshake. An interrupted call therefore starts a *follow-up*: a background read that does these
+things for later calls. One runs at a time.
+"""
 
 from __future__ import annotations
 
+import contextlib
 import os
 import weakref
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, Final
 
 from raftcache.client.call import HEDGE_AFTER_S, Call
-from raftcache.client.connection import Response
+from raftcache.client.connection import Node, Response
 from raftcache.client.drivers import BACKGROUND, Driver
+from raftcache.client.errors import Error
 from raftcache.client.options import Options
 from raftcache.client.pool import Pool, ProcessState
 from raftcache.client.request import Request, Retry
@@ -79,6 +86,9 @@ class Dispatcher(Pool):
                 if request.retry is Retry.WITH_KEY and request.session is None:
                     request.session = self.take_session(process)
                 node, response = await call.run()
+            except BaseException as error:
+                self.follow_up(request, error)
+                raise
             finally:
                 if release is not None:
                     release()
@@ -92,10 +102,35 @@ class Dispatcher(Pool):
                 if request.renewer and driver is self.background:  # must not delay the next renewal
                     driver.spawn(self._discover(driver, process, node, now + limit))
                 else:
-                    await self._discover(driver, process, node, min(now + limit, call.deadline))
+                    try:
+                        await self._discover(driver, process, node, min(now + limit, call.deadline))
+                    except BaseException as error:
+                        self.follow_up(request, error, discover_from=node)
+                        raise
         if response.is_success:
             return response
         raise response.error()
+
+    def follow_up(
+        self, request: Request, error: BaseException, discover_from: Node | None = None
+    ) -> None:
+        """Start a follow-up if ``error`` has interrupted ``request`` or the discovery after it."""
+        driver, process, now = self.background, self._process, self.monotonic()
+        is_ending = self.closed or isinstance(error, GeneratorExit | SystemExit)
+        if is_ending or isinstance(error, Error) or now < process.follow_up_until:
+            return
+
+        async def read() -> None:
+            with contextlib.suppress(Error, RuntimeError):  # the client may be closed
+                if discover_from is None:
+                    await self.send(driver, request.follow_up())
+                else:
+                    await self._discover(driver, process, discover_from, now + self.timeout)
+            process.follow_up_until = 0.0
+
+        process.follow_up_until = now + self.timeout
+        with contextlib.suppress(RuntimeError):  # no thread can be started
+            driver.spawn(read())
 
 
 _dispatchers: Final[weakref.WeakSet[Dispatcher]] = weakref.WeakSet()

@@ -38,7 +38,11 @@ def attempt(dispatcher: Dispatcher, request: Request) -> Result:
     """Send a ``GET``, or a ``PUT`` with an idempotency key, and block until the response."""
     if (connection := _send(dispatcher, request)) is None:
         return None
-    block_until_ready([(connection.socket.fileno(), False)], dispatcher.patience)
+    try:
+        block_until_ready([(connection.socket.fileno(), False)], dispatcher.patience)
+    except BaseException as error:
+        dispatcher.follow_up(request, error)
+        raise
     return _receive(dispatcher, request, connection)
 
 
@@ -51,6 +55,9 @@ async def attempt_with(driver: Driver, dispatcher: Dispatcher, request: Request)
             return None
         await driver.wait_for_sockets([(connection.socket.fileno(), False)], dispatcher.patience)
         return _receive(dispatcher, request, connection)
+    except BaseException as error:
+        dispatcher.follow_up(request, error)
+        raise
     finally:
         release()
 

@@ -23,6 +23,7 @@ from collections import deque
 from collections.abc import Callable, Coroutine
 from typing import Any, Final, Generic, Self, TypeVar
 
+from raftcache.client.call import MAX_RETRY_INTERVAL_S
 from raftcache.client.dispatcher import Dispatcher
 from raftcache.client.drivers import Caller, Driver, Lifetime, run
 from raftcache.client.errors import (
@@ -344,7 +345,7 @@ class _LockBase:
             hold.token = int((await keys._send(request)).headers[b"raftcache-fencing-token"])
             # After a failover, the recorded response may be older than the TTL.
             if self._now() >= hold.renewed_at + hold.ttl / RENEWALS_PER_TTL:
-                await _renew(keys._dispatcher, self._driver, [hold])
+                await self._confirm(hold, deadline)
         except Conflict as conflict:
             return conflict.version or 1
         except BaseException as error:
@@ -355,6 +356,18 @@ class _LockBase:
                 error.args = (f"{error} Locks need the ACL rules {rules} +get +set +expire +del.",)
             raise
         return 0 if hold.is_valid(self._now()) else hold.token
+
+    async def _confirm(self, hold: _Hold, deadline: float) -> None:
+        """Renew a new lock, and retry for as long as any other request to acquire it."""
+        dispatcher = self._keys._dispatcher
+        until = self._now() + (self._request_timeout(deadline) or dispatcher.timeout)
+        while True:
+            try:
+                return await _renew(dispatcher, self._driver, [hold])
+            except (Unavailable, OutcomeUnknown):
+                if self._now() >= until:
+                    raise
+            await self._driver.sleep(MAX_RETRY_INTERVAL_S)
 
     async def _abandon(self, acquisition: Request) -> None:
         """Release the lock if an interrupted acquisition was applied. Otherwise, it expires."""

@@ -50,6 +50,8 @@ class ProcessState:
         """Time at which a call last stopped waiting for a probe."""
         self.may_probe_all_at = 0.0
         """Keeps concurrent slow calls from each opening a connection to every node."""
+        self.follow_up_until = 0.0
+        """Deadline of the running follow-up. An interruption could leave a flag set forever."""
         self.sessions: list[tuple[bytes, int]] = []
         """Idempotency keys that no write is using, each with the date of its last write."""
         self.computations: dict[Hashable, Any] = {}

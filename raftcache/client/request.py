@@ -9,6 +9,7 @@ Otherwise, a rejected date is replaced.
 from __future__ import annotations
 
 import enum
+import re
 from typing import Final
 
 from raftcache.client.connection import AttemptError, Connection, Node, Response, describe
@@ -66,6 +67,7 @@ class Request:
     """Whether the request is sent even if the client is closed."""
     is_essential = False
     """Whether the request needs no slot, and uses its whole timeout even in a known outage."""
+    is_follow_up = False
     node_timeout = 0.0
     """If nonzero, the ``timeout`` parameter of every attempt."""
     renewer = 0
@@ -104,6 +106,18 @@ class Request:
             headers += b"Content-Length: %d\r\n" % len(body)
         parts = self.method, target, node.head, headers, body or b""
         return b"%b %b HTTP/1.1\r\n%b%b\r\n%b" % parts
+
+    def follow_up(self) -> Request:
+        """Return a read without side effects, if possible of the same groups as this request."""
+        if self.is_batch and self.retry is Retry.READ:
+            read = Request(Retry.READ, self.method, self.target, self.headers, self.body)
+            read.is_batch = True
+        else:
+            key = re.match(rb"/v1/keys/[^/?]+", self.target)
+            target = key[0] if key else b"/v1/keys/raftcache:follow-up"
+            read = Request(Retry.READ, b"GET", target, b"If-None-Match: *\r\n")
+        read.is_follow_up = True
+        return read
 
     @property
     def in_doubt(self) -> bool:

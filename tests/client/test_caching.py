@@ -183,3 +183,15 @@ def test_key_does_not_depend_on_how_arguments_are_passed(keys: Any, key: Any) ->
 
     Report().render(1, x=3, y=4)
     assert Report().render.invalidate(y=4, x=3, b=2, a=1)
+
+
+def test_invalidation_through_class_requires_instance(keys: Any) -> None:
+    class Report:
+        @keys.cached("{year}")
+        def render(self, year: int = 1) -> str:
+            return "text"
+
+    (report := type("Annual", (Report,), {})()).render(2)
+    with pytest.raises(TypeError, match="instance"):
+        Report.render.invalidate(2)
+    assert Report.render.invalidate(report, 2)

@@ -152,3 +152,14 @@ def test_unix_socket_does_not_lead_tls_client_to_plaintext_members(tmp_path: Pat
         with Client("unix:s", ca_file=authority.ca) as client:
             client.get_json("/v1/cluster")
             assert [node.url for node in client._keys._dispatcher.nodes] == ["unix:s", "https://b"]
+
+
+def test_key_file_is_never_ignored(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (authority := CaDirectory(tmp_path)).init()
+    cert, key = authority.issue("app", node=False)
+    monkeypatch.setenv("RAFTCACHE_TLS_CERT_FILE", str(cert))
+    monkeypatch.setenv("RAFTCACHE_TLS_KEY_FILE", str(tmp_path / "missing"))
+    Client("https://a", key_file=key)
+    monkeypatch.delenv("RAFTCACHE_TLS_CERT_FILE")
+    with pytest.raises(ValueError, match="requires cert_file"):
+        Client("https://a", key_file=key)

@@ -9,16 +9,17 @@ import socket
 import threading
 from collections.abc import Callable, Iterator
 from typing import Any
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
 from raftcache import Client, Forbidden, OutcomeUnknown, Unavailable
-from raftcache.client import call
-from raftcache.client.connection import AttemptError, Node
-from raftcache.client.drivers import BLOCKING, run
+from raftcache.client import call, fast_path, locks
+from raftcache.client.connection import AttemptError, Connection, Node
+from raftcache.client.drivers import BLOCKING, BackgroundDriver, run
 from raftcache.client.pool import probe_node
 from tests.support.cli.stub import Stub, StubFactory
+from tests.support.clients.interruptions import TimeLimitError
 from tests.support.waiting import WAIT_TIMEOUT_S, wait_until
 
 pytestmark = pytest.mark.integration
@@ -256,3 +257,82 @@ async def test_concurrent_slow_calls_share_probes(
     client = connect(frozen, timeout=0.6).aio
     await asyncio.gather(*(client.get("k") for _ in range(20)), return_exceptions=True)
     assert probe.call_count < 20
+
+
+def cancel_on_arrival(node: Stub, operation: Any, target: str = "/v1/") -> None:
+    """Cancel ``operation`` once ``node`` has received a request for ``target``."""
+
+    async def main() -> None:
+        task = asyncio.ensure_future(operation)
+        while not (task.done() or any(x.target.startswith(target) for x in node.requests)):
+            await asyncio.sleep(0.001)
+        assert task.cancel()
+
+    asyncio.run(main())
+
+
+@pytest.mark.parametrize(
+    ("operation", "expected"),
+    [
+        (lambda aio: aio.get("k"), "GET /v1/keys/k"),
+        (lambda aio: aio.incr("a/b"), "GET /v1/keys/a%2Fb"),
+        (lambda aio: aio.get_many(["k"]), "POST /v1/batch"),
+        (lambda aio: aio.set_many({"k": "v"}), "GET /v1/keys/raftcache:follow-up"),
+        (lambda aio: anext(aio.watch("k")), "GET /v1/keys/raftcache:follow-up"),
+    ],
+)
+def test_canceled_call_fails_over_with_a_read(
+    stub: StubFactory, frozen: Stub, operation: Any, expected: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    client = connect(frozen, other := stub(200, b'{"results": []}', ETag='"1"'))
+    with monkeypatch.context() as patch:
+        patch.setattr(call, "HEDGE_AFTER_S", WAIT_TIMEOUT_S)
+        patch.setattr(BackgroundDriver, "spawn", spawn := Mock())
+        cancel_on_arrival(frozen, operation(client.aio))
+    run(*spawn.call_args.args)
+    assert {f"{x.method} {x.target.partition('?')[0]}" for x in other.requests} == {expected}
+    assert client._keys._dispatcher.nodes[0].url == other.url
+
+
+def test_canceled_call_reveals_outage(frozen: Stub, caplog: pytest.LogCaptureFixture) -> None:
+    cancel_on_arrival(frozen, connect(frozen, timeout=1).aio.get_or_compute("k", bytes))
+    wait_until(lambda: f"cluster unavailable: {frozen.url}" in caplog.text, "the outage")
+
+
+def test_canceled_discovery_is_completed(frozen: Stub, thawed: threading.Event) -> None:
+    frozen.body = b'{"cluster_id": "c", "members": [{"url": "http://other", "self": false}]}'
+    frozen.before_response = lambda target: target == "/v1/cluster" and thawed.wait()
+    cancel_on_arrival(frozen, (client := Client(frozen.url)).aio.delete("k"), "/v1/cluster")
+    thawed.set()
+    wait_until(lambda: len(client._keys._dispatcher.nodes) == 2, "the discovery")
+
+
+def test_interruptions_of_fast_path_share_one_new_connection(
+    frozen: Stub, thawed: threading.Event, invoke: Invoke, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    client, idle = connect(frozen), Mock(Connection)
+    client._keys._dispatcher.process().idle[frozen.url] = pool = [idle]
+    interrupted = Mock(**{"socket.fileno.side_effect": TimeLimitError})
+    monkeypatch.setattr(fast_path, "_send", lambda *_: interrupted)
+    monkeypatch.setattr(call, "HEDGE_AFTER_S", WAIT_TIMEOUT_S)
+    for _ in range(5):
+        with pytest.raises(TimeLimitError):
+            invoke(client, "set", "k", "v")
+    thawed.set()
+    wait_until(lambda: not client._keys._dispatcher.process().follow_up_until, "the follow-up")
+    assert [each.method for each in frozen.requests] == ["GET"]
+    assert pool == [idle]
+
+
+def test_late_lock_acquisition_retries_its_renewal(
+    stub: StubFactory, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    node = stub(200, ETag='"1"', **{"Raftcache-Fencing-Token": "1"})
+    renew = AsyncMock(side_effect=[Unavailable(""), OutcomeUnknown(""), None])
+    monkeypatch.setattr(locks, "RENEWALS_PER_TTL", float("inf"))
+    monkeypatch.setattr(locks, "_renew", renew)
+    with connect(node).lock("l"):
+        assert renew.call_count >= 3
+    renew.side_effect = Unavailable("no quorum")
+    with pytest.raises(Unavailable, match="no quorum"):
+        connect(node).lock("l", timeout=0.1).acquire()
