@@ -46,6 +46,8 @@ PROBE_WAIT_S: Final = 0.2
 """Silence after which a read stops waiting for its probes in an outage. Writes wait twice that."""
 PROBE_INTERVAL_S: Final = 1.0
 """Time after such a wait during which reads send no new probes to silent nodes."""
+SHARING_S: Final = 1.0
+"""Time after the response to a follow-up during which calls avoid opening connections."""
 ELECTION_WAIT_S: Final = 2.0
 """Time after the return of a node or a group during which calls retry despite an outage."""
 
@@ -342,6 +344,8 @@ class Call:
             raise
         if response.stream is None:
             connection.reusable &= is_complete
+            if request.is_follow_up and connection.reusable:
+                self._process.shares_until = driver.monotonic() + SHARING_S
             pool.put_idle(self._process, connection, request.renewer)
         return response
 

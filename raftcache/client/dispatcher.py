@@ -2,7 +2,8 @@
 
 A caller's deadline can interrupt every call before it fails over, detects an outage or completes a
 handshake. An interrupted call therefore starts a *follow-up*: a background read that does these
-things for later calls. One runs at a time.
+things for later calls. One runs at a time. Meanwhile and shortly afterwards, calls prefer waiting
+for an idle connection, because a flood of aborted handshakes keeps a node too slow for any of them.
 """
 
 from __future__ import annotations
@@ -23,6 +24,8 @@ from raftcache.client.request import Request, Retry
 
 if TYPE_CHECKING:
     from raftcache.client.near_listener import NearListener
+
+IDLE_POLL_INTERVAL_S: Final = 0.005
 
 
 class Dispatcher(Pool):
@@ -85,6 +88,8 @@ class Dispatcher(Pool):
             try:
                 if request.retry is Retry.WITH_KEY and request.session is None:
                     request.session = self.take_session(process)
+                if not (request.is_follow_up or request.is_essential or request.sent_on):
+                    await self._wait_for_idle(driver, process, call)
                 node, response = await call.run()
             except BaseException as error:
                 self.follow_up(request, error)
@@ -110,6 +115,13 @@ class Dispatcher(Pool):
         if response.is_success:
             return response
         raise response.error()
+
+    async def _wait_for_idle(self, driver: Driver, process: ProcessState, call: Call) -> None:
+        until = min(call.started_at + self.patience / 4, call.last_start - self.patience)
+        while self.monotonic() < min(until, max(process.follow_up_until, process.shares_until)):
+            if self.outage_since is not None or process.idle.get(self.nodes[0].url):
+                return
+            await driver.sleep(IDLE_POLL_INTERVAL_S)
 
     def follow_up(
         self, request: Request, error: BaseException, discover_from: Node | None = None

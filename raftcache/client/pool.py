@@ -52,6 +52,8 @@ class ProcessState:
         """Keeps concurrent slow calls from each opening a connection to every node."""
         self.follow_up_until = 0.0
         """Deadline of the running follow-up. An interruption could leave a flag set forever."""
+        self.shares_until = 0.0
+        """Time until which calls wait for the connections that follow-ups have opened."""
         self.sessions: list[tuple[bytes, int]] = []
         """Idempotency keys that no write is using, each with the date of its last write."""
         self.computations: dict[Hashable, Any] = {}
