@@ -47,6 +47,8 @@ from raftcache.runtime.effects import Cancellable
 
 EXTENSION_INTERVAL_S: Final = 0.1
 """Interval at which the attempts adopt the deadline of a ``Fence`` that a slow command delays."""
+MIN_RETRY_S: Final = 0.25
+"""With less time left, a retry would risk turning "not applied" into an unknown outcome."""
 
 _UNKNOWN: Final = Result(Status.UNKNOWN)
 _UNAVAILABLE: Final = Result(Status.UNAVAILABLE)
@@ -193,7 +195,7 @@ class _Resolution:
         if any(ticket.stamp <= reply.number for reply in replies):
             mark("transaction receipts discarded")
             return _UNKNOWN
-        return _UNAVAILABLE if attempt.batch.deadline <= self._now() else _LOCKED
+        return _UNAVAILABLE if attempt.batch.deadline <= self._now() + MIN_RETRY_S else _LOCKED
 
     def _collect(self, receipts: Sequence[VoteReceipt], manifests: Sequence[Manifest]) -> None:
         """Add the results of one commit to the attempts, if all of its votes were yes."""

@@ -26,6 +26,7 @@ from raftcache.cluster.routing import forwarder
 from raftcache.cluster.txn import coordinator
 from raftcache.config.limits import MAX_ATOMIC_OPERATIONS
 from raftcache.native import ENABLED
+from raftcache.raft.proposals import ProposalOutcome
 from tests.support.cluster.stage import Stage
 from tests.support.cluster.transactions import (
     run_transaction,
@@ -389,3 +390,19 @@ def test_fence_in_the_far_future_blocks_no_transaction(stage: Stage) -> None:
     stage.submit(Fence(2**62, 2**62), 1)
     for count, via in enumerate(stage.cluster.names, start=1):
         assert numbers(run_transaction(stage, increments(stage), via)) == [count, count]
+
+
+@pytest.mark.parametrize(("timeout_s", "status"), [(0.2, Status.UNAVAILABLE), (1.0, Status.OK)])
+def test_resolver_retries_only_with_enough_time(
+    stage: Stage, timeout_s: float, status: Status
+) -> None:
+    leader, node = stage.node(stage.leader(0)), stage.node(stage.followers(0)[0])
+
+    def fail_once(batch: Batch) -> None:
+        leader.router.forwarder.to_sequencer = leader.sequencer.submit
+        batch.end_attempt(ProposalOutcome.UNKNOWN)
+
+    leader.router.forwarder.to_sequencer, results = fail_once, list[Result]()
+    node.sequence((increments(stage),), node.now() + timeout_s, results.extend)
+    stage.until(lambda: bool(results))
+    assert results[0].status is status
