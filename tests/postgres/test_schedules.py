@@ -295,6 +295,9 @@ MUTANTS = {
         invalidation_before_update, {"pg_current_xact_id()": "0", **NO_TRANSACTION_CHECK}
     ),
     "lock test": Mutant(fill_before_commit, {"ELSE false": "ELSE true"}),
+    "test under the lease": Mutant(
+        fill_before_commit, {"if not await database.scalar(may_store):": "if False:"}
+    ),
     "lock test for tags": Mutant(fill_before_commit, {".partition(TAG_SUFFIX)[0]": ""}, "tag"),
     "standby": Mutant(lagging_standby, {"pg_is_in_recovery()": "false"}),
     "isolation": Mutant(old_snapshot, {"<> 'read committed'": "IS NULL"}),
