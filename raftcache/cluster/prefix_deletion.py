@@ -21,6 +21,7 @@ from raftcache.cache.keyspace.protection import LOCK_PREFIX
 from raftcache.cache.ops import (
     NOT_APPLIED,
     DeleteMany,
+    Result,
     RevokeRefreshLeases,
     Scan,
     Status,
@@ -36,6 +37,8 @@ MAX_CHUNK_KEYS: Final = 500
 """Maximum number of keys deleted by one transaction, which takes a few milliseconds to apply."""
 MAX_CHUNK_BYTES: Final = 64 * 1024
 """Limit on the total size of the keys deleted by one transaction, in bytes."""
+STEP_ATTEMPTS: Final = 2
+"""A failover and the wait for the old leader's leases can together outlast one step's timeout."""
 
 
 class PrefixDeletion:
@@ -89,28 +92,29 @@ class PrefixDeletion:
         pattern, cursor = prefix_pattern(self._prefix), 0
         while True:
             scan = Scan(cursor, SCAN_KEYS, pattern)
-            (page,) = await results_from_groups(
-                self._service, scan, (group,), self._next_deadline(), self._caller
-            )
+            page = await self._step(scan, group)
             if page.status is not Status.OK:
                 return page.status
             keys = decode_keys(page.value)
             if not self._prefix.startswith(LOCK_PREFIX):
                 keys = [key for key in keys if not key.startswith(LOCK_PREFIX)]
             for chunk in _chunks(keys):
-                (result,) = await results_from_groups(
-                    self._service,
-                    DeleteMany(tuple(chunk)),
-                    (group,),
-                    self._next_deadline(),
-                    self._caller,
-                )
+                result = await self._step(DeleteMany(tuple(chunk)), group)
                 if result.status is not Status.OK:
                     mark("prefix deletion interrupted")
                     return result.status
                 self.deleted += result.number
             if not (cursor := page.number):
                 return Status.OK
+
+    async def _step(self, op: Scan | DeleteMany, group: int) -> Result:
+        for _ in range(STEP_ATTEMPTS):
+            (result,) = await results_from_groups(
+                self._service, op, (group,), self._next_deadline(), self._caller
+            )
+            if result.status is not Status.UNAVAILABLE:
+                break
+        return result
 
 
 def _chunks(keys: Sequence[bytes]) -> Iterator[list[bytes]]:
