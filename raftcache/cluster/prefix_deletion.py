@@ -19,6 +19,7 @@ from typing import Final
 from raftcache.cache.keyspace.glob import prefix_pattern
 from raftcache.cache.keyspace.protection import LOCK_PREFIX
 from raftcache.cache.ops import (
+    BLOCKED,
     NOT_APPLIED,
     DeleteMany,
     Result,
@@ -37,7 +38,7 @@ MAX_CHUNK_KEYS: Final = 500
 """Maximum number of keys deleted by one transaction, which takes a few milliseconds to apply."""
 MAX_CHUNK_BYTES: Final = 64 * 1024
 """Limit on the total size of the keys deleted by one transaction, in bytes."""
-STEP_ATTEMPTS: Final = 2
+BLOCKED_ATTEMPTS: Final = 2
 """A failover and the wait for the old leader's leases can together outlast one step's timeout."""
 
 
@@ -108,11 +109,11 @@ class PrefixDeletion:
                 return Status.OK
 
     async def _step(self, op: Scan | DeleteMany, group: int) -> Result:
-        for _ in range(STEP_ATTEMPTS):
+        for _ in range(BLOCKED_ATTEMPTS):
             (result,) = await results_from_groups(
                 self._service, op, (group,), self._next_deadline(), self._caller
             )
-            if result.status is not Status.UNAVAILABLE:
+            if result != BLOCKED:
                 break
         return result
 

@@ -7,10 +7,9 @@ from itertools import count
 
 import pytest
 
-from raftcache.cache.ops import Atomic, Get, Prepare, Set, Status, TakeRefreshLease
+from raftcache.cache.ops import BLOCKED, DeleteMany, Get, Result, Set, Status, TakeRefreshLease
 from raftcache.cluster import prefix_deletion
 from raftcache.cluster.prefix_deletion import PrefixDeletion
-from raftcache.cluster.txn import coordinator
 from tests.support.cluster.stage import TIMEOUT_S, Stage
 
 KEYS = [b"p*%d" % number for number in range(60)]
@@ -86,17 +85,24 @@ def test_prefix_deletion_reports_not_applied_only_without_progress(stage: Stage)
     assert stage.result(start(stage, via)[1]) is Status.UNAVAILABLE
 
 
-@pytest.mark.parametrize(("timeouts", "status"), [(1.5, Status.OK), (2.5, Status.UNKNOWN)])
+@pytest.mark.parametrize(
+    ("failures", "status"),
+    [
+        ([BLOCKED], Status.OK),
+        ([BLOCKED, BLOCKED], Status.UNKNOWN),
+        ([Result(Status.UNAVAILABLE)], Status.UNKNOWN),
+    ],
+)
 def test_prefix_deletion_retries_blocked_step_once(
-    stage: Stage, monkeypatch: pytest.MonkeyPatch, timeouts: float, status: Status
+    stage: Stage, monkeypatch: pytest.MonkeyPatch, failures: list[Result], status: Status
 ) -> None:
-    monkeypatch.setattr(coordinator, "RECOVER_MS", int(timeouts * 1000))
-    node = stage.node(stage.leader(0))
-    key = stage.key_of(0)
-    stage.write(Set(key, b""))
-    until_ms = node.replicas[0].clock.now_ms() + 10_000
-    prepare = Prepare(bytes(16), ((0, until_ms),), until_ms, Atomic((Set(key, b""),)))
-    node.router.submit((prepare,), node.now() + 1.0, lambda _: None, group=0)
-    stage.until(lambda: node.replicas[0].locked)
-    deletion = PrefixDeletion(node, key, lambda: node.now() + 1.0)
-    assert stage.result(node.process.loop.create_task(deletion.run())) is status
+    submit, remaining = prefix_deletion.results_from_groups, [*failures]
+
+    async def fail_first(service: object, op: object, *args: object) -> object:
+        if remaining and type(op) is DeleteMany:
+            return [remaining.pop()]
+        return await submit(service, op, *args)
+
+    monkeypatch.setattr(prefix_deletion, "results_from_groups", fail_first)
+    assert stage.result(start(stage, "n1")[1]) is status
+    assert (existing(stage, "n1") == OTHERS) == (status is Status.OK)
