@@ -64,7 +64,15 @@ def serve(arguments: list[str], port: int) -> Iterator[str]:
     if shutil.which("setpriv"):
         arguments = ["setpriv", "--pdeathsig", "QUIT", *arguments]
     with tempfile.TemporaryFile("a+") as log:
-        server = subprocess.Popen(arguments, user=USER, cwd="/", stderr=log, start_new_session=True)
+        server = subprocess.Popen(
+            arguments,
+            user=USER,
+            cwd="/",
+            stderr=log,
+            start_new_session=True,
+            # A shell's background job ignores SIGQUIT, and PgBouncer would inherit that.
+            preexec_fn=lambda: signal.signal(signal.SIGQUIT, signal.SIG_DFL),
+        )
         try:
             deadline = time.monotonic() + START_TIMEOUT_S
             while not _accepts_connections(url):
