@@ -228,7 +228,8 @@ class Recaching:
             with contextlib.suppress(Error):  # the lease expires instead
                 await dispatcher.send(dispatcher.background, request)
 
-        dispatcher.background.spawn(release())
+        with contextlib.suppress(RuntimeError):  # no thread can be started, so the lease expires
+            dispatcher.background.spawn(release())
 
 
 def _release_request(name: bytes, token: int) -> Request:
