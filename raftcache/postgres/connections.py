@@ -23,11 +23,16 @@ class Database(abc.ABC):
         """Return the first column of the first row."""
 
 
+def has_transaction(connection: Any) -> bool:
+    """Return whether a connection of psycopg, or of psycopg2 under Django, is in a transaction."""
+    # A pipeline is an implicit transaction, which the transaction status does not show.
+    info = connection.info
+    return bool(info.transaction_status or getattr(info, "pipeline_status", 0))  # 0: idle, off
+
+
 class _Psycopg(Database):
     def in_transaction(self) -> bool:
-        # A pipeline is an implicit transaction, which the transaction status does not show.
-        info = self.connection.info
-        return bool(info.transaction_status or info.pipeline_status)  # 0 is idle, and off
+        return has_transaction(self.connection)
 
     async def scalar(self, statement: str) -> Any:
         cursor = self.connection.cursor(row_factory=lambda _: tuple)

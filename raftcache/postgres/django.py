@@ -17,7 +17,7 @@ from raftcache.client.drivers import BLOCKING
 from raftcache.client.options import Duration
 from raftcache.django import Cache
 from raftcache.postgres.cache import DEFAULT_LEASE_S, PostgresCache
-from raftcache.postgres.connections import Database, require_postgres
+from raftcache.postgres.connections import Database, has_transaction, require_postgres
 
 V = TypeVar("V")
 
@@ -32,7 +32,7 @@ class _Django(Database):
 
     def in_transaction(self) -> bool:
         raw = self.connection.connection
-        return self.connection.in_atomic_block or bool(raw and raw.info.transaction_status)
+        return self.connection.in_atomic_block or bool(raw and has_transaction(raw))
 
     async def scalar(self, statement: str) -> Any:
         connection = self.connection

@@ -195,6 +195,14 @@ def test_rows_created_by_load_are_not_stored():
     assert read("count", Product.objects.count) == 1
 
 
+def test_rows_changed_in_pipeline_are_not_stored():
+    raw = connection.connection
+    update = f"UPDATE {Product._meta.db_table} SET price = 5 RETURNING price"
+    with raw.pipeline():
+        assert read("price", lambda: raw.execute(update).fetchone()[0]) == 5
+        assert in_other_thread(lambda: read("price", lambda: Product.objects.get().price)) == 10
+
+
 def test_save_over_concurrent_insert_is_rejected():
     def insert(**_):
         in_other_thread(lambda: Product.objects.bulk_create([Product(-1, "tea", 1)]))
