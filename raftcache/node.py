@@ -154,6 +154,7 @@ class Node:
         self._create_data_plane()
         self._create_administration()
         self._register_handlers()
+        runtime.background.activity = self._client_activity
 
     def _create_control_plane(self) -> None:
         runtime, peers, topology, settings = self.runtime, self.peers, self.topology, self.settings
@@ -273,6 +274,11 @@ class Node:
             + self.watches.queued_bytes
             + self.holders.queued_bytes
         )
+
+    def _client_activity(self) -> int:
+        """Return a number that changes with local requests, applied writes and served reads."""
+        tables = [replica.machine.cache.table for replica in self.replicas.values()]
+        return self.router.total_operations + sum([x.version + x.hits + x.misses for x in tables])
 
     # -- components
 

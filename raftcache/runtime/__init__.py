@@ -9,6 +9,7 @@
 - ``mutual_tls``: sans-I/O TLS between nodes, which the simulator replaces.
 - ``tick``: ordering of work within an event-loop iteration, and the limit on the time that it
   spends on client requests.
+- ``background``: the scheduler of snapshots, state checks, freeing and similar work.
 - ``threads``: blocking calls off the event loop.
 - ``subprocess_worker``: untrusted work in a child process.
 - ``process``: open file limits, memory usage and the environment of child processes.

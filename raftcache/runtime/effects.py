@@ -20,6 +20,7 @@ from concurrent.futures import Future
 from functools import partial
 from typing import Any, Final, Protocol
 
+from raftcache.runtime.background import Background
 from raftcache.runtime.disk import DataFile, Disk, OperatingSystem
 from raftcache.runtime.fatal import exit_process
 from raftcache.runtime.mutual_tls import Credentials, OpenSsl, Tls
@@ -62,6 +63,9 @@ class Runtime(Protocol):
 
     @property
     def tick(self) -> Tick: ...
+
+    @property
+    def background(self) -> Background: ...
 
     @property
     def simulated(self) -> bool:
@@ -172,6 +176,7 @@ class AsyncioRuntime:
         self.wall = time.time
         self.simulated = False
         self.tick = Tick(self.now, self.call_soon, self.future)
+        self.background = Background(self.now, self.call_later)
 
     @property
     def random(self) -> random.Random:
