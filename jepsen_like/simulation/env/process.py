@@ -227,6 +227,9 @@ class SimServer:
     def getsockname(self) -> tuple[str, int]:
         return self._listener.address
 
+    def dup(self) -> SimServer:
+        return self
+
     def close(self) -> None:
         self._listener.close()
 
@@ -293,9 +296,14 @@ class SimLoop(asyncio.AbstractEventLoop):
         return transport, cast(asyncio.Protocol, transport.get_protocol())
 
     async def create_server(  # type: ignore[override]
-        self, protocol_factory: Callable[[], asyncio.Protocol], host: str, port: int, **_: Any
+        self,
+        protocol_factory: Callable[[], asyncio.Protocol],
+        host: str = "",
+        port: int = 0,
+        sock: SimServer | None = None,
+        **_: Any,
     ) -> SimServer:
-        return SimServer(self.network.listen(self._process, host, port, protocol_factory))
+        return sock or SimServer(self.network.listen(self._process, host, port, protocol_factory))
 
     def add_reader(self, fd: Any, callback: Any, *args: Any, write: bool = False) -> None:  # type: ignore[override]
         """Wait for the ``SimSocket`` ``fd``, which has one reader or writer at a time."""

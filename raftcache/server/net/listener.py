@@ -8,6 +8,8 @@ import errno
 import os
 import socket
 import stat
+from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
 from weakref import WeakKeyDictionary
 
@@ -26,7 +28,13 @@ DRAIN_INTERVAL_S: Final = 0.02
 DRAIN_LINGER_S: Final = 0.25
 """Replaces ``LINGER_IDLE_S`` at shutdown, which a client would otherwise delay by not closing."""
 KEEPALIVE_PROBES: Final = 3
-BACKLOG: Final = 1024
+BACKLOG: Final = 16_384
+"""The kernel caps this at ``net.core.somaxconn``. A client beyond it retries only after 1 s."""
+ACCEPT_BATCH: Final = 16
+"""Connections accepted per socket and tick.
+
+uvloop accepts only one per descriptor, so each listening socket is duplicated.
+"""
 
 
 class Server(Generic[C]):
@@ -63,7 +71,7 @@ class Server(Generic[C]):
         port = int(server.sockets[0].getsockname()[1])
         self.traffic.port = self.traffic.port or port
         self.traffic.addresses.setdefault("plain" if tls is None else "tls", str(port))
-        self._listen(server)
+        await self._listen(server, partial(loop.create_server, protocol))
         return port
 
     async def start_unix(self, path: str, mode: int) -> None:
@@ -72,14 +80,18 @@ class Server(Generic[C]):
         sock = _bind_unix_socket(path, mode)
         self._paths.append(path)
         self.traffic.addresses.setdefault("unix", path)
-        loop = asyncio.get_running_loop()
-        self._listen(await loop.create_unix_server(protocol, sock=sock, backlog=BACKLOG))
+        serve = partial(asyncio.get_running_loop().create_unix_server, protocol)
+        await self._listen(await serve(sock=sock, backlog=BACKLOG), serve)
 
-    def _listen(self, server: asyncio.Server) -> None:
+    async def _listen(
+        self, server: asyncio.Server, serve: Callable[..., Awaitable[asyncio.Server]]
+    ) -> None:
         self._listeners.append(server)
         if len(self._listeners) == 1:
             self.context.clients.start()
             self._sweep()
+        for sock in [*server.sockets] * (ACCEPT_BATCH - 1):
+            self._listeners.append(await serve(sock=sock.dup(), backlog=BACKLOG))
 
     def admit(self, connection: C) -> bool:
         """Register a new connection, and return whether it got a regular slot."""

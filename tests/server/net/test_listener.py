@@ -1,0 +1,32 @@
+"""A listener accepts connections in batches."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from contextlib import ExitStack
+
+import pytest
+import uvloop
+
+from raftcache.server.net.listener import ACCEPT_BATCH
+from tests.support.http.fake_service import FakeService
+from tests.support.http.server import http_server
+
+
+def test_listener_accepts_a_batch_per_tick_and_closes_every_descriptor() -> None:
+    async def connect() -> None:
+        server = http_server(FakeService())
+        address = "127.0.0.1", await server.start("127.0.0.1", 0)
+        with ExitStack() as stack:
+            stack.callback(server.close)
+            for _ in range(3 * ACCEPT_BATCH):
+                stack.enter_context(socket.create_connection(address))
+            for _ in range(6):
+                await asyncio.sleep(0)
+            assert len(server.connections) == 3 * ACCEPT_BATCH
+        await asyncio.sleep(0)
+        with pytest.raises(ConnectionRefusedError):
+            socket.create_connection(address)
+
+    uvloop.run(connect())
