@@ -34,6 +34,7 @@ from raftcache.cluster.control.bootstrap import Bootstrap
 from raftcache.cluster.control.controller import Controller
 from raftcache.cluster.control.decommission import RemovalClient
 from raftcache.cluster.control.forced_recovery import ForcedRecovery
+from raftcache.cluster.control.health import Health
 from raftcache.cluster.control.leader_balancer import LeaderBalancer
 from raftcache.cluster.control.reports import Reports
 from raftcache.cluster.control.shutdown import GracefulStop
@@ -202,8 +203,15 @@ class Node:
 
     def _create_administration(self) -> None:
         runtime, peers, topology, settings = self.runtime, self.peers, self.topology, self.settings
+        self.health = Health(runtime, self.data.wal.write_age_s if self.data else lambda: 0.0)
         self.balancer = LeaderBalancer(
-            runtime, peers, topology, self.replicas, settings.leader_placement, self.router.transfer
+            runtime,
+            peers,
+            topology,
+            self.replicas,
+            settings.leader_placement,
+            self.router.transfer,
+            self.health,
         )
         self.forced_recovery = ForcedRecovery(
             peers, topology, self.replica_manager, self.reports, self.bootstrapper
@@ -399,6 +407,7 @@ class Node:
     def _on_timer(self) -> None:
         """Run the timers of all components, every half heartbeat."""
         self._timer = self.runtime.call_later(self.settings.heartbeat_interval / 2, self._on_timer)
+        self.health.on_timer(self.settings.heartbeat_interval / 2)
         self.replica_manager.enforce_epochs()
         self.dispatcher.emit(NodeEvent.TIMER)
         self.balancer.on_timer(

@@ -43,6 +43,13 @@ groups:
           summary: "Node {{ $labels.instance }} is {{ $value }} entries behind in group {{ $labels.group }}"
           description: "The replica cannot keep up with the leader. Check the CPU, disk and network of the node."
 
+      - alert: RaftcacheNodeDegraded
+        expr: max by (member, cause) (max_over_time(raftcache_member_degraded[5m])) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: "Node {{ $labels.member }} is degraded: {{ $labels.cause }}"
+          description: "The node gives up its groups if a healthier replica exists, but its own clients are still delayed. Check its CPU limit and disk."
+
       - alert: RaftcacheDiskFull
         expr: raftcache_group_disk_writable == 0
         for: 5s

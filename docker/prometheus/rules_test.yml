@@ -170,6 +170,19 @@ tests:
               summary: "Node n2 is not ready"
               description: "One of its groups has no leader, or a replica has not caught up. The node may be partitioned or recovering."
 
+  - name: degraded node
+    interval: 5s
+    input_series:
+      - { series: 'raftcache_member_degraded{instance="n1", member="n2", cause="starved of CPU"}', values: "0x2 1x3 0x40" }
+    alert_rule_test:
+      - eval_time: 60s
+        alertname: RaftcacheNodeDegraded
+        exp_alerts:
+          - exp_labels: { member: n2, cause: starved of CPU, severity: warning }
+            exp_annotations:
+              summary: "Node n2 is degraded: starved of CPU"
+              description: "The node gives up its groups if a healthier replica exists, but its own clients are still delayed. Check its CPU limit and disk."
+
   - name: multiple leaders, lagging replica and full disk
     interval: 5s
     input_series:

@@ -62,6 +62,7 @@ KNOBS: Final[dict[str, dict[str, float]]] = {
     },
     "cache.keyspace.store": {"_CHANGE_BUCKETS": 4},
     "cache.keyspace.table": {"_SLACK": 0},
+    "cluster.control.health": {"BAD_INTERVALS": 1, "MAX_WRITE_S": 0.05},
     "cluster.control.leader_balancer": {
         "BALANCE_INTERVAL_S": 0.3,
         "FLAPPING_INTERVALS": 1,

@@ -56,6 +56,7 @@ def status(
     healthy if every member is ready, every group has a leader and is fully replicated, no group is
     nearly full of keys that cannot be evicted or has rejected a write for lack of memory in the
     last minute, and rebalancing is not blocked. With --wait, rebalancing must also have finished.
+    A degraded member (starved of CPU, or with an unresponsive disk) makes the cluster unhealthy.
 
     Exit status: 0 if the cluster is healthy; 1 if it is not; 3 if no node is reachable.
     """
@@ -90,7 +91,7 @@ def status(
 def is_healthy(queried: ClusterView, nodes: Mapping[str, ClusterView | None]) -> bool:
     """Return whether the cluster is healthy, as ``status`` defines it, and has no conflict."""
     has_leaders = all(group["leader"] is not None for group in queried["placement"])
-    if queried["under_replicated"]:
+    if queried["under_replicated"] or any(x["degraded"] for x in queried["members"]):
         return False
     all_views = (queried, *nodes.values())
     if groups_with("state_conflict", nodes) or memory_of(queried, nodes)["alarm"]:
@@ -182,6 +183,9 @@ def print_status(
         elif view is not None and (missing := unreachable_peers(view)):
             reason = escape("; ".join(missing))
             console.print(f"[yellow]{name} cannot reach[/yellow] {reason}\n")
+    for member in queried["members"]:
+        if cause := member["degraded"]:
+            console.print(f"[red]{member['id']} is degraded[/red]: {escape(cause)}\n")
     for name, view in nodes.items():
         ahead_s = view["clock_error_s"] if view is not None else 0.0
         if abs(ahead_s) > MAX_CLOCK_SKEW_S:
@@ -328,7 +332,8 @@ def members_table(
         leads = ", ".join(led_groups[:3])
         if len(led_groups) > 3:
             leads += f" and {len(led_groups) - 3} more"
-        state = _format_state(view) + (", leaving" if member["leaving"] else "")
+        state = "[red]degraded[/red]" if member["degraded"] else _format_state(view)
+        state += ", leaving" if member["leaving"] else ""
         details = [escape(member[each] or "-") for each in detail_columns]
         if view is None:
             table.add_row(name, http, state, *details, leads)

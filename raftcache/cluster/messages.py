@@ -140,12 +140,15 @@ class LoadReport(msgspec.Struct, array_like=True, gc=False, tag=3):
         plain: Operations from clients other than Redis Cluster clients.
         routed: Operations from Redis Cluster clients.
         ready: Whether the sender could take over leadership immediately.
+        speed, degraded: See ``control.health``.
     """
 
     plain: int
     routed: int
     claims_all: bool
     ready: bool
+    speed: float = 1.0
+    degraded: str | None = None
 
 
 class ScriptUpdate(msgspec.Struct, array_like=True, gc=False, tag=4):

@@ -17,7 +17,13 @@ from raftcache.cluster.memory_pressure import MemoryPressure
 from raftcache.cluster.messages import GroupStatistics, NodeStatistics, broadcast
 from raftcache.cluster.replica.manager import ReplicaOwner
 from raftcache.cluster.status import StatusReporter
-from raftcache.cluster.status_schema import GroupOverview, History, NodeOverview, Overview
+from raftcache.cluster.status_schema import (
+    GroupOverview,
+    History,
+    MemberStatus,
+    NodeOverview,
+    Overview,
+)
 from raftcache.runtime.counters import SECONDS, quantile
 
 STEP_S: Final = 2.0
@@ -125,9 +131,7 @@ class OverviewCollector:
             cluster=self._peers.options.cluster,
             node=topology.node,
             version=__version__,
-            nodes=tuple(
-                self._node_overview(member.id, member.http) for member in topology.members.values()
-            ),
+            nodes=tuple(map(self._node_overview, status.members)),
             groups=tuple(map(self._group_overview, range(topology.groups))),
             history=History(STEP_S, STEPS, rates, medians, p99s),
             move=status.move,
@@ -135,10 +139,8 @@ class OverviewCollector:
             memory=status.memory,
         )
 
-    def _node_overview(self, name: str, http: str) -> NodeOverview:
-        load = self._loads.get(name)
-        is_local = name == self._topology.node
-        connected = is_local or self._peers.connected(name)
+    def _node_overview(self, member: MemberStatus) -> NodeOverview:
+        name, connected, load = member.id, member.connected, self._loads.get(member.id)
         not_ready_reason = (
             load.not_ready_reason
             if load
@@ -148,17 +150,18 @@ class OverviewCollector:
         )
         return NodeOverview(
             id=name,
-            http=http,
+            http=member.http,
             connected=connected,
-            not_ready_reason=self._not_ready_reason() if is_local else not_ready_reason,
+            not_ready_reason=self._not_ready_reason() if member.self else not_ready_reason,
             requests_per_s=sum(load.latencies) / STEP_S if load else 0.0,
             clients=load.clients if load else 0,
             bytes=load.bytes if load else 0,
             capacity_bytes=self._status.capacity_bytes(name),
             hits=load.hits if load else 0,
             misses=load.misses if load else 0,
-            zone=self._topology.members[name].zone or None,
-            leaving=self._topology.listed[name].remove_up_to > 0,
+            zone=member.zone,
+            leaving=member.leaving,
+            degraded=member.degraded,
             resident_bytes=load.memory.resident_bytes if load else 0,
             resident_bound_bytes=load.memory.resident_bound_bytes if load else 0,
         )

@@ -264,6 +264,7 @@ class StatusReporter:
                 member.zone or None,
                 member.release or None,
                 self._topology.listed[member.id].remove_up_to > 0,
+                self._node.balancer.preferred.report_of(member.id).degraded,
             )
             for member in self._topology.members.values()
         )

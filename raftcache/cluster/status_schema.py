@@ -31,6 +31,8 @@ class MemberStatus(msgspec.Struct, frozen=True):
     """The raftcache version that the member runs, if known."""
     leaving: bool = False
     """Whether the member is being removed."""
+    degraded: str | None = None
+    """``starved of CPU`` or ``disk is unresponsive``; ``null`` if the node is not degraded."""
     url: str = ""
     """The member's base URL. If it serves both HTTP and HTTPS, the scheme matches that of the
     request.
@@ -298,6 +300,8 @@ class NodeOverview(msgspec.Struct, frozen=True):
     """The node's ``zone`` setting."""
     leaving: bool = False
     """Whether the node is being removed."""
+    degraded: str | None = None
+    """``starved of CPU`` or ``disk is unresponsive``; ``null`` if the node is not degraded."""
     url: str = ""
     """The node's base URL. If it serves both HTTP and HTTPS, the scheme matches that of the
     request.

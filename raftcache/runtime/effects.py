@@ -76,6 +76,10 @@ class Runtime(Protocol):
 
     def wall(self) -> float: ...
 
+    def cpu_time(self) -> float:
+        """Return the CPU time of the event loop's thread, in seconds."""
+        ...
+
     def call_soon(self, function: Callable[..., object], *args: Any) -> Cancellable: ...
 
     def call_later(
@@ -174,6 +178,7 @@ class AsyncioRuntime:
         self.future = self._loop.create_future
         self.now = time.monotonic
         self.wall = time.time
+        self.cpu_time = time.thread_time
         self.simulated = False
         self.tick = Tick(self.now, self.call_soon, self.future)
         self.background = Background(self.now, self.call_later)

@@ -26,6 +26,7 @@ from prometheus_client.core import (
 from prometheus_client.exposition import CONTENT_TYPE_LATEST
 from prometheus_client.registry import Collector
 
+from raftcache.cluster.control.health import DISK_UNRESPONSIVE, STARVED
 from raftcache.cluster.status_schema import ClusterStatus, GroupMemory, GroupStatus
 from raftcache.cluster.watch.watchers import ResyncReason
 from raftcache.runtime.counters import (
@@ -428,10 +429,17 @@ def _node_metrics(status: ClusterStatus) -> Iterable[Metric]:
         "1 if this node is connected to the member, otherwise 0.",
         labels=["member"],
     )
+    degraded = _Gauge(
+        "raftcache_member_degraded",
+        "1 if the member is degraded for the given cause, otherwise 0.",
+        labels=["member", "cause"],
+    )
     for member in status.members:
+        for cause in (STARVED, DISK_UNRESPONSIVE):
+            degraded.add_metric([member.id, cause], float(member.degraded == cause))
         if not member.self:
             connected.add_metric([member.id], float(member.connected))
-    yield connected
+    yield from (connected, degraded)
     for name, text, read in _CLUSTER:
         yield _Gauge(f"raftcache_cluster_{name}", text, value=read(status))
 

@@ -116,6 +116,7 @@ class WriteAheadLog:
         self._dirty: dict[LoggedGroup, None] = {}
         """Groups with pending writes, in request order."""
         self._in_flight: _Block | None = None
+        self._submitted_at = 0.0
         self._scheduled = self._backing_off = self._closed = self._surplus_timer_armed = False
         self._failures = 0
         """Number of consecutive failed writes."""
@@ -184,6 +185,10 @@ class WriteAheadLog:
     def disk_writable(self) -> bool:
         """Whether new entries can be persisted, that is, the disk is neither full nor failing."""
         return not self.segments.full and self._failures == 0
+
+    def write_age_s(self) -> float:
+        """Return the age of the write in progress, or 0."""
+        return 0.0 if self._in_flight is None else self._runtime.now() - self._submitted_at
 
     def request_write(self, group: LoggedGroup) -> None:
         self._dirty[group] = None
@@ -278,6 +283,7 @@ class WriteAheadLog:
     def _submit(self, segment: Segment, block: bytes, records: list[LogRecord]) -> None:
         assert segment.file is not None
         self._in_flight = _Block(segment, len(block), records)
+        self._submitted_at = self._runtime.now()
         write_future = self._runtime.write_durably(segment.file, block, segment.end)
         write_future.add_done_callback(self._on_written)
 

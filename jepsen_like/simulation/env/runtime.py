@@ -129,6 +129,9 @@ class SimRuntime:
     def disk(self) -> Disk:
         return self._disk
 
+    def cpu_time(self) -> float:
+        return 0.0  # so a slowed process counts as starved
+
     def spawn(self, coroutine: Coroutine[Any, Any, None], name: str) -> asyncio.Task[None]:
         if not self.process.alive:
             coroutine.close()

@@ -11,5 +11,6 @@
 - ``decommission``: removes nodes, or rejects an unsafe removal.
 - ``forced_recovery``: restarts groups that have lost their quorum.
 - ``leader_balancer``: transfers leadership to the preferred node.
+- ``health``: detects that this node is degraded.
 - ``shutdown``: stops a node without interrupting clients.
 """

@@ -13,6 +13,9 @@ groups from the start, and yields to any node that receives nearly all requests.
 
 Every node broadcasts its client load once per second (see ``messages.LoadReport``). A node claims
 leadership only for itself, so two nodes never pass a group back and forth.
+
+A degraded node (see ``health``) transfers its groups to much faster replicas, and no node transfers
+a group to a much slower one.
 """
 
 from __future__ import annotations
@@ -25,6 +28,7 @@ import structlog
 
 from raftcache.cache.ops import Result, Status
 from raftcache.cluster.batches import FinishCallback
+from raftcache.cluster.control.health import Health
 from raftcache.cluster.dispatch import NodeEvent, handles
 from raftcache.cluster.messages import LoadReport, PinLeader, broadcast, payload
 from raftcache.cluster.replica.replica import Replica
@@ -38,6 +42,10 @@ BALANCE_INTERVAL_S: Final = 1.0
 """Length of the intervals that the ``*_INTERVALS`` constants count."""
 MAX_LAG_ENTRIES: Final = 1000
 """Lag at which a replica is not eligible for leadership, because clients would have to wait."""
+MIN_SPEEDUP: Final = 3.0
+"""Factor by which a replica must be faster to take over from a degraded leader."""
+MAX_SLOWDOWN: Final = 1.5
+"""Factor by which the preferred leader may be slower. The gap to the above prevents oscillation."""
 
 MIN_OPERATIONS: Final = 100
 """Client operations in the cluster per interval below which the load is ignored."""
@@ -158,7 +166,10 @@ class PreferredLeaders:
 
         A node is not ready while it replays its log, because clients would have to wait.
         """
-        return self._loads.get(node, _NO_REPORT).ready
+        return self.report_of(node).ready
+
+    def report_of(self, node: str) -> LoadReport:
+        return self._loads.get(node, _NO_REPORT)
 
     def advertised_leader(self, group: int) -> str | None:
         """Return the node for ``CLUSTER SLOTS`` to name, or None for the actual leader.
@@ -167,11 +178,8 @@ class PreferredLeaders:
         ignore nodes without slots, and fail if such a node acquires slots later.
         """
         preferred = self._topology.placement[group][0]
-        return (
-            preferred
-            if self._intervals_since_claim < RETURN_INTERVALS and self.ready(preferred)
-            else None
-        )
+        usable = self.ready(preferred) and not self.report_of(preferred).degraded
+        return preferred if self._intervals_since_claim < RETURN_INTERVALS and usable else None
 
     def leader_for(self, group: int) -> str:
         """Return the node that should lead ``group``."""
@@ -179,7 +187,7 @@ class PreferredLeaders:
         if self.claims_all and self._topology.node in nodes:
             return self._topology.node
         others = (node for node in nodes if node != self._topology.node)
-        claimants = (node for node in others if self._loads.get(node, _NO_REPORT).claims_all)
+        claimants = (node for node in others if self.report_of(node).claims_all)
         return next(claimants, nodes[0])
 
 
@@ -194,7 +202,9 @@ class LeaderBalancer:
         replicas: Mapping[int, Replica],
         placement: str,
         route_transfer: Callable[[int, str, float, FinishCallback], None],
+        health: Health,
     ) -> None:
+        self._health = health
         self._route_transfer = route_transfer
         self._runtime = runtime
         self._peers = peers
@@ -221,7 +231,12 @@ class LeaderBalancer:
         now = self._runtime.now()
         if now >= self._next_interval_at:
             self._next_interval_at = now + BALANCE_INTERVAL_S
-            broadcast(self._peers, self.preferred.on_interval(operations, routed, ready=ready()))
+            self._health.on_interval()
+            load = self.preferred.on_interval(operations, routed, ready=ready())
+            load.speed, load.degraded = self._health.speed, self._health.degraded
+            broadcast(self._peers, load)
+            if load.degraded:
+                self._transfer_to_faster()
             for group in self.advertised_groups():
                 since, until = self._advertised.get(group, (now, now))
                 continuous = now - until < 2 * BALANCE_INTERVAL_S
@@ -237,16 +252,39 @@ class LeaderBalancer:
         while self._unchecked:
             group = self._unchecked.pop()
             successor = self.preferred.leader_for(group)
-            if group not in self._pinned and self._can_transfer_to(successor, group):
+            replica = self._replicas.get(group)
+            if replica is not None and self._should_balance(replica, successor):
                 _log.info("transferring leadership to preferred leader", group=group, to=successor)
-                self._replicas[group].raft.transfers.begin(successor)
+                self._health.on_transfer()
+                replica.raft.transfers.begin(successor)
                 return
 
-    def _can_transfer_to(self, node: str, group: int) -> bool:
-        """Return whether ``node`` can take over now, without restarting a large command."""
-        replica = self._replicas.get(group)
-        if replica is None or replica.target_voters is not None or replica.busy:
+    def _should_balance(self, replica: Replica, successor: str) -> bool:
+        if replica.id in self._pinned or replica.target_voters is not None or replica.busy:
             return False
+        speed = self._health.speed if self._health.degraded else 1.0
+        return (
+            self._can_take_over(successor, replica)
+            and not self.preferred.flapping(successor)
+            and MAX_SLOWDOWN * self.preferred.report_of(successor).speed > speed
+        )
+
+    def _transfer_to_faster(self) -> None:
+        """Transfer all groups that have a much faster replica, spreading them over those."""
+        for group, replica in self._replicas.items():
+            faster = [
+                node
+                for node in replica.raft.other_voters
+                if self.preferred.report_of(node).speed > MIN_SPEEDUP * self._health.speed
+                and self._can_take_over(node, replica)
+            ]
+            if faster:
+                successor = faster[group % len(faster)]
+                _log.info("transferring leadership from degraded node", group=group, to=successor)
+                self._health.on_transfer()
+                replica.raft.transfers.begin(successor)
+
+    def _can_take_over(self, node: str, replica: Replica) -> bool:
         raft = replica.raft
         return (
             node in raft.other_voters
@@ -256,7 +294,6 @@ class LeaderBalancer:
             and raft.is_responsive(node)
             and raft.log.last_index - raft.followers[node].match < MAX_LAG_ENTRIES
             and self.preferred.ready(node)
-            and not self.preferred.flapping(node)
         )
 
     def transfer_all(self) -> bool:

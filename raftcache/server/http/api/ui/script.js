@@ -71,6 +71,11 @@ function assessHealth({node: localId, nodes, groups, memory}) {
       "All keys are still available" +
       (tolerance > 0 ? "." : ", but the cluster cannot tolerate another node failure.")];
   }
+  const degraded = nodes.filter(node => node.degraded);
+  if (degraded.length) {
+    return ["warn", `${pluralize(degraded.length, "degraded node")}.`,
+      degraded.map(node => `${node.id}: ${node.degraded}.`).join(" ")];
+  }
   if (notReady.length) {
     return ["warn", formatList(notReady.map(node => node.id)) +
       ` ${notReady.length === 1 ? "is" : "are"} not ready.`, reason];
@@ -208,6 +213,7 @@ function renderNodes({node: localId, nodes, groups}) {
   for (const node of nodes) {
     const setField = (name, text) => setText(cells.get(`${node.id} ${name}`), text);
     const [status, className] = !node.connected ? ["unreachable", "down"]
+      : node.degraded ? ["degraded", "degraded"]
       : node.leaving ? ["leaving", "degraded"]
       : node.not_ready_reason ? ["not ready", "degraded"] : ["up", "up"];
     setField("link", node.id);

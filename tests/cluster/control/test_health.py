@@ -1,0 +1,88 @@
+"""A degraded node stops leading, without making leadership oscillate."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+
+import pytest
+
+from raftcache.cluster.control import health
+from tests.support.cluster.stage import Stage
+
+NODES = ("n1", "n2", "n3")
+
+
+def throttle(stage: Stage, nodes: Callable[[], Iterable[str]], seconds: int) -> None:
+    """Let ``nodes`` run for 5 ms of every 100 ms, as a CPU quota does."""
+    for _ in range(10 * seconds):
+        processes = [process for name in nodes() if (process := stage.cluster.process(name))]
+        for process in processes:
+            process.pause()
+        stage.wait(0.095)
+        for process in processes:
+            process.resume()
+        stage.wait(0.005)
+
+
+def use_cpu(stage: Stage, share: float) -> None:
+    for name in NODES:
+        stage.node(name).health._cpu_time = lambda: share * stage.scheduler.now
+    stage.wait(1)
+
+
+def degraded(stage: Stage, observer: str) -> dict[str, str]:
+    return {x.id: x.degraded for x in stage.node(observer).overviews.overview().nodes if x.degraded}
+
+
+def term(stage: Stage) -> int:
+    return stage.node("n1").replicas[0].raft.log.term
+
+
+def test_starved_node_leads_again_only_after_probation(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(health, "DEGRADED_S", 2)
+    monkeypatch.setattr(health, "PROBATION_S", 10)
+    stage = Stage(groups=1)
+    starved = stage.leader(0)
+    throttle(stage, lambda: [starved], 6)
+    assert stage.leader(0) != starved
+    assert degraded(stage, stage.leader(0)) == {starved: "starved of CPU"}
+    stage.wait(5)
+    assert stage.leader(0) != starved
+    assert not degraded(stage, starved)
+    stage.until(lambda: stage.cluster.leader(0) == starved)
+
+
+def test_node_with_hung_disk_stops_leading() -> None:
+    stage = Stage(groups=1, durable=True)
+    hung = stage.leader(0)
+    stage.cluster.disks[hung].sync_seconds = (1000, 1000)
+    for _ in range(12):
+        assert stage.set(b"key", b"value", hung).version
+        stage.wait(0.5)
+    assert stage.leader(0) != hung
+    assert degraded(stage, stage.leader(0)) == {hung: "disk is unresponsive"}
+
+
+def test_busy_node_is_not_degraded() -> None:
+    stage = Stage(groups=1)
+    use_cpu(stage, 1.0)
+    throttle(stage, lambda: NODES[:1], 6)
+    assert not degraded(stage, "n1")
+
+
+def test_leadership_stays_if_all_nodes_are_starved() -> None:
+    stage = Stage(groups=1)
+    use_cpu(stage, 0.05)
+    before = term(stage)
+    throttle(stage, lambda: NODES, 10)
+    assert (*degraded(stage, "n1"),) == NODES
+    assert term(stage) == before
+
+
+def test_leadership_settles_if_leading_starves_every_node(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(health, "DEGRADED_S", 2)
+    stage = Stage(groups=1)
+    use_cpu(stage, 0.05)
+    before = term(stage)
+    throttle(stage, lambda: filter(None, [stage.cluster.leader(0)]), 40)
+    assert 2 <= term(stage) - before <= 4
