@@ -276,12 +276,7 @@ class Node:
         return ENABLED
 
     def _shared_client_bytes(self) -> int:
-        indexes = (replica.machine.cache.index for replica in self.replicas.values())
-        return (
-            sum(index.memory for index in indexes if index is not None)
-            + self.watches.queued_bytes
-            + self.holders.queued_bytes
-        )
+        return self.watches.queued_bytes + self.holders.queued_bytes
 
     def _client_activity(self) -> int:
         """Return a number that changes with local requests, applied writes and served reads."""

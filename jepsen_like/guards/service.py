@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from typing import Any, Final
 
 from jepsen_like.guards.catalog import Guard
 from raftcache.cache import Machine
 from raftcache.cache.engine.transaction import Transaction
 from raftcache.cache.keyspace.refresh_leases import RefreshLeases
-from raftcache.cache.keyspace.scan import KeyIndex
 from raftcache.cache.keyspace.store import Cache
 from raftcache.cache.keyspace.table import Entry
 from raftcache.cluster.batches import Batch
@@ -64,12 +63,6 @@ def _sync_keeping_local_lead(self: GroupClock, term: int, reading_ms: int) -> No
 
 def _read_at_last_entry_time(self: Machine, key: bytes, now_ms: int = 0) -> Any:
     return _read(self, key)
-
-
-def _index_old_keys_only(self: KeyIndex) -> Iterator[None]:
-    while keys := self._old.keys(4096):
-        self._put(keys)
-        yield
 
 
 def _always_evictable(self: Cache, key: bytes, entry: Entry) -> bool:
@@ -151,13 +144,6 @@ GUARDS: Final = (
         "a deposed leader replies to a follower's ReadIndex request, and the follower serves"
         " stale reads",
         ((FollowerReads, "on_request", _reply_without_quorum),),
-    ),
-    Guard(
-        "scan-index",
-        (),
-        (9,),
-        "a key scan continues on a leader whose index of keys is outdated, and misses keys",
-        ((KeyIndex, "steps", _index_old_keys_only),),
     ),
     Guard(
         "remaining-ttl",

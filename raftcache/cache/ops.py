@@ -542,14 +542,14 @@ class Count(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=13):
 
 
 class Scan(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=15):
-    """Examine about ``count`` keys starting at ``cursor``, for ``SCAN``. Read-only.
+    """Examine about ``count`` keys of ``database`` (see ``cache.keyspace.scan``). Read-only.
 
-    A cursor is a position in the hash order of all keys (see ``cache.keyspace.scan``). Only keys in
-    ``database`` that match ``pattern`` and ``slot`` (-1 for any slot) are returned.
+    The result's ``value`` lists the keys that pass all filters, encoded with ``encode_keys``. Its
+    ``version`` is the number of keys in the database, and its ``number`` is 0 at the end.
 
-    The result's ``value`` lists those keys, encoded with ``encode_keys``. Its ``number`` is the
-    next cursor, or 0 at the end. Its ``version`` field is not a version, but an estimate of how far
-    the cursor advances per ``count`` keys (see ``scan.span``).
+    In hash order, the scan begins at the position ``cursor``, and ``number`` is the next position.
+    In key order, it begins at ``start``, ``number`` counts the examined keys, and the ``value`` of
+    the only part is the next ``start``.
     """
 
     cursor: int
@@ -559,6 +559,10 @@ class Scan(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=15):
     database: int = 0
     kind: bytes = b""
     """Type name to filter by, or empty for all types."""
+    prefix: bytes = b""
+    start: bytes = b""
+    """The lowest key to return. Like ``prefix``, it excludes the database prefix."""
+    in_key_order: bool = False
 
 
 class RandomKey(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=16):

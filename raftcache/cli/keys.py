@@ -252,7 +252,7 @@ def keys(
     url: UrlsOption = None,
     timeout: TimeoutOption = DEFAULT_TIMEOUT,
 ) -> None:
-    """List keys, one per line, in no particular order."""
+    """List keys, one per line, in ascending order of their bytes."""
     found, start = False, os.fsencode(prefix)
     with _connect(url, timeout) as client:
         for line in _entries(client, start) if values else client.keys(start):

@@ -52,7 +52,7 @@ class AsyncNamespace(Operations[V]):
         return child._narrow(self, prefix, codec, ttl)
 
     async def keys(self, prefix: Key = "") -> AsyncIterator[str]:
-        """Iterate over the keys with a prefix, in no particular order.
+        """Iterate over the keys with a prefix, in ascending order of their bytes.
 
         Fetches pages of up to 1,000 keys from `GET /v1/keys`. The listing is not a snapshot, but it
         includes every key that exists throughout.

@@ -335,7 +335,7 @@ class Operations(Generic[V]):
         request.is_slow = True
         page = (await self._send(request)).json()
         found = [*map(str.encode, page["keys"]), *map(binascii.a2b_base64, page["keys_base64"])]
-        return [*map(self._key, found)], page["cursor"]
+        return [*map(self._key, sorted(found))], page["cursor"]
 
     # -- reads
 

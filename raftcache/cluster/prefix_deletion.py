@@ -5,10 +5,9 @@ group after the other, and deletes the matching keys in small transactions, so t
 are served in between. The order matters: a lease holder that stores its value before the revocation
 creates a key that the scan finds, and a later attempt is rejected.
 
-Every scan step is a linearizable read, and its cursor is a hash that is valid on any replica (see
-``cache.keyspace.scan``). The deletion therefore finds every key that existed when it began, despite
-failovers and replica moves. The cursor only advances, so concurrent writes cannot keep the deletion
-from ending.
+Every scan step is a linearizable read, and its cursor is valid on any replica. The deletion
+therefore finds every key that existed when it began, despite failovers and replica moves.
+Concurrent writes cannot keep it from ending (see ``FullScan``).
 """
 
 from __future__ import annotations
@@ -16,8 +15,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from typing import Final
 
-from raftcache.cache.keyspace.glob import prefix_pattern
 from raftcache.cache.keyspace.protection import LOCK_PREFIX
+from raftcache.cache.keyspace.scan import FullScan
 from raftcache.cache.ops import (
     BLOCKED,
     NOT_APPLIED,
@@ -26,7 +25,6 @@ from raftcache.cache.ops import (
     RevokeRefreshLeases,
     Scan,
     Status,
-    decode_keys,
 )
 from raftcache.cluster.batches import Caller
 from raftcache.cluster.service import Service, results_from_groups
@@ -75,9 +73,8 @@ class PrefixDeletion:
         """
         groups = range(self._service.topology.groups)
         status = await self._revoke_leases(groups)
-        for group in groups:
-            if status is Status.OK:
-                status = await self._delete_in_group(group)
+        if status is Status.OK:
+            status = await self._delete_keys(groups)
         if self._caller is not None and self._caller.revoked:
             mark("prefix deletion revoked")
         return Status.UNKNOWN if status is not Status.OK and self.maybe_applied else status
@@ -89,14 +86,13 @@ class PrefixDeletion:
         self.maybe_applied = any(each.status not in NOT_APPLIED for each in results)
         return next((each.status for each in results if each.status is not Status.OK), Status.OK)
 
-    async def _delete_in_group(self, group: int) -> Status:
-        pattern, cursor = prefix_pattern(self._prefix), 0
-        while True:
-            scan = Scan(cursor, SCAN_KEYS, pattern)
-            page = await self._step(scan, group)
+    async def _delete_keys(self, groups: Sequence[int]) -> Status:
+        scan = FullScan(Scan(0, SCAN_KEYS, prefix=self._prefix), groups)
+        for op, group in scan:
+            page = await self._step(op, group)
             if page.status is not Status.OK:
                 return page.status
-            keys = decode_keys(page.value)
+            keys = scan.keys(page)
             if not self._prefix.startswith(LOCK_PREFIX):
                 keys = [key for key in keys if not key.startswith(LOCK_PREFIX)]
             for chunk in _chunks(keys):
@@ -105,8 +101,7 @@ class PrefixDeletion:
                     mark("prefix deletion interrupted")
                     return result.status
                 self.deleted += result.number
-            if not (cursor := page.number):
-                return Status.OK
+        return Status.OK
 
     async def _step(self, op: Scan | DeleteMany, group: int) -> Result:
         for _ in range(BLOCKED_ATTEMPTS):

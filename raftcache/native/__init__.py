@@ -19,9 +19,10 @@ The extension is one translation unit: ``module.c`` defines the module and inclu
   effects; ``packed.h`` stores collections in entries; ``participant.h`` and ``locks.h`` serve
   two-phase commit; ``prefixes.h`` finds writes to near cache keys; ``defragment.h`` moves entries
   out of sparse slabs; ``table_type.h`` exposes the table to Python. See ``cache.engine``.
-- ``keyspace/``: ``table.h``, built from ``entry.h``, ``hashtable.h``, ``eviction.h``, ``expiry.h``
-  and ``snapshots.h``; ``edit.h`` changes a value in place; ``objects.h`` converts entries to Python
-  objects; ``slots.h`` and ``databases.h`` locate a key; ``glob.h`` matches patterns. See
+- ``keyspace/``: ``table.h``, built from ``entry.h``, ``hashtable.h``, ``sorted.h``, ``eviction.h``,
+  ``expiry.h`` and ``snapshots.h``; ``edit.h`` changes a value in place; ``objects.h`` converts
+  entries to Python objects; ``slots.h`` and ``databases.h`` locate a key; ``glob.h``
+  matches patterns. See
   ``cache.keyspace``.
 - ``types/``: ``elements.h`` and ``btree.h`` store collections (see ``cache.types.btree``);
   ``journal.h`` records their changes for replication; ``meter.h`` measures their CPU cost.

@@ -315,6 +315,10 @@ class HttpTester(Tester):
             page: Any = json.loads(actual.body) if actual.status == 200 else {"cursor": None}
             found = {name: items + page.get(name, []) for name, items in found.items()}
             cursor = page["cursor"]
+            if cursor is not None and len(page["keys"]) != limit:
+                self._report("unexpected reply", f"{target} returned a short page: {page}")
+        if found["keys"] != sorted({*found["keys"]}):
+            self._report("unexpected reply", f"a listing is not in key order: {found['keys']}")
         combined = actual._replace(body=json.dumps(found).encode())
         request = ModelRequest("LIST_VALUES" if values else "LIST", prefix)
         self._compare(request, combined, f"{request.method} {prefix!r}")

@@ -19,7 +19,6 @@ from jepsen_like.reference import ReferenceModel
 from jepsen_like.simulation.cluster import Cluster
 from raftcache.cache.engine import snapshot
 from raftcache.cache.engine.cost import ENTRY_WORK
-from raftcache.cache.keyspace import scan
 from raftcache.cache.ops import LogCommand
 from raftcache.cluster.replica import proposer, replica, scans
 from raftcache.compat.redis.server import connection
@@ -42,8 +41,6 @@ class BudgetChecker:
         """Work done in the current callback, by kind and owner (a group, client or task)."""
         self.messages = 0
         """Number of Raft messages received by all nodes."""
-        self._update: Hashable = None
-        """The ``SCAN`` index update that last ran a step, which is charged for new keys."""
         self._rng = cluster.scheduler.make_rng("budgets")
         self._deadline_probability = self._rng.choice(DEADLINE_PROBABILITIES)
         self._reported: set[str] = set()
@@ -105,8 +102,6 @@ class BudgetChecker:
         """Within the context, count the work of the functions that have a limit per tick."""
         with contextlib.ExitStack() as stack:
             for owner, name, meter in (
-                (scan.KeyIndex, "steps", self._meter_index_steps),
-                (scan, "scan_position", self._meter_index_inserts),
                 (scans, "matcher", self._meter_matcher),
                 (snapshot, "_encode_frames", self._meter_snapshot_frames),
                 (replica.Replica, "snapshot", self._meter_snapshot_chunks),
@@ -116,27 +111,6 @@ class BudgetChecker:
             ):
                 stack.enter_context(patch.object(owner, name, meter(getattr(owner, name))))
             yield
-
-    def _meter_index_steps(
-        self, steps: Callable[..., Iterator[None]]
-    ) -> Callable[..., Iterator[None]]:
-        def metered(index: Any) -> Iterator[None]:
-            token, update = object(), steps(index)
-            while True:
-                self._update = token
-                self.spend("steps of building the SCAN index", token, 1, 1)
-                if next(update, token) is token:
-                    return
-                yield
-
-        return metered
-
-    def _meter_index_inserts(self, position_of: Callable[[bytes], int]) -> Callable[[bytes], int]:
-        def metered(key: bytes) -> int:
-            self.spend("keys added to the SCAN index", self._update, 1, scan.SLICE_KEYS)
-            return position_of(key)
-
-        return metered
 
     def _meter_matcher(self, matcher: Callable[..., Any]) -> Callable[..., Any]:
         def metered_matcher(*pattern: Any) -> Callable[[bytes], Any]:

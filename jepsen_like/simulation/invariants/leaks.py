@@ -41,7 +41,7 @@ from raftcache.cache.keyspace import eviction, refresh_leases, table
 from raftcache.cache.ops import Clear, Delete
 from raftcache.cache.types.btree import free_dropped
 from raftcache.cluster.memory_pressure import RECENT_S
-from raftcache.cluster.replica import near_leases, receipts, scans
+from raftcache.cluster.replica import near_leases, receipts
 from raftcache.cluster.watch.watchers import ResyncReason
 from raftcache.compat.memcached import connection as memcached
 from raftcache.compat.redis import sentinel_names
@@ -101,16 +101,6 @@ def _snapshot_files(node: SimNode, disk: SimDisk) -> float:
     until the next snapshot, so the limit grows with each disk error and each restart.
     """
     return len(node.replicas) * (1 + node.process.incarnation) + disk.failures
-
-
-def _while_index_retained(node: SimNode, _: Any) -> float:
-    return math.inf if sum(SAMPLE_DELAYS_S) < scans.INDEX_IDLE_TIMEOUT_S else 0
-
-
-def _new_keys(node: SimNode, table: Any) -> float:
-    caches = [replica.machine.cache for replica in node.replicas.values()]
-    indexed = any(cache.table is table and cache.index is not None for cache in caches)
-    return _while_index_retained(node, table) if indexed else 0
 
 
 def _engine_nodes(node: SimNode, _: Any) -> int:
@@ -201,12 +191,7 @@ ALLOWED: Final[dict[str, Bound]] = {
     "_Source.count": _unbounded,
     # The next log entry purges outdated items, which the reference model verifies.
     "Participant.outcomes|Table._deadlines|SoonestToExpire._deadlines|Ghosts.hashes": _unbounded,
-    # The ``SCAN`` index is retained for a minute after its last use.
-    "KeyIndex._buckets|KeyIndex._buckets[]|KeyIndex._sorted": _while_index_retained,
-    "Table.created|KeyIndex._new": _new_keys,
-    "timer Scans._expire_index": lambda node, _: min(
-        _groups(node, _), _while_index_retained(node, _)
-    ),
+    "Table._sorted": lambda *_: 2,
     # One per member or group.
     "LeaderHints.positions|Forwarder._unresolved": _groups,
     "connection to a node": lambda node, _: _members(node, _) - 1,
@@ -374,7 +359,7 @@ class LeakChecker:
         self._deleting = deleting = set[int]()
         for group in range(self._cluster.groups):
             node, replica = self._cluster.replicas(group)[0]
-            if keys := replica.machine.cache.table.freeze().keys(2**31 - 1):
+            if keys := [key for key, _ in table.rows(replica.machine.cache.table)]:
                 deleting.add(group)
                 ops = [Clear()] if flush else [Delete(key) for key in keys]
                 submit = partial(node.submit, ops, node.now() + REQUEST_TIMEOUT_S, group=group)

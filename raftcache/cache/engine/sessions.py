@@ -34,7 +34,7 @@ import msgspec
 
 from raftcache.cache.engine.registry import OPERATIONS
 from raftcache.cache.keyspace.eviction import Ghosts
-from raftcache.cache.keyspace.store import ENTRY_BYTES, Cache
+from raftcache.cache.keyspace.store import Cache
 from raftcache.cache.keyspace.table import MAX_KEY_BYTES, AnyTable, Entry
 from raftcache.cache.ops import (
     INT64_MAX,
@@ -46,8 +46,8 @@ from raftcache.cache.ops import (
     Status,
 )
 
-SESSION_ENTRY_BYTES: Final = ENTRY_BYTES + 24
-"""Memory overhead of a stored session. It exceeds that of a key, because sessions have TTLs."""
+SESSION_ENTRY_BYTES: Final = 112
+"""Memory overhead of a stored session. Unlike a key, it has a TTL and is in no ordered index."""
 CLIENT_PREFIX: Final = b"\0c"
 RESTORE_PREFIX: Final = b"\0r"
 """The prefixes of dated sessions. No user name or idempotency key contains a NUL byte."""
@@ -125,9 +125,9 @@ class SessionTable:
     """The sessions of one kind, in LRU order. ``ahead_us`` is 0 for plain sessions."""
 
     def __init__(self, table_type: type[AnyTable], ahead_us: int = 0) -> None:
-        self.records = table_type("lru", Ghosts())
+        self.records = table_type("lru", Ghosts(), indexed=False)
         """Its ``version`` is the horizon."""
-        self.results = table_type("lru", Ghosts())
+        self.results = table_type("lru", Ghosts(), indexed=False)
         """The large results. One is meaningful only if its session's record has no result."""
         self.records.entry_bytes = self.results.entry_bytes = SESSION_ENTRY_BYTES
         self.ahead_us, self.is_dated = ahead_us, ahead_us > 0

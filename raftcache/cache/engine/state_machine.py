@@ -209,7 +209,6 @@ class Machine:
             total = getattr(self.cache.table, name) + getattr(old.table, name)
             setattr(self.cache.table, name, total)
         self.cache.limits, self.cache.allowance = old.limits, old.allowance
-        old.drop_index()
         old.table.changed = old.table.events = None
         self.cache.discarded += *old.discarded, old.table, old.table.ghosts
         self.cache.discarded += previous.sessions.tables

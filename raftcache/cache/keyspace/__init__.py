@@ -6,7 +6,7 @@
 - ``protection``: the key names that are protected from eviction.
 - ``refresh_leases``: leases that let one client recompute a value.
 - ``notifications``: keyspace notifications.
-- ``scan``: iteration over all keys.
+- ``scan``: iteration over keys, in key order or hash order.
 - ``glob``: glob-style key patterns.
 - ``hash_slots``: the Redis Cluster hash slot of a key.
 """

@@ -21,8 +21,8 @@ from raftcache.native import ENABLED, core
 
 MAX_PATTERN_BYTES: Final = 512
 """Maximum pattern length. The protocol servers reject longer patterns."""
-MAX_PREFIX_BYTES: Final = (MAX_PATTERN_BYTES - 1) // 2
-"""Maximum length of a prefix for ``prefix_pattern``, which may escape every byte and adds ``*``."""
+MAX_PREFIX_BYTES: Final = 255
+"""Maximum length of the prefix of a listing or a deletion."""
 MAX_PATTERNS: Final = 64
 """Number of compiled patterns to cache, because every call of a ``SCAN`` repeats its pattern."""
 
@@ -38,11 +38,6 @@ def matches(pattern: bytes, text: bytes) -> bool:
 def literal_prefix(pattern: bytes) -> bytes:
     """Return the bytes before the first special character. Every match starts with them."""
     return _SPECIAL.split(pattern, maxsplit=1)[0]
-
-
-def prefix_pattern(prefix: bytes) -> bytes:
-    """Return a pattern that matches exactly the strings that start with ``prefix``."""
-    return _SPECIAL.sub(rb"\\\g<0>", prefix) + b"*"
 
 
 def ends_with_star(pattern: bytes) -> bool:

@@ -22,7 +22,6 @@ from raftcache.cache.keyspace.eviction import DEFAULT_POLICY, ORDERS, RULES, Evi
 from raftcache.cache.keyspace.notifications import Event, notifications_enabled
 from raftcache.cache.keyspace.protection import ProtectedKeys, protected_keys
 from raftcache.cache.keyspace.refresh_leases import RefreshLeases
-from raftcache.cache.keyspace.scan import KeyIndex
 from raftcache.cache.keyspace.table import (
     DEFAULT_TABLE,
     MAX_KEY_BYTES,
@@ -44,12 +43,12 @@ EvictionRule = tuple[str, tuple[bytes, ...]]
 
 PURGES_PER_BATCH: Final = 1024
 """Maximum number of entries that each step of ``expire_some`` processes per log entry."""
-ENTRY_BYTES: Final = 88
+ENTRY_BYTES: Final = 108
 """Memory overhead of an entry beyond its key and value, in bytes.
 
-In the C table, the header takes 46 bytes, the allocator's rounding 8 on average, the index 11 to 32
-and the eviction queue 8 to 16. A TTL adds 16. All replicas must use the same value, or they would
-evict different entries.
+In the C table, the header takes 46 bytes, the allocator's rounding 8 on average, the hash table 11
+to 32, the ordered index up to 20 and the eviction queue 8 to 16. A TTL adds 16. All replicas must
+use the same value, or they would evict different entries.
 """
 RENAME_SLACK_DIVISOR: Final = 64
 COUNTERS: Final = ("hits", "misses", "evictions", "evictions_early", "expirations")
@@ -92,8 +91,6 @@ class Cache:
         """The Unix time at which the group clock was 0."""
         self.discarded: deque[IncrementallyFreed] = deque()
         """Discarded objects whose memory ``reclaim`` has not freed yet."""
-        self.index: KeyIndex | None = None
-        """The ``SCAN`` index, which exists only while a client is scanning."""
         self.refresh_leases = RefreshLeases()
         self.users = b""
         """The encoded ACL user table (``cluster.metadata.users``), in group 0 only."""
@@ -300,7 +297,6 @@ class Cache:
 
     def clear(self) -> None:
         """Delete every entry as a single change."""
-        self.drop_index()
         self.discarded += self.table, self.table.ghosts
         self.table = self._new_table(self.table.policy)
         self.table.version += 1
@@ -315,18 +311,6 @@ class Cache:
             setattr(new, name, getattr(old, name))
         new.removals, old.changed, old.events = dict(old.removals), None, None
         return new
-
-    def key_index(self) -> KeyIndex:
-        """Return the ``SCAN`` index, creating it if necessary."""
-        if self.index is None:
-            self.index = KeyIndex(self.table)
-        return self.index
-
-    def drop_index(self) -> None:
-        if self.index is not None:
-            self.index.close()
-            self.discarded.append(self.index)
-            self.index = None
 
     def reclaim(self, limit: int) -> None:
         """Free about ``limit`` discarded entries or keys. Replicated state is unaffected."""
@@ -361,8 +345,6 @@ class Cache:
         if self.refresh_leases.table:
             self.refresh_leases.expire(self.time_ms, PURGES_PER_BATCH)
         self.classify(PURGES_PER_BATCH)
-        if self.index is not None and self.index.is_stale:
-            self.drop_index()
         self.table.evict(PURGES_PER_BATCH)
 
     def over_budget(self) -> bool:

@@ -7,6 +7,7 @@ the same entries, so replicas stay identical even if they use different ones.
 
 from __future__ import annotations
 
+from bisect import bisect_left, insort
 from collections import Counter
 from collections.abc import Callable, Iterator
 from functools import partial
@@ -24,6 +25,8 @@ from raftcache.native import ENABLED, core
 
 MAX_KEY_BYTES: Final = 65_535
 REMOVAL_BUCKETS: Final = 4096
+HASH_BITS: Final = 28
+"""Bits of a key's hash in its rank. With the database, they fill 32 bits."""
 _SLACK: Final = 256
 """The expiration heap is rebuilt above twice the number of entries with a TTL plus this number."""
 
@@ -78,6 +81,16 @@ class Edit(NamedTuple):
 
 new_entry: Final[Callable[[tuple[Any, ...]], Entry]] = partial(tuple.__new__, Entry)
 """Builds an ``Entry`` from a tuple of all fields, twice as fast as the constructor."""
+
+
+IndexItem = tuple[int, bytes]
+"""A rank and a key, by which the ordered index is sorted (see ``scan``)."""
+
+
+def index_item(key: bytes, hashed: bool) -> IndexItem:
+    """Return the item of ``key``. Its rank is the database, followed by a hash if ``hashed``."""
+    database = database_of(key)
+    return (database << HASH_BITS | hash_of(key) >> 64 - HASH_BITS if hashed else database), key
 
 
 def size_of(new: Entry | Edit) -> int:
@@ -142,10 +155,6 @@ class Frozen:
             iter([(key, table.entries[key], 0) for key in chain(pinned, table.pinned_keys)]),
         )
 
-    def keys(self, limit: int) -> list[bytes]:
-        """Return up to ``limit`` more keys, evictable ones first."""
-        return [key for key, _, _ in islice(chain(*self._rows), limit)]
-
     def read(self, pinned: bool, entries: int, size: int) -> Columns:
         """Return more entries, stopping once they number ``entries`` or total ``size`` bytes."""
         columns: Columns = ([], [], [], [], [], [], [], [])
@@ -178,7 +187,7 @@ class Table:
     order. They are evicted before any that the new policy tracks.
     """
 
-    def __init__(self, policy: str, ghosts: Ghosts) -> None:
+    def __init__(self, policy: str, ghosts: Ghosts, indexed: bool = True) -> None:
         self.policy, self.ghosts = policy, ghosts
         self.entries: dict[bytes, Entry] = {}
         """The entries by key, with their collections packed."""
@@ -213,8 +222,8 @@ class Table:
         self.creations = 0
         """Total number of entries ever created."""
         self._access_generations: dict[bytes, int] = {}
-        self.created: list[bytes] | None = None
-        """If not None, collects the keys of new entries for the ``SCAN`` index."""
+        self._sorted: dict[bool, list[IndexItem]] = {False: [], True: []} if indexed else {}
+        """The ordered index, by ``hashed``."""
         self.evicted: list[bytes] | None = None
         """If not None, collects the keys of evicted entries."""
         self.changed: list[bytes] | None = None
@@ -302,6 +311,16 @@ class Table:
                 return key
         return None
 
+    def walk(self, hashed: bool, rank: int, start: bytes, count: int) -> list[IndexItem]:
+        """Return up to ``count`` items from (``rank``, ``start``) on, including expired keys."""
+        items = self._sorted.get(hashed, [])
+        first = bisect_left(items, (rank, start))
+        return items[first : first + count]
+
+    def _index(self, key: bytes) -> None:
+        for hashed, items in self._sorted.items():
+            insort(items, index_item(key, hashed))
+
     def oldest(self) -> tuple[bytes, int] | None:
         """Return the key and version of the LRU entry, in a table that has only used ``lru``."""
         key = next(iter(self.order.queues[0]), None)
@@ -386,8 +405,7 @@ class Table:
             else:
                 self.order.add(key)
             self.creations += 1
-            if self.created is not None:
-                self.created.append(key)
+            self._index(key)
         if entry.deadline:
             heappush(self._deadlines, (entry.deadline, key))
         return old is None
@@ -418,6 +436,8 @@ class Table:
         self._dequeue(key)
         self._count(key, -1)
         del self.entries[key]
+        for hashed, items in self._sorted.items():
+            del items[bisect_left(items, index_item(key, hashed))]
         self._access_generations.pop(key, None)
         return True
 
@@ -603,6 +623,7 @@ class Table:
             raise ValueError("duplicate key")
         self.entries[key] = _packed(entry)
         self._count(key, 1)
+        self._index(key)
         cost = self.cost(key)
         self.used += cost
         if queue == UNCLASSIFIED:

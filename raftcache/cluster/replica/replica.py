@@ -432,7 +432,7 @@ class Replica:
         self.proposer.reject_waiting()
         self.raft.close()
         self._end_steps()
-        self.reader.scans.close()
+        self.reader.scans.closed = True
         self.leases.update()
         self.locks.expire_waiters(force=True)
 

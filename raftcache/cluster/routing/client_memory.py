@@ -2,7 +2,7 @@
 
 This memory counts toward ``max_memory_clients`` (see ``server.net.limits``) and has two parts:
 
-- *State* that several clients share, such as the scan index. Each component limits the size of its
+- *State* that several clients share, such as watch queues. Each component limits the size of its
   own state, and registers a function that reports the size.
 - *Copies*: large result values that do not share memory with the cache, because a replica built
   them or another node sent them. A copy counts until its last reference is dropped, whether from a

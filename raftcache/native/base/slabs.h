@@ -26,8 +26,8 @@
 #define OCCUPANCY_STEPS 8
 /* Size of the header in front of a block from ``malloc``, which stores the block's size. */
 #define LARGE_HEADER_BYTES 16
-/* Typical memory that each entry uses in the hash index, an eviction queue and an expiration heap. */
-#define INDEXED_BYTES 40
+/* Typical memory that each entry uses in the indexes, an eviction queue and an expiration heap. */
+#define INDEXED_BYTES 60
 
 typedef struct Slab {
     /* ``link`` is the pointer to this slab in its list, or NULL if the slab is in no list. */
@@ -210,17 +210,13 @@ static inline int should_move(const void *block)
     return (slab != NULL && slab->draining) || !knobs.move_only_sparse;
 }
 
-/* Move a block out of a draining slab, and return its new address, or the old one if out of memory. */
-static void *move_block(void *block)
+/* Copy a block out of a draining slab. Returns NULL if out of memory. */
+static void *copy_block(void *block)
 {
     const Slab *slab = slab_of(block);
     size_t bytes = slab != NULL ? slab->block_bytes : *large_header(block);
-    void *moved = small_malloc(bytes);
-    if (moved == NULL)
-        return block;
-    memcpy(moved, block, bytes);
-    small_free(block);
-    return moved;
+    void *copy = small_malloc(bytes);
+    return copy == NULL ? NULL : memcpy(copy, block, bytes);
 }
 
 /* Start draining the emptiest slabs of a size class, as many as its free space can absorb. */

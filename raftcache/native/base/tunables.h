@@ -32,6 +32,8 @@
     /* Minimum index size, and slots rehashed per insertion (``keyspace/hashtable.h``). */ \
     KNOB(min_index_slots, 64, 4, 1) \
     KNOB(rehash_step, 16, 4, 0) \
+    /* Items per page of the ordered index (``keyspace/sorted.h``). */ \
+    KNOB(page_items, 512, 2, 0) \
     /* If 0, all indexes use the same hash seed, which makes runs reproducible. */ \
     KNOB(random_hash_seed, 1, 0, 0) \
     /* If 0, defragmentation moves every block that it can (``base/slabs.h``). */ \

@@ -15,8 +15,9 @@
 static int move_nodes(Tree *tree, size_t *rank, int64_t *work)
 {
     *work -= BLOCK_WORK;
-    if (should_move(tree->node) && tree->node->references == 1)
-        tree->node = move_block(tree->node), *work -= 2 * BLOCK_WORK;
+    Node *copy;
+    if (should_move(tree->node) && tree->node->references == 1 && (copy = copy_block(tree->node)) != NULL)
+        small_free(tree->node), tree->node = copy, *work -= 2 * BLOCK_WORK;
     if (!tree->node->is_branch || tree->node->references > 1)
         return 1;
     size_t start = 0;
@@ -50,7 +51,11 @@ static int move_parts(uint8_t *packed, DefragmentCursor *cursor, int64_t *work)
 /* Move the entry in the hash table slot ``slot`` to a new address, and update all pointers to it. */
 static void move_entry(Table *table, Slot *slot)
 {
-    Entry *entry = move_block(entry_in(*slot));
+    Entry *entry = copy_block(entry_in(*slot));
+    if (entry == NULL)
+        return;
+    sorted_replace(&table->sorted, entry);
+    small_free(entry_in(*slot));
     *slot = (*slot & ~ADDRESS_MASK) | (Slot)(uintptr_t)entry;
     uint64_t *queued = slot_of(&table->order, entry);
     *queued = make_slot(entry, mark_at(*queued));
@@ -75,7 +80,7 @@ static PyObject *table_defragment(Table *table, PyObject *argument)
         if (*slot == EMPTY || *slot == REMOVED)
             continue;
         if (should_move(entry_in(*slot)) && snapshot_needing(table->snapshots, entry_in(*slot)) == NULL)
-            move_entry(table, slot), work -= 2 * BLOCK_WORK;
+            move_entry(table, slot), work -= 12 * BLOCK_WORK;
         if (table->collections == 0)
             continue;
         work -= BLOCK_WORK;

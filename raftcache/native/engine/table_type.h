@@ -37,10 +37,11 @@ static int randomize_seed(Seed *seed)
 
 static PyObject *table_new(PyTypeObject *type, PyObject *args, PyObject *keywords)
 {
-    static char *names[] = {"policy", "ghosts", NULL};
+    static char *names[] = {"policy", "ghosts", "indexed", NULL};
     PyObject *name, *ghosts;
-    int policy;
-    if (!PyArg_ParseTupleAndKeywords(args, keywords, "UO", names, &name, &ghosts) || (policy = as_policy(name)) < 0)
+    int policy, indexed = 1;
+    if (!PyArg_ParseTupleAndKeywords(args, keywords, "UO|p", names, &name, &ghosts, &indexed)
+        || (policy = as_policy(name)) < 0)
         return NULL;
     Table *table = (Table *)type->tp_alloc(type, 0);
     if (table == NULL)
@@ -48,7 +49,8 @@ static PyObject *table_new(PyTypeObject *type, PyObject *args, PyObject *keyword
     table->policy = policy;
     table->order.chunk_slots = (uint32_t)knobs.chunk_slots;
     table->ghosts = Py_NewRef(ghosts);
-    table->created = Py_NewRef(Py_None), table->evicted = Py_NewRef(Py_None);
+    table->sorted = (SortedIndex){.lists[1].hashed = 1, .enabled = indexed};
+    table->evicted = Py_NewRef(Py_None);
     table->changed = Py_NewRef(Py_None), table->events = Py_NewRef(Py_None);
     Seed seed = {0, 0};
     if ((knobs.random_hash_seed && !randomize_seed(&seed)) || !index_init(&table->index, seed)) {
@@ -83,10 +85,10 @@ static void table_dealloc(Table *table)
     raw_free(table->order.spare);
     raw_free(table->chunks);
     index_free(&table->index);
+    sorted_drop(&table->sorted, INT64_MAX);
     for (int i = 0; i < 6; i++)
         raw_free(table->retired[i].data);
     Py_XDECREF(table->ghosts);
-    Py_XDECREF(table->created);
     Py_XDECREF(table->evicted);
     Py_XDECREF(table->changed);
     Py_XDECREF(table->events);
@@ -157,6 +159,29 @@ static PyObject *table_random_key(Table *table, PyObject *argument)
         }
     }
     return Py_NewRef(Py_None);
+}
+
+static PyObject *table_walk(Table *table, PyObject *args)
+{
+    int hashed;
+    unsigned long long rank;
+    const uint8_t *start;
+    Py_ssize_t length, count;
+    if (!PyArg_ParseTuple(args, "pKy#n", &hashed, &rank, &start, &length, &count))
+        return NULL;
+    const SortedList *list = &table->sorted.lists[hashed];
+    PyObject *found = PyList_New(0);
+    if (!table->sorted.enabled || list->count == 0)
+        return found;
+    size_t offset;
+    const SortedPage *page = sorted_find(list, rank, (Span){start, (size_t)length}, &offset);
+    for (; count > 0 && page < list->pages + list->count; page++, offset = 0)
+        for (; found != NULL && count > 0 && offset < page->count; offset++, count--) {
+            SortedItem item = load_item(list, page->items + offset * item_width(list));
+            if (!append(found, Py_BuildValue("IN", item.rank, key_as_bytes(entry_in(item.address)))))
+                Py_CLEAR(found);
+        }
+    return found;
 }
 
 static PyObject *table_oldest(Table *table, PyObject *unused)
@@ -255,7 +280,7 @@ static PyObject *table_drop(Table *table, PyObject *argument)
         releasing |= table->retired[i].data != NULL;
     if (!releasing && !retire(table))
         return PyErr_NoMemory();
-    int left = 0;
+    int left = sorted_drop(&table->sorted, limit);
     for (int number = 0; number < ALL_QUEUES; number++) {
         Queue *queue = &table->queues[number];
         for (Chunk *chunk; limit > 0 && (chunk = queue->first) != NULL; free_chunk(&table->order, chunk)) {
@@ -477,6 +502,10 @@ static PyObject *table_add(Table *table, PyObject *const *args, Py_ssize_t count
     Entry *entry = new_entry_block(table, key, &content);
     if (entry == NULL)
         return NULL;
+    if (!sorted_add(&table->sorted, entry)) {
+        free_block(entry);
+        return PyErr_NoMemory();
+    }
     entry->pinned = pinned != 0;
     entry->policy_epoch ^= unclassified;
     queue_push(&table->order, queue, entry, (unsigned)mark);
@@ -514,6 +543,7 @@ static PyMethodDef table_methods[] = {
     {"find", (PyCFunction)table_find, METH_O, NULL},
     {"versions", (PyCFunction)table_versions, METH_O, NULL},
     {"random_key", (PyCFunction)table_random_key, METH_O, NULL},
+    {"walk", (PyCFunction)table_walk, METH_VARARGS, NULL},
     {"oldest", (PyCFunction)table_oldest, METH_NOARGS, NULL},
     {"store", FAST(table_store), NULL},
     {"edit", FAST(table_edit), NULL},
@@ -562,7 +592,6 @@ static PyMemberDef table_members[] = {
     {"version", T_ULONGLONG, offsetof(Table, version), 0, NULL},
     {"cleared", T_ULONGLONG, offsetof(Table, cleared), 0, NULL},
     {"ghosts", T_OBJECT, offsetof(Table, ghosts), 0, NULL},
-    {"created", T_OBJECT, offsetof(Table, created), 0, NULL},
     {"evicted", T_OBJECT, offsetof(Table, evicted), 0, NULL},
     {"changed", T_OBJECT, offsetof(Table, changed), 0, NULL},
     {"events", T_OBJECT, offsetof(Table, events), 0, NULL},

@@ -152,14 +152,19 @@ static inline int has_key(Entry *entry, Span key)
     return entry->key_bytes == key.length && memcmp(key_of(entry), key.data, key.length) == 0;
 }
 
+/* Compare the entry's key with ``key``, like ``memcmp``. */
+static inline int compare_key(Entry *entry, Span key)
+{
+    int order = memcmp(key_of(entry), key.data, Py_MIN(entry->key_bytes, key.length));
+    return order != 0 ? order : (entry->key_bytes > key.length) - (entry->key_bytes < key.length);
+}
+
 /* Return whether ``entry`` expires before ``other``. Ties are broken by key. */
 static inline int expires_before(Entry *entry, Entry *other)
 {
     if (entry->deadline != other->deadline)
         return entry->deadline < other->deadline;
-    size_t shorter = entry->key_bytes < other->key_bytes ? entry->key_bytes : other->key_bytes;
-    int order = memcmp(key_of(entry), key_of(other), shorter);
-    return order != 0 ? order < 0 : entry->key_bytes < other->key_bytes;
+    return compare_key(entry, key_span(other)) < 0;
 }
 
 /* Allocate an entry, whose value the caller fills in. Returns NULL if out of memory. */

@@ -147,21 +147,6 @@ static Entry *frozen_next(Frozen *frozen, int pinned, int64_t *mark)
     return NULL;
 }
 
-static PyObject *frozen_keys(Frozen *frozen, PyObject *argument)
-{
-    Py_ssize_t limit = PyLong_AsSsize_t(argument);
-    PyObject *keys = PyList_New(0);
-    Entry *entry;
-    int64_t mark;
-    for (int pinned = 0; pinned < 2; pinned++)
-        while (!PyErr_Occurred() && PyList_GET_SIZE(keys) < limit
-               && (entry = frozen_next(frozen, pinned, &mark)) != NULL)
-            append(keys, key_as_bytes(entry));
-    if (PyErr_Occurred())
-        Py_CLEAR(keys);
-    return keys;
-}
-
 static int append_row(PyObject *const columns[8], Entry *entry, int64_t mark, int has_marks)
 {
     Py_ssize_t row = PyList_GET_SIZE(columns[0]);
@@ -198,7 +183,6 @@ static PyObject *frozen_read(Frozen *frozen, PyObject *args)
 }
 
 static PyMethodDef frozen_methods[] = {
-    {"keys", (PyCFunction)frozen_keys, METH_O, NULL},
     {"read", (PyCFunction)frozen_read, METH_VARARGS, NULL},
     {NULL, NULL, 0, NULL},
 };

@@ -7,6 +7,7 @@
 #include "expiry.h"
 #include "hashtable.h"
 #include "eviction.h"
+#include "sorted.h"
 
 /* Eviction policies. ``RANDOM`` and ``TTL`` do not track accesses. */
 enum { LRU, LFU, S3FIFO, RANDOM, TTL };
@@ -46,6 +47,7 @@ typedef struct {
 typedef struct {
     PyObject_HEAD
     Index index;
+    SortedIndex sorted;
     EvictionOrder order;
     Queue queues[ALL_QUEUES];
     /* Deadline heaps, indexed by policy epoch and then by ``pinned``. */
@@ -62,8 +64,8 @@ typedef struct {
     int64_t age;
     /* S3-FIFO: hashes of recently evicted keys (``eviction.Ghosts``). */
     PyObject *ghosts;
-    /* Lists that receive the keys of created and evicted entries, or None. */
-    PyObject *created, *evicted;
+    /* List that receives the keys of evicted entries, or None. */
+    PyObject *evicted;
     /* Lists that receive all written or removed keys, and ``expired`` and ``evicted`` events, or None. */
     PyObject *changed, *events;
     int64_t time_ms, entry_bytes, budget, used;
@@ -484,6 +486,7 @@ static void remove_entry(Table *table, Entry *entry)
     if (entry->heap_index != NOT_IN_HEAP)
         heap_remove(deadlines_of(table, entry), entry);
     index_remove(&table->index, slot);
+    sorted_remove(&table->sorted, entry);
     dispose_block(table->snapshots, entry);
 }
 
@@ -702,7 +705,10 @@ static int store_content(Table *table, Span key, const Content *content, int pin
     entry->pinned = pinned != 0;
     if (old == NULL) {
         Queue *queue = pinned ? &table->queues[PINNED] : queue_for_new(table, key);
-        if (queue == NULL || !reserve_push(&table->order, queue)) {
+        int is_sorted = queue != NULL && sorted_add(&table->sorted, entry);
+        if (!is_sorted || !reserve_push(&table->order, queue)) {
+            if (is_sorted)
+                sorted_remove(&table->sorted, entry);
             free_block(entry);
             if (queue != NULL)
                 PyErr_NoMemory();
@@ -715,6 +721,7 @@ static int store_content(Table *table, Span key, const Content *content, int pin
         queue_replace(&table->order, old, entry);
         entry->hash = old->hash, entry->access_generation = old->access_generation;
         *index_find(&table->index, hash, key) = slot_for(entry, hash);
+        sorted_replace(&table->sorted, entry);
         if (old->heap_index != NOT_IN_HEAP)
             heap_remove(deadlines_of(table, old), old);
         dispose_block(table->snapshots, old);
@@ -726,5 +733,5 @@ static int store_content(Table *table, Span key, const Content *content, int pin
     if (old != NULL)
         return pinned || touch_entry(table, entry) ? STORED_REPLACED : -1;
     table->creations++;
-    return append_key(table->created, key) ? created : -1;
+    return created;
 }

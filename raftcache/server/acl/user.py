@@ -13,7 +13,7 @@ from itertools import filterfalse
 from typing import Final, NamedTuple
 
 from raftcache.cache.databases import DATABASES
-from raftcache.cache.keyspace.glob import as_regex, ends_with_star
+from raftcache.cache.keyspace.glob import as_regex, ends_with_star, literal_prefix
 from raftcache.server.acl.categories import COMMAND_CATEGORIES
 
 DEFAULT: Final = b"default"
@@ -231,6 +231,16 @@ class User:
     def can_see(self, key: bytes, database: int) -> bool:
         """Return whether the user has any permission on ``key``, and so may see its name."""
         return self.unrestricted or bool(self.visible_keys([key], database))
+
+    def visible_prefixes(self, prefix: bytes) -> list[bytes]:
+        """Return sorted, disjoint prefixes that cover the visible keys with ``prefix``."""
+        found: list[bytes] = []
+        for each in sorted(literal_prefix(key) for x in self.selectors for key, _ in x.keys):
+            if prefix.startswith(each):
+                return [prefix]
+            if each.startswith(prefix) and not (found and each.startswith(found[-1])):
+                found.append(each)
+        return found
 
     def visible_keys(self, keys: list[bytes], database: int) -> list[bytes]:
         hidden: Iterable[bytes] = () if self.unrestricted else keys

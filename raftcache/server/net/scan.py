@@ -12,26 +12,23 @@ of keys, rounded to a power of two.
 from __future__ import annotations
 
 from bisect import bisect_left
-from typing import Final
 
 from raftcache.cache.databases import name_of
-from raftcache.cache.keyspace.scan import HASH_BITS, scan_position
+from raftcache.cache.keyspace.scan import MAX_POSITION, scan_position, span
 from raftcache.cache.ops import Result, decode_keys
 from raftcache.server.acl import User
-
-_MAX_POSITION: Final = 1 << HASH_BITS
 
 
 class VisibleScan:
     """One page of a group's keys, filtered by the user's permissions.
 
-    The page ends after ``limit`` keys (at least 1), or when the position has advanced by ``spans``
-    times the expected advance of one ``Scan``.
+    The page ends after ``limit`` keys (at least 1), or when the position has advanced as far as
+    expected for ``count`` keys.
     """
 
-    def __init__(self, user: User, database: int, start: int, limit: int, spans: int) -> None:
+    def __init__(self, user: User, database: int, start: int, limit: int, count: int) -> None:
         self._user, self._database = user, database
-        self._limit, self._spans = limit, spans
+        self._limit, self._count = limit, count
         self._end = 0
         """The exclusive end position of the page, or 0 before the first result."""
         self.names: list[bytes] = []
@@ -40,10 +37,8 @@ class VisibleScan:
 
     def add(self, result: Result) -> bool:
         """Add the result of a ``Scan`` at ``position``. Return whether the page is complete."""
-        following = result.number or _MAX_POSITION + 1
-        if self._user.unrestricted:
-            self._end = following
-        self._end = self._end or max(self.position, 1) + self._spans * result.version
+        following = result.number or MAX_POSITION + 1
+        self._end = self._end or max(self.position, 1) + span(self._count, result.version)
         keys = {name_of(key): key for key in decode_keys(result.value)}
         visible = self._user.visible_keys([*keys], self._database)
 
@@ -51,10 +46,10 @@ class VisibleScan:
             return scan_position(keys[name])
 
         remaining = self._limit - len(self.names)
-        if len(visible) > remaining or (len(visible) == remaining and not self._user.unrestricted):
+        if len(visible) >= remaining:
             self._end = min(self._end, position_of(visible[remaining - 1]) + 1)
         self.names += visible[: bisect_left(visible, self._end, key=position_of)]
-        complete = following >= min(self._end, _MAX_POSITION + 1)
+        complete = following >= min(self._end, MAX_POSITION + 1)
         following = min(following, self._end)
-        self.position = following if following <= _MAX_POSITION else 0
+        self.position = following if following <= MAX_POSITION else 0
         return complete

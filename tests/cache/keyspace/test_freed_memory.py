@@ -1,4 +1,4 @@
-"""Tests that memory is freed during scans and snapshots, and without further writes."""
+"""Tests that memory is freed during snapshots, and without further writes."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 
 from raftcache.cache import Machine
-from raftcache.cache.keyspace.table import DEFAULT_TABLE, REMOVAL_BUCKETS, Table
-from raftcache.cache.ops import Clear, Configure, Delete, Idempotent, Incr, LogCommand, Set
+from raftcache.cache.keyspace.table import DEFAULT_TABLE, REMOVAL_BUCKETS, Table, rows_in
+from raftcache.cache.ops import Clear, Configure, Idempotent, Incr, LogCommand, Set
 
 ENTRIES = 2_000
 TOLERANCE = ENTRIES // 2
@@ -35,12 +35,6 @@ def rewrite(machine: Machine, number: int) -> None:
         machine.apply(LogCommand(number, (), writes))
 
 
-def open_scan(machine: Machine) -> object:
-    """Return a scan index, as it is between two ``SCAN`` pages."""
-    index = machine.cache.key_index()
-    return [*index.steps()], index
-
-
 def partial_snapshot(machine: Machine) -> Iterator[bytes]:
     """Return a partially consumed snapshot, as during a transfer to a slow follower."""
     chunks = machine.snapshot()
@@ -58,16 +52,13 @@ def finished_snapshot(machine: Machine) -> Iterator[bytes]:
 def finished_frozen_table(machine: Machine) -> object:
     """Return a fully read frozen table that is still referenced."""
     frozen = machine.cache.table.freeze()
-    assert len(frozen.keys(ENTRIES + 1)) == ENTRIES
-    assert frozen.keys(1) == []
+    assert len([*rows_in(frozen)]) == ENTRIES
     return frozen
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("table_type", [Table, DEFAULT_TABLE])
-@pytest.mark.parametrize(
-    "holder", [open_scan, partial_snapshot, finished_snapshot, finished_frozen_table]
-)
+@pytest.mark.parametrize("holder", [partial_snapshot, finished_snapshot, finished_frozen_table])
 def test_overwrites_do_not_leak_during_iteration(holder: Holder, table_type: type[Table]) -> None:
     """This also holds while other snapshots start and finish."""
     machine = Machine(table_type=table_type)
@@ -96,19 +87,6 @@ def test_slow_snapshot_reader_sees_old_state_despite_later_snapshots() -> None:
         assert b"".join(readers[number]) == expected[number]
 
 
-def test_short_lived_keys_do_not_accumulate_between_scan_pages() -> None:
-    """The client may never request the second page."""
-    machine = Machine()
-    rewrite(machine, 0)
-    index = machine.cache.key_index()
-    assert [*index.steps()]
-    before = blocks()
-    for number in range(10 * ENTRIES):
-        key = b"%d" % number
-        machine.apply(LogCommand(0, (), (Set(key, b"v"), Delete(key))))
-    assert blocks() < before + 3 * ENTRIES
-
-
 def steps_to_free(machine: Machine) -> int:
     """Return the number of bounded steps needed to free all discarded objects."""
     for step in range(1000):
@@ -123,14 +101,12 @@ def steps_to_free(machine: Machine) -> int:
 
 @pytest.mark.parametrize("table_type", [Table, DEFAULT_TABLE])
 def test_flushed_entries_are_freed_without_further_writes(table_type: type[Table]) -> None:
-    """They are freed incrementally, along with the scan index and the values that a snapshot
-    retained.
-    """
+    """They are freed incrementally, along with the values that a snapshot retained."""
     machine = Machine(table_type=table_type)
     empty = blocks()
     machine.apply(LogCommand(0, (), (Configure(10**9, "allkeys-s3fifo", 10**6, 10**6),)))
     rewrite(machine, 0)
-    held: Any = open_scan(machine), partial_snapshot(machine)
+    held: Any = partial_snapshot(machine)
     machine.apply(LogCommand(0, (), (Clear(),)))
     for _ in range(100):
         machine.cache.reclaim(100)
@@ -147,11 +123,10 @@ def test_state_replaced_by_snapshot_is_freed_incrementally(
     rewrite(machine, 0)
     for number in range(ENTRIES):
         machine.apply(LogCommand(0, (), (Idempotent(b"%d" % number, 1, Incr(b"n")),)))
-    open_scan(machine)
     restored = Machine(table_type=table_type)
     restored.replace(machine)
     del machine
-    assert steps_to_free(restored) > ENTRIES // 100
+    assert steps_to_free(restored) > ENTRIES // 500  # the C table frees whole chunks
 
 
 @pytest.mark.parametrize("table_type", [Table, DEFAULT_TABLE])

@@ -220,11 +220,8 @@ def test_scan_returns_pinned_and_evictable_keys(
     machine = configured(policy, prefixes=prefixes)
     cache = machine.cache
     for batch in log:
-        cache.key_index()
         machine.apply(batch)
-        for _ in cache.key_index().steps():
-            pass
-        found, _ = cache.key_index().page(0, 1000)
+        found = [key for _, key in cache.table.walk(True, 0, b"", 1000)]
         assert sorted(found) == sorted(contents(machine))
 
 

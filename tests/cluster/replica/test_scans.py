@@ -2,18 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Iterable
+from itertools import count
 
 import pytest
-from msgspec.structs import replace
 
+from raftcache.cache import Machine
 from raftcache.cache.databases import PREFIXES
-from raftcache.cache.keyspace.scan import KeyIndex
-from raftcache.cache.ops import Clear, Delete, Result, Scan, Set, decode_keys
-from raftcache.cluster.batches import Batch
-from raftcache.cluster.messages import BatchKind
-from raftcache.cluster.replica import scans
-from raftcache.cluster.replica.scans import Scans
+from raftcache.cache.keyspace.scan import FullScan, scan_position
+from raftcache.cache.ops import Clear, Delete, LogCommand, Result, Scan, Set, decode_keys
+from raftcache.cluster.replica.scans import scan_steps
+from raftcache.cluster.slots import SlotMap
 from raftcache.raft.transport.peers import READ_TIMEOUT_S
 from tests.support.cluster.stage import Stage
 
@@ -25,15 +24,6 @@ def fill(stage: Stage, numbers: range) -> set[bytes]:
     for key in keys:
         stage.set(key, b"v")
     return keys
-
-
-def test_scan_reuses_index(stage: Stage, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Rebuilding the index takes seconds with 1 million keys."""
-    keys = fill(stage, range(20))
-    assert set(stage.scan(GROUP)) == keys
-    monkeypatch.setattr(KeyIndex, "__init__", None)
-    keys |= fill(stage, range(20, 30))
-    assert sorted(stage.scan(GROUP)) == sorted(keys)
 
 
 @pytest.mark.parametrize(("database", "other"), [(0, 3), (3, 0)])
@@ -49,7 +39,7 @@ def test_scan_of_small_database_takes_one_page(stage: Stage, database: int, othe
 
 
 def test_scan_sees_keys_installed_by_snapshot() -> None:
-    """The replica builds an index, falls so far behind that it gets a snapshot, and leads again."""
+    """The replica serves a scan, falls so far behind that it gets a snapshot, and leads again."""
     stage = Stage()
     stage.cluster._retention_bytes = 200  # takes effect at the next start
     for name in stage.cluster.names:
@@ -91,44 +81,55 @@ def test_scan_omits_deleted_keys(stage: Stage) -> None:
     assert sorted(stage.scan(GROUP)) == sorted(keys)
 
 
-def test_scan_misses_no_key_during_policy_change(
-    stage: Stage, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """The entries move to another table while the index is being built."""
-    keys = fill(stage, range(20))
-    monkeypatch.setattr("raftcache.cache.keyspace.scan.SLICE_KEYS", 1)
-    node = stage.node(stage.leader(GROUP))
-    replica, replies = node.replicas[GROUP], list[Result]()
-    batch = Batch(GROUP, BatchKind.SCAN, lambda batch, outcome, results: replies.extend(results))
-    batch.ops.extend([Scan(0, 100)])
-    other = replace(replica.machine.settings, policy="cache-lfu")
-    node.process.call_soon(replica.reader.scans.serve, batch)
-    node.process.call_soon(replica.machine.cache.configure, other)
-    node.process.call_soon(replica.machine.cache.expire_some)  # as before the next log entry
-    stage.until(lambda: bool(replies))
-    assert set(decode_keys(replies[0].value or b"")) == keys
+def machine_with(keys: Iterable[bytes]) -> Machine:
+    machine = Machine()
+    machine.apply(LogCommand(1, (), tuple(Set(key, b"") for key in keys)))
+    return machine
 
 
-def test_scan_misses_no_key_when_index_is_dropped(
-    stage: Stage, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """The scan is deferred by a busy event loop, and the index is dropped meanwhile, as after mass
-    deletes.
-    """
-    keys = fill(stage, range(20))
-    node = stage.node(stage.leader(GROUP))
-    replica, replies, waiting = node.replicas[GROUP], list[Result](), list[Callable[[], None]]()
-    batch = Batch(GROUP, BatchKind.SCAN, lambda batch, outcome, results: replies.extend(results))
-    batch.ops.extend([Scan(0, 100)])
-    with monkeypatch.context() as busy:
-        busy.setattr(node.runtime.tick, "defer", lambda work, **_: waiting.append(work))
-        node.process.call_soon(replica.reader.scans.serve, batch)
-        stage.until(lambda: bool(waiting))
-    replica.machine.cache.drop_index()
-    replica.machine.cache.expire_some()
-    node.process.call_soon(waiting[0])
-    stage.until(lambda: bool(replies))
-    assert set(decode_keys(replies[0].value or b"")) == keys
+def run(machine: Machine, op: Scan) -> Result:
+    return next(filter(None, scan_steps(lambda: machine, op, SlotMap(1))))
+
+
+@pytest.mark.parametrize("in_key_order", [False, True])
+def test_paused_scan_continues_in_replaced_table(in_key_order: bool) -> None:
+    keys = [b"%03d" % number for number in range(200)]
+    machine = machine_with(keys)
+    steps = scan_steps(lambda: machine, Scan(0, 1000, in_key_order=in_key_order), SlotMap(1))
+    assert next(steps) is None
+    machine.cache.table.drop(1000)
+    machine = machine_with(keys)
+    assert sorted(decode_keys(next(filter(None, steps)).value)) == keys
+
+
+def test_scan_returns_keys_with_same_position_together() -> None:
+    seen: dict[int, bytes] = {}
+    keys = (b"%d" % number for number in count())
+    second = next(key for key in keys if seen.setdefault(scan_position(key), key) != key)
+    pair = sorted((seen[scan_position(second)], second))
+    assert decode_keys(run(machine_with(pair), Scan(0, 1)).value) == pair
+
+
+@pytest.mark.parametrize("database", [0, 15])
+@pytest.mark.parametrize("in_key_order", [False, True])
+def test_scan_examines_only_keys_with_prefix(database: int, in_key_order: bool) -> None:
+    machine = machine_with(x + b"%03d" % number for x in PREFIXES[::5] for number in range(300))
+    result = run(machine, Scan(0, 10, b"12[05]", database=database, in_key_order=in_key_order))
+    expected = [PREFIXES[database] + name for name in (b"120", b"125")]
+    assert (sorted(decode_keys(result.value)), result.number) == (expected, 0)
+
+
+def test_full_scan_ends_although_writer_stays_ahead() -> None:
+    keys, found = [b"p:a", *(b"p:z%d" % number for number in range(100))], list[bytes]()
+    machine, scan = machine_with([*keys, b"other"]), FullScan(Scan(0, 10, prefix=b"p:"), [0])
+    for step, (op, _) in enumerate(scan):
+        assert step < 500
+        machine.apply(
+            LogCommand(1, (), tuple(Set(b"p:m%03d%x" % (step, x), b"") for x in range(15)))
+        )
+        found += scan.keys(run(machine, op))
+    assert len(found) == len({*found})
+    assert {key for key in found if not key.startswith(b"p:m")} == {*keys}
 
 
 def test_flush_memory_is_freed_without_writes(stage: Stage) -> None:
@@ -142,14 +143,3 @@ def test_flush_memory_is_freed_without_writes(stage: Stage) -> None:
     for replica in replicas:
         assert not replica.machine.cache.discarded
         assert replica.raft.applied_index == last
-
-
-def test_closed_replica_cancels_index_timer(stage: Stage, monkeypatch: pytest.MonkeyPatch) -> None:
-    expired: list[Scans] = []
-    monkeypatch.setattr(scans, "INDEX_IDLE_TIMEOUT_S", 1.0)
-    monkeypatch.setattr(Scans, "_expire_index", lambda self: expired.append(self))
-    stage.scan(GROUP)
-    stage.scan(GROUP + 1)
-    stage.node(stage.leader(GROUP)).replicas[GROUP].reader.scans.close()
-    stage.wait(2.0)
-    assert [each.closed for each in expired] == [False]

@@ -83,16 +83,16 @@ def test_defragmentation_leaves_the_entries_of_an_open_snapshot() -> None:
 def test_snapshot_retains_only_the_entries_that_it_has_yet_to_read() -> None:
     machine = strings(KEYS[:100], 10)
     table, frozen = machine.cache.table, machine.cache.table.freeze()
-    assert frozen.keys(70) == KEYS[:70]
+    assert frozen.read(False, 70, 2**20)[0] == KEYS[:70]
     machine.apply(LogCommand(1, (), tuple(map(Delete, KEYS[:100]))))
     assert table.held_for_snapshots == 1 + 30
-    assert frozen.keys(70) == KEYS[70:100]
+    assert frozen.read(False, 70, 2**20)[0] == KEYS[70:100]
 
 
 def test_older_snapshot_keeps_entries_that_a_newer_one_has_read() -> None:
     machine = strings(KEYS[:100], 10)
     older, newer = machine.cache.table.freeze(), machine.cache.table.freeze()
-    assert newer.keys(200) == KEYS[:100]
+    assert newer.read(False, 200, 2**20)[0] == KEYS[:100]
     machine.apply(LogCommand(1, (), tuple(Set(key, b"0123456789") for key in KEYS[:100])))
     assert older.read(False, 200, 10**6)[1] == [bytes(10)] * 100
 

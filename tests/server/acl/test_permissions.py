@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import base64
 import re
+from base64 import b64decode
+from fnmatch import fnmatch
 from typing import Any
 
 import pytest
@@ -219,6 +221,34 @@ def list_keys(stage: Stage, query: str) -> Any:
     stage.node().process.call_soon(client.connection.data_received, data)
     stage.until(lambda: client.data.rstrip().endswith(b"}"))
     return body(client.data)
+
+
+@pytest.mark.parametrize("values", ["false", "true"])
+@pytest.mark.parametrize("rules", ["~*7 ~{*", "~2?7 ~1* ~12* (~{t}1* +get)"])
+def test_listing_merges_groups_into_full_pages_of_visible_keys(rules: str, values: str) -> None:
+    stage = Stage(size=1, durable=False, groups=3)
+    admin = Client(stage)
+    user(stage, f"{rules} +@all")
+    keys = [*map(str, range(300)), *(f"{{t}}{number}" for number in range(100))]
+    assert admin.call("MSET " + " ".join(f"{key} x" for key in keys)) == OK
+    patterns = re.findall(r"~(\S+)", rules)
+    visible, cursor = sorted(x for x in keys if any(fnmatch(x, each) for each in patterns)), ""
+    for start in range(0, len(visible), 65):
+        page = list_keys(stage, f"limit=65&values={values}&cursor={cursor}")
+        assert page["keys"] == visible[start : start + 65]
+        cursor = page["cursor"]
+    assert cursor is None
+
+
+def test_slow_listing_ends_pages_only_at_visible_keys(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("raftcache.server.http.api.keyspace.SEARCH_TIME_FRACTION", -1)
+    stage = Stage(size=1, durable=False, groups=1)
+    admin = Client(stage)
+    user(stage, "~*50 +@all")
+    assert admin.call("MSET " + " ".join(f"{number} x" for number in range(100, 300))) == OK
+    first = list_keys(stage, "limit=2")
+    assert (first["keys"], b64decode(first["cursor"] + "==")) == (["150"], b"150\0")
+    assert list_keys(stage, f"limit=2&cursor={first['cursor']}")["keys"] == ["250"]
 
 
 def test_scan_pages_do_not_depend_on_the_names_of_hidden_keys() -> None:

@@ -40,14 +40,12 @@ async def test_list_of_empty_cache_has_one_empty_page(http: RunningServer) -> No
 
 
 @pytest.mark.parametrize("query", ["limit=7", "limit=7&prefix=key", "limit=1000"])
-async def test_list_returns_each_key_once_within_page_limit(
-    http: RunningServer, query: str
-) -> None:
+async def test_list_returns_full_pages_in_key_order(http: RunningServer, query: str) -> None:
     keys = [f"key {number}" for number in range(300)]
     fill(http, *map(str.encode, keys))
     pages = [page["keys"] for page in await list_pages(http, query)]
-    assert sorted(key for page in pages for key in page) == sorted(keys)
-    assert max(map(len, pages)) <= int(query.split("&")[0].removeprefix("limit="))
+    assert [key for page in pages for key in page] == sorted(keys)
+    assert {*map(len, pages[:-1])} <= {7}
 
 
 async def test_list_returns_binary_keys_as_base64(http: RunningServer) -> None:
@@ -83,18 +81,6 @@ async def test_list_omits_other_databases(http: RunningServer) -> None:
     pages = await list_pages(http, "limit=5")
     assert [page["keys"] for page in pages] == [["own"]]
     assert (await http.send("GET", "/v1/keys?prefix=%00db1:")).problem == "bad-request"
-
-
-async def test_list_with_rare_prefix_searches_until_time_limit(
-    http: RunningServer, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(keyspace, "STEP", 10)
-    fill(http, b"rare", *(b"%d" % number for number in range(100)))
-    assert [page["keys"] for page in await list_pages(http, "prefix=rare")] == [["rare"]]
-    monkeypatch.setattr(keyspace, "SEARCH_TIME_FRACTION", 0.0)
-    pages = await list_pages(http, "prefix=rare")
-    assert [key for page in pages for key in page["keys"]] == ["rare"]
-    assert len(pages) == 11
 
 
 @pytest.mark.parametrize(
@@ -138,16 +124,6 @@ async def test_list_with_values_bounds_bytes_per_page(http: RunningServer) -> No
     assert all(len(page) == 1 or sum(len(x["value"]) for x in page) <= limit for page in pages)
 
 
-async def test_list_with_values_advances_past_keys_with_equal_hashes(
-    http: RunningServer, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(keyspace, "scan_position", lambda key: 1)
-    for key in (b"a", b"b"):
-        http.service.apply(Set(key, b"v" * SMALL.max_response_bytes))
-    (page,) = await list_pages(http, "values=true")
-    assert [entry.get("status") for entry in page["entries"]] == [None, "response_too_large"]
-
-
 async def test_list_with_values_omits_key_deleted_after_scan(
     http: RunningServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -159,7 +135,7 @@ async def test_list_with_values_omits_key_deleted_after_scan(
         return batch(ops, deadline)
 
     monkeypatch.setattr(http.service, "batch", delete_first)
-    (page,) = await list_pages(http, "values=true")
+    (page,) = await list_pages(http, "values=true&limit=1")
     assert page["keys"] == [entry["key"] for entry in page["entries"]] == ["kept"]
 
 

@@ -133,16 +133,13 @@ def test_client_memory_covers_many_short_names(stage: Stage, lines: list[str]) -
     assert assert_counted(stage, lines) > 0
 
 
-def test_client_memory_covers_remote_blocked_clients_and_scan_index() -> None:
+def test_client_memory_covers_remote_blocked_clients() -> None:
     stage = Stage(durable=False, groups=1)
     at_leader = Client(stage, stage.leader(0))
     memory = memory_of(at_leader)
     Client(stage, stage.followers(0)[0]).send("BLPOP " + " ".join(map(str, range(500))) + " 1")
     stage.until(lambda: memory.used_bytes > 500 * 500)
     stage.until(lambda: memory.used_bytes == 0)
-    assert at_leader.call("MSET " + " ".join(f"{new_name()} x" for _ in range(500))) == OK
-    at_leader.call("SCAN 0")
-    assert memory.used_bytes > 500 * 140
 
 
 class Reader(Client):

@@ -26,7 +26,8 @@ from jepsen_like.simulation.workloads.target import SimTarget
 from raftcache.cache import Machine
 from raftcache.cache.command_batch import CommandBatch
 from raftcache.cache.engine.cost import ENTRY_WORK, WorkEstimator
-from raftcache.cache.keyspace import scan
+from raftcache.cache.keyspace.eviction import Ghosts
+from raftcache.cache.keyspace.table import Entry, Table
 from raftcache.cache.ops import Atomic, Clear, Get, LogCommand, Result, Set, Status
 from raftcache.cache.types.allowance import Allowance, Claim
 from raftcache.cluster.replica import proposer, replica
@@ -146,17 +147,6 @@ def test_budget_check_detects_underestimated_entry(monkeypatch: pytest.MonkeyPat
     assert "a log entry with" in violation_details("too much work in one event-loop iteration")
 
 
-@pytest.mark.integration
-def test_budget_check_detects_unsliced_index_build(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(scan, "SLICE_KEYS", 1)
-    assert violation_details("too much work in one event-loop iteration") == ""
-    steps = scan.KeyIndex.steps
-    monkeypatch.setattr(scan.KeyIndex, "steps", lambda index: iter([*steps(index)][:0]))
-    assert "keys added to the SCAN index" in violation_details(
-        "too much work in one event-loop iteration"
-    )
-
-
 @pytest.mark.skipif(not ENABLED, reason="needs the C extension")
 def test_failed_snapshot_releases_memory_without_gc() -> None:
     cluster = Cluster(scheduler := Scheduler(1), 1, 1, durable_mode=True)
@@ -220,17 +210,18 @@ def idle_cluster(nodes: int) -> tuple[Cluster, InvariantChecker]:
 
 
 @pytest.mark.parametrize("stuck", [False, True])
-def test_leak_check_waits_only_while_discarded_indexes_shrink(
+def test_leak_check_waits_only_while_discarded_tables_shrink(
     monkeypatch: pytest.MonkeyPatch, stuck: bool
 ) -> None:
-    monkeypatch.setattr(replica, "FREED_PER_TIMER", 64)
+    monkeypatch.setattr(replica, "FREED_PER_TIMER", 1)
     if stuck:
-        monkeypatch.setattr(scan.KeyIndex, "drop", lambda *_: True)
+        monkeypatch.setattr(Table, "drop", lambda *_: True)
     cluster, invariants = idle_cluster(1)
     cache = cluster.nodes["n1"].replicas[0].machine.cache
     for _ in range(50):
-        list(cache.key_index().steps())
-        cache.drop_index()
+        cache.discarded.append(table := Table("lru", Ghosts()))
+        for number in range(16):
+            table.store(b"%d" % number, Entry(b"", 1), False, False)
     invariants.check_leaks()
     assert [x.kind for x in cluster.scheduler.violations] == (["resource leak"] if stuck else [])
     assert bool(cache.discarded) is stuck

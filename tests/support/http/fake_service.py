@@ -9,7 +9,6 @@ from types import SimpleNamespace
 from typing import cast
 
 from raftcache.cache import Machine
-from raftcache.cache.keyspace.scan import matcher
 from raftcache.cache.ops import (
     Atomic,
     Get,
@@ -22,12 +21,12 @@ from raftcache.cache.ops import (
     Simple,
     Status,
     Write,
-    encode_keys,
 )
 from raftcache.cluster.batches import Caller
 from raftcache.cluster.control.bootstrap import BootstrapResult
 from raftcache.cluster.control.decommission import check_members
 from raftcache.cluster.messages import RemoveReply, RemoveRequest
+from raftcache.cluster.replica.scans import scan_steps
 from raftcache.cluster.routing.client_memory import ClientMemory
 from raftcache.cluster.service import Consistency
 from raftcache.cluster.status_schema import (
@@ -124,12 +123,7 @@ class FakeService:
         return self._scan(op) if isinstance(op, Scan) else self.apply(cast(Op, op))
 
     def _scan(self, op: Scan) -> Result:
-        index = self.machine.cache.key_index()
-        for _ in index.steps():
-            pass
-        keys, position = index.page(op.cursor, op.count)
-        found = list(filter(matcher(op.pattern, op.slot, op.database), keys))
-        return Result(Status.OK, value=encode_keys(found), number=position)
+        return next(filter(None, scan_steps(lambda: self.machine, op, self.topology.slots)))
 
     def write(
         self, op: Write, deadline: float, caller: Caller | None = None

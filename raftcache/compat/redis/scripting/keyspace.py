@@ -14,8 +14,8 @@ from typing import Final
 from raftcache.cache.databases import DATABASES, database_of, name_of
 from raftcache.cache.engine.fiber import checkpoint, wait
 from raftcache.cache.errors import LimitError, RedisError
-from raftcache.cache.keyspace.scan import matcher
-from raftcache.cache.ops import Count, Delete, RandomKey, Read, Result, Scan, Status, decode_keys
+from raftcache.cache.keyspace.scan import FullScan, matcher
+from raftcache.cache.ops import Count, Delete, RandomKey, Read, Result, Scan, Status
 from raftcache.compat.redis.commands.arguments import check_flush
 from raftcache.compat.redis.commands.sampling import cursor_argument, pattern_argument
 from raftcache.compat.redis.evaluation.overlay import Overlay
@@ -67,15 +67,11 @@ class KeyspaceView:
             if entry is not None and kind in (b"", getattr(entry.value, "name", "string").encode()):
                 page.append(key)
         yield page
-        for group in range(self._backend.groups):
-            cursor = 0
-            while True:
-                (result,) = self.read(
-                    Scan(cursor, PAGE_SIZE, pattern, -1, database, kind), (group,)
-                )
-                yield [key for key in decode_keys(result.value) if key not in changed]
-                if not (cursor := result.number):
-                    break
+        groups = range(self._backend.groups)
+        scan = FullScan(Scan(0, PAGE_SIZE, pattern, -1, database, kind), groups)
+        for op, group in scan:
+            (result,) = self.read(op, (group,))
+            yield [key for key in scan.keys(result) if key not in changed]
 
     def _list(self, pattern: bytes | None, kind: bytes = b"") -> bytes:
         """Return the names of the matching keys that the user may see, as a RESP array."""

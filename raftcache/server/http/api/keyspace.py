@@ -1,13 +1,13 @@
 """``/v1/keys`` and ``/v1/flush``: list keys, and delete them by prefix or all at once.
 
-Listings are paginated. A cursor consists of a group and a position within it
-(``cache.keyspace.scan``), so any node can continue a listing. The guarantees are those of ``SCAN``:
-a key that exists throughout is returned, a key that never exists is not, and other keys may be.
-Only database 0 is listed.
+A listing merges the keys of database 0 from all groups, in key order. Its cursor encodes the
+successor of the last key that was returned, so it is independent of nodes and groups and reveals
+no other key.
 """
 
 from __future__ import annotations
 
+from base64 import urlsafe_b64decode, urlsafe_b64encode
 from typing import Annotated, Any, Final
 
 import msgspec
@@ -15,9 +15,8 @@ from aiohttp import web
 from msgspec import Meta
 
 from raftcache.cache.databases import database_of
-from raftcache.cache.keyspace.glob import MAX_PREFIX_BYTES, prefix_pattern
-from raftcache.cache.keyspace.scan import scan_position
-from raftcache.cache.ops import Clear, Get, Result, Scan, Status
+from raftcache.cache.keyspace.glob import MAX_PREFIX_BYTES
+from raftcache.cache.ops import Clear, Get, Result, Scan, Status, decode_keys
 from raftcache.cluster.batches import ExtensibleDeadline
 from raftcache.cluster.prefix_deletion import PrefixDeletion
 from raftcache.cluster.service import results_from_groups
@@ -42,7 +41,6 @@ from raftcache.server.http.request import (
     user_of,
 )
 from raftcache.server.http.responses import json_response
-from raftcache.server.net.scan import VisibleScan
 from raftcache.server.permissions import permissions_for_keys
 from raftcache.server.recaching import flags_of
 
@@ -50,9 +48,11 @@ DEFAULT_LIMIT: Final = 100
 MAX_LIMIT: Final = 1000
 """Maximum number of keys per page."""
 STEP: Final = 5000
-"""Number of keys examined per scan operation."""
+"""Maximum number of keys that one step of a listing examines in all groups together."""
+SPARE_KEYS: Final = 16
+"""Keys that a step examines beyond each group's share, because keys are not spread evenly."""
 SEARCH_TIME_FRACTION: Final = 0.5
-"""Fraction of the timeout after which a listing returns a short page with a cursor."""
+"""Fraction of the timeout after which a listing that skips hidden keys returns a short page."""
 SHORT_DELETION_S: Final = 1.0
 """A shutdown ends a longer deletion by prefix, so that the client receives its progress."""
 
@@ -68,7 +68,7 @@ class ListQuery(BatchQuery, frozen=True):
     cursor: Annotated[
         str,
         Meta(
-            pattern="^([0-9]{1,4}-[0-9]{1,16})?$",
+            pattern="^([A-Za-z0-9_-]{4})*([A-Za-z0-9_-]{1,2}A)?$",
             description="The `cursor` of the previous page, which may come from any node. Omit"
             " it for the first page.",
         ),
@@ -174,45 +174,29 @@ class PrefixDeleted(msgspec.Struct):
 async def list_(request: web.Request, query: ListQuery) -> web.Response:
     """List keys.
 
-    Returns keys in no particular order. Request pages until `cursor` is null; a page may be short
-    or empty and still have a cursor. Keys that exist throughout the listing are always returned,
-    and keys that are created or deleted meanwhile may be. Keys on which the user has no permission
-    are omitted.
+    Returns keys in ascending order of their bytes. Request pages until `cursor` is null. Every page
+    but the last has `limit` keys. Keys that exist throughout the listing are returned exactly
+    once, and keys that are created or deleted meanwhile may be. Keys on which the user has no
+    permission are omitted; if skipping them takes half of the timeout, the page ends early.
 
     With `values=true`, the user also needs the ACL rule `+get`, and keys that the user may not
     read are omitted. Each key is read linearizably, but a page is not a snapshot. A page ends
     before its values exceed {max_response_bytes} bytes. A larger value gets a page of its own.
     """
-    prefix = _parse_prefix(query.prefix)
-    service, deadline = server_of(request).service, deadline_of(request, query)
+    service, merged = server_of(request).service, _MergedKeys(request, query)
     if query.values:
         require(request, RequiredPermissions("get", databases=(0,)))
-    group, position = map(int, (query.cursor or "0-0").split("-"))
-    groups, pattern = service.topology.groups, prefix_pattern(prefix) if prefix else None
-    search_until = deadline - (1 - SEARCH_TIME_FRACTION) * timeout_of(request, query)
     keys: list[bytes] = []
-    reader = _ValueReader(request, deadline)
-    count = STEP if prefix else query.limit
-    while group < groups:
-        page, complete = (
-            VisibleScan(user_of(request), 0, position, query.limit - len(keys), 1),
-            False,
-        )
-        while not complete:
-            (result,) = await results_from_groups(
-                service, Scan(page.position, count, pattern), (group,), deadline, caller_of(request)
-            )
-            if result.status is not Status.OK:
-                raise problem_for_result(result)
-            complete = page.add(result)
-        keys += await reader.read(page.names) if query.values else page.names
-        position = reader.full_at or page.position
-        group += not position
-        if len(keys) >= query.limit or reader.full_at or service.now() >= search_until:
-            break
-        # If a scan did not fill the page, most keys probably do not match.
-        count = STEP if prefix or position else query.limit - len(keys)
-    listing = _page(keys, f"{group}-{position}" if group < groups else None)
+    reader, more = _ValueReader(request), False
+    while merged.prefixes and not more:
+        # One additional key shows whether there is another page.
+        found = await merged.step(query.limit - len(keys) + 1)
+        while found and (missing := query.limit - len(keys)) and not reader.is_full:
+            taken, found = found[:missing], found[missing:]
+            keys += await reader.read(taken, merged.deadline) if query.values else taken
+        more = bool(found or reader.is_full or (keys and merged.prefixes and merged.is_slow))
+    cursor = urlsafe_b64encode(keys[-1] + b"\0").decode().rstrip("=") if more else None
+    listing = _page(keys, cursor)
     if not query.values:
         return json_response(listing)
     async with server_of(
@@ -228,25 +212,68 @@ async def list_(request: web.Request, query: ListQuery) -> web.Response:
         return json_response(listing)
 
 
+class _MergedKeys:
+    """The keys of all groups that the user may list, in key order from the cursor on."""
+
+    def __init__(self, request: web.Request, query: ListQuery) -> None:
+        self._request, self._query = request, query
+        self._start, self._count = urlsafe_b64decode(query.cursor + "=="), 0
+        prefixes = user_of(request).visible_prefixes(_parse_prefix(query.prefix))
+        self.prefixes = [each for each in prefixes if each >= self._start[: len(each)]]
+        """The prefixes that have not been read to their end."""
+        self.deadline, self._timeout_s = deadline_of(request, query), timeout_of(request, query)
+        self._search_until = self.deadline - (1 - SEARCH_TIME_FRACTION) * self._timeout_s
+        self.is_slow = False
+        """Whether hidden keys were still being skipped after ``SEARCH_TIME_FRACTION``."""
+
+    async def step(self, needed: int) -> list[bytes]:
+        """Read from every group once. Return the next keys, which may be any number."""
+        request, server = self._request, server_of(self._request)
+        service, user = server.service, user_of(request)
+        groups = range(service.topology.groups)
+        self._count = min(max(needed + needed // 4, 2 * self._count), STEP)
+        count = self._count // len(groups) + SPARE_KEYS
+        op = Scan(0, count, prefix=self.prefixes[0], start=self._start, in_key_order=True)
+        results = await results_from_groups(service, op, groups, self.deadline, caller_of(request))
+        for result in results:
+            if result.status is not Status.OK:
+                raise problem_for_result(result)
+        keys = sorted(key for result in results for key in decode_keys(result.value))
+        if unread := [part.value or b"" for result in results for part in result.parts]:
+            self._start = min(unread)
+            keys = [key for key in keys if key < self._start]
+        else:
+            del self.prefixes[0]
+        visible = user.visible_keys(keys, 0)
+        if self._query.values and not user.unrestricted:
+            required = zip(visible, permissions_for_keys("get", visible), strict=True)
+            visible = [key for key, permissions in required if user.denial(permissions) is None]
+        if len(visible) < len(keys) and service.now() >= self._search_until:
+            # A page cannot end before a visible key is found, so the default timeout restarts.
+            self.is_slow = True
+            if self._query.timeout is None and not (server.draining or _is_disconnected(request)):
+                self.deadline = service.now() + self._timeout_s
+        return visible
+
+
+def _is_disconnected(request: web.Request) -> bool:
+    return request.transport is None or request.transport.is_closing()
+
+
 class _ValueReader:
     """Reader of the values for one page of a listing, up to ``max_response_bytes`` in total."""
 
-    def __init__(self, request: web.Request, deadline: float) -> None:
-        self._request, self._deadline = request, deadline
+    def __init__(self, request: web.Request) -> None:
+        self._request = request
         self._bytes = 0
         self.results: list[Result] = []
         """The result for each key that ``read`` has returned."""
-        self.full_at = 0
-        """The scan position of the first key whose value did not fit, or 0 if there is none."""
+        self.is_full = False
 
-    async def read(self, keys: list[bytes]) -> list[bytes]:
-        """Read ``keys`` in scan order. Return those that exist, are permitted and fit."""
-        server, user = server_of(self._request), user_of(self._request)
-        if not user.unrestricted:
-            required = zip(keys, permissions_for_keys("get", keys), strict=True)
-            keys = [key for key, permissions in required if user.denial(permissions) is None]
-        reads, caller = [*map(Get, keys)], caller_of(self._request)
-        results = await server.service.batch(reads, self._deadline, caller=caller) if keys else []
+    async def read(self, keys: list[bytes], deadline: float) -> list[bytes]:
+        """Read ``keys``, and return those that exist, up to the first that does not fit."""
+        server, caller = server_of(self._request), caller_of(self._request)
+        results = await server.service.batch([*map(Get, keys)], deadline, caller=caller)
         found: list[bytes] = []
         for key, result in zip(keys, results, strict=True):
             if result.status is Status.NOT_FOUND:
@@ -255,12 +282,9 @@ class _ValueReader:
                 raise problem_for_result(result)
             size = len(result.value or b"") if result.status is Status.OK else 0
             overflows = self._bytes and self._bytes + size > server.limits.max_response_bytes
-            if overflows or result.status is Status.RESPONSE_TOO_LARGE:
-                if not found or scan_position(found[-1]) != scan_position(key):
-                    self.full_at = scan_position(key)
-                    break
-                # A cursor cannot point between two keys with the same hash.
-                result, size = Result(Status.RESPONSE_TOO_LARGE, result.version), 0
+            if overflows or (self.results and result.status is Status.RESPONSE_TOO_LARGE):
+                self.is_full = True
+                break
             self._bytes += size
             self.results.append(result)
             found.append(key)
@@ -321,7 +345,7 @@ async def delete_prefix(request: web.Request, query: DeleteQuery) -> web.Respons
         """
         nonlocal restarts_timeout
         stopping = server_of(request).draining and service.now() > started + SHORT_DELETION_S
-        if stopping or request.transport is None or request.transport.is_closing():
+        if stopping or _is_disconnected(request):
             raise problem_for_result(Result(Status.UNAVAILABLE))
         deadline = (
             ExtensibleDeadline(service.now() + timeout_s)

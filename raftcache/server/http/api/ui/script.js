@@ -349,14 +349,11 @@ async function lookUp(bytes) {
     if (response.status !== 404) return [create("p", {}, await errorDetail(response))];
   }
   const query = `/v1/keys?limit=${PAGE_SIZE}&prefix=${encodeURIComponent(name)}`;
-  let page = {cursor: ""}, keys = [];
-  while (!keys.length && page.cursor !== null) {  // an empty page is not necessarily the last
-    const response = await request(`${query}&cursor=${page.cursor}`);
-    if (!response.ok) return [create("p", {}, await errorDetail(response))];
-    page = await response.json();
-    keys = [...page.keys.map(key => new TextEncoder().encode(key)),
-      ...page.keys_base64.map(fromBase64)];
-  }
+  const response = await request(query);
+  if (!response.ok) return [create("p", {}, await errorDetail(response))];
+  const page = await response.json();
+  const keys = [...page.keys.map(key => new TextEncoder().encode(key)),
+    ...page.keys_base64.map(fromBase64)];
   if (!keys.length) {
     return [create("p", {}, name ? `No keys match the name or prefix ${name}.`
       : "The cache is empty.")];

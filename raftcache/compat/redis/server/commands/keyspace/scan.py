@@ -21,6 +21,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from raftcache.cache.databases import database_of, name_of
+from raftcache.cache.keyspace.scan import FullScan
 from raftcache.cache.ops import Delete, RandomKey, Result, Scan, Status, decode_keys
 from raftcache.cluster.replica.scans import MAX_COUNT
 from raftcache.compat.redis.commands.arguments import SYNTAX, integer_argument, options
@@ -131,12 +132,12 @@ def _scan(
             op = replace(op, cursor=visible.position)
         while keep_scanning:
             (result,) = yield InGroups(op, (group,))
-            page = _visible_names(session, checked(result)) if can_match else []
+            page = _visible_names(session, decode_keys(checked(result).value)) if can_match else []
             total, steps, position = total + len(page), steps + 1, result.number
             found.append(b"".join(map(bulk, page)))
             session.charge(len(found[-1]))
             op = replace(op, cursor=position)
-            # Without a filter, a short page means that the step examined keys of other databases.
+            # Without a filter, a short page means that the step examined expired or long keys.
             more = op.pattern is None and not op.kind and can_match and total < op.count
             more = more or op.count > steps * MAX_COUNT
             keep_scanning = position > 0 and more and steps < MAX_STEPS and backend.now() <= cutoff
@@ -150,7 +151,8 @@ def _visible_page(
     session: Session, op: Scan, group: int, limit: int
 ) -> Generator[InGroups, Sequence[Result], VisibleScan]:
     """Scan one group for up to ``limit`` keys, skipping the keys that the user's ACL rules hide."""
-    page = VisibleScan(session.user, op.database, op.cursor, min(limit, MAX_COUNT), MAX_STEPS)
+    examined = MAX_STEPS * min(op.count, MAX_COUNT)
+    page = VisibleScan(session.user, op.database, op.cursor, min(limit, MAX_COUNT), examined)
     while True:
         (result,) = yield InGroups(op, (group,))
         if page.add(checked(result)):
@@ -158,11 +160,9 @@ def _visible_page(
         op = replace(op, cursor=page.position, count=min(2 * op.count, MAX_COUNT))
 
 
-def _visible_names(session: Session, page: Result) -> list[bytes]:
+def _visible_names(session: Session, keys: list[bytes]) -> list[bytes]:
     """Return the key names that the user may access. Redis would return all of them."""
-    return session.user.visible_keys(
-        [name_of(key) for key in decode_keys(page.value)], session.database
-    )
+    return session.user.visible_keys([*map(name_of, keys)], session.database)
 
 
 def _collect_keys(
@@ -177,18 +177,13 @@ def _collect_keys(
     Keys are encoded page by page, because encoding a million at once would stall other clients.
     """
     found: list[bytes] = []
-    total, database = 0, session.database
-    for group in groups:
-        position = 0
-        while True:
-            (result,) = yield InGroups(Scan(position, PAGE_SIZE, pattern, slot, database), (group,))
-            page = _visible_names(session, checked(result))[: limit - total]
-            total += len(page)
-            found.append(b"".join(map(bulk, page)))
-            session.charge(len(found[-1]))
-            position = result.number
-            if not position or total >= limit:
-                break
+    total, scan = 0, FullScan(Scan(0, PAGE_SIZE, pattern, slot, session.database), groups)
+    for op, group in scan:
+        (result,) = yield InGroups(op, (group,))
+        page = _visible_names(session, scan.keys(checked(result)))[: limit - total]
+        total += len(page)
+        found.append(b"".join(map(bulk, page)))
+        session.charge(len(found[-1]))
         if total >= limit:
             break
     return total, b"".join(found)
@@ -212,16 +207,14 @@ def _keys(
 
 def delete_all(group: int, database: int) -> Steps:
     """Delete all keys of ``database`` in one group, key by key."""
-    position = 0
-    while True:
-        (page,) = yield InGroups(Scan(position, PAGE_SIZE, database=database), (group,))
-        keys = decode_keys(checked(page).value)
+    scan = FullScan(Scan(0, PAGE_SIZE, database=database), (group,))
+    for op, owner in scan:
+        (page,) = yield InGroups(op, (owner,))
+        keys = scan.keys(checked(page))
         for start in range(0, len(keys), CHUNK_KEYS):
             for result in (yield [Delete(key) for key in keys[start : start + CHUNK_KEYS]]):
                 checked(result)
-        position = page.number
-        if not position:
-            return OK
+    return OK
 
 
 def count_in_slot(session: Session, slot: int) -> Steps:

@@ -1,4 +1,4 @@
-"""``SCAN``, ``KEYS`` and related commands across all groups, and the underlying key index."""
+"""``SCAN``, ``KEYS`` and related commands across all groups."""
 
 from __future__ import annotations
 
@@ -10,10 +10,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftcache.cache.keyspace.eviction import Ghosts
 from raftcache.cache.keyspace.hash_slots import slot_of
-from raftcache.cache.keyspace.scan import KeyIndex, matcher, scan_position
-from raftcache.cache.keyspace.table import DEFAULT_TABLE, Entry
+from raftcache.cache.keyspace.scan import matcher
 from raftcache.cache.ops import Result, Scan, Status, encode_keys
 from raftcache.compat.redis.server.commands.keyspace.scan import POSITION_BITS, _scan
 from raftcache.compat.redis.server.plans import InGroups
@@ -158,27 +156,6 @@ async def test_getkeysinslot_finds_keys_by_slot(served: Served) -> None:
     assert await wire.call("CLUSTER", "COUNTKEYSINSLOT", slot) == b":5\r\n"
     assert len(strings(await wire.call("CLUSTER", "GETKEYSINSLOT", slot, 3))) == 3
     assert await wire.call("CLUSTER", "COUNTKEYSINSLOT", (slot + 1) % 16384) == b":0\r\n"
-
-
-@given(st.sets(st.binary(max_size=8), max_size=60), st.integers(1, 20))
-def test_key_index_pages_cover_every_key_once(keys: set[bytes], count: int) -> None:
-    table = DEFAULT_TABLE("lru", Ghosts())
-    for key in keys:
-        table.store(key, Entry(b"", 1), False, False)
-    index = KeyIndex(table)
-    for _ in index.steps():
-        pass
-    found: list[bytes] = []
-    cursor = 0
-    while True:
-        page, next_cursor = index.page(cursor, count)
-        assert len(page) >= count or next_cursor == 0
-        assert next_cursor == 0 or next_cursor > cursor
-        found += page
-        cursor = next_cursor
-        if not cursor:
-            break
-    assert found == sorted(keys, key=lambda key: (scan_position(key), key))
 
 
 @given(st.binary(max_size=12), st.binary(max_size=12))

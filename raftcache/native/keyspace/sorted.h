@@ -1,0 +1,222 @@
+/* The ordered index: a table's entries in key order and in hash order (see ``cache/keyspace/scan.py``).
+ *
+ * Each order is a B+ tree of height 2, like the lists of Python's ``sortedcontainers``: an array of pages, each of
+ * which is an array of items. Arrays are reallocated to fit their contents, so the memory per key hardly depends on the
+ * order of insertions and removals. A removal cannot fail. */
+
+#pragma once
+
+#include "databases.h"
+#include "hashtable.h"
+
+/* Must match ``HASH_BITS`` in ``table.py``. */
+#define SCAN_HASH_BITS 28
+/* The capacity of an array is a multiple of this number. */
+#define CAPACITY_STEP 16
+
+/* Items are sorted by rank, and then by the key of the entry at ``address``. */
+typedef struct __attribute__((packed, may_alias)) {
+    uint64_t address : ADDRESS_BITS;
+    uint32_t rank;
+} SortedItem;
+
+typedef struct {
+    uint8_t *items;
+    /* A copy of the first item, which saves a cache miss. No page is empty. */
+    SortedItem first;
+    uint32_t count;
+} SortedPage;
+
+typedef struct {
+    SortedPage *pages;
+    size_t count;
+    int hashed;
+} SortedList;
+
+typedef struct {
+    /* Indexed by ``hashed``. */
+    SortedList lists[2];
+    int enabled;
+} SortedIndex;
+
+/* In key order, the rank is the database, so only its low byte is stored. */
+static inline size_t item_width(const SortedList *list)
+{
+    return list->hashed ? sizeof(SortedItem) : offsetof(SortedItem, rank) + 1;
+}
+
+static inline SortedItem load_item(const SortedList *list, const uint8_t *stored)
+{
+    const SortedItem *item = (const SortedItem *)stored;
+    return (SortedItem){item->address, list->hashed ? item->rank : stored[offsetof(SortedItem, rank)]};
+}
+
+/* Like ``index_item`` in ``table.py``. */
+static inline SortedItem item_for(const SortedList *list, Entry *entry)
+{
+    uint32_t rank = (uint32_t)database_of(key_of(entry), entry->key_bytes);
+    if (list->hashed)
+        rank = rank << SCAN_HASH_BITS | murmur_hash(key_of(entry), entry->key_bytes) >> (64 - SCAN_HASH_BITS);
+    return (SortedItem){(uintptr_t)entry, rank};
+}
+
+/* Count the items that precede (``rank``, ``key``), or equal it if ``inclusive``. They are ``width`` bytes apart.
+ *
+ * Cache misses dominate a binary search, so every third step prefetches the 7 candidates of the next three. */
+static inline size_t count_before(const SortedList *list, const uint8_t *items, size_t count, size_t width,
+                                  uint64_t rank, Span key, int inclusive)
+{
+    size_t before = 0;
+    for (int top = 63 - __builtin_clzll(count), bit = top; bit >= 0; bit--) {
+        size_t next = before + ((size_t)1 << bit), stride = (size_t)1 << bit / 3 * 3;
+        if (bit == top || bit % 3 == 2)
+            for (size_t i = before + stride; i <= Py_MIN(count, before + 7 * stride); i += stride) {
+                const uint8_t *stored = items + (i - 1) * width;
+                __builtin_prefetch(list->hashed ? stored : entry_in(load_item(list, stored).address)->data);
+            }
+        if (next > count)
+            continue;
+        SortedItem item = load_item(list, items + (next - 1) * width);
+        if (item.rank != rank ? item.rank < rank : compare_key(entry_in(item.address), key) < inclusive)
+            before = next;
+    }
+    return before;
+}
+
+/* Return the page in which (``rank``, ``key``) belongs, and set its ``offset``. The list must not be empty. */
+static SortedPage *sorted_find(const SortedList *list, uint64_t rank, Span key, size_t *offset)
+{
+    size_t before = count_before(list, (uint8_t *)&list->pages->first, list->count, sizeof(SortedPage), rank, key, 1);
+    SortedPage *page = &list->pages[before - (before > 0)];
+    *offset = count_before(list, page->items, page->count, item_width(list), rank, key, 0);
+    return page;
+}
+
+/* Resize an array of ``count`` items for ``needed``. Returns NULL only if it must grow and memory is exhausted. */
+static void *fit_array(void *array, size_t count, size_t needed, size_t width)
+{
+    if (array != NULL && count / CAPACITY_STEP == needed / CAPACITY_STEP)
+        return array;
+    void *resized = raw_realloc(array, (needed / CAPACITY_STEP + 1) * CAPACITY_STEP * width);
+    return resized == NULL && needed < count ? array : resized;
+}
+
+/* Replace ``removed`` items at ``offset`` with ``added`` items. Returns false if out of memory. */
+static int splice_page(const SortedList *list, SortedPage *page, size_t offset, size_t removed, const void *new_items,
+                       size_t added)
+{
+    size_t width = item_width(list), count = page->count - removed + added, larger = Py_MAX(count, page->count);
+    uint8_t *items = fit_array(page->items, page->count, larger, width);
+    if (items == NULL)
+        return 0;
+    memmove(items + (offset + added) * width, items + (offset + removed) * width, (count - offset - added) * width);
+    memcpy(items + offset * width, new_items, added * width);
+    page->items = fit_array(items, larger, count, width), page->count = (uint32_t)count;
+    if (offset == 0)
+        page->first = load_item(list, page->items);
+    return 1;
+}
+
+/* Insert a page with a copy of ``items``, which invalidates pointers to pages. Returns false if out of memory. */
+static int insert_page(SortedList *list, size_t number, const void *items, size_t count)
+{
+    SortedPage page = {0}, *pages;
+    if (!splice_page(list, &page, 0, 0, items, count)
+        || (pages = fit_array(list->pages, list->count, list->count + 1, sizeof page)) == NULL) {
+        raw_free(page.items);
+        return 0;
+    }
+    memmove(pages + number + 1, pages + number, (list->count++ - number) * sizeof page);
+    pages[number] = page, list->pages = pages;
+    return 1;
+}
+
+static void remove_page(SortedList *list, size_t number)
+{
+    SortedPage *page = &list->pages[number];
+    raw_free(page->items);
+    memmove(page, page + 1, (--list->count - number) * sizeof *page);
+    list->pages = fit_array(list->pages, list->count + 1, list->count, sizeof *page);
+}
+
+/* Merge a page into its predecessor if both exist and together fill at most half of a page. */
+static void merge_page(SortedList *list, size_t number)
+{
+    if (number == 0 || number >= list->count)
+        return;
+    SortedPage *page = &list->pages[number], *previous = page - 1;
+    if (previous->count + page->count <= knobs.page_items / 2
+        && splice_page(list, previous, previous->count, 0, page->items, page->count))
+        remove_page(list, number);
+}
+
+static int insert_item(SortedList *list, Entry *entry)
+{
+    SortedItem item = item_for(list, entry);
+    if (list->count == 0)
+        return insert_page(list, 0, &item, 1);
+    size_t offset;
+    SortedPage *page = sorted_find(list, item.rank, key_span(entry), &offset);
+    if (!splice_page(list, page, offset, 0, &item, 1))
+        return 0;
+    /* If memory does not suffice for the split, the next insertion repeats it. */
+    size_t number = (size_t)(page - list->pages), kept = page->count / 2, moved = page->count - kept;
+    if (page->count > knobs.page_items && insert_page(list, number + 1, page->items + kept * item_width(list), moved))
+        splice_page(list, &list->pages[number], kept, moved, "", 0);
+    return 1;
+}
+
+static void remove_item(SortedList *list, Entry *entry)
+{
+    size_t offset;
+    SortedPage *page = sorted_find(list, item_for(list, entry).rank, key_span(entry), &offset);
+    size_t number = (size_t)(page - list->pages);
+    splice_page(list, page, offset, 1, "", 0);
+    if (page->count == 0)
+        remove_page(list, number);
+    merge_page(list, number + 1);
+    merge_page(list, number);
+}
+
+/* Add an entry whose key is absent. If out of memory, change nothing and return false. */
+static int sorted_add(SortedIndex *index, Entry *entry)
+{
+    if (!index->enabled)
+        return 1;
+    if (!insert_item(&index->lists[0], entry))
+        return 0;
+    if (insert_item(&index->lists[1], entry))
+        return 1;
+    remove_item(&index->lists[0], entry);
+    return 0;
+}
+
+static void sorted_remove(SortedIndex *index, Entry *entry)
+{
+    for (int hashed = 0; index->enabled && hashed < 2; hashed++)
+        remove_item(&index->lists[hashed], entry);
+}
+
+/* Replace the entry that has the same key, which must not have been freed yet. */
+static void sorted_replace(SortedIndex *index, Entry *entry)
+{
+    for (SortedList *list = index->lists; index->enabled && list < index->lists + 2; list++) {
+        SortedItem item = item_for(list, entry);
+        size_t offset;
+        SortedPage *page = sorted_find(list, item.rank, key_span(entry), &offset);
+        splice_page(list, page, offset, 1, &item, 1);
+    }
+}
+
+/* Disable the index, and free the pages of about ``limit`` entries. Returns whether any remain. */
+static int sorted_drop(SortedIndex *index, int64_t limit)
+{
+    index->enabled = 0;
+    for (SortedList *list = index->lists; list < index->lists + 2; list++) {
+        for (int64_t left = limit; left > 0 && list->count > 0; remove_page(list, list->count - 1))
+            left -= list->pages[list->count - 1].count;
+        if (list->count == 0)
+            raw_free(list->pages), list->pages = NULL;
+    }
+    return index->lists[0].count + index->lists[1].count > 0;
+}
