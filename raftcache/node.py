@@ -38,7 +38,14 @@ from raftcache.cluster.control.health import Health
 from raftcache.cluster.control.leader_balancer import LeaderBalancer
 from raftcache.cluster.control.reports import Reports
 from raftcache.cluster.control.shutdown import GracefulStop
-from raftcache.cluster.dispatch import Dispatcher, NodeEvent, handles
+from raftcache.cluster.dispatch import (
+    CONTROL_INTERVAL_S,
+    SETTLE_S,
+    Dispatcher,
+    NodeEvent,
+    handles,
+    next_multiple,
+)
 from raftcache.cluster.hint_file import HintFile
 from raftcache.cluster.memory_pressure import MemoryPressure
 from raftcache.cluster.messages import (
@@ -142,7 +149,7 @@ class Node:
         self.peers = peers = self._make_peers()
         self.replicas: dict[int, Replica] = {}
         """The replicas that serve clients, by group. ``replica_manager`` holds all replicas."""
-        self.clock = ClusterClock(runtime, peers, self.replicas)
+        self.clock = ClusterClock(runtime, peers, topology, self.replicas)
         self.wall = self.clock.now
         self.touches = TokenBucket(settings.touch_interval)
         self.group_metrics = {group: GroupMetrics() for group in range(topology.groups)}
@@ -150,6 +157,7 @@ class Node:
         self.holders = NearHolders(peers, self.name, self.replicas, settings, near_prefixes)
         self.replica_manager = ReplicaManager(self)
         self._timer: Cancellable | None = None
+        self._control_at = self._settled_at = self.now()
         self.dispatcher = Dispatcher()
         self._create_control_plane()
         self._create_data_plane()
@@ -403,7 +411,14 @@ class Node:
         """Run the timers of all components, every half heartbeat."""
         self._timer = self.runtime.call_later(self.settings.heartbeat_interval / 2, self._on_timer)
         self.health.on_timer(self.settings.heartbeat_interval / 2)
-        self.replica_manager.enforce_epochs()
+        now, topology = self.now(), self.topology
+        if topology.changing:
+            topology.changing, self._settled_at = False, now + SETTLE_S
+        topology.control_due = now < self._settled_at or now >= self._control_at
+        if topology.control_due:
+            self._control_at = next_multiple(now, CONTROL_INTERVAL_S)
+            self.replica_manager.enforce_epochs()
+            self.dispatcher.emit(NodeEvent.CONTROL)
         self.dispatcher.emit(NodeEvent.TIMER)
         self.balancer.on_timer(
             self.router.total_operations,
@@ -414,6 +429,7 @@ class Node:
     # -- replica callbacks (``ReplicaHost``)
 
     def on_group_change(self, group: int) -> None:
+        self.topology.changing = True
         self.replica_manager.update(group)
         if group in self.replicas:
             self.router.on_change(group)
@@ -476,6 +492,7 @@ class Node:
 
     def on_up(self, node: str) -> None:
         _log.info("peer connected", peer=node)
+        self.topology.changing = True
         if node not in self.topology.listed:
             self.topology.on_join(node, self.peers.host_of(node))
         self.peers.send(node, payload(self._ports))
@@ -486,6 +503,7 @@ class Node:
 
     def on_down(self, node: str) -> None:
         _log.info("peer disconnected", peer=node)
+        self.topology.changing = True
         for replica in self.replica_manager.replicas.values():
             replica.raft.on_down(node)
         self.dispatcher.emit(NodeEvent.PEER_DOWN, node)

@@ -14,12 +14,21 @@ from typing import Final, TypeVar
 
 from raftcache.cluster.messages import Message
 
+CONTROL_INTERVAL_S: Final = 0.5
+SETTLE_S: Final = 1.0
+"""Time after a change in which ``NodeEvent.CONTROL`` occurs every half heartbeat."""
+
 _Method = TypeVar("_Method", bound=Callable[..., Message | None])
 
 
 class NodeEvent(enum.Enum):
     TIMER = enum.auto()
-    """Occurs every half heartbeat."""
+    """Occurs every half heartbeat. A handler without work must return at once."""
+    CONTROL = enum.auto()
+    """Precedes ``TIMER`` once per ``CONTROL_INTERVAL_S``, and always while the cluster changes.
+
+    See ``Topology.changing``.
+    """
     PEER_UP = enum.auto()
     """Handlers receive the peer's ID."""
     PEER_DOWN = enum.auto()
@@ -34,6 +43,11 @@ _DECLARED: Final[defaultdict[tuple[str, str], dict[NodeEvent | type[Message], st
     dict
 )
 """The names of the handlers, by module and class name."""
+
+
+def next_multiple(now: float, interval_s: float) -> float:
+    """Return when periodic work is next due, so that all such work shares ticks and frames."""
+    return (now // interval_s + 1) * interval_s
 
 
 def handles(*kinds: NodeEvent | type[Message]) -> Callable[[_Method], _Method]:

@@ -12,7 +12,7 @@ from collections.abc import Callable, Sequence
 from typing import Final
 
 from raftcache import __version__
-from raftcache.cluster.dispatch import NodeEvent, handles
+from raftcache.cluster.dispatch import NodeEvent, handles, next_multiple
 from raftcache.cluster.memory_pressure import MemoryPressure
 from raftcache.cluster.messages import GroupStatistics, NodeStatistics, broadcast
 from raftcache.cluster.replica.manager import ReplicaOwner
@@ -56,7 +56,7 @@ class OverviewCollector:
         self._status, self._memory = status, memory
         self._not_ready_reason = status.not_ready_reason
         self._clients = clients
-        self._next_report_at = self._now() + STEP_S
+        self._next_report_at = next_multiple(self._now(), STEP_S)
         self._reported_counts: Sequence[int] = ()
         """Cumulative request count of each latency bucket at the time of the previous report."""
         self._loads: dict[str, NodeStatistics] = {}
@@ -65,13 +65,13 @@ class OverviewCollector:
         """The latest statistics of each group, from its most recent leader."""
         self._history: deque[tuple[float, float | None, float | None]] = deque(maxlen=STEPS)
 
-    @handles(NodeEvent.TIMER)
+    @handles(NodeEvent.CONTROL)
     def on_timer(self) -> None:
-        """Broadcast statistics and extend the history when due. Called every half heartbeat."""
+        """Broadcast statistics and extend the history when due."""
         now = self._now()
         if now < self._next_report_at:
             return
-        self._next_report_at = max(self._next_report_at + STEP_S, now)
+        self._next_report_at = next_multiple(now, STEP_S)
         load = self._measure()
         broadcast(self._peers, load)
         self.on_load(self._topology.node, load)

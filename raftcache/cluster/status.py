@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable
 from typing import Protocol
 
@@ -67,15 +68,17 @@ class StatusReporter:
         self._started_at = node.runtime.now()
         self._redundancy_restored = False
         self._last_serving: dict[int, tuple[int, float]] = {}
-        """The term and time at which each replica last had a leader and was caught up."""
+        """The last term in which each replica had a leader and was caught up, and until when."""
 
-    @handles(NodeEvent.TIMER)
+    @handles(NodeEvent.CONTROL)
     def on_timer(self) -> None:
-        """Record which replicas can serve requests. Called every half heartbeat."""
-        now = self._node.runtime.now()
+        """Record which replicas can serve requests."""
+        previous_tick = self._node.runtime.now() - self._node.settings.heartbeat_interval / 2
         for group, replica in self._replicas.items():
             if replica.raft.has_leader and replica.raft.caught_up:
-                self._last_serving[group] = replica.raft.log.term, now
+                self._last_serving[group] = replica.raft.log.term, math.inf
+            elif (last := self._last_serving.get(group)) is not None:
+                self._last_serving[group] = last[0], min(last[1], previous_tick)
 
     def _in_leadership_transfer(self, group: int) -> bool:
         """Return whether a transfer has just interrupted a replica, which then stays ready."""

@@ -46,6 +46,10 @@ class Topology:
         self._listeners: list[Callable[[int], object]] = []
         self.on_join: Callable[[str, str], None] = lambda node, host: None
         """Called with the id and the IP address of a node that connects and is not a member."""
+        self.changing = True
+        """Set this to get ``NodeEvent.CONTROL`` every half heartbeat for ``SETTLE_S``."""
+        self.control_due = True
+        """Whether ``NodeEvent.CONTROL`` has preceded the current ``NodeEvent.TIMER``."""
         self._ports: dict[str, ClientAddresses] = {}
         """The plaintext and TLS client addresses that members have advertised."""
         self._file: HintFile | None = None
@@ -66,6 +70,7 @@ class Topology:
         }
         """All members, with the addresses at which this node reaches them."""
         self._addresses: dict[tuple[str, bool], dict[str, tuple[str, int]]] = {}
+        self.changing = True
 
     def _resolve_profile(self, profile: NodeProfile) -> NodeProfile:
         if profile.id == self.node:
@@ -129,6 +134,7 @@ class Topology:
         """Record a committed configuration, unless a later version is already known."""
         if configuration.version > self.configurations[group].version:
             self.configurations[group], self.placement[group] = configuration, configuration.voters
+            self.changing = True
             if self._file is not None:
                 data = msgspec.msgpack.encode(self.configurations)
                 self._file.write([data, b"%d" % crc32(data)])
@@ -167,7 +173,7 @@ class Topology:
     def set_leader(self, group: int, leader: str | None) -> None:
         """Record the leader of ``group`` and notify the listeners if it changed."""
         if self.leaders[group] != leader:
-            self.leaders[group] = leader
+            self.leaders[group], self.changing = leader, True
             for listener in self._listeners:
                 listener(group)
 

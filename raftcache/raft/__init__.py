@@ -27,6 +27,7 @@ Reads that bypass the log:
 Other components of a group:
 
 - ``election``: election timeouts, PreVote, RequestVote and withholding votes during a lease.
+- ``quiescence``: heartbeats of groups that have nothing to replicate.
 - ``leadership_transfer``: planned changes of leader, using ``TimeoutNow``.
 - ``configuration``: the set of voters.
 - ``reconfiguration``: membership changes.

@@ -48,7 +48,7 @@ class Election:
         self._runtime = group.runtime
         self._now = group.runtime.now
         self._options = group.options
-        self._last_contact_at = _NEVER
+        self.last_contact_at = _NEVER
         """Time of the last message from the current leader, or of this node's last vote."""
         self._promised_until = _NEVER
         """This node does not vote until this time. The leader's lease relies on that."""
@@ -84,14 +84,14 @@ class Election:
 
     def reset_timer(self) -> None:
         """Reset the election timer after leader contact or a granted vote (Raft section 5.2)."""
-        self._last_contact_at = self._now()
-        self._deadline = self._last_contact_at + self._election_timeout_s
+        self.last_contact_at = self._now()
+        self._deadline = self.last_contact_at + self._election_timeout_s
         self._pre_votes = None
 
     @property
     def has_leader_contact(self) -> bool:
         """Whether this node has recently had contact with the leader or granted a vote."""
-        return self._now() - self._last_contact_at < LIVENESS_HEARTBEATS * self._options.heartbeat_s
+        return self._now() - self.last_contact_at < LIVENESS_HEARTBEATS * self._options.heartbeat_s
 
     def _assume_promise(self) -> None:
         """Withhold votes after startup, in case the previous process granted the leader a lease.
@@ -120,14 +120,14 @@ class Election:
             return False
         disconnected = leader is not None and not self._connected(leader)
         silence = self._options.election_timeout_s + self._group.machine.longest_apply_s()
-        return disconnected or self._now() - self._last_contact_at >= silence
+        return disconnected or self._now() - self.last_contact_at >= silence
 
     def _discount_suspension(self, now: float) -> None:
         """Extend the timeout after a process suspension, as messages may still be unread."""
         suspended_s = now - self._checked_at
         if suspended_s > 2 * self._options.heartbeat_s:
             # Some of those messages may have been read already.
-            self._last_contact_at = min(self._last_contact_at + suspended_s, now)
+            self.last_contact_at = min(self.last_contact_at + suspended_s, now)
             self._deadline = min(self._deadline + suspended_s, now + self._election_timeout_s)
             self._checked_at += suspended_s
 
@@ -138,17 +138,23 @@ class Election:
             return False
         longest_apply_s = self._group.machine.longest_apply_s()
         limit = ELECTION_TIMEOUTS * self._options.election_timeout_s + 2 * longest_apply_s
-        return self._leaderless_s >= limit and self._last_contact_at < self._checked_at
+        return self._leaderless_s >= limit and self.last_contact_at < self._checked_at
 
     def _count_leaderless(self, now: float) -> None:
         has_quorum = sum(map(self._connected, self._group.other_voters)) + 1 >= self._group.majority
-        if self._last_contact_at >= self._checked_at or (
+        if self.last_contact_at >= self._checked_at or (
             has_quorum and (self._group.is_leader or not self._had_quorum)
         ):
             self._leaderless_s = 0.0
         else:
             self._leaderless_s += min(now - self._checked_at, self._options.heartbeat_s)
         self._checked_at, self._had_quorum = now, has_quorum
+
+    def on_quiescent(self, now: float) -> None:
+        """Stand in for ``on_timer`` while the group has a responsive leader."""
+        self._checked_at, self._leaderless_s, self._had_quorum = now, 0.0, True
+        if self._group.is_leader:
+            self._deadline = now + self._election_timeout_s
 
     # -- campaigning
 
@@ -177,7 +183,7 @@ class Election:
             self._group.leader is None or self._leader_lost() or buggify("leader presumed lost")
         ):
             longest_apply_s = self._group.machine.longest_apply_s()
-            self._deadline = self._last_contact_at + self._election_timeout_s + longest_apply_s
+            self._deadline = self.last_contact_at + self._election_timeout_s + longest_apply_s
         elif self._lease_promised:
             self._deadline = self._promised_until
         else:

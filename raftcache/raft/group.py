@@ -27,6 +27,7 @@ from raftcache.raft.options import RaftOptions
 from raftcache.raft.progress import Followers
 from raftcache.raft.proposals import Proposal, ProposalCallback, ProposalOutcome, Proposals
 from raftcache.raft.pysyncobj.engine import Engine
+from raftcache.raft.quiescence import Quiescence
 from raftcache.raft.read_index import LeaderReads, ReadCallback
 from raftcache.raft.reconfiguration import Reconfiguration
 from raftcache.raft.recovery import Recovery
@@ -108,9 +109,12 @@ class RaftGroup:
         self.transfers = LeadershipTransfer(self)
         self.recovery = Recovery(self)
         self.reconfiguration = Reconfiguration(self)
+        self.quiescence = Quiescence(self)
         self._handlers: dict[type, Callable[[str, Any], None]] = {
             wire.Append: self.replication.on_append,
             wire.AppendReply: self.replication.on_append_reply,
+            wire.Heartbeat: self.quiescence.on_heartbeat,
+            wire.HeartbeatReply: self.quiescence.on_reply,
             wire.PreVote: self.election.on_pre_vote,
             wire.PreVoteGranted: self.election.on_pre_vote_granted,
             wire.RequestVote: self.election.on_request_vote,
@@ -378,7 +382,7 @@ class RaftGroup:
 
     @aborts_on_error
     def on_timer(self) -> None:
-        """Run periodic tasks. Call every half heartbeat interval."""
+        """Run periodic tasks. Call every half heartbeat interval, or less often if quiescent."""
         self.recovery.on_timer()
         self.election.on_timer()
         if self.is_leader:

@@ -92,6 +92,22 @@ class AppendReply(msgspec.Struct, array_like=True, gc=False, tag=2):
     stop: ReplicaStop | None = None
 
 
+class Heartbeat(msgspec.Struct, array_like=True, gc=False, tag=24):
+    """An empty ``Append`` after the entry at ``index``, which is committed and from ``term``."""
+
+    group: int
+    term: int
+    index: int
+    clock_ms: int
+
+
+class HeartbeatReply(msgspec.Struct, array_like=True, gc=False, tag=25):
+    """A quiescent follower's sign of life."""
+
+    group: int
+    term: int
+
+
 class RequestVote(msgspec.Struct, array_like=True, gc=False, tag=3):
     """RequestVote (Raft figure 2). ``transfer`` means that the leader has released its lease."""
 
@@ -291,6 +307,8 @@ class Attachments(msgspec.Struct, array_like=True, gc=False, tag=18):
 GroupMessage = (
     Append
     | AppendReply
+    | Heartbeat
+    | HeartbeatReply
     | RequestVote
     | Vote
     | PreVote

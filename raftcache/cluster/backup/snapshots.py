@@ -252,7 +252,7 @@ class FrozenGroups:
             self._aborted = backup
             self._drop(backup)
 
-    @handles(NodeEvent.TIMER)
+    @handles(NodeEvent.CONTROL)
     def on_timer(self) -> None:
         """Drop the backups that have not been accessed within ``backup_timeout``."""
         for backup in [

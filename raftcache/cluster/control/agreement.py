@@ -70,7 +70,7 @@ class SettingsAgreement:
         self._next_log_at = runtime.now() + REPORT_TTL_S
         self._logged: tuple[tuple[str, ...], bool] = ((), False)
 
-    @handles(NodeEvent.TIMER)
+    @handles(NodeEvent.CONTROL)
     def on_timer(self) -> None:
         """Recount the reported settings, and log the local values that are not in effect."""
         if self._reports_seen != self._reports.count:

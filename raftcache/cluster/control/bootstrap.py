@@ -87,6 +87,7 @@ class Bootstrap:
         """Request a bootstrap. The future completes on success or at ``deadline``."""
         future: asyncio.Future[BootstrapResult] = self._runtime.future()
         self._requests.append((deadline, not self._membership.cluster_id, future))
+        self._topology.changing = True
         return future
 
     @property
@@ -136,9 +137,9 @@ class Bootstrap:
             return not self._membership.cluster_id
         return bool(self._requests) and not self.complete
 
-    @handles(NodeEvent.TIMER)
+    @handles(NodeEvent.CONTROL)
     def on_timer(self) -> None:
-        """Query the members, finish requests and log any wait. Called every half heartbeat."""
+        """Query the members, finish requests and log any wait."""
         now = self._runtime.now()
         if not self._membership.confirmed and self._reports.leader_report(0) is not None:
             self._peers.confirm_list()
@@ -146,6 +147,7 @@ class Bootstrap:
             self._finish_requests(now)
         if self._starting and self.complete:
             self._starting = not all(map(self._reports.leader_report, range(self._topology.groups)))
+        self._topology.changing |= self._starting or bool(self._requests)
         if not self._active:
             self._replies.clear()
         elif now >= self._query_at and not buggify("bootstrap query delayed"):

@@ -219,14 +219,14 @@ class Budgets:
             self._schedule()
 
     def on_timer(self) -> None:
-        """Recompute after a membership change, move or timeout. Called every half heartbeat."""
+        """Recompute after a membership change, move or timeout."""
         if self._reports.leader_report(0) is not None:
             self._controller_at = self._runtime.now()
         move = self._current_move()
         situation = self._topology.member_list.revision, move and (move.group, move.target)
         recent = self._runtime.now() - ELECTION_TIMEOUT_S - REPORT_INTERVAL_S
         if situation != self._planned_for or any(x > recent for _, x in self._unapplied.values()):
-            self._planned_for = situation
+            self._planned_for, self._topology.changing = situation, True
             self._schedule()
 
     def _forget(self) -> None:

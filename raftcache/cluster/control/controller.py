@@ -106,10 +106,11 @@ class Controller:
         """Record a published plan, unless it is based on an older membership list."""
         if plan.revision >= self.plan.revision:
             self._plan, self._plan_at = plan, self._runtime.now()
+            self._topology.changing |= plan.move is not None
 
-    @handles(NodeEvent.TIMER)
+    @handles(NodeEvent.CONTROL)
     def on_timer(self) -> None:
-        """Update the list and plan, and execute the move. Called every half heartbeat."""
+        """Update the list and plan, and execute the move."""
         group_zero = self._replicas.get(0)
         if group_zero is not None:
             self._read_log(group_zero.machine.settings)
@@ -120,6 +121,7 @@ class Controller:
             self._decide()
         self.budgets.on_timer()
         order = self.plan.order
+        self._topology.changing |= order is not None
         for replica in self._replicas.values():
             replica.target_voters = (
                 order.voters if order and self._should_follow(replica, order) else None
@@ -173,6 +175,7 @@ class Controller:
     def _propose(self, members: MemberList) -> None:
         revision = self._topology.member_list.revision + 1
         self._proposed = self._replicas[0].raft.log.term, replace(members, revision=revision)
+        self._topology.changing = True
 
     # -- membership list
 

@@ -35,7 +35,7 @@ class ForcedRecovery:
         self._peers, self._topology, self._manager = peers, topology, manager
         self._reports, self._bootstrapper = reports, bootstrapper
 
-    @handles(NodeEvent.TIMER)
+    @handles(NodeEvent.CONTROL)
     def on_timer(self) -> None:
         replicas = self._manager.replicas.values()
         if self._peers.survivor and not any(

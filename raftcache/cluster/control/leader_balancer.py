@@ -29,7 +29,7 @@ import structlog
 from raftcache.cache.ops import Result, Status
 from raftcache.cluster.batches import FinishCallback
 from raftcache.cluster.control.health import Health
-from raftcache.cluster.dispatch import NodeEvent, handles
+from raftcache.cluster.dispatch import NodeEvent, handles, next_multiple
 from raftcache.cluster.messages import LoadReport, PinLeader, broadcast, payload
 from raftcache.cluster.replica.replica import Replica
 from raftcache.cluster.topology import Topology
@@ -230,7 +230,7 @@ class LeaderBalancer:
             return
         now = self._runtime.now()
         if now >= self._next_interval_at:
-            self._next_interval_at = now + BALANCE_INTERVAL_S
+            self._next_interval_at = next_multiple(now, BALANCE_INTERVAL_S)
             self._health.on_interval()
             load = self.preferred.on_interval(operations, routed, ready=ready())
             load.speed, load.degraded = self._health.speed, self._health.degraded

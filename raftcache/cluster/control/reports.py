@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 from raftcache.cache.keyspace.store import ENTRY_BYTES
 from raftcache.cache.ops import Configure
 from raftcache.cluster.control.leader_balancer import MAX_LAG_ENTRIES
-from raftcache.cluster.dispatch import NodeEvent, handles
+from raftcache.cluster.dispatch import NodeEvent, handles, next_multiple
 from raftcache.cluster.messages import (
     GroupReport,
     Lifecycle,
@@ -165,9 +165,9 @@ class Reports:
         """Cancel the status report that ``send_soon`` has scheduled, if any."""
         self._closed = True
 
-    @handles(NodeEvent.TIMER)
+    @handles(NodeEvent.CONTROL)
     def on_timer(self) -> None:
-        """Broadcast a report if one is due. Called every half heartbeat interval.
+        """Broadcast a report if one is due.
 
         This must precede the replicas' timers. If a removed voter is added back as a learner, the
         report that makes it delete its old replica must be sent first.
@@ -186,7 +186,7 @@ class Reports:
         copying = any(replica.raft.reconfiguration.learner for replica in led_replicas)
         self._reported_state, self._next_report_at = (
             state,
-            self._now() + (PROGRESS_INTERVAL_S if copying else REPORT_INTERVAL_S),
+            next_multiple(self._now(), PROGRESS_INTERVAL_S if copying else REPORT_INTERVAL_S),
         )
         report = self._report()
         broadcast(self._peers, report)
@@ -251,6 +251,8 @@ class Reports:
         complete = len(report.placement) in (0, topology.groups)
         if report.profile.id != node or not known or not complete:
             raise WireError("invalid status report: wrong node ID or unknown Raft groups")
+        if node not in self.nodes or _summary(report) != _summary(self.nodes[node]):
+            topology.changing = True
         self.nodes[node], self.received_at[node] = report, now
         self.count += 1
         for group, configuration in enumerate(report.placement):
@@ -274,6 +276,12 @@ class Reports:
         self.nodes.pop(node, None)
         self.received_at.pop(node, None)
         self.epochs.pop(node, None)
+
+
+def _summary(report: NodeReport) -> tuple[object, ...]:
+    """Return the parts of a report to which the controller reacts promptly."""
+    groups = [(x.id, x.term, x.settled, x.learner, x.live) for x in report.led_groups]
+    return report.lifecycle, report.disk_writable, report.with_data, groups
 
 
 def _excess(replica: Replica) -> int:

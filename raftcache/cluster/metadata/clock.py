@@ -25,9 +25,10 @@ from typing import Final
 
 import structlog
 
-from raftcache.cluster.dispatch import NodeEvent, handles
+from raftcache.cluster.dispatch import NodeEvent, handles, next_multiple
 from raftcache.cluster.messages import TimeReply, TimeRequest, broadcast, payload
 from raftcache.cluster.replica.replica import Replica
+from raftcache.cluster.topology import Topology
 from raftcache.raft.transport.peers import Peers
 from raftcache.runtime.effects import Runtime
 
@@ -58,11 +59,12 @@ class ClusterClock:
         self,
         runtime: Runtime,
         peers: Peers,
+        topology: Topology,
         replicas: Mapping[int, Replica],
     ) -> None:
         self._runtime = runtime
         self._now = runtime.now
-        self._peers = peers
+        self._peers, self._topology = peers, topology
         self._replicas = replicas
         self.known = False
         """Whether this node has obtained the cluster time since it started."""
@@ -125,23 +127,30 @@ class ClusterClock:
         )
         if self._last_returned - time > STEP_THRESHOLD_S:
             self._last_returned = time  # stalling for that long would be worse than stepping back
+        for replica in self._replicas.values():
+            replica.proposer.update_epoch()
 
     @property
     def _is_source(self) -> bool:
         return 0 in self._replicas and self._replicas[0].raft.leader_ready
 
-    @handles(NodeEvent.TIMER)
+    @handles(NodeEvent.CONTROL)
     def on_timer(self) -> None:
-        """Poll the source, or correct the time as the source. Called every half heartbeat."""
+        """Poll the source, or correct the time as the source."""
         now = self._now()
-        if now < self._next_poll_at and self.known and self._uncertainty_s <= TARGET_UNCERTAINTY_S:
+        if not self.known or self._uncertainty_s > TARGET_UNCERTAINTY_S:
+            self._topology.changing = True
+        elif now < self._next_poll_at:
             return
-        self._next_poll_at = now + POLL_INTERVAL_S
+        self._next_poll_at = next_multiple(now, POLL_INTERVAL_S)
         self._samples = {
             node: each for node, each in self._samples.items() if now - each[0] < SAMPLE_TTL_S
         }
         if self._is_source:
             self._correct(now)
+        elif self.known:  # any voter may become the source, and then needs the samples
+            for node in self._topology.placement[0]:
+                self._peers.send(node, payload(self._request(now)))
         else:
             broadcast(self._peers, self._request(now))
         self._warn()
@@ -185,11 +194,11 @@ class ClusterClock:
 
     @handles(TimeRequest)
     def on_request(self, node: str, message: TimeRequest) -> None:
-        """Record the clock sample of ``node``, and reply with the cluster time if it is known."""
+        """Record the clock sample of ``node``, and reply unless it would ignore the reply."""
         now = self._now()
         time = message.time and message.time - now
         self._samples[node] = now, message.wall - now, time
-        if self.known:
+        if self.known and (self._is_source or not message.time):
             self._peers.send(node, payload(TimeReply(message.sent, self.now(), self._is_source)))
 
     @handles(TimeReply)

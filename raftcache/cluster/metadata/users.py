@@ -215,6 +215,9 @@ class UserStore:
         """Renew the lease, restore a lost table and end waits. Called every half heartbeat."""
         self.check_lease()
         now = self._now()
+        renewal_due = self._has_users and now >= self._renew_at
+        if self.current and not (self._topology.control_due or self._readers or renewal_due):
+            return
         self._adopt_logged()
         was_current = self._valid_until > -math.inf
         if was_current and not self._has_users and (self.current or now >= self.starting_until):
@@ -223,9 +226,7 @@ class UserStore:
             self._write_back(leader)
         else:
             self._surveyed.clear()
-        should_request = (
-            self._readers or self._needs_replies or (self._has_users and now >= self._renew_at)
-        )
+        should_request = self._readers or self._needs_replies or renewal_due
         if should_request and now - self._requested_at >= RETRY_INTERVAL_S:
             self._send_request()
         self._end_readers(lambda reader: self._should_give_up(reader.deadline), confirmed=False)

@@ -40,6 +40,11 @@ class Evaluator:
         """
 
     @property
+    def idle(self) -> bool:
+        """Whether ``on_timer`` has nothing to do."""
+        return True
+
+    @property
     def started(self) -> bool:
         """Whether an evaluation has been started, and ``finish`` has not been called for it yet."""
         return False

@@ -58,6 +58,7 @@ class ReplicaManager:
         self.peer_epochs: Mapping[str, Sequence[int]] = {}
         """``Node`` sets this to ``Reports.epochs``."""
         self._topology = owner.topology
+        self._heartbeat_due = False
         self.replicas: dict[int, Replica] = {}
         """All replicas by group: voters, learners, and those awaiting deletion."""
         self.deleted: list[Replica] = []
@@ -116,9 +117,15 @@ class ReplicaManager:
     @handles(NodeEvent.TIMER)
     def on_timer(self) -> None:
         """Run the replicas' timers and free deleted ones. Called every half heartbeat."""
+        now, control_due = self._owner.runtime.now(), self._topology.control_due
+        self._heartbeat_due = not self._heartbeat_due
         for group, replica in self.replicas.items():
-            self.update(group)
-            replica.on_timer()
+            raft = replica.raft
+            if self._heartbeat_due:
+                raft.quiescence.on_interval(now)
+            if control_due or not replica.idle or raft.quiescence.index != raft.log.last_index:
+                self.update(group)
+                replica.on_timer()
         if self.deleted:
             cache = self.deleted[0].machine.cache
             cache.reclaim(FREED_PER_TIMER)
@@ -129,6 +136,7 @@ class ReplicaManager:
     def on_touches(self, node: str, message: Touches) -> None:
         if message.group in self._owner.replicas:
             self.replicas[message.group].reader.touch(message.keys)
+            self.replicas[message.group].idle = False
 
     def skip_entry(self, group: int, index: int, *, keep_partial: bool, force: bool) -> None:
         """Call ``FailStop.propose_skip`` on the replica of ``group``, or raise ``ValueError``."""

@@ -480,6 +480,10 @@ class NearLeases:
 
     # -- maintenance
 
+    @property
+    def idle(self) -> bool:
+        return not (self._waiting or self._delayed)
+
     def on_timer(self) -> None:
         """Resume unblocked writes and drop unused sessions. Called every half heartbeat."""
         self.update()

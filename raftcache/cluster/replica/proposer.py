@@ -457,7 +457,7 @@ class Proposer:
             return  # any log entry could invalidate the evaluation
         if self._recency.due or buggify("entry without operations"):
             self._propose(())
-        elif self._is_idle:
+        elif self.idle:
             deadline = replica.machine.next_deadline_ms()
             tail_bytes = sum([len(entry[0]) for entry in replica.raft.log.entries[-2:]])
             expired = deadline is not None and deadline <= replica.clock.now_ms()
@@ -466,12 +466,12 @@ class Proposer:
 
     def _continue_eviction(self) -> None:
         """Propose an empty entry if over budget, as each evicts a bounded number of keys."""
-        idle = self._is_idle and not self._replica.evaluator.started
+        idle = self.idle and not self._replica.evaluator.started
         if idle and self.may_lead and self._replica.machine.cache.over_budget():
             self._propose(())
 
     @property
-    def _is_idle(self) -> bool:
+    def idle(self) -> bool:
         """Whether no log entry is in flight or about to be proposed."""
         queued = (self._small or self._large) and not self._replica.demand.holding
         return not (queued or self._in_flight.in_flight or self._settings_writer.due)

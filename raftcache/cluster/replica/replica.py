@@ -17,6 +17,7 @@ from raftcache.cache.engine.fiber import in_steps
 from raftcache.cache.keyspace.table import AnyTable
 from raftcache.cache.ops import Result, Status
 from raftcache.cluster.batches import MUTATING_KINDS, Batch
+from raftcache.cluster.dispatch import CONTROL_INTERVAL_S
 from raftcache.cluster.messages import BatchKind
 from raftcache.cluster.replica.demand import DemandTracker
 from raftcache.cluster.replica.evaluator import BUSY_S, Evaluator
@@ -84,6 +85,8 @@ class Replica:
         """Whether client requests are routed to this replica."""
         self.target_voters: tuple[str, ...] | None = None
         """The voters that the controller has ordered, or None if no replica is moving."""
+        self.idle = False
+        """Whether ``on_timer`` can wait for ``NodeEvent.CONTROL`` while the group is quiescent."""
         self._host = host
         self.runtime = runtime = host.runtime
         self.topology = host.topology
@@ -121,6 +124,7 @@ class Replica:
 
     def submit(self, batch: Batch) -> None:
         """Execute ``batch``. If it needs the leader, a follower ends it as ``NOT_APPLIED``."""
+        self.idle = False
         if self.raft.closed or self.raft.fail_stop.stop is not None:
             batch.end_attempt(ProposalOutcome.NOT_APPLIED)
         elif batch.kind is BatchKind.WRITE:
@@ -194,6 +198,7 @@ class Replica:
         while machine.receipts:
             self.receipts.record(index, *machine.receipts.pop())
         self.clock.advance_to(machine.time_ms)
+        self.idle = False
         if machine.settings is not self._known_settings:
             self._on_settings()
         if self._listeners:
@@ -207,6 +212,7 @@ class Replica:
     def _on_settings(self) -> None:
         self._known_settings, self.demand.credit = self.machine.settings, 0
         self._host.budgets.on_settings(self.id)
+        self.topology.changing = True
 
     @property
     def needs_steps(self) -> bool:
@@ -356,7 +362,7 @@ class Replica:
     # -- maintenance
 
     def on_timer(self) -> None:
-        """Run the Raft timers and periodic maintenance. Called every half heartbeat."""
+        """Run the Raft timers and periodic maintenance, every half heartbeat unless ``idle``."""
         self.receipts.expire()
         self.machine.reclaim(FREED_PER_TIMER)
         self.machine.cache.table.shrink(FREED_PER_TIMER)
@@ -384,12 +390,25 @@ class Replica:
                 self._run_leader_duties()
         elif self._recency.due:
             self._recency.clear()
+        self.idle = self._is_idle()
+
+    def _is_idle(self) -> bool:
+        raft = self.raft
+        if raft.quiescence.index != raft.log.last_index or raft.throttled:
+            return False
+        if self._transfers or self._recency.waiting or self.locks.waiting or self.demand.holding:
+            return False
+        parts = raft.reads, raft.follower_reads, self.proposer, self.evaluator, self.leases
+        deadline_ms = self.machine.next_deadline_ms() if raft.is_leader else None
+        horizon_ms = self.clock.now_ms() + 1000 * CONTROL_INTERVAL_S
+        return all(x.idle for x in parts) and (deadline_ms is None or deadline_ms > horizon_ms)
 
     def _run_leader_duties(self) -> None:
         """Propose settings, membership changes, touches and timestamps for expiration."""
-        if self.update_settings():
+        control_due = self.topology.control_due
+        if control_due and self.update_settings():
             return
-        if self.machine.settings.revision == self.topology.member_list.revision:
+        if control_due and self.machine.settings.revision == self.topology.member_list.revision:
             self.raft.reconfiguration.advance(self.target_voters if self._is_reserved() else None)
         self.proposer.propose_maintenance()
 

@@ -81,6 +81,9 @@ class MemoryReserve:
     def on_timer(self) -> None:
         """Keep the reserve within its limit. Call every half heartbeat interval."""
         replicas, now = [*self._replicas.values()], self._runtime.now()
+        idle = all(x.idle and not x.topology.control_due for x in replicas)
+        if idle and not self._deleted:
+            return
         retained = self._free_deleted(replicas)
         if buggify("retained memory overestimated") and any(map(_retains, replicas)):
             retained += int(self.limit * 1.25 * self._runtime.random.random())

@@ -157,6 +157,8 @@ class LeaderHints:
             self._no_leader_reports = {
                 key: until for key, until in self._no_leader_reports.items() if until > now
             }
+        if not (self._topology.control_due or any(self._unreachable.values())):
+            return
         for group in range(self._topology.groups):
             if group not in self._replicas:
                 checks = self._unreachable[group] + 1

@@ -263,6 +263,8 @@ class Transactions:
     def on_timer(self) -> None:
         """Recover abandoned transactions and forget applied ones. Call every half heartbeat."""
         for replica in self._replicas.values():
+            if not (replica.machine.participant.prepared or replica.delayed):
+                continue
             replica.note_large_transactions(_large_transactions(replica))
             if replica.raft.leader_ready:
                 self._recover_overdue(replica)

@@ -174,11 +174,15 @@ class Member:
         self.has_replica = False
         self.group.close()
 
-    def _timer(self) -> None:
+    def _timer(self, heartbeat_due: bool = True) -> None:
         if self.has_replica:
+            if heartbeat_due:
+                self.group.quiescence.on_interval(self.runtime.now())
             self.group.on_timer()
             self.group.reconfiguration.advance(self.target_voters)
-        self.runtime.call_later(self.cluster.options.heartbeat_s / 2, self._timer)
+        self.runtime.call_later(
+            self.cluster.options.heartbeat_s / 2, self._timer, not heartbeat_due
+        )
 
     def _on_leadership(self) -> None:
         if self.group.is_leader:

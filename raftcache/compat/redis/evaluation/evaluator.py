@@ -923,6 +923,10 @@ class CommandEvaluator(Evaluator):
                 self._runnable.append(pipeline)
         self._update()
 
+    @property
+    def idle(self) -> bool:
+        return not (self.active or self._submissions or self.blocked or self._slow)
+
     def on_timer(self) -> None:
         if self._slow or self._promoted:
             self._promote()

@@ -433,6 +433,9 @@ class Channels:
     def on_timer(self) -> None:
         """Gossip, detect gaps and time out requests. Called every half heartbeat."""
         self._gossip()
+        in_use = self._rounds or self._publishers or any(self.subscriptions.topics.values())
+        if not (in_use or self._topology.control_due):
+            return
         if not self._reaches_majority():
             self.subscriptions.disconnect_all()
         for node, sender in [*self._senders.items()]:
