@@ -89,7 +89,8 @@ KNOBS: Final[dict[str, dict[str, float]]] = {
         "MAX_HELD_BYTES": 10,
         "MAX_HOLD_S": 0.005,
     },
-    "cluster.replica.replica": {"APPLY_STEP_S": 0, "FREED_PER_TIMER": 64},
+    "cluster.replica.replica": {"APPLY_STEP_S": 0},
+    "cluster.replica.reserve": {"FREED_PER_STEP": 64},
     "cluster.replica.proposer": {"MAX_ENTRY_BYTES": 200, "MAX_ENTRY_WORK": 8_192},
     "cluster.replica.receipts": {"MAX_REPLY_BYTES": 200, "MAX_RETAINED_BYTES": 1_000},
     "cluster.replica.reader": {"MAX_TICK_READ_WORK": 1},
@@ -146,7 +147,7 @@ KNOBS: Final[dict[str, dict[str, float]]] = {
     "storage.group_log": {"SNAPSHOT_INTERVAL_S": 0.5, "STORE_RETRY_S": 0.3},
     "storage.member_file": {"RETRY_S": 0.05},
     "storage.segments": {"MAX_REUSABLE": 1, "REUSE_WITHIN_S": 0.5, "LARGE_BLOCK_BYTES": 200},
-    "storage.snapshot_files": {"SYNC_BYTES": 1_000},
+    "storage.snapshot_files": {"SYNC_BYTES": 1_000, "WRITE_BYTES": 1},
 }
 """Reduced values, by module and constant.
 

@@ -107,7 +107,7 @@ async def _run(settings: Settings, install: Callable[[Node, FrontEnds], object])
     front_ends = FrontEnds(node, settings, node.metrics, native=node.native)
     install(node, front_ends)
     node.open()
-    huge_pages, defragmenter = HugePages(runtime), Defragmenter(node)
+    huge_pages = HugePages(runtime)
     systemd = SystemdNotifier(runtime, node.not_ready_reason, node.reporter.can_become_ready)
     stop = asyncio.Event()
     fatal_errors: list[Exception] = []
@@ -135,7 +135,7 @@ async def _run(settings: Settings, install: Callable[[Node, FrontEnds], object])
         gc.freeze()
         if node.native:
             node.reserve.allocated_bytes = core.allocated_bytes
-            defragmenter.start()
+            node.dispatcher.register(Defragmenter(node))
         if settings.huge_pages:
             huge_pages.start()
         systemd.start()
@@ -153,7 +153,6 @@ async def _run(settings: Settings, install: Callable[[Node, FrontEnds], object])
     finally:
         systemd.close()
         huge_pages.stop()
-        defragmenter.stop()
         await front_ends.close()
         node.close()
         runtime.close()

@@ -200,6 +200,7 @@ class SnapshotChunk(msgspec.Struct, array_like=True, gc=False, tag=13):
         command: Command of the last covered entry. First chunk only.
         configuration: Encoded configuration as of ``index``. First chunk only.
         may_discard: Whether the follower may free its old state before the transfer is complete.
+        urgent: Whether the sender's background work is falling behind (``Background.hurry``).
     """
 
     group: int
@@ -213,6 +214,7 @@ class SnapshotChunk(msgspec.Struct, array_like=True, gc=False, tag=13):
     last: bool
     configuration: bytes = b""
     may_discard: bool = False
+    urgent: bool = False
 
 
 class SnapshotReply(msgspec.Struct, array_like=True, gc=False, tag=14):

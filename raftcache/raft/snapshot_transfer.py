@@ -4,8 +4,8 @@ A snapshot is taken on demand and sent in chunks, with a limit on unacknowledged
 installs it only if it is newer than the follower's committed state, or if the follower has stopped
 applying entries and needs repair (see ``fail_stop``).
 
-The follower decodes each chunk as it arrives, and acknowledges it when the disk is ready for it, so
-the encoded snapshot is never in memory as a whole.
+Encoding and decoding are background work. The follower acknowledges a chunk when it is decoded and
+the disk is ready for it, so the encoded snapshot is never in memory as a whole.
 
 A follower that is short of memory discards its old state first. It keeps its log and still counts
 toward quorums, so a committed index alone does not show that a majority has a state. The leader
@@ -73,9 +73,10 @@ class _Incoming:
 
     Attributes:
         first: First message of the transfer.
-        chunks: Data that has yet to be written to disk. Empty if the node has no data directory.
+        undecoded: Messages that have yet to be decoded.
+        chunks: Decoded messages that have yet to be written to disk, if the node has one.
         arrived: Future that completes when there is another chunk or the transfer has ended.
-        installing: Whether the transfer is complete and the snapshot is being decoded.
+        installing: Whether the last chunk has been decoded.
         may_discard: Whether the latest chunk permits this replica to discard its old state.
     """
 
@@ -88,13 +89,15 @@ class _Incoming:
         "may_discard",
         "reader",
         "received",
+        "undecoded",
     )
 
     def __init__(self, leader: str, first: wire.SnapshotChunk, reader: SnapshotReader) -> None:
         self.leader = leader
         self.first = first
         self.reader = reader
-        self.chunks: deque[bytes] = deque()
+        self.undecoded: deque[wire.SnapshotChunk] = deque()
+        self.chunks: deque[wire.SnapshotChunk] = deque()
         self.arrived: asyncio.Future[None] | None = None
         self.received = 0
         self.installing = False
@@ -184,14 +187,18 @@ class SnapshotTransfer:
         self.sent += 1
         self._outgoing[node] = _Outgoing(header, chunks)
         _logger.info("snapshot transfer started", group=self._id, peer=node, index=header.index)
-        self._pump(node)
+        self._runtime.background.run(self._pump)
 
-    def _pump(self, node: str) -> None:
-        out = self._outgoing.get(node)
-        if out is None or out.finished:
-            return
-        if out.sent - out.acknowledged >= self._options.snapshot_window_bytes:
-            return
+    def _pump(self) -> bool:
+        """Send a chunk to each follower whose window is open. Return whether there was one."""
+        window, sent = self._options.snapshot_window_bytes, False
+        for node, out in [*self._outgoing.items()]:
+            if not out.finished and out.sent - out.acknowledged < window:
+                self._send_chunk(node, out)
+                sent = True
+        return sent
+
+    def _send_chunk(self, node: str, out: _Outgoing) -> None:
         try:
             chunk = next(out.chunks, None)
         except Exception:
@@ -211,16 +218,11 @@ class SnapshotTransfer:
             out.finished,
             out.configuration if out.sent == 0 else b"",
             self._may_discard(node, out.index),
+            self._runtime.background.urgent,
         )
         out.sent += len(message.data)
         self.progress_bytes += len(message.data)
         self._send(node, message)
-        if not out.finished:
-            # Send one chunk per event-loop iteration, so that other work can run in between.
-            if buggify("chunk sent late"):
-                self._runtime.call_later(0.05, self._pump, node)
-            else:
-                self._runtime.call_soon(self._pump, node)
 
     def _may_discard(self, node: str, index: int) -> bool:
         """Return whether the follower ``node`` may discard its state to receive the snapshot at
@@ -259,7 +261,7 @@ class SnapshotTransfer:
             self.stop(node)
         else:
             out.acknowledged = max(out.acknowledged, message.offset)
-            self._pump(node)
+            self._runtime.background.run(self._pump)
 
     def stop(self, node: str) -> None:
         """End the transfer to ``node``, whether it succeeded or failed."""
@@ -363,19 +365,30 @@ class SnapshotTransfer:
             return
         incoming.received += len(message.data)
         incoming.may_discard = message.may_discard
+        incoming.undecoded.append(message)
+        if message.urgent:
+            self._runtime.background.hurry()
+        self._runtime.background.run(self._decode_next)
+
+    def _decode_next(self) -> bool:
+        incoming = self._incoming
+        if incoming is None or incoming.installing or not incoming.undecoded:
+            return False
+        message = incoming.undecoded.popleft()
         try:
             incoming.reader.add(message.data)
         except Exception as error:
             self._reject(incoming, error)
-            return
+            return False
         incoming.installing = message.last
         if self._log.on_disk:
-            incoming.chunks.append(message.data)
+            incoming.chunks.append(message)
             incoming.wake()
         elif message.last:
             self._runtime.spawn(self._install(incoming), f"install snapshot {self._id}")
         else:
-            self._reply(node, message, incoming.received, done=False)
+            self._reply(incoming.leader, message, message.offset + len(message.data), done=False)
+        return bool(incoming.undecoded)
 
     def _set_incoming(self, incoming: _Incoming | None) -> None:
         if self._incoming is not None:
@@ -406,9 +419,8 @@ class SnapshotTransfer:
                 continue
             chunk = incoming.chunks.popleft()
             if not incoming.installing:
-                offset = incoming.received - sum(map(len, incoming.chunks))
-                self._reply(incoming.leader, incoming.first, offset, done=False)
-            yield chunk
+                self._reply(incoming.leader, chunk, chunk.offset + len(chunk.data), done=False)
+            yield chunk.data
 
     def drop_outdated(self) -> None:
         """Drop a partial snapshot if its term has ended or the replica has caught up."""

@@ -29,8 +29,6 @@ from raftcache.runtime.buggify import buggify, mark
 if TYPE_CHECKING:
     from raftcache.raft.group import RaftGroup
 
-CHUNK_INTERVAL_S: Final = 0.001
-"""Pause between hashing two chunks, which leaves most CPU time for client requests."""
 STAGGERED_GROUPS: Final = 16
 """Number of time slots, within half the check interval, over which groups spread their checks."""
 
@@ -50,6 +48,7 @@ class StateCheck:
         self.pending_index = 0
         """Log index at which this replica must compute a state digest, or 0 if none is pending."""
         self._chunks: Iterator[bytes] | None = None
+        self._hasher = mmh3.mmh3_x64_128()
         self._digests: dict[str, bytes] = {}
         offset = group.id % STAGGERED_GROUPS / (2 * STAGGERED_GROUPS)
         self._active_at = self._runtime.now() - offset * group.options.state_check_interval_s
@@ -102,27 +101,26 @@ class StateCheck:
         """Start hashing. Call immediately after applying the entry at ``pending_index``."""
         self.pending_index = 0
         if self._group.fail_stop.may_snapshot:
-            self._chunks = self._group.snapshots.take()
-        if self._chunks is not None:
-            self._runtime.call_soon(self._hash_next, self._chunks, mmh3.mmh3_x64_128())
+            self._chunks, self._hasher = self._group.snapshots.take(), mmh3.mmh3_x64_128()
+            self._runtime.background.run(self._hash_next)
 
-    def _hash_next(self, chunks: Iterator[bytes], hasher: mmh3.mmh3_x64_128) -> None:
-        if chunks is not self._chunks:
-            return
+    def _hash_next(self) -> bool:
+        if self._chunks is None:
+            return False
         try:
-            chunk = next(chunks, None)
+            chunk = next(self._chunks, None)
         except Exception:
             _logger.exception("failed to compute state digest", group=self._group.id)
             self._chunks = None
-            return
+            return False
         if chunk is not None:
-            hasher.update(chunk)
-            self._runtime.call_later(CHUNK_INTERVAL_S, self._hash_next, chunks, hasher)
-            return
+            self._hasher.update(chunk)
+            return True
         self._chunks, self._active_at = None, self._runtime.now()
-        self._digests[self._group.node] = digest = hasher.digest()
+        self._digests[self._group.node] = digest = self._hasher.digest()
         self._broadcast(digest)
         self._evaluate()
+        return False
 
     def _broadcast(self, digest: bytes) -> None:
         group = self._group

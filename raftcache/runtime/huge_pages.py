@@ -3,7 +3,8 @@
 A cache accesses keys all over its memory, but the TLB covers only a few pages. With a million keys,
 almost every access is a TLB miss. Since 6.1, Linux collapses small pages into a huge page on
 request (``MADV_COLLAPSE`` in ``madvise(2)``). That copies 2 MB and takes 0.5 ms, or a few
-milliseconds when all cores are busy. It blocks only threads that touch those 2 MB.
+milliseconds when all cores are busy. It runs in a thread, but counts as background work, because it
+blocks other threads that touch those 2 MB or map memory.
 
 Only regions that are almost fully resident are collapsed, so the process barely grows. If the
 kernel lacks support or huge pages are disabled, this module does nothing.
@@ -11,6 +12,7 @@ kernel lacks support or huge pages are disabled, this module does nothing.
 
 from __future__ import annotations
 
+import asyncio
 import ctypes
 import errno
 import os
@@ -19,12 +21,10 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
-from raftcache.runtime.effects import Cancellable, Runtime
+from raftcache.runtime.effects import Runtime
 
 HUGE_BYTES: Final = 2 * 1024 * 1024
 INTERVAL_S: Final = 1.0
-PAGES_PER_PASS: Final = 64
-"""Keeps up with memory growth of 128 MB/s."""
 MOSTLY_USED: Final = 0.95
 """Fraction of a region that must be resident before it is collapsed."""
 
@@ -45,7 +45,7 @@ class HugePages:
         self._page_size = os.sysconf("SC_PAGE_SIZE")
         self._done: set[int] = set()
         """Addresses of the regions that are already collapsed or cannot be."""
-        self._timer: Cancellable | None = None
+        self._pass: Iterator[float] = iter(())
         self._stopped = False
 
     def start(self) -> None:
@@ -54,8 +54,6 @@ class HugePages:
 
     def stop(self) -> None:
         self._stopped = True
-        if self._timer is not None:
-            self._timer.cancel()
 
     def is_supported(self) -> bool:
         """Return whether huge pages are enabled and the kernel supports ``MADV_COLLAPSE``."""
@@ -66,27 +64,30 @@ class HugePages:
         return permitted and self._collapse(0, 0) == 0  # a length of 0 only tests the call
 
     def _schedule(self) -> None:
-        self._timer = self._runtime.call_later(
-            INTERVAL_S, lambda: self._runtime.spawn(self._run_pass(), "collapse huge pages")
-        )
+        self._pass = self.collapse_pages()
+        self._runtime.call_later(INTERVAL_S, self._step)
 
-    async def _run_pass(self) -> None:
-        await self._runtime.in_thread(self.collapse_pages)
+    def _step(self) -> None:
         if not self._stopped:
-            self._schedule()
+            self._runtime.in_thread(lambda: next(self._pass, None)).add_done_callback(self._on_step)
 
-    def collapse_pages(self) -> None:
-        """Collapse up to ``PAGES_PER_PASS`` regions into huge pages."""
+    def _on_step(self, step: asyncio.Future[float | None]) -> None:
+        if (spent_s := step.result()) is None:
+            self._schedule()
+        else:
+            self._runtime.background.charge(spent_s)
+            self._runtime.background.run(self._step)
+
+    def collapse_pages(self) -> Iterator[float]:
+        """Collapse regions into huge pages, and yield the time that each one took."""
         addresses = list(candidate_addresses(Path("/proc/self/maps").read_text()))
         self._done.intersection_update(addresses)
-        collapsed = 0
         for address in addresses:
             if address in self._done or not self._mostly_used(address):
                 continue
-            if collapsed == PAGES_PER_PASS:
-                return
-            collapsed += 1
+            started_at = self._runtime.now()
             error = self._collapse(address, HUGE_BYTES)
+            yield self._runtime.now() - started_at
             if error in (0, errno.EINVAL):
                 self._done.add(address)
             elif error != errno.EAGAIN:

@@ -314,6 +314,8 @@ class GroupLog(Log):
             self.durable_index = max(self.durable_index, self._writing_index)
         self._count_backlog()
         self._bytes_since_snapshot += log_bytes(record.entries)
+        if self._snapshots.storing and self._bytes_since_snapshot > 1.5 * self.snapshot_after_bytes:
+            self._runtime.background.hurry()
         if is_new_snapshot:
             self._bytes_since_snapshot, self._snapshot_requested, self.applying_s = 0, False, 0.0
             self._delete_old_snapshots()

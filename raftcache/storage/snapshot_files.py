@@ -6,6 +6,7 @@ be incomplete.
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import functools
 from collections.abc import AsyncIterable, AsyncIterator, Iterable
@@ -19,6 +20,8 @@ from raftcache.storage.format import HEADER_BYTES, SNAPSHOTS, block_bytes, encod
 
 SYNC_BYTES: Final = 4 * 1024 * 1024
 """WAL syncs wait for a snapshot's dirty pages: 0.02 s for this much, and 0.3 s for 300 MB."""
+WRITE_BYTES: Final = 512 * 1024
+"""Data to encode between two writes, each of which takes several event-loop iterations."""
 READ_BYTES: Final = 1024 * 1024
 """Size of the chunks in which a snapshot is read at startup."""
 
@@ -26,15 +29,34 @@ _decode_header: Final = msgspec.msgpack.Decoder(SnapshotHeader).decode
 
 
 class _Chunks(AsyncIterator[bytes]):
-    """An asynchronous view of an iterable. Unlike a generator, it needs no finalization."""
+    """Reads ``chunks`` as background work. Unlike a generator, it needs no finalization."""
 
-    def __init__(self, chunks: Iterable[bytes]) -> None:
-        self._chunks = iter(chunks)
+    def __init__(self, runtime: Runtime, chunks: Iterable[bytes]) -> None:
+        self._runtime, self._chunks = runtime, iter(chunks)
+        self._filled: asyncio.Future[None] | None = None
 
     async def __anext__(self) -> bytes:
-        for chunk in self._chunks:
-            return chunk
-        raise StopAsyncIteration
+        data, self._filled = bytearray(), self._runtime.future()
+        self._runtime.background.run(functools.partial(self._fill, data))
+        try:
+            await self._filled
+        finally:
+            self._filled = None  # an error would form a reference cycle that retains the snapshot
+        if not data:
+            raise StopAsyncIteration
+        return bytes(data)
+
+    def _fill(self, data: bytearray) -> bool:
+        if self._filled is None or self._filled.cancelled():
+            return False
+        try:
+            chunk = next(self._chunks, None)
+            data += chunk or b""
+            if chunk is None or len(data) >= WRITE_BYTES:
+                self._filled.set_result(None)
+        except Exception as error:
+            self._filled.set_exception(error)
+        return not self._filled.done()
 
 
 class SnapshotFiles:
@@ -70,7 +92,7 @@ class SnapshotFiles:
         path = self._path(header.index)
         self.storing.add(header.index)
         try:
-            source = chunks if isinstance(chunks, AsyncIterable) else _Chunks(chunks)
+            source = chunks if isinstance(chunks, AsyncIterable) else _Chunks(self._runtime, chunks)
             return await self._write(path, header, source)
         except (OSError, EOFError, MemoryError):
             with contextlib.suppress(OSError):

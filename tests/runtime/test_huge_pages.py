@@ -6,7 +6,7 @@ import asyncio
 import ctypes
 import mmap
 import re
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 
 import pytest
@@ -80,7 +80,7 @@ async def test_only_mostly_resident_memory_is_collapsed(pages: HugePages) -> Non
     full, sparse = Memory(10), Memory(9)
     before = full.huge(), sparse.huge()
     for _ in range(100):
-        pages.collapse_pages()
+        list(pages.collapse_pages())
         if full.huge() - before[0] >= 4 * HUGE_BYTES:
             break
     assert full.huge() - before[0] >= 4 * HUGE_BYTES
@@ -92,8 +92,9 @@ async def test_collapsing_repeats_until_stopped(
 ) -> None:
     passes = 0
 
-    def count_pass() -> None:
+    def count_pass() -> Iterator[float]:
         nonlocal passes
+        yield 0.001
         passes += 1
 
     monkeypatch.setattr("raftcache.runtime.huge_pages.INTERVAL_S", 0.001)

@@ -20,7 +20,7 @@ from jepsen_like.simulation.env.network import Network, SimListener
 from jepsen_like.simulation.env.process import Process
 from jepsen_like.simulation.env.scheduler import Handle, Scheduler
 from jepsen_like.simulation.env.tls import SimTls
-from raftcache.runtime.background import Background
+from raftcache.runtime.background import SIMULATED_STEP_S, Background
 from raftcache.runtime.disk import DataFile, Disk
 from raftcache.runtime.mutual_tls import Credentials, Tls
 from raftcache.runtime.subprocess_worker import MessageHandler
@@ -119,7 +119,9 @@ class SimRuntime:
         self.wall = self.process.clock.wall
         self.simulated = True
         self.tick = Tick(self.now, self.call_soon, self.future)
-        self.background = Background(self.now, self.call_later)
+        self.background = Background(  # time must pass even while jobs are not paced
+            self.now, lambda delay, run: self.call_later(max(delay, SIMULATED_STEP_S), run)
+        )
 
     @property
     def random(self) -> random.Random:

@@ -213,11 +213,13 @@ class Machine:
         self.cache.discarded += *old.discarded, old.table, old.table.ghosts
         self.cache.discarded += previous.sessions.tables
 
-    def reclaim(self, limit: int) -> None:
-        """Free about ``limit`` discarded entries and sessions. Replicated state is unaffected."""
-        self.cache.reclaim(limit)
-        for table in self.sessions.tables:
-            table.reclaim(limit)
+    def reclaim(self, limit: int) -> bool:
+        """Like ``Cache.reclaim``, but also free old sessions and shrink the table."""
+        return (
+            self.cache.reclaim(limit)
+            or any(table.reclaim(limit) for table in self.sessions.tables)
+            or self.cache.table.shrink(limit)
+        )
 
     @property
     def native(self) -> bool:

@@ -66,8 +66,8 @@ _CACHE: Final = EvictionScope.CACHE  # faster than looking up the member on ever
 class IncrementallyFreed(Protocol):
     """An object that can be too large to free at once."""
 
-    def drop(self, limit: int) -> bool:
-        """Free about ``limit`` items, and return whether any remain."""
+    def drop(self, limit: int) -> bool | None:
+        """Free about ``limit`` items. Return whether any remain, or None if snapshots need them."""
         ...
 
 
@@ -91,6 +91,8 @@ class Cache:
         """The Unix time at which the group clock was 0."""
         self.discarded: deque[IncrementallyFreed] = deque()
         """Discarded objects whose memory ``reclaim`` has not freed yet."""
+        self._blocked = 0
+        """Number of consecutive objects in ``discarded`` that had to wait for a snapshot."""
         self.refresh_leases = RefreshLeases()
         self.users = b""
         """The encoded ACL user table (``cluster.metadata.users``), in group 0 only."""
@@ -312,16 +314,21 @@ class Cache:
         new.removals, old.changed, old.events = dict(old.removals), None, None
         return new
 
-    def reclaim(self, limit: int) -> None:
-        """Free about ``limit`` discarded entries or keys. Replicated state is unaffected."""
-        self.table.reclaim(limit)
+    def reclaim(self, limit: int) -> bool:
+        """Free about ``limit`` discarded entries, and return whether more can be freed now.
+
+        Replicated state is unaffected.
+        """
+        more = self.table.reclaim(limit)
         if self.discarded:
             # Visit a fixed fraction of the objects, so that frequent flushes cannot outpace this.
             count = 1 + len(self.discarded) // 8
             for _ in range(count):
                 first = self.discarded.popleft()
-                if first.drop(max(1, limit // count)):
+                if (remains := first.drop(max(1, limit // count))) is not False:
                     self.discarded.append(first)
+                self._blocked = self._blocked + 1 if remains is None else 0
+        return more or self._blocked < len(self.discarded)
 
     def random_key(self, draw: int) -> Result:
         """Return the key that ``draw`` selects, or ``NOT_FOUND`` if a bounded search fails."""

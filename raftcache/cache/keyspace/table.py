@@ -466,15 +466,17 @@ class Table:
     held_for_snapshots = 0
     """Number of objects that the C table keeps alive for snapshots."""
 
-    def shrink(self, limit: int) -> None:
-        """In C, shrink the indexes, with about as much work as freeing ``limit`` entries."""
+    def shrink(self, limit: int) -> bool:
+        """In C, shrink the indexes at the cost of ``limit`` frees. Return whether work remains."""
+        return False
 
     def defragment(self, work: int) -> bool:
         """In C, move entries out of sparse slabs, and return whether work remains."""
         return False
 
-    def reclaim(self, limit: int) -> None:
-        """In C, free up to ``limit`` old values that were retained for snapshots."""
+    def reclaim(self, limit: int) -> bool:
+        """In C, free ``limit`` values of finished snapshots, and return whether any remain."""
+        return False
 
     def touch(self, keys: tuple[bytes, ...]) -> None:
         """Update the eviction order for a read of ``keys``. Missing keys are ignored."""

@@ -137,14 +137,20 @@ class FrozenGroups:
         elif request.step is BackupStep.CONFIRM:
             self._confirm(held, request, respond)
         else:
-            try:
-                page = held.frozen[request.group].page(request.page)
-            except LookupError as error:
-                respond(BackupReply(request.id, str(error)))
-            else:
-                if page is not None and request.group in self._replicas:
-                    self._replicas[request.group].raft.snapshots.progress_bytes += len(page)
-                respond(BackupReply(request.id, page=page))
+            frozen = held.frozen[request.group]
+            self._runtime.background.run(partial(self._read_page, frozen, request, respond))
+
+    def _read_page(
+        self, frozen: FrozenGroup, request: BackupRequest, respond: ReplyCallback
+    ) -> None:
+        try:
+            page = frozen.page(request.page)
+        except LookupError as error:
+            respond(BackupReply(request.id, str(error)))
+        else:
+            if page is not None and request.group in self._replicas:
+                self._replicas[request.group].raft.snapshots.progress_bytes += len(page)
+            respond(BackupReply(request.id, page=page))
 
     def _begin(self, request: BackupRequest, respond: ReplyCallback) -> None:
         replica, limit = self._replicas.get(request.group), self._limits.max_backups

@@ -19,12 +19,11 @@ from typing import Final, Protocol
 
 import structlog
 
-from raftcache.cache.types.btree import free_dropped
 from raftcache.cluster.dispatch import NodeEvent, handles
 from raftcache.cluster.messages import GroupReport, Touches
 from raftcache.cluster.replica.evaluator import Evaluator
 from raftcache.cluster.replica.interfaces import ReplicaHost
-from raftcache.cluster.replica.replica import FREED_PER_TIMER, Replica
+from raftcache.cluster.replica.replica import Replica
 from raftcache.raft import messages as wire
 from raftcache.raft.recovery import reply_without_replica
 from raftcache.runtime.buggify import mark
@@ -62,7 +61,7 @@ class ReplicaManager:
         self.replicas: dict[int, Replica] = {}
         """All replicas by group: voters, learners, and those awaiting deletion."""
         self.deleted: list[Replica] = []
-        """Deleted replicas whose memory is still being freed."""
+        """Deleted replicas whose memory ``MemoryReserve`` has yet to free."""
 
     def add(self, group: int) -> None:
         """Create the replica of ``group``. May raise ``OSError`` or ``CorruptDataError``."""
@@ -116,7 +115,7 @@ class ReplicaManager:
 
     @handles(NodeEvent.TIMER)
     def on_timer(self) -> None:
-        """Run the replicas' timers and free deleted ones. Called every half heartbeat."""
+        """Run the replicas' timers. Called every half heartbeat."""
         now, control_due = self._owner.runtime.now(), self._topology.control_due
         self._heartbeat_due = not self._heartbeat_due
         for group, replica in self.replicas.items():
@@ -126,11 +125,6 @@ class ReplicaManager:
             if control_due or not replica.idle or raft.quiescence.index != raft.log.last_index:
                 self.update(group)
                 replica.on_timer()
-        if self.deleted:
-            cache = self.deleted[0].machine.cache
-            cache.reclaim(FREED_PER_TIMER)
-            if not cache.discarded and not free_dropped(FREED_PER_TIMER):
-                del self.deleted[0]
 
     @handles(Touches)
     def on_touches(self, node: str, message: Touches) -> None:

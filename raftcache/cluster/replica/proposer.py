@@ -222,6 +222,8 @@ class Proposer:
             self._host.budgets.report_soon()  # other groups may need the memory at once
         if table.used > table.budget:
             self._runtime.call_soon(self._continue_eviction)
+        if not batches and self._cleanup_due(replica.machine.time_ms):
+            self._runtime.background.run(self._propose_cleanup)
         if replica.locks.proposed:
             replica.locks.entry_ended(op for batch in batches for op in batch.ops)
         if results is None:
@@ -458,17 +460,25 @@ class Proposer:
         if self._recency.due or buggify("entry without operations"):
             self._propose(())
         elif self.idle:
-            deadline = replica.machine.next_deadline_ms()
             tail_bytes = sum([len(entry[0]) for entry in replica.raft.log.entries[-2:]])
-            expired = deadline is not None and deadline <= replica.clock.now_ms()
-            if expired or (tail_bytes > self._options.max_idle_log_bytes and not replica.raft.lag):
+            if tail_bytes > self._options.max_idle_log_bytes and not replica.raft.lag:
                 self._propose(())
+            elif self._cleanup_due(replica.clock.now_ms()):
+                self._runtime.background.run(self._propose_cleanup)
+
+    def _cleanup_due(self, time_ms: int) -> bool:
+        deadline = self._replica.machine.next_deadline_ms()
+        return deadline is not None and deadline <= time_ms
+
+    def _propose_cleanup(self) -> None:
+        """Propose an empty entry, unless another entry is about to do the same bounded cleanup."""
+        if self.idle and self.may_lead and not self._replica.evaluator.started:
+            self._propose(())
 
     def _continue_eviction(self) -> None:
-        """Propose an empty entry if over budget, as each evicts a bounded number of keys."""
-        idle = self.idle and not self._replica.evaluator.started
-        if idle and self.may_lead and self._replica.machine.cache.over_budget():
-            self._propose(())
+        """Evict down to the budget. This is not paced, because writes wait for the memory."""
+        if self._replica.machine.cache.over_budget():
+            self._propose_cleanup()
 
     @property
     def idle(self) -> bool:

@@ -48,8 +48,6 @@ MAX_REPORTED_KEYS: Final = 32_768
 """An entry that changes more keys is reported as a gap, so as not to block the event loop."""
 RESIZE_S_PER_KEY: Final = 3e-7
 """Time for which resizing a dict blocks the event loop: twice the measured value."""
-FREED_PER_TIMER: Final = 4096
-"""Deleted entries freed per timer call (1 ms), because no write may follow a ``FLUSHALL``."""
 
 _OK: Final = Result(Status.OK)
 _UNAVAILABLE: Final = Result(Status.UNAVAILABLE)
@@ -190,8 +188,12 @@ class Replica:
             self._reject_cluster_version()
             return []
         if self._advanced is None:
-            table = machine.cache.table
+            table, started_at = machine.cache.table, self.runtime.now()
             results = machine.apply_payload(data, decoded)
+            if decoded == []:
+                # Followers cannot postpone a cleanup entry, so the leader is charged for them too.
+                spent_s = self.runtime.now() - started_at
+                self.runtime.background.charge(spent_s * len(self.raft.voters))
         else:
             table, results = self._advanced
             self._end_steps()
@@ -364,8 +366,6 @@ class Replica:
     def on_timer(self) -> None:
         """Run the Raft timers and periodic maintenance, every half heartbeat unless ``idle``."""
         self.receipts.expire()
-        self.machine.reclaim(FREED_PER_TIMER)
-        self.machine.cache.table.shrink(FREED_PER_TIMER)
         if buggify("entries moved in memory"):
             self.machine.cache.table.defragment(256)
         self.proposer.schedule()

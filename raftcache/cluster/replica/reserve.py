@@ -5,7 +5,7 @@ backup has yet to read, a snapshot that is being received, and deleted data that
 The node takes increasingly drastic measures as the reserve fills:
 
 1. Above ``LOW``, it drops the log entries that only disconnected replicas need. A replica that is
-   receiving a snapshot discards its old state.
+   receiving a snapshot discards its old state, and background work is no longer limited.
 2. It delays writes to the groups that use the reserve, so that the rest lasts until their snapshots
    are complete and their followers have caught up. Like the proposal quota of CockroachDB, this
    prevents an endless series of snapshots. Writes are not delayed for a stalled consumer.
@@ -22,7 +22,7 @@ import structlog
 
 from raftcache.cache.types.btree import free_dropped
 from raftcache.cluster.dispatch import NodeEvent, handles
-from raftcache.cluster.replica.replica import FREED_PER_TIMER, Replica
+from raftcache.cluster.replica.replica import Replica
 from raftcache.config import Settings
 from raftcache.config.memory import capacity_bytes, reserve_bytes
 from raftcache.raft import log_trimming
@@ -45,8 +45,8 @@ BACKOFF_S: Final = 10.0
 """Time without throttling after it has failed to keep usage within the reserve."""
 WARNING_INTERVAL_S: Final = 60.0
 """Minimum time between two warnings about a slow snapshot to the local disk."""
-MAX_FREE_STEPS: Final = 32
-"""Maximum number of steps, of ``FREED_PER_TIMER`` entries each, per ``on_timer``."""
+FREED_PER_STEP: Final = 4096
+"""Entries that one step of background work frees, in about 1 ms."""
 
 _log = structlog.get_logger()
 
@@ -81,10 +81,13 @@ class MemoryReserve:
     def on_timer(self) -> None:
         """Keep the reserve within its limit. Call every half heartbeat interval."""
         replicas, now = [*self._replicas.values()], self._runtime.now()
-        idle = all(x.idle and not x.topology.control_due for x in replicas)
-        if idle and not self._deleted:
+        control_due = any(x.topology.control_due for x in replicas)
+        if all(x.idle for x in replicas) and not (control_due or self._deleted):
             return
-        retained = self._free_deleted(replicas)
+        retaining = bool(self._deleted or free_dropped(0) or any(map(_retains, replicas)))
+        if retaining or control_due:
+            self._runtime.background.run(self._free)
+        retained = self._retained_bytes(replicas, retaining)
         if buggify("retained memory overestimated") and any(map(_retains, replicas)):
             retained += int(self.limit * 1.25 * self._runtime.random.random())
         if retained > LOW * self.limit / 2:
@@ -92,6 +95,8 @@ class MemoryReserve:
                 replica.raft.snapshots.discard_old_state()
         target = min(self._retention, int(LOW * self.limit) - retained)
         used = retained + self._trim(replicas, target, log_trimming.trim_to_limit)
+        if used > LOW * self.limit:
+            self._runtime.background.hurry()
         if used > self.limit:
             mark("memory reserve exhausted")
             if any(replica.raft.throttled for replica in replicas):
@@ -104,24 +109,21 @@ class MemoryReserve:
         self._throttle(replicas, used, retained, now)
         self._request_snapshot(replicas)
 
-    def _free_deleted(self, replicas: list[Replica]) -> int:
-        """Free deleted data that uses up the reserve, and return the bytes still retained."""
+    def _free(self) -> bool:
+        """Free some deleted data or shrink a table, and return whether more can be freed."""
+        self._deleted[:] = [each for each in self._deleted if each.machine.cache.discarded]
+        machines = [each.machine for each in (*self._deleted, *self._replicas.values())]
+        return free_dropped(FREED_PER_STEP) or any(x.reclaim(FREED_PER_STEP) for x in machines)
+
+    def _retained_bytes(self, replicas: list[Replica], retaining: bool) -> int:
         if self.allocated_bytes is None:
             return 0
         machines = [replica.machine for replica in (*replicas, *self._deleted)]
         charged = sum(each.cache.table.used + each.sessions.used for each in machines)
-        if not (self._deleted or free_dropped(0) or any(map(_retains, replicas))):
+        if not retaining:
             self._overhead = self.allocated_bytes() - charged
             return 0
         expected = max(charged, self._capacity) + self._overhead
-        for _ in range(MAX_FREE_STEPS):
-            if self.allocated_bytes() <= expected:
-                return 0
-            machine = next((each for each in machines if each.cache.discarded), None)
-            if machine is not None:
-                machine.reclaim(FREED_PER_TIMER)
-            elif not free_dropped(FREED_PER_TIMER):
-                break
         return max(0, self.allocated_bytes() - expected)
 
     @staticmethod

@@ -247,7 +247,7 @@ static PyObject *drain_slabs(PyObject *module, PyObject *enabled)
     Py_RETURN_NONE;
 }
 
-/* ``release_slabs(limit)``: return the memory of up to ``limit`` empty slabs to the operating system. */
+/* ``release_slabs(limit)``: give up to ``limit`` empty slabs to the operating system. Returns whether more remain. */
 static PyObject *release_slabs(PyObject *module, PyObject *argument)
 {
     Py_ssize_t limit = PyLong_AsSsize_t(argument);
@@ -257,7 +257,7 @@ static PyObject *release_slabs(PyObject *module, PyObject *argument)
         push_slab(&heap.released, slab);
         madvise(slab_memory(slab), SLAB_BYTES, MADV_DONTNEED);
     }
-    return PyErr_Occurred() ? NULL : Py_NewRef(Py_None);
+    return PyErr_Occurred() ? NULL : PyBool_FromLong(heap.empty_slabs > SPARE_SLABS);
 }
 
 /* ``allocated_bytes()``: estimate the memory of all stored data, including the free blocks in its slabs. */

@@ -111,5 +111,5 @@ static PyObject *table_shrink(Table *table, PyObject *argument)
             && (items = raw_realloc(deadlines->items, deadlines->capacity / 2 * sizeof *items)) != NULL)
             deadlines->items = items, deadlines->capacity /= 2;
     }
-    Py_RETURN_NONE;
+    return PyBool_FromLong(limit <= 0);
 }

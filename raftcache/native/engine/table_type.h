@@ -254,7 +254,7 @@ static int retire(Table *table)
         table->retired[2 + i] = (LargeAllocation){deadlines->items, deadlines->capacity * sizeof(HeapItem)};
     }
     memset(table->deadlines, 0, sizeof table->deadlines);
-    table->index = empty;
+    table->index = empty, table->is_retired = 1;
     return 1;
 }
 
@@ -275,10 +275,7 @@ static PyObject *table_drop(Table *table, PyObject *argument)
     int64_t limit = PyLong_AsLongLong(argument);
     if (PyErr_Occurred())
         return NULL;
-    int releasing = 0;
-    for (int i = 0; i < 6; i++)
-        releasing |= table->retired[i].data != NULL;
-    if (!releasing && !retire(table))
+    if (!table->is_retired && !retire(table))
         return PyErr_NoMemory();
     int left = sorted_drop(&table->sorted, limit);
     for (int number = 0; number < ALL_QUEUES; number++) {
@@ -292,10 +289,10 @@ static PyObject *table_drop(Table *table, PyObject *argument)
         }
         left |= queue->first != NULL;
     }
-    free_retained(table, limit);
+    left |= free_retained(table, limit);
     for (int i = 0; !left && i < 6; i++)
         left = table->retired[i].data != NULL && release_step(&table->retired[i]);
-    return PyBool_FromLong(left || table->snapshots != NULL);
+    return !left && table->snapshots != NULL ? Py_NewRef(Py_None) : PyBool_FromLong(left);
 }
 
 static PyObject *table_reclaim(Table *table, PyObject *argument)
@@ -303,9 +300,9 @@ static PyObject *table_reclaim(Table *table, PyObject *argument)
     int64_t limit = PyLong_AsLongLong(argument);
     if (PyErr_Occurred())
         return NULL;
-    free_retained(table, limit);
+    int left = free_retained(table, limit);
     free_dead_for(limit);
-    return Py_NewRef(Py_None);
+    return PyBool_FromLong(left);
 }
 
 static PyObject *table_touch(Table *table, PyObject *keys)

@@ -81,6 +81,7 @@ typedef struct {
     Snapshot *snapshots;
     /* Index and heap allocations that ``drop`` releases incrementally. */
     LargeAllocation retired[6];
+    int is_retired;
     DefragmentCursor defragmented;
 } Table;
 

@@ -213,7 +213,7 @@ def idle_cluster(nodes: int) -> tuple[Cluster, InvariantChecker]:
 def test_leak_check_waits_only_while_discarded_tables_shrink(
     monkeypatch: pytest.MonkeyPatch, stuck: bool
 ) -> None:
-    monkeypatch.setattr(replica, "FREED_PER_TIMER", 1)
+    monkeypatch.setattr(reserve, "FREED_PER_STEP", 1)
     if stuck:
         monkeypatch.setattr(Table, "drop", lambda *_: True)
     cluster, invariants = idle_cluster(1)
