@@ -235,6 +235,7 @@ static PyMethodDef functions[] = {
     {"change_of", FAST(change_of), NULL},
     {"declare_collection", declare_collection, METH_VARARGS, NULL},
     {"inline_form", inline_form, METH_O, NULL},
+    {"from_inline_form", from_inline_form, METH_O, NULL},
     {"set_limit_error", set_limit_error, METH_O, NULL},
     {"charge", FAST(charge_function), NULL},
     {"set_knob", set_knob, METH_VARARGS, NULL},

@@ -44,8 +44,9 @@ Frame kinds and their payloads:
    [id, until_ms, committed] for finished transactions.
 8. Removal history and refresh leases: [``Table.cleared``, ``Table.removals`` as a list of pairs, a
    list of [key hash, ``RefreshLease``]].
-9. Elements of the collections in the next frame of kind 2, 6 or 7, which holds empty strings as
-   placeholders: a list of [index, ``collection.Chunk``].
+9. The collections in the next frame of kind 2, 6 or 7: [a list of [index, ``collection.Chunk``],
+   a list of indexes]. That frame holds empty strings for the former, and for the latter their
+   inline form (see ``types.packed``).
 10. The ACL user table (``Cache.users``), if it is not empty.
 11. One ``ops.Stage`` of the effects that are being logged in several entries (``Cache.staged``).
 12. Vote receipts: [fence, horizon, a list of ``VoteReceipt``].
@@ -81,6 +82,8 @@ from raftcache.cache.keyspace.table import (
 )
 from raftcache.cache.ops import Configure, Stage
 from raftcache.cache.types.collection import Chunk, Collection, Value, append_chunk, chunks_of
+from raftcache.cache.types.packed import from_inline_form, inline_form
+from raftcache.native import ENABLED, core
 from raftcache.runtime.checksums import crc32
 
 MAGIC: Final = b"raftcache-snapshot\n"
@@ -210,24 +213,28 @@ def write(state: MachineState) -> Iterator[bytes]:
 
 
 def _elements(values: list[Value]) -> Generator[tuple[int, Any], None, list[bytes]]:
-    """Yield ``ELEMENTS`` frames, and return ``values`` with placeholders for the collections."""
+    """Yield ``ELEMENTS`` frames, and return ``values`` with bytes in place of the collections."""
     if {*map(type, values)} <= {bytes}:
         return values
     rows: list[tuple[int, Chunk]] = []
+    strings, inline = [*values], list[int]()
     count = size = 0
     for index, value in enumerate(values):
         if type(value) is bytes:
+            continue
+        strings[index] = (ENABLED and core.inline_form(value)) or inline_form(value) or b""
+        if strings[index]:
+            inline.append(index)
             continue
         for chunk in chunks_of(value, FRAME_ENTRIES, _FRAME_BYTES):
             rows.append((index, chunk))
             count += len(chunk[2])
             size += sum(map(len, chunk[2])) + sum(map(len, chunk[3]))
             if count >= FRAME_ENTRIES or size >= _FRAME_BYTES:
-                yield ELEMENTS, rows
+                yield ELEMENTS, (rows, [])
                 rows, count, size = [], 0, 0
-    if rows:
-        yield ELEMENTS, rows
-    return [value if type(value) is bytes else b"" for value in values]
+    yield ELEMENTS, (rows, inline)
+    return strings
 
 
 def _values_of(transaction: PreparedTransaction) -> list[Value]:
@@ -286,6 +293,8 @@ class SnapshotReader:
         self._cache = Cache(table_type)
         self._added = [0, 0]
         """Numbers of evictable and non-evictable entries added so far."""
+        self._inline: list[int] = []
+        """Indexes of the values in the next frame that are inline forms."""
         self._collections: dict[int, Collection] = {}
         """Collections from ``ELEMENTS`` frames, by their placeholder's index in the next frame."""
         self._ghosts: list[int] = []
@@ -392,7 +401,8 @@ class SnapshotReader:
             self._insert_collections(columns.values)
             self._add(columns, kind == PINNED)
         elif kind == ELEMENTS:
-            for index, chunk in _decode(payload, list[tuple[int, Chunk]]):
+            chunks, self._inline = _decode(payload, tuple[list[tuple[int, Chunk]], list[int]])
+            for index, chunk in chunks:
                 self._collections[index] = append_chunk(self._collections.get(index), chunk)
         elif kind == USERS:
             self._cache.users = _decode(payload, bytes)
@@ -426,9 +436,12 @@ class SnapshotReader:
 
     def _insert_collections(self, values: list[Value]) -> list[Value]:
         """Replace the placeholders in ``values`` with the decoded collections, in place."""
+        decode = core.from_inline_form if ENABLED else from_inline_form
+        for index in self._inline:
+            self._collections[index] = decode(values[index])
         for index, collection in self._collections.items():
             values[index] = collection
-        self._collections = {}
+        self._collections, self._inline = {}, []
         return values
 
     def _begin(self, head: _Header, effective: Configure) -> None:
@@ -449,11 +462,11 @@ class SnapshotReader:
         """Add the entries of one frame to the table and to their eviction queues."""
         head, table = self._head, self._cache.table
         assert head is not None
+        added = self._added[pinned]
         unclassified, older = head.before[pinned], 0 if pinned else head.before[2]
         first = unclassified + older + (head.split if table.policy == "s3fifo" else head.entries)
         """Index of the first entry in S3-FIFO's main queue."""
-        for key, entry, mark in entries_in(astuple(columns)):
-            index = self._added[pinned]
+        for index, (key, entry, mark) in enumerate(entries_in(astuple(columns)), added):
             queue = (
                 UNCLASSIFIED
                 if index < unclassified
@@ -462,7 +475,7 @@ class SnapshotReader:
                 else 0
             )
             table.add(key, entry, pinned, queue or int(not pinned and index >= first), mark)
-            self._added[pinned] += 1
+        self._added[pinned] += len(columns.keys)
 
 
 @contextmanager

@@ -653,11 +653,9 @@ else:
 def entries_in(columns: Columns) -> Iterator[tuple[bytes, Entry, int]]:
     """Yield (key, entry, mark). Raise ``ValueError`` if the columns differ in length."""
     keys, values, versions, deadlines, marks, *others = columns
-    flags, dates, tokens = map(dict, others)
-    lists = keys, values, versions, deadlines, marks or repeat(0, len(keys))
-    for index, (key, value, version, deadline, mark) in enumerate(zip(*lists, strict=True)):
-        sparse = flags.get(index, 0), dates.get(index, 0), tokens.get(index, 0)
-        yield key, Entry(value, version, deadline, *sparse), mark
+    sparse = [map(dict(each).get, range(len(keys)), repeat(0)) for each in others]
+    entries = map(new_entry, zip(values, versions, deadlines, *sparse, strict=True))
+    return zip(keys, entries, marks or repeat(0, len(keys)), strict=True)
 
 
 def rows(table: AnyTable) -> Iterator[tuple[bytes, Entry]]:

@@ -163,20 +163,61 @@ static void view_parts(Call *call, const CollectionType *kind, Entry *entry, Par
         unpack_parts_to(value_storage(entry), call->parts, view);
 }
 
-/* ``inline_form(collection)``: return the packed bytes, which tests compare with ``Packed.data``. */
+/* -- snapshots */
+
+#define MAX_INLINE_FORM_BYTES (PACKED_HEADER_BYTES + MAX_SLOTS * (sizeof(InlineHeader) + INLINE_PART_BYTES))
+
+/* Like ``packed.inline_form``, but also returns None if a part is implemented in Python. */
 static PyObject *inline_form(PyObject *module, PyObject *collection)
 {
-    size_t bytes = packed_bytes(collection);
-    if (bytes == 0)
-        return PyErr_Format(PyExc_TypeError, "expected a collection whose parts are implemented in C");
-    uint8_t *packed = raw_malloc(bytes);
-    if (packed == NULL)
-        return PyErr_NoMemory();
-    pack_collection(collection, packed);
-    release_packed(packed);
-    size_t start = inline_offset(packed) - PACKED_HEADER_BYTES;
-    memmove(packed + start, packed, PACKED_HEADER_BYTES);
-    PyObject *data = as_bytes((Span){packed + start, bytes - start});
-    raw_free(packed);
-    return data;
+    const CollectionType *kind = kind_of(collection);
+    if (kind == NULL)
+        Py_RETURN_NONE;
+    uint8_t packed[MAX_INLINE_FORM_BYTES], *out = packed + PACKED_HEADER_BYTES;
+    packed[PACKED_TYPE] = (uint8_t)(kind - collection_types);
+    packed[PACKED_INLINE_PARTS] = packed[PACKED_TREE_PARTS] = 0;
+    for (size_t i = 0; i < kind->slots; i++) {
+        const Tree *tree = &part_of(collection, kind, i)->tree;
+        if (leaf_bytes_for(tree->count, tree->bytes) > INLINE_PART_BYTES)
+            Py_RETURN_NONE;
+        if (tree->count > 0)
+            out = pack_part(tree, out), packed[PACKED_INLINE_PARTS] |= (uint8_t)(1u << i);
+    }
+    return as_bytes((Span){packed, (size_t)(out - packed)});
+}
+
+/* Return whether ``unpack_collection`` can read these untrusted bytes. */
+static int is_inline_form(Span form)
+{
+    if (form.length < PACKED_HEADER_BYTES || form.data[PACKED_TYPE] >= TYPE_COUNT || form.data[PACKED_TREE_PARTS])
+        return 0;
+    const CollectionType *kind = &collection_types[form.data[PACKED_TYPE]];
+    size_t offset = PACKED_HEADER_BYTES;
+    for (unsigned parts = form.data[PACKED_INLINE_PARTS]; parts != 0; parts &= parts - 1) {
+        InlineHeader header;
+        if (form.length - offset < sizeof header)
+            return 0;
+        memcpy(&header, form.data + offset, sizeof header);
+        offset += sizeof header;
+        size_t bytes = leaf_bytes_for(header.count, header.bytes);
+        if (header.count == 0 || bytes > INLINE_PART_BYTES || form.length - offset < bytes)
+            return 0;
+        for (uint16_t i = 0, previous = 0, start; i < 2 * header.count; i++, previous = start) {
+            memcpy(&start, form.data + offset + i * sizeof start, sizeof start);
+            if (start < previous || start > (i == 0 ? 0 : header.bytes))
+                return 0;
+        }
+        offset += bytes;
+    }
+    return kind->type != NULL && form.data[PACKED_INLINE_PARTS] >> kind->slots == 0 && offset == form.length;
+}
+
+/* Like ``packed.from_inline_form``. */
+static PyObject *from_inline_form(PyObject *module, PyObject *data)
+{
+    Span form;
+    if (!as_key(data, &form))
+        return NULL;
+    return is_inline_form(form) ? unpack_collection(form.data, NULL)
+                                : PyErr_Format(PyExc_ValueError, "invalid packed collection");
 }

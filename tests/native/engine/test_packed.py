@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import struct
+from collections import Counter
+from collections.abc import Callable, Iterator
 from random import Random
 
 import pytest
@@ -47,9 +49,60 @@ def test_packed_form_and_size_match_python(inline_bytes: int) -> None:
     for _ in range(100):
         collection = random_collection(random)
         in_python = Packed.of(collection.copy())
-        assert core.inline_form(collection) == in_python.data
+        assert core.inline_form(collection) == packed.inline_form(collection)
         assert collection.size == in_python.size == in_python.unpack().size
         assert in_python.unpack() == collection
+
+
+def decoded(decode: Callable[[bytes], Collection], data: bytes) -> Collection | None:
+    try:
+        return decode(data)
+    except ValueError:
+        return None
+
+
+def test_corrupt_inline_forms_are_rejected_like_in_python() -> None:
+    random, outcomes = Random(1), Counter[bool]()
+    while outcomes.total() < 3000:
+        collection = random_collection(random)
+        if (form := core.inline_form(collection)) is None:
+            continue
+        assert core.from_inline_form(form) == collection == packed.from_inline_form(form)
+        damaged = [form + b"\0", form[:-1]]
+        for offset, old in enumerate(form[:16]):
+            values = 0, 255, old ^ 1, old ^ 1 << random.randrange(8)
+            damaged += [form[:offset] + bytes([new]) + form[offset + 1 :] for new in values]
+            damaged.append(form[:offset])
+        for data in damaged:
+            in_c = decoded(core.from_inline_form, data)
+            assert in_c == decoded(packed.from_inline_form, data)
+            outcomes[in_c is None] += 1
+    assert min(outcomes[False], outcomes[True]) > 500
+
+
+@pytest.mark.parametrize(("size", "valid"), [(508, True), (509, False), (65_535, False)])
+def test_oversized_inline_part_is_rejected(size: int, valid: bool) -> None:
+    data = struct.pack("<3B4H", Hash.number, 1, 0, 1, size, 0, 0) + bytes(size)
+    for decode in (core.from_inline_form, packed.from_inline_form):
+        assert (decoded(decode, data) is not None) is valid
+
+
+@pytest.mark.usefixtures("inline_bytes")
+def test_snapshot_has_inline_forms_however_collections_are_stored() -> None:
+    random, snapshots = Random(2), set[bytes]()
+    collections = [random_collection(random) for _ in range(20)]
+    for table_type, python_parts in ((core.Table, False), (core.Table, True), (Table, True)):
+        machine = Machine(table_type=table_type)
+        for number, collection in enumerate(collections):
+            if python_parts:
+                collection.convert_to_python()
+            machine.cache.store(b"%d" % number, Entry(collection, 1))
+        snapshots.add(b"".join(machine.snapshot()))
+    (data,) = snapshots
+    forms = [*filter(None, map(packed.inline_form, collections))]
+    assert 0 < len(forms) < len(collections) and all(form in data for form in forms)
+    table = Machine.restore(data).cache.table
+    assert [table.get(b"%d" % number).value for number in range(20)] == collections
 
 
 @pytest.mark.parametrize(("length", "inline"), [(508, True), (509, False)])
