@@ -39,8 +39,6 @@ class BudgetChecker:
         self._callback = 0
         self._spent: Counter[tuple[str, Hashable]] = Counter()
         """Work done in the current callback, by kind and owner (a group, client or task)."""
-        self.messages = 0
-        """Number of Raft messages received by all nodes."""
         self._rng = cluster.scheduler.make_rng("budgets")
         self._deadline_probability = self._rng.choice(DEADLINE_PROBABILITIES)
         self._reported: set[str] = set()
@@ -143,8 +141,7 @@ class BudgetChecker:
         def metered(chunks: Iterator[bytes]) -> Iterator[bytes]:
             token = object()
             for chunk in chunks:
-                # Each reply from a follower allows one more chunk.
-                self.spend("snapshot chunks produced", (token, self.messages), 1, 1)
+                self.spend("snapshot chunks produced", token, 1, 1)
                 yield chunk
 
         return lambda replica: metered(begin(replica))

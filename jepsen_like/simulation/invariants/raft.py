@@ -109,7 +109,6 @@ class InvariantChecker(Observer):
         """Whether a client has sent a stale read without a bound. Until then, none may lack one."""
 
     def on_message(self, node: SimNode, sender: str, message: wire.GroupMessage) -> None:
-        self.budgets.messages += 1
         self._log_acks.on_message(node, sender, message)
         self._rpc_replies.on_message(node, sender, message)
         if type(message) is wire.Append and message.commit > self._highest_commit[message.group]:

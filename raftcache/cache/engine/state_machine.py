@@ -45,7 +45,7 @@ from raftcache.cache.engine.transaction import Transaction, limit_result, run_at
 from raftcache.cache.errors import LimitError
 from raftcache.cache.keyspace.eviction import DEFAULT_POLICY, RULES
 from raftcache.cache.keyspace.refresh_leases import LEASE_WORK
-from raftcache.cache.keyspace.store import COUNTERS, PURGES_PER_BATCH, Cache
+from raftcache.cache.keyspace.store import COUNTERS, Cache
 from raftcache.cache.keyspace.table import DEFAULT_TABLE, AnyTable, Entry, Table, size_of
 from raftcache.cache.ops import (
     DIGEST_BYTES,
@@ -262,7 +262,8 @@ class Machine:
             batches = [(len(each), ()) for each in proposed]
         first = commands[0] if commands.heavy else None
         staged = self.cache.staged
-        early = self._begin(now_ms, epoch_ms, touched, min_version, first)
+        size = len(payload) if commands else None
+        early = self._begin(now_ms, epoch_ms, touched, min_version, first, size)
         batch_results: list[Results] = []
         index, self.receipts = 0, []
         for length, receipts in batches:
@@ -330,7 +331,13 @@ class Machine:
                 index += 1
 
     def _begin(
-        self, now_ms: int, epoch_ms: int, touched: tuple[bytes, ...], min_version: int, first: Any
+        self,
+        now_ms: int,
+        epoch_ms: int,
+        touched: tuple[bytes, ...],
+        min_version: int,
+        first: Any,
+        size: int | None = None,
     ) -> list[Result]:
         """Prepare to apply a log entry.
 
@@ -356,16 +363,17 @@ class Machine:
             self.sessions.start_at(self._next_epoch(epoch_ms))
         cache.epoch_ms = self._next_epoch(epoch_ms)
         early: list[Result] = []
+        max_expired = cache.expiry_limit(size)
         effects = first.part if type(first) is Prepare else first
         if type(effects) is Effects:
             self._advance(now_ms if effects.time_ms is None else min(now_ms, effects.time_ms))
             stored = len(cache.table)
-            cache.table.expire(PURGES_PER_BATCH)
+            cache.table.expire(max_expired)
             if type(first) is Effects and first.entries >= 0:  # it counts the expired entries
                 first = replace(first, entries=max(0, first.entries - stored + len(cache.table)))
             early.append(self._execute_or_postpone(first, needed=True))
         self._advance(now_ms)
-        self._expire_some()
+        self._expire_some(max_expired)
         cache.touch(touched)
         return early
 
@@ -380,9 +388,9 @@ class Machine:
         changed = abs(epoch_ms - current) > EPOCH_SLACK_MS and 0 < epoch_ms <= MAX_TTL_MS
         return epoch_ms if changed else current
 
-    def _expire_some(self) -> None:
+    def _expire_some(self, max_expired: int) -> None:
         """Remove a bounded number of expired cache entries and idempotency sessions."""
-        self.cache.expire_some()
+        self.cache.expire_some(max_expired)
         if any(self.sessions.tables):
             self.sessions.expire_some(self.cache.time_ms)
         if self.participant.outcomes or self.participant.vote_receipts.table:
@@ -575,7 +583,7 @@ class Machine:
         self.settings = settings
         self.cache.configure(settings)
         self.sessions.configure(settings)
-        self._expire_some()
+        self._expire_some(self.cache.expiry_limit(None))
         return Result(Status.OK)
 
     def read(self, key: bytes, now_ms: int = 0) -> Result:

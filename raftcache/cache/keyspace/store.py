@@ -41,6 +41,9 @@ from raftcache.config.limits import WorkLimits
 EvictionRule = tuple[str, tuple[bytes, ...]]
 """A policy name from ``eviction.RULES``, and the protected prefixes."""
 
+MIN_PURGES: Final = 16
+BYTES_PER_PURGE: Final = 8
+"""Less than a new key with a TTL takes in a log entry (see ``Cache.expiry_limit``)."""
 PURGES_PER_BATCH: Final = 1024
 """Maximum number of entries that each step of ``expire_some`` processes per log entry."""
 ENTRY_BYTES: Final = 108
@@ -345,10 +348,21 @@ class Cache:
         if self.uses_recency:
             self.table.touch(tuple(keys))
 
-    def expire_some(self) -> None:
+    def expiry_limit(self, size: int | None) -> int:
+        """Return how many keys the next log entry may expire. Call before the time advances.
+
+        ``size`` is the entry's length, or None if it has no operations. A backlog is left to such
+        entries, which are background work. Others only outpace the keys that they can create.
+        """
+        table = self.table
+        if size and table.volatile > PURGES_PER_BATCH and table.next_deadline() <= table.time_ms:
+            return min(PURGES_PER_BATCH, MIN_PURGES + size // BYTES_PER_PURGE)
+        return PURGES_PER_BATCH
+
+    def expire_some(self, max_expired: int) -> None:
         """Do the bounded cleanup that precedes each log entry."""
         self.reclaim(PURGES_PER_BATCH)
-        self.table.expire(PURGES_PER_BATCH)
+        self.table.expire(max_expired)
         if self.refresh_leases.table:
             self.refresh_leases.expire(self.time_ms, PURGES_PER_BATCH)
         self.classify(PURGES_PER_BATCH)

@@ -95,6 +95,8 @@ class Proposer:
         This prevents the reuse of versions from log entries that the group has lost.
         """
         self._leader_since = 0.0
+        self.cleanup_s = 0.0
+        """Time that it took to apply the last entry without operations."""
 
     # -- the path of a write
 
@@ -473,6 +475,8 @@ class Proposer:
     def _propose_cleanup(self) -> None:
         """Propose an empty entry, unless another entry is about to do the same bounded cleanup."""
         if self.idle and self.may_lead and not self._replica.evaluator.started:
+            # Followers cannot postpone the entry, so the leader is charged for all replicas.
+            self._runtime.background.charge(self.cleanup_s * len(self._replica.raft.voters))
             self._propose(())
 
     def _continue_eviction(self) -> None:

@@ -191,9 +191,7 @@ class Replica:
             table, started_at = machine.cache.table, self.runtime.now()
             results = machine.apply_payload(data, decoded)
             if decoded == []:
-                # Followers cannot postpone a cleanup entry, so the leader is charged for them too.
-                spent_s = self.runtime.now() - started_at
-                self.runtime.background.charge(spent_s * len(self.raft.voters))
+                self.proposer.cleanup_s = self.runtime.now() - started_at
         else:
             table, results = self._advanced
             self._end_steps()

@@ -30,7 +30,7 @@ from raftcache.cache.keyspace.eviction import Ghosts
 from raftcache.cache.keyspace.table import Entry, Table
 from raftcache.cache.ops import Atomic, Clear, Get, LogCommand, Result, Set, Status
 from raftcache.cache.types.allowance import Allowance, Claim
-from raftcache.cluster.replica import proposer, replica
+from raftcache.cluster.replica import proposer, reserve
 from raftcache.cluster.routing.router import Router
 from raftcache.compat.redis.evaluation import cross_group as evaluation
 from raftcache.native import ENABLED, core

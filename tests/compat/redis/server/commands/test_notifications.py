@@ -232,9 +232,9 @@ def test_failure_to_record_change_in_c_disconnects_subscribers(attribute: str) -
     client = subscribe(stage, "n1")
     Client(stage, "n1").pipeline(("SET", "k", "v", "PX", "100"))
 
-    def expire_without_memory() -> None:
+    def expire_without_memory(max_expired: int) -> None:
         setattr(machine.cache.table, attribute, ())  # makes appending fail, like a MemoryError
-        machine.cache.expire_some()
+        machine.cache.expire_some(max_expired)
         machine.cache.table.events = []
 
     machine._expire_some = expire_without_memory  # type: ignore[method-assign]
