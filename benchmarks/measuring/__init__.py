@@ -4,6 +4,7 @@
 ``servers``            process management for third-party servers
 ``wire``               load generation against a running system
 ``wrk``                load generation with wrk and its script ``replay.lua``
+``triggered_node``     a node that starts background work on request, for ``large_keyspace.py``
 ``machine``            host description and CPU accounting
 ``shapes``             values of every type and size, for ``memory.py``
 ``stats``              interleaved rounds, their aggregation, and table formatting
