@@ -90,6 +90,7 @@ def test_failed_snapshot_install_is_not_acknowledged(guarded: bool) -> None:
     c.crash(leader)
     c.reconnect(other)
     c.held.clear()
+    c.run_for(0.02)  # for the snapshot in flight to fail too
     rejected += [b""] * 100  # later snapshots are accepted
     survivor = c[wait_for_new_leader(c, term)]
     c.write(survivor.name, b"z")

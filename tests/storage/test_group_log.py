@@ -616,6 +616,7 @@ def test_snapshot_is_written_and_deleted_incrementally(
 ) -> None:
     """A WAL sync also waits for the disk's pending work on other files."""
     monkeypatch.setattr(snapshot_files, "SYNC_BYTES", 10_000)
+    monkeypatch.setattr(snapshot_files, "WRITE_BYTES", 5_000)
     monkeypatch.setattr(disk, "TRUNCATE_STEP_BYTES", 10_000)
     written, synced, freed = 0, list[int](), list[int]()
     write, sync, resize = machine.disk.write, machine.disk.sync, machine.disk.resize
@@ -654,6 +655,20 @@ def test_snapshot_is_written_and_deleted_incrementally(
     assert max(freed) <= 10_000 and sum(freed) > 80_000
 
 
+def test_snapshot_is_urgent_once_the_wal_outgrows_it(
+    machine: StorageHost, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("raftcache.storage.group_log.SNAPSHOT_AFTER_BYTES", 10_000)
+    log, background = machine.open(), machine.runtime.background
+    monkeypatch.setattr(background, "run", [].append)
+    fill(log, b"x", b"x")
+    machine.store(log, snapshot_at(log, 2), b"state")
+    for urgent in (False, True):
+        fill(log, b"x" * 11_000)
+        machine.run()
+        assert background.urgent is urgent
+
+
 def test_local_snapshot_overtaken_by_leader_snapshot_is_discarded(machine: StorageHost) -> None:
     """The log to which the local snapshot belongs has been replaced."""
     log = machine.open()
@@ -671,12 +686,12 @@ def test_local_snapshot_overtaken_by_leader_snapshot_is_discarded(machine: Stora
     machine.scheduler.run(machine.scheduler.now + 0.0015)
     machine.store(log, local_header, b"state at 8")
     machine.run()
+    assert len([name for name in machine.files() if name.startswith("snapshot")]) == 1
     fill(log, b"continued", term=9)
     machine.run()
     log = machine.restart()
     assert machine.snapshot is not None and b"".join(machine.snapshot.chunks) == b"state at 50"
     assert commands(log)[1:] == [b"theirs", b"continued"]
-    assert len([name for name in machine.files() if name.startswith("snapshot")]) == 1
 
 
 def test_installed_snapshot_is_durable_only_after_wal_record(machine: StorageHost) -> None:

@@ -63,6 +63,18 @@ def test_write_expires_a_backlog_in_proportion_to_its_size(monkeypatch: pytest.M
     stage.until(lambda: all(table.expirations == 600 for table in tables))
 
 
+def test_filling_reserve_hurries_both_ends_of_a_transfer() -> None:
+    stage = Stage(durable=False)
+    leader, follower = stage.node(stage.leader(0)), stage.node(stage.followers(0)[0])
+    stage.set(stage.key_of(0), b"v")
+    stage.wait(0.2)
+    assert not (leader.runtime.background.urgent or follower.runtime.background.urgent)
+    with patch.object(leader.reserve, "_retained_bytes", lambda *_: leader.reserve.limit // 2):
+        stage.until(lambda: leader.runtime.background.urgent)
+        follower.replicas[0].raft.fail_stop.on_diverged()
+        stage.until(lambda: follower.runtime.background.urgent)
+
+
 def test_activity_changes_with_writes_but_not_while_idle() -> None:
     stage = Stage(durable=False)
     activity = stage.node(stage.followers(0)[0]).runtime.background.activity
