@@ -106,6 +106,7 @@ static void release_snapshot(Frozen *frozen)
     }
     frozen->snapshot->is_open = 0;
     frozen->snapshot = NULL;
+    free_retained(frozen->table, 0); /* frees the snapshot itself if it retains nothing */
 }
 
 static void frozen_dealloc(Frozen *frozen)

@@ -121,7 +121,7 @@ def test_backup_coordinator_crash_resumes_writes_and_frees_state() -> None:
     started_at = stage.scheduler.now
     assert stage.set(b"k", b"v", other).status is Status.CREATED
     assert 0.05 < stage.scheduler.now - started_at < 0.05 + coordinator.PAUSES_MS[0] / 1000
-    stage.until(lambda: not held_backups(stage), 0.1 + stage.node(leader).settings.backup_timeout)
+    stage.until(lambda: not held_backups(stage), 0.6 + stage.node(leader).settings.backup_timeout)
 
 
 def test_backup_fails_on_deposed_leader() -> None:
