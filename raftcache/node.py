@@ -415,10 +415,14 @@ class Node:
         if topology.changing:
             topology.changing, self._settled_at = False, now + SETTLE_S
         topology.control_due = now < self._settled_at or now >= self._control_at
+        manager = self.replica_manager
+        manager.heartbeat_due = not manager.heartbeat_due
         if topology.control_due:
             self._control_at = next_multiple(now, CONTROL_INTERVAL_S)
             self.replica_manager.enforce_epochs()
             self.dispatcher.emit(NodeEvent.CONTROL)
+        elif not (manager.heartbeat_due or self.router.outstanding) and manager.idle:
+            return
         self.dispatcher.emit(NodeEvent.TIMER)
         self.balancer.on_timer(
             self.router.total_operations,

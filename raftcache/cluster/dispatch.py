@@ -23,7 +23,7 @@ _Method = TypeVar("_Method", bound=Callable[..., Message | None])
 
 class NodeEvent(enum.Enum):
     TIMER = enum.auto()
-    """Occurs every half heartbeat. A handler without work must return at once."""
+    """Occurs every half heartbeat, or every heartbeat on an idle node. Handlers must be cheap."""
     CONTROL = enum.auto()
     """Precedes ``TIMER`` once per ``CONTROL_INTERVAL_S``, and always while the cluster changes.
 

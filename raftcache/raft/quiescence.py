@@ -47,7 +47,7 @@ class Quiescence:
         if self._reply is not None:
             self._send(*self._reply)
             self._reply = None
-        self.index = log.last_index if self._is_quiescent(now - self._max_silence_s) else 0
+        self.index = log.last_index if self._is_quiescent(now) else 0
         if not self.index:
             return
         group.election.on_quiescent(now)
@@ -57,14 +57,20 @@ class Quiescence:
                 follower.sent_at = now
                 self._send(follower.node, heartbeat)
 
-    def _is_quiescent(self, since: float) -> bool:
-        group, last = self._group, self._log.last_index
+    def follows(self, now: float) -> bool:
+        """Return whether this is a follower whose leader cannot time out within an interval."""
+        group = self._group
+        recent = now - group.election.last_contact_at < self._max_silence_s
+        return recent and group.leader is not None and not group.is_leader
+
+    def _is_quiescent(self, now: float) -> bool:
+        group, last, since = self._group, self._log.last_index, now - self._max_silence_s
         if group.applied_index != last or group.fail_stop.stop or group.recovery.active:
             return False
         if group.snapshots.active or group.transfers.active or not self._log.disk_writable:
             return False
         if not group.is_leader:
-            return group.leader is not None and group.election.last_contact_at > since
+            return self.follows(now)
         for each in group.followers.values():
             ready = each.state is REPLICATE and each.healthy and each.disk_writable
             current = each.match == each.commit_sent == last and each.last_reply_at > since

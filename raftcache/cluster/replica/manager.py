@@ -57,7 +57,8 @@ class ReplicaManager:
         self.peer_epochs: Mapping[str, Sequence[int]] = {}
         """``Node`` sets this to ``Reports.epochs``."""
         self._topology = owner.topology
-        self._heartbeat_due = False
+        self.heartbeat_due = False
+        """True in every second ``NodeEvent.TIMER``. A follower with a leader skips the others."""
         self.replicas: dict[int, Replica] = {}
         """All replicas by group: voters, learners, and those awaiting deletion."""
         self.deleted: list[Replica] = []
@@ -74,6 +75,10 @@ class ReplicaManager:
         """The serving and the stopped replicas, ordered by group."""
         replicas = sorted(self.replicas.items())
         return {group: x for group, x in replicas if x.serves or x.raft.fail_stop.stop}
+
+    @property
+    def idle(self) -> bool:
+        return all(replica.idle for replica in self.replicas.values())
 
     def _try_add(self, group: int) -> None:
         """Create a replica or log the I/O error. The triggering message will arrive again."""
@@ -117,13 +122,15 @@ class ReplicaManager:
     def on_timer(self) -> None:
         """Run the replicas' timers. Called every half heartbeat."""
         now, control_due = self._owner.runtime.now(), self._topology.control_due
-        self._heartbeat_due = not self._heartbeat_due
         for group, replica in self.replicas.items():
             raft = replica.raft
-            if self._heartbeat_due:
+            if self.heartbeat_due:
                 raft.quiescence.on_interval(now)
-            if control_due or not replica.idle or raft.quiescence.index != raft.log.last_index:
+                replica.idle &= raft.quiescence.index > 0
+            if control_due:
                 self.update(group)
+                replica.on_timer()
+            elif not replica.idle and (self.heartbeat_due or not raft.quiescence.follows(now)):
                 replica.on_timer()
 
     @handles(Touches)

@@ -316,7 +316,7 @@ class Proposer:
         """Drop recalled batches, and timed-out ones, which the router's limits no longer count."""
         now = self._runtime.now()
         for queue in (self._small, self._large, self._replica.evaluator.prepares):
-            if abandoned := [batch for batch in queue if batch.is_abandoned(now)]:
+            if queue and (abandoned := [batch for batch in queue if batch.is_abandoned(now)]):
                 waiting = [batch for batch in queue if not batch.is_abandoned(now)]
                 queue.clear()
                 queue.extend(waiting)

@@ -84,7 +84,7 @@ class Replica:
         self.target_voters: tuple[str, ...] | None = None
         """The voters that the controller has ordered, or None if no replica is moving."""
         self.idle = False
-        """Whether ``on_timer`` can wait for ``NodeEvent.CONTROL`` while the group is quiescent."""
+        """Whether ``on_timer`` can wait for ``NodeEvent.CONTROL``. It requires quiescence."""
         self._host = host
         self.runtime = runtime = host.runtime
         self.topology = host.topology
@@ -363,20 +363,22 @@ class Replica:
 
     def on_timer(self) -> None:
         """Run the Raft timers and periodic maintenance, every half heartbeat unless ``idle``."""
-        self.receipts.expire()
+        if control_due := self.topology.control_due:
+            self.receipts.expire()
+            self.proposer.update_epoch()
         if buggify("entries moved in memory"):
             self.machine.cache.table.defragment(256)
         self.proposer.schedule()
         self.raft.on_timer()
         self._publish_leader()
         self._update_raft_metrics()
-        self.proposer.update_epoch()
         self._check_transfers()
         if self.locks.waiting:
             self.locks.expire_waiters()
-        self.isolated(self.leases.on_timer)
-        self.isolated(self.evaluator.on_timer)
-        self.isolated(self.proposer.expire_queued)
+        if control_due or self.raft.is_leader:
+            self.isolated(self.leases.on_timer)
+            self.isolated(self.evaluator.on_timer)
+            self.isolated(self.proposer.expire_queued)
         if (self.applying or self.evaluator.active) and self.busy:
             self.proposer.decline_votes()
         if not self.raft.is_leader:

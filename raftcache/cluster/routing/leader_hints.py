@@ -157,9 +157,10 @@ class LeaderHints:
             self._no_leader_reports = {
                 key: until for key, until in self._no_leader_reports.items() if until > now
             }
-        if not (self._topology.control_due or any(self._unreachable.values())):
+        if not self._topology.control_due:
             return
         for group in range(self._topology.groups):
             if group not in self._replicas:
                 checks = self._unreachable[group] + 1
                 self._unreachable[group] = 0 if self._connected(group) else checks
+                self._topology.changing |= 0 < self._unreachable[group] < MAX_UNREACHABLE_CHECKS
