@@ -244,8 +244,19 @@ class _Group:
         if valid:
             self.lost, self.acknowledged, self.term = False, [*leader.log], leader.term
 
+    def check_outdated_heartbeats(self) -> None:
+        """Check that a heartbeat of an earlier term or index does not set the group clock."""
+        raft, log = self.raft, self.raft.log
+        if raft.leader is None or log.term_at(raft.commit_index - 1) != log.term:
+            return
+        raft.quiescence.on_interval(raft.runtime.now())
+        for term, index in ((log.term - 1, log.last_index), (log.term, raft.commit_index - 1)):
+            raft.on_message(raft.leader, wire.Heartbeat(self.id, term, index, 2**60))
+        assert self.machine.clock.now_ms() < 2**60, "an outdated heartbeat set the group clock"
+
     def step(self) -> None:
         raft = self.raft
+        self.check_outdated_heartbeats()
         if raft.recovery.ignores_messages and self.rng.random() < 0.7:
             self.reply_to_recovery()
         weights = {
