@@ -137,7 +137,7 @@ class ClientMemory:
     def on_timer(self) -> None:
         """Resume the batches that wait for memory. Called every half heartbeat."""
         now, self.recent_state_bytes = self._now(), self.state_bytes
-        if not (self._reserved or self._waiting or self._favored):
+        if not (self._reserved or self._waiting or self._favored or self._copies):
             return
         self._reserved = {x: size for x, size in self._reserved.items() if not x.is_abandoned(now)}
         self._waiting = deque(each for each in self._waiting if not each.batch.is_abandoned(now))
