@@ -144,6 +144,8 @@ def test_planner_that_ignores_zones_is_detected_in_a_cluster_without_zones(
     "mutant",
     [
         "",
+        "heartbeat-accepted-at-another-index",
+        "heartbeat-of-deposed-leader-accepted",
         "leadership-transfer-no-timeout",
         "membership-no-config-rollback",
         "snapshot-redundant-by-index",
