@@ -159,6 +159,7 @@ class Node:
         self._timer: Cancellable | None = None
         self._control_at = self._settled_at = self.now()
         self.dispatcher = Dispatcher()
+        topology.on_slots = partial(self.dispatcher.emit, NodeEvent.SLOTS)
         self._create_control_plane()
         self._create_data_plane()
         self._create_administration()

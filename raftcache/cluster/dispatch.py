@@ -35,6 +35,8 @@ class NodeEvent(enum.Enum):
     """Handlers receive the peer's ID."""
     CONGESTION = enum.auto()
     """Handlers receive the peer's ID and whether its send buffer is full."""
+    SLOTS = enum.auto()
+    """Occurs after a split has replaced ``Topology.slots``. Handlers receive the previous map."""
     CLOSE = enum.auto()
     """Occurs before the node closes its connections and replicas."""
 
@@ -74,7 +76,7 @@ class Dispatcher:
                     self.handlers[kind] = (*self.handlers.get(kind, ()), (component, name))
 
     def emit(self, event: NodeEvent, *args: object) -> None:
-        for component, name in self.handlers[event]:
+        for component, name in self.handlers.get(event, ()):
             getattr(component, name)(*args)
 
     def deliver(self, sender: str, message: Message) -> Message | None:

@@ -1,36 +1,29 @@
-"""Mapping of hash slots to Raft groups by consistent hashing.
-
-Keys are hashed to slots as in Redis Cluster, and the slots are divided evenly among the groups.
-Adding a group to G groups moves 1/(G+1) of the slots, all to the new group. This is the minimum
-possible, as with jump consistent hash (Lamping and Veach, 2014). All nodes must compute the same
-mapping, so the algorithm must never change.
-"""
+"""Mapping of keys to hash slots and Raft groups (see ``cache.keyspace.ring``)."""
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Callable, Sequence
 from functools import lru_cache, partial
 
 from raftcache.cache.keyspace.hash_slots import SLOTS, ColocationRules
-from raftcache.config.limits import MAX_GROUPS
-from raftcache.native import core
+from raftcache.cache.keyspace.ring import slot_table
+from raftcache.native import ENABLED, core
 
 
 class SlotMap:
-    """Immutable mapping of keys and slots to groups, identical on every node."""
+    """Immutable mapping of keys and slots to groups. A split replaces it with a new one."""
 
     __slots__ = ("groups", "native", "slot_of", "table")
 
     def __init__(self, groups: int, colocate_prefixes: Sequence[str] = ()) -> None:
         self.groups = groups
-        colocation = ColocationRules(colocate_prefixes if groups > 1 else ())
+        """The number of groups that own slots, which also orders the maps by age."""
+        colocation = ColocationRules(colocate_prefixes)
         self.slot_of = colocation.slot_of
-        self.table = _slot_table(groups)
+        self.table = slot_table(groups)
         """The group of each slot."""
-        use_native = groups <= core.MAX_GROUPS
-        self.native = _pack(self.table, colocation.patterns) if use_native else None
-        """The table in the format of ``native/keyspace/slots.h``, or None if that is unusable."""
+        self.native = _pack(self.table, colocation.patterns) if ENABLED else None
+        """The table in the format of ``native/keyspace/slots.h``, or None in pure Python."""
 
     def group_of(self, key: bytes) -> int:
         """Return the group of ``key``. This is on the hot path of every operation."""
@@ -59,10 +52,10 @@ class SlotMap:
 
     def counts(self) -> tuple[int, ...]:
         """Return the number of slots in each group."""
-        return _counts(self.groups)
+        return tuple(map(self.table.count, range(self.groups)))
 
 
-def _pack(table: Sequence[int], patterns: Sequence[bytes]) -> bytes:
+def _pack(table: bytes, patterns: Sequence[bytes]) -> bytes:
     """Pack the slot table and colocation patterns for the C extension.
 
     The result has three parts: one byte per slot with its group, small enough for the L1 cache; a
@@ -72,12 +65,12 @@ def _pack(table: Sequence[int], patterns: Sequence[bytes]) -> bytes:
     prefix_filter = bytearray(256)
     for pattern in patterns:
         prefix_filter[(31 * pattern[0] + pattern[1]) % 256] = 1
-    return bytes(table) + prefix_filter + b"".join(pattern + b"\0" for pattern in patterns)
+    return table + prefix_filter + b"".join(pattern + b"\0" for pattern in patterns)
 
 
 @lru_cache(maxsize=8)
 def _ranges(groups: int) -> tuple[tuple[int, int, int], ...]:
-    table = _slot_table(groups)
+    table = slot_table(groups)
     found: list[tuple[int, int, int]] = []
     first = 0
     for slot in range(1, SLOTS + 1):
@@ -85,34 +78,3 @@ def _ranges(groups: int) -> tuple[tuple[int, int, int], ...]:
             found.append((first, slot - 1, table[first]))
             first = slot
     return tuple(found)
-
-
-@lru_cache(maxsize=8)
-def _counts(groups: int) -> tuple[int, ...]:
-    counts = Counter(_slot_table(groups))
-    return tuple(counts[group] for group in range(groups))
-
-
-@lru_cache(maxsize=8)
-def _slot_table(groups: int) -> tuple[int, ...]:
-    """Return the group of each slot.
-
-    The first group starts with all slots. Each additional group takes the last slots of every
-    existing group, until all groups have about the same number. This yields few ranges, which
-    matters because Redis Cluster clients fetch them on every connect.
-    """
-    if not 1 <= groups <= MAX_GROUPS:
-        raise ValueError(f"invalid number of groups: {groups}")
-    owned = [list(range(SLOTS))]
-    for new in range(1, groups):
-        taken: list[int] = []
-        for group, slots in enumerate(owned):
-            quota = SLOTS // (new + 1) + (group < SLOTS % (new + 1))
-            taken += slots[quota:]
-            del slots[quota:]
-        owned.append(taken)
-    table = [0] * SLOTS
-    for group, slots in enumerate(owned):
-        for slot in slots:
-            table[slot] = group
-    return tuple(table)

@@ -32,9 +32,11 @@ class Topology:
     ) -> None:
         self.node, self.me = me.id, me
         self.groups = groups = bootstrap.groups
-        """Number of groups."""
+        """Number of groups. During a split, the last one may have no slots yet."""
         self.colocate_prefixes = bootstrap.colocate_prefixes
         self.slots = SlotMap(groups, bootstrap.colocate_prefixes)
+        """The newest known slot map. A replica rejects a batch that was planned with an old arc."""
+        self.on_slots: Callable[[SlotMap], None] = lambda previous: None
         self.placement = [*place_groups(groups, bootstrap.members, bootstrap.replication)]
         """Each group's last known voters, preferred leader first. Staleness costs one hop."""
         self.configurations = [Configuration(0, voters) for voters in self.placement]
@@ -129,6 +131,12 @@ class Topology:
         return f"{scheme}://{address}"
 
     # -- groups
+
+    def advance_slots(self, groups: int) -> None:
+        """Switch to the slot map of ``groups`` groups, unless a later one is in use."""
+        if groups > self.slots.groups:
+            previous, self.slots = self.slots, SlotMap(groups, self.colocate_prefixes)
+            self.on_slots(previous)
 
     def on_committed(self, group: int, configuration: Configuration) -> None:
         """Record a committed configuration, unless a later version is already known."""

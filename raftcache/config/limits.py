@@ -7,7 +7,7 @@ from typing import Final, Literal, NamedTuple
 from raftcache.config.tuning import MAX_WORK_STEPS, Tuning
 from raftcache.config.types import Duration, Size, setting
 
-MAX_GROUPS: Final = 1024
+MAX_GROUPS: Final = 256
 MIN_DEFAULT_GROUPS: Final = 6
 """With a replication factor of 3, each added node increases the capacity, up to 6 nodes."""
 MAX_ATOMIC_OPERATIONS: Final = 4096

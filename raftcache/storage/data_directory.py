@@ -34,7 +34,7 @@ from raftcache.storage.state_file import LogState, read_state
 from raftcache.storage.wal import WriteAheadLog
 
 MAGIC: Final = "raftcache-data"
-DATA_FORMAT: Final = 1
+DATA_FORMAT: Final = 2
 """Version of the data directory format.
 
 It must also change whenever ``cache.keyspace.store.ENTRY_BYTES`` or ``Collection.size`` does,

@@ -6,7 +6,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from raftcache.cache.keyspace.hash_slots import SLOTS, hash_tag, slot_of
+from raftcache.cache.keyspace.hash_slots import hash_tag, slot_of
+from raftcache.cache.keyspace.ring import POINTS, arc_of, groups_for, parent_of, slot_table
 from raftcache.cluster.slots import SlotMap
 
 few_examples = settings(max_examples=25, deadline=None)  # building a map takes tens of milliseconds
@@ -54,28 +55,29 @@ def test_slot_map_assigns_key_to_group_of_its_slot(key: bytes, groups: int) -> N
     assert slots.groups_of([key, b"", key]) == [slots.group_of(each) for each in (key, b"", key)]
 
 
-@few_examples
-@given(groups=st.integers(1, 100))
-def test_slot_map_moves_slots_only_to_new_group(groups: int) -> None:
-    before, after = SlotMap(groups).table, SlotMap(groups + 1).table
-    assert all(new in (old, groups) for old, new in zip(before, after, strict=True))
+def test_ring_gives_new_group_half_of_a_largest_group() -> None:
+    for new in range(1, POINTS):
+        before, after, parent = slot_table(new), slot_table(new + 1), parent_of(new)
+        assert after.replace(bytes([new]), bytes([parent])) == before
+        assert 2 * after.count(new) == before.count(parent) == max(map(before.count, range(new)))
 
 
-@pytest.mark.parametrize("groups", [1, 2, 3, 5, 8, 64, 1024])
-def test_slot_map_is_balanced_with_few_ranges(groups: int) -> None:
-    slots = SlotMap(groups)
-    assert sum(slots.counts()) == SLOTS
-    assert max(slots.counts()) - min(slots.counts()) <= 1
-    assert len(slots.ranges()) <= groups * (groups + 1) // 2
+@given(groups=st.integers(1, POINTS))
+def test_ring_is_covered_exactly_by_arcs(groups: int) -> None:
+    arcs = sorted(arc_of(group, groups) for group in range(groups + 1))
+    assert [point for arc in arcs for point in range(*arc)] == [*range(POINTS)]
+
+
+@given(groups=st.integers(1, POINTS))
+def test_groups_for_returns_first_map_with_arc(groups: int) -> None:
+    for group in range(groups):
+        arc = arc_of(group, groups)
+        first = groups_for(group, arc)
+        assert arc_of(group, first) == arc != arc_of(group, first - 1)
 
 
 def test_slot_map_is_stable() -> None:
-    assert SlotMap(3).ranges() == (
-        (0, 5461, 0),
-        (5462, 8191, 2),
-        (8192, 13652, 1),
-        (13653, 16383, 2),
-    )
+    assert len(SlotMap(8).ranges()) == 231
 
 
 @few_examples
@@ -84,9 +86,3 @@ def test_slot_ranges_cover_each_slot_once(groups: int) -> None:
     slots = SlotMap(groups)
     covered = [group for first, last, group in slots.ranges() for _ in range(first, last + 1)]
     assert covered == list(slots.table)
-
-
-@pytest.mark.parametrize("groups", [0, 1025, -1])
-def test_slot_map_rejects_invalid_group_count(groups: int) -> None:
-    with pytest.raises(ValueError, match="groups"):
-        SlotMap(groups)

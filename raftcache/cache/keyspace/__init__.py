@@ -9,4 +9,5 @@
 - ``scan``: iteration over keys, in key order or hash order.
 - ``glob``: glob-style key patterns.
 - ``hash_slots``: the Redis Cluster hash slot of a key.
+- ``ring``: the consistent hash ring that assigns slots to groups.
 """

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 from raftcache.cluster.service import Service
 from raftcache.config.limits import Limits
-from raftcache.native import core
+from raftcache.native import ENABLED
 from raftcache.server.acl import Access
 from raftcache.server.acl.audit import Audit
 from raftcache.server.net.limits import ConnectionLimiter
@@ -34,5 +34,4 @@ class ServerContext:
     def __post_init__(self) -> None:
         self.audit = Audit(self.service)
         self.clients.memory.attach(self.service.client_memory)
-        groups = self.service.topology.groups
-        self.native = self.native and groups <= core.MAX_GROUPS
+        self.native = self.native and ENABLED
