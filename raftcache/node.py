@@ -8,6 +8,7 @@ provides the client listeners, and ``cli.process`` runs the node as a process.
 from __future__ import annotations
 
 import asyncio
+from collections import defaultdict
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, Final
@@ -152,7 +153,7 @@ class Node:
         self.clock = ClusterClock(runtime, peers, topology, self.replicas)
         self.wall = self.clock.now
         self.touches = TokenBucket(settings.touch_interval)
-        self.group_metrics = {group: GroupMetrics() for group in range(topology.groups)}
+        self.group_metrics: dict[int, GroupMetrics] = defaultdict(GroupMetrics)
         near_prefixes = _prefixes(settings.near_cache_prefixes)
         self.holders = NearHolders(peers, self.name, self.replicas, settings, near_prefixes)
         self.replica_manager = ReplicaManager(self)
@@ -179,6 +180,7 @@ class Node:
         self.replica_manager.peer_epochs = self.reports.epochs
         self.bootstrapper = Bootstrap(runtime, peers, topology, self.reports)
         self.reports.settings = self._replica_options().configure
+        self.reports.spare_bytes = self._spare_bytes
         self.reports.dead_node_timeout_s = settings.dead_node_timeout
         self.agreement = SettingsAgreement(runtime, topology, self.replicas, self.reports)
         self.controller = Controller(
@@ -334,6 +336,7 @@ class Node:
         if membership.member_list.revision:
             topology.set_member_list(membership.member_list)
         if self.data is not None:
+            topology.grow(max(self.data.groups, default=0) + 1)  # the stored list may be older
             file = HintFile(self.runtime, self.data.placement)
             topology.persist_to(file, read=bool(membership.cluster_id))
         for group, voters in enumerate(topology.placement):
@@ -365,6 +368,11 @@ class Node:
 
     def _disk_writable(self) -> bool:
         return self.data is None or self.data.wal.disk_writable
+
+    def _spare_bytes(self) -> tuple[int | None, int | None]:
+        resident, bound = self.memory_pressure.resident()
+        memory = max(0, bound - resident) if bound else None
+        return memory, None if self.data is None else self.data.available_bytes()
 
     # -- lifecycle
 
@@ -473,7 +481,10 @@ class Node:
         member_list, before = self.peers.membership.member_list, [*self.topology.listed]
         if not member_list.revision:
             return
+        grown = member_list.groups > self.topology.groups
         self.topology.set_member_list(member_list)
+        if grown and self.name in member_list.founders.voters:
+            self.replica_manager.add_child(member_list.groups - 1)
         if before != [*self.topology.listed]:
             _log.info("cluster membership changed", members=[*self.topology.listed])
         if self.name in before and self.name not in self.topology.listed:
@@ -675,6 +686,7 @@ def _profile(settings: Settings) -> NodeProfile:
         memory_bytes=capacity_bytes(settings.max_memory),
         memory_confirmed=settings.confirm_max_memory == settings.max_memory,
         replication=settings.replication,
+        groups=settings.groups,
         release=__version__,
         cluster_version=cluster_version.CLUSTER_VERSION,
     )

@@ -20,6 +20,7 @@ from unittest.mock import patch
 
 import msgspec
 import structlog
+from msgspec.structs import replace
 
 from jepsen_like.clients import connection
 from jepsen_like.clients.keys import KeyKind
@@ -127,7 +128,7 @@ def node_settings(
             )
             for name in initial_members
         ),
-        groups=groups,
+        groups=values.pop("groups", groups),
         secret=SECRET,
         allow_unauthenticated=True,
         memory=not durable_mode,
@@ -791,6 +792,12 @@ class Cluster:
         self._damaged[name] = False
         self.counts["joins started"] += 1
         self.start(name)
+
+    def raise_groups(self, groups: int) -> None:
+        """Raise the ``groups`` setting of all nodes, without the restart that this would need."""
+        self._settings = (*self._settings, ("groups", groups))
+        for node in self.nodes.values():
+            node.topology.me = replace(node.topology.me, groups=groups)
 
     def lose_permanently(self, name: str, *, power: bool) -> None:
         """Crash a node and mark it as permanently lost."""

@@ -55,8 +55,8 @@ def status(
     The command fetches the membership list from one node, then queries each member. The cluster is
     healthy if every member is ready, every group has a leader and is fully replicated, no group is
     nearly full of keys that cannot be evicted or has rejected a write for lack of memory in the
-    last minute, and rebalancing is not blocked. With --wait, rebalancing must also have finished.
-    A degraded member (starved of CPU, or with an unresponsive disk) makes the cluster unhealthy.
+    last minute, no member is degraded, and rebalancing is not blocked. With --wait, rebalancing and
+    any splits that are due must also have finished.
 
     Exit status: 0 if the cluster is healthy; 1 if it is not; 3 if no node is reachable.
     """
@@ -118,9 +118,11 @@ def groups_with(flag: str, nodes: Mapping[str, ClusterView | None]) -> list[int]
 
 
 def is_changing(nodes: Mapping[str, ClusterView | None]) -> bool:
-    """Return whether a replica is moving, a member is leaving, or the membership lists differ."""
+    """Return whether a move, split or removal is unfinished, or the membership lists differ."""
     return any(
-        view["move"] or [x["id"] for x in view["members"] if not x["leaving"]] != [*nodes]
+        view["move"]
+        or (view["split"] and view["split"]["due"])
+        or [x["id"] for x in view["members"] if not x["leaving"]] != [*nodes]
         for view in nodes.values()
         if view is not None
     )
@@ -251,7 +253,7 @@ def placement_notes(queried: ClusterView) -> list[str]:
             else f"Group {same_zone[0]} has"
         )
         found.append(f"{subject} two replicas in the same zone.")
-    groups, nodes = len(queried["placement"]), sum(not x["leaving"] for x in queried["members"])
+    nodes = sum(not x["leaving"] for x in queried["members"])
     if under_replicated := queried["under_replicated"]:
         found.append(
             f"Under-replicated: {'groups' if under_replicated[1:] else 'group'}"
@@ -268,29 +270,17 @@ def placement_notes(queried: ClusterView) -> list[str]:
             f"The cluster has {pluralize(nodes, 'member')}, but the replication factor is"
             f" {queried['replication']}. Add nodes to restore full replication."
         )
-    if (
-        (equivalent := _effective_node_count(groups * queried["replication"], nodes))
-        < nodes
-        > queried["replication"]
-    ):
+    if split := queried["split"]:
+        state = split["waiting_reason"] or f"{split['progress']:.0%} of the keys divided"
         found.append(
-            f"With {pluralize(groups, 'group')}, {nodes} nodes have about the same capacity as"
-            f" {equivalent} would have. To use the memory of all nodes, create a new cluster with"
-            " more groups."
+            f"{'Waiting to split' if split['waiting_reason'] else 'Splitting'} group"
+            f" {split['parent']} ({split['child']} of {split['target_groups']} groups): {state}."
         )
     if queried["move"]:
         found.append(formatting.describe_move(queried["move"]))
     if queried["rebalance_blocked_reason"]:
         found.append(f"Rebalancing is blocked: {queried['rebalance_blocked_reason']}.")
     return found
-
-
-def _effective_node_count(replicas: int, nodes: int) -> int:
-    """Return the smallest number of nodes that has the same capacity as ``nodes`` nodes.
-
-    Capacity is limited by the node that hosts the most replicas.
-    """
-    return math.ceil(replicas / math.ceil(replicas / nodes)) if replicas and nodes else nodes
 
 
 def new_table(title: str, left: Sequence[str], right: Sequence[str]) -> Table:

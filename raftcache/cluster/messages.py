@@ -367,6 +367,8 @@ class GroupReport(msgspec.Struct, array_like=True, gc=False):
     """The revision of the memory budget that the leader has applied (``Grant.revision``)."""
     demand: Demand = Demand()
     commit_index: int = 0
+    arc: tuple[int, int] = (0, 0)
+    split_progress: float = 0.0
 
 
 class Lifecycle(enum.IntEnum):
@@ -398,6 +400,12 @@ class NodeReport(msgspec.Struct, array_like=True, gc=False, tag=12):
     replicas: tuple[ReplicaBudget, ...] = ()
     allocation_revision: int = 0
     """The revision of the latest memory budgets (``Allocation``) that the sender has received."""
+    owners: int = 1
+    """The number of groups in the sender's slot map."""
+    stored_child: int | None = None
+    """The child of the unfinished split, if the sender has stored its state."""
+    spare_bytes: tuple[int | None, int | None] = (None, None)
+    """The sender's free memory and disk space, where they are limited."""
 
 
 class MoveOrder(msgspec.Struct, array_like=True, frozen=True):

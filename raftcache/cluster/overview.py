@@ -135,6 +135,7 @@ class OverviewCollector:
             groups=tuple(map(self._group_overview, range(topology.groups))),
             history=History(STEP_S, STEPS, rates, medians, p99s),
             move=status.move,
+            split=status.split,
             rebalance_blocked_reason=status.rebalance_blocked_reason,
             memory=status.memory,
         )

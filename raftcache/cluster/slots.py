@@ -50,10 +50,6 @@ class SlotMap:
         """Return maximal (first slot, last slot, group) ranges, in slot order."""
         return _ranges(self.groups)
 
-    def counts(self) -> tuple[int, ...]:
-        """Return the number of slots in each group."""
-        return tuple(map(self.table.count, range(self.groups)))
-
 
 def _pack(table: bytes, patterns: Sequence[bytes]) -> bytes:
     """Pack the slot table and colocation patterns for the C extension.

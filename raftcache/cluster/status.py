@@ -89,6 +89,10 @@ class StatusReporter:
         recent = self._node.runtime.now() - at < raft.options.election_timeout_s
         return recent and raft.log.term > term and not raft.recovery.active
 
+    def _is_new_child(self, group: int) -> bool:
+        """Return whether ``group`` is being split off. Only a starting node waits for it."""
+        return self._redundancy_restored and group == self._topology.member_list.child
+
     def not_ready_reason(self) -> str | None:
         """Return why this node should receive no traffic, or None if it is ready."""
         if self._node.balancer.stopping or self._node.graceful_stop.stopping:
@@ -109,12 +113,12 @@ class StatusReporter:
                 " vote until they do"
             )
         for group, replica in self._node.replica_manager.replicas.items():
-            if (stop := replica.raft.fail_stop.stop) is not None:
+            if (stop := replica.raft.fail_stop.stop) and not self._is_new_child(group):
                 return describe_stop(group, stop) + _restart_hint(replica)
         pending_reason = pending_reason or self._node.reports.needs_forced_recovery()
         for group, replica in self._replicas.items():
             raft, nodes = replica.raft, self._topology.placement[group]
-            if self._in_leadership_transfer(group):
+            if self._in_leadership_transfer(group) or self._is_new_child(group):
                 continue
             if pending_reason and (raft.recovery.active or not raft.has_leader):
                 return pending_reason
@@ -271,7 +275,7 @@ class StatusReporter:
             )
             for member in self._topology.members.values()
         )
-        reason = self.not_ready_reason()
+        reason, move = self.not_ready_reason(), self._node.controller.plan.move
         placement = tuple(map(self._placement, range(self._topology.groups)))
         return ClusterStatus(
             cluster=self._peers.options.cluster,
@@ -287,7 +291,8 @@ class StatusReporter:
             replication=self._topology.member_list.replication,
             cluster_version=self._topology.member_list.cluster_version,
             cluster_id=self._peers.membership.cluster_id,
-            move=self._node.controller.plan.move,
+            move=move,
+            split=self._node.controller.splitter.status(moving=move is not None),
             rebalance_blocked_reason=self.rebalance_blocked_reason(),
             conflict=self._peers.handshake.conflicts.warning,
             stopped=tuple(
@@ -350,7 +355,7 @@ class StatusReporter:
             applied_index=raft.applied_index,
             lag=raft.lag,
             disk_writable=raft.log.disk_writable,
-            slots=self._topology.slots.counts()[group],
+            slots=self._topology.slots.table.count(group),
             policy=machine.settings.policy,
             entries=stats.entries,
             expiring=machine.cache.table.volatile,

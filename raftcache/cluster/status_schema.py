@@ -206,6 +206,23 @@ class MemoryStatus(msgspec.Struct, frozen=True):
     """The bound on ``resident_bytes`` that follows from the node's settings, or 0 if unknown."""
 
 
+class SplitStatus(msgspec.Struct, frozen=True):
+    """The split in progress, or the next one."""
+
+    parent: int
+    """ID of the group that splits."""
+    child: int
+    """ID of the new group, which receives half of the parent's slots."""
+    target_groups: int
+    """Number of groups after all pending splits."""
+    progress: float
+    """Fraction of the parent's keys that have been divided, from 0 to 1."""
+    waiting_reason: str | None
+    """Why the split cannot proceed; ``null`` if it can."""
+    due: bool
+    """False while an automatic split waits for stable membership."""
+
+
 class ClusterStatus(msgspec.Struct, frozen=True):
     """The response body of ``GET /v1/cluster``."""
 
@@ -237,6 +254,8 @@ class ClusterStatus(msgspec.Struct, frozen=True):
     """The replica move in progress, if any."""
     rebalance_blocked_reason: str | None = None
     """Why pending replica moves cannot proceed."""
+    split: SplitStatus | None = None
+    """The running or pending split; ``null`` if the cluster has enough groups."""
     cluster_id: str = ""
     """The random id assigned to the cluster at bootstrap; empty until this node has learned it."""
     conflict: str | None = None
@@ -369,5 +388,7 @@ class Overview(msgspec.Struct, frozen=True):
     """The replica move in progress, if any."""
     rebalance_blocked_reason: str | None = None
     """Why pending replica moves cannot proceed."""
+    split: SplitStatus | None = None
+    """The running or pending split; ``null`` if the cluster has enough groups."""
     memory: MemoryStatus = MemoryStatus()
     """The fullest group, evictions and rejected writes."""

@@ -13,6 +13,7 @@ from itertools import chain
 import msgspec
 from msgspec.structs import replace
 
+from raftcache.cache.keyspace.ring import parent_of
 from raftcache.cluster.hint_file import HintFile
 from raftcache.cluster.messages import ClientAddresses
 from raftcache.cluster.placement import place_groups
@@ -60,7 +61,9 @@ class Topology:
         initial = (
             MemberEntry(NodeProfile(**seed), max(1, hosted[n])) for n, seed in self._seeds.items()
         )
-        self.set_member_list(MemberList(0, (*initial,), bootstrap.replication, MIN_CLUSTER_VERSION))
+        self.set_member_list(
+            MemberList(0, (*initial,), bootstrap.replication, MIN_CLUSTER_VERSION, groups=groups)
+        )
 
     # -- members
 
@@ -73,6 +76,9 @@ class Topology:
         """All members, with the addresses at which this node reaches them."""
         self._addresses: dict[tuple[str, bool], dict[str, tuple[str, int]]] = {}
         self.changing = True
+        self.grow(member_list.groups)
+        self.on_committed(member_list.groups - 1, member_list.founders)
+        self.advance_slots(member_list.owners)
 
     def _resolve_profile(self, profile: NodeProfile) -> NodeProfile:
         if profile.id == self.node:
@@ -132,9 +138,26 @@ class Topology:
 
     # -- groups
 
+    @property
+    def frozen(self) -> tuple[int, ...]:
+        """The parent and the child of the unfinished split, whose voters must not change."""
+        child = self.member_list.owners
+        return (parent_of(child), child) if self.member_list.split else ()
+
+    def grow(self, groups: int) -> None:
+        """Add the unknown groups below ``groups``, assumed to have their parents' voters."""
+        while self.groups < groups:
+            voters = self.placement[parent_of(self.groups)]
+            self.placement.append(voters)
+            self.configurations.append(Configuration(0, voters))
+            self.leaders.append(None)
+            self._terms.append(0)
+            self.groups += 1
+
     def advance_slots(self, groups: int) -> None:
         """Switch to the slot map of ``groups`` groups, unless a later one is in use."""
         if groups > self.slots.groups:
+            self.grow(groups)
             previous, self.slots = self.slots, SlotMap(groups, self.colocate_prefixes)
             self.on_slots(previous)
 
@@ -157,6 +180,7 @@ class Topology:
                 for group, known in enumerate(
                     msgspec.msgpack.decode(data, type=list[Configuration])
                 ):
+                    self.grow(group + 1)
                     self.on_committed(group, known)
         self._file = file
 

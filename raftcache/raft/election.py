@@ -61,6 +61,11 @@ class Election:
         self.was_transfer = False
         """Whether the last election that involved this node was a leadership transfer."""
         self.campaigns = 0
+        self.awaits_all_voters = True
+        """Whether the first election waits until all voters have finished recovery.
+
+        Otherwise a single crash could leave a majority without state, unless they skip recovery.
+        """
         self._leaderless_s = 0.0
         """Restarts on contact with a leader and when a quorum reconnects."""
         self._checked_at = self._now()
@@ -200,9 +205,8 @@ class Election:
 
     def _count_pre_votes(self) -> None:
         group = self._group
-        # The first election waits until all voters have finished recovery. Otherwise a single crash
-        # could leave a majority without state.
-        needed = group.majority if self._log.term else len(group.voters)
+        unanimous = self.awaits_all_voters and not self._log.term
+        needed = len(group.voters) if unanimous else group.majority
         if self._pre_votes and len(self._pre_votes[1].intersection(group.voters)) >= needed:
             self._pre_votes = None
             self.campaign()

@@ -7,12 +7,14 @@ voters of each group are recorded in that group's own log (see ``configuration``
 
 from __future__ import annotations
 
+import enum
 import hashlib
 from typing import Final
 
 import msgspec
 
 from raftcache.config import split_address
+from raftcache.raft.configuration import Configuration
 
 MAX_LIST_BYTES: Final = 24 * 1024
 """Keeps the list within the ``members`` file: 200 IP addresses or 60 long DNS names."""
@@ -52,6 +54,8 @@ class NodeProfile(msgspec.Struct, array_like=True, frozen=True):
     """Highest cluster version that the node supports."""
     memory_confirmed: bool = False
     """Whether ``confirm_max_memory`` lets a reduced limit take effect without a majority."""
+    groups: int = 0
+    """The minimum number of groups."""
 
     def __post_init__(self) -> None:
         """Reject an invalid address, which would keep nodes that store it from starting."""
@@ -76,12 +80,23 @@ class MemberEntry(msgspec.Struct, array_like=True, frozen=True):
     """Whether the member is new, and not ready until redundancy is restored."""
 
 
+class SplitStage(enum.IntEnum):
+    """The stage of a split (see ``cluster.control.splitter``)."""
+
+    NONE = 0
+    FREEZE = 1
+    CREATE = 2
+    DIVIDE = 3
+
+
 class MemberList(msgspec.Struct, array_like=True, frozen=True):
     """The versioned list of cluster members.
 
     Attributes:
         revision: Increases with every change. At 0, the members are those in the settings.
         removed: ID and incarnation of recently removed nodes, which may rejoin after a restart.
+        groups: Number of groups, which never decreases.
+        founders: The first configuration of the last group, if a split has created it.
     """
 
     revision: int = 0
@@ -89,6 +104,19 @@ class MemberList(msgspec.Struct, array_like=True, frozen=True):
     replication: int = 0
     cluster_version: int = 0
     removed: tuple[tuple[str, int], ...] = ()
+    groups: int = 1
+    split: SplitStage = SplitStage.NONE
+    founders: Configuration = Configuration()
+
+    @property
+    def child(self) -> int | None:
+        """The group that the unfinished split has created, if any."""
+        return self.groups - 1 if self.split >= SplitStage.CREATE else None
+
+    @property
+    def owners(self) -> int:
+        """The number of groups other than ``child``, all of which own slots."""
+        return self.child or self.groups
 
     def encode(self) -> bytes:
         return msgspec.msgpack.encode(self)
@@ -108,8 +136,12 @@ class MemberList(msgspec.Struct, array_like=True, frozen=True):
     def newer_than(self, other: MemberList) -> bool:
         """Return whether this list supersedes ``other``.
 
-        Revisions can collide only if group 0 has lost its data. All nodes break the tie alike.
+        Revisions can collide only if group 0 has lost its data. All nodes break the tie alike, and
+        never undo a stage of a split.
         """
+        ours, theirs = ((x.groups, x.owners, x.split is SplitStage.DIVIDE) for x in (self, other))
+        if ours != theirs:
+            return ours > theirs
         if self.revision != other.revision or not self.revision:
             return self.revision > other.revision
         return self.encode() > other.encode()

@@ -188,6 +188,10 @@ class Recovery:
         self._followed_term = 0
         self._query()
 
+    def skip(self) -> None:
+        """Start with an empty log, because this node has never participated in the group."""
+        self._finish(bootstrap=True)
+
     def _query(self) -> None:
         """Query all peers, and discard earlier replies.
 
@@ -247,6 +251,7 @@ class Recovery:
     @aborts_on_error
     def recover(self) -> bool:
         """Start recovery after a detected state loss. Return whether the loss is on disk."""
+        self._bootstrapping = False
         if self.active:
             return self._loss_recorded or self._record_loss()
         persisted = self._record_loss()

@@ -59,6 +59,8 @@ class SystemCalls(Protocol):
 
     def listdir(self, path: str, /) -> list[str]: ...
 
+    def available_bytes(self, path: str, /) -> int: ...
+
     def read(self, path: str, offset: int = 0, size: int = -1, /) -> bytes:
         """Return up to ``size`` bytes of a file from ``offset``, or by default all of it."""
         ...
@@ -113,6 +115,10 @@ class OperatingSystem:
 
     def mkdir(self, path: str, /) -> None:
         os.mkdir(path)
+
+    def available_bytes(self, path: str, /) -> int:
+        usage = os.statvfs(path)
+        return usage.f_bavail * usage.f_frsize
 
     def listdir(self, path: str, /) -> list[str]:
         return os.listdir(path)
@@ -214,6 +220,10 @@ class Disk:
     def read(self, path: str, offset: int = 0, size: int = -1) -> bytes:
         """Return up to ``size`` bytes of a file from ``offset``, or by default all of it."""
         return self._calls.read(path, offset, size)
+
+    def available_bytes(self, path: str) -> int:
+        """Return the free space of the file system that contains ``path``."""
+        return self._calls.available_bytes(path)
 
     def size(self, path: str) -> int:
         with contextlib.closing(self.open(path)) as file:

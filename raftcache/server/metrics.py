@@ -90,6 +90,16 @@ _CLUSTER: Final[tuple[tuple[str, str, Callable[[ClusterStatus], float]], ...]] =
         lambda s: s.rebalance_blocked_reason is not None,
     ),
     (
+        "splits_remaining",
+        "Number of running and pending splits. `raftcache status` shows why a split is waiting.",
+        lambda s: s.split.target_groups - s.split.child if s.split else 0,
+    ),
+    (
+        "split_progress_ratio",
+        "Fraction of its group's keys that the running split has divided.",
+        lambda s: s.split.progress if s.split else 0,
+    ),
+    (
         "stopped_replicas",
         "Number of replicas on this node that have stopped after an error and need repair.",
         lambda s: len(s.stopped),

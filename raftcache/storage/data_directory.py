@@ -21,6 +21,7 @@ from typing import Final
 import msgspec
 import structlog
 
+from raftcache.config.limits import MAX_GROUPS
 from raftcache.raft.apply_record import RECORD_BYTES, ApplyRecord
 from raftcache.raft.log_entries import CORRUPTION_REMEDY, CorruptDataError
 from raftcache.raft.member_list import BootstrapConfig
@@ -206,6 +207,13 @@ class DataDirectory:
             )
         return found.layout
 
+    def available_bytes(self) -> int:
+        """Return the free disk space, or 0 if the disk fails."""
+        try:
+            return self._runtime.disk.available_bytes(self._path)
+        except OSError:
+            return 0
+
     # -- groups
 
     def _directory(self, group: int) -> str:
@@ -213,7 +221,7 @@ class DataDirectory:
 
     def _map_apply_records(self) -> memoryview:
         """Map the ``applying`` file, or use ordinary memory so as to start on a full disk."""
-        size = self.bootstrap_config.groups * RECORD_BYTES
+        size = MAX_GROUPS * RECORD_BYTES
         try:
             return self._runtime.disk.map(f"{self._path}/applying", size)
         except OSError as error:
@@ -228,7 +236,7 @@ class DataDirectory:
         """Return the groups that have a replica here, and resume interrupted removals."""
         groups = []
         for group in sorted({*states, *self.wal.unregistered_groups}):
-            if group < self.bootstrap_config.groups and states.get(group) is not LogState.REMOVED:
+            if group < MAX_GROUPS and states.get(group) is not LogState.REMOVED:
                 groups.append(group)
             elif group in self.wal.unregistered_groups:
                 # Sync the ``state`` file's rename. Otherwise, a power failure could bring back a

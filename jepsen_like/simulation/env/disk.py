@@ -596,6 +596,9 @@ class SimSystemCalls:
                 raise _error(errno.EEXIST, path)
             self._disk.change_entry(None, path, _Directory())
 
+    def available_bytes(self, path: str, /) -> int:
+        return 2**50 if self._disk.free_bytes is None else self._disk.free_bytes
+
     def listdir(self, path: str, /) -> list[str]:
         self._disk.maybe_fail("listdir")
         directory = self._disk.entries.get(path)

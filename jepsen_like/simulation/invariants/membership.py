@@ -24,6 +24,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from jepsen_like.simulation.cluster import Cluster, SimNode
+from raftcache.cache.keyspace import ring
 from raftcache.config import Settings
 from raftcache.config.memory import capacity_bytes
 from raftcache.raft.configuration import Configuration
@@ -193,6 +194,8 @@ class MembershipChecker:
         controller = cluster.nodes.get(cluster.leader(0) or "")
         if controller is None or any(cluster.setting_overrides.values()):
             return
+        if controller.topology.member_list.child:
+            return  # the two leaders may be at different steps of dividing one budget
         budgets = [node.hosted[group].machine.settings.budget_bytes]
         for other in range(cluster.groups):
             leader, report = (
@@ -333,11 +336,15 @@ class MembershipChecker:
 
         A node reserves up to half of its memory for the log, and divides the rest into equal quotas
         for its groups. A group's share must equal the smallest quota that any of its voters
-        provides, and so must its budget if memory is ample. The budgets on a node must fit into its
-        memory. If a node's memory was reduced, the old amount still applies unless
+        provides, and so must its budget, with quotas weighted by slots, if memory is ample. The
+        budgets on a node must fit into its memory.
+
+        If a node's memory was reduced, the old amount still applies unless
         ``confirm_max_memory`` confirms the new amount or a majority of the members has it.
         """
-        cluster, shares, problems = self._cluster, {}, []
+        cluster, problems, weights = self._cluster, [], ring.weights(self._cluster.groups)
+        shares: dict[int, list[int]] = {group: [] for group in range(cluster.groups)}
+        budgets: dict[int, list[int]] = {group: [] for group in range(cluster.groups)}
         listed = cluster.member_list()
         configured = {
             name: _memory(x.settings) for name, x in cluster.nodes.items() if name in listed
@@ -347,21 +354,25 @@ class MembershipChecker:
             confirmed = node.settings.confirm_max_memory == node.settings.max_memory
             approved = confirmed or 2 * [*configured.values()].count(memory) > len(listed)
             in_effect = memory if approved else max(memory, listed[name].memory_bytes)
-            shares[name] = in_effect // max(1, len(node.hosted))
+            for group in node.hosted:
+                shares[group].append(in_effect // len(node.hosted))
+                budgets[group].append(
+                    in_effect * weights[group] // sum(weights[x] for x in node.hosted)
+                )
             if sum(x.machine.settings.budget_bytes for x in node.hosted.values()) > in_effect:
                 problems.append(f"the memory budgets on {name} exceed its {in_effect} bytes")
         return problems + [
             f"group {group} on {node.name} has memory budget {budget}, expected the smallest"
-            " memory quota that any of its voters provides; each node's quota per group is"
-            f" {shares}"
+            " memory quota that any of its voters provides:"
+            f" {quotas}"
             for group in range(cluster.groups)
             for node, replica in cluster.replicas(group)
             for settings in [replica.machine.settings]
-            for budget in {
-                settings.share_bytes,
-                *[settings.budget_bytes] * (not cluster.small_memory),
-            }
-            if budget != min(shares[name] for name in cluster.committed(group).voters)
+            for budget, quotas in [
+                (settings.share_bytes, shares[group]),
+                *[(settings.budget_bytes, budgets[group])] * (not cluster.small_memory),
+            ]
+            if budget != min(quotas, default=0)
         ]
 
 

@@ -35,6 +35,12 @@ def arc_of(group: int, groups: int) -> Arc:
     return start, start + (POINTS >> halvings)
 
 
+def weights(groups: int) -> list[int]:
+    """Return the length of each group's arc relative to the shortest: 1 or 2."""
+    lengths = [end - start for start, end in (arc_of(group, groups) for group in range(groups))]
+    return [length // lengths[-1] for length in lengths]
+
+
 def parent_of(group: int) -> int:
     """Return the group from which ``group`` splits. Group 0 has none."""
     return group - (1 << group.bit_length() - 1)

@@ -6,6 +6,7 @@
 - ``controller``: maintains the membership list, on the leader of group 0 (the metadata group).
 - ``planner``: chooses the next replica to move.
 - ``rebalance``: moves one replica at a time and tracks its progress.
+- ``splitter``: decides when a group splits, and advances the stages of the split.
 - ``budgets``: redistributes each node's memory among its groups. ``budget_planner``: computes the
   budgets.
 - ``decommission``: removes nodes, or rejects an unsafe removal.

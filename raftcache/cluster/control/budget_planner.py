@@ -4,9 +4,9 @@ A group has the same budget on all its replicas, so it can grow only if all its 
 spare. Planning has two parts:
 
 - The *policy* (``_Policy``) chooses a *target* for each budget. The targets on a node never add up
-  to more than its capacity. Without demand, each group has an equal *share*. A group that needs
-  more first takes memory that other groups do not use. It makes them evict only if it would
-  otherwise reject a write, or evict keys that were used more recently than theirs.
+  to more than its capacity. Without demand, each group has a *share* in proportion to its slots. A
+  group that needs more first takes memory that other groups do not use. It makes them evict only if
+  it would otherwise reject a write, or evict keys that were used more recently than theirs.
 - The *protocol* (``next_allocation``) moves the budgets toward their targets. A budget shrinks at
   once. The memory stays *reserved* until the group's leader and all its connected replicas have
   applied the change and evicted the excess. Only then can another group's budget grow.
@@ -21,6 +21,7 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
+from raftcache.cache.keyspace.ring import parent_of
 from raftcache.cluster.messages import Allocation, Demand, Grant, Keep, ReplicaBudget
 
 UNITS_PER_SHARE: Final = 16
@@ -44,6 +45,8 @@ class GroupView(NamedTuple):
         frozen: Whether the group cannot be expected to release memory, for example because it has
             no leader.
         incoming: The node to which a replica is to be moved, or an empty string.
+        weight: The relative number of slots.
+        splitting: Whether the grant also covers the child of a split, and so must not change.
     """
 
     nodes: tuple[str, ...]
@@ -54,6 +57,8 @@ class GroupView(NamedTuple):
     settled: bool = True
     frozen: bool = False
     incoming: str = ""
+    weight: int = 1
+    splitting: bool = False
 
     @property
     def hosts(self) -> tuple[str, ...]:
@@ -72,9 +77,11 @@ class GroupView(NamedTuple):
 
 
 def equal_shares(capacities: Mapping[str, int], views: Sequence[GroupView]) -> list[int]:
-    """Return each group's budget if every node divides its capacity equally."""
-    hosted = Counter(node for view in views for node in view.hosts)
-    return [max(1, min(capacities[x] // hosted[x] for x in view.hosts)) for view in views]
+    """Return each group's budget if every node divides its capacity equally among its slots."""
+    hosted = Counter(node for view in views for node in view.hosts * view.weight)
+    return [
+        max(1, min(capacities[x] * view.weight // hosted[x] for x in view.hosts)) for view in views
+    ]
 
 
 def limits(capacities: Mapping[str, int], views: Sequence[GroupView]) -> list[tuple[int, str]]:
@@ -125,6 +132,9 @@ def next_allocation(
     revision = 1 + max(allocation.revision, *(view.revision for view in views))
     changed, following = False, []
     for group, (grant, view, target) in enumerate(zip(grants, views, targets, strict=True)):
+        if view.splitting:
+            following.append(grant)
+            continue
         nodes, incoming = grant.nodes, view.incoming
         if incoming and incoming not in nodes:
             if free[incoming] + _overflow(grants, views, group) >= grant.reserved:
@@ -153,12 +163,19 @@ def _observe(
     allocation: Allocation, capacities: Mapping[str, int], views: Sequence[GroupView]
 ) -> list[Grant]:
     """Return the grants, updated with each group's applied budget and released memory."""
-    grants = allocation.grants
-    if not grants:
+    grants = [*allocation.grants[: len(views)]]
+    if len(grants) < len(views):
         shares = zip(views, equal_shares(capacities, views), strict=True)
-        grants = (*(Grant(x := view.budget or share, x, x) for view, share in shares),)
+        initial = [Grant(x := view.budget or share, x, x) for view, share in shares]
+        if grants:  # a split has divided the parent's budget
+            parent = parent_of(len(grants))
+            grants[parent] = initial[parent]
+        grants += initial[len(grants) :]
     observed = []
     for grant, view in zip(grants, views, strict=True):
+        if view.splitting:
+            observed.append(grant)
+            continue
         budget, target = grant.budget, grant.target
         if 0 < grant.revision <= view.revision and view.budget != budget:
             budget, target = view.budget, max(target, view.budget)

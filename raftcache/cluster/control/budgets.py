@@ -18,6 +18,7 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
+from raftcache.cache.keyspace.ring import parent_of, weights
 from raftcache.cache.ops import Configure
 from raftcache.cluster.control import budget_planner
 from raftcache.cluster.control.budget_planner import GroupView
@@ -35,7 +36,6 @@ from raftcache.cluster.messages import (
 )
 from raftcache.cluster.replica.replica import Replica
 from raftcache.cluster.topology import Topology
-from raftcache.raft.messages import WireError
 from raftcache.raft.transport.peers import Peers
 from raftcache.runtime.buggify import buggify, mark
 from raftcache.runtime.effects import Runtime
@@ -97,14 +97,26 @@ class Budgets:
         return self.allocation.memory_limit or self._topology.memory_bytes(node)
 
     def grant(self, group: int) -> Grant | None:
-        return self.allocation.grants[group] if self.allocation.grants else None
+        return self.allocation.grants[group] if group < len(self.allocation.grants) else None
+
+    def is_settled(self, group: int) -> bool:
+        """On the controller, return whether the leader of ``group`` has no grant left to apply."""
+        grant, report = self.grant(group), self._reports.last(group)
+        applied = grant is None or (report is not None and report.budget_revision >= grant.revision)
+        group_zero = self._replicas[0]
+        known = self._logged == group_zero.machine.settings.allocation
+        return applied and known and self._pending(group_zero) is None
+
+    def _grantee(self, group: int) -> int:
+        """Return the group whose grant covers ``group``: itself, or its parent during a split."""
+        return group if group < len(self._current_views()) else self._grantee(parent_of(group))
 
     def limit(self, group: int) -> tuple[int, str]:
         """Return the largest budget that ``group`` can reach, and the node that limits it."""
         if self._limits is None:
             views = self._current_views()
             self._limits = budget_planner.limits(self._capacities(views), views)
-        return self._limits[group]
+        return self._limits[self._grantee(group)]
 
     def would_fit(self, group: int, size: int | None) -> bool:
         """Return whether a write of ``size`` bytes would fit if the other groups were empty.
@@ -115,15 +127,17 @@ class Budgets:
             views = self._current_views()
             empty = [x._replace(demand=Demand(), budget=0, frozen=False) for x in views]
             self._empty_limits = budget_planner.limits(self._capacities(views), empty)
-        most = self._empty_limits[group][0]
+        most = self._empty_limits[self._grantee(group)][0]
         return self.limit(group)[0] < most - most // 16 if size is None else size <= most
 
     def expected_budget(self, group: int, demand: Demand) -> int:
-        """Predict the budget for ``demand``, or return 0 if no controller is expected."""
+        """Predict the budget for ``demand``, or return 0 if it cannot change for now."""
+        views = self._current_views()
+        if group >= len(views) or views[group].splitting:
+            return 0
         if self._runtime.now() - self._controller_at > ELECTION_TIMEOUT_S:
             return 0
         if self._forecast is None:
-            views = self._current_views()
             self._forecast = budget_planner.forecast(
                 self.allocation, self._capacities(views), views
             )
@@ -156,7 +170,10 @@ class Budgets:
                 for each in () if silent else report.replicas:
                     replicas[each.group][node] = each
             move = self._current_move()
-            self._views = [self._view(group, each, move) for group, each in enumerate(replicas)]
+            self._views = [
+                self._view(group, replicas[group], move)._replace(weight=weight)
+                for group, weight in enumerate(weights(self._topology.member_list.owners))
+            ]
         return self._views
 
     def _view(
@@ -174,6 +191,8 @@ class Budgets:
                 revision=report.budget_revision,
                 settled=report.settled,
             )
+        if (child := self._topology.member_list.child) and group == parent_of(child):
+            return view._replace(frozen=True, splitting=True)
         grant, has_leader = self.grant(group), self._reports.leader_report(group) is not None
         if has_leader and (grant is None or view.has_applied(grant)):
             self._unapplied.pop(group, None)
@@ -204,8 +223,6 @@ class Budgets:
     @handles(Allocation)
     def on_allocation(self, sender: str, allocation: Allocation) -> None:
         """Record a committed allocation, unless a later one is already known."""
-        if len(allocation.grants) != self._topology.groups:
-            raise WireError("invalid memory allocation: wrong number of Raft groups")
         if allocation.revision > self.allocation.revision:
             self.allocation, self._received_at = allocation, self._runtime.now()
             self._reports.allocation_revision = allocation.revision

@@ -7,7 +7,7 @@ replica needlessly. Without a controller, rebalancing stops and everything else 
 
 A connected node that is not in the membership list is added, unless it was removed and has not
 restarted since. A leaving or dead node is removed from the list once it hosts no replicas. One
-replica moves at a time (see ``rebalance``).
+replica moves at a time (see ``rebalance``), and one group splits at a time (see ``splitter``).
 
 A new member is *joining*, and not ready, until no move can restore more redundancy. Meanwhile, the
 replicas of unreachable members are replaced without waiting for ``dead_node_timeout``. The list
@@ -27,6 +27,7 @@ from typing import Final
 import structlog
 from msgspec.structs import replace
 
+from raftcache.cache.keyspace.ring import weights
 from raftcache.cache.ops import Configure
 from raftcache.cluster.control import planner
 from raftcache.cluster.control.agreement import SettingsAgreement
@@ -35,6 +36,7 @@ from raftcache.cluster.control.decommission import lost_majority, rejection_reas
 from raftcache.cluster.control.planner import ClusterState, NodeState, ReplicaMove
 from raftcache.cluster.control.rebalance import Rebalancer
 from raftcache.cluster.control.reports import REPORT_TTL_S, Reports
+from raftcache.cluster.control.splitter import Splitter
 from raftcache.cluster.dispatch import NodeEvent, handles
 from raftcache.cluster.messages import (
     Lifecycle,
@@ -79,6 +81,7 @@ class Controller:
         agreement: SettingsAgreement,
     ) -> None:
         self.budgets = Budgets(runtime, peers, topology, replicas, reports, lambda: self.plan.move)
+        self.splitter = Splitter(runtime.now, topology, reports, agreement, self.budgets)
         self._runtime = runtime
         self._peers = peers
         self._topology = topology
@@ -114,6 +117,7 @@ class Controller:
         group_zero = self._replicas.get(0)
         if group_zero is not None:
             self._read_log(group_zero.machine.settings)
+        self.splitter.observe_members()
         if not self._is_active:
             self._moves = None
         elif self._reports_seen != self._reports.count:
@@ -164,7 +168,7 @@ class Controller:
         if self._proposed is None or not self._is_active:
             return None
         term, proposed = self._proposed
-        newer = proposed.revision > self._topology.member_list.revision
+        newer = proposed.newer_than(self._topology.member_list)
         return proposed if newer and term == self._replicas[0].raft.log.term else None
 
     def log_metadata(self, settings: Configure) -> tuple[str, bytes]:
@@ -173,7 +177,7 @@ class Controller:
         return cluster_id, settings.members if pending is None else pending.encode()
 
     def _propose(self, members: MemberList) -> None:
-        revision = self._topology.member_list.revision + 1
+        revision = max(self._topology.member_list.revision, self._logged.revision) + 1
         self._proposed = self._replicas[0].raft.log.term, replace(members, revision=revision)
         self._topology.changing = True
 
@@ -185,7 +189,11 @@ class Controller:
             self._moves or Rebalancer(self._topology, self._reports, self.budgets),
             self._runtime.now(),
         )
-        moves = self._moves.pending_moves(situation, now)
+        movable = situation._replace(
+            splitting=self._topology.frozen if before.child else (),
+            may_balance=not self.splitter.postpones_balancing,
+        )
+        moves = self._moves.pending_moves(movable, now)
         if self._pending is None:
             members = self._with_replication_and_version(
                 self._without_departed(self._with_profiles(before))
@@ -193,9 +201,10 @@ class Controller:
             members = self._with_joins_completed(members, situation)
             members = self._with_shares(members, situation, moves)
             members = self._with_memory(members, situation)
+            members = self.splitter.advance(members, moving=bool(moves))
             if members != before or before != self._logged:
                 self._propose(members)
-        plan = self._moves.plan(situation, moves, self.plan.order, now)
+        plan = self._moves.plan(movable, moves, self.plan.order, now)
         if any(each.move or each.rebalance_blocked_reason for each in (plan, self.plan)):
             broadcast(self._peers, plan)
             self.on_plan(self._topology.node, plan)
@@ -272,7 +281,7 @@ class Controller:
         """
         if self._peers.options.fixed_members:
             return members
-        topology, groups = self._topology, range(self._topology.groups)
+        topology, groups = self._topology, range(members.owners)
         reports = [led.report for led in map(self._reports.leader_report, groups) if led]
         behind = any(each.revision < members.revision or not each.settled for each in reports)
         if behind or not all(map(self._reports.has_report, groups)):
@@ -383,6 +392,7 @@ class Controller:
             [reports.size_of(group) for group in groups],
             frozenset(group for group in groups if reports.leader_report(group) is None),
             [reports.pinned_size_of(group) for group in groups],
+            weights(topology.groups),
         )
 
     # -- removals

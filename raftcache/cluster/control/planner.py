@@ -10,8 +10,8 @@ plans again, so no partial progress is stored. Moves have these goals, in order 
 3. Move replicas off leaving or dead nodes. While a node is joining, move them off all unreachable
    nodes, because it is presumably their replacement.
 4. Separate two replicas in the same zone, if the move evicts no keys.
-5. Balance memory. A replica moves from the node with the least memory per group to a node that has
-   more memory per group even after the move. Replicas on unreachable nodes move first, because that
+5. Balance memory. A replica moves from the node with the least memory per slot to a node that has
+   more memory per slot even after the move. Replicas on unreachable nodes move first, because that
    also restores redundancy.
 6. Make each node the preferred leader of the same number of groups.
 
@@ -62,6 +62,9 @@ class ClusterState(NamedTuple):
         leaderless: Groups whose replicas must not be moved for now, because the group has no leader
             or its previous move has stalled.
         pinned: The bytes of each group that cannot be evicted; empty if there are none.
+        weights: The relative number of slots of each group; empty if all are equal.
+        splitting: Groups that must not move until their split has finished.
+        may_balance: Whether steps 5 and 6 apply.
     """
 
     placement: Sequence[Voters]
@@ -70,6 +73,9 @@ class ClusterState(NamedTuple):
     sizes: Sequence[int]
     leaderless: frozenset[int] = frozenset()
     pinned: Sequence[int] = ()
+    weights: Sequence[int] = ()
+    splitting: tuple[int, ...] = ()
+    may_balance: bool = True
 
     @property
     def target_replicas(self) -> int:
@@ -121,6 +127,8 @@ def blocked_reason(cluster: ClusterState) -> str | None:
             continue
         if group in cluster.leaderless:
             return f"group {group} is waiting for a leader"
+        if group in cluster.splitting:
+            return f"group {group} is waiting for its split to finish"
         targets = [name for name, x in nodes.items() if not x.leaving and name not in voters]
         if not unavailable and targets and not cluster.leaderless and any(cluster.pinned):
             return (
@@ -155,12 +163,16 @@ class _Planner:
         self._sizes = cluster.sizes
         self._target_replicas = cluster.target_replicas
         self._placement = [*cluster.placement]
-        self._hosted = hosted(self._placement)
+        self._may_balance = cluster.may_balance
+        self._weights = cluster.weights or [1] * len(self._placement)
+        self._hosted = Counter[str]()
+        """The total weight of the groups on each node."""
         self._pinned = cluster.pinned or [0] * len(self._placement)
         self._stored, self._stored_pinned = Counter[str](), Counter[str]()
         for group in range(len(self._placement)):
             self._count(group, 1)
-        self._groups = [x for x in range(len(self._placement)) if x not in cluster.leaderless]
+        fixed = cluster.leaderless.union(cluster.splitting)
+        self._groups = [x for x in range(len(self._placement)) if x not in fixed]
         self._running = {name for name, node in nodes.items() if node.up and not node.draining}
         self._targets = [x for x, node in nodes.items() if x in self._running and not node.leaving]
         self._all_present = all(x in self._running or n.leaving or n.lost for x, n in nodes.items())
@@ -168,7 +180,9 @@ class _Planner:
 
     def next_move(self) -> ReplicaMove | None:
         """Return the highest-priority move that keeps a majority of live voters, if any."""
-        balancing = chain(self._spread_zones(), self._balance_memory(), self._balance_leaders())
+        balancing = self._spread_zones()
+        if self._may_balance:
+            balancing = chain(balancing, self._balance_memory(), self._balance_leaders())
         return next(chain(self.repairs(), filter(self._keeps_majority, balancing)), None)
 
     def repairs(self) -> Iterator[ReplicaMove]:
@@ -178,14 +192,13 @@ class _Planner:
 
     def apply(self, move: ReplicaMove) -> None:
         """Update the planner's model of the replica placement as if ``move`` had completed."""
-        self._hosted.subtract(self._placement[move.group])
-        self._hosted.update(move.voters)
         self._count(move.group, -1)
         self._placement[move.group] = move.voters
         self._count(move.group, 1)
 
     def _count(self, group: int, sign: int) -> None:
         for node in self._placement[group]:
+            self._hosted[node] += sign * self._weights[group]
             self._stored[node] += sign * self._sizes[group]
             self._stored_pinned[node] += sign * self._pinned[group]
 
@@ -209,7 +222,7 @@ class _Planner:
     def _replacements(self, group: int, source: str | None) -> list[ReplicaMove]:
         """Return the moves that add a replica, in place of ``source`` if given, best first."""
         targets = [node for node in self._targets if node not in self._placement[group]]
-        targets.sort(key=lambda node: self._load(node, 1))
+        targets.sort(key=lambda node: self._load(node, self._weights[group]))
         moves = [self._move(group, node, source) for node in targets]
         return sorted(
             moves, key=lambda move: (self._zone_conflicts(move.voters), not self._fits(move))
@@ -319,6 +332,8 @@ class _Planner:
         evicting = []
         for group in sorted(self._groups, key=lambda x: (self._placement[x][0] == source, -x)):
             voters = self._placement[group]
+            if self._load(target, self._weights[group]) >= self._load(source):
+                continue
             if source in voters and target not in voters and self._others_up(group, source):
                 move = self._move(group, target, source)
                 if self._zone_conflicts(move.voters) > self._zone_conflicts(voters):

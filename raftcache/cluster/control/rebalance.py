@@ -62,12 +62,13 @@ class Rebalancer:
         topology, last = self._topology, self._cached
         if not topology.member_list.revision:
             return []  # memory sizes and zones are not known yet
-        if not all(map(self._reports.has_report, cluster.leaderless)) and not lost_majority(
-            cluster
-        ):
+        awaited = cluster.leaderless.difference(cluster.splitting)
+        if not all(map(self._reports.has_report, awaited)) and not lost_majority(cluster):
             return []  # after a full restart, wait for the leaders to report the placement
         self._deferred = {group: each for group, each in self._deferred.items() if each[0] > now}
         cluster = cluster._replace(leaderless=cluster.leaderless.union(self._deferred))
+        if last is not None and len(last.cluster.sizes) != len(cluster.sizes):
+            last = None
         if last is not None and now - last.at < SIZE_REFRESH_S * topology.groups:
             cluster = cluster._replace(sizes=last.cluster.sizes, pinned=last.cluster.pinned)
         if last is None or cluster != last.cluster:

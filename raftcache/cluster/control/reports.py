@@ -24,6 +24,7 @@ from raftcache.cluster.messages import (
 )
 from raftcache.cluster.replica.replica import Replica
 from raftcache.cluster.topology import Topology
+from raftcache.config.limits import MAX_GROUPS
 from raftcache.raft.messages import WireError
 from raftcache.raft.transport.peers import Peers
 from raftcache.runtime.buggify import mark
@@ -88,6 +89,7 @@ class Reports:
         self.allocation_revision = 0
         self.listener: Callable[[str, NodeReport], None] = lambda node, report: None
         """Receives each recorded report and its sender, which may be this node."""
+        self.spare_bytes: Callable[[], tuple[int | None, int | None]] = lambda: (None, None)
         self._sending = self._closed = False
 
     def leader_report(self, group: int) -> LeaderReport | None:
@@ -176,6 +178,7 @@ class Reports:
         led_replicas = [replica for replica in self._replicas.values() if replica.raft.leader_ready]
         state = [(*_state(replica), self._live_voters(replica)) for replica in led_replicas]
         state += [(group, _excess(replica)) for group, replica in self._hosted.items()]
+        state.append((self._stored_child(),))
         with_data = self._groups_with_data()
         last = self.nodes.get(self._topology.node)
         unchanged = (
@@ -191,6 +194,14 @@ class Reports:
         report = self._report()
         broadcast(self._peers, report)
         self.on_report(self._topology.node, report)
+
+    def _stored_child(self) -> int | None:
+        child = self._topology.member_list.child
+        return (
+            child
+            if hasattr(self._hosted.get(child), "split") and self._hosted[child].split.stored
+            else None
+        )
 
     def _groups_with_data(self) -> tuple[int, ...]:
         return tuple(
@@ -223,6 +234,9 @@ class Reports:
             with_data=self._groups_with_data(),
             replicas=(*map(_replica_budget, self._hosted.values()),),
             allocation_revision=self.allocation_revision,
+            owners=self._topology.slots.groups,
+            stored_child=self._stored_child(),
+            spare_bytes=self.spare_bytes(),
         )
 
     @handles(NodeEvent.PEER_UP)
@@ -247,10 +261,11 @@ class Reports:
         mark("node report received")
         topology, now = self._topology, self._now()
         groups = (*(x.id for x in report.led_groups), *(x.group for x in report.replicas))
-        known = all(0 <= group < topology.groups for group in groups)
-        complete = len(report.placement) in (0, topology.groups)
-        if report.profile.id != node or not known or not complete:
-            raise WireError("invalid status report: wrong node ID or unknown Raft groups")
+        count = max(max(groups, default=0) + 1, len(report.placement), report.owners)
+        if report.profile.id != node or min(groups, default=0) < 0 or count > MAX_GROUPS:
+            raise WireError("invalid status report: wrong node ID or invalid Raft groups")
+        topology.grow(count)
+        topology.advance_slots(report.owners)
         if node not in self.nodes or _summary(report) != _summary(self.nodes[node]):
             topology.changing = True
         self.nodes[node], self.received_at[node] = report, now
@@ -303,7 +318,7 @@ def _state(replica: Replica) -> tuple[object, ...]:
     change = configurations.committed.version, configurations.settled, raft.reconfiguration.learner
     settings = replica.machine.settings
     limits = settings.revision, settings.budget_bytes, settings.policy, settings.events
-    return replica.id, raft.log.term, *change, *limits
+    return replica.id, raft.log.term, getattr(replica, "arc", (0, 0)), *change, *limits
 
 
 def _group_report(replica: Replica, live: tuple[str, ...]) -> GroupReport:
@@ -332,4 +347,6 @@ def _group_report(replica: Replica, live: tuple[str, ...]) -> GroupReport:
         settings.budget_revision,
         replica.demand.report(),
         raft.commit_index,
+        getattr(replica, "arc", (0, 0)),
+        replica.split.progress if hasattr(replica, "split") else 0.0,
     )

@@ -5,6 +5,10 @@ In either case, the new replica votes only after it has recovered (see ``raft.re
 replica receives client requests once it is a voter. Until then the requests are forwarded, as for
 groups without a local replica.
 
+The child of a split needs no recovery, which would wait for every member. A voter that first learns
+of the child while its replica of the parent is intact cannot have voted or acknowledged entries in
+it: after a loss of state, the quorum that restored the parent would have sent the membership list.
+
 A node deletes a replica only when the group's leader reports that no membership change is in
 progress and that the node is neither a voter nor a learner. A lack of messages from the group never
 causes deletion, because a configuration that the node has not seen yet may need its vote. The only
@@ -19,6 +23,7 @@ from typing import Final, Protocol
 
 import structlog
 
+from raftcache.cache.keyspace.ring import parent_of
 from raftcache.cluster.dispatch import NodeEvent, handles
 from raftcache.cluster.messages import GroupReport, Touches
 from raftcache.cluster.replica.evaluator import Evaluator
@@ -90,6 +95,14 @@ class ReplicaManager:
             mark("replica created")
             _log.info("created replica", group=group)
 
+    def add_child(self, group: int) -> None:
+        """Create a founding replica of ``group``, of which this node has just learned."""
+        self._try_add(group)
+        parent = self.replicas.get(parent_of(group))
+        if group in self.replicas and parent is not None and not parent.raft.recovery.active:
+            mark("split child founded")
+            self.replicas[group].raft.recovery.skip()
+
     def update(self, group: int) -> None:
         """Apply the latest known configuration. Only a running voter serves clients."""
         replica, topology = self.replicas[group], self._topology
@@ -98,7 +111,10 @@ class ReplicaManager:
         known = topology.configurations[group]
         if known.epoch:
             reported = self.peer_epochs.items()
-            replica.raft.fenced = {node for node, x in reported if x[group] < known.epoch}
+            replica.raft.fenced = {
+                node for node, x in reported if group >= len(x) or x[group] < known.epoch
+            }
+        replica.raft.election.awaits_all_voters = group != topology.member_list.child
         if replica.raft.recovery.active:
             configurations.on_committed(known)
         newest = known if known.version > configurations.latest.version else configurations.latest
@@ -167,9 +183,9 @@ class ReplicaManager:
                 self._try_add(group)
 
     def on_absent_group(self, node: str, message: wire.GroupMessage) -> None:
-        """Handle a message for a group without a local replica. May raise ``WireError``."""
+        """Handle a message for a group without a local replica."""
         if not 0 <= message.group < self._topology.groups:
-            raise wire.WireError(f"unknown group {message.group}")
+            return  # the sender retries, and its status report announces the group
         if isinstance(message, wire.RecoveryRequest):
             known = self._topology.configurations[message.group]
             if self._owner.peers.id_stored:

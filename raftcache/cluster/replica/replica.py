@@ -409,7 +409,8 @@ class Replica:
         if control_due and self.update_settings():
             return
         if control_due and self.machine.settings.revision == self.topology.member_list.revision:
-            self.raft.reconfiguration.advance(self.target_voters if self._is_reserved() else None)
+            may_move = self.id not in self.topology.frozen and self._is_reserved()
+            self.raft.reconfiguration.advance(self.target_voters if may_move else None)
         self.proposer.propose_maintenance()
 
     def _is_reserved(self) -> bool:

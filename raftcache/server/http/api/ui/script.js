@@ -200,6 +200,15 @@ function renderRebalance({move, rebalance_blocked_reason: blockedReason}) {
   byId("move-progress").style.width = percent + "%";
 }
 
+function renderSplit({split}) {
+  byId("split").hidden = !split;
+  if (!split) return;
+  const {parent, child, target_groups, progress, waiting_reason: reason} = split;
+  setText(byId("split"), `${reason ? "Waiting to split" : "Splitting"} group ${parent}` +
+    ` (${child} of ${target_groups} groups): ` +
+    (reason ?? `${Math.round(100 * progress)}% of the keys divided`) + ".");
+}
+
 function renderNodes({node: localId, nodes, groups}) {
   for (const {id} of nodes) {
     if (cells.has(id)) continue;
@@ -467,6 +476,7 @@ async function refresh() {
     document.title = `${health[0] === "good" ? "" : "⚠ "}raftcache ${overview.cluster}`;
     setText(byId("served-by"), `Served by ${overview.node}, version ${overview.version}.`);
     renderRebalance(overview);
+    renderSplit(overview);
     renderCharts(overview);
     renderNodes(overview);
     renderMemory(overview);
@@ -488,6 +498,7 @@ async function refresh() {
 (async () => {
   for (;;) {
     await refresh();
-    await new Promise(resolve => setTimeout(resolve, overview?.move ? 500 : 2000));
+    const isChanging = overview?.move || overview?.split?.due;
+    await new Promise(resolve => setTimeout(resolve, isChanging ? 500 : 2000));
   }
 })();
