@@ -17,6 +17,7 @@ import structlog
 
 from raftcache import __version__
 from raftcache.cache.command_batch import CommandBatch
+from raftcache.cache.keyspace.ring import Arc, owner_of
 from raftcache.cache.keyspace.table import DEFAULT_TABLE, Table
 from raftcache.cache.ops import (
     Atomic,
@@ -67,10 +68,12 @@ from raftcache.cluster.replica.reserve import MemoryReserve
 from raftcache.cluster.replica.touches import TokenBucket
 from raftcache.cluster.routing.router import Router
 from raftcache.cluster.service import Consistency
+from raftcache.cluster.slots import SlotMap
 from raftcache.cluster.status import StatusReporter
 from raftcache.cluster.status_schema import ClusterStatus
 from raftcache.cluster.topology import Topology
 from raftcache.cluster.txn.coordinator import Transactions, combine_atomic, split_result
+from raftcache.cluster.txn.rerouting import ReroutedPipeline
 from raftcache.cluster.txn.resolver import Resolver
 from raftcache.cluster.txn.sequencer import Sequencer
 from raftcache.cluster.watch.watchers import Watches
@@ -160,7 +163,7 @@ class Node:
         self._timer: Cancellable | None = None
         self._control_at = self._settled_at = self.now()
         self.dispatcher = Dispatcher()
-        topology.on_slots = partial(self.dispatcher.emit, NodeEvent.SLOTS)
+        topology.on_slots.append(partial(self.dispatcher.emit, NodeEvent.SLOTS))
         self._create_control_plane()
         self._create_data_plane()
         self._create_administration()
@@ -195,10 +198,11 @@ class Node:
         self.client_memory = self.router.memory
         self.revocations = self.router.revocations
         self.router.rejections.would_fit = self.budgets.would_fit
-        self.transactions = Transactions(runtime, topology.slots, self.replicas, self.router)
+        self.transactions = Transactions(runtime, topology, self.replicas, self.router)
         self.sequencer = Sequencer(self.transactions, self.holders.prefixes)
         self.router.forwarder.to_sequencer = self.sequencer.submit
         self.router.resolver = Resolver(self.transactions, self.clock)
+        self.router.reroute = partial(ReroutedPipeline, self.transactions, self.sequencer)
         self.backups = BackupCoordinator(runtime, peers, topology, self.replicas, settings)
         manager = self.replica_manager
         self.reserve = MemoryReserve(runtime, settings, manager.replicas, manager.deleted)
@@ -267,6 +271,7 @@ class Node:
             self.clock,
             self.router,
             self.router.forwarder,
+            self.router.resolver,
             self.transactions,
             self.sequencer,
             self.backups,
@@ -554,31 +559,35 @@ class Node:
         deadline: float,
         finish: FinishCallback,
         *,
+        arc: Arc | None = None,
         group: int | None = None,
+        slots: SlotMap | None = None,
         consistency: Consistency = Consistency.LINEARIZABLE,
         max_staleness: float | None = None,
         caller: Caller | None = None,
     ) -> None:
+        kind = _READ_KINDS[consistency]
         self.router.submit(
-            ops, deadline, finish, group, max_staleness, _READ_KINDS[consistency], caller=caller
+            ops, deadline, finish, group, max_staleness, kind, caller=caller, arc=arc, slots=slots
         )
 
     def submit_batch(
         self,
-        group: int,
+        arc: Arc,
         ops: CommandBatch,
         callers: Callers,
         deadline: float,
         finish: FinishCallback,
         kind: BatchKind,
     ) -> None:
-        if group not in self.replicas and type(ops[len(ops) - 1]) is ReadUnchanged:
-            finish = partial(self._note_version, group, finish)
-        self.router.submit_batch(group, ops, callers, deadline, finish, kind)
+        if owner_of(arc) not in self.replicas and type(ops[len(ops) - 1]) is ReadUnchanged:
+            finish = partial(self._note_version, arc, finish)
+        self.router.submit_batch(arc, ops, callers, deadline, finish, kind)
 
-    def _note_version(self, group: int, finish: FinishCallback, results: Sequence[Result]) -> None:
+    def _note_version(self, arc: Arc, finish: FinishCallback, results: Sequence[Result]) -> None:
         """Record a remote group's version counter for ``known_versions``, then ``finish``."""
-        self.transactions.note_version(group, results[len(results) - 1].version)
+        if arc not in self.topology.slots.split_arcs:  # or else the child may have replied
+            self.transactions.note_version(owner_of(arc), results[len(results) - 1].version)
         finish(results)
 
     def atomically(

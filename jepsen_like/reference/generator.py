@@ -361,4 +361,7 @@ class EntryGenerator:
         has_default = field.default is not msgspec.NODEFAULT
         if has_default and self._rng.random() < 0.6:
             return field.default
-        return self._value(field.type)
+        value = self._value(field.type)
+        if field.name == "session" and type(value) is tuple:
+            return *value[:2], self._rng.choice((b"a", b"b")) * 16
+        return value

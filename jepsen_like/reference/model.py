@@ -692,7 +692,7 @@ class ReferenceModel(SessionModel):
             return Result(Status.ABORTED, number=self.time_ms, token=self.fence)
         if any(transaction.locked & locks_of(op) for transaction in self.prepared.values()):
             return Result(Status.ABORTED, number=self.time_ms)
-        if op.session is not None and (known := self._check_session(*op.session, request_of(op))):
+        if op.session is not None and (known := self._check_session(*op.session)):
             return replace(known, status=Status.CREATED) if known.status is Status.OK else known
         before, version = {key: self.entries.get(key) for key in keys_of(op.part)}, self.version
         if isinstance(op.part, Effects):
@@ -736,11 +736,11 @@ class ReferenceModel(SessionModel):
                 return Result(Status.OK, parts=parts)
         return Result(Status.UNKNOWN)
 
-    def _vote_on_effects(self, op: Effects, evaluated: tuple[Result, bytes] | None) -> Result:
+    def _vote_on_effects(self, op: Effects, evaluated: Result | None) -> Result:
         """Tentatively apply the effects in a ``Prepare``, and return the vote."""
         if not self._is_current(op):
             return Result(Status.ABORTED, number=self.time_ms)
-        result = Result(Status.OK) if evaluated is None else evaluated[0]
+        result = Result(Status.OK) if evaluated is None else evaluated
         if result.status is not Status.OK:
             return result
         result = shifted(result, op.version, self.version - op.version)
@@ -853,7 +853,7 @@ class ReferenceModel(SessionModel):
     def _store_outcome(self, op: Prepare, result: Result) -> None:
         """Store the result of a cross-group transaction in its idempotency session, if any."""
         if op.session is not None:
-            self._remember(*op.session, request_of(op), result)
+            self._remember(*op.session, result)
 
     def _check_session(self, name: bytes, seq: int, request: Any) -> Result | None:
         """Return the result of a write that must not be executed, or None."""
@@ -1450,11 +1450,6 @@ def has_call(op: Any) -> bool:
         case Atomic():
             return any(map(has_call, op.ops))
     return isinstance(op, Call | Eval)
-
-
-def request_of(op: Prepare) -> Any:
-    """Return the request, or its hash, by which an idempotency session identifies ``op``."""
-    return op.part if op.evaluated is None else op.evaluated[1]
 
 
 def effects_in(op: Any) -> Effects | None:

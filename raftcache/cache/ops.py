@@ -779,16 +779,17 @@ class Prepare(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=17):
     part: Atomic | Effects
     waits: bool = False
     """Whether the leader waits for conflicting locks. Otherwise, a conflict is a no vote."""
-    session: tuple[bytes, int] | None = None
-    """The session name and sequence number.
+    session: tuple[bytes, int, bytes] | None = None
+    """The session name, the sequence number and the ``fingerprint`` of the whole transaction.
 
-    If an earlier attempt has applied ``part``, the group votes no and returns the original results,
-    with the status ``CREATED`` to distinguish them from a yes vote.
+    If an earlier attempt has committed, the group votes no and returns the original results, with
+    the status ``CREATED`` to distinguish them from a yes vote. After a split, they cover the slice
+    of the earlier arc.
     """
     reply_bytes: int = 0
     """Portion of ``part.max_reply_bytes`` that is reserved for the other slices."""
-    evaluated: tuple[Result, bytes] | None = None
-    """The result and ``fingerprint`` of the commands, if ``part`` holds their effects."""
+    evaluated: Result | None = None
+    """The result of the commands, if ``part`` holds their effects."""
     hold_ms: int = 0
     """Time for which the coordinator intends to hold the locks. Recovery waits this much longer."""
     unlocks: tuple[bytes, ...] = ()
@@ -937,6 +938,8 @@ REVOKED: Final = Result(Status.UNAVAILABLE, number=1)
 REVOKED_REASON: Final = "The user's permissions have changed or cannot be confirmed"
 BLOCKED: Final = Result(Status.UNAVAILABLE, number=2)
 """Result of an operation that timed out behind a locked key or a near cache lease."""
+ARC_SPLIT: Final = Result(Status.UNAVAILABLE, number=3)
+"""Result of an operation that was submitted to an arc that has split. The slot map has advanced."""
 PIPELINE_FULL: Final = Result(
     Status.LIMIT_EXCEEDED,
     value=b"ERR the earlier replies to the pipeline are too large (max_response_bytes); this"

@@ -16,6 +16,7 @@ from typing import Final, Protocol
 
 from raftcache.cache.command_batch import CommandBatch, Results
 from raftcache.cache.engine.staging import change_bytes, has_large_part
+from raftcache.cache.keyspace.ring import Arc
 from raftcache.cache.ops import (
     Atomic,
     Attempt,
@@ -147,6 +148,7 @@ class ClientRequest:
         "disconnected",
         "finish",
         "held_bytes",
+        "is_keyed",
     )
 
     def __init__(
@@ -157,6 +159,8 @@ class ClientRequest:
         self.finish = finish
         self.caller = caller
         self.disconnected = False
+        self.is_keyed = True
+        """Whether the operations are routed by their keys, and so can be rerouted."""
         self.held_bytes = 0
         """Bytes of replies buffered while the remaining operations are postponed."""
         self._renewed = False
@@ -238,6 +242,7 @@ class Batch:
 
     __slots__ = (
         "_attempt_ended",
+        "arc",
         "attempt",
         "blocked",
         "deadline",
@@ -276,6 +281,8 @@ class Batch:
         target: str = "",
     ) -> None:
         self.group = group
+        self.arc: Arc | None = None
+        """The arc for which the operations were planned, or None if they do not depend on it."""
         self.kind = kind
         self.deadline = deadline
         self.extensible_until = 0.0
@@ -331,6 +338,10 @@ class Batch:
         if self.parent is not None:
             return self.parent.is_abandoned(now)
         return self.finished or self.recalled or 0 < self.deadline <= now
+
+    def is_older_than(self, arc: Arc) -> bool:
+        """Return whether the group has split since the batch was planned, if it now has ``arc``."""
+        return self.arc is not None and 0 < arc[1] < self.arc[1]
 
     def may_be_logged_in(self, term: int) -> bool:
         for receipt in self.receipts:  # noqa: SIM110  (a generator is much slower)
@@ -419,7 +430,7 @@ def sub_batch(batch: Batch, indexes: Sequence[int], skipped_result: Result = _LO
     batch.in_flight_write = batch.kind in MUTATING_KINDS
     part.ops = CommandBatch([batch.ops[index] for index in indexes])
     part.size, part.needs_leader = sum(map(size_of, part.ops)), batch.needs_leader
-    part.parent, part.max_staleness_s = batch, batch.max_staleness_s
+    part.parent, part.max_staleness_s, part.arc = batch, batch.max_staleness_s, batch.arc
     part.receipts = tuple(
         WriteReceipt(each.attempt, each.select(indexes)) for each in batch.receipts
     )

@@ -9,6 +9,7 @@ from typing import Annotated
 import msgspec
 
 from raftcache.cache.keyspace.eviction import DEFAULT_POLICY
+from raftcache.cache.keyspace.ring import Arc
 from raftcache.cache.ops import Attempt, Configure, Query, Result
 from raftcache.cache.types.collection import WaitCondition
 from raftcache.config import split_address
@@ -74,6 +75,7 @@ class Forward(msgspec.Struct, array_like=True, gc=False, tag=0):
     ticket: Ticket | None = None
     attempt: Attempt | None = None
     """Set for writes that must not be executed twice."""
+    arc: Arc | None = None
 
 
 class Resolve(msgspec.Struct, array_like=True, gc=False, tag=19):

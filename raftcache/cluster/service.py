@@ -15,7 +15,8 @@ from functools import partial
 from typing import Protocol
 
 from raftcache.cache.command_batch import CommandBatch
-from raftcache.cache.ops import Atomic, Get, Idempotent, Read, Result, Status, Write
+from raftcache.cache.keyspace.ring import Arc, halves
+from raftcache.cache.ops import ARC_SPLIT, Atomic, Get, Idempotent, Read, Result, Write
 from raftcache.cluster.backup.coordinator import BackupCoordinator
 from raftcache.cluster.batches import Caller, Callers, FinishCallback
 from raftcache.cluster.control.bootstrap import Bootstrap
@@ -30,6 +31,7 @@ from raftcache.cluster.replica.manager import ReplicaManager
 from raftcache.cluster.replica.near_holders import NearHolders
 from raftcache.cluster.routing.client_memory import ClientMemory
 from raftcache.cluster.routing.revocation import Revocations
+from raftcache.cluster.slots import SlotMap
 from raftcache.cluster.status import StatusReporter
 from raftcache.cluster.status_schema import ClusterStatus
 from raftcache.cluster.topology import Topology
@@ -137,7 +139,9 @@ class Service(Protocol):
         deadline: float,
         finish: FinishCallback,
         *,
+        arc: Arc | None = None,
         group: int | None = None,
+        slots: SlotMap | None = None,
         consistency: Consistency = Consistency.LINEARIZABLE,
         max_staleness: float | None = None,
         caller: Caller | None = None,
@@ -146,7 +150,11 @@ class Service(Protocol):
 
         Args:
             ops: The operations. A ``Scan`` must be the only one.
-            group: The target group. Required for operations without a key.
+            arc: The target, from any slot map that this node has had. If it has split, the results
+                are ``ARC_SPLIT``. Without a target, operations are routed by their keys.
+            group: The target of operations that do not depend on which keys it has.
+            slots: The slot map with which the operations were planned, or an older one. Required
+                if the caller has found a command's keys to share a group, and has waited since.
             max_staleness: If given, a local replica at most this many seconds behind may serve the
                 reads of a group to which the request does not write.
         """
@@ -154,14 +162,14 @@ class Service(Protocol):
 
     def submit_batch(
         self,
-        group: int,
+        arc: Arc,
         ops: CommandBatch,
         callers: Callers,
         deadline: float,
         finish: FinishCallback,
         kind: BatchKind,
     ) -> None:
-        """Submit the operations that the fast path has collected for one group.
+        """Submit the operations that the fast path has collected for one arc.
 
         Args:
             finish: Called once with all results, or with ``PartialResults`` for each subset.
@@ -220,6 +228,51 @@ class Service(Protocol):
         ...
 
 
+def submit_to_arcs(
+    service: Service,
+    op: Read | Write,
+    arcs: Sequence[Arc],
+    deadline: float,
+    finish: FinishCallback,
+    max_staleness: float | None = None,
+    caller: Caller | None = None,
+) -> None:
+    """Submit a keyless operation to ``arcs``, replacing each that has split with its halves.
+
+    ``finish`` receives the results in order, so there may be more results than ``arcs``.
+    """
+    received: dict[int, Sequence[Result]] = {}
+    if not arcs:
+        finish(())
+
+    def on_results(index: int, results: Sequence[Result]) -> None:
+        if results[0] == ARC_SPLIT:
+            done = partial(on_results, index)
+            submit_to_arcs(service, op, halves(arcs[index]), deadline, done, max_staleness, caller)
+            return
+        received[index] = results
+        if len(received) == len(arcs):
+            finish([result for each in sorted(received) for result in received[each]])
+
+    for index, arc in enumerate(arcs):
+        done = partial(on_results, index)
+        service.submit((op,), deadline, done, arc=arc, max_staleness=max_staleness, caller=caller)
+
+
+def results_from_arcs(
+    service: Service,
+    op: Read | Write,
+    arcs: Sequence[Arc],
+    deadline: float,
+    caller: Caller | None = None,
+) -> asyncio.Future[Sequence[Result]]:
+    """Return a future with the results of ``submit_to_arcs``."""
+    future: asyncio.Future[Sequence[Result]] = asyncio.get_running_loop().create_future()
+    finish = partial(set_result_if_pending, future)
+    submit_to_arcs(service, op, arcs, deadline, finish, caller=caller)
+    return future
+
+
 def submit_to_groups(
     service: Service,
     op: Read | Write,
@@ -229,24 +282,10 @@ def submit_to_groups(
     max_staleness: float | None = None,
     caller: Caller | None = None,
 ) -> None:
-    """Submit a keyless operation to ``groups``. ``finish`` receives their results in order."""
-    remaining = len(groups)
-    results: list[Result] = [Result(Status.UNAVAILABLE)] * remaining
-    if not groups:
-        finish(results)
-
-    def on_result(index: int, group_results: Sequence[Result]) -> None:
-        nonlocal remaining
-        results[index] = group_results[0]
-        remaining -= 1
-        if remaining == 0:
-            finish(results)
-
-    for index, group in enumerate(groups):
-        done = partial(on_result, index)
-        service.submit(
-            (op,), deadline, done, group=group, max_staleness=max_staleness, caller=caller
-        )
+    """Like ``submit_to_arcs``, for the current arcs of ``groups``."""
+    slots = service.topology.slots
+    arcs = [slots.arcs[group] for group in groups if group < slots.groups]
+    submit_to_arcs(service, op, arcs, deadline, finish, max_staleness, caller)
 
 
 def results_from_groups(

@@ -4,20 +4,24 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from functools import lru_cache, partial
+from typing import Final
 
 from raftcache.cache.keyspace.hash_slots import SLOTS, ColocationRules
-from raftcache.cache.keyspace.ring import slot_table
+from raftcache.cache.keyspace.ring import arc_of, parent_of, slot_table
 from raftcache.native import ENABLED, core
 
 
 class SlotMap:
     """Immutable mapping of keys and slots to groups. A split replaces it with a new one."""
 
-    __slots__ = ("groups", "native", "slot_of", "table")
+    __slots__ = ("arcs", "groups", "native", "slot_of", "split_arcs", "table")
 
     def __init__(self, groups: int, colocate_prefixes: Sequence[str] = ()) -> None:
         self.groups = groups
         """The number of groups that own slots, which also orders the maps by age."""
+        self.arcs = tuple(arc_of(group, groups) for group in range(groups))
+        self.split_arcs = frozenset(arc_of(parent_of(child), child) for child in range(1, groups))
+        """The arcs that only older maps have."""
         colocation = ColocationRules(colocate_prefixes)
         self.slot_of = colocation.slot_of
         self.table = slot_table(groups)
@@ -74,3 +78,7 @@ def _ranges(groups: int) -> tuple[tuple[int, int, int], ...]:
             found.append((first, slot - 1, table[first]))
             first = slot
     return tuple(found)
+
+
+UNSPLIT: Final = SlotMap(1)
+"""The oldest map, for which every plan is valid."""

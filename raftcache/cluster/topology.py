@@ -37,7 +37,8 @@ class Topology:
         self.colocate_prefixes = bootstrap.colocate_prefixes
         self.slots = SlotMap(groups, bootstrap.colocate_prefixes)
         """The newest known slot map. A replica rejects a batch that was planned with an old arc."""
-        self.on_slots: Callable[[SlotMap], None] = lambda previous: None
+        self.on_slots: list[Callable[[SlotMap], object]] = []
+        """Listeners that receive the previous map when ``slots`` is replaced."""
         self.placement = [*place_groups(groups, bootstrap.members, bootstrap.replication)]
         """Each group's last known voters, preferred leader first. Staleness costs one hop."""
         self.configurations = [Configuration(0, voters) for voters in self.placement]
@@ -159,7 +160,8 @@ class Topology:
         if groups > self.slots.groups:
             self.grow(groups)
             previous, self.slots = self.slots, SlotMap(groups, self.colocate_prefixes)
-            self.on_slots(previous)
+            for listener in self.on_slots:
+                listener(previous)
 
     def on_committed(self, group: int, configuration: Configuration) -> None:
         """Record a committed configuration, unless a later version is already known."""

@@ -428,14 +428,13 @@ class FastPath:
         render_reply: Callable[[_Connection, bytes, list[Result]], bytes | tuple[object, ...]],
         at_end_of_tick: Callable[[Callable[[], None]], object],
         now: Callable[[], float],
-        group_of_slot: bytes | None,
-        groups: int,
         max_key_bytes: int,
         max_value_bytes: int,
         max_response_bytes: int,
     ) -> Self: ...
     @property
     def led_groups(self) -> bytearray: ...
+    def set_slots(self, group_of_slot: bytes | None, groups: int, /) -> None: ...
     def end_tick(self) -> None: ...
     def finish(
         self, callers: Callers, results: Iterable[Result], may_retry: bool, late: bool, /

@@ -90,13 +90,43 @@ static PyTypeObject ClientType = {
 
 static PyObject *fastpath_new(PyTypeObject *type, PyObject *args, PyObject *keywords)
 {
-    static char *names[] = {"submit",        "render_reply",    "at_end_of_tick",     "now", "group_of_slot", "groups",
+    static char *names[] = {"submit",        "render_reply",    "at_end_of_tick",     "now",
                             "max_key_bytes", "max_value_bytes", "max_response_bytes", NULL};
-    PyObject *submit, *render_reply, *at_end_of_tick, *now, *group_of_slot;
-    unsigned int groups;
+    PyObject *submit, *render_reply, *at_end_of_tick, *now;
     Py_ssize_t max_key_bytes, max_value_bytes, max_response_bytes;
-    if (!PyArg_ParseTupleAndKeywords(args, keywords, "OOOOOInnn", names, &submit, &render_reply, &at_end_of_tick, &now,
-                                     &group_of_slot, &groups, &max_key_bytes, &max_value_bytes, &max_response_bytes))
+    if (!PyArg_ParseTupleAndKeywords(args, keywords, "OOOOnnn", names, &submit, &render_reply, &at_end_of_tick, &now,
+                                     &max_key_bytes, &max_value_bytes, &max_response_bytes))
+        return NULL;
+    FastPath *fastpath = (FastPath *)type->tp_alloc(type, 0);
+    if (fastpath == NULL)
+        return NULL;
+    for (int i = 0; i < FASTPATH_OBJECTS; i++)
+        fastpath->objects[i] = Py_NewRef(Py_None);
+    Py_SETREF(fastpath->submit, Py_NewRef(submit));
+    Py_SETREF(fastpath->render_reply, Py_NewRef(render_reply));
+    Py_SETREF(fastpath->at_end_of_tick, Py_NewRef(at_end_of_tick));
+    Py_SETREF(fastpath->now, Py_NewRef(now));
+    Py_SETREF(fastpath->hosts, PySet_New(NULL));
+    Py_SETREF(fastpath->date, PyBytes_FromString(""));
+    Py_SETREF(fastpath->led_groups, PyByteArray_FromStringAndSize(NULL, MAX_GROUPS));
+    fastpath->groups = 1;
+    fastpath->max_key_bytes = (size_t)max_key_bytes, fastpath->max_value_bytes = (size_t)max_value_bytes;
+    fastpath->max_response_bytes = (size_t)max_response_bytes;
+    fastpath->open_batches = raw_calloc(BATCH_KINDS * MAX_GROUPS, sizeof *fastpath->open_batches);
+    if (fastpath->open_batches == NULL || fastpath->led_groups == NULL || fastpath->hosts == NULL) {
+        Py_DECREF(fastpath);
+        return PyErr_NoMemory();
+    }
+    memset(PyByteArray_AS_STRING(fastpath->led_groups), 0, MAX_GROUPS);
+    return (PyObject *)fastpath;
+}
+
+/* ``set_slots(group_of_slot, groups)``: submit the open batches, and then switch to another slot map. */
+static PyObject *fastpath_set_slots(FastPath *fastpath, PyObject *args)
+{
+    PyObject *group_of_slot;
+    unsigned int groups;
+    if (!PyArg_ParseTuple(args, "OI", &group_of_slot, &groups))
         return NULL;
     if (groups < 1 || groups > MAX_GROUPS || (groups > 1 && !is_slot_map(group_of_slot))) {
         PyErr_SetString(PyExc_ValueError, "invalid group count or slot map");
@@ -107,29 +137,17 @@ static PyObject *fastpath_new(PyTypeObject *type, PyObject *args, PyObject *keyw
             PyErr_SetString(PyExc_ValueError, "the slot map assigns a slot to a nonexistent group");
             return NULL;
         }
-    FastPath *fastpath = (FastPath *)type->tp_alloc(type, 0);
-    if (fastpath == NULL)
-        return NULL;
-    for (int i = 0; i < FASTPATH_OBJECTS; i++)
-        fastpath->objects[i] = Py_NewRef(Py_None);
-    Py_SETREF(fastpath->submit, Py_NewRef(submit));
-    Py_SETREF(fastpath->render_reply, Py_NewRef(render_reply));
-    Py_SETREF(fastpath->at_end_of_tick, Py_NewRef(at_end_of_tick));
-    Py_SETREF(fastpath->now, Py_NewRef(now));
+    for (uint32_t batch_index = 0; batch_index < BATCH_KINDS * fastpath->groups;)
+        if (fastpath->open_batches[batch_index].batch == NULL)
+            batch_index++;
+        else if (submit_batch(fastpath, batch_index))
+            batch_index = 0; /* an immediate reply may have let a client open another batch */
+        else
+            return NULL;
     Py_SETREF(fastpath->group_of_slot, Py_NewRef(groups > 1 ? group_of_slot : Py_None));
-    Py_SETREF(fastpath->hosts, PySet_New(NULL));
-    Py_SETREF(fastpath->date, PyBytes_FromString(""));
-    Py_SETREF(fastpath->led_groups, PyByteArray_FromStringAndSize(NULL, groups));
+    Py_CLEAR(fastpath->versions);
     fastpath->groups = groups;
-    fastpath->max_key_bytes = (size_t)max_key_bytes, fastpath->max_value_bytes = (size_t)max_value_bytes;
-    fastpath->max_response_bytes = (size_t)max_response_bytes;
-    fastpath->open_batches = raw_calloc(BATCH_KINDS * groups, sizeof *fastpath->open_batches);
-    if (fastpath->open_batches == NULL || fastpath->led_groups == NULL || fastpath->hosts == NULL) {
-        Py_DECREF(fastpath);
-        return PyErr_NoMemory();
-    }
-    memset(PyByteArray_AS_STRING(fastpath->led_groups), 0, groups);
-    return (PyObject *)fastpath;
+    Py_RETURN_NONE;
 }
 
 static int fastpath_traverse(FastPath *fastpath, visitproc visit, void *arg)
@@ -166,6 +184,7 @@ static void fastpath_dealloc(FastPath *fastpath)
 }
 
 static PyMethodDef fastpath_methods[] = {
+    {"set_slots", (PyCFunction)fastpath_set_slots, METH_VARARGS, NULL},
     {"end_tick", (PyCFunction)fastpath_end_tick, METH_NOARGS, NULL},
     {"finish", (PyCFunction)fastpath_finish, METH_VARARGS, NULL},
     {NULL, NULL, 0, NULL},

@@ -30,6 +30,8 @@ class ProposalOutcome(enum.Enum):
     """Not applied, because the encoded operations exceed the maximum size of a peer message."""
     BUSY = 6
     """Not applied, because of a large command or a lock (``can_be_declined``, ``is_expiring``)."""
+    SPLIT = 7
+    """Not applied, because the group has split since the operations were planned."""
 
 
 ProposalCallback = Callable[[ProposalOutcome, Any], None]

@@ -43,6 +43,7 @@ from raftcache.cache.command_batch import CommandBatch
 from raftcache.cache.engine.participant import all_keys
 from raftcache.cache.engine.sessions import CLIENT_PREFIX
 from raftcache.cache.errors import RedisError
+from raftcache.cache.keyspace.ring import Arc
 from raftcache.cache.keyspace.table import DEFAULT_TABLE, Table
 from raftcache.cache.ops import (
     POSTPONED,
@@ -290,7 +291,7 @@ class StateChecker:
         self,
         node: SimNode,
         submit: Callable[..., None],
-        group: int,
+        arc: Arc,
         ops: CommandBatch,
         callers: Any,
         deadline: float,
@@ -300,7 +301,7 @@ class StateChecker:
         def send(
             _ops: Sequence[Any], deadline: float, finish: Callable[[Sequence[Result]], None]
         ) -> None:
-            submit(group, ops, callers, deadline, finish, kind)
+            submit(arc, ops, callers, deadline, finish, kind)
 
         if kind is BatchKind.SEQUENCE:
             self._sequence(node, send, ops, deadline, finish)

@@ -22,7 +22,7 @@ from msgspec.structs import replace
 from raftcache.cache.command_batch import LIGHT
 from raftcache.cache.engine import effects
 from raftcache.cache.engine.registry import keys_used
-from raftcache.cache.engine.sessions import Sessions, fingerprint
+from raftcache.cache.engine.sessions import Sessions
 from raftcache.cache.engine.transaction import Transaction, apply_changes, evaluate, sizes_of
 from raftcache.cache.engine.vote_receipts import VoteReceipt, VoteReceipts, encode_retained
 from raftcache.cache.keyspace.notifications import Event
@@ -143,9 +143,7 @@ class Participant:
         )
         if full or self.blocks(op):
             return self._vote_no(op, Result(Status.ABORTED, number=now_ms))
-        session = None
-        if op.session is not None:
-            session = *op.session, op.evaluated[1] if op.evaluated else fingerprint(op.part)
+        if (session := op.session) is not None:
             cached = sessions.check_retry(cache, *session)
             if cached is not None:
                 succeeded = cached.status is Status.OK
@@ -288,13 +286,13 @@ class Participant:
 
 
 def _prepare_effects(
-    writes: Transaction, sessions: Sessions, op: Effects, evaluated: tuple[Result, bytes] | None
+    writes: Transaction, sessions: Sessions, op: Effects, evaluated: Result | None
 ) -> Result:
     """Validate the effects in a ``Prepare``, buffer them in ``writes`` and return the vote."""
     cache = writes.cache
     if not effects.is_current(cache, sessions, op):
         return Result(Status.ABORTED, number=cache.time_ms)
-    result = Result(Status.OK) if evaluated is None else evaluated[0]
+    result = Result(Status.OK) if evaluated is None else evaluated
     if result.status is not Status.OK:
         return result
     changes = None if op.sessions or op.entries >= 0 else effects.build_changes(cache, op)

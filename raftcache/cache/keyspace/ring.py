@@ -24,13 +24,14 @@ _BLOCKS: Final = bytes(sorted(range(POINTS), key=lambda block: mmh3.hash128(byte
 POINT_OF_SLOT: Final = b"".join(
     bytes([_BLOCKS.index(block)]) * (SLOTS // POINTS) for block in range(POINTS)
 )
+_REVERSED: Final = bytes(int(f"{number:08b}"[::-1], 2) for number in range(POINTS))
 
 
 def arc_of(group: int, groups: int) -> Arc:
     """Return the arc of ``group`` while ``groups`` groups share the ring."""
     if group >= groups:
         return NO_ARC
-    start = int(f"{group:08b}"[::-1], 2)
+    start = _REVERSED[group]
     halvings = max(group, groups - 1 - group).bit_length()
     return start, start + (POINTS >> halvings)
 
@@ -39,6 +40,17 @@ def weights(groups: int) -> list[int]:
     """Return the length of each group's arc relative to the shortest: 1 or 2."""
     lengths = [end - start for start, end in (arc_of(group, groups) for group in range(groups))]
     return [length // lengths[-1] for length in lengths]
+
+
+def owner_of(arc: Arc) -> int:
+    """Return the only group that can have ``arc``."""
+    return _REVERSED[arc[0]]
+
+
+def halves(arc: Arc) -> tuple[Arc, Arc]:
+    """Return the arcs of the parent and the child after a split of ``arc``."""
+    middle = sum(arc) // 2
+    return (arc[0], middle), (middle, arc[1])
 
 
 def parent_of(group: int) -> int:

@@ -8,7 +8,7 @@ from typing import NamedTuple, Protocol
 from raftcache.cache import Machine
 from raftcache.cache.keyspace.table import DEFAULT_TABLE, AnyTable
 from raftcache.cache.ops import Configure
-from raftcache.cluster.batches import MAX_SHARED_BATCH_BYTES
+from raftcache.cluster.batches import MAX_SHARED_BATCH_BYTES, Batch
 from raftcache.cluster.replica.demand import BudgetSource, DemandTracker
 from raftcache.cluster.replica.evaluator import Evaluator
 from raftcache.cluster.replica.lock_table import LockTable
@@ -122,6 +122,8 @@ class ReplicaState(Protocol):
     def locked(self) -> bool:
         """Whether a cross-group transaction has locked any key, or is about to."""
         ...
+
+    def passes_fence(self, batch: Batch) -> bool: ...
 
     def isolated(self, callback: Callable[..., None], *args: object) -> None:
         """Run ``callback`` without letting its exceptions reach the Raft group."""

@@ -113,10 +113,14 @@ class LockTable:
             if count < LARGE_BATCH_OPERATIONS or batch.waiting_since or is_step:
                 return sub_batch(batch, [index for index in range(count) if index not in blocked])
             self._unsplit.add(batch)
+        self.hold(batch, holders)
+        return None
+
+    def hold(self, batch: Batch, holders: set[bytes]) -> None:
+        """Make ``batch`` wait for ``holders`` or, if there are none, for the next log entry."""
         # Keep the original start time: the batch may wait for several holders in a row.
         batch.waiting_since = batch.waiting_since or self._runtime.now()
         self.waiting.append((batch, holders))
-        return None
 
     def admit(self, batches: Iterable[Batch]) -> list[Batch]:
         """Return the parts of ``batches`` that can be proposed now, and record their locks."""

@@ -75,6 +75,8 @@ class Reader:
         if replica.raft.closed or replica.raft.fail_stop.stop is not None:
             batch.end_attempt(ProposalOutcome.NOT_APPLIED)
             return
+        if not replica.passes_fence(batch):
+            return
         if replica.applying:
             mark("read waits until a large log entry is fully applied")
             self._held_reads.append(partial(self._resume_reads, batch, now_ms))
@@ -122,6 +124,8 @@ class Reader:
         if outcome is ProposalOutcome.APPLIED:
             self.serve(batch, now_ms)
         elif outcome is ProposalOutcome.FULL and not replica.applying:
+            if not replica.passes_fence(batch):
+                return
             results = []
             for op in batch.ops:
                 (result,), needs_expiry = replica.machine.query(CommandBatch([op]), now_ms)

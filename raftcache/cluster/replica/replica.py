@@ -14,6 +14,7 @@ from raftcache import __version__
 from raftcache.cache import Machine, SnapshotRestorer
 from raftcache.cache.command_batch import CommandBatch, Results
 from raftcache.cache.engine.fiber import in_steps
+from raftcache.cache.keyspace.ring import Arc, arc_of
 from raftcache.cache.keyspace.table import AnyTable
 from raftcache.cache.ops import Result, Status
 from raftcache.cluster.batches import MUTATING_KINDS, Batch
@@ -125,6 +126,8 @@ class Replica:
         self.idle = False
         if self.raft.closed or self.raft.fail_stop.stop is not None:
             batch.end_attempt(ProposalOutcome.NOT_APPLIED)
+        elif batch.kind in MUTATING_KINDS and not self.passes_fence(batch):
+            return
         elif batch.kind is BatchKind.WRITE:
             if not self.evaluator.claim(batch):
                 self.proposer.submit(batch)
@@ -134,6 +137,27 @@ class Replica:
             self._transfer(batch)
         else:
             self.reader.submit(batch)
+
+    @property
+    def arc(self) -> Arc:
+        return arc_of(self.id, self.topology.slots.groups)
+
+    def passes_fence(self, batch: Batch) -> bool:
+        """Return whether ``batch`` was planned for this replica's arc. If not, end or hold it.
+
+        The result is valid only until the next log entry is applied.
+        """
+        if batch.arc is None or batch.arc == self.arc:
+            return True
+        if batch.is_older_than(self.arc):
+            mark("batch rejected after a split")
+            batch.end_attempt(ProposalOutcome.SPLIT)
+        elif self.raft.is_leader:
+            mark("batch waits for its leader to apply a split")
+            self.locks.hold(batch, set())
+        else:
+            batch.end_attempt(ProposalOutcome.NOT_APPLIED)
+        return False
 
     def _on_unlocked(self, batch: Batch) -> None:
         """Resume a batch whose locked keys were released, before another transaction locks them."""

@@ -167,6 +167,7 @@ class Forwarder:
             tuple(batch.pipeline_lengths()),
             max(0, int((batch.extensible_until - batch.deadline) * 1000)),
             ticket=batch.ticket,
+            arc=batch.arc,
         )
         if not batch.idempotent and batch.kind is not BatchKind.SEQUENCE:
             message.attempt = batch.attempt = self._new_attempt(batch.group, message.id)
@@ -377,7 +378,7 @@ class Forwarder:
             target=message.target,
         )
         batch.needs_leader = True
-        batch.ticket = message.ticket
+        batch.ticket, batch.arc = message.ticket, message.arc
         if message.extension_ms:
             batch.extensible_until = batch.deadline + message.extension_ms / 1000
         try:

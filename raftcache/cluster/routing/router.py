@@ -26,26 +26,36 @@ timeout that the client has specified.
 A script may turn out to need a key of another group (``Status.CROSS_GROUP``). The router then sends
 it to the sequencer, and resubmits the rest of its pipeline afterward. That preserves the order
 because such a pipeline is sent to one group at a time (see ``OpsPlan.confined``).
+
+A batch carries the arc for which it was planned, and a replica executes it only while it has that
+arc (the *arc fence*). After a split, operations that were submitted by key are rerouted (see
+``txn.rerouting``), and those that were submitted to an arc end as ``ARC_SPLIT``. An unknown outcome
+is first resolved at the parent, which keeps the receipts and votes.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
-from itertools import accumulate, islice
+from itertools import accumulate, groupby, islice
 from typing import Any, Final, Protocol
 
 from raftcache.cache.command_batch import LIGHT, CommandBatch, Results, total_value_bytes
+from raftcache.cache.engine.participant import all_keys
 from raftcache.cache.engine.registry import needs_evaluation
+from raftcache.cache.keyspace.ring import Arc, halves, owner_of
 from raftcache.cache.ops import (
+    ARC_SPLIT,
     BLOCKED,
-    NOT_APPLIED,
     PIPELINE_FULL,
     POSTPONED,
     REVOKED,
     AcquireLease,
+    Atomic,
+    DeleteMany,
     Fence,
     Get,
+    Move,
     Op,
     Prepare,
     QueryVote,
@@ -53,6 +63,7 @@ from raftcache.cache.ops import (
     ReadUnchanged,
     Result,
     Scan,
+    SetMany,
     Status,
     TwoPhaseCommit,
     Write,
@@ -71,7 +82,6 @@ from raftcache.cluster.batches import (
     FinishCallback,
     SharedRequest,
     can_be_declined,
-    final_deadline,
     keys_and_size,
     size_of,
     split_pipelines,
@@ -85,6 +95,7 @@ from raftcache.cluster.routing.forwarder import Forwarder
 from raftcache.cluster.routing.leader_hints import LeaderHints
 from raftcache.cluster.routing.rejections import MemoryRejections
 from raftcache.cluster.routing.revocation import Revocations
+from raftcache.cluster.slots import UNSPLIT, SlotMap
 from raftcache.cluster.topology import Topology
 from raftcache.config.limits import Limits
 from raftcache.raft.batching import Linger
@@ -99,6 +110,8 @@ from raftcache.runtime.tick import DISPATCH
 _READ_TYPES: Final = frozenset(Read.__args__)
 _TWO_PHASE_COMMIT: Final = frozenset(TwoPhaseCommit.__args__)
 """These are accepted even if the queue is full, because its requests may be waiting for them."""
+_MULTI_KEY: Final = frozenset((Atomic, DeleteMany, Move, SetMany))
+"""Types of the writes whose keys a replica does not check."""
 
 # Module-level aliases: looking up an enum member is about 10 times slower.
 _WRITE: Final = BatchKind.WRITE
@@ -120,10 +133,19 @@ class TransactionResolver(Protocol):
     def resolve(self, batch: Batch, reported: Sequence[Result]) -> None: ...
 
 
+class Rerouted(Protocol):
+    """See ``txn.rerouting.ReroutedPipeline``."""
+
+    def submit_next(self) -> None: ...
+
+    def sequence_next(self) -> None: ...
+
+
 class Router:
     """The request router of a node."""
 
     resolver: TransactionResolver
+    reroute: Callable[[Batch, ClientRequest, Sequence[int], Sequence[Op]], Rerouted]
 
     def __init__(
         self,
@@ -154,8 +176,8 @@ class Router:
         """Number of operations in progress."""
         self.bytes = 0
         """Bytes of keys and values in the operations in progress."""
-        self._open: dict[tuple[int, BatchKind, bool, float | None, object], Batch] = {}
-        """Undispatched batches, by (group, kind, idempotent, staleness bound, class of step).
+        self._open: dict[tuple[int | Arc, BatchKind, bool, float | None, object], Batch] = {}
+        """Undispatched batches, by (arc or group, kind, idempotent, staleness, class of step).
 
         A two-phase commit step that releases locks must not share a batch with one that waits for
         locks, and a busy leader can reject only whole batches.
@@ -178,6 +200,8 @@ class Router:
         max_staleness: float | None = None,
         read_kind: BatchKind = BatchKind.READ,
         caller: Caller | None = None,
+        arc: Arc | None = None,
+        slots: SlotMap | None = None,
     ) -> None:
         """See ``Service.submit``. ``read_kind`` applies to groups that are only read."""
         if caller is not None and caller.revoked:
@@ -201,17 +225,25 @@ class Router:
         request = ClientRequest(count, deadline, finish, caller)
         if max_staleness is not None:
             read_kind = _STALE_READ
-        parts = self._indexes_by_group(keys, request) if group is None else {group: range(count)}
-        for group_id, indexes in parts.items():
+        group = group if arc is None else owner_of(arc)
+        if group is not None:
+            request.is_keyed = False
+            self._add(group, arc, ops, size, request, range(count), read_kind, max_staleness)
+            return
+        slots = slots or self._topology.slots
+        if not _MULTI_KEY.isdisjoint(map(type, ops)) and _spans_groups(ops, slots):
+            slots = UNSPLIT  # the plan is outdated, so have it rerouted
+        for group_id, indexes in self._indexes_by_group(keys, request, slots).items():
             group_ops: Sequence[Op] = ops
             if len(indexes) < count:
                 group_ops = [ops[index] for index in indexes]
                 size = keys_and_size(group_ops)[1]
-            self._add(group_id, group_ops, size, request, indexes, read_kind, max_staleness)
+            arc = slots.arcs[group_id]
+            self._add(group_id, arc, group_ops, size, request, indexes, read_kind, max_staleness)
 
     def submit_batch(
         self,
-        group: int,
+        arc: Arc,
         ops: CommandBatch,
         callers: Callers,
         deadline: float,
@@ -226,8 +258,8 @@ class Router:
         self.total_operations += count
         self.operations += count
         self.bytes += size
-        batch = Batch(group, kind, self._attempt_ended, deadline)
-        batch.ops, batch.size = ops, size
+        batch = Batch(owner_of(arc), kind, self._attempt_ended, deadline)
+        batch.ops, batch.size, batch.arc = ops, size, None if kind is _SEQUENCE else arc
         batch.extensible_until = deadline + self.limits.max_extension_s
         if kind in PIPELINED_KINDS:
             batch.pipelines = callers.pipeline_lengths()
@@ -276,17 +308,17 @@ class Router:
         )
 
     def _indexes_by_group(
-        self, keys: Sequence[bytes | None], request: ClientRequest
+        self, keys: Sequence[bytes | None], request: ClientRequest, slots: SlotMap
     ) -> Mapping[int, Sequence[int]]:
         """Group the operations' indexes. Keyless operations complete as ``INVALID``."""
         if len(keys) == 1 and keys[0] is not None:
-            return {self._topology.slots.group_of(keys[0]): (0,)}
+            return {slots.group_of(keys[0]): (0,)}
         keyed: Sequence[int] = range(len(keys))
         if None in keys:
             missing = [index for index in keyed if keys[index] is None]
             request.add_results(missing, [_INVALID] * len(missing))
             keyed = [index for index in keyed if keys[index] is not None]
-        groups = self._topology.slots.groups_of([key for key in keys if key is not None])
+        groups = slots.groups_of([key for key in keys if key is not None])
         if len(set(groups)) == 1:
             return {groups[0]: keyed}
         indexes: dict[int, list[int]] = {}
@@ -297,6 +329,7 @@ class Router:
     def _add(
         self,
         group: int,
+        arc: Arc | None,
         ops: Sequence[Op],
         size: int,
         request: ClientRequest,
@@ -323,13 +356,13 @@ class Router:
         if type(first) in _TWO_PHASE_COMMIT:
             waits = type(first) is Prepare and first.waits
             step = waits, can_be_declined(first), _resolves_transaction(first)
-        batch_key = (group, kind, idempotent, max_staleness, step)
+        batch_key = (arc or group, kind, idempotent, max_staleness, step)
         earlier = self._open.get(batch_key)
         if earlier is not None and earlier.can_accept(size, request.deadline):
             batch, earlier = earlier, None
         else:
             batch = Batch(group, kind, self._attempt_ended, request.deadline, max_staleness)
-            batch.idempotent = idempotent
+            batch.idempotent, batch.arc = idempotent, arc
             self._allow_extension(batch)
             self._open[batch_key] = batch
             self.outstanding[batch] = None
@@ -375,6 +408,8 @@ class Router:
         replica = self._replicas.get(batch.group)
         if replica is None or self._topology.leaders[batch.group] == self._node:
             return replica
+        if batch.arc is not None and batch.arc != replica.arc:
+            return None
         if batch.kind is _STALE_READ:
             bound_s = batch.max_staleness_s
             if bound_s is None or replica.raft.follower_reads.is_fresh(bound_s):
@@ -392,6 +427,9 @@ class Router:
             batch.ticket = None if node is None else self.resolver.new_ticket()
             if node is None or batch.ticket is None or not self.forwarder.send(node, batch):
                 self._park(batch)
+            return
+        if batch.arc in self._topology.slots.split_arcs and batch.attempt is None:
+            self._on_split(batch)
             return
         replica = self._replica_for(batch)
         if replica is not None:
@@ -459,6 +497,9 @@ class Router:
         elif outcome is ProposalOutcome.AT_LEADER:
             batch.needs_leader = True
             self._dispatch(batch)
+        elif outcome is ProposalOutcome.SPLIT and batch.arc is not None:
+            self._topology.advance_slots(owner_of(halves(batch.arc)[1]) + 1)
+            self._dispatch(batch)
         else:
             self.leaders.on_not_applied(batch.sent_to, batch.group)
             if outcome is ProposalOutcome.UNKNOWN and not (batch.idempotent or batch.attempt):
@@ -511,26 +552,36 @@ class Router:
         """Send the first operation in ``span`` to the sequencer, then resubmit the rest."""
         owners = [(request, i) for request, indexes, _ in batch.parts for i in indexes]
         request, indexes = owners[span[0]][0], [owners[position][1] for position in span]
-        ops: list[Any] = [batch.ops[position] for position in span]
-        group = batch.group
-        (caller,) = request.callers_at(indexes[:1])
-        as_deadline = ExtensibleDeadline if batch.extensible_until else float
+        ops = [batch.ops[position] for position in span]
+        self.reroute(batch, request, indexes, ops).sequence_next()
 
-        def deliver(indexes: Sequence[int], results: Sequence[Result]) -> None:
-            request.renew(final_deadline(results, request.deadline))
-            request.add_results(indexes, results)
+    def _on_split(self, batch: Batch) -> None:
+        """Handle a batch whose arc has split."""
+        ops: list[Any] = [*batch.ops]
+        if type(ops[0]) is Prepare:
+            # The parent may have voted on an earlier attempt. After the voting deadline, it only
+            # repeats that vote or votes no.
+            mark("vote repeated after a split")
+            batch.ops = CommandBatch([Prepare(op.txn, op.groups, -1, Atomic(())) for op in ops])
+            self.bytes -= batch.size
+            batch.arc, batch.kind, batch.size = None, _WRITE, 0
+            self._dispatch(batch)
+            return
 
-        def on_first(results: Sequence[Result]) -> None:
-            if results[0].status is Status.UNKNOWN or results[0].status in NOT_APPLIED:
-                deliver(indexes, [results[0], *[_UNAVAILABLE] * (len(ops) - 1)])
+        def replan(request: ClientRequest, indexes: Sequence[int], ops: Sequence[Op]) -> None:
+            if batch.maybe_applied or not request.is_keyed:
+                result = _UNKNOWN if batch.maybe_applied else ARC_SPLIT
+                request.add_results(indexes, [result] * len(ops))
                 return
-            if len(ops) > 1:
-                request.renew(deadline := self._runtime.now() + self.limits.default_timeout)
-                on_rest = partial(deliver, indexes[1:])
-                self.submit(ops[1:], as_deadline(deadline), on_rest, group, caller=caller)
-            deliver(indexes[:1], results)
+            owned = zip(request.callers_at(indexes), indexes, ops, strict=True)
+            for _, pipeline in groupby(owned, lambda each: each[0]):
+                _, own_indexes, own_ops = zip(*pipeline, strict=True)
+                self.reroute(batch, request, own_indexes, own_ops).submit_next()
 
-        self.sequence(ops[:1], as_deadline(batch.deadline), on_first, caller)
+        mark("batch rerouted after a split")
+        self._remove(batch)
+        for request, indexes, span in batch.parts:
+            self._call_guarded(partial(replan, request, indexes, ops[span]))
 
     def _give_up(self, batch: Batch) -> None:
         """Fail the batch without retrying and without waiting for the current attempt."""
@@ -543,6 +594,10 @@ class Router:
             self._finish(batch, [result] * len(batch.ops))
 
     def _finish(self, batch: Batch, results: Sequence[Result]) -> None:
+        self._remove(batch)
+        self._call_guarded(lambda: batch.deliver(results))
+
+    def _remove(self, batch: Batch) -> None:
         batch.finished = True
         if batch.attempt is not None:
             self.forwarder.release(batch)
@@ -551,7 +606,6 @@ class Router:
             self._steps.pop(batch, None)
         self.operations -= len(batch.ops)
         self.bytes -= batch.size
-        self._call_guarded(lambda: batch.deliver(results))
 
     def _call_guarded(self, deliver: Callable[[], None]) -> None:
         """Deliver results, keeping a front end's error from affecting peers or other requests."""
@@ -572,7 +626,7 @@ class Router:
         rest = Batch(
             batch.group, batch.kind, self._attempt_ended, batch.deadline, batch.max_staleness_s
         )
-        rest.extensible_until = batch.extensible_until
+        rest.extensible_until, rest.arc = batch.extensible_until, batch.arc
         rest.blocked = batch.kind is not _SEQUENCE and Result(_LOCKED) in results
         rest.idempotent, rest.maybe_applied = batch.idempotent, batch.maybe_applied
         done: list[tuple[ClientRequest, list[int], list[Result]]] = []
@@ -593,12 +647,9 @@ class Router:
         flags = iter(retry)
         lengths = batch.pipeline_lengths()
         rest.pipelines = [n for length in lengths if (n := sum(islice(flags, length)))]
-        batch.finished = True
-        del self.outstanding[batch]
-        if self._steps:
-            self._steps.pop(batch, None)
-        self.operations -= len(batch.ops) - len(rest.ops)
-        self.bytes -= batch.size - rest.size
+        self._remove(batch)
+        self.operations += len(rest.ops)
+        self.bytes += rest.size
         if rest.ops:
             size = total_value_bytes(results)
             for part in split_pipelines(rest) if rest.kind is _SEQUENCE else (rest,):
@@ -713,6 +764,10 @@ class Router:
         """Fail all outstanding requests."""
         while self.outstanding:
             self._give_up(next(iter(self.outstanding)))
+
+
+def _spans_groups(ops: Sequence[Op], slots: SlotMap) -> bool:
+    return any(len({*slots.groups_of(all_keys(op))}) > 1 for op in ops if type(op) in _MULTI_KEY)
 
 
 def _fails_without_leader(batch: Batch) -> bool:

@@ -13,7 +13,7 @@ completes the transaction accordingly (see ``Transactions.recover``).
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Final
 
@@ -21,7 +21,9 @@ from msgspec.structs import replace
 
 from raftcache.cache.command_batch import total_value_bytes
 from raftcache.cache.engine.reply_limit import REPLY_TOO_LARGE, reply_limit_for
+from raftcache.cache.engine.sessions import fingerprint
 from raftcache.cache.ops import (
+    ARC_SPLIT,
     Atomic,
     Decide,
     Forget,
@@ -53,8 +55,16 @@ from raftcache.cluster.dispatch import NodeEvent, handles
 from raftcache.cluster.replica.replica import Replica
 from raftcache.cluster.routing.router import Router
 from raftcache.cluster.slots import SlotMap
+from raftcache.cluster.topology import Topology
+from raftcache.cluster.txn.evaluator import needs_all_groups
 from raftcache.cluster.txn.manifests import ForwardedRuns
-from raftcache.cluster.txn.slices import Slice, is_long, merge_results, split_into_slices
+from raftcache.cluster.txn.slices import (
+    Slice,
+    is_long,
+    merge_results,
+    recorded_indexes,
+    split_into_slices,
+)
 from raftcache.runtime.buggify import buggify, mark
 from raftcache.runtime.effects import Runtime
 
@@ -98,10 +108,10 @@ class Transactions:
     """The cross-group transactions that a node coordinates or recovers."""
 
     def __init__(
-        self, runtime: Runtime, slots: SlotMap, replicas: Mapping[int, Replica], router: Router
+        self, runtime: Runtime, topology: Topology, replicas: Mapping[int, Replica], router: Router
     ) -> None:
         self.runtime = runtime
-        self.slots = slots
+        self.topology = topology
         self.router = router
         self._replicas = replicas
         self._clocks: dict[int, tuple[int, float]] = {}
@@ -119,6 +129,14 @@ class Transactions:
         """The highest fence that a group has reported in a vote (see ``resolver``)."""
         self._committed: dict[int, list[bytes]] = {}
         """Votes that each group may discard, because all participants have applied them."""
+
+    @property
+    def slots(self) -> SlotMap:
+        return self.topology.slots
+
+    @handles(NodeEvent.SLOTS)
+    def on_slots(self, _previous: SlotMap) -> None:
+        self.declined_at.clear()  # the parent has declined votes in order to drain its locks
 
     def begin(
         self,
@@ -319,17 +337,30 @@ class Coordinator:
         atomic = op.op if isinstance(op, Idempotent) else op
         assert isinstance(atomic, Atomic)
         self._atomic = atomic
-        self._session = (op.session, op.seq) if isinstance(op, Idempotent) else None
+        self._session = (
+            (op.session, op.seq, fingerprint(atomic)) if isinstance(op, Idempotent) else None
+        )
         self._read_only = all(type(each) in (Get, Inspect) for each in atomic.ops)
         self._long = self._session is None and is_long(atomic)
+        self._slots = owner.slots
+        """The map with which ``_slices`` were planned."""
         self._slices: list[Slice] = []
         self._extra_s = 0.0
         self._was_declined = False
 
     def begin(self) -> None:
         """Split the transaction by Raft group, and start executing it."""
-        steps = split_into_slices(self._atomic, self._owner.slots.group_of, long=self._long)
+        steps = split_into_slices(self._atomic, self._slots.group_of, long=self._long)
         self._split(steps, self._owner.runtime.now())
+
+    def _replan(self) -> None:
+        """Start again with the current slot map. No earlier attempt may be able to commit."""
+        mark("transaction replanned after a split")
+        self._slots = self._owner.slots
+        if needs_all_groups(self._atomic, self._slots):
+            self._finish((Result(Status.CROSS_GROUP),))
+        else:
+            self.begin()
 
     def _split(self, steps: Generator[None, None, list[Slice]], started: float) -> None:
         owner = self._owner
@@ -366,13 +397,20 @@ class Coordinator:
         if self._forwarded.runs and not self._read_only:  # only a vote leaves a receipt
             self._prepare(sequential=self._long or buggify("sequential transaction"))
         elif len(groups) == 1 and (self._atomic.ops or self._session is not None):
+            arc = self._slots.arcs[groups[0]]
             owner.router.submit(
-                (self._op,), self._deadline, self._finish, group=groups[0], caller=self.caller
+                (self._op,), self._deadline, self._on_result, arc=arc, caller=self.caller
             )
         elif self._read_only and self._session is None and not self._long:
             self._read()
         else:
             self._prepare(sequential=self._long or buggify("sequential transaction"))
+
+    def _on_result(self, results: Sequence[Result]) -> None:
+        if results[0] == ARC_SPLIT:
+            self._replan()
+        else:
+            self._finish(results)
 
     # -- lock-free reads
 
@@ -388,13 +426,14 @@ class Coordinator:
             (each.group, ReadUnchanged(each.all_keys(), owner.version_of(each.group)))
             for each in self._slices
         ]
-        Round(owner.router, reads, self._deadline, partial(self._on_read, attempt)).begin()
+        on_read = partial(self._on_read, attempt)
+        Round(owner.router, reads, self._deadline, on_read, self._slots).begin()
 
     def _on_read(self, attempt: int, replies: Sequence[Result]) -> None:
         self._deadline = extended(self._deadline, final_deadline(replies, self._deadline))
         for each, reply in zip(self._slices, replies, strict=True):
             if not reply.parts:
-                self._finish((reply,))
+                self._on_result((reply,))
                 return
             self._owner.note_version(each.group, reply.version)
         changed = {reply.status for reply in replies} != {Status.OK} and len(replies) > 1
@@ -432,6 +471,9 @@ class Coordinator:
 
     def _prepare(self, *, sequential: bool) -> None:
         """Request all votes in parallel or, if ``sequential``, each after the previous yes."""
+        if self._slots is not self._owner.slots:
+            self._replan()
+            return
         owner, txn = self._owner, self._owner.runtime.random.randbytes(TXN_BYTES)
         groups = [each.group for each in self._slices]
         voters = owner.voters(groups, self._extra_s)
@@ -466,7 +508,7 @@ class Coordinator:
         )
         on_votes = partial(self._on_votes, txn, voters, sequential)
         attached = self._forwarded.attach(requests, [each.indexes for each in self._slices])
-        ballot = Ballot(owner, attached, self._forwarded, self._deadline, on_votes)
+        ballot = Ballot(owner, self._slots, attached, self._forwarded, self._deadline, on_votes)
         ballot.begin(attempt_deadline, sequential=sequential)
 
     def _on_votes(
@@ -542,7 +584,9 @@ class Coordinator:
         return tuple(results)
 
     def _merge_steps(self, replies: Sequence[Result], results: list[Result]) -> Iterator[None]:
-        indexes = [each.indexes for each in self._slices]
+        indexes: Iterable[Sequence[int]] = [each.indexes for each in self._slices]
+        if self._session is not None:
+            indexes = recorded_indexes(self._slices, replies)
         return merge_results(len(self._atomic.ops), indexes, replies, results)
 
     def _merge(self, steps: Iterator[None], results: list[Result]) -> None:
@@ -568,6 +612,7 @@ class Ballot:
     def __init__(
         self,
         owner: Transactions,
+        slots: SlotMap,
         requests: Sequence[tuple[int, Prepare]],
         forwarded: ForwardedRuns,
         deadline: float,
@@ -575,13 +620,13 @@ class Ballot:
     ) -> None:
         self._owner, self._requests, self._forwarded = owner, requests, forwarded
         self._deadline, self._finish = float(deadline), finish
-        self._voters = requests[0][1].groups
+        self._voters, self._slots = requests[0][1].groups, slots
 
     def begin(self, attempt_deadline: float, *, sequential: bool = False) -> None:
         owner, on_votes = self._owner, partial(self._on_votes, attempt_deadline)
         owner.coordinated.add(self._requests[0][1].txn)
         Round(
-            owner.router, self._requests, attempt_deadline, on_votes, sequential=sequential
+            owner.router, self._requests, attempt_deadline, on_votes, self._slots, sequential
         ).begin()
 
     def _on_votes(self, attempt_deadline: float, received: Sequence[Result]) -> None:
@@ -629,6 +674,7 @@ class Round:
 
     Each group has a queue, or all share one if ``sequential``. Queues run in parallel, and stop at
     their first failure. ``finish`` receives the submitted operations' results, in order.
+    Operations on keys need ``slots``, the map with which they were planned.
     """
 
     def __init__(
@@ -637,11 +683,11 @@ class Round:
         requests: Sequence[tuple[int, TwoPhaseCommit | ReadUnchanged]],
         deadline: float,
         finish: FinishCallback,
-        *,
+        slots: SlotMap | None = None,
         sequential: bool = False,
     ) -> None:
         self._submit = router.submit
-        self._requests = requests
+        self._requests, self._slots = requests, slots
         self._deadline = deadline
         self._finish = finish
         self._queues: dict[int, list[int]] = defaultdict(list)
@@ -661,7 +707,9 @@ class Round:
         group, op = self._requests[index]
         if self._sequential and type(op) is Prepare:
             op = replace(op, reply_bytes=self._reply_bytes)
-        self._submit((op,), self._deadline, partial(self._on_result, queue, index), group=group)
+        arc = None if self._slots is None else self._slots.arcs[group]
+        on_result = partial(self._on_result, queue, index)
+        self._submit((op,), self._deadline, on_result, group=group, arc=arc)
 
     def _on_result(self, queue: int, index: int, results: Sequence[Result]) -> None:
         self._results[index] = result = results[0]

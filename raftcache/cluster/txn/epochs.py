@@ -160,7 +160,7 @@ class Epoch(Coordinator):
 
     def begin(self) -> None:
         """Request the votes of all groups in parallel."""
-        self._slices = split_by_group(self._atomic.ops, self._owner.slots.groups_of)
+        self._slices = split_by_group(self._atomic.ops, self._slots.groups_of)
         self._prepare(sequential=False)
 
     def _conclude(self, votes: Sequence[Result], commit: bool, sequential: bool) -> None:

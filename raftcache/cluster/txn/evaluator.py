@@ -12,6 +12,7 @@ from raftcache.cache.engine.registry import keys_used, spec_of
 from raftcache.cache.ops import (
     Atomic,
     Call,
+    DeleteMany,
     Eval,
     Idempotent,
     Move,
@@ -40,7 +41,7 @@ def needs_all_groups(op: Any, slots: SlotMap) -> bool:
         _has_undeclared_keys(each)
         or (
             (
-                isinstance(each, Move | Call)
+                isinstance(each, Move | Call | DeleteMany)
                 or (type(each) is SetMany and each.only_new and independent)
             )
             and len({*slots.groups_of(keys_used(each))}) > 1

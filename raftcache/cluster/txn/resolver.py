@@ -11,6 +11,9 @@
 A transaction that was rejected or only read may leave no receipt. Repeating it is correct unless a
 later one of its pipeline has committed, so that one's manifest includes the earlier result.
 
+In a split, the receipts stay in the parent, and the child inherits the fence. A ``Fence`` goes to
+arcs, so that it reveals any earlier split, and the resolution then restarts with the new map.
+
 The outcome stays unknown if such a group is unavailable, has discarded a receipt with the same or a
 higher stamp, or did not retain a large result. Safety does not depend on the clock (Liskov, Shrira
 and Wroclawski, "Efficient at-most-once messages based on synchronized clocks", TOCS 1991). A fence
@@ -34,8 +37,10 @@ from raftcache.cluster.batches import (
     ExtensibleDeadline,
     FinishCallback,
 )
+from raftcache.cluster.dispatch import NodeEvent, handles
 from raftcache.cluster.messages import Ticket
-from raftcache.cluster.slots import SlotMap
+from raftcache.cluster.slots import UNSPLIT, SlotMap
+from raftcache.cluster.topology import Topology
 from raftcache.cluster.txn.coordinator import STEP_TIMEOUT_S, TXN_BYTES, Transactions
 from raftcache.cluster.txn.epochs import Member
 from raftcache.cluster.txn.evaluator import final_result, possible_groups
@@ -66,10 +71,11 @@ class Clock(Protocol):
 class _Attempt:
     """A forwarded batch with an unknown outcome."""
 
-    def __init__(self, batch: Batch, reported: Sequence[Result], slots: SlotMap) -> None:
+    def __init__(self, batch: Batch, reported: Sequence[Result]) -> None:
         self.batch = batch
         self.ops: list[Any] = [*batch.ops]
-        self.groups = {group for op in self.ops for group in possible_groups(op, slots)}
+        self.groups: set[int] = set()
+        """The groups that may have voted on the transactions, or may still do so."""
         self.reported = [*reported] or [_UNKNOWN] * len(self.ops)
         self.timer: Cancellable | None = None
         self.found: dict[int, Result] = {}
@@ -96,11 +102,17 @@ class Resolver:
 
     def __init__(self, transactions: Transactions, clock: Clock) -> None:
         self._runtime, self._router = transactions.runtime, transactions.router
-        self._slots, self._clock = transactions.slots, clock
+        self._topology, self._clock = transactions.topology, clock
         self._sender = self._runtime.random.getrandbits(63)
         self._last_stamp = 0
+        self._split_stamp = 0
+        """The last stamp that was issued under an older slot map."""
         self._waiting: dict[Ticket, _Attempt] = {}
         """The attempts that will share the next ``Fence``."""
+
+    @handles(NodeEvent.SLOTS)
+    def on_slots(self, _previous: SlotMap) -> None:
+        self._split_stamp = self._last_stamp
 
     def new_ticket(self) -> Ticket | None:
         """Return a ticket, or None while the cluster time is unknown."""
@@ -116,11 +128,15 @@ class Resolver:
         """
         assert batch.ticket is not None
         batch.in_flight_write = True
-        if not self._waiting:
-            self._runtime.call_soon(self._send_fence)
-        attempt = self._waiting[batch.ticket] = _Attempt(batch, reported, self._slots)
+        attempt = _Attempt(batch, reported)
+        self._enqueue(batch.ticket, attempt)
         if reported:
             self._end_at_deadline(attempt)
+
+    def _enqueue(self, ticket: Ticket, attempt: _Attempt) -> None:
+        if not self._waiting:
+            self._runtime.call_soon(self._send_fence)
+        self._waiting[ticket] = attempt
 
     def _end_at_deadline(self, attempt: _Attempt) -> None:
         """Preempt the router's timeout, which would lose the reported results."""
@@ -133,10 +149,15 @@ class Resolver:
         fence = Fence(min(stamps), max(stamps))
         latest = max(float(each.batch.deadline) for each in attempts.values())
         deadline = max(latest, self._runtime.now() + STEP_TIMEOUT_S)
-        resolution = _Resolution(attempts, self._slots, self._runtime.now)
-        replies = [partial(resolution.on_reply, group) for group in range(self._slots.groups)]
-        for group, on_reply in enumerate(replies):
-            self._router.submit((fence,), ExtensibleDeadline(deadline), on_reply, group=group)
+        slots = self._topology.slots
+        for ticket, attempt in attempts.items():
+            attempt.groups = {group for op in attempt.ops for group in possible_groups(op, slots)}
+            if ticket.stamp <= self._split_stamp:
+                attempt.groups = {*range(slots.groups)}
+        resolution = _Resolution(attempts, self._topology, self._runtime.now, self._enqueue)
+        replies = [partial(resolution.on_reply, group) for group in range(slots.groups)]
+        for arc, on_reply in zip(slots.arcs, replies, strict=True):
+            self._router.submit((fence,), ExtensibleDeadline(deadline), on_reply, arc=arc)
         self._extend(attempts, replies, deadline)
 
     def _extend(
@@ -156,9 +177,14 @@ class _Resolution:
     """The replies to one ``Fence``. An attempt waits only for the groups that it depends on."""
 
     def __init__(
-        self, attempts: dict[Ticket, _Attempt], slots: SlotMap, now: Callable[[], float]
+        self,
+        attempts: dict[Ticket, _Attempt],
+        topology: Topology,
+        now: Callable[[], float],
+        restart: Callable[[Ticket, _Attempt], None],
     ) -> None:
-        self._attempts, self._slots, self._now = attempts, slots, now
+        self._attempts, self._slots, self._now = attempts, topology.slots, now
+        self._topology, self._restart = topology, restart
         self._replies: dict[int, Result] = {}
         self._commits: dict[bytes, list[tuple[VoteReceipt, Manifest]]] = defaultdict(list)
         self._voters: set[int] = set()
@@ -173,8 +199,12 @@ class _Resolution:
                 votes = self._commits[receipt.txn[:TXN_BYTES]]
                 votes.append((receipt, manifest))
                 self._collect(*zip(*votes, strict=True))
+        self._topology.advance_slots(max(self._voters, default=0) + 1)
         for ticket, attempt in [*self._attempts.items()]:
-            if (default := self._default_result(ticket, attempt)) is not None:
+            if self._topology.slots is not self._slots:
+                mark("resolution of transactions restarted after a split")
+                self._restart(ticket, self._attempts.pop(ticket))
+            elif (default := self._default_result(ticket, attempt)) is not None:
                 if _UNKNOWN in attempt.found.values():
                     mark("transaction reply too large for its receipt")
                 self._attempts.pop(ticket).end(default)
@@ -221,7 +251,7 @@ class _Resolution:
             return
         for op in ops:
             if head.is_epoch:
-                member = Member(op, self._slots)
+                member = Member(op, UNSPLIT)  # it may no longer qualify for an epoch
                 own = tuple(islice(parts, len(member.parts or ())))
                 result = member.result(own)
             else:

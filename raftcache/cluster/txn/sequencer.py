@@ -32,6 +32,7 @@ from raftcache.cluster.batches import (
     size_of,
 )
 from raftcache.cluster.dispatch import NodeEvent, handles
+from raftcache.cluster.slots import SlotMap
 from raftcache.cluster.txn.coordinator import STEP_TIMEOUT_S, Transactions, split_result
 from raftcache.cluster.txn.epochs import Epoch, Member
 from raftcache.cluster.txn.evaluator import CrossGroupEvaluator, needs_all_groups
@@ -131,12 +132,14 @@ class _Submission:
 class _Pipeline:
     """The transactions of one client, which take effect in order."""
 
-    __slots__ = ("index", "members", "recorded", "running", "since", "submission")
+    __slots__ = ("index", "members", "recorded", "running", "since", "slots", "submission")
 
     def __init__(
-        self, submission: _Submission, index: int, members: list[Member], now: float
+        self, submission: _Submission, index: int, members: list[Member], slots: SlotMap, now: float
     ) -> None:
         self.submission, self.members = submission, members
+        self.slots = slots
+        """The map with which ``members`` were planned. After a split, the sender resubmits them."""
         self.index = index
         """Index in the batch of the pipeline's first transaction that has no result yet."""
         self.recorded = index
@@ -189,7 +192,6 @@ class Sequencer:
         self._transactions, self._near_prefixes = transactions, near_prefixes
         self.evaluator = CrossGroupEvaluator()
         self._runtime, self._router = transactions.runtime, transactions.router
-        self._slots = transactions.slots
         self.counters = SequencerCounters()
         self._pipelines: list[_Pipeline] = []
         """The pipelines that have transactions without a result, in order of arrival."""
@@ -198,6 +200,10 @@ class Sequencer:
         """For each key, the most recent two-phase commit in progress that may have locked it."""
         self._epoch: tuple[_Commit, Cancellable] | None = None
         """The running epoch and the timer that limits how long it delays the next one."""
+
+    @property
+    def _slots(self) -> SlotMap:
+        return self._transactions.slots
 
     @property
     def busy(self) -> bool:
@@ -252,7 +258,7 @@ class Sequencer:
         submission, start = _Submission(batch, now), 0
         for length in batch.pipelines:
             self._pipelines.append(
-                _Pipeline(submission, start, members[start : start + length], now)
+                _Pipeline(submission, start, members[start : start + length], slots, now)
             )
             start += length
         self._schedule()
@@ -294,6 +300,7 @@ class Sequencer:
             elif (
                 submission.in_doubt
                 or submission.batch.recalled
+                or pipeline.slots is not self._slots
                 or self._is_fenced(submission.batch)
             ):
                 self._complete(pipeline, [_LOCKED] * len(pipeline.members))

@@ -15,6 +15,7 @@ from typing import Final
 
 from raftcache.cache.command_batch import LIGHT
 from raftcache.cache.engine.registry import keys_used
+from raftcache.cache.keyspace.ring import POINTS
 from raftcache.cache.ops import (
     Append,
     Atomic,
@@ -159,6 +160,23 @@ def can_be_split(ops: Sequence[Simple], independent: bool) -> bool:
         for op in ops
         if type(op) not in SINGLE_KEY
     )
+
+
+def recorded_indexes(slices: Sequence[Slice], votes: Sequence[Result]) -> Iterator[Sequence[int]]:
+    """Yield the ``indexes`` for ``merge_results``, if ``votes`` may come from session records.
+
+    A record from before a split has the results of an enclosing arc. These arcs are nested, so the
+    number of results identifies their operations. Only the first copy of a record is used.
+    """
+    covered: set[int] = set()
+    for own, vote in zip(slices, votes, strict=False):
+        groups, indexes, arcs = {own.group}, {*own.indexes}, POINTS
+        while len(indexes) < len(vote.parts) and (arcs := arcs // 2):
+            # Groups with equal low bits descend from the same one of ``arcs`` equal arcs.
+            groups = {each.group for each in slices if each.group % arcs == own.group % arcs}
+            indexes = {index for each in slices if each.group in groups for index in each.indexes}
+        yield () if own.group in covered else sorted(indexes)
+        covered |= groups
 
 
 def merge_results(

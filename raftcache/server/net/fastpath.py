@@ -128,7 +128,7 @@ class FastPath:
 
     def __init__(self, context: ServerContext, max_key_bytes: int | None = None) -> None:
         """``max_key_bytes`` is the protocol's own limit, if it has one."""
-        service, limits, slots = context.service, context.limits, context.service.topology.slots
+        service, limits = context.service, context.limits
         self._service = service
         self._timeout_s = limits.default_timeout
         self.seconds = 0.0
@@ -140,13 +140,18 @@ class FastPath:
             render_reply=self.render_reply,
             at_end_of_tick=partial(service.tick.schedule, GATHER),
             now=service.now,
-            group_of_slot=slots.native,
-            groups=slots.groups,
             max_key_bytes=max_key_bytes or limits.max_key_bytes,
             max_value_bytes=limits.max_value_bytes,
             max_response_bytes=limits.max_response_bytes,
         )
         service.topology.listen(self._on_leader_change)
+        service.topology.on_slots.append(lambda _: service.runtime.call_soon(self._update_slots))
+        self._update_slots()
+
+    def _update_slots(self) -> None:
+        slots = self._service.topology.slots
+        self.native.set_slots(slots.native, slots.groups)  # submits batches with the old ``_arcs``
+        self._arcs = slots.arcs
         for group in range(slots.groups):
             self._on_leader_change(group)
 
@@ -158,9 +163,9 @@ class FastPath:
     def _submit(self, group: int, ops: CommandBatch, callers: core.Callers, kind: int) -> None:
         """Submit one tick's operations for ``group``. ``kind`` indexes ``_BATCH_KINDS``."""
         service = self._service
-        now = service.now()
+        now, arc = service.now(), self._arcs[group]
         finish = partial(self._finish, callers, now)
-        service.submit_batch(group, ops, callers, now + self._timeout_s, finish, _BATCH_KINDS[kind])
+        service.submit_batch(arc, ops, callers, now + self._timeout_s, finish, _BATCH_KINDS[kind])
 
     def _finish(self, callers: core.Callers, started: float, results: Sequence[Result]) -> None:
         self.seconds = seconds = self._service.now() - started

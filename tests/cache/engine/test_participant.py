@@ -40,7 +40,7 @@ def apply_op(machine: Machine, op: Any) -> Result:
 def prepared() -> Machine:
     machine = Machine()
     part = Atomic((Set(b"k", b"v"),))
-    vote = Prepare(b"txn", ((0, 1000), (1, 1000)), 1000, part, session=(b"s", 0))
+    vote = Prepare(b"txn", ((0, 1000), (1, 1000)), 1000, part, session=(b"s", 0, bytes(16)))
     assert apply_op(machine, vote).status is Status.OK
     return machine
 
@@ -75,7 +75,7 @@ def random_entry(rng: random.Random, number: int) -> tuple[Any, ...]:
     """Return a vote, decisions on earlier votes, and operations that may find their keys locked."""
     parts = tuple(random_op(rng) for _ in range(rng.randrange(1, 5)))
     part = Atomic(parts, rng.random() < 0.8, (), rng.choice((0, 30, 10_000)))
-    session = (b"s", number) if rng.random() < 0.2 else None
+    session = (b"s", number, bytes(16)) if rng.random() < 0.2 else None
     reply_bytes = rng.choice((0, part.max_reply_bytes // 2, part.max_reply_bytes))
     ops = [
         Prepare(b"%d" % number, (), 10_000, part, False, session, reply_bytes),

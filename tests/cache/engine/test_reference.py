@@ -186,7 +186,7 @@ def test_evaluations_with_equal_changes_keep_their_own_notifications() -> None:
 
 def test_idempotent_read_is_invalid_while_its_session_is_locked() -> None:
     model, machine = ReferenceModel(), Machine()
-    prepare = Prepare(b"txn", (), 100, Atomic(()), session=(b"session", 1))
+    prepare = Prepare(b"txn", (), 100, Atomic(()), session=(b"session", 1, bytes(16)))
     read = Idempotent(b"session", 2, Query("llen", b"jobs", ()))
     for op in (prepare, read):
         apply_and_compare(model, machine, LogCommand(1, (), (op,)))

@@ -183,11 +183,12 @@ def test_plain_record_outlasts_flush_and_lower_limits(change: Any) -> None:
 
 def test_prepared_session_is_stored_although_the_table_has_filled() -> None:
     machine, part = configured(sessions=1), Atomic((Incr(b"k"),))
-    apply_op(machine, Prepare(b"t", (), 100, part, session=(b"a", 1)))
+    apply_op(machine, Prepare(b"t", (), 100, part, session=(b"a", 1, bytes(16))))
     apply_op(machine, incr(b"b"))
     apply_op(machine, Decide(b"t", 100, True))
     assert (
-        apply_op(machine, Prepare(b"u", (), 100, part, session=(b"a", 1))).status is Status.CREATED
+        apply_op(machine, Prepare(b"u", (), 100, part, session=(b"a", 1, bytes(16)))).status
+        is Status.CREATED
     )
     assert apply_op(machine, incr(b"b")).number == 1
 

@@ -8,6 +8,7 @@ from collections.abc import Callable, Sequence
 
 import pytest
 
+from raftcache.cache.keyspace.ring import Arc, owner_of
 from raftcache.cache.ops import Clear, Result, Status
 from raftcache.compat.memcached.parser import MAX_LINE_BYTES
 from tests.support.memcached.server import MemcachedFixture
@@ -144,9 +145,9 @@ async def test_flush_of_only_some_groups_is_outcome_unknown(
     served: MemcachedFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def submit(
-        ops: Sequence[Clear], deadline: float, finish: Callable[..., None], *, group: int, **_: None
+        ops: Sequence[Clear], deadline: float, finish: Callable[..., None], *, arc: Arc, **_: None
     ) -> None:
-        finish([Result(Status.UNAVAILABLE if group == 1 else Status.OK)])
+        finish([Result(Status.UNAVAILABLE if owner_of(arc) == 1 else Status.OK)])
 
     monkeypatch.setattr(served.node, "submit", submit)
     reply = await served.exchange("flush_all\r\n")

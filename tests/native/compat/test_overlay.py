@@ -200,6 +200,8 @@ def test_cluster_overlay_reads_match_python(seed: int) -> None:
         group: Mock(machine=machine, applying=False, clock=Mock(now_ms=lambda: 2))
         for group, machine in enumerate(machines)
     }
+    for group, replica in replicas.items():
+        replica.arc = transactions.slots.arcs[group]
     fiber = Fiber(Mock(exhausted=False), compare)
     fiber.start()
     assert fiber.dead

@@ -9,6 +9,7 @@ from urllib.parse import quote
 
 import pytest
 
+from raftcache.cache.keyspace.ring import Arc, owner_of
 from raftcache.cache.ops import Clear, Delete, DeleteMany, Get, Op, Result, Set, Status
 from raftcache.cluster import prefix_deletion
 from raftcache.compat.redis.commands import COMMANDS_BY_NAME, operation_for
@@ -215,9 +216,9 @@ async def test_flush_of_only_some_groups_is_outcome_unknown(
     http: RunningServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def submit(
-        ops: Sequence[Clear], deadline: float, finish: Callable[..., None], *, group: int, **_: None
+        ops: Sequence[Clear], deadline: float, finish: Callable[..., None], *, arc: Arc, **_: None
     ) -> None:
-        finish([Result(Status.UNAVAILABLE if group == 1 else Status.OK)])
+        finish([Result(Status.UNAVAILABLE if owner_of(arc) == 1 else Status.OK)])
 
     monkeypatch.setattr(http.service, "topology", topology(groups=3))
     monkeypatch.setattr(http.service, "submit", submit)

@@ -9,6 +9,7 @@ from types import SimpleNamespace
 from typing import cast
 
 from raftcache.cache import Machine
+from raftcache.cache.keyspace.ring import Arc
 from raftcache.cache.ops import (
     Atomic,
     Get,
@@ -29,6 +30,7 @@ from raftcache.cluster.messages import RemoveReply, RemoveRequest
 from raftcache.cluster.replica.scans import scan_steps
 from raftcache.cluster.routing.client_memory import ClientMemory
 from raftcache.cluster.service import Consistency
+from raftcache.cluster.slots import SlotMap
 from raftcache.cluster.status_schema import (
     ClusterStatus,
     GroupMemory,
@@ -148,7 +150,8 @@ class FakeService:
         deadline: float,
         finish: Callable[[Sequence[Result]], None],
         *,
-        group: int | None = None,
+        arc: Arc | None = None,
+        slots: SlotMap | None = None,
         max_staleness: float | None = None,
         caller: Caller | None = None,
     ) -> None:

@@ -44,6 +44,7 @@ from raftcache.cache.types.allowance import Claim
 from raftcache.cluster import packing
 from raftcache.cluster.batches import DECLINED, FinishCallback, extended, size_of
 from raftcache.cluster.replica.replica import Replica
+from raftcache.cluster.slots import SlotMap
 from raftcache.cluster.txn import coordinator
 from raftcache.cluster.txn.coordinator import (
     INDETERMINATE,
@@ -293,13 +294,16 @@ class _Evaluation:
             except TrialExpiredError:
                 return [POSTPONED]
             parts = overlay.parts()
+        if reader.slots is not self._transactions.slots:
+            mark("cross-group evaluation repeated after a split")
+            return None
         if not any(part.changes or part.missed for _, part in parts):
             locked = set() if self._lock is None else self._lock.keys
             if locked.issuperset(self._keys):
                 return results
             if self._lock is None and len(self._keys) <= SLICE_KEYS:
                 return results if self._validate(parts) else None
-        return self._commit(parts, results)
+        return self._commit(parts, results, reader.slots)
 
     def _evaluate(self, reader: KeyReader) -> tuple[ClusterOverlay, Sequence[Result]]:
         """Evaluate leading operations on a new overlay, and drop the rest from ``_ops``.
@@ -348,7 +352,7 @@ class _Evaluation:
         return results[0].status is Status.OK
 
     def _commit(
-        self, parts: Sequence[tuple[int, Effects]], results: Sequence[Result]
+        self, parts: Sequence[tuple[int, Effects]], results: Sequence[Result], slots: SlotMap
     ) -> Sequence[Result] | None:
         """Commit ``parts``, or return None on a conflict."""
         transactions, groups = self._transactions, [group for group, _ in parts]
@@ -373,7 +377,7 @@ class _Evaluation:
         deadline = min(float(self._deadline), self._runtime.now() + coordinator.ATTEMPT_TIMEOUT_S)
         forwarded = self._forwarded
         attached = forwarded.attach(requests, evaluated=results)
-        ballot = partial(Ballot, transactions, attached, forwarded, self._deadline)
+        ballot = partial(Ballot, transactions, slots, attached, forwarded, self._deadline)
         votes: Sequence[Result] = wait(lambda finish: ballot(finish).begin(deadline + extra_s))
         if len(votes) == len(voters):
             transactions.note_votes(voters, votes)

@@ -74,7 +74,9 @@ class KeyReader:
     ) -> None:
         self._runtime, self._router = transactions.runtime, transactions.router
         self._replicas, self._deadline = replicas, deadline
-        self.group_of = transactions.slots.group_of
+        self.slots = transactions.slots
+        """The evaluation is void if this map is replaced, because a local read may miss a key."""
+        self.group_of = self.slots.group_of
         self.found: dict[bytes, tuple[Result, Value | None]] = {}
         """For each key, the result of a ``Get`` and the value, if the key exists."""
         self._single_reads = [0] * transactions.slots.groups
@@ -97,9 +99,13 @@ class KeyReader:
             progress_at = current - self._router.limits.default_timeout
         return self._runtime.now() - progress_at
 
+    def _replica(self, group: int) -> Replica | None:
+        replica = self._replicas.get(group)
+        return replica if replica is not None and replica.arc == self.slots.arcs[group] else None
+
     def has_replica(self, key: bytes) -> bool:
         """Return whether this node has an up-to-date replica of the group of ``key``."""
-        replica = self._replicas.get(self.group_of(key))
+        replica = self._replica(self.group_of(key))
         return replica is not None and (replica.raft.is_leader or replica.raft.nearly_caught_up)
 
     def prefetch(self, keys: Collection[bytes]) -> None:
@@ -197,7 +203,7 @@ class KeyReader:
 
     def _recent_replica(self, group: int) -> Replica | None:
         replica = self._recent[group]
-        if replica is None and (replica := self._replicas.get(group)) is not None:
+        if replica is None and (replica := self._replica(group)) is not None:
             synchronized = self._single_reads[group] >= MAX_SINGLE_READS
             if not (replica.raft.leader_ready or (synchronized and replica.raft.nearly_caught_up)):
                 return None
@@ -230,7 +236,7 @@ class KeyReader:
         for delay_s in CATCH_UP_DELAYS_S:
             if delay_s:
                 sleep(self._runtime, delay_s)
-            replica = self._replicas.get(self.group_of(key))
+            replica = self._replica(self.group_of(key))
             if replica is None:
                 break
             local = _copy(replica, key)

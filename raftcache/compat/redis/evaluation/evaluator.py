@@ -38,9 +38,9 @@ from raftcache.cache.engine.fiber import Fiber, checkpoint, wait
 from raftcache.cache.engine.long_replies import has_placeholder, resolve_placeholders
 from raftcache.cache.engine.participant import Lockable
 from raftcache.cache.engine.registry import spec_of
-from raftcache.cache.engine.sessions import fingerprint
 from raftcache.cache.engine.written_keys import SINGLE_KEY
 from raftcache.cache.errors import CrossGroupError, KeyLockedError, TrialExpiredError
+from raftcache.cache.keyspace.ring import Arc
 from raftcache.cache.ops import (
     POSTPONED,
     Atomic,
@@ -238,6 +238,7 @@ class _Evaluation:
     """One round of command evaluation at the leader, whose effects become one log entry."""
 
     __slots__ = (
+        "arc",
         "bytes",
         "claim",
         "effects",
@@ -254,8 +255,8 @@ class _Evaluation:
 
     fiber: Fiber
 
-    def __init__(self, started: float, claim: Claim) -> None:
-        self.started, self.claim = started, claim
+    def __init__(self, started: float, claim: Claim, arc: Arc) -> None:
+        self.started, self.claim, self.arc = started, claim, arc
         self.operations = self.bytes = 0
         self.staged = False
         """Whether chunks of the effects have been proposed in advance, as ``Stage`` log entries."""
@@ -367,10 +368,12 @@ class CommandEvaluator(Evaluator):
     # -- evaluation
 
     def start(self, epoch_ms: int) -> None:
-        self._epoch_ms = epoch_ms
-        evaluation = self._evaluation = _Evaluation(
-            self._runtime.now(), Claim(self._host.allowance)
-        )
+        self._epoch_ms, now, arc = epoch_ms, self._runtime.now(), self._leader.arc
+        for submission in [x for x in self._submissions if x.batch.arc not in (None, arc)]:
+            mark("queued commands rejected after a split")
+            submission.due, is_older = True, submission.batch.is_older_than(arc)
+            self._end_if_due(submission, now, ProposalOutcome.SPLIT if is_older else _NOT_APPLIED)
+        evaluation = self._evaluation = _Evaluation(now, Claim(self._host.allowance), arc)
         prepares = bool(self.prepares) and (self._prepares_next or not self._runnable)
         self._prepares_next = not prepares
         run = self._evaluate_prepares if prepares else self._evaluate_pipelines
@@ -682,9 +685,7 @@ class CommandEvaluator(Evaluator):
         except Exception as error:
             self._runtime.call_soon(reraise, error)
             result = _INVALID
-        assert isinstance(op.part, Atomic)
-        digest = b"" if op.session is None else fingerprint(op.part)
-        return replace(op, part=Effects(0, 0, None, 0), evaluated=(result, digest))
+        return replace(op, part=Effects(0, 0, None, 0), evaluated=result)
 
     # -- proposal
 
@@ -708,7 +709,7 @@ class CommandEvaluator(Evaluator):
                 continue
             batch.in_flight_write = True
             logged = Batch(batch.group, BatchKind.WRITE, partial(_pass_on, batch), batch.deadline)
-            logged.ops, logged.size = CommandBatch(prepared), batch.size
+            logged.ops, logged.size, logged.arc = CommandBatch(prepared), batch.size, batch.arc
             batches.append(logged)
         return batches
 
@@ -740,6 +741,7 @@ class CommandEvaluator(Evaluator):
             logged = Batch(self._leader.id, BatchKind.WRITE, ended)
             logged.ops, logged.size = CommandBatch([evaluation.effects]), evaluation.bytes
             logged.receipts = (*_receipts(pipelines, evaluation.effects.version),)
+            logged.arc = evaluation.arc
             return [logged]
         evaluation.end_serving(_NOT_APPLIED)
         return []

@@ -853,8 +853,7 @@ core.set_overlay_types(
 def evaluate_prepare(overlay: Overlay, op: Prepare) -> Prepare:
     """Replace the commands of a ``Prepare`` with their effects (see ``Overlay.evaluate``)."""
     result = overlay.evaluate_part(op.part, op.reply_bytes)
-    digest = b"" if op.session is None else fingerprint(op.part)
-    return replace(op, part=overlay.effects(list_reads=True), evaluated=(result, digest))
+    return replace(op, part=overlay.effects(list_reads=True), evaluated=result)
 
 
 def overlay_on(

@@ -11,6 +11,7 @@ from raftcache.cache.keyspace.hash_slots import slot_of
 from raftcache.cache.ops import Read, Write
 from raftcache.cluster.batches import Caller, ExtensibleDeadline, FinishCallback, key_of
 from raftcache.cluster.service import submit_to_groups
+from raftcache.cluster.slots import SlotMap
 from raftcache.compat.redis.components import RedisComponents
 from raftcache.compat.redis.server.replies import RedisError, error
 from raftcache.runtime.cluster_version import RELEASES
@@ -54,7 +55,6 @@ class Backend:
         self.run_id = hashlib.sha1(f"{service.name} {self.started_at}".encode()).hexdigest()
         loop = asyncio.get_running_loop()
         self.call_soon, self.call_later = loop.call_soon, loop.call_later
-        self._slots = self.topology.slots
         self._max_staleness_s = max_staleness_s
         self._shared: dict[Any, Any] = {}
         self._last_client_id = 0
@@ -124,14 +124,14 @@ class Backend:
     def check_route(self, keys: Sequence[bytes], tls: bool) -> None:
         """Raise ``CROSSSLOT`` or ``MOVED`` unless a cluster-aware client has routed correctly."""
         slot = slot_of(keys[0])
-        storage_slot_of = self._slots.slot_of
+        storage_slot_of = self.topology.slots.slot_of
         if any(slot_of(key) != slot for key in keys[1:]) and len({*map(storage_slot_of, keys)}) > 1:
             raise RedisError(CROSS_SLOT)
         if storage_slot_of(keys[0]) != slot:
             # ``colocate_prefixes`` stores the key in another slot, which the client cannot
             # compute. Forward the command instead of redirecting.
             return
-        group, service = self._slots.group_of(keys[0]), self.service
+        group, service = self.topology.slots.group_of(keys[0]), self.service
         leader = service.topology.leaders[group]
         if leader is None or leader == service.name:
             return
@@ -145,13 +145,14 @@ class Backend:
             raise RedisError(f"MOVED {slot} {host}:{port}")
 
     def in_one_group(self, keys: Sequence[bytes]) -> bool:
-        return self.groups == 1 or len(set(self._slots.groups_of(keys))) <= 1
+        slots = self.topology.slots
+        return slots.groups == 1 or len(set(slots.groups_of(keys))) <= 1
 
     def groups_of(self, ops: Sequence[Read | Write]) -> set[int]:
-        return {*self._slots.groups_of([key_of(op) or b"" for op in ops])}
+        return {*self.topology.slots.groups_of([key_of(op) or b"" for op in ops])}
 
     def group_of_slot(self, slot: int) -> int:
-        return self._slots.table[slot]
+        return self.topology.slots.table[slot]
 
     def min_write_replicas(self) -> int:
         """Return the number of followers that are guaranteed to store an acknowledged write."""
@@ -180,10 +181,13 @@ class Backend:
         finish: FinishCallback,
         stale: bool = False,
         caller: Caller | None = None,
+        slots: SlotMap | None = None,
     ) -> None:
         """Submit operations on keys. ``stale`` allows reads within the configured staleness."""
         staleness = self._max_staleness_s if stale else None
-        self.service.submit(ops, deadline, finish, max_staleness=staleness, caller=caller)
+        self.service.submit(
+            ops, deadline, finish, slots=slots, max_staleness=staleness, caller=caller
+        )
 
     def submit_to_groups(
         self,

@@ -251,6 +251,8 @@ class Connection(ClientConnection):
         """Parsed commands that are queued behind the current batch."""
         self._first_plan: tuple[CommandSpec | None, Plan] | None = None
         """The saved plan of ``_commands[0]``, because a handler must not run twice."""
+        self._slots = backend.topology.slots
+        """The slot map from before the oldest unfinished command was planned."""
         self._batch: list[list[bytes]] = []
         """The commands of the current batch."""
         self._counts: dict[str, int] = {}
@@ -486,6 +488,8 @@ class Connection(ClientConnection):
         self.busy, self._started_at = True, self.now()
         self._deadline = self.session.deadline(self.arrival.begin(self._started_at))
         self._replies, self._counts, self._maybe_applied = [], {}, False
+        if self._first_plan is None:
+            self._slots = backend.topology.slots
         ops: list[Read | Write] = []
         exclusive: Plan | None = None
         messages: list[tuple[Publication, bool]] = []
@@ -586,7 +590,7 @@ class Connection(ClientConnection):
             backend.service.sequence(ops, self._deadline, self._finish, self)
         elif ops:
             self.pending_finish = self._finish
-            backend.submit(ops, self._deadline, self._finish, read_only, self)
+            backend.submit(ops, self._deadline, self._finish, read_only, self, self._slots)
         else:
             self._finish(())
 
@@ -679,7 +683,9 @@ class Connection(ClientConnection):
         elif isinstance(plan, OpsPlan):
             self._replies = [OpsPlan(plan.ops, _render_nothing) if self._muted else plan]
             self.pending_finish = self._finish
-            self._backend.submit(plan.ops, self._deadline, self._finish, session.read_only, self)
+            self._backend.submit(
+                plan.ops, self._deadline, self._finish, session.read_only, self, self._slots
+            )
         elif isinstance(plan, Publication):
             self._step(session, _publish_steps(session, [(plan, False)]), None)
         else:
@@ -757,7 +763,7 @@ class Connection(ClientConnection):
             )
         else:
             reads = isinstance(step[0], Read)
-            backend.submit(step, self._deadline, finish, session.read_only, self)
+            backend.submit(step, self._deadline, finish, session.read_only, self, self._slots)
 
     def _finish_exclusive(self, reply: bytes) -> None:
         if self._continuation is not None:
@@ -794,8 +800,8 @@ class Connection(ClientConnection):
 
         self.busy, self.pending_finish = True, finish
         self.access.check_lease()
-        if all(backend.in_one_group(all_keys(op)) for op in ops):
-            backend.submit(ops, deadline, finish, caller=self)
+        if all(len({*self._slots.groups_of(all_keys(op))}) <= 1 for op in ops):
+            backend.submit(ops, deadline, finish, caller=self, slots=self._slots)
         else:
             backend.service.sequence(ops, deadline, finish, self)
 

@@ -678,7 +678,7 @@ def _spans_groups(session: Session, ops_plan: OpsPlan) -> bool:
             return True
         return not session.backend.in_one_group(all_keys(op))
     # Reads are not atomic after ``READONLY``, because each replica serves its own state.
-    if len(ops_plan.ops) == 1 or session.backend.groups == 1 or session.read_only:
+    if len(ops_plan.ops) == 1 or session.backend.topology.slots.groups == 1 or session.read_only:
         return False
     keys = [get.key for get in _reads(ops_plan)]
     return len(keys) > 1 and not session.backend.in_one_group(keys)

@@ -1,0 +1,132 @@
+"""Rerouting of a pipeline whose operations turn out to need several groups.
+
+That happens if its arc has split, or if a script uses an undeclared key. The pipeline continues in
+consecutive steps, each planned with the current slot map. A command whose keys span groups becomes
+a transaction in a step of its own. Consecutive ``Get`` operations count as one command, because
+they may belong to an ``MGET``.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Sequence
+from itertools import groupby
+from typing import Any, Final
+
+from msgspec.structs import replace
+
+from raftcache.cache.engine.participant import all_keys
+from raftcache.cache.ops import (
+    NOT_APPLIED,
+    PIPELINE_FULL,
+    Atomic,
+    Get,
+    Idempotent,
+    ReadUnchanged,
+    Result,
+    SetMany,
+    Status,
+)
+from raftcache.cluster.batches import (
+    MUTATING_KINDS,
+    Batch,
+    ClientRequest,
+    ExtensibleDeadline,
+    final_deadline,
+    key_of,
+)
+from raftcache.cluster.messages import BatchKind
+from raftcache.cluster.txn.coordinator import Transactions, split_result
+from raftcache.cluster.txn.evaluator import needs_all_groups
+from raftcache.cluster.txn.sequencer import Sequencer
+from raftcache.runtime.buggify import mark
+
+_UNAVAILABLE: Final = Result(Status.UNAVAILABLE)
+
+
+class ReroutedPipeline:
+    """The unapplied ``ops`` of one client in ``batch``, which are at ``indexes`` in ``request``."""
+
+    def __init__(
+        self,
+        transactions: Transactions,
+        sequencer: Sequencer,
+        batch: Batch,
+        request: ClientRequest,
+        indexes: Sequence[int],
+        ops: Sequence[Any],
+    ) -> None:
+        self._transactions, self._router = transactions, transactions.router
+        self._sequencer, self._request, self._indexes = sequencer, request, indexes
+        (self._caller,) = request.callers_at(indexes[:1])
+        self._deadline = (ExtensibleDeadline if batch.extensible_until else float)(batch.deadline)
+        self._read_kind = BatchKind.READ if batch.kind in MUTATING_KINDS else batch.kind
+        self._max_staleness_s = batch.max_staleness_s
+        self._confined = any(needs_all_groups(op, transactions.slots) for op in ops)
+        """Whether a step must stay in one group (see ``OpsPlan.confined``)."""
+        self._commands: deque[list[Any]] = deque()
+        for kind, run in groupby(ops, type):
+            if kind is Get and batch.kind is not BatchKind.STALE_READ:
+                self._commands.append([*run])
+            elif kind is ReadUnchanged:  # the parent's versions mean nothing to the child
+                self._commands += ([replace(op, version=0)] for op in run)
+            else:
+                self._commands += ([op] for op in run)
+
+    def submit_next(self) -> None:
+        """Start the next step."""
+        slots, ops, groups = self._transactions.slots, list[Any](), set[int]()
+        while self._commands:
+            keys = [key for op in self._commands[0] for key in all_keys(op) or [key_of(op) or b""]]
+            groups = {*slots.groups_of(keys), *(groups if self._confined else ())}
+            if len(groups) > 1:
+                break
+            ops += self._commands.popleft()
+        if not ops:
+            self._submit_transaction()
+            return
+        self._router.submit(
+            ops,
+            self._deadline,
+            self._on_results,
+            max_staleness=self._max_staleness_s,
+            read_kind=self._read_kind,
+            caller=self._caller,
+        )
+
+    def sequence_next(self) -> None:
+        """Start a step in which the sequencer evaluates the next command."""
+        ops = self._commands.popleft()
+        self._router.sequence(ops, self._deadline, self._on_results, self._caller)
+
+    def _submit_transaction(self) -> None:
+        mark("command spans groups after a split")
+        if not isinstance(self._commands[0][0], Get | SetMany | Atomic | Idempotent):
+            self.sequence_next()
+            return
+        ops = self._commands.popleft()
+        wraps = isinstance(ops[0], Get | SetMany)
+
+        def finish(results: Sequence[Result]) -> None:
+            self._on_results(split_result(results[0], len(ops)) if wraps else results)
+
+        op = Atomic(tuple(ops)) if wraps else ops[0]
+        self._sequencer.atomically(op, self._deadline, finish, self._caller)
+
+    def _on_results(self, results: Sequence[Result]) -> None:
+        request, indexes, count = self._request, self._indexes, len(results)
+        request.renew(final_deadline(results, request.deadline))
+        failed = any(x.status is Status.UNKNOWN or x.status in NOT_APPLIED for x in results)
+        if failed or PIPELINE_FULL in [*results]:  # the later commands must not overtake these
+            skipped = [_UNAVAILABLE if failed else PIPELINE_FULL] * (len(indexes) - count)
+            request.add_results(indexes, [*results, *skipped])
+            return
+        if self._commands:
+            if type(self._deadline) is ExtensibleDeadline:
+                request.renew(
+                    self._transactions.runtime.now() + self._router.limits.default_timeout
+                )
+                self._deadline = ExtensibleDeadline(request.deadline)
+            self._indexes = indexes[count:]
+            self.submit_next()
+        request.add_results(indexes[:count], results)
