@@ -525,6 +525,29 @@ class RaiseVersion(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=8
     version: int
 
 
+class Divide(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=100):
+    """Start the sweep of a split (see ``cluster.replica.split``)."""
+
+    colocate_prefixes: tuple[str, ...] = ()
+
+
+class Detach(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=101):
+    """Give up the upper half of the arc, whose state becomes the handoff with this ID."""
+
+    handoff: int
+    divides_budget: bool = True
+    """False if the child already has a budget, because this repeats a lost ``Detach``."""
+
+
+class Adopt(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=102):
+    """Give a group without slots its arc, and the state of ``handoff`` or, for 0, an empty one."""
+
+    arc: tuple[int, int]
+    handoff: int = 0
+    elapsed_ms: int = 0
+    """A lower bound on the time since ``Detach``."""
+
+
 class Clear(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=12):
     """Delete every entry in the group.
 
@@ -891,7 +914,7 @@ Write = (
     | TwoPhaseCommit
     | WriteUsers
 )
-Op = Read | Write | Configure | Stage
+Op = Read | Write | Configure | Stage | Divide | Detach | Adopt
 
 
 class Result(msgspec.Struct, array_like=True, gc=False):

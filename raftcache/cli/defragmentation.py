@@ -57,7 +57,7 @@ class Defragmenter:
         waste = core.fragmented_bytes()
         if waste >= self._threshold and now >= self._retry_at and not self._pending:
             for replica in self._node.replica_manager.replicas.values():
-                self._pending += replica.machine.cache.table, *replica.machine.sessions.tables
+                self._pending += *replica.machine.cache.tables, *replica.machine.sessions.tables
             core.drain_slabs(True)
             background.run(partial(self._defragment, waste))
         if waste > 2 * self._threshold and core.allocated_bytes() > self._capacity:

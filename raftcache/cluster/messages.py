@@ -135,6 +135,14 @@ class Touches(msgspec.Struct, array_like=True, gc=False, tag=2):
     keys: list[bytes]
 
 
+class HandoffOffer(msgspec.Struct, array_like=True, gc=False, tag=110):
+    """A notice to the leader of ``group`` that the sender has a handoff (see ``ops.Adopt``)."""
+
+    group: int
+    handoff: int
+    elapsed_ms: int
+
+
 class LoadReport(msgspec.Struct, array_like=True, gc=False, tag=3):
     """The sender's client load during the last second (see ``control.leader_balancer``).
 
@@ -850,6 +858,7 @@ Message = (
     | WaitUpdate
     | Wakeup
     | Touches
+    | HandoffOffer
     | LoadReport
     | ScriptUpdate
     | ScriptRequest

@@ -299,7 +299,7 @@ class StatusReporter:
                 StoppedReplica(group, stop.index, stop.cause.value, replica.raft.is_leader)
                 for group, replica in self._node.replica_manager.replicas.items()
                 if (stop := replica.raft.fail_stop.stop) is not None
-                and (replica.raft.is_leader or not replica.raft.fail_stop.discarded)
+                and (replica.raft.is_leader or not replica.raft.fail_stop.routine)
             ),
             under_replicated=self._under_replicated(),
             pending_settings=self._node.agreement.pending(),
@@ -335,7 +335,7 @@ class StatusReporter:
     def _group_status(self, group: int) -> GroupStatus:
         replica = self._node.replica_manager.replicas[group]
         raft, machine = replica.raft, replica.machine
-        if raft.fail_stop.stop is not None and (raft.is_leader or not raft.fail_stop.discarded):
+        if raft.fail_stop.stop is not None and (raft.is_leader or not raft.fail_stop.routine):
             role = "stopped"
         elif raft.is_leader:
             role = "leader"

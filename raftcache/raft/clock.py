@@ -24,6 +24,9 @@ time elapsed since that entry was created. Four rules follow:
   clock back, so that a follower that is ahead after a restart is corrected before it becomes
   leader.
 - A snapshot replaces the log and resets the group clock (``reset``).
+
+The child of a split inherits the parent's clock. So that no other time gets into its log, the clock
+of a replica without slots is ``stopped`` at 0, and followers ignore that reading.
 """
 
 from __future__ import annotations
@@ -49,6 +52,7 @@ class GroupClock:
         self._min_ms_per_s = 1000.0 * (1.0 - max_drift)
         self._base_ms, self._base_at = 0.0, now()
         self._term = _NO_TERM
+        self.stopped = False
         self._synced_ms, self._synced_at = self._base_ms, self._base_at
         """The value that the last ``sync`` set, and its local monotonic time."""
 
@@ -57,7 +61,7 @@ class GroupClock:
 
     def at_ms(self, now: float) -> int:
         """Return the group clock's reading at the local monotonic time ``now``."""
-        return int(self._base_ms + (now - self._base_at) * 1000.0)
+        return 0 if self.stopped else int(self._base_ms + (now - self._base_at) * 1000.0)
 
     def sync(self, term: int, reading_ms: int) -> None:
         """Adopt a reading from the leader of ``term``.
@@ -65,6 +69,8 @@ class GroupClock:
         The leader must have had all of this replica's entries when it took the reading. Otherwise
         the reading could precede the timestamp of one of them.
         """
+        if not reading_ms:
+            return
         now, reading = self._now(), float(min(reading_ms, MAX_READING_MS))
         if term == self._term:
             reading = max(reading, self._synced_ms + (now - self._synced_at) * self._min_ms_per_s)
@@ -78,6 +84,11 @@ class GroupClock:
         now = self._now()
         if time_ms > self.at_ms(now):
             self._base_ms, self._base_at = float(time_ms), now
+
+    def start(self, time_ms: int) -> None:
+        """Run from ``time_ms``, unless a leader's reading has arrived while ``stopped``."""
+        if self._term == _NO_TERM:
+            self.reset(max(1, time_ms))
 
     def reset(self, time_ms: int) -> None:
         """Reset the clock to ``time_ms``, the last entry timestamp in an installed snapshot."""

@@ -6,7 +6,7 @@ its repair. It can also win an election, because it may have the longest log. It
 proposals and transfers leadership as soon as a follower has caught up. A running leader repairs a
 stopped follower with a snapshot.
 
-A replica stops for one of four causes (``messages.StopCause``):
+A replica stops for one of five causes (``messages.StopCause``):
 
 - The state machine raised an exception. With a data directory, the process exits instead and
   rebuilds the state on restart. In in-memory mode, exiting would lose the node's other replicas.
@@ -14,6 +14,7 @@ A replica stops for one of four causes (``messages.StopCause``):
 - The replica's state differs from that of the majority (see ``state_check``).
 - The node lacks the memory for both the replica's state and a snapshot that it is receiving. This
   is not an error. A majority has a newer state than such a replica (see ``snapshot_transfer``).
+- It lacks the handoff of a split (see ``cluster.replica.split``). This is no error either.
 
 If all replicas stop, none can repair the others. An operator then has the leader append a ``Skip``
 entry. Because the decision is in the log, every replica follows it, including during replay. A
@@ -41,7 +42,9 @@ _REASONS: Final = {
     StopCause.FAILED: "applying the entry failed",
     StopCause.CRASHED: "applying the entry crashes the process",
     StopCause.DISCARDED: "it is waiting for a snapshot, and has discarded its old state",
+    StopCause.WAITING: "it is waiting for its keys from the group that it was split from",
 }
+_INTACT_STATE: Final = (StopCause.CRASHED, StopCause.WAITING)
 _WRONG_STATE: Final = (StopCause.DIVERGED, StopCause.DISCARDED)
 """The fail-stop causes after which a replica's state does not match its applied log entries."""
 
@@ -155,6 +158,26 @@ class FailStop:
     def discarded(self) -> bool:
         return self.stop is not None and self.stop.cause is StopCause.DISCARDED
 
+    @property
+    def waiting(self) -> bool:
+        return self.stop is not None and self.stop.cause is StopCause.WAITING
+
+    @property
+    def routine(self) -> bool:
+        """Whether the replica has stopped without an error."""
+        return self.discarded or self.waiting
+
+    def begin_wait(self) -> None:
+        """Stop at an entry that ``StateGate.may_apply`` rejects, so as to receive a snapshot."""
+        if self.stop is None:
+            mark("split: replica without the handoff needs a snapshot")
+            self._stop(ReplicaStop(self._group.applied_index + 1, StopCause.WAITING))
+
+    def end_wait(self) -> None:
+        if self.waiting:
+            self._resume("handoff arrived")
+        self._group.schedule()
+
     def discard_state(self) -> None:
         """Stop the replica and free its state, so that a snapshot fits into memory."""
         mark("replica state discarded to free memory for an incoming snapshot")
@@ -164,6 +187,8 @@ class FailStop:
 
     def _enter(self, stop: ReplicaStop) -> None:
         self.stop = stop
+        if self.waiting:
+            return
         if self.discarded:
             _logger.info("discarding replica state to receive a snapshot", group=self._group.id)
             return
@@ -192,7 +217,7 @@ class FailStop:
             self._resume("replica repaired from a snapshot")
 
     def _resume(self, event: str) -> None:
-        if not self.discarded:
+        if not self.routine:
             _logger.warning(event, group=self._group.id, index=self._group.applied_index)
         self.stop, self.crash_index = None, 0
         self._machine.on_leadership()
@@ -281,7 +306,7 @@ class FailStop:
                 f" Restart {group.node} to rebuild that state from its data directory"
             )
         self._check_voters(force)
-        partial = stop.cause is not StopCause.CRASHED
+        partial = stop.cause not in _INTACT_STATE
         if partial and not keep_partial:
             raise ValueError(
                 f"{describe_stop(group.id, stop)}, and its earlier state cannot be rebuilt. Pass"
@@ -336,7 +361,7 @@ class FailStop:
         ):
             return
         if self._was_proposed_here(skip_index) or (
-            stop.cause is StopCause.CRASHED and not self._log.skips[skip_index].partial
+            stop.cause in _INTACT_STATE and not self._log.skips[skip_index].partial
         ):
             self._slots[DIVERGED] = 0
             self._resume("replica resumed by operator request")

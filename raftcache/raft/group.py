@@ -18,7 +18,7 @@ from raftcache.raft.configuration import Configuration
 from raftcache.raft.election import Election
 from raftcache.raft.fail_stop import FailStop
 from raftcache.raft.follower_reads import FollowerReads
-from raftcache.raft.interfaces import Network, StateMachine
+from raftcache.raft.interfaces import Network, StateGate, StateMachine
 from raftcache.raft.leadership_transfer import LeadershipTransfer
 from raftcache.raft.log import Log
 from raftcache.raft.log_entries import COMMAND, CONFIGURATION, CORRUPTION_REMEDY, CorruptDataError
@@ -78,6 +78,7 @@ class RaftGroup:
         self.options = options
         self.log = log
         self.machine = machine
+        self.gate = StateGate()
         self.network = network
         self.leader: str | None = None
         """Known leader of the current term, even if it has since failed."""
@@ -474,6 +475,8 @@ class RaftGroup:
                 return
             bytes_left -= len(command)
             if command[0] == COMMAND[0] and admitted:
+                if self.gate.empty and not self.gate.may_apply(index):
+                    return
                 self._decoded = self.proposals.decoded(index, term) if self.proposals else None
                 if machine.needs_steps and not self._advance(index, command):
                     return

@@ -84,6 +84,38 @@ class SnapshotReader(Protocol):
         ...
 
 
+class StateGate:
+    """Restrictions on a replica whose state comes from, or passes to, another group.
+
+    This base class imposes none. ``cluster.replica.split`` describes the rules.
+    """
+
+    empty = False
+    """Whether the replica has yet to get its initial state, so ``may_apply`` must be called."""
+
+    @property
+    def generation(self) -> int:
+        """A label for a snapshot of the current state."""
+        return 0
+
+    @property
+    def has_state(self) -> bool:
+        """Whether the replica can reach the end of its log without another group."""
+        return True
+
+    def may_apply(self, index: int) -> bool:
+        """Return whether the entry at ``index`` can be applied now."""
+        return True
+
+    def may_compact(self, generation: int) -> bool:
+        """Return whether a snapshot of ``generation`` may replace the log."""
+        return True
+
+    def may_receive(self, generation: int) -> bool:
+        """Like ``may_compact``, for a snapshot that the leader has started to send."""
+        return True
+
+
 class StateMachine(Protocol):
     """The deterministic state machine that a group replicates.
 

@@ -167,6 +167,10 @@ class Log:
         """Whether the log has grown enough to be compacted into a snapshot."""
         return False
 
+    def has_snapshot_of(self, index: int) -> bool:
+        """Return whether a restart would not replay the entry at ``index``."""
+        return True
+
     def request_snapshot(self) -> None:
         """Request a snapshot regardless of the log size. Does nothing without a disk."""
 

@@ -64,6 +64,8 @@ class StopCause(enum.Enum):
     """The next entry would crash the process. The state is intact."""
     DISCARDED = "discarded"
     """The replica has discarded its state to free memory for a snapshot from the leader."""
+    WAITING = "waiting"
+    """The next entry needs the handoff of a split. The state is intact."""
 
 
 class ReplicaStop(msgspec.Struct, array_like=True, frozen=True, gc=False):
@@ -79,7 +81,7 @@ class AppendReply(msgspec.Struct, array_like=True, gc=False, tag=2):
     Attributes:
         success: The follower's log matches the leader's below ``next_index``.
         reset: The logs do not match, and the leader should resend from ``next_index``.
-        healthy: The follower is neither recovering nor stopped.
+        healthy: The follower is neither recovering nor stopped, and ``StateGate.has_state``.
     """
 
     group: int
@@ -200,6 +202,7 @@ class SnapshotChunk(msgspec.Struct, array_like=True, gc=False, tag=13):
         command: Command of the last covered entry. First chunk only.
         configuration: Encoded configuration as of ``index``. First chunk only.
         may_discard: Whether the follower may free its old state before the transfer is complete.
+        generation: The ``StateGate.generation`` of the snapshot.
         urgent: Whether the sender's background work is falling behind (``Background.hurry``).
     """
 
@@ -214,6 +217,7 @@ class SnapshotChunk(msgspec.Struct, array_like=True, gc=False, tag=13):
     last: bool
     configuration: bytes = b""
     may_discard: bool = False
+    generation: int = 0
     urgent: bool = False
 
 

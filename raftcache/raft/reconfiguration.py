@@ -98,7 +98,7 @@ class Reconfiguration:
     def _caught_up(self, node: str) -> bool:
         group = self._group
         if node == group.node:
-            return True
+            return group.gate.has_state
         follower = group.followers[node]
         eligible = follower.healthy and follower.disk_writable and group.is_responsive(node)
         return eligible and follower.match >= self._round_index

@@ -422,6 +422,8 @@ class Recovery:
             self._query()
         elif self._log.last_term < self._followed_term:
             pass  # the tail of a restored log is not the leader's, regardless of its length
+        elif not self._group.gate.has_state:
+            mark("split: recovery waits for the child's state")
         elif self._log.durable_index >= self._target and self._group.hard_state_durable:
             self._finish(bootstrap=False)
 

@@ -54,15 +54,16 @@ class _Outgoing:
         "command",
         "configuration",
         "finished",
+        "generation",
         "index",
         "prev_term",
         "sent",
         "term",
     )
 
-    def __init__(self, header: SnapshotHeader, chunks: Iterator[bytes]) -> None:
+    def __init__(self, header: SnapshotHeader, chunks: Iterator[bytes], generation: int) -> None:
         self.index, self.term, self.prev_term, self.command, self.configuration = astuple(header)
-        self.chunks = chunks
+        self.chunks, self.generation = chunks, generation
         self.sent = 0
         self.acknowledged = 0
         self.finished = False
@@ -185,7 +186,7 @@ class SnapshotTransfer:
             self._replication.on_snapshot_ended(node)  # retried shortly
             return
         self.sent += 1
-        self._outgoing[node] = _Outgoing(header, chunks)
+        self._outgoing[node] = _Outgoing(header, chunks, self._group.gate.generation)
         _logger.info("snapshot transfer started", group=self._id, peer=node, index=header.index)
         self._runtime.background.run(self._pump)
 
@@ -218,6 +219,7 @@ class SnapshotTransfer:
             out.finished,
             out.configuration if out.sent == 0 else b"",
             self._may_discard(node, out.index),
+            out.generation,
             self._runtime.background.urgent,
         )
         out.sent += len(message.data)
@@ -289,6 +291,9 @@ class SnapshotTransfer:
         header = self._header()
         if self._group.closed:
             return
+        if not self._group.gate.may_compact(self._group.gate.generation):
+            mark("split: parent retains its log")
+            return
         if header is None:
             self._log.compact(0)
             return
@@ -353,6 +358,10 @@ class SnapshotTransfer:
             check_configuration(message.configuration)
             started = _Incoming(node, message, self._machine.snapshot_reader())
             self._set_incoming(started)
+            if not self._group.gate.may_receive(message.generation):
+                mark("split: parent's snapshot deferred")
+                self._abort(started)
+                return
             if self._log.on_disk:
                 self._runtime.spawn(self._install(started), f"install snapshot {self._id}")
             if buggify("old state discarded"):
@@ -404,6 +413,7 @@ class SnapshotTransfer:
         if (
             (incoming.may_discard or group.fail_stop.stop is not None)
             and group.applied_index > 1
+            and not group.gate.empty
             and not (group.fail_stop.discarded or group.is_leader)
         ):
             group.fail_stop.discard_state()

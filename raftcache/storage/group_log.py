@@ -345,6 +345,10 @@ class GroupLog(Log):
     def storing_snapshot(self) -> bool:
         return bool(self._snapshots.storing)
 
+    def has_snapshot_of(self, index: int) -> bool:
+        # ``durable`` may still describe a discarded log.
+        return index <= min(self.durable.snapshot, self._snapshot_index)
+
     def request_snapshot(self) -> None:
         self._snapshot_requested = True
 

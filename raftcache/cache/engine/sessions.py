@@ -35,7 +35,7 @@ import msgspec
 from raftcache.cache.engine.registry import OPERATIONS
 from raftcache.cache.keyspace.eviction import Ghosts
 from raftcache.cache.keyspace.store import Cache
-from raftcache.cache.keyspace.table import MAX_KEY_BYTES, AnyTable, Entry
+from raftcache.cache.keyspace.table import MAX_KEY_BYTES, AnyTable, Entry, rows
 from raftcache.cache.ops import (
     INT64_MAX,
     NOT_APPLIED,
@@ -249,6 +249,15 @@ class Sessions:
         self.restores.configure(RESTORE_TTL_MS, INT64_MAX, 1, MIN_UNIT_BYTES)
         self.native = self.plain.native, self.clients.native
         """The tables and limits that the C extension uses (``Table.run``)."""
+
+    def copy(self) -> Sessions:
+        """Return the sessions of a child. It needs all records, because they name no key."""
+        copy = Sessions(type(self.plain.records))
+        for source, target in zip(self.tables, copy.tables, strict=True):
+            target.version = source.version
+            for name, entry in rows(source):
+                target.add(name, entry, False, 0, 0)
+        return copy
 
     def start_at(self, epoch_ms: int) -> None:
         """Reject writes that predate the group, since a lost predecessor may have applied them."""

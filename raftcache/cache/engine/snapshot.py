@@ -50,6 +50,9 @@ Frame kinds and their payloads:
 10. The ACL user table (``Cache.users``), if it is not empty.
 11. One ``ops.Stage`` of the effects that are being logged in several entries (``Cache.staged``).
 12. Vote receipts: [fence, horizon, a list of ``VoteReceipt``].
+13. [``Cache.arc``, ``adopted_at``, ``colocate_prefixes``], unless the group has never had to share
+    the ring.
+14. During a sweep, one chunk of a nested snapshot of ``Cache.outgoing``.
 
 Later releases must be able to read this version, and any format change requires a new version
 number. Entries are stored as columns so that the per-entry work happens in MessagePack's C code.
@@ -71,6 +74,7 @@ from raftcache.cache.engine.sessions import Sessions
 from raftcache.cache.engine.vote_receipts import VoteReceipt
 from raftcache.cache.keyspace.eviction import Ghosts
 from raftcache.cache.keyspace.refresh_leases import RefreshLease
+from raftcache.cache.keyspace.ring import FULL_ARC, Arc
 from raftcache.cache.keyspace.store import Cache, EvictionRule
 from raftcache.cache.keyspace.table import (
     DEFAULT_TABLE,
@@ -92,6 +96,8 @@ HEADER, ENTRIES, GHOSTS, SESSIONS, END, PINNED, TRANSACTIONS, MISSING_KEYS, ELEM
 USERS: Final = 10
 STAGED: Final = 11
 VOTE_RECEIPTS: Final = 12
+ARC: Final = 13
+OUTGOING: Final = 14
 CHUNK_BYTES: Final = 256 * 1024
 
 _FRAME_BYTES: Final = 128 * 1024
@@ -155,7 +161,8 @@ class _Header(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_field
 
 def write(state: MachineState) -> Iterator[bytes]:
     """Capture the current state and return an iterator that encodes it lazily in chunks."""
-    cache, table = state.cache, state.cache.table
+    cache, table = state.cache, state.cache.tables[0]
+    configured_rule = state.settings.policy, state.settings.protected_prefixes
     frozen = table.freeze()
     ghosts = [*table.ghosts.hashes] if table.policy == "s3fifo" else []
     sessions = [each.freeze() for each in state.sessions.tables]
@@ -170,7 +177,7 @@ def write(state: MachineState) -> Iterator[bytes]:
         cache.epoch_ms,
         frozen.pinned,
         (frozen.unclassified, frozen.unclassified_pinned, frozen.older),
-        None if cache.next_rule is None else cache.rule,
+        None if cache.rule == configured_rule else cache.rule,
     )
     prepared = DictCopy(state.participant.prepared)
     outcomes = DictCopy(state.participant.outcomes)
@@ -183,6 +190,11 @@ def write(state: MachineState) -> Iterator[bytes]:
     )
 
     users, staged = cache.users, [*cache.staged]
+    arc = cache.arc, cache.adopted_at, cache.colocate_prefixes
+    outgoing: Iterator[bytes] = iter(())
+    if cache.outgoing is not None:
+        nested = MachineState(state.settings, cache.outgoing, Sessions(type(table)), Participant())
+        outgoing = write(nested)
 
     def frames() -> Iterator[tuple[int, Any]]:
         yield HEADER, head
@@ -208,6 +220,10 @@ def write(state: MachineState) -> Iterator[bytes]:
             yield STAGED, stage
         if any(vote_receipts):
             yield VOTE_RECEIPTS, vote_receipts
+        if arc != (FULL_ARC, 0, ()):
+            yield ARC, arc
+        for chunk in outgoing:
+            yield OUTGOING, chunk
 
     return _encode_frames(frames())
 
@@ -300,6 +316,7 @@ class SnapshotReader:
         self._ghosts: list[int] = []
         self._sessions = Sessions(table_type)
         self._participant = Participant()
+        self._outgoing: SnapshotReader | None = None
 
     def add(self, data: bytes) -> None:
         """Decode the next chunk."""
@@ -327,6 +344,8 @@ class SnapshotReader:
                     f" entries, S3-FIFO ghosts, sessions) are {counts}, but the header declares"
                     f" {expected}"
                 )
+            if self._outgoing is not None:
+                self._cache.divide(self._outgoing.finish().cache)
             return MachineState(head.settings, self._cache, sessions, self._participant)
 
     def _read(self, data: memoryview) -> memoryview:
@@ -408,6 +427,13 @@ class SnapshotReader:
             self._cache.users = _decode(payload, bytes)
         elif kind == STAGED:
             self._cache.staged.append(_decode(payload, Stage))
+        elif kind == ARC:
+            cache, layout = self._cache, tuple[Arc, int, tuple[str, ...]]
+            cache.arc, cache.adopted_at, cache.colocate_prefixes = _decode(payload, layout)
+        elif kind == OUTGOING:
+            if self._outgoing is None:
+                self._outgoing = SnapshotReader(self._valid_settings, type(self._cache.table))
+            self._outgoing.add(_decode(payload, bytes))
         elif kind == GHOSTS:
             self._ghosts += _decode(payload, list[int])
         elif kind == SESSIONS:

@@ -45,6 +45,7 @@ from raftcache.cache.engine.transaction import Transaction, limit_result, run_at
 from raftcache.cache.errors import LimitError
 from raftcache.cache.keyspace.eviction import DEFAULT_POLICY, RULES
 from raftcache.cache.keyspace.refresh_leases import LEASE_WORK
+from raftcache.cache.keyspace.ring import NO_ARC, Arc
 from raftcache.cache.keyspace.store import COUNTERS, Cache
 from raftcache.cache.keyspace.table import DEFAULT_TABLE, AnyTable, Entry, Table, size_of
 from raftcache.cache.ops import (
@@ -54,12 +55,15 @@ from raftcache.cache.ops import (
     MAX_TTL_MS,
     POSTPONED,
     AcquireLease,
+    Adopt,
     Atomic,
     Clear,
     ConfigOverride,
     Configure,
     Count,
     Decide,
+    Detach,
+    Divide,
     Effects,
     EntryReceipts,
     Expire,
@@ -181,6 +185,8 @@ class Machine:
         """The last log entry's receipts, each with the results of its batch."""
         self.read_meter = Meter()
         """Counter of the CPU cost of the last read batch."""
+        self.arc_change: Detach | Adopt | None = None
+        """An accepted operation that the replica must complete before the next log entry."""
         self._staged: list[Stage] = []
         """The stages that the current log entry may complete."""
         self._after_stages = False
@@ -204,27 +210,32 @@ class Machine:
 
     def replace(self, previous: Machine) -> None:
         """Take over the statistics of ``previous``, and free its memory incrementally."""
-        old = previous.cache
+        old, table = previous.cache, self.cache.tables[0]
         for name in COUNTERS:
-            total = getattr(self.cache.table, name) + getattr(old.table, name)
-            setattr(self.cache.table, name, total)
+            setattr(table, name, getattr(table, name) + getattr(old.table, name))
         self.cache.limits, self.cache.allowance = old.limits, old.allowance
         old.table.changed = old.table.events = None
-        self.cache.discarded += *old.discarded, old.table, old.table.ghosts
-        self.cache.discarded += previous.sessions.tables
+        self.free(previous)
+
+    def free(self, other: Machine) -> None:
+        """Free the memory of ``other`` incrementally."""
+        self.cache.discarded += other.cache.discarded
+        for table in other.cache.tables:
+            self.cache.discarded += table, table.ghosts
+        self.cache.discarded += other.sessions.tables
 
     def reclaim(self, limit: int) -> bool:
         """Like ``Cache.reclaim``, but also free old sessions and shrink the table."""
         return (
             self.cache.reclaim(limit)
             or any(table.reclaim(limit) for table in self.sessions.tables)
-            or self.cache.table.shrink(limit)
+            or self.cache.tables[0].shrink(limit)
         )
 
     @property
     def native(self) -> bool:
         """Whether the entries are stored in the C extension's table."""
-        return type(self.cache.table) is not Table
+        return type(self.cache.tables[0]) is not Table
 
     @property
     def time_ms(self) -> int:
@@ -532,6 +543,8 @@ class Machine:
                 self.cache.clear()
                 self.participant.clear()
                 return Result(Status.OK)
+            case Divide() | Detach() | Adopt():
+                return Result(_OK if self._accept_split_step(op) else Status.PRECONDITION_FAILED)
             case RaiseVersion():
                 self.cache.raise_version(op.version)
                 return Result(Status.OK)
@@ -549,6 +562,63 @@ class Machine:
                     return Result(Status.LOCKED)
                 return self._configure(apply_override(self.settings, op))
         return Result(Status.INVALID)
+
+    def _accept_split_step(self, op: Divide | Detach | Adopt) -> bool:
+        cache = self.cache
+        if isinstance(op, Divide):
+            divisible = cache.outgoing is None and cache.arc[1] - cache.arc[0] > 1
+            if accepted := divisible and not cache.changing_policy:
+                cache.colocate_prefixes = op.colocate_prefixes
+                cache.divide()
+            return accepted
+        if isinstance(op, Detach):
+            swept = cache.outgoing is not None and not cache.table.unclassified
+            accepted = swept and not self.participant.locks
+        else:
+            accepted = cache.arc == NO_ARC
+        if accepted:
+            self.arc_change = op
+        return accepted
+
+    def detach(self, op: Detach) -> Machine:
+        """Complete ``op`` and return the handoff. Each group gets half of the unused budget."""
+        total, used = self.settings.budget_bytes, self.cache.table.used
+        child = self.cache.detach()
+        moved = child.table.used
+        share = moved + (total - used) // 2 if used <= total else total * moved // used
+        inherited = replace(
+            self.settings,
+            budget_bytes=total and max(1, min(share, total - 1)),
+            members=b"",
+            allocation=b"",
+            memory_limit=0,
+            configured_memory=0,
+        )
+        if total > 1 and op.divides_budget:
+            self.settings = replace(self.settings, budget_bytes=total - inherited.budget_bytes)
+        self.cache.configure(self.settings)
+        self.sessions.configure(self.settings)
+        child.configure(inherited)
+        participant = Participant()
+        participant.vote_receipts.fence = self.participant.vote_receipts.fence
+        return Machine(snapshot.MachineState(inherited, child, self.sessions.copy(), participant))
+
+    def succeed(self, previous: Machine, index: int) -> None:
+        """Prepare this handoff to replace ``previous``, which accepted ``Adopt`` at ``index``."""
+        self.cache.adopted_at, own = index, previous.settings
+        self.cache.raise_version(previous.cache.table.version)
+        self.settings = replace(
+            self.settings,
+            cluster_id=own.cluster_id,
+            revision=own.revision,
+            budget_revision=own.budget_revision,
+        )
+
+    def start_empty(self, arc: Arc) -> None:
+        """Complete an ``Adopt`` without a handoff."""
+        self.cache.arc = arc
+        if self.cache or self.participant.locks:  # written after an ``Adopt`` that was skipped
+            self._execute(Clear())
 
     def _count_read(self, result: Result) -> None:
         if result.version:

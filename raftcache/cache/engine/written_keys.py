@@ -8,10 +8,13 @@ from typing import Any, Final
 from raftcache.cache.command_batch import LIGHT
 from raftcache.cache.engine.registry import OPERATIONS
 from raftcache.cache.ops import (
+    Adopt,
     Atomic,
     ConfigOverride,
     Configure,
     Decide,
+    Detach,
+    Divide,
     Effects,
     Execute,
     Fence,
@@ -37,7 +40,7 @@ SINGLE_KEY: Final = LIGHT | {Execute, Query}
 _CHANGE_NO_KEY: Final = frozenset(
     (
         *Read.__args__,
-        *(Configure, ConfigOverride, RaiseVersion, WriteUsers),
+        *(Configure, ConfigOverride, RaiseVersion, WriteUsers, Divide, Detach, Adopt),
         *(TakeRefreshLease, ReleaseRefreshLease, RevokeRefreshLeases),
         *(Stage, QueryVote, Forget, Fence),
         Decide,  # the changes count as those of the ``Prepare``, which locks their keys

@@ -2,6 +2,7 @@
 
 - ``store``: ``Cache``, which keeps the entries within their memory budget.
 - ``table``: the entries, indexed by key, by expiration time and by eviction order.
+- ``divided``: the two tables of a group that is splitting.
 - ``eviction``: the eviction policies.
 - ``protection``: the key names that are protected from eviction.
 - ``refresh_leases``: leases that let one client recompute a value.

@@ -58,6 +58,11 @@ def parent_of(group: int) -> int:
     return group - (1 << group.bit_length() - 1)
 
 
+def next_child(group: int, arc: Arc) -> int:
+    """Return the group that takes the upper half of ``arc`` from ``group``."""
+    return group + POINTS // (arc[1] - arc[0])
+
+
 def groups_for(group: int, arc: Arc) -> int:
     """Return the smallest number of groups at which ``group`` has ``arc``."""
     if arc == NO_ARC:

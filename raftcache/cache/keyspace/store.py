@@ -18,10 +18,13 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Final, Protocol, cast
 
 from raftcache.cache.command_batch import CommandBatch, Results
+from raftcache.cache.keyspace.divided import SWEEP_BYTES, SWEEP_KEYS, DividedTable
 from raftcache.cache.keyspace.eviction import DEFAULT_POLICY, ORDERS, RULES, EvictionScope, Ghosts
+from raftcache.cache.keyspace.hash_slots import ColocationRules
 from raftcache.cache.keyspace.notifications import Event, notifications_enabled
 from raftcache.cache.keyspace.protection import ProtectedKeys, protected_keys
 from raftcache.cache.keyspace.refresh_leases import RefreshLeases
+from raftcache.cache.keyspace.ring import FULL_ARC, POINT_OF_SLOT
 from raftcache.cache.keyspace.table import (
     DEFAULT_TABLE,
     MAX_KEY_BYTES,
@@ -116,6 +119,18 @@ class Cache:
         self.limits = WorkLimits()
         self.allowance = Allowance()
         """This node's limits on the evaluation of commands. They are not replicated."""
+        self.arc = FULL_ARC
+        self.adopted_at = 0
+        """The log index at which the group adopted a handoff, or 0 if it started empty."""
+        self.outgoing: Cache | None = None
+        """The child's future cache, while ``table`` is a ``DividedTable``."""
+        self.colocate_prefixes: tuple[str, ...] = ()
+        """The setting with which the last ``Divide`` assigns keys to slots."""
+
+    @property
+    def tables(self) -> tuple[AnyTable, ...]:
+        """The tables that hold the entries: this group's and, during a sweep, the child's."""
+        return (self.table,) if self.outgoing is None else cast(DividedTable, self.table).halves
 
     def allow(self, meter: Meter) -> None:
         """Allow ``meter`` the work of one more command, transaction or script."""
@@ -302,12 +317,58 @@ class Cache:
 
     def clear(self) -> None:
         """Delete every entry as a single change."""
-        self.discarded += self.table, self.table.ghosts
+        for table in self.tables:
+            self.discarded += table, table.ghosts
+        outgoing = self._end_sweep()
         self.table = self._new_table(self.table.policy)
         self.table.version += 1
         self.table.cleared = self.changes_known_from = self.table.version
         self.table.removals = {}
         self.refresh_leases = RefreshLeases()
+        if outgoing is not None:
+            self.divide()
+
+    def divide(self, outgoing: Cache | None = None) -> None:
+        """Start the sweep, or continue it with the ``outgoing`` of a snapshot."""
+        if outgoing is None:
+            self.switch_rule(self.rule)
+            outgoing = Cache(type(self.table))
+            outgoing.switch_rule(self.rule)
+        middle, slot_of = sum(self.arc) // 2, ColocationRules(self.colocate_prefixes).slot_of
+        self.outgoing, outgoing.arc = outgoing, (middle, self.arc[1])
+
+        def leaves(key: bytes) -> bool:
+            return POINT_OF_SLOT[slot_of(key)] >= middle
+
+        # ``self.is_pinned`` is equivalent, but would create a reference cycle.
+        divided = DividedTable(self.table, outgoing.table, leaves, outgoing.is_pinned)
+        self.table = cast(AnyTable, divided)
+
+    def _end_sweep(self) -> Cache | None:
+        """Return to a single table, which keeps the statistics, and return ``outgoing``."""
+        outgoing, kept = self.outgoing, self.tables[0]
+        if outgoing is not None:
+            for name in (*COUNTERS, "changed"):
+                setattr(kept, name, getattr(self.table, name))
+            for name in COUNTERS:
+                setattr(outgoing.table, name, 0)
+            outgoing.table.changed = outgoing.table.events = outgoing.table.evicted = None
+            self.table, self.outgoing = kept, None
+        return outgoing
+
+    def detach(self) -> Cache:
+        """Halve the arc after a complete sweep, and return the child's cache."""
+        child = self._end_sweep()
+        assert child is not None
+        self.arc, child.epoch_ms = (self.arc[0], child.arc[0]), self.epoch_ms
+        child.table.version, child.table.cleared = self.table.version, self.table.cleared
+        removals = child.table.removals
+        for bucket, version in self.table.removals.items():
+            removals[bucket] = max(version, removals.get(bucket, 0))
+        # Both keep the whole history, so that ``missing_since`` never decreases.
+        self.table.removals, child.table.removals = removals, dict(removals)
+        child.refresh_leases.table = dict(self.refresh_leases.table)
+        return child
 
     def _new_table(self, policy: str) -> AnyTable:
         """Return an empty table that inherits the counters and settings of the current one."""
@@ -322,7 +383,9 @@ class Cache:
 
         Replicated state is unaffected.
         """
-        more = self.table.reclaim(limit)
+        more = False
+        for table in self.tables:
+            more |= table.reclaim(limit)
         if self.discarded:
             # Visit a fixed fraction of the objects, so that frequent flushes cannot outpace this.
             count = 1 + len(self.discarded) // 8
@@ -365,7 +428,10 @@ class Cache:
         self.table.expire(max_expired)
         if self.refresh_leases.table:
             self.refresh_leases.expire(self.time_ms, PURGES_PER_BATCH)
-        self.classify(PURGES_PER_BATCH)
+        if self.outgoing is None:
+            self.classify(PURGES_PER_BATCH)
+        else:
+            cast(DividedTable, self.table).sweep(SWEEP_KEYS, SWEEP_BYTES)
         self.table.evict(PURGES_PER_BATCH)
 
     def over_budget(self) -> bool:
@@ -385,12 +451,12 @@ class Cache:
         return self.table.next_deadline() or None
 
     def configure(self, settings: Configure) -> None:
-        """Apply ``settings``. A new rule waits while the previous change is in progress."""
+        """Apply ``settings``. A new rule waits for the previous change, or for ``detach``."""
         rule = settings.policy, settings.protected_prefixes
         self.notifies = notifications_enabled(settings.events)
         self.next_rule = None
         if rule != self.rule:
-            if self.table.unclassified:
+            if self.table.unclassified or self.outgoing is not None:
                 self.next_rule = rule
             else:
                 self.switch_rule(rule)
@@ -406,6 +472,6 @@ class Cache:
         """Classify up to ``limit`` entries, and switch to ``next_rule`` once none remain."""
         if self.table.unclassified:
             self.table.classify(limit, self.is_pinned)
-        if self.next_rule is not None and not self.table.unclassified:
+        if self.next_rule is not None and not self.table.unclassified and self.outgoing is None:
             rule, self.next_rule = self.next_rule, None
             self.switch_rule(rule)

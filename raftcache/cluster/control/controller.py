@@ -125,7 +125,7 @@ class Controller:
             self._decide()
         self.budgets.on_timer()
         order = self.plan.order
-        self._topology.changing |= order is not None
+        self._topology.changing |= order is not None or bool(self._topology.frozen)
         for replica in self._replicas.values():
             replica.target_voters = (
                 order.voters if order and self._should_follow(replica, order) else None

@@ -197,11 +197,7 @@ class Reports:
 
     def _stored_child(self) -> int | None:
         child = self._topology.member_list.child
-        return (
-            child
-            if hasattr(self._hosted.get(child), "split") and self._hosted[child].split.stored
-            else None
-        )
+        return child if child in self._hosted and self._hosted[child].split.stored else None
 
     def _groups_with_data(self) -> tuple[int, ...]:
         return tuple(
@@ -318,7 +314,7 @@ def _state(replica: Replica) -> tuple[object, ...]:
     change = configurations.committed.version, configurations.settled, raft.reconfiguration.learner
     settings = replica.machine.settings
     limits = settings.revision, settings.budget_bytes, settings.policy, settings.events
-    return replica.id, raft.log.term, getattr(replica, "arc", (0, 0)), *change, *limits
+    return replica.id, raft.log.term, replica.arc, *change, *limits
 
 
 def _group_report(replica: Replica, live: tuple[str, ...]) -> GroupReport:
@@ -347,6 +343,6 @@ def _group_report(replica: Replica, live: tuple[str, ...]) -> GroupReport:
         settings.budget_revision,
         replica.demand.report(),
         raft.commit_index,
-        getattr(replica, "arc", (0, 0)),
-        replica.split.progress if hasattr(replica, "split") else 0.0,
+        replica.arc,
+        replica.split.progress,
     )

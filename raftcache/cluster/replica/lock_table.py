@@ -31,6 +31,8 @@ REPLY_MARGIN_S: Final = 0.1
 """A blocked forwarded write fails this early, so that it is reported as not applied."""
 LARGE_BATCH_OPERATIONS: Final = 64
 """A partly locked batch of this size waits as a whole until the next timer call."""
+_SPLIT: Final = b"split"
+"""The holder for which votes wait while ``set_draining`` is in effect."""
 _WHOLE_KEYSPACE_OPS: Final = (Count, RandomKey, Scan)
 
 
@@ -58,6 +60,13 @@ class LockTable:
         """The batches that wait for keys, each with the IDs of the transactions that block it."""
         self._unsplit: set[Batch] = set()
         """The waiting batches that were not split, although only some of their keys are locked."""
+        self._draining = False
+
+    def set_draining(self, draining: bool) -> None:
+        """Set whether votes that would lock more keys must wait."""
+        if draining != self._draining:
+            self._draining = draining
+            self.release()
 
     def _holders(self) -> set[bytes]:
         """Return all transactions that have locked keys or are about to."""
@@ -126,6 +135,9 @@ class LockTable:
         """Return the parts of ``batches`` that can be proposed now, and record their locks."""
         admitted: list[Batch] = []
         for batch in batches:
+            if self._draining and _only_adds_locks(batch):
+                self.hold(batch, {_SPLIT})
+                continue
             unlocked = self.without_locked(batch)
             if unlocked is None:
                 continue
@@ -148,6 +160,8 @@ class LockTable:
         if not self.waiting:
             return
         held, waiting, self.waiting = self._holders(), self.waiting, []
+        if self._draining:
+            held.add(_SPLIT)
         for batch, holders in waiting:
             if held.isdisjoint(holders) or (split and batch in self._unsplit):
                 self._unsplit.discard(batch)
@@ -171,6 +185,10 @@ class LockTable:
             for batch, outcome in expired.items():
                 batch.waiting_since = 0.0
                 batch.end_attempt(outcome)
+
+
+def _only_adds_locks(batch: Batch) -> bool:
+    return bool(batch.ops) and all(type(op) is Prepare and not op.unlocks for op in batch.ops)
 
 
 def _extend_to_pipelines(batch: Batch, blocked: set[int]) -> None:

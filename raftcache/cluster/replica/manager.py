@@ -25,7 +25,7 @@ import structlog
 
 from raftcache.cache.keyspace.ring import parent_of
 from raftcache.cluster.dispatch import NodeEvent, handles
-from raftcache.cluster.messages import GroupReport, Touches
+from raftcache.cluster.messages import GroupReport, HandoffOffer, Touches
 from raftcache.cluster.replica.evaluator import Evaluator
 from raftcache.cluster.replica.interfaces import ReplicaHost
 from raftcache.cluster.replica.replica import Replica
@@ -73,6 +73,7 @@ class ReplicaManager:
         """Create the replica of ``group``. May raise ``OSError`` or ``CorruptDataError``."""
         replica = self.replicas[group] = self._owner.make_replica(group)
         replica.evaluator = self.make_evaluator(replica)
+        replica.split.siblings = self.replicas
         self.update(group)
 
     @property
@@ -154,6 +155,12 @@ class ReplicaManager:
         if message.group in self._owner.replicas:
             self.replicas[message.group].reader.touch(message.keys)
             self.replicas[message.group].idle = False
+
+    @handles(HandoffOffer)
+    def on_handoff_offer(self, node: str, message: HandoffOffer) -> None:
+        replica = self.replicas.get(message.group)
+        if replica is not None and node in replica.raft.voters and node not in replica.raft.fenced:
+            replica.split.on_offer(message)
 
     def skip_entry(self, group: int, index: int, *, keep_partial: bool, force: bool) -> None:
         """Call ``FailStop.propose_skip`` on the replica of ``group``, or raise ``ValueError``."""

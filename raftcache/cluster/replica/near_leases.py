@@ -187,6 +187,11 @@ class NearLeases:
         self._settings, self.prefixes = settings, settings.near_cache_prefixes
         self._lease_s = settings.near_cache_lease_ms / 1000
 
+    def reset(self) -> None:
+        """Start anew as after an election, because the group's arc has changed."""
+        self._term = -2
+        self.update()
+
     def _differs(self, new: Configure) -> bool:
         old = self._settings
         return (

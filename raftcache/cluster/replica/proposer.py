@@ -20,6 +20,7 @@ from raftcache.cache.engine.state_machine import EPOCH_SLACK_MS
 from raftcache.cache.keyspace.store import ENTRY_BYTES
 from raftcache.cache.ops import (
     POSTPONED,
+    Adopt,
     Effects,
     Idempotent,
     Op,
@@ -31,6 +32,7 @@ from raftcache.cache.ops import (
     encode_receipts,
 )
 from raftcache.cluster.batches import Batch, can_be_declined, sub_batch
+from raftcache.cluster.messages import BatchKind
 from raftcache.cluster.replica.demand import entry_overhead
 from raftcache.cluster.replica.interfaces import ReplicaHost, ReplicaState
 from raftcache.cluster.replica.settings_writer import SettingsWriter
@@ -67,10 +69,13 @@ class Proposer:
         host: ReplicaHost,
         recency: Recency,
         settings_writer: SettingsWriter,
+        next_split_step: Callable[[], Op | None],
     ) -> None:
         self._replica, self._host, self._runtime = replica, host, host.runtime
         self._options = options = replica.options
         self._recency, self._settings_writer = recency, settings_writer
+        self._next_split_step = next_split_step
+        self._split_due = False
         self._small: list[Batch] = []
         self._large: list[Batch] = []
         self._large_next = False
@@ -81,7 +86,7 @@ class Proposer:
         self._in_flight = InFlight(host.peers.batching.writes, self.schedule, limits)
         """Flow control that decides when the next log entry may be proposed."""
         self.pauses = 0
-        """Number of backups that have paused this replica's proposals and not yet resumed them."""
+        """Number of backups and split steps that have paused proposals."""
         self._epoch_ms = 0
         """Cluster time at which the group clock read 0, or 0 if unknown."""
         self._evaluation_epoch_ms = 0
@@ -107,14 +112,17 @@ class Proposer:
 
     def schedule(self) -> None:
         """Propose whatever is waiting at the end of this event-loop iteration."""
-        evaluator = self._replica.evaluator
-        if self._small or self._large or evaluator.active or self._settings_writer.due:
+        if self._small or self._large or self._has_other_work:
             self._runtime.tick.schedule(PROPOSE, self._propose_waiting)
+
+    @property
+    def _has_other_work(self) -> bool:
+        return self._replica.evaluator.active or self._settings_writer.due or self._split_due
 
     def _propose_waiting(self) -> None:
         replica = self._replica
         evaluator = replica.evaluator
-        while self._small or self._large or evaluator.active or self._settings_writer.due:
+        while self._small or self._large or self._has_other_work:
             if not replica.raft.accepts_proposals:
                 self.reject_waiting(replica.raft.rejection_outcome())
                 return
@@ -124,6 +132,11 @@ class Proposer:
                 return  # expiration times need the epoch; ``update_epoch`` resumes
             if self.pauses or replica.raft.throttled:
                 return
+            if self._split_due and not evaluator.started:
+                if not self._may_propose(LARGE_OPERATIONS, alone=True):
+                    return
+                self._propose_split_step()
+                continue
             if self._settings_writer.due and not evaluator.started:
                 # The budget can be checked against the memory usage only if nothing is in flight.
                 if not self._may_propose(LARGE_OPERATIONS, alone=True):
@@ -309,6 +322,7 @@ class Proposer:
         """End all batches that have not been proposed."""
         waiting = self._small + self._large
         self._small, self._large, self._settings_writer.due = [], [], False
+        self._split_due = False
         self._replica.isolated(self._replica.evaluator.reject, outcome)
         for_each(waiting, lambda batch: batch.end_attempt(outcome))
 
@@ -373,7 +387,7 @@ class Proposer:
         return True
 
     def pause(self) -> None:
-        """Pause proposals for a backup, until ``resume`` is called."""
+        """Pause proposals until ``resume`` is called."""
         self.pauses += 1
 
     def resume(self) -> None:
@@ -395,6 +409,24 @@ class Proposer:
         """Whether this replica is a leader that can currently propose log entries."""
         raft = self._replica.raft
         return not raft.closed and raft.leader_ready and raft.accepts_proposals and not self.pauses
+
+    # -- splits
+
+    def reserve_split_step(self) -> None:
+        """Reserve the next log entry for ``Split.next_step``."""
+        self._split_due = True
+        self.schedule()
+
+    def _propose_split_step(self) -> None:
+        """Propose the step, and nothing else until its entry has ended."""
+        self._split_due = False
+        if (op := self._next_split_step()) is not None:
+            if type(op) is not Adopt or op.handoff:
+                mark("split: step proposed")
+            batch = Batch(self._replica.id, BatchKind.WRITE, lambda *_: self.resume())
+            batch.ops = CommandBatch([op])
+            self.pause()
+            self._propose([batch])
 
     # -- evaluated commands
 
@@ -457,6 +489,8 @@ class Proposer:
         replica = self._replica
         if not replica.raft.accepts_proposals:
             return  # a leadership transfer is in progress
+        if self._split_due:
+            return
         if replica.evaluator.started:
             return  # any log entry could invalidate the evaluation
         if self._recency.due or buggify("entry without operations"):

@@ -14,8 +14,7 @@ from raftcache import __version__
 from raftcache.cache import Machine, SnapshotRestorer
 from raftcache.cache.command_batch import CommandBatch, Results
 from raftcache.cache.engine.fiber import in_steps
-from raftcache.cache.keyspace.ring import Arc, arc_of
-from raftcache.cache.keyspace.table import AnyTable
+from raftcache.cache.keyspace.ring import NO_ARC, Arc, next_child
 from raftcache.cache.ops import Result, Status
 from raftcache.cluster.batches import MUTATING_KINDS, Batch
 from raftcache.cluster.dispatch import CONTROL_INTERVAL_S
@@ -29,6 +28,7 @@ from raftcache.cluster.replica.proposer import Proposer
 from raftcache.cluster.replica.reader import Reader
 from raftcache.cluster.replica.receipts import WriteReceipts
 from raftcache.cluster.replica.settings_writer import SettingsWriter
+from raftcache.cluster.replica.split import Split
 from raftcache.cluster.replica.touches import Recency
 from raftcache.raft.clock import GroupClock
 from raftcache.raft.group import RaftGroup
@@ -76,7 +76,7 @@ class Replica:
 
     def __init__(self, group: int, host: ReplicaHost, log: Log, options: ReplicaOptions) -> None:
         self.id = group
-        self.machine = Machine(table_type=options.table_type)
+        self.machine = _without_slots(options)
         self.machine.cache.limits = options.work
         self._known_settings = self.machine.settings
         self.metrics = host.group_metrics[group]
@@ -92,20 +92,24 @@ class Replica:
         self.options = options
         self._transfers: list[Batch] = []
         self.clock = GroupClock(runtime.now, options.raft.max_clock_drift)
+        self.clock.stopped = True
         self.applying = False
         """Whether a large log entry is partly applied. The state must not be read in the meantime.
         """
         self._steps: Generator[None, None, None] | None = None
         self._steps_since = 0.0
         """Monotonic time at which this replica began to apply the current large log entry."""
-        self._advanced: tuple[AnyTable, list[Results]] | None = None
-        """The earlier key table and the results, passed from ``advance`` to ``apply``."""
+        self._advanced: tuple[int, list[Results]] | None = None
+        """The earlier ``Table.cleared`` and the results, passed from ``advance`` to ``apply``."""
         self._listeners: dict[ChangeListener, None] = {}
         self.delayed: set[Batch] = set()
         """The batches whose timeouts are extended for a large transaction's locks."""
         self._recency = Recency(runtime.now, options.touch_interval_s, host.touches)
         self._settings_writer = SettingsWriter(self, host)
-        self.proposer = Proposer(self, host, self._recency, self._settings_writer)
+        self.split = Split(self, host)
+        self.proposer = Proposer(
+            self, host, self._recency, self._settings_writer, self.split.next_step
+        )
         self.reader = Reader(self, host, self._recency, self.proposer)
         self.demand = DemandTracker(
             group, runtime.now, host.budgets, lambda: self.machine, self.proposer.schedule
@@ -118,6 +122,15 @@ class Replica:
         expected = host.topology.configurations[group]
         self.raft = RaftGroup(group, expected, options.raft, log, self, host.peers)
         self.receipts = WriteReceipts(self.raft, runtime.now)
+        self.raft.gate = self.split
+
+    @property
+    def arc(self) -> Arc:
+        """The arc to serve. It is empty while the node knows of a later split of the group."""
+        arc = self.machine.cache.arc
+        if arc == NO_ARC or next_child(self.id, arc) < self.topology.slots.groups:
+            return NO_ARC
+        return arc
 
     # -- batches
 
@@ -137,10 +150,6 @@ class Replica:
             self._transfer(batch)
         else:
             self.reader.submit(batch)
-
-    @property
-    def arc(self) -> Arc:
-        return arc_of(self.id, self.topology.slots.groups)
 
     def passes_fence(self, batch: Batch) -> bool:
         """Return whether ``batch`` was planned for this replica's arc. If not, end or hold it.
@@ -212,21 +221,28 @@ class Replica:
             self._reject_cluster_version()
             return []
         if self._advanced is None:
-            table, started_at = machine.cache.table, self.runtime.now()
+            cleared, started_at = machine.cache.table.cleared, self.runtime.now()
             results = machine.apply_payload(data, decoded)
             if decoded == []:
                 self.proposer.cleanup_s = self.runtime.now() - started_at
         else:
-            table, results = self._advanced
+            cleared, results = self._advanced
             self._end_steps()
         while machine.receipts:
             self.receipts.record(index, *machine.receipts.pop())
         self.clock.advance_to(machine.time_ms)
         self.idle = False
+        if machine.arc_change is not None:
+            change, machine.arc_change = machine.arc_change, None
+            self.split.on_applied(index, change)
+            if self.machine is not machine:
+                return results
+        elif machine.cache.outgoing is not None:
+            self.runtime.call_soon(self.split.advance)
         if machine.settings is not self._known_settings:
             self._on_settings()
         if self._listeners:
-            self._notify_listeners(index, cleared=machine.cache.table is not table)
+            self._notify_listeners(index, cleared=machine.cache.table.cleared != cleared)
         if self.locks.waiting:
             self.isolated(self.locks.release)
         if self.evaluator.blocked:
@@ -262,9 +278,9 @@ class Replica:
     def _apply_in_steps(
         self, data: bytes | memoryview, decoded: list[CommandBatch] | None
     ) -> Generator[None, None, None]:
-        machine, table = self.machine, self.machine.cache.table
+        machine, cleared = self.machine, self.machine.cache.table.cleared
         results = yield from in_steps(lambda _: machine.apply_payload(data, decoded), None)
-        self._advanced = table, results
+        self._advanced = cleared, results
 
     def _end_steps(self) -> None:
         """End the incremental application of a large log entry, and resume the waiting reads."""
@@ -324,6 +340,7 @@ class Replica:
         restored.replace(self.machine)
         self.machine = restored
         self.clock.reset(restored.time_ms)
+        self.split.on_state()
         self.demand.reset()
         self._on_settings()
         restored.cache.table.changed = [] if self._listeners else None
@@ -367,6 +384,8 @@ class Replica:
             self.demand.reset()
             self.proposer.reject_waiting()
             self.locks.expire_waiters(force=True)
+        elif self.raft.leader_ready:
+            self.split.advance()
         self.proposer.schedule()
         self._host.on_group_change(self.id)
         self._check_transfers()
@@ -391,8 +410,9 @@ class Replica:
             self.receipts.expire()
             self.proposer.update_epoch()
         if buggify("entries moved in memory"):
-            self.machine.cache.table.defragment(256)
+            self.machine.cache.tables[0].defragment(256)
         self.proposer.schedule()
+        self.split.advance()
         self.raft.on_timer()
         self._publish_leader()
         self._update_raft_metrics()
@@ -475,6 +495,7 @@ class Replica:
         """Stop the replica. Waiting batches end as ``NOT_APPLIED``."""
         self.proposer.reject_waiting()
         self.raft.close()
+        self.split.close()
         self._end_steps()
         self.reader.scans.closed = True
         self.leases.update()
@@ -482,4 +503,10 @@ class Replica:
 
     def discard(self) -> None:
         """Empty a closed or stopped replica. ``Cache.reclaim`` frees the memory gradually."""
-        self.install(Machine(table_type=self.options.table_type))
+        self.install(_without_slots(self.options))
+
+
+def _without_slots(options: ReplicaOptions) -> Machine:
+    machine = Machine(table_type=options.table_type)
+    machine.cache.arc = NO_ARC
+    return machine

@@ -119,6 +119,7 @@ class MemoryReserve:
         if self.allocated_bytes is None:
             return 0
         machines = [replica.machine for replica in (*replicas, *self._deleted)]
+        machines += [x.machine for replica in replicas for x in replica.split.handoffs.values()]
         charged = sum(each.cache.table.used + each.sessions.used for each in machines)
         if not retaining:
             self._overhead = self.allocated_bytes() - charged

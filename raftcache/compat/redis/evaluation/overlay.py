@@ -225,7 +225,8 @@ class Overlay(Transaction):
         """Non-evictable memory after the changes, tracked once they may exceed the budget."""
         self._native: tuple[Any, ...] | None = None
         """The context for the C extension, or None if only Python may evaluate."""
-        if type(cache.table) is not Table and not cache.notifies:  # C records no notifications
+        in_c = type(cache.table) is not Table and cache.outgoing is None
+        if in_c and not cache.notifies:  # C records no notifications
             leases, steps, size = cache.refresh_leases.table, cache.limits.steps, cache.limits.size
             keys = self._native_keys()
             self._native = cache.table, leases, locks, keys, version, time_ms, epoch_ms, steps, size

@@ -1,0 +1,230 @@
+"""The handoff of a split survives lag, crashes and the loss of logs."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+
+import pytest
+
+from raftcache.cache.keyspace.ring import arc_of
+from raftcache.cache.keyspace.table import rows
+from raftcache.cache.ops import Atomic, Decide, Prepare, Set, Status
+from raftcache.cluster.replica.replica import Replica
+from raftcache.cluster.slots import SlotMap
+from raftcache.raft.member_list import SplitStage
+from tests.support.cache.strategies import snapshot_of
+from tests.support.cluster.stage import Stage
+
+KEYS = [b"key-%d" % number for number in range(40)]
+KEPT = [key for key in KEYS if SlotMap(2).group_of(key) == 0]
+MOVED = [key for key in KEYS if key not in KEPT]
+STEPS: dict[str, Callable[[Stage], bool]] = {
+    "divided": lambda stage: replica(stage, "n1", 0).machine.cache.outgoing is not None,
+    "detached": lambda stage: replica(stage, "n1", 0).split.generation == 2,
+    "adopted": lambda stage: not replica(stage, "n1", 1).split.empty,
+    "stored": lambda stage: replica(stage, "n1", 1).split.stored,
+    "finished": lambda stage: stage.node().topology.member_list.owners == 2,
+}
+
+
+def replica(stage: Stage, name: str, group: int) -> Replica:
+    return stage.node(name).replica_manager.replicas[group]
+
+
+def splitting(*, durable: bool = True, groups: int = 2) -> Stage:
+    """Return a cluster with ``KEYS`` whose only group is about to log ``Divide``."""
+    stage = Stage(durable=durable, groups=1, real_retention=True, leader_placement="first")
+    stage.batch([Set(key, key, ttl_ms=600_000) for key in KEYS])
+    proposer = replica(stage, "n1", 0).proposer
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(proposer, "reserve_split_step", lambda: None)
+        stage.cluster.raise_groups(groups)
+        stage.until(lambda: stage.node().topology.member_list.split is SplitStage.DIVIDE)
+        stage.wait(0.5)
+    return stage
+
+
+def reach(stage: Stage, step: str) -> None:
+    stage.until(lambda: STEPS[step](stage))
+
+
+def stall(patch: pytest.MonkeyPatch, stalled: Replica) -> None:
+    """Keep a replica from applying entries, which it still acknowledges."""
+    patch.setattr(stalled.raft, "_apply", lambda: None)
+
+
+def withhold_snapshots(patch: pytest.MonkeyPatch, slow: Replica) -> None:
+    patch.setattr(slow.raft.log, "request_snapshot", lambda: None)
+
+
+def crash(stage: Stage, *names: str) -> None:
+    for name in names or stage.cluster.names:
+        stage.cluster.crash(name, power=True)
+
+
+def check_finished(stage: Stage, keys: Iterable[bytes] = KEYS, groups: int = 2) -> None:
+    """Wait for the end of the splits, and check that each group has exactly its ``keys``."""
+
+    def is_settled(group: int) -> bool:
+        found = [each for _, each in stage.cluster.replicas(group)]
+        return (
+            len(found) == len(stage.cluster.nodes)
+            and all(x.topology.member_list.owners == groups for x in found)
+            and all(x.arc == arc_of(group, groups) and x.raft.caught_up for x in found)
+            and all(x.split.stored and not x.split.handoffs for x in found)
+            and len({x.raft.applied_index for x in found}) == 1
+        )
+
+    stage.wait(0.5)
+    stage.until(lambda: all(map(is_settled, range(groups))), 30)
+    slots = SlotMap(groups)
+    for group in range(groups):
+        machines = [each.machine for _, each in stage.cluster.replicas(group)]
+        assert len({*map(snapshot_of, machines)}) == 1
+        stored = {key for key, _ in rows(machines[0].cache.table)}
+        assert stored == {key for key in keys if slots.group_of(key) == group}
+
+
+@pytest.mark.parametrize("durable", [False, True])
+def test_healthy_splits_transfer_no_snapshot(durable: bool) -> None:
+    stage = splitting(durable=durable, groups=4)
+    before, started = stage.read(MOVED[0]), stage.scheduler.now
+    check_finished(stage, groups=4)
+    assert not any(x.raft.snapshots.sent for n in range(4) for _, x in stage.cluster.replicas(n))
+    after = stage.read(MOVED[0])
+    assert after.version == before.version < stage.set(MOVED[0], b"new").version
+    elapsed_ms = 1000 * (stage.scheduler.now - started)
+    assert before.ttl_ms - after.ttl_ms == pytest.approx(elapsed_ms, abs=100)
+
+
+@pytest.mark.parametrize("step", STEPS)
+def test_split_survives_power_failure_and_loss_of_leader(step: str) -> None:
+    stage = splitting()
+    reach(stage, step)
+    crash(stage)
+    stage.cluster.start("n2")
+    stage.cluster.start("n3")
+    check_finished(stage)
+
+
+@pytest.mark.parametrize("step", ["divided", "detached", "adopted"])
+def test_in_memory_split_survives_restart_of_leader(step: str) -> None:
+    stage = splitting(durable=False)
+    reach(stage, step)
+    crash(stage, "n1")
+    stage.cluster.start("n1")
+    check_finished(stage)
+
+
+def test_parent_retains_log_until_child_is_stored(monkeypatch: pytest.MonkeyPatch) -> None:
+    stage = splitting()
+    for _, child in stage.cluster.replicas(1):
+        withhold_snapshots(monkeypatch, child)
+    reach(stage, "adopted")
+    stage.wait(1)
+    assert not any(x.healthy for x in replica(stage, stage.leader(1), 1).raft.followers.voters)
+    crash(stage)
+    stage.cluster.start_all()
+    check_finished(stage)
+
+
+def test_recovery_and_parents_snapshot_wait_for_child(monkeypatch: pytest.MonkeyPatch) -> None:
+    stage = splitting()
+    for _, child in stage.cluster.replicas(1):
+        withhold_snapshots(monkeypatch, child)
+        monkeypatch.setattr(child.raft.snapshots, "take", lambda: None)
+    reach(stage, "adopted")
+    stage.cluster.wipe("n3")
+    for _, parent in stage.cluster.replicas(0):
+        parent.raft.log.trim(parent.raft.applied_index, 0, None)
+    stage.cluster.start("n3")
+    stage.wait(3)
+    parent, child = replica(stage, "n3", 0), replica(stage, "n3", 1)
+    assert parent.split.deferring and not parent.raft.snapshots.received
+    assert child.raft.fail_stop.waiting and child.raft.recovery.active
+    monkeypatch.undo()
+    check_finished(stage)
+
+
+def test_child_leader_without_handoff_yields(monkeypatch: pytest.MonkeyPatch) -> None:
+    stage = splitting()
+    stall(monkeypatch, replica(stage, "n3", 0))
+    replica(stage, "n1", 0).proposer.pause()
+    stage.lead(1, "n3")
+    replica(stage, "n1", 0).proposer.resume()
+    stage.until(lambda: replica(stage, "n3", 1).split.stored)
+    assert replica(stage, "n3", 1).raft.snapshots.received == 1
+    assert stage.set(MOVED[0], b"new").status is Status.OK
+    monkeypatch.undo()  # the late handoff must not replace the child's state
+    check_finished(stage)
+
+
+def test_lagging_node_replays_several_splits(monkeypatch: pytest.MonkeyPatch) -> None:
+    stage = splitting(groups=4)
+    stall(monkeypatch, replica(stage, "n3", 0))
+    stage.until(lambda: stage.node().topology.member_list.owners == 4, 20)
+    crash(stage, "n3")
+    stage.cluster.start("n3")
+    check_finished(stage, groups=4)
+
+
+@pytest.mark.parametrize("step", STEPS)
+def test_forced_recovery_completes_split(step: str) -> None:
+    stage = splitting()
+    reach(stage, step)
+    crash(stage, "n1", "n2")
+    stage.wait(1)
+    assert stage.node("n3").forced_recovery.force(["n1", "n2"]) == [0, 1]
+    check_finished(stage)
+
+
+@pytest.mark.parametrize("lost", [(0,), (1,), (0, 1)])
+def test_forced_recovery_repeats_lost_steps(
+    lost: tuple[int, ...], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    stage = splitting()
+    for group in lost:
+        monkeypatch.setattr(replica(stage, "n3", group).raft, "on_message", lambda *_: None)
+    for _, child in stage.cluster.replicas(1):
+        monkeypatch.setattr(child.raft.snapshots, "take", lambda: None)
+    reach(stage, "finished")
+    stage.wait(0.5)
+    crash(stage, "n1", "n2")
+    stage.wait(1)
+    monkeypatch.undo()
+    assert stage.node("n3").forced_recovery.force(["n1", "n2"]) == [0, 1]
+    check_finished(stage)
+
+
+def test_forced_child_without_handoff_starts_empty(monkeypatch: pytest.MonkeyPatch) -> None:
+    stage = splitting()
+    stall(monkeypatch, replica(stage, "n3", 1))
+    reach(stage, "finished")
+    stage.set(MOVED[0], b"written after Adopt")
+    stage.wait(1)  # the parent compacts its log
+    crash(stage)
+    stage.cluster.start("n3")
+    stage.wait(1)
+    assert stage.node("n3").forced_recovery.force(["n1", "n2"]) == [0, 1]
+    check_finished(stage, KEPT)
+
+
+def test_detach_waits_for_locks_and_delays_new_votes() -> None:
+    stage = splitting()
+    parent = replica(stage, "n1", 0)
+
+    def vote(key: bytes) -> Prepare:
+        until_ms = parent.clock.now_ms() + 5000
+        return Prepare(key, ((0, until_ms),), until_ms, Atomic((Set(key, b"new"),)), hold_ms=5000)
+
+    assert stage.submit(vote(MOVED[0]), 0).status is Status.OK
+    stage.wait(0.2)
+    assert parent.split.progress == 1 and parent.split.generation == 1
+    stage.node().submit((vote(MOVED[1]),), stage.node().now() + 5, lambda _: None, group=0)
+    stage.wait(0.1)
+    assert MOVED[1] not in parent.machine.participant.locks
+    stage.until(lambda: MOVED[1] in parent.machine.participant.locks)
+    for key in MOVED[:2]:
+        stage.submit(Decide(key, 0, True), 0)
+    check_finished(stage)
+    assert stage.read(MOVED[0]).value == stage.read(MOVED[1]).value == b"new"
