@@ -223,8 +223,9 @@ class Client(Namespace[bytes]):
             `http://127.0.0.1:8001`.
         timeout: Time for a request, including its retries on other nodes, in seconds or as a
             `timedelta`. Defaults to 10 seconds.
-        discover: Whether to fail over to members that are not in `urls`. Defaults to true. It
-            requires the ACL rule `+cluster|nodes`.
+        discover: Whether to send each request to a member that holds its key, and to fail over to
+            members that are not in `urls`. Defaults to true. It requires the ACL rule
+            `+cluster|nodes`.
         user: Defaults to the user in a URL, then to `RAFTCACHE_USER`, then to `default`.
         password: Defaults to the password in a URL, then to `RAFTCACHE_PASSWORD`, then to the first
             line of the file `RAFTCACHE_PASSWORD_FILE`.

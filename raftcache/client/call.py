@@ -11,7 +11,7 @@ succeeds again, calls send one attempt to each node that responds, and only prob
 attempt still has the whole timeout, so requests to available groups succeed. Unanswered probes are
 passed on to the next call, which notices a late response without a background thread.
 
-One group can stay unavailable while requests to the others succeed. The client does not know the
+One group can stay unavailable while requests to the others succeed. The client may not know the
 group of a key. In such a *group outage*, a call therefore follows the rules of an outage from its
 first ``unavailable`` response on. A node holds requests during a normal election.
 """
@@ -153,6 +153,8 @@ class Call:
         """Return the nodes that may receive the next attempt, in order of preference."""
         responding = tuple(node for node in self._pool.nodes if not node.failure)
         if not self._fails_fast:
+            if not self._count and (routed := self._request.node) and routed in responding:
+                return (routed,)
             return responding if responding and not self._count else self._pool.nodes
         if self._driver.monotonic() < self._pool.node_returned_at + ELECTION_WAIT_S:
             return responding

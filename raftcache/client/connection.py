@@ -80,6 +80,11 @@ class Node:
         """Number of failed attempts, used to rotate through the addresses of the host name."""
         self.reached = False
         """Whether the node has ever responded."""
+        self.rank = b""
+        """A random position in the order of replicas for reads."""
+        self.is_verified = False
+        """Whether requests may be routed here: it was ready and has not failed since."""
+        self.verify_at = 0.0
 
     def use(self, authorization: bytes, tls: ssl.SSLContext | None) -> None:
         """Use these credentials from now on."""

@@ -89,7 +89,7 @@ class Dispatcher(Pool):
                 if request.retry is Retry.WITH_KEY and request.session is None:
                     request.session = self.take_session(process)
                 if not (request.is_follow_up or request.is_essential or request.sent_on):
-                    await self._wait_for_idle(driver, process, call)
+                    await self._wait_for_idle(driver, process, call, request)
                 node, response = await call.run()
             except BaseException as error:
                 self.follow_up(request, error)
@@ -116,10 +116,14 @@ class Dispatcher(Pool):
             return response
         raise response.error()
 
-    async def _wait_for_idle(self, driver: Driver, process: ProcessState, call: Call) -> None:
+    async def _wait_for_idle(
+        self, driver: Driver, process: ProcessState, call: Call, request: Request
+    ) -> None:
+        """Route ``request``, and wait if a follow-up is opening a connection."""
+        self.route(request)
         until = min(call.started_at + self.patience / 4, call.last_start - self.patience)
         while self.monotonic() < min(until, max(process.follow_up_until, process.shares_until)):
-            if self.outage_since is not None or process.idle.get(self.nodes[0].url):
+            if self.outage_since is not None or process.idle.get(self.route(request).url):
                 return
             await driver.sleep(IDLE_POLL_INTERVAL_S)
 

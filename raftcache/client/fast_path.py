@@ -64,7 +64,7 @@ async def attempt_with(driver: Driver, dispatcher: Dispatcher, request: Request)
 
 def _send(dispatcher: Dispatcher, request: Request) -> Connection | None:
     """Send ``request`` on an idle connection and return that connection, or None if not sent."""
-    process, node, now = dispatcher._process, dispatcher.nodes[0], dispatcher.monotonic()
+    process, now = dispatcher._process, dispatcher.monotonic()
     if not dispatcher.is_healthy or now >= dispatcher._discover_at or process.pid != getpid():
         return None
     try:
@@ -72,6 +72,7 @@ def _send(dispatcher: Dispatcher, request: Request) -> Connection | None:
             if len(request.body) > MAX_REQUEST_BYTES:
                 return None
             request.session = request.session or dispatcher.take_session(process)
+        node = dispatcher.route(request)
         connection = process.idle[node.url].pop()
         age, connection.used_at = now - connection.used_at, now
         if age > RECENT_S and (age > MAX_IDLE_S or connection.is_stale()):

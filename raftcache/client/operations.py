@@ -156,6 +156,7 @@ def batch_request(retry: Retry, operations: Sequence[Json], *, atomic: bool = Fa
     document = {"operations": operations, "atomic": atomic}
     request = json_request(retry, b"/v1/batch?encoding=base64", document)
     request.is_batch = True
+    request.first_key = binascii.a2b_base64(operations[0]["key_base64"])
     return request
 
 

@@ -25,12 +25,19 @@ from raftcache.client.options import (
     seconds,
 )
 from raftcache.client.request import MAX_CLOCK_ERROR_S, Request, get
+from raftcache.client.routes import Routes
 from raftcache.client.subtasks import Subtask
 
 MAX_IDLE_S: Final = 50.0
 """Age at which an idle connection is discarded. Many load balancers drop it after 60 seconds."""
-DISCOVERY_INTERVAL_S: Final = 60.0
+DISCOVERY_INTERVAL_S: Final = 15.0
 MIN_DISCOVERY_INTERVAL_S: Final = 1.0
+DENIED_DISCOVERY_INTERVAL_S: Final = 600.0
+UNROUTED_REQUESTS: Final = 20
+"""Requests before routing begins, so that a short-lived client opens only one connection."""
+VERIFY_INTERVAL_S: Final = 5.0
+UNREACHED_INTERVAL_S: Final = 300.0
+"""Replaces ``VERIFY_INTERVAL_S`` for a member that is probably behind a load balancer."""
 GROUP_OUTAGE_S: Final = 30.0
 """Time without a failed call after which a group outage ends, and the interval of its log event."""
 
@@ -96,6 +103,36 @@ class Pool:
         self._discovered_at = -DISCOVERY_INTERVAL_S
         self._discover_at = 0.0 if options.get("discover", True) else float("inf")
         self._process = ProcessState()
+        self._routes: Routes | None = None
+        self._unrouted = 0
+
+    def route(self, request: Request) -> Node:
+        """Set and return ``request.node``. A request never waits for a member's verification."""
+        request.node = default = self.nodes[0]
+        if self._routes is None or not self.is_healthy or request.renewer or default.path:
+            return default
+        node = self._routes.node_for(request) or default
+        if node is default or node.is_verified:
+            request.node = node
+            return node
+        self._unrouted += 1
+        if self._unrouted > UNROUTED_REQUESTS and (now := self.monotonic()) >= node.verify_at:
+            is_direct = node.reached or any(each.is_verified for each in self.nodes)
+            node.verify_at = now + (VERIFY_INTERVAL_S if is_direct else UNREACHED_INTERVAL_S)
+            with contextlib.suppress(RuntimeError):  # no thread can be started
+                self.background.spawn(self._verify(node, now + VERIFY_INTERVAL_S))
+        return default
+
+    async def _verify(self, node: Node, deadline: float) -> None:
+        """Allow routing to ``node`` if it is reachable and ready, and accepts the credentials."""
+        driver, process = self.background, self._process
+        with contextlib.suppress(AttemptError, Error):
+            connection = await self.take_connection(driver, node, deadline)
+            response = await get(driver, connection, node, b"/v1/cluster", deadline)
+            self.put_idle(process, connection)
+            node.verify_at = deadline
+            if response.status == 200 and response.json()["ready"]:
+                node.is_verified, node.failure = True, None
 
     def take_session(self, process: ProcessState) -> tuple[bytes, int]:
         """Return an idempotency key that no other write is using, and a date for a new write."""
@@ -112,7 +149,7 @@ class Pool:
     def demote(self, node: Node) -> None:
         """Record a failed or silent attempt at ``node``, and prefer all other nodes."""
         node.failures += 1
-        self.is_healthy = False
+        self.is_healthy = node.is_verified = False
         if self._discover_at != float("inf"):
             self._discover_at = self._discovered_at + MIN_DISCOVERY_INTERVAL_S
         nodes = [each for each in self.nodes if each is not node]
@@ -175,7 +212,9 @@ class Pool:
         node.use(self._credentials.authorization, self._credentials.tls)
 
     def _node(self, url: str, cluster_id: str = "") -> Node:
-        return Node(url, self._credentials.authorization, self._credentials.tls, cluster_id)
+        node = Node(url, self._credentials.authorization, self._credentials.tls, cluster_id)
+        node.rank = self.background.urandom(4)
+        return node
 
     async def take_connection(
         self, driver: Driver, node: Node, deadline: float, renewer: int = 0, used_since: float = 0.0
@@ -210,7 +249,7 @@ class Pool:
     async def _discover(
         self, driver: Driver, process: ProcessState, source: Node, deadline: float
     ) -> None:
-        """Replace the discovered nodes with the members that ``source`` reports."""
+        """Replace the discovered nodes and the routes with those that ``source`` reports."""
         now = self._discovered_at = self.monotonic()
         self._discover_at = now + MIN_DISCOVERY_INTERVAL_S
         try:
@@ -224,7 +263,7 @@ class Pool:
             status = response.json()
         if not (isinstance(status, dict) and (cluster_id := status.get("cluster_id"))):
             if response.status < 500:  # for example, the user lacks the permission
-                self._discover_at = now + 10 * DISCOVERY_INTERVAL_S
+                self._discover_at = now + DENIED_DISCOVERY_INTERVAL_S
                 self.discovery_error = str(response.error()) if response.status == 403 else ""
             return
         self.discovery_error = ""
@@ -241,6 +280,8 @@ class Pool:
         known = {node.url for node in nodes}
         added = [url for url in dict.fromkeys(urls) if url not in known]
         self.nodes = (*nodes, *(self._node(x, cluster_id) for x in added))
+        with contextlib.suppress(KeyError):  # the routes are optional
+            self._routes = Routes(status, {node.url: node for node in self.nodes})
         for url in set(process.idle).difference(known, added):
             process.idle.pop(url, None)  # closes the connections to a former member
 

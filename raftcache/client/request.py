@@ -72,6 +72,10 @@ class Request:
     """If nonzero, the ``timeout`` parameter of every attempt."""
     renewer = 0
     """If nonzero, the connection is then reserved for the essential requests with this value."""
+    first_key = b""
+    """The key by which to route a request whose target has none."""
+    node: Node | None = None
+    """The node for the first attempt."""
     doubts = 0
     """Number of attempts that were sent and may have been executed."""
     is_repeated = False
@@ -116,7 +120,7 @@ class Request:
             key = re.match(rb"/v1/keys/[^/?]+", self.target)
             target = key[0] if key else b"/v1/keys/raftcache:follow-up"
             read = Request(Retry.READ, b"GET", target, b"If-None-Match: *\r\n")
-        read.is_follow_up = True
+        read.is_follow_up, read.node = True, self.node
         return read
 
     @property

@@ -287,6 +287,7 @@ class StatusReporter:
             groups=tuple(self._group_status(group) for group in self._node.replica_manager.voters),
             clock_error_s=round(self._clock.error_s(), 3),
             slot_ranges=self._topology.slots.ranges(),
+            colocate_prefixes=self._topology.colocate_prefixes,
             placement=placement,
             replication=self._topology.member_list.replication,
             cluster_version=self._topology.member_list.cluster_version,

@@ -242,6 +242,8 @@ class ClusterStatus(msgspec.Struct, frozen=True):
     """The groups that have a replica on this node."""
     slot_ranges: tuple[tuple[int, int, int], ...]
     """(first slot, last slot, group) in slot order, covering all 16384 slots."""
+    colocate_prefixes: tuple[str, ...] = ()
+    """The ``colocate_prefixes`` setting of the cluster, which affects the slot of a key."""
     clock_error_s: float = 0.0
     """Seconds by which the node's wall clock is ahead of the cluster time."""
     placement: tuple[Placement, ...] = ()

@@ -295,6 +295,7 @@ def test_client_imports_neither_server_nor_slow_modules() -> None:
     modules = subprocess.check_output([sys.executable, "-c", code], text=True).split()
     assert {x.split(".")[1] for x in modules if x.startswith("raftcache.")} == {
         "client",
+        "hash_tags",
         "network_errors",
     }
     assert not {"asyncio", "aiohttp", "ssl", "wsproto", "cachetools"} & set(modules)

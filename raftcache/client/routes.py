@@ -1,0 +1,46 @@
+"""The client's copy of the slot map. It is only a hint, because any node forwards any request.
+
+Writes go to a group's leader. Reads go to the replica that comes first in a random order of the
+members, so clients spread over the replicas while each needs few connections.
+"""
+
+from __future__ import annotations
+
+import re
+from binascii import crc_hqx
+from collections.abc import Mapping
+from typing import Any, Final
+from urllib.parse import unquote_to_bytes
+
+from raftcache.client.connection import Node
+from raftcache.client.request import Request, Retry
+from raftcache.hash_tags import SLOTS, colocating
+
+_match_key: Final = re.compile(rb"/v1/keys/([^/?]+)(\?holder=|\?consistency=lease)?").match
+
+
+class Routes:
+    """The nodes for each group, from a response to ``GET /v1/cluster`` and the nodes by URL."""
+
+    def __init__(self, status: Any, nodes: Mapping[str, Node]) -> None:
+        self._hashed_part = colocating(status["colocate_prefixes"])
+        self._groups = b"".join(
+            bytes([group]) * (last + 1 - first) for first, last, group in status["slot_ranges"]
+        )
+        members = {x["id"]: x for x in status["members"] if x["connected"] and x["url"] in nodes}
+        by_id = {name: nodes[member["url"]] for name, member in members.items()}
+        ranked = sorted(by_id, key=lambda x: (bool(members[x]["degraded"]), by_id[x].rank))
+        self._leaders = [by_id.get(each["leader"]) for each in status["placement"]]
+        self._readers = [
+            next((by_id[name] for name in ranked if name in each["replicas"]), None)
+            for each in status["placement"]
+        ]
+
+    def node_for(self, request: Request) -> Node | None:
+        key, needs_leader = request.first_key, request.retry is not Retry.READ
+        if found := _match_key(request.target):
+            key, needs_leader = unquote_to_bytes(found[1]), needs_leader or bool(found[2])
+        if not key:
+            return None
+        group = self._groups[crc_hqx(self._hashed_part(key), 0) % SLOTS]
+        return (self._leaders if needs_leader else self._readers)[group]
