@@ -1,0 +1,156 @@
+"""Measure capacity and throughput while one cluster grows from 3 to 6 to 12 nodes.
+
+    python benchmarks/scale_out.py [--quota 0.12] [--max-memory 64mb] [--plot FILE]
+
+Every node has the same memory and CPU quota, so that one machine can stand in for many. Each step
+raises ``groups`` in proportion to the nodes. Clients that route send writes to a group's leader and
+reads to its replicas, as the Python client does. Other clients send any key to any node. The quotas
+require root and cgroups.
+"""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import itertools
+import os
+import sys
+import time
+from collections.abc import Iterator, Sequence
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import uvloop
+from measuring import chart, machine, prerequisites
+from measuring.servers import send_request
+from measuring.stats import RunResult, Runs, interleave, metric_values, print_tables
+from measuring.wrk import Replay, run_wrk
+
+from raftcache.cluster.slots import SlotMap
+from raftcache.testing.local_cluster import ClusterSpec, LocalCluster, cluster_status
+from raftcache.tools.loadgen.load import fill, parse_address
+from raftcache.tools.loadgen.protocols import DIALECTS, http_message, resp_command
+from raftcache.tools.loadgen.workload import Workload
+from raftcache.units import parse_size
+
+GROUPS = {3: 2, 6: 4, 12: 8}
+"""The number of groups for each number of nodes."""
+CONNECTIONS_PER_NODE = 64
+KEYS = [f"hot:{number}" for number in range(2400)]
+VALUE = b"v" * 100
+FILLER_BYTES = 1000
+PERIOD_US = 20_000
+GROWTH_TIMEOUT_S = 300.0
+CGROUPS = Path("/sys/fs/cgroup")
+
+
+@contextlib.contextmanager
+def cpu_quota(pids: Sequence[int], quota: float) -> Iterator[None]:
+    """Limit each process to ``quota`` of a core, with either version of cgroups."""
+    quota_us = int(quota * PERIOD_US)
+    root, limits = CGROUPS, {"cpu.max": f"{quota_us} {PERIOD_US}"}
+    if (CGROUPS / "cpu").is_dir():
+        root = CGROUPS / "cpu"
+        limits = {"cpu.cfs_period_us": str(PERIOD_US), "cpu.cfs_quota_us": str(quota_us)}
+    with contextlib.ExitStack() as stack:
+        for pid in map(str, pids):
+            (cgroup := root / f"raftcache-{pid}").mkdir()
+            stack.callback(cgroup.rmdir)
+            for name, text in {**limits, "cgroup.procs": pid}.items():
+                (cgroup / name).write_text(text)
+            stack.callback((root / "cgroup.procs").write_text, pid)
+        yield
+
+
+def grow(cluster: LocalCluster, nodes: int) -> None:
+    """Add nodes, and wait until the groups have split and spread over all of them."""
+    while len(cluster.nodes) < nodes:
+        cluster.add_node({"groups": GROUPS[nodes]})
+    deadline, settled = time.monotonic() + GROWTH_TIMEOUT_S, 0
+    while settled < 3:
+        if time.monotonic() > deadline:
+            raise SystemExit(f"scale_out.py: not balanced after {GROWTH_TIMEOUT_S:.0f} s")
+        time.sleep(1)
+        if status := cluster_status(cluster.urls[0]):
+            groups = status["placement"]
+            used = len({node for group in groups for node in group["replicas"]})
+            print(f"  {len(groups)} groups on {used} of {nodes} nodes", end="\r", file=sys.stderr)
+            done = (len(groups), used) == (GROUPS[nodes], nodes) and not status["move"]
+            settled = settled + 1 if done else 0
+
+
+def count_keys_held(cluster: LocalCluster, max_memory: int) -> int:
+    """Write more than fits, followed by ``KEYS``, and return how many keys remain."""
+    addresses = [parse_address(each) for each in cluster.resp]
+    count = len(addresses) * max_memory // 3 // FILLER_BYTES
+    uvloop.run(fill(DIALECTS["resp"], addresses, Workload("get", count, FILLER_BYTES)))
+    port = addresses[0][1]
+    held = int(send_request(port, resp_command(b"DBSIZE"))[1:])
+    send_request(port, resp_command(b"MSET", *(x for key in KEYS for x in (key.encode(), VALUE))))
+    return held
+
+
+def run_load(cluster: LocalCluster, method: str, routed: bool, seconds: int) -> RunResult:
+    status: Any = cluster_status(cluster.urls[0])
+    urls = {node.id: node.url for node in cluster.nodes}
+    targets = [(node, KEYS) for node in urls]
+    if routed:
+        slots = SlotMap(len(status["placement"]))
+        targets = [
+            (node, [key for key in KEYS if slots.group_of(key.encode()) == group["group"]])
+            for group in status["placement"]
+            for node in (group["replicas"] if method == "GET" else [group["leader"]])
+        ]
+    keys = itertools.chain(*zip(*(keys for _, keys in targets), strict=False))
+    body = (VALUE,) if method == "PUT" else ()
+    replay = Replay([http_message(method, f"/v1/keys/{key}", *body) for key in keys], 200)
+    addresses = [parse_address(urls[node]) for node, _ in targets]
+    return run_wrk(addresses, cluster.pids, replay, CONNECTIONS_PER_NODE * len(urls), seconds)
+
+
+def main() -> int:
+    """Run the benchmark and print the results."""
+    parser = argparse.ArgumentParser(description=__doc__.split("\n")[0])
+    parser.add_argument("--quota", type=float, default=0.12, help="cores per node")
+    parser.add_argument("--max-memory", default="64mb")
+    parser.add_argument("--seconds", type=int, default=4, help="duration of each measurement")
+    parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--plot", type=Path, metavar="FILE", help="write an SVG chart")
+    args = parser.parse_args()
+    if os.geteuid() != 0:
+        parser.error("CPU quotas require root")
+    prerequisites.require(["wrk"])
+    print(machine.format_description(machine.describe()))
+    settings = {"max_memory": args.max_memory, "leader_placement": "spread"}
+    runs: Runs = {}
+    held = {}
+    with LocalCluster(ClusterSpec(groups=GROUPS[3], port=0, settings=settings)) as cluster:
+        cluster.wait_until_ready()
+        for nodes in GROUPS:
+            grow(cluster, nodes)
+            label = f"{nodes} nodes"
+            held[label] = [count_keys_held(cluster, parse_size(args.max_memory))]
+            print(f"{label} hold {held[label][0]:,} keys of {FILLER_BYTES:,} bytes", flush=True)
+            plan = {
+                f"{method} per second, {'routed' if routed else 'not routed'}": {
+                    label: partial(run_load, cluster, method, routed, args.seconds)
+                }
+                for routed in (True, False)
+                for method in ("GET", "PUT")
+            }
+            with cpu_quota(cluster.pids, args.quota):
+                for workload, results in interleave(plan, args.rounds).items():
+                    runs.setdefault(workload, {}).update(results)
+    if args.plot:
+        panels = {
+            workload: {label: metric_values(each, "ops_per_s") for label, each in results.items()}
+            for workload, results in runs.items()
+        }
+        title = f"Nodes with {args.quota:.0%} of a core and max_memory = {args.max_memory}"
+        chart.draw(args.plot, title, {**panels, "Keys held": held})
+    return print_tables(runs, ops_per_s="Throughput", server_cpu_us_per_op="CPU µs per request")
+
+
+if __name__ == "__main__":
+    sys.exit(main())
