@@ -35,7 +35,7 @@ import msgspec
 from raftcache.cache.engine.registry import OPERATIONS
 from raftcache.cache.keyspace.eviction import Ghosts
 from raftcache.cache.keyspace.store import Cache
-from raftcache.cache.keyspace.table import MAX_KEY_BYTES, AnyTable, Entry, rows
+from raftcache.cache.keyspace.table import MAX_KEY_BYTES, AnyTable, Entry
 from raftcache.cache.ops import (
     INT64_MAX,
     NOT_APPLIED,
@@ -255,8 +255,7 @@ class Sessions:
         copy = Sessions(type(self.plain.records))
         for source, target in zip(self.tables, copy.tables, strict=True):
             target.version = source.version
-            for name, entry in rows(source):
-                target.add(name, entry, False, 0, 0)
+            source.copy_records(target)
         return copy
 
     def start_at(self, epoch_ms: int) -> None:

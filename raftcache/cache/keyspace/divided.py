@@ -96,10 +96,7 @@ class DividedTable:
             self._move(key, entry)
 
     def _move(self, key: bytes, entry: Entry) -> None:
-        """Move an entry to ``outgoing`` without reporting a change."""
-        changed, self.kept.changed = self.kept.changed, None
-        self.kept.remove(key)
-        self.kept.changed = changed
+        self.kept.forget(key)
         self.outgoing.add(key, entry, self._is_pinned(key, entry), self._queue, 0)
 
     # -- reads

@@ -432,6 +432,11 @@ class Table:
         if key not in self.entries:
             return False
         self.record_removal(key, self.entries[key].version)
+        self.forget(key)
+        return True
+
+    def forget(self, key: bytes) -> None:
+        """Remove an existing entry without recording a change, as it moves to another table."""
         self.used -= self.cost(key)
         self._dequeue(key)
         self._count(key, -1)
@@ -439,7 +444,11 @@ class Table:
         for hashed, items in self._sorted.items():
             del items[bisect_left(items, index_item(key, hashed))]
         self._access_generations.pop(key, None)
-        return True
+
+    def copy_records(self, target: Any) -> None:
+        """Store the strings and versions of an ``lru`` table in another table of the same type."""
+        for key in self.order.queues[0]:
+            target.store(key, Entry(*self.entries[key][:2]), False, True)
 
     def remove_expired(self, key: bytes) -> None:
         """Remove an expired entry and record the expiration."""

@@ -213,6 +213,36 @@ static PyObject *table_remove(Table *table, PyObject *object)
     return PyBool_FromLong(entry != NULL);
 }
 
+static PyObject *table_forget(Table *table, PyObject *object)
+{
+    Span key;
+    if (!as_key(object, &key))
+        return NULL;
+    Entry *entry = find_entry(table, key);
+    if (entry == NULL)
+        return PyErr_Format(PyExc_KeyError, "%R", object);
+    forget_entry(table, entry);
+    return Py_NewRef(Py_None);
+}
+
+static PyObject *table_copy_records(Table *table, PyObject *target)
+{
+    if (Py_TYPE(target) != Py_TYPE(table) || (Table *)target == table || table->collections > 0)
+        return PyErr_Format(PyExc_TypeError, "expected two tables of strings");
+    for (Chunk *chunk = table->queues[0].first; chunk != NULL; chunk = chunk->next) {
+        for (uint16_t i = chunk->first; i < chunk->end; i++) {
+            if (chunk->slots[i] == 0)
+                continue;
+            Entry *entry = entry_at(chunk->slots[i]);
+            Content content = {.value = bytes_of(entry), .version = entry->version};
+            content.object = entry->is_object ? object_of(entry) : NULL;
+            if (store_content((Table *)target, key_span(entry), &content, 0, 1) < 0)
+                return NULL;
+        }
+    }
+    return Py_NewRef(Py_None);
+}
+
 static PyObject *table_remove_expired(Table *table, PyObject *object)
 {
     Span key;
@@ -545,6 +575,8 @@ static PyMethodDef table_methods[] = {
     {"store", FAST(table_store), NULL},
     {"edit", FAST(table_edit), NULL},
     {"remove", (PyCFunction)table_remove, METH_O, NULL},
+    {"forget", (PyCFunction)table_forget, METH_O, NULL},
+    {"copy_records", (PyCFunction)table_copy_records, METH_O, NULL},
     {"remove_expired", (PyCFunction)table_remove_expired, METH_O, NULL},
     {"missing_since", (PyCFunction)table_missing_since, METH_O, NULL},
     {"record_removal", FAST(table_record_removal), NULL},

@@ -476,10 +476,9 @@ static void report_event(Table *table, const char *name, Span key)
     Py_XDECREF(event);
 }
 
-static void remove_entry(Table *table, Entry *entry)
+static inline void forget_entry(Table *table, Entry *entry)
 {
     Span key = key_span(entry);
-    record_removal(table, key, entry->version);
     Slot *slot = index_find(&table->index, index_hash(&table->index, key), key);
     count_entry(table, entry, -1);
     table->used -= cost_of(table, entry);
@@ -489,6 +488,12 @@ static void remove_entry(Table *table, Entry *entry)
     index_remove(&table->index, slot);
     sorted_remove(&table->sorted, entry);
     dispose_block(table->snapshots, entry);
+}
+
+static void remove_entry(Table *table, Entry *entry)
+{
+    record_removal(table, key_span(entry), entry->version);
+    forget_entry(table, entry);
 }
 
 static void remove_expired(Table *table, Entry *entry)
