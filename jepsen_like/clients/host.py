@@ -13,6 +13,7 @@ from typing import Any, Final, TypeVar
 from jepsen_like.clients.connection import REQUEST_TIMEOUT_S, PipelinedConnection
 from jepsen_like.clients.http_connection import HttpConnection, Response
 from jepsen_like.clients.resp_client import RespClient
+from raftcache.cluster.slots import SlotMap
 
 CONNECT_TIMEOUT_S: Final = 2.0
 HANG_S: Final = REQUEST_TIMEOUT_S + 0.2
@@ -25,13 +26,11 @@ class ClientHost(ABC):
     """The machine on which test clients run, and its view of a raftcache cluster.
 
     Attributes:
-        groups: Number of Raft groups.
         counts: Counters of notable events, such as completed checks.
         namespace: Text that a workload includes in the name of each key, channel and user that it
             creates. The harness uses it to separate and delete the data of successive workloads.
     """
 
-    groups: int
     counts: Counter[str]
     namespace = ""
 
@@ -39,6 +38,11 @@ class ClientHost(ABC):
     @abstractmethod
     def nodes(self) -> tuple[str, ...]:
         """Names of the nodes to which clients may send requests."""
+
+    @property
+    @abstractmethod
+    def slots(self) -> SlotMap:
+        """The current slot map, which a split replaces."""
 
     @property
     @abstractmethod

@@ -24,6 +24,7 @@ from jepsen_like.clients.target import OutcomeUnknown, Rejected
 from jepsen_like.live.fault_context import FaultContext
 from jepsen_like.live.system import Featured
 from jepsen_like.workloads.registry import FEATURES, FeatureWorkload
+from raftcache.cluster.slots import SlotMap
 
 LATENCY_S: Final = 0.001
 """Assumed time from sending a request until a node handles it."""
@@ -59,13 +60,17 @@ class LiveHost(ClientHost):
         self._faults, self._now, self._seed = faults, now, seed
         self._active_s = duty_cycle * CYCLE_S
         self._featured = cast(Featured, faults.system)
-        self.groups, self.counts, self.namespace = self._featured.groups, counts, f"~{number}~"
+        self.counts, self.namespace = counts, f"~{number}~"
         self._tasks: dict[asyncio.Task[None], bool] = {}
         """The running tasks, and whether each sends requests."""
 
     @property
     def nodes(self) -> tuple[str, ...]:
         return self._faults.nodes
+
+    @property
+    def slots(self) -> SlotMap:
+        return SlotMap(self._featured.groups)
 
     @property
     def time_s(self) -> float:

@@ -32,6 +32,7 @@ from jepsen_like.simulation.env.scheduler import Scheduler
 from jepsen_like.simulation.faults.atlas import CLUSTER_ID, FaultAtlas
 from raftcache.cache import Machine
 from raftcache.cache.command_batch import CommandBatch, Results
+from raftcache.cache.keyspace.ring import arc_of, parent_of
 from raftcache.cache.ops import Decide, QueryVote, Result, Status
 from raftcache.cluster.batches import Batch
 from raftcache.cluster.messages import BatchKind, Demand, Forward, ForwardReply, Resolve
@@ -39,6 +40,7 @@ from raftcache.cluster.placement import place_groups
 from raftcache.cluster.replica.interfaces import ReplicaHost, ReplicaOptions
 from raftcache.cluster.replica.reader import Reader
 from raftcache.cluster.replica.replica import Replica
+from raftcache.cluster.slots import SlotMap
 from raftcache.compat.install import install
 from raftcache.config import Member, Settings
 from raftcache.node import Node
@@ -227,15 +229,17 @@ class SimReplica(Replica):
         super().__init__(group, host, log, options)
         self.reader.serve = self._serve_read  # type: ignore[method-assign]
 
-    def claim_memory(self, size: int) -> None:
-        """Report at least ``size`` protected bytes, so that the controller never reassigns them.
+    def claim_memory(self, claimed: Callable[[], int]) -> None:
+        """Report at least ``claimed()`` protected bytes, which the controller never reassigns.
 
         Most workloads rely on their keys not being evicted.
         """
         report = self.demand.report
 
         def with_claim() -> Demand:
-            demand = report()
+            demand, size = report(), claimed()
+            if not size:
+                return demand
             used, needed = max(size, demand.used), max(size, demand.needed)
             return Demand(used, used, needed, needed, max(size, demand.peak))
 
@@ -338,8 +342,8 @@ class SimNode(Node):
         replica = super().make_replica(group)
         assert isinstance(replica, SimReplica)
         replica.node, replica.observer = self, self._sim.observer
-        if self._sim.small_memory and group < self._sim.first_filled_group:
-            replica.claim_memory(CLAIMED_BYTES // self._sim.first_filled_group)
+        if self._sim.small_memory:
+            replica.claim_memory(partial(self._sim.claimed_bytes, group))
         self.peers.groups[group] = self._with_faults(replica.raft)
         self._instrument_raft(group, replica.raft)
         self._sim.observer.on_replica(self, group)
@@ -591,7 +595,7 @@ class Cluster:
         self.network = Network(scheduler)
         machines = tuple(f"n{i + 1}" for i in range(size + SPARE_MACHINES))
         self.names = self.initial_members = machines[:size]
-        self.groups = groups
+        self.initial_groups, self.initial_slots = groups, SlotMap(groups)
         self.replication = max(3, size) if replication is None else replication
         self.min_replicas = min(size, self.replication)
         """Replicas that every group must keep. The simulated operator can lower this."""
@@ -733,7 +737,7 @@ class Cluster:
         return node_settings(
             name,
             self.initial_members,
-            self.groups,
+            self.initial_groups,
             self.durable_mode,
             self.small_memory,
             self.replication,
@@ -782,6 +786,30 @@ class Cluster:
         else:
             details = "".join(traceback.format_exception(error))
             self.scheduler.violation("node failed to start", f"{name}: {details}")
+
+    # -- groups
+
+    @property
+    def groups(self) -> int:
+        """Number of groups. During a split, the last one may have no slots yet."""
+        known = [node.topology.groups for node in self.last_incarnation.values()]
+        return max([self.initial_groups, *known])
+
+    @property
+    def slots(self) -> SlotMap:
+        """The newest slot map of any node."""
+        known = [node.topology.slots for node in self.last_incarnation.values()]
+        return max([self.initial_slots, *known], key=lambda each: each.groups)
+
+    def claimed_bytes(self, group: int) -> int:
+        """Return the part of ``CLAIMED_BYTES`` that belongs to ``group``. A split halves it."""
+        start, end = arc_of(group, self.slots.groups)
+        while group >= self.initial_groups:
+            group = parent_of(group)
+        if group >= self.first_filled_group:
+            return 0
+        share = (end - start) / len(range(*arc_of(group, self.initial_groups)))
+        return int(CLAIMED_BYTES // self.first_filled_group * share)
 
     # -- membership
 
@@ -848,12 +876,15 @@ class Cluster:
     def committed(self, group: int) -> Configuration:
         """Return the latest configuration of ``group`` that any replica has seen committed."""
         known = [raft.log.configurations.committed for _, raft in self._rafts(group)]
-        first = place_groups(
-            self.groups, self.initial_members, min(len(self.initial_members), self.replication)
-        )
-        known.append(self._committed.get(group, Configuration(0, first[group])))
+        known.append(self._committed.get(group) or Configuration(0, self._first_voters(group)))
         self._committed[group] = max(known, key=lambda each: each.version)
         return self._committed[group]
+
+    def _first_voters(self, group: int) -> tuple[str, ...]:
+        if group >= self.initial_groups:
+            return self.committed(parent_of(group)).voters
+        replication = min(len(self.initial_members), self.replication)
+        return place_groups(self.initial_groups, self.initial_members, replication)[group]
 
     def configurations(self, group: int) -> list[tuple[str, ...]]:
         """Return the committed voter set of ``group``, followed by any newer uncommitted ones."""

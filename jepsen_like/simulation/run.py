@@ -75,6 +75,7 @@ from jepsen_like.workloads.self_checking import Filler
 from jepsen_like.workloads.strict import StrictClient
 from raftcache.cache.ops import NOT_APPLIED, Result, Set, Status
 from raftcache.cluster.slots import SlotMap
+from raftcache.config.limits import MAX_GROUPS
 from raftcache.runtime.buggify import simulated
 
 START_TIMEOUT_S: Final = 5.0
@@ -168,6 +169,15 @@ def generate_faults(seed: int, options: Options) -> list[Fault]:
     if "triggered" in families and at < options.seconds and rng.random() < 0.5:
         faults = sorted([*faults, Fault(at, BUSY_S, "triggered", 0)], key=lambda fault: fault.start)
     return [x if x.start < at else replace(x, seed=rng.getrandbits(32)) for x in faults]
+
+
+def _probe_keys(groups: int) -> list[bytes]:
+    """Return one key for each group, which stays in that group through all splits."""
+    slots = SlotMap(MAX_GROUPS)
+    return [
+        next(key for i in range(10_000) if slots.group_of(key := b"probe%d" % i) == group)
+        for group in range(groups)
+    ]
 
 
 class SimWorkload(Protocol):
@@ -267,7 +277,7 @@ class SimRun:
             self.strict, self.participants = [], [x for each in testers for x in each.clients(self)]
             return
         if not options.clients:
-            other_keys = self._probe_keys()
+            other_keys = _probe_keys(options.groups + MAX_SPLITS * splits)
             self.strict = [RedisTester(0, self.cluster, self.target, other_keys=other_keys)]
             self.participants = [*self.strict]
             return
@@ -451,20 +461,12 @@ class SimRun:
             if reason is not None:
                 self.scheduler.violation(kind, f"{name}: {reason}")
 
-    def _probe_keys(self) -> list[bytes]:
-        """Return one key in each group."""
-        slots = SlotMap(self.options.groups)
-        return [
-            next(key for i in range(10_000) if slots.group_of(key := b"probe%d" % i) == group)
-            for group in range(self.options.groups)
-        ]
-
     def _probe(self, names: Sequence[str]) -> None:
         """Check that every group serves a write and a read through each node, with retries.
 
         Call this ``PROBE_TIMEOUT_S`` before the recovery deadline.
         """
-        keys = self._probe_keys()
+        keys = _probe_keys(self.cluster.slots.groups)
         results: dict[tuple[str, int, str], Result] = {}
 
         def send(node: SimNode, group: int, kind: str, deadline: float) -> None:
@@ -482,7 +484,7 @@ class SimRun:
         probes = [
             (name, group, kind)
             for name in names
-            for group in range(self.options.groups)
+            for group in range(len(keys))
             for kind in ("write", "read")
         ]
         for name, group, kind in probes:

@@ -22,7 +22,6 @@ from jepsen_like.clients.host import ClientHost
 from jepsen_like.clients.http_connection import Response
 from jepsen_like.clients.target import OutcomeUnknown, Rejected
 from raftcache.cache.engine.records import Record, StringRecord, decode_page, is_first
-from raftcache.cluster.slots import SlotMap
 
 ROUND_S: Final = 0.4
 """Interval between backups. The writers use the same schedule, so that they race with them."""
@@ -54,8 +53,8 @@ class BackupWorkload:
 
     def _keys(self, name: str) -> list[str]:
         """Return two keys from each group in which keys are never evicted."""
-        slots, found = SlotMap(self._host.groups), list[str]()
-        for group in range(self._host.groups):
+        slots, found = self._host.slots, list[str]()
+        for group in range(slots.groups):
             keys = (f"backup{self._host.namespace}-{name}-{number}" for number in count())
             group_keys = (key for key in keys if slots.group_of(key.encode()) == group)
             found += [

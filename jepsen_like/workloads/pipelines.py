@@ -43,7 +43,6 @@ from jepsen_like.clients.resp import (
 )
 from jepsen_like.clients.target import OutcomeUnknown, Rejected
 from jepsen_like.workloads.strict import PooledClient
-from raftcache.cluster.slots import SlotMap
 
 CLIENTS: Final = 3
 ROUND_S: Final = 0.3
@@ -170,7 +169,7 @@ class PipelineWorkload:
     def current_keys(self) -> KeySet:
         """Return the keys for the next pipeline."""
         if not self._key_sets or self._key_sets[-1].units >= MAX_UNITS:
-            first, group_of = next(self._tags), SlotMap(self._host.groups).group_of
+            first, group_of = next(self._tags), self._host.slots.group_of
             candidates = [*islice(self._tags, 4)]
             second = max(candidates, key=lambda tag: group_of(tag) != group_of(first))
             self._key_sets.append(KeySet([first, second]))

@@ -29,7 +29,6 @@ from jepsen_like.clients.http_connection import Response
 from jepsen_like.clients.target import OutcomeUnknown, Rejected
 from jepsen_like.workloads.self_checking import DRIFT, SelfCheckingClient
 from raftcache.cache.databases import database_of
-from raftcache.cluster.slots import SlotMap
 
 CONNECTED_S: Final = (0.1, 0.1, 0.3, 0.3, 0.3, 1.5, 4.0)
 """Possible durations, in seconds, for which a watch stream stays connected to one node."""
@@ -96,7 +95,6 @@ class WatchWorkload(SelfCheckingClient):
         super().__init__(host)
         # A blocking read may miss a key that is created and then flushed.
         self._actions = ["create"] * (0 if flushed else 2) + ["replace", "delete", "expire", "none"]
-        self._slots = SlotMap(host.groups)
         self._keys = list(islice(self._names, 4))
         self._list = next(self._names)
         self._creations: list[_Creation] = []
@@ -125,8 +123,8 @@ class WatchWorkload(SelfCheckingClient):
 
     def start(self) -> None:
         super().start()
-        key, groups = self._keys[0].encode(), range(self._host.groups)
-        group = self._slots.group_of(key)
+        key, groups = self._keys[0].encode(), range(self._host.slots.groups)
+        group = self._host.slots.group_of(key)
         streams = (
             WatchStream("prefix", b"", groups),
             WatchStream("prefix", self.prefix.encode(), groups),
@@ -230,7 +228,7 @@ class WatchWorkload(SelfCheckingClient):
                 return f"version {stream.reported[key]} of {key!r} was reported before"
         for later in event.changes.keys() & self._created_before.keys():
             for key, version, sent_at in self._creations[: self._created_before[later]]:
-                same_group = self._slots.group_of(key) == self._slots.group_of(later)
+                same_group = self._host.slots.group_of(key) == self._host.slots.group_of(later)
                 if (
                     same_group
                     and sent_at > stream.resynced_at

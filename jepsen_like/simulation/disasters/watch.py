@@ -11,7 +11,6 @@ from jepsen_like.clients.target import OutcomeUnknown, Rejected
 from jepsen_like.simulation.cluster import Cluster
 from jepsen_like.simulation.workloads.target import SimTarget
 from raftcache import Resync
-from raftcache.cluster.slots import SlotMap
 
 PREFIX: Final = "watched-"
 WRITE_INTERVAL_S: Final = 0.5
@@ -28,7 +27,6 @@ class DisasterWatcher:
     def __init__(self, cluster: Cluster, target: SimTarget) -> None:
         self._cluster, self._target = cluster, target
         self._random = cluster.scheduler.make_rng("disaster watcher")
-        self._slots = SlotMap(cluster.groups)
         self._versions: dict[str, dict[bytes, int]] = {node: {} for node in cluster.names}
         """For each watch, the reported version of each key written since the last ``resync``."""
         self._stopped = False
@@ -65,7 +63,7 @@ class DisasterWatcher:
         """Return the reported and the stored version of each key for which they differ."""
         differences = {}
         for key, reported in (x for each in self._versions.values() for x in each.items()):
-            for _, replica in self._cluster.replicas(self._slots.group_of(key)):
+            for _, replica in self._cluster.replicas(self._cluster.slots.group_of(key)):
                 entry = replica.machine.cache.table.find(key)
                 if (stored := 0 if entry is None else entry.version) != reported:
                     differences[key] = reported, stored

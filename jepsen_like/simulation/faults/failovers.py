@@ -13,7 +13,6 @@ from jepsen_like.clients.keys import KeyKind
 from jepsen_like.clients.target import OutcomeUnknown, Rejected
 from jepsen_like.faults.partitions import CutMode, isolated
 from jepsen_like.workloads.counters import REQUESTS, CounterClient, WrongReplyError
-from raftcache.cluster.slots import SlotMap
 
 if TYPE_CHECKING:
     from jepsen_like.simulation.run import SimRun
@@ -32,7 +31,7 @@ def fail_over(run: SimRun, number: int) -> bool:
     """Inject one fault and heal it. Return False if the cluster would not tolerate it."""
     cluster, scheduler, target = run.cluster, run.scheduler, run.target
     rng = scheduler.make_rng(f"failover/{number}")
-    kind, group = rng.choice(KINDS), rng.choice((0, rng.randrange(cluster.groups)))
+    kind, group = rng.choice(KINDS), rng.choice((0, rng.randrange(cluster.slots.groups)))
     victim, voters = cluster.leader(group), cluster.committed(group).voters
     if victim is None or cluster.min_replicas < 3 or not cluster.may_lose_data(victim):
         return False
@@ -43,9 +42,9 @@ def fail_over(run: SimRun, number: int) -> bool:
     spread_s = SPREAD_LATENCIES * (cluster.network.latency + cluster.network.quantum)
     if run.options.clients:  # otherwise, the testers flush and count all keys
         run.clients.send_at_once(spread_s)
-        slots = SlotMap(cluster.groups)
+        slots = cluster.slots
         for request in REQUESTS:
-            groups = (group, (group + rng.choice((1, -1))) % cluster.groups)
+            groups = (group, (group + rng.choice((1, -1))) % cluster.slots.groups)
             prefix = f"{KeyKind.PROTECTED.prefix}-failover{number}"
             node = rng.choice(survivors)
             client = CounterClient(request, node, target.address, slots, groups, prefix)

@@ -26,6 +26,7 @@ from jepsen_like.workloads.self_checking import DRIFT
 from raftcache.cache.ops import Get
 from raftcache.cluster.batches import AttemptEnded, Batch
 from raftcache.cluster.messages import BatchKind
+from raftcache.config.limits import MAX_GROUPS
 from raftcache.raft import messages as wire
 
 SLACK_S: Final = 0.002
@@ -48,18 +49,18 @@ class FreshnessChecker:
         self._rng = cluster.scheduler.make_rng("questions")
         self.probing = True
         """Whether test reads are submitted. Reads from other sources are always checked."""
-        self._times: list[list[float]] = [[] for _ in range(cluster.groups)]
-        self._indexes: list[list[int]] = [[] for _ in range(cluster.groups)]
+        self._times: list[list[float]] = [[] for _ in range(MAX_GROUPS)]
+        self._indexes: list[list[int]] = [[] for _ in range(MAX_GROUPS)]
         """Each group's applied indexes. ``_times`` has the time of each first application."""
         self._min_index: dict[Batch, int] = {}
         """Minimum log index that each pending read must observe."""
-        self._term_starts: list[dict[int, int]] = [{} for _ in range(cluster.groups)]
+        self._term_starts: list[dict[int, int]] = [{} for _ in range(MAX_GROUPS)]
         """Index of the first entry of each term that had a leader, by group."""
         self._requested_in: dict[tuple[str, str, int, int], int] = {}
         """Term of each unanswered ``ReadIndex``, by (follower, leader, group, request ID)."""
         self._following: set[tuple[str, int, int]] = set()
         """Each (node, group, term) in which the node knows the leader."""
-        self._transferred = [0] * cluster.groups
+        self._transferred = [0] * MAX_GROUPS
         """The highest term in which a replica has received ``TimeoutNow``, by group."""
         self._grants: dict[tuple[str, int], tuple[int, float]] = {}
         """The term and end time of the latest granted lease, by (follower, group)."""

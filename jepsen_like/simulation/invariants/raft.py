@@ -52,6 +52,7 @@ from raftcache.cache.ops import Idempotent, Result, TwoPhaseCommit, decode_comma
 from raftcache.cluster.batches import DEADLINE_TOLERANCE_S, MUTATING_KINDS, Batch
 from raftcache.cluster.messages import BatchKind, Forward, ForwardReply, Resolve
 from raftcache.cluster.replica.replica import Replica
+from raftcache.config.limits import MAX_GROUPS
 from raftcache.raft import messages as wire
 from raftcache.raft.configuration import Configuration
 from raftcache.raft.log import Log
@@ -79,11 +80,11 @@ class InvariantChecker(Observer):
         """Senders of the votes that each candidate has received, by (candidate, group, term)."""
         self._committed: dict[tuple[int, int], tuple[int, int]] = {}
         """Term and checksum of each committed entry, by (group, index)."""
-        self._highest_commit = [1] * cluster.groups
+        self._highest_commit = [1] * MAX_GROUPS
         """Highest commit index that any leader has reached, by group."""
         self._compared_up_to: dict[tuple[str, int, int], int] = {}
         """Highest index compared with the other replicas, by (node, incarnation, group)."""
-        self._clocks = [GroupClockChecker(cluster, group) for group in range(cluster.groups)]
+        self._clocks = [GroupClockChecker(cluster, group) for group in range(MAX_GROUPS)]
         self.budgets, self.leaks = BudgetChecker(cluster), LeakChecker(cluster)
         self.state_checker = StateChecker(cluster, self.budgets)
         self.elections = 0
@@ -95,7 +96,7 @@ class InvariantChecker(Observer):
         """The last index loaded from disk, which counts as durable, by (group, node)."""
         self._elected_at: dict[tuple[int, int], int] = {}
         """Commit index of the leader at its election, by (group, term)."""
-        self._applied = [(0, 0)] * cluster.groups
+        self._applied = [(0, 0)] * MAX_GROUPS
         """Index and term of the last entry applied on any node, by group."""
         self._durability: DurabilityChecker | None = None
         if cluster.durable_mode:
@@ -146,6 +147,7 @@ class InvariantChecker(Observer):
         forwarder.send = partial(self._forward, node.name, forwarder.send)  # type: ignore[method-assign]
 
     def on_replica(self, node: SimNode, group: int) -> None:
+        self.state_checker.grow(group + 1)
         self._memory.on_replica(node, group)
         self._log_acks.on_replica(node, group)
         self._loaded_index[group, node.name] = node.journals[group].last_index

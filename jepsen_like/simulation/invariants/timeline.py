@@ -19,6 +19,7 @@ from jepsen_like.reference import ReferenceEntry, ReferenceModel
 from jepsen_like.reference.model import Cause, Step
 from jepsen_like.simulation.env.scheduler import Scheduler
 from jepsen_like.simulation.invariants.commits import CommitTracker
+from raftcache.config.limits import MAX_GROUPS
 
 _LAPSES: Final = (Cause.EXPIRATION, Cause.EVICTION, Cause.FLUSH)
 _POSITION: Final = attrgetter("position")
@@ -71,8 +72,8 @@ class Timeline:
         self._times: list[float] = []
         self._uninstalled: dict[bytes, tuple[int, ReferenceEntry | None]] = {}
         """Committed cross-group writes that are not yet applied, as (group, entry) by key."""
-        self._flags = [""] * len(models)
-        self._steps: list[list[Step] | None] = [None] * len(models)
+        self._flags = [""] * MAX_GROUPS
+        self._steps: list[list[Step] | None] = [None] * MAX_GROUPS
 
     @property
     def position(self) -> int:

@@ -57,7 +57,6 @@ from raftcache.cache.ops import (
 )
 from raftcache.client.near import Copy, NearCache
 from raftcache.cluster.replica.replica import Replica
-from raftcache.cluster.slots import SlotMap
 
 PREFIX: Final = "near"
 SETTINGS: Final = {
@@ -157,7 +156,6 @@ class NearWorkload(SelfCheckingClient):
         super().__init__(target)
         self._cluster, self._scheduler, self._target = cluster, cluster.scheduler, target
         self._checker, self._history, self._alone = checker, history, alone
-        self._slots = SlotMap(cluster.groups)
         self._lease_s = cluster.settings(cluster.names[0]).near_cache_lease
         self._numbers, self._processes = count(), count(FIRST_PROCESS)
         self._keys: list[str] = []
@@ -419,9 +417,6 @@ class NearWorkload(SelfCheckingClient):
 
     # -- invariants
 
-    def _model_of(self, key: bytes) -> ReferenceModel:
-        return self._checker.groups[self._slots.group_of(key)].model
-
     def _on_entry(self, group: int, _index: int, _model: ReferenceModel) -> None:
         for holder in self._holders:
             self._check_copies(holder)
@@ -460,7 +455,7 @@ class NearWorkload(SelfCheckingClient):
         cache = holder.cache
         sessions = {lease: session_id for session_id, lease in cache._leases.items()}
         for key in [*cache.copies]:
-            model = self._model_of(key)
+            model = self._checker.model_of(key)
             entry = model.entries.get(key)
             version = 0 if entry is None or 0 < entry.deadline <= model.time_ms else entry.version
             stored = cachetools.Cache.__getitem__(cache.copies, key)
@@ -469,7 +464,7 @@ class NearWorkload(SelfCheckingClient):
                 self._scheduler.violation("stale near cache copy", details)
             session_id = sessions.get(stored.lease, -1)
             valid = cache.now() < min(stored.lease.until, stored.expires_at)
-            for node, replica in self._cluster.replicas(self._slots.group_of(key)):
+            for node, replica in self._cluster.replicas(self._cluster.slots.group_of(key)):
                 leader = node.name, replica.leases._term
                 known = {each.id: each for each in replica.leases.sessions.values()}
                 if session_id in known:
@@ -504,7 +499,7 @@ class NearWorkload(SelfCheckingClient):
             self._scheduler.violation("near cache copy may outlive its key", details)
 
     def _check_ttl(self, read: Copy, grant: bytes, ttl_ms: int) -> None:
-        model = self._model_of(read.key)
+        model = self._checker.model_of(read.key)
         entry, granted_ms = model.entries.get(read.key), int(grant.split()[2])
         if entry is not None and entry.version == read.version and entry.deadline:
             limit_ms = max(0.0, ttl_ms - MIN_DRIFT * (entry.deadline - model.time_ms))

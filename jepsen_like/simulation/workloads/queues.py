@@ -138,7 +138,7 @@ class SimQueueWorkload(QueueWorkload):
         nodes = [*self._cluster.nodes.values()]
         if not nodes:
             return []
-        group = nodes[0].topology.slots.group_of(key.encode())
+        group = self._cluster.slots.group_of(key.encode())
         hosts = [node for node in nodes if group in node.replicas]
         term = max((node.replicas[group].raft.log.term for node in hosts), default=0)
         return [

@@ -54,8 +54,7 @@ class SimTarget(ClientHost):
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
         self._scheduler = cluster.scheduler
-        self.groups, self.counts = cluster.groups, cluster.counts
-        self._slots = SlotMap(cluster.groups)
+        self.counts = cluster.counts
         self._versions = VersionCache()
         self._python_clients: dict[str, AsyncClient] = {}
         self._last_ns = 0
@@ -76,6 +75,10 @@ class SimTarget(ClientHost):
     def nodes(self) -> tuple[str, ...]:
         """Names of all nodes, including former members."""
         return self._cluster.names
+
+    @property
+    def slots(self) -> SlotMap:
+        return self._cluster.slots
 
     def now(self) -> int:
         """Return nanoseconds that strictly increase, because callbacks run one at a time."""
@@ -205,8 +208,8 @@ class SimTarget(ClientHost):
         return _MonitoredClient(client, self, node)
 
     def evicts(self, key: str) -> bool:
-        """Return whether ``key`` is in one of the groups that a run with little memory fills."""
-        group = self._slots.group_of(key.encode())
+        """Return whether ``key`` began in a group that a run with little memory fills."""
+        group = self._cluster.initial_slots.group_of(key.encode())
         return self._cluster.small_memory and group >= self._cluster.first_filled_group
 
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 from jepsen_like.simulation.cluster import Cluster
 from jepsen_like.simulation.workloads.target import SimTarget
 from jepsen_like.workloads.self_checking import TtlClient
-from raftcache.cluster.slots import SlotMap
 
 
 class SimTtlClient(TtlClient):
@@ -13,8 +12,8 @@ class SimTtlClient(TtlClient):
 
     def __init__(self, cluster: Cluster, target: SimTarget) -> None:
         super().__init__(target)
-        self._cluster, self._slots = cluster, SlotMap(cluster.groups)
+        self._cluster = cluster
 
     def _term(self, key: str) -> int:
-        replicas = self._cluster.replicas(self._slots.group_of(key.encode()))
+        replicas = self._cluster.replicas(self._cluster.slots.group_of(key.encode()))
         return max((replica.raft.log.term for _, replica in replicas), default=0)

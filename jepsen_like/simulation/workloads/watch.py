@@ -22,6 +22,7 @@ from jepsen_like.workloads.self_checking import DRIFT
 from jepsen_like.workloads.watch import WatchStream, WatchWorkload
 from raftcache.cluster.messages import ChangeRecord
 from raftcache.cluster.watch.history import ChangeHistory, decode_versions
+from raftcache.config.limits import MAX_GROUPS
 
 SETTINGS: Final = {
     "watch_retention": (1.0,),
@@ -68,9 +69,9 @@ class SimWatchWorkload(WatchWorkload):
     ) -> None:
         super().__init__(target, flushed=flushed)
         self._cluster, self._checker, self._marks = cluster, checker, marks
-        self._log: list[dict[int, _EntryChanges]] = [{} for _ in range(cluster.groups)]
+        self._log: list[dict[int, _EntryChanges]] = [{} for _ in range(MAX_GROUPS)]
         self._versions: dict[bytes, int] = {}
-        self._cleared = [0] * cluster.groups
+        self._cleared = [0] * MAX_GROUPS
         self._unchecked: list[tuple[str, int, int, ChangeRecord]] = []
         """Unchecked history records, as (node, group, preceding index, record)."""
         checker.entry_listeners.append(self._on_entry)
