@@ -1,8 +1,8 @@
 """An executable specification of a group's state machine, in pure Python.
 
-The model leaves two choices to the real state machine: which entry is evicted when memory is full,
-and which key ``RandomKey`` returns. It does specify when an entry must be evicted and which entries
-are eligible, and raises ``EvictionError`` on a violation.
+The model leaves three choices to the real state machine: which entry is evicted when memory is
+full, which key ``RandomKey`` returns, and when a split's sweep reaches a key. It does specify when
+an entry must be evicted and which entries are eligible, and raises ``EvictionError`` otherwise.
 
 The real state machine bounds some work per log entry. It removes at most 1024 expired keys or
 stored results of idempotent writes, and evicts at most that many keys after the memory budget is
@@ -51,7 +51,9 @@ from raftcache.cache.engine.registry import OPERATIONS
 from raftcache.cache.engine.reply_limit import REPLY_TOO_LARGE
 from raftcache.cache.engine.sessions import fingerprint
 from raftcache.cache.errors import LimitError, RedisError
+from raftcache.cache.keyspace.hash_slots import ColocationRules
 from raftcache.cache.keyspace.protection import BUILT_IN_NAMES, BUILT_IN_PREFIXES
+from raftcache.cache.keyspace.ring import FULL_ARC, NO_ARC, POINT_OF_SLOT, Arc
 from raftcache.cache.keyspace.table import Edit
 from raftcache.cache.ops import (
     INT64_MAX,
@@ -60,6 +62,7 @@ from raftcache.cache.ops import (
     MAX_RAISED_VERSION,
     MAX_TTL_MS,
     VALUE_TOO_LONG,
+    Adopt,
     Append,
     Atomic,
     Call,
@@ -72,6 +75,8 @@ from raftcache.cache.ops import (
     Decide,
     Delete,
     DeleteMany,
+    Detach,
+    Divide,
     Effects,
     Eval,
     Execute,
@@ -114,6 +119,7 @@ EPOCH_SLACK_MS: Final = 10
 _INTEGER: Final = re.compile(rb"0|-?[1-9][0-9]{0,18}")
 _SESSION_LOCK: Final = b"\xffsession:"
 """Prefix that distinguishes the lock of an idempotency session from the locks of keys."""
+_slot_of: Final = ColocationRules(()).slot_of
 _POLICIES: Final = ("lru", "lfu", "s3fifo", "random")
 RULES: Final = (
     *(f"{scope}-{order}" for scope in ("cache", "allkeys", "volatile") for order in _POLICIES),
@@ -136,6 +142,12 @@ _IDEMPOTENT_TYPES: Final = {*OPERATIONS, Atomic} - {Get, Query, Export, Inspect,
 """Operation types that ``Idempotent`` may wrap."""
 _MAY_MISS: Final = (Get, Export, Inspect, Delete, Expire, Rewrite)
 """Operation types that do not abort an ``Atomic`` transaction when their key is missing."""
+_INHERITED: Final = (
+    *("entries", "used", "protected_bytes", "_protected", "_order", "_order_known"),
+    *("time_ms", "epoch_ms", "_next_deadline", "removed_versions", "cleared", "refresh_leases"),
+    *("sessions", "large_results", "horizons", "fence"),
+)
+"""The attributes of ``ReferenceModel`` that a child takes unchanged from the handoff."""
 
 
 class EvictionError(Exception):
@@ -274,6 +286,12 @@ class ReferenceModel(SessionModel):
         self._reserved_reply_bytes = 0
         self.on_valid_effects: Callable[[Effects], None] | None = None
         """Called with each ``Effects`` that passes validation, before it changes the state."""
+        self.arc = FULL_ARC
+        self.handoffs: dict[int, ReferenceModel] = {}
+        """The detached states by ID, which the models of all groups share."""
+        self._divided_with: Configure | None = None
+        """During a sweep, the settings at its start, whose eviction rule still applies."""
+        self._unswept: dict[bytes, None] = {}
 
     def apply(
         self,
@@ -311,7 +329,8 @@ class ReferenceModel(SessionModel):
             version = self.version
             results.append(Result(Status.INVALID) if has_call(op) else self._run(op, actual_result))
             self.changes.append(self._change(op, version))
-            self._evict()
+            if type(op) not in (Detach, Adopt):  # the next entry enforces the new budget
+                self._evict()
 
         # Leading effects are installed at the time of their evaluation.
         if ops and (effects := effects_in(ops[0][0])) is not None:
@@ -405,6 +424,60 @@ class ReferenceModel(SessionModel):
         times += self._session_deadlines()
         return self.time_ms if self.staged else min(times, default=None)
 
+    # -- splits
+
+    def sweep(self, is_moved: Callable[[bytes], bool]) -> None:
+        """Record the keys that the next entry's sweep moves, which counts as their removal."""
+        for key in [*filter(is_moved, self._unswept)]:
+            del self._unswept[key]
+            if key in self.entries:
+                self._record_removal(key, self.entries[key].version)
+
+    def _split(self, op: Divide | Detach | Adopt) -> Result:
+        (start, end), middle = self.arc, sum(self.arc) // 2
+        locked = any(each.locked for each in self.prepared.values())
+        match op:
+            case Divide() if self._divided_with is None and end - start > 1:
+                self._divided_with = self.settings
+                self._unswept = {key: None for key in self.entries if point_of(key) >= middle}
+            case Detach() if self._divided_with is not None and not locked:
+                self._detach(op, (start, middle), (middle, end))
+            case Adopt() if self.arc == NO_ARC:
+                if op.handoff:
+                    self._adopt(self.handoffs.pop(op.handoff))
+                self.arc = op.arc
+            case _:
+                return Result(Status.PRECONDITION_FAILED)
+        return Result(Status.OK)
+
+    def _detach(self, op: Detach, lower: Arc, upper: Arc) -> None:
+        total, used, rule = self.settings.budget_bytes, self.used, self._rule
+        self._divided_with = None
+        child = self.handoffs[op.handoff] = self.copy()
+        for half, arc in ((self, lower), (child, upper)):
+            half.arc, changed = arc, half.changed.copy()
+            half.entries = {key: x for key, x in half.entries.items() if is_within(key, arc)}
+            half._classify(rule)
+            half.changed = changed
+        share = child.used + (total - used) // 2 if used <= total else total * child.used // used
+        share = total and max(1, min(share, total - 1))
+        child.settings = replace(child.settings, budget_bytes=share, members=b"", allocation=b"")
+        child.settings = replace(child.settings, memory_limit=0, configured_memory=0)
+        if op.divides_budget:
+            self.settings = replace(self.settings, budget_bytes=total - share)
+
+    def _adopt(self, handoff: ReferenceModel) -> None:
+        own = {x: getattr(self.settings, x) for x in ("cluster_id", "revision", "budget_revision")}
+        self.settings = replace(handoff.settings, **own)
+        self.version = max(self.version, handoff.version)
+        self.prepared, self.outcomes = {}, {}
+        for name in _INHERITED:
+            setattr(self, name, getattr(handoff, name))
+
+    @property
+    def _rule(self) -> Configure:
+        return self._divided_with or self.settings
+
     # -- expiration and eviction
 
     def _expire(self) -> None:
@@ -442,7 +515,8 @@ class ReferenceModel(SessionModel):
 
     def _expected_victim(self, victim: bytes) -> bytes:
         """Return the key that must be evicted next, which is ``victim`` if the model allows it."""
-        policy = self.settings.policy.rpartition("-")[2]
+        # During a sweep, each half has its own order.
+        policy = "random" if self._divided_with else self.settings.policy.rpartition("-")[2]
         if policy in _MODELED and self._order_known:
             return next(iter(self._order))
         if victim in self._writes and len(self._order) > len(self._writes):
@@ -485,8 +559,8 @@ class ReferenceModel(SessionModel):
 
     def _is_protected(self, key: bytes, entry: ReferenceEntry) -> bool:
         """Return whether the entry is protected from eviction."""
-        scope, name = self.settings.policy.partition("-")[0], name_of(key)
-        if scope == "noeviction" or name.startswith(_protected_prefixes(self.settings)):
+        scope, name = self._rule.policy.partition("-")[0], name_of(key)
+        if scope == "noeviction" or name.startswith(_protected_prefixes(self._rule)):
             return True
         if scope == "cache":
             kind = entry.value.name if isinstance(entry.value, Collection) else "string"
@@ -597,6 +671,8 @@ class ReferenceModel(SessionModel):
         self._reads, self._writes, self._events = {}, {}, []
         self._invalidated = set()
         match op:
+            case Divide() | Detach() | Adopt():
+                return self._split(op)
             case Prepare():
                 return self._prepare(op)
             case QueryVote():
@@ -937,18 +1013,22 @@ class ReferenceModel(SessionModel):
 
     def _apply_settings(self, op: Configure) -> Result:
         old, self.settings = self.settings, op
-        if (old.policy, _protected_prefixes(old)) != (op.policy, _protected_prefixes(op)):
-            known = self._order_known and old.policy.rpartition("-")[2] in _MODELED
-            self._order_known = known or not self.entries
-            # Newly evictable entries count as more recently used than those that were already
-            # evictable.
-            keys, self._order, self._protected = [*self._order, *self._protected], {}, {}
-            self.used = self.protected_bytes = 0
-            for key in keys:
-                self._account(key, None)
+        differs = (old.policy, _protected_prefixes(old)) != (op.policy, _protected_prefixes(op))
+        if differs and self._divided_with is None:
+            self._classify(old)
         self._drop_sessions()
         self._drop_outcomes()
         return Result(Status.OK)
+
+    def _classify(self, old: Configure) -> None:
+        """Account for all entries again, in the eviction order that ``old`` has left."""
+        known = self._order_known and old.policy.rpartition("-")[2] in _MODELED
+        self._order_known = known or not self.entries
+        # Newly evictable entries count as more recently used than the others.
+        keys, self._order, self._protected = [*self._order, *self._protected], {}, {}
+        self.used = self.protected_bytes = 0
+        for key in filter(self.entries.__contains__, keys):
+            self._account(key, None)
 
     def _commit(self, op: Any) -> Result:
         """Apply a key operation or an ``Atomic``, rolling it back completely on failure."""
@@ -1367,6 +1447,15 @@ def _grows(op: Any) -> bool:
     if isinstance(op, Call):
         return op.name in COMMANDS_BY_NAME and "denyoom" in COMMANDS_BY_NAME[op.name].flags
     return op.copy if type(op) is Move else type(op) in _GROWING_TYPES
+
+
+def point_of(key: bytes) -> int:
+    """Return the position of ``key`` on the ring, without ``colocate_prefixes``."""
+    return POINT_OF_SLOT[_slot_of(key)]
+
+
+def is_within(key: bytes, arc: Arc) -> bool:
+    return arc[0] <= point_of(key) < arc[1]
 
 
 def cell_of(key: bytes) -> int:

@@ -50,7 +50,7 @@ from raftcache.raft.configuration import Configuration, decode_configuration
 from raftcache.raft.group import RaftGroup
 from raftcache.raft.log import Log
 from raftcache.raft.log_entries import COMMAND, CONFIGURATION, CorruptDataError
-from raftcache.raft.member_list import MemberEntry
+from raftcache.raft.member_list import MemberEntry, MemberList
 from raftcache.raft.proposals import ProposalCallback, ProposalOutcome
 from raftcache.raft.transport import link as peer_link
 from raftcache.raft.transport.identity import MembershipState
@@ -596,6 +596,8 @@ class Cluster:
         machines = tuple(f"n{i + 1}" for i in range(size + SPARE_MACHINES))
         self.names = self.initial_members = machines[:size]
         self.initial_groups, self.initial_slots = groups, SlotMap(groups)
+        self.min_groups = groups
+        """The ``groups`` setting."""
         self.replication = max(3, size) if replication is None else replication
         self.min_replicas = min(size, self.replication)
         """Replicas that every group must keep. The simulated operator can lower this."""
@@ -737,7 +739,7 @@ class Cluster:
         return node_settings(
             name,
             self.initial_members,
-            self.initial_groups,
+            self.min_groups,
             self.durable_mode,
             self.small_memory,
             self.replication,
@@ -823,7 +825,7 @@ class Cluster:
 
     def raise_groups(self, groups: int) -> None:
         """Raise the ``groups`` setting of all nodes, without the restart that this would need."""
-        self._settings = (*self._settings, ("groups", groups))
+        self.min_groups = groups
         for node in self.nodes.values():
             node.topology.me = replace(node.topology.me, groups=groups)
 
@@ -857,10 +859,14 @@ class Cluster:
             )
         return self._bootstrapped
 
-    def member_list(self) -> dict[str, MemberEntry]:
+    def newest_list(self) -> MemberList:
         """Return the newest membership list known to any node."""
-        known = [node.topology for node in self.last_incarnation.values()]
-        return max(known, key=lambda each: each.member_list.revision).listed if known else {}
+        known = [node.topology.member_list for node in self.last_incarnation.values()]
+        return max(known, key=lambda each: each.revision, default=MemberList())
+
+    def member_list(self) -> dict[str, MemberEntry]:
+        """Return the members in ``newest_list``."""
+        return {each.profile.id: each for each in self.newest_list().members}
 
     def majority_had(self, matches: Callable[[Settings], bool]) -> bool:
         """Return whether a majority has run with matching settings, not necessarily at once."""

@@ -40,6 +40,7 @@ CYCLE: Final = 30
 """Number of consecutive seeds needed to cover all of ``FOCUSES`` and every disaster scenario."""
 TRIGGER_PROBABILITY: Final = 0.7
 """Fraction of runs that inject faults at the coverage marks of the features under test."""
+SPLIT_PROBABILITY: Final = 0.45
 REPEATS: Final = (2, 2, 4)
 """Possible repeat counts for the main fault of the feature under test (see ``TOPICS``)."""
 
@@ -268,7 +269,15 @@ TOPICS: Final[Mapping[str, Focus]] = {
     ),
     "routing": Focus(
         code=("cluster.routing", "raft.transport"),
-        faults=("reorder", "replay", "loss", "crash-loop", "partition-leader", "stop"),
+        faults=(
+            "reorder",
+            "replay",
+            "loss",
+            "crash-loop",
+            "partition-leader",
+            "stop",
+            "split-plain",
+        ),
         options={"nodes": (5,), "replication": (3,)},
     ),
     "moves-recovery": Focus(
@@ -284,7 +293,14 @@ TOPICS: Final[Mapping[str, Focus]] = {
     ),
     "operations": Focus(
         code=("cluster.control", "raft.recovery", "raft.transport.identity"),
-        faults=("reconfigure", "misconfigure", "force-recovery", "stop", "replication"),
+        faults=(
+            "reconfigure",
+            "misconfigure",
+            "force-recovery",
+            "stop",
+            "replication",
+            "split-automatic",
+        ),
     ),
 }
 """Mechanisms that any workload exercises. The first of the ``faults`` is always injected."""
@@ -305,8 +321,14 @@ SPECIAL: Final[Mapping[str, Focus]] = {
     "partial-replication": Focus(
         faults=("partition-one", "snapshot"), options={"nodes": (5,), "replication": (3,)}
     ),
+    "splits": Focus(
+        code=("cluster.replica.split", "cluster.txn.rerouting", "cache.keyspace.store"),
+        faults=("split-interrupted",),
+        options={"groups": (1, 2, 3)},
+        min_seconds=3.0,
+    ),
 }
-"""Test conditions for special configurations: a single node, no workers, or partial replication.
+"""Test conditions for a single node, no workers, partial replication, and splits.
 
 Without workers, the only testers are ``FLUSH_TESTERS`` if the run has ``near``, and otherwise
 ``redis``. They can then send commands that flush or count all keys.
@@ -337,8 +359,9 @@ def select_focus(number: int, rng: random.Random) -> set[str]:
         rotation[(number - number // (CYCLE + 7 * index)) % len(rotation)]
         for index, rotation in enumerate(_ROTATIONS)
     ]
+    items += ["splits"] * (rng.random() < SPLIT_PROBABILITY)
     if "alone" in items[0]:
-        return {*items[0].split(), items[3]}
+        return {*items[0].split(), items[3], *items[5:]}
     partial = not _FORWARDED.isdisjoint(items) and rng.random() < 0.4
     return {*items, "ttl" * (rng.random() < 0.3), "partial-replication" * partial} - {""}
 
@@ -357,6 +380,8 @@ def focus_faults(
     def add(family: str, length: float) -> None:
         length = max(length, MIN_DURATION_S.get(family, 0.0))
         start = rng.uniform(earliest, max(earliest + 0.1 * seconds, seconds - length))
+        if family.startswith("split-"):  # a split cannot start while another fault lasts
+            start = earliest + (start - earliest) / 3
         faults.append(Fault(start, min(length, seconds - start), family, rng.getrandbits(32)))
 
     for name in names:

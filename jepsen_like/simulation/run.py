@@ -63,6 +63,7 @@ from jepsen_like.simulation.invariants.outcomes import OutcomeChecker
 from jepsen_like.simulation.invariants.placement import check_plans
 from jepsen_like.simulation.invariants.raft import InvariantChecker
 from jepsen_like.simulation.invariants.replica_fuzzer import fuzz_replica
+from jepsen_like.simulation.invariants.splits import unfinished_splits
 from jepsen_like.simulation.knobs import randomized_knobs, restore_throughput
 from jepsen_like.simulation.marks import Marks
 from jepsen_like.simulation.options import SLOWNESS, Options
@@ -73,7 +74,7 @@ from jepsen_like.simulation.workloads.pipelines import SimPipelineWorkload
 from jepsen_like.simulation.workloads.target import SimTarget
 from jepsen_like.workloads.self_checking import Filler
 from jepsen_like.workloads.strict import StrictClient
-from raftcache.cache.ops import NOT_APPLIED, Result, Set, Status
+from raftcache.cache.ops import NOT_APPLIED, Delete, Result, Set, Status
 from raftcache.cluster.slots import SlotMap
 from raftcache.config.limits import MAX_GROUPS
 from raftcache.runtime.buggify import simulated
@@ -91,7 +92,7 @@ STOP_TIMEOUT_S: Final = 10.0
 FORCE_RECOVERY_TIMEOUT_S: Final = 5.0
 """Additional time allowed for a forced recovery."""
 SETTLE_TIMEOUT_S: Final = 15.0
-"""Time allowed for rebalancing to finish."""
+"""Time allowed for splits and rebalancing to finish."""
 DRIFT: Final = 0.05
 """Fraction of its TTL by which a key may expire early, because clocks drift by up to 2%."""
 SLACK_NS: Final = 2_000_000
@@ -220,7 +221,7 @@ class SimRun:
         scheduler.trace = trace
         self.faults = generate_faults(seed, options) if faults is None else faults
         settings = options.settings
-        if any(fault.family == "heal" for fault in self.faults):
+        if any(fault.family in ("heal", "split-automatic") for fault in self.faults):
             settings += (
                 ("dead_node_timeout", scheduler.make_rng("heal").choice(DEAD_NODE_TIMEOUT_S)),
             )
@@ -277,7 +278,7 @@ class SimRun:
             self.strict, self.participants = [], [x for each in testers for x in each.clients(self)]
             return
         if not options.clients:
-            other_keys = _probe_keys(options.groups + MAX_SPLITS * splits)
+            other_keys = _probe_keys(options.groups)
             self.strict = [RedisTester(0, self.cluster, self.target, other_keys=other_keys)]
             self.participants = [*self.strict]
             return
@@ -382,7 +383,10 @@ class SimRun:
             cluster.revive(name, empty=rng.random() < 0.3)
 
     def _wait_until_settled(self) -> None:
-        scheduler, unsettled = self.scheduler, self.invariants.members.convergence_problems
+        def unsettled() -> list[str]:
+            return unfinished_splits(self.cluster) or self.invariants.members.convergence_problems()
+
+        scheduler = self.scheduler
         deadline, rest_until = scheduler.now + SETTLE_TIMEOUT_S, self.target.paused_until
         while unsettled() and scheduler.now < deadline:
             self.target.paused_until = max(rest_until, scheduler.now + BUSY_S)
@@ -472,7 +476,9 @@ class SimRun:
         def send(node: SimNode, group: int, kind: str, deadline: float) -> None:
             key, probe = keys[group], (node.settings.node, group, kind)
             write = kind == "write"
-            future = node.write(Set(key, b"x"), deadline) if write else node.read(key, deadline)
+            # A tester that counts all keys knows only those of the initial groups.
+            op = Set(key, b"x") if group < self.options.groups else Delete(key)
+            future = node.write(op, deadline) if write else node.read(key, deadline)
 
             def on_done(done: Any) -> None:
                 results[probe] = result = done.result()
@@ -598,6 +604,7 @@ def _run(
             patch.object(sys, "unraisablehook", partial(_on_unraisable, sim_run.scheduler)),
             metering,
             recording,
+            sim_run.invariants.splits.observing() if type(sim_run) is SimRun else nullcontext(),
             sim_run.outcomes.observing() if type(sim_run) is SimRun else nullcontext(),
         ):
             sim_run.execute()

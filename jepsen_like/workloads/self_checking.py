@@ -145,8 +145,8 @@ class TtlClient(SelfCheckingClient):
 
     prefix = "times-left"
 
-    def _term(self, key: str) -> int | None:
-        """Return the latest term of the key's group, or None if clients cannot observe it."""
+    def _term(self, key: str) -> object:
+        """Return the key's group and its latest term, or None if clients cannot observe them."""
         del key
         return None
 
@@ -163,7 +163,7 @@ class TtlClient(SelfCheckingClient):
                 await asyncio.sleep(self._random.choice((0.1, 1.0, 3.0)))
 
     async def _read(
-        self, key: str, ttl_ms: int, earliest: float, latest: float, term: int | None
+        self, key: str, ttl_ms: int, earliest: float, latest: float, term: object
     ) -> bool:
         """Check the remaining TTL of ``key``, and return whether the key still exists.
 

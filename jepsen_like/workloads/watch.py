@@ -60,10 +60,9 @@ class _Creation(NamedTuple):
 class WatchStream:
     """The key or prefix of one watch stream, and its progress across connections."""
 
-    def __init__(self, parameter: str, name: bytes, groups: range) -> None:
+    def __init__(self, parameter: str, name: bytes) -> None:
         self.target = f"/v1/watch?{parameter}={name.decode()}"
-        self.groups = groups
-        self._name, self._is_prefix = name, parameter == "prefix"
+        self.name, self.is_prefix = name, parameter == "prefix"
         self.cursor = ""
         self.earlier_cursors: deque[str] = deque(maxlen=EARLIER_CURSORS)
         self.received_at = self.resynced_at = 0.0
@@ -72,18 +71,13 @@ class WatchStream:
 
     def select(self, versions: dict[bytes, int]) -> dict[bytes, int]:
         """Return the items of ``versions`` whose keys are watched."""
-        if not self._is_prefix:
-            return {key: version for key, version in versions.items() if key == self._name}
+        if not self.is_prefix:
+            return {key: version for key, version in versions.items() if key == self.name}
         return {
             key: version
             for key, version in versions.items()
-            if key.startswith(self._name) and not database_of(key)
+            if key.startswith(self.name) and not database_of(key)
         }
-
-    def indexes(self, cursor: str) -> dict[int, int]:
-        """Return the log index in ``cursor`` for each watched group."""
-        data = urlsafe_b64decode(cursor + "==")[_CURSOR_DIGEST_BYTES:]
-        return dict(zip(self.groups, msgspec.msgpack.decode(data), strict=True))
 
 
 class WatchWorkload(SelfCheckingClient):
@@ -109,6 +103,11 @@ class WatchWorkload(SelfCheckingClient):
         del group
         return 0
 
+    def _first_group(self, stream: WatchStream, cursor: bytes) -> int:
+        """Return the first group of ``cursor``, or 0 if it is unknown."""
+        del stream, cursor
+        return 0
+
     def _retains_history(self) -> bool:
         """Return whether the nodes are expected to have retained all recent changes."""
         return True
@@ -123,12 +122,10 @@ class WatchWorkload(SelfCheckingClient):
 
     def start(self) -> None:
         super().start()
-        key, groups = self._keys[0].encode(), range(self._host.slots.groups)
-        group = self._host.slots.group_of(key)
         streams = (
-            WatchStream("prefix", b"", groups),
-            WatchStream("prefix", self.prefix.encode(), groups),
-            WatchStream("key", key, range(group, group + 1)),
+            WatchStream("prefix", b""),
+            WatchStream("prefix", self.prefix.encode()),
+            WatchStream("key", self._keys[0].encode()),
         )
         for stream in self._random.sample(streams, 2):
             self._host.spawn(self._follow(stream))
@@ -167,6 +164,12 @@ class WatchWorkload(SelfCheckingClient):
 
     # -- streams
 
+    def _indexes(self, stream: WatchStream, cursor: str) -> dict[int, int]:
+        """Return the log index in ``cursor`` for each watched group."""
+        data = urlsafe_b64decode(cursor + "==")
+        indexes = msgspec.msgpack.decode(data[_CURSOR_DIGEST_BYTES:])
+        return dict(enumerate(indexes, self._first_group(stream, data)))
+
     async def _follow(self, stream: WatchStream) -> None:
         while not self._stopped:
             await self._pause()
@@ -187,16 +190,16 @@ class WatchWorkload(SelfCheckingClient):
         elif roll < 0.4 and stream.earlier_cursors:
             stream.cursor, stream.reported = self._random.choice(stream.earlier_cursors), {}
             stream.received_at, stream.resynced_at = -RECENT_CURSOR_S, self._host.time_s
-        committed = [*map(self._committed, stream.groups)]
+        committed = {group: self._committed(group) for group in range(self._host.slots.groups)}
         recent = stream.cursor and self._host.time_s - stream.received_at < RECENT_CURSOR_S
         header = f"Last-Event-ID: {stream.cursor}\r\n" if stream.cursor else ""
         request = f"GET {stream.target} HTTP/1.1\r\nHost: a\r\nConnection: close\r\n{header}\r\n"
         connection.write(request.encode())
         event: StreamEvent = await connection.reply()
         if not stream.cursor:
-            indexes = stream.indexes(event.cursor).values()
-            if event.kind != "resync" or any(map(int.__lt__, indexes, committed)):
-                details = f"{event} at {[*indexes]}, expected a resync at {committed} or later"
+            indexes = self._indexes(stream, event.cursor)
+            if event.kind != "resync" or any(indexes[x] < committed.get(x, 0) for x in indexes):
+                details = f"{event} at {indexes}, expected a resync at {committed} or later"
                 self._host.violation("watch started in the past", details)
         elif event.kind != "resync":
             self._host.counts["watch streams resumed"] += 1
@@ -219,8 +222,10 @@ class WatchWorkload(SelfCheckingClient):
 
     def _mismatch(self, stream: WatchStream, event: StreamEvent) -> str:
         """Describe how ``event`` contradicts the earlier events or the writes, if at all."""
-        before = stream.indexes(stream.cursor)
-        for group, last in stream.indexes(event.cursor).items():
+        before, after = (self._indexes(stream, each.cursor) for each in (stream, event))
+        if before.keys() != after.keys():
+            return f"the groups changed from {[*before]} to {[*after]} without a resync"
+        for group, last in after.items():
             if last < before[group]:
                 return f"group {group} went back from entry {before[group]} to {last}"
         for key, version in event.changes.items():

@@ -9,5 +9,6 @@
 - ``triggered``: faults that start when the code under test reaches a coverage mark.
 - ``config``: restarts with different settings, both valid and invalid.
 - ``membership``: nodes that join, leave, fail permanently or return.
+- ``splits``: splits of groups, with faults at their steps.
 - ``force_recovery``: loss of a majority's data, followed by forced recovery.
 """

@@ -15,6 +15,7 @@ from jepsen_like.simulation.faults import (
     membership,
     network,
     raft,
+    splits,
     state,
     triggered,
 )
@@ -32,6 +33,7 @@ ACTIONS: Final[dict[str, FaultAction]] = {
     **config.ACTIONS,
     **force_recovery.ACTIONS,
     **membership.ACTIONS,
+    **splits.ACTIONS,
 }
 FAILOVERS: Final = ("partition-leader", "partition-one-way", "pause", "crash-kill", "crash-power")
 """Faults that may wait until a follower has appended a command, and then target its leader.

@@ -42,7 +42,7 @@ ZONE_LAYOUTS: Final = ("", "", "abc", "abc", "aabc", "ab")
 POLL_INTERVAL_S: Final = 0.1
 
 
-def _begin_change(
+def begin_change(
     context: FaultContext, rng: random.Random, seconds: float, *, triggers: bool = True
 ) -> bool:
     """Prepare a membership change, optionally with a triggered fault, or return False."""
@@ -55,7 +55,7 @@ def _begin_change(
     return True
 
 
-def _add(context: FaultContext, rng: random.Random) -> None:
+def add_node(context: FaultContext, rng: random.Random) -> None:
     """Start an additional node, sometimes with non-default settings."""
     cluster = context.cluster
     name = next((each for each in cluster.disks if each not in cluster.names), None)
@@ -72,10 +72,10 @@ def _add(context: FaultContext, rng: random.Random) -> None:
 
 
 def _join(context: FaultContext, rng: random.Random, seconds: float) -> None:
-    if _begin_change(context, rng, seconds):
-        _add(context, rng)
+    if begin_change(context, rng, seconds):
+        add_node(context, rng)
         if rng.random() < 0.4:
-            context.after(rng.choice((0.0, seconds)), lambda: _add(context, rng))
+            context.after(rng.choice((0.0, seconds)), lambda: add_node(context, rng))
 
 
 def _remove(
@@ -139,17 +139,17 @@ def _leave(context: FaultContext, rng: random.Random, seconds: float) -> None:
             context.crash_action(victim, False, seconds),
         )
     )
-    if _begin_change(context, rng, seconds):
+    if begin_change(context, rng, seconds):
         _remove(context, rng, victim, on_removed)
 
 
 def _replace(context: FaultContext, rng: random.Random, seconds: float) -> None:
     """Replace a running or dead node with a new one."""
     victim = context.victim(rng)
-    if _begin_change(context, rng, seconds):
+    if begin_change(context, rng, seconds):
         if rng.random() < 0.5:
             _lose_permanently(context, rng, victim)
-        _add(context, rng)
+        add_node(context, rng)
         context.after(
             rng.choice((0.1, 0.4, seconds)),
             lambda: _remove(context, rng, victim, lambda: _lose_permanently(context, rng, victim)),
@@ -158,11 +158,11 @@ def _replace(context: FaultContext, rng: random.Random, seconds: float) -> None:
 
 def _move(context: FaultContext, rng: random.Random, seconds: float) -> None:
     """Add a node and remove another as soon as that is allowed, so that replicas move."""
-    if not _begin_change(context, rng, seconds, triggers=False):
+    if not begin_change(context, rng, seconds, triggers=False):
         context.after(POLL_INTERVAL_S, lambda: _move(context, rng, seconds))
         return
     victim = context.victim(rng)
-    _add(context, rng)
+    add_node(context, rng)
     context.after(rng.choice((0.1, 0.3)), lambda: _remove(context, rng, victim, lambda: None))
 
 
@@ -182,11 +182,11 @@ def _move_with_recovery(context: FaultContext, rng: random.Random, seconds: floa
 
 def _heal(context: FaultContext, rng: random.Random, seconds: float) -> None:
     """Permanently kill a node without removing it, and sometimes add a new one."""
-    dead = _begin_change(context, rng, seconds) and _lose_permanently(
+    dead = begin_change(context, rng, seconds) and _lose_permanently(
         context, rng, context.victim(rng)
     )
     if dead and rng.random() < 0.6:
-        context.after(rng.uniform(0.0, seconds), lambda: _add(context, rng))
+        context.after(rng.uniform(0.0, seconds), lambda: add_node(context, rng))
 
 
 def _stale(context: FaultContext, rng: random.Random, seconds: float) -> None:
@@ -213,7 +213,7 @@ def _revive(context: FaultContext, rng: random.Random, seconds: float) -> None:
 def _change_replication(context: FaultContext, rng: random.Random, seconds: float) -> None:
     """Perform a rolling restart with a different ``replication`` setting."""
     cluster, replication = context.cluster, rng.choice((1, 3, 5))
-    if cluster.durable_mode and _begin_change(context, rng, seconds):
+    if cluster.durable_mode and begin_change(context, rng, seconds):
         cluster.min_replicas = min(cluster.min_replicas, replication)
         for index, name in enumerate(cluster.names):
             cluster.setting_overrides[name]["replication"] = replication

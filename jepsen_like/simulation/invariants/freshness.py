@@ -31,6 +31,7 @@ from raftcache.raft import messages as wire
 
 SLACK_S: Final = 0.002
 """Timing tolerance, because staleness bounds are transmitted in milliseconds."""
+PROBE_KEY: Final = b"question"
 PROBES_PER_S: Final = 10.0
 STALENESS_S: Final = (0.0, 0.01, 0.1)
 _READS: Final = (
@@ -80,7 +81,7 @@ class FreshnessChecker:
 
         def submit(kind: BatchKind, on_done: AttemptEnded = lambda *_: None) -> None:
             batch = Batch(group, kind, on_done, max_staleness_s=bound_s)
-            batch.ops.extend([Get(b"question")])
+            batch.ops.extend([Get(PROBE_KEY)])
             node.process.call_soon(partial(replica.submit, batch))
 
         submit(BatchKind.LEASE_READ)

@@ -47,6 +47,7 @@ from jepsen_like.simulation.invariants.membership import MembershipChecker
 from jepsen_like.simulation.invariants.memory import MemoryChecker
 from jepsen_like.simulation.invariants.monotonic_time import MonotonicTimeChecker
 from jepsen_like.simulation.invariants.rpc_replies import RpcReplyChecker
+from jepsen_like.simulation.invariants.splits import SplitChecker
 from jepsen_like.simulation.invariants.state_checker import StateChecker, has_majority_settings
 from raftcache.cache.ops import Idempotent, Result, TwoPhaseCommit, decode_command
 from raftcache.cluster.batches import DEADLINE_TOLERANCE_S, MUTATING_KINDS, Batch
@@ -87,6 +88,8 @@ class InvariantChecker(Observer):
         self._clocks = [GroupClockChecker(cluster, group) for group in range(MAX_GROUPS)]
         self.budgets, self.leaks = BudgetChecker(cluster), LeakChecker(cluster)
         self.state_checker = StateChecker(cluster, self.budgets)
+        self.splits = SplitChecker(cluster)
+        self.state_checker.entry_listeners.append(self.splits.on_entry)
         self.elections = 0
         self.freshness = FreshnessChecker(cluster)
         self.members, self._memory = MembershipChecker(cluster), MemoryChecker(cluster)
@@ -148,6 +151,7 @@ class InvariantChecker(Observer):
 
     def on_replica(self, node: SimNode, group: int) -> None:
         self.state_checker.grow(group + 1)
+        self.splits.on_replica(node, group)
         self._memory.on_replica(node, group)
         self._log_acks.on_replica(node, group)
         self._loaded_index[group, node.name] = node.journals[group].last_index
@@ -159,6 +163,7 @@ class InvariantChecker(Observer):
     def on_configuration(
         self, node: SimNode, group: int, index: int, configuration: Configuration
     ) -> None:
+        self.splits.on_configuration(node, group, configuration)
         self.members.on_appended(node, group, index, configuration)
         self._rpc_replies.on_configuration(group, configuration.voters)
 
@@ -178,6 +183,7 @@ class InvariantChecker(Observer):
 
     def on_member_list(self, node: SimNode, before: dict[str, MemberEntry]) -> None:
         self.members.on_member_list(node, before)
+        self._scheduler.call_later(0.0, self.splits.check)
 
     def on_dispensable(self, node: SimNode) -> None:
         self.members.on_dispensable(node)
@@ -359,6 +365,7 @@ class InvariantChecker(Observer):
         """Run the periodic checks, including a comparison of all newly committed entries."""
         self._monotonic_time.check()
         self._divergence.check()
+        self.splits.check()
         for node in self._cluster.nodes.values():
             self._check_deadlines(node)
         for group in range(self._cluster.groups):
@@ -503,7 +510,7 @@ class GroupClockChecker:
             if payload[:1] == COMMAND:
                 self._time_ms = max(self._time_ms, decode_command(payload[1:]).now_ms)
                 key = (self._group, index, term)
-                for node, _ in running:
+                for node, _ in running if self._time_ms else ():  # it starts at ``Adopt``
                     if (proposed_at := node.proposed_at.get(key)) is not None:
                         self._compare(proposed_at)
 

@@ -54,7 +54,7 @@ class ReadSetChecker:
             if (entry := state.entry) is None:
                 return reads[key] == 0
             # The log entry that removes an expired key can also hold the evaluation that missed it.
-            expired = 0 < entry.deadline <= timeline.time_ms(state.group)
+            expired = 0 < entry.deadline <= timeline.time_ms(key)
             return reads[key] == entry.version or (expired and reads[key] == 0)
 
         self._cluster.counts["read sets checked"] += 1

@@ -29,7 +29,7 @@ from msgspec.structs import replace
 from jepsen_like.reference import EvictionError, ReferenceEntry, ReferenceModel
 from jepsen_like.reference.calls import time_independent_reply
 from jepsen_like.reference.generator import EntryGenerator
-from jepsen_like.reference.model import Cause, effects_in, keys_of, read_result
+from jepsen_like.reference.model import Cause, effects_in, is_within, keys_of, read_result
 from jepsen_like.reference.semantics import SemanticsError, check_backup, events_by_key
 from jepsen_like.simulation.cluster import Cluster, SimNode
 from jepsen_like.simulation.invariants.at_most_once import AtMostOnceChecker
@@ -43,17 +43,19 @@ from raftcache.cache.command_batch import CommandBatch
 from raftcache.cache.engine.participant import all_keys
 from raftcache.cache.engine.sessions import CLIENT_PREFIX
 from raftcache.cache.errors import RedisError
-from raftcache.cache.keyspace.ring import Arc
+from raftcache.cache.keyspace.ring import NO_ARC, Arc, owner_of, parent_of
 from raftcache.cache.keyspace.table import DEFAULT_TABLE, Table
 from raftcache.cache.ops import (
     POSTPONED,
     AcquireLease,
+    Adopt,
     Atomic,
     Call,
     Check,
     ConfigOverride,
     Configure,
     Decide,
+    Detach,
     Effects,
     Export,
     Get,
@@ -70,7 +72,7 @@ from raftcache.cache.ops import (
     decode_command,
     encode_command,
 )
-from raftcache.cluster.batches import PartialResults, key_of
+from raftcache.cluster.batches import PartialResults
 from raftcache.cluster.control.agreement import SHARED_FIELDS
 from raftcache.cluster.messages import BatchKind
 from raftcache.cluster.replica.replica import Replica
@@ -144,18 +146,36 @@ class StateChecker:
         self.evaluations = Evaluations()
         self.entry_listeners: list[Callable[[int, int, ReferenceModel], None]] = []
         """Callbacks that receive the group, the log index and the model after each new entry."""
-        self.groups = [
-            _GroupChecker(
-                cluster, self._at_most_once, self.commits, budgets, self.evaluations, group
-            )
-            for group in range(cluster.groups)
-        ]
-        self.timeline = Timeline(cluster.scheduler, self.commits, [x.model for x in self.groups])
+        self.groups: list[_GroupChecker] = []
+        self.models: list[ReferenceModel] = []
+        self.timeline = Timeline(cluster.scheduler, self.commits, self.models)
+        self._new_group = partial(_GroupChecker, cluster, self._at_most_once, budgets, self)
+        self.handoffs: dict[int, ReferenceModel] = {}
+        self.grow(cluster.groups)
         self.entry_listeners.append(self.timeline.on_entry)
         self._read_sets = ReadSetChecker(cluster, self.timeline)
         self.evaluations.on_read_set = self._read_sets.on_evaluated
         self.node_listeners: list[Callable[[SimNode], None]] = []
         """Callbacks that receive each new node."""
+
+    def grow(self, groups: int) -> None:
+        for group in range(len(self.groups), groups):
+            self.groups.append(self._new_group(group))
+            self.models.append(self.groups[group].model)
+
+    def model_of(self, key: bytes) -> ReferenceModel:
+        """Return the model of the group or the handoff that contains ``key``."""
+        detached = (each for each in self.handoffs.values() if is_within(key, each.arc))
+        return next(detached, self._owner(key).model)
+
+    def _owner(self, key: bytes) -> _GroupChecker:
+        return self.groups[self.timeline.group_of(key)]
+
+    def _on_result(self, node: SimNode, op: Any, result: Result) -> None:
+        """Check the versions in ``result``, unless ``op`` spans groups (see ``_sequence``)."""
+        keys = all_keys(op)
+        if result.status <= Status.CREATED and len({*node.topology.slots.groups_of(keys)}) == 1:
+            self._owner(keys[0]).on_result(node, op, result)
 
     def on_applied(
         self, node: SimNode, group: int, index: int, data: bytes | memoryview, results: list[Result]
@@ -238,10 +258,7 @@ class StateChecker:
         def finished(results: Sequence[Result]) -> None:
             self._at_most_once.on_results((op,), results)
             self._read_sets.on_results(node, (op,), results, began)
-            inner = op.op if type(op) is Idempotent else op
-            groups = set(node.topology.slots.groups_of(all_keys(inner)))
-            if len(groups) == 1 and results[0].status <= Status.CREATED:
-                self.groups[groups.pop()].on_result(node, op, results[0])
+            self._on_result(node, op, results[0])
             finish(results)
 
         atomically(op, deadline, finished, *args, **options)
@@ -253,6 +270,7 @@ class StateChecker:
         ops: Sequence[Any],
         deadline: float,
         finish: Callable[[Sequence[Result]], None],
+        planned: int | None = None,
         **options: Any,
     ) -> None:
         submitted, began = [*ops], self._cluster.scheduler.now
@@ -262,10 +280,11 @@ class StateChecker:
             or options.get("consistency") is Consistency.STALE
         )
         reads = all(type(op) is Get for op in submitted) and not stale
-        start_indexes = [group.index for group in self.groups]
+        position = self.timeline.position
         for op in submitted:
             if type(op) is ReadUnchanged:
-                self.groups[node.topology.slots.group_of(op.key)].on_known_version(node, op.version)
+                group = node.topology.slots.group_of(op.key) if planned is None else planned
+                self.groups[group].on_known_version(node, op.version)
 
         def finished(results: Sequence[Result]) -> None:
             ended = submitted
@@ -276,13 +295,10 @@ class StateChecker:
                 self._read_sets.on_results(node, ended, results, began)
             if reads:
                 for op, result in zip(ended, results, strict=True):
-                    group = node.topology.slots.group_of(op.key)
-                    self.groups[group].on_value(node, op.key, result, start_indexes[group])
+                    self._owner(op.key).on_value(node, op.key, result, position)
             for op, result in zip(ended, results, strict=True):
-                if result.version and result.status <= Status.CREATED:
-                    key = key_of(op)
-                    if key is not None:
-                        self.groups[node.topology.slots.group_of(key)].on_result(node, op, result)
+                if result.version:
+                    self._on_result(node, op, result)
             finish(results)
 
         submit(ops, deadline, finished, **options)
@@ -306,7 +322,7 @@ class StateChecker:
         if kind is BatchKind.SEQUENCE:
             self._sequence(node, send, ops, deadline, finish)
         else:
-            self._submit(node, send, ops, deadline, finish)
+            self._submit(node, send, ops, deadline, finish, owner_of(arc))
 
 
 class _GroupChecker:
@@ -316,21 +332,21 @@ class _GroupChecker:
         self,
         cluster: Cluster,
         at_most_once: AtMostOnceChecker,
-        commits: CommitTracker,
         budgets: BudgetChecker,
-        evaluations: Evaluations,
+        checker: StateChecker,
         group: int,
     ) -> None:
-        self._evaluations = evaluations
+        self._checker, self._evaluations = checker, checker.evaluations
         self._replayed = ""
         """How the last entry's effects differ from a replay on the model, if they do."""
         self._budgets = budgets
         self._cluster = cluster
         self._scheduler = cluster.scheduler
         self._at_most_once = at_most_once
-        self._commits = commits
+        self._commits = checker.commits
         self._group = group
         self._model = ReferenceModel()
+        self._model.arc, self._model.handoffs = NO_ARC, checker.handoffs
         self._model.on_valid_effects = partial(self._replay, self._model)
         self.index = 0
         """Index of the last entry that the model applied."""
@@ -343,7 +359,7 @@ class _GroupChecker:
         self._values: dict[bytes, bytes] = {}
         """Current value of each key."""
         self._superseded_at: dict[tuple[bytes, bytes | None], int] = {}
-        """The index at which each (key, value) was last superseded. None is a missing key."""
+        """The ``Timeline.position`` that last superseded each (key, value). None means missing."""
         self._writers: dict[int, Any] = {}
         """For each version number, the write operation that created that version of a key."""
         self._replies: set[tuple[Call, int, bytes | None]] = set()
@@ -404,6 +420,7 @@ class _GroupChecker:
             return ""
         before, version = model.settings, model.version
         applied = model.assembled(without_postponed(command, found))
+        follow_sweep(model, machine)
         results = self._apply(applied, found)
         expected = expected_effects(model, results, found)
         self._effects[index] = expected
@@ -414,6 +431,12 @@ class _GroupChecker:
         problem = effects_difference(found, expected) or model_difference(machine, model)
         if problem := problem or undetected_write(machine, model, version):
             return problem
+        if command.ops and isinstance(step := command.ops[0], Detach | Adopt):
+            self._restored, self._restoring, self._compare_at = None, None, index
+            if type(step) is Adopt and self._group >= self._cluster.initial_groups:
+                if not step.handoff:
+                    return "the child of a split has adopted an empty state"
+                self._inherit(self._checker.groups[parent_of(self._group)])
         if self._restored is not None:
             self._restored.cache.table.evicted = []
             restored = effects_of(self._restored, apply_entry(self._restored, command))
@@ -434,6 +457,13 @@ class _GroupChecker:
             )
             return problem
         return ""
+
+    def _inherit(self, parent: _GroupChecker) -> None:
+        """Copy the history of the adopted keys. The parent's later versions will recur here."""
+        self._values, self._superseded_at = parent._values.copy(), parent._superseded_at.copy()
+        self._replies, self._stored = parent._replies.copy(), parent._stored.copy()
+        self._evaluated_reads = parent._evaluated_reads.copy()
+        self._writers = {x: op for x, op in parent._writers.items() if x <= self._model.version}
 
     def _apply(self, command: LogCommand, found: EntryEffects) -> list[Result]:
         """Apply ``command`` to the model, update the coverage counters, and return the results."""
@@ -493,6 +523,8 @@ class _GroupChecker:
     def _state(self, machine: Machine) -> GroupState:
         """Return the model's state, plus the eviction order of ``machine``, which is unmodeled."""
         model, deadline_ms = self._model, self._model.next_deadline_ms()
+        if machine.cache.table.unclassified or machine.cache.over_budget():  # after a split step
+            deadline_ms = model.time_ms
         order = eviction_order(machine)
         times = model.time_ms, model.epoch_ms, deadline_ms
         return GroupState(model.entries.copy(), *times, order, model.settings)
@@ -552,6 +584,7 @@ class _GroupChecker:
             machine.cache.table.events = [] if notifies else None
             found = effects_of(machine, apply_entry(machine, command, encoded=True))
             version = model.version
+            follow_sweep(model, machine)
             results = model.apply(without_postponed(command, found), found.evicted, found.results)
             expected = expected_effects(model, results, found)
             for op, result in zip(command.ops, found.results, strict=True):
@@ -585,15 +618,15 @@ class _GroupChecker:
         )
         self._check_deferred(node, lambda: problem if version > self._model.version else "")
 
-    def on_value(self, node: SimNode, key: bytes, result: Result, index: int) -> None:
-        """Check that a linearizable read returned a value that ``key`` had since ``index``."""
+    def on_value(self, node: SimNode, key: bytes, result: Result, position: int) -> None:
+        """Check that a linearizable read returned a value that ``key`` had since ``position``."""
         if result.status in (Status.OK, Status.NOT_FOUND):
             value = result.value if result.status is Status.OK else None
-            self._check_deferred(node, partial(self._value_mismatch, key, value, index))
+            self._check_deferred(node, partial(self._value_mismatch, key, value, position))
 
-    def _value_mismatch(self, key: bytes, value: bytes | None, index: int) -> str:
+    def _value_mismatch(self, key: bytes, value: bytes | None, position: int) -> str:
         found = self._values.get(key)
-        if value == found or self._superseded_at.get((key, value), 0) > index:
+        if value == found or self._superseded_at.get((key, value), 0) > position:
             return ""
         return (
             f"a linearizable read of {key!r} returned {value!r:.60}, expected the current value"
@@ -607,7 +640,7 @@ class _GroupChecker:
             if entry is not None:
                 self._values[key] = entry.value if type(entry.value) is bytes else COLLECTION
             if self._values.get(key) != old:
-                self._superseded_at[key, old] = self.index
+                self._superseded_at[key, old] = self._checker.timeline.position + 1
         for key, entry in self._model.stored:
             self._stored[entry.version, key] = entry
         changes = self._model.changes
@@ -721,6 +754,11 @@ def apply_entry(machine: Machine, command: LogCommand, encoded: bool = False) ->
         (batch,) = machine.apply_payload(encode_command(command), [CommandBatch(command.ops)])
         return [*batch]
     return machine.apply(command)
+
+
+def follow_sweep(model: ReferenceModel, machine: Machine) -> None:
+    """Pass the keys that the last entry's sweep has moved, before ``model`` applies that entry."""
+    model.sweep(lambda key: key not in machine.cache.tables[0])
 
 
 def effects_of(machine: Machine, results: Sequence[Result]) -> EntryEffects:
@@ -838,6 +876,7 @@ def model_difference(machine: Machine, model: ReferenceModel) -> str:
     locked = sum(len(each.locked) for each in model.prepared.values())
     protected = model.protected_bytes if cache.changing_policy else cache.table.pinned_bytes
     for subject, found, expected in (
+        ("the arc", cache.arc, model.arc),
         ("the size of the protected keys", protected, model.protected_bytes),
         ("the number of idempotency sessions", machine.sessions.count, len(model.sessions)),
         (
@@ -877,9 +916,11 @@ def undetected_write(machine: Machine, model: ReferenceModel, version: int) -> s
 
 def eviction_order(machine: Machine) -> Any:
     """Return the keys in eviction order, with the policy's metadata."""
-    frozen = machine.cache.table.freeze()
-    keys, _, _, _, marks, *_ = frozen.read(False, UNLIMITED, UNLIMITED)
-    return keys, marks, frozen.split
+    order = []
+    for frozen in (table.freeze() for table in machine.cache.tables):
+        keys, _, _, _, marks, *_ = frozen.read(False, UNLIMITED, UNLIMITED)
+        order.append((keys, marks, frozen.split))
+    return order
 
 
 def effects_difference(found: EntryEffects, expected: EntryEffects) -> str:

@@ -16,7 +16,7 @@ from operator import attrgetter
 from typing import Final
 
 from jepsen_like.reference import ReferenceEntry, ReferenceModel
-from jepsen_like.reference.model import Cause, Step
+from jepsen_like.reference.model import Cause, Step, point_of
 from jepsen_like.simulation.env.scheduler import Scheduler
 from jepsen_like.simulation.invariants.commits import CommitTracker
 from raftcache.config.limits import MAX_GROUPS
@@ -83,9 +83,15 @@ class Timeline:
         """Return the position just before the simulated time ``time_s``."""
         return bisect_left(self._times, time_s)
 
-    def time_ms(self, group: int) -> int:
-        """Return the group clock as of the last log entry."""
-        return self._models[group].time_ms
+    def group_of(self, key: bytes) -> int:
+        """Return the group that owns ``key``. That is the parent until the child has adopted it."""
+        point = point_of(key)
+        arcs = ((model.arc, group) for group, model in enumerate(self._models))
+        return max((each for each in arcs if each[0][0] <= point), default=(None, 0))[1]
+
+    def time_ms(self, key: bytes) -> int:
+        """Return the clock of the group of ``key`` as of the last log entry."""
+        return self._models[self.group_of(key)].time_ms
 
     def on_entry(self, group: int, index: int, model: ReferenceModel) -> None:
         """Record the effects of the log entry that ``model`` has just applied."""

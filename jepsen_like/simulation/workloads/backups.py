@@ -17,6 +17,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from jepsen_like.reference import ReferenceEntry
+from jepsen_like.reference.model import is_within
 from jepsen_like.reference.semantics import Plain, plain, with_record
 from jepsen_like.simulation.cluster import Cluster
 from jepsen_like.simulation.invariants.timeline import KeyState, Timeline
@@ -24,6 +25,7 @@ from jepsen_like.simulation.marks import Marks
 from jepsen_like.simulation.workloads.target import SimTarget
 from jepsen_like.workloads.backups import BackupWorkload
 from raftcache.cache.engine.records import Record, StringRecord, encode_page
+from raftcache.cache.keyspace.ring import Arc
 from raftcache.server.http.api.backups import PAGE_TYPE
 
 BOOSTED_POINTS: Final = {"backup pauses a group after others resumed": 0.2}
@@ -54,18 +56,18 @@ class SimBackupWorkload(BackupWorkload):
     ) -> None:
         super().__init__(target)
         self._cluster, self._timeline, self._marks = cluster, timeline, marks
-        self._epochs: list[set[int]] = []
-        """Each group's ``epoch_ms`` values during the backup, which may not be in the log yet."""
+        self._epochs: dict[Arc, set[int]] = {}
+        """Each arc's ``epoch_ms`` values during the backup, which may not be in the log yet."""
         self._unrestored: dict[bytes, list[Record]] = {}
         self._names = (x for n in count() if not target.evicts(x := f"restored{n}"))
         self._sessions = count()
         marks.on_mark.append(self._on_mark)
 
     def _on_mark(self, name: str) -> None:
-        for group, epochs in enumerate(self._epochs if name == "group paused for backup" else ()):
+        for group in range(self._cluster.groups) if name == "group paused for backup" else ():
             for node, replica in self._cluster.replicas(group):
                 if node.process is self._cluster.scheduler.current:
-                    epochs.add(replica.proposer.epoch_ms)
+                    self._epochs.setdefault(replica.arc, set()).add(replica.proposer.epoch_ms)
 
     def _extra_writes(self, rng: random.Random, account: str) -> list[dict[str, object]]:
         # Transfers are often prepared during a backup, so they also create and delete keys.
@@ -78,7 +80,7 @@ class SimBackupWorkload(BackupWorkload):
 
     async def _back_up(self, rng: random.Random) -> None:
         self._marks.boosted |= BOOSTED_POINTS
-        self._epochs = [set() for _ in range(self._cluster.groups)]
+        self._epochs = {}
         await super()._back_up(rng)
         values, self._unrestored = self._unrestored, {}
         if values and self._accounts and not self._stopped:
@@ -93,10 +95,11 @@ class SimBackupWorkload(BackupWorkload):
             if entry is None:
                 return records is None
             if records is None:  # a write may expire before its second phase
-                return state.voted and 0 < entry.deadline <= timeline.time_ms(state.group)
+                return state.voted and 0 < entry.deadline <= timeline.time_ms(key)
             times = {entry.deadline and entry.unix_ms}
             if entry.deadline and not entry.unix_ms:
-                times = {entry.deadline + epoch_ms for epoch_ms in self._epochs[state.group]}
+                epochs = (each for arc, each in self._epochs.items() if is_within(key, arc))
+                times = {entry.deadline + epoch_ms for each in epochs for epoch_ms in each}
             return all(x.expires_ms in times for x in records) and _is_equal(entry, records)
 
         self._host.counts["backed-up keys checked"] += len(values)

@@ -39,6 +39,7 @@ from jepsen_like.simulation.workloads.target import SimTarget
 from jepsen_like.workloads.self_checking import TIMEOUT_S, SelfCheckingClient
 from raftcache.cache.command_batch import Results
 from raftcache.cache.engine.written_keys import ALL_KEYS
+from raftcache.cache.keyspace.ring import Arc
 from raftcache.cache.ops import (
     AcquireLease,
     Append,
@@ -171,7 +172,7 @@ class NearWorkload(SelfCheckingClient):
         ]
         self._late = rng.choice((0.1, 0.3))
         """Probability that a near cache client processes a response or a revocation late."""
-        self._grantors: dict[int, tuple[str, int]] = {}
+        self._grantors: dict[int, tuple[str, int, Arc]] = {}
         """The node and the term of the leader that created each lease session, by ID."""
         checker.entry_listeners.append(self._on_entry)
 
@@ -465,7 +466,7 @@ class NearWorkload(SelfCheckingClient):
             session_id = sessions.get(stored.lease, -1)
             valid = cache.now() < min(stored.lease.until, stored.expires_at)
             for node, replica in self._cluster.replicas(self._cluster.slots.group_of(key)):
-                leader = node.name, replica.leases._term
+                leader = node.name, replica.leases._term, replica.machine.cache.arc
                 known = {each.id: each for each in replica.leases.sessions.values()}
                 if session_id in known:
                     self._grantors[session_id] = leader

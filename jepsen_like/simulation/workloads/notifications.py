@@ -26,6 +26,7 @@ from jepsen_like.simulation.workloads.target import SimTarget
 from jepsen_like.workloads.pubsub import DELIVERY_TIMEOUT_S, POLL_INTERVAL_S, PushClient
 from raftcache.cache import Machine
 from raftcache.cache.databases import PREFIXES
+from raftcache.cache.keyspace.ring import NO_ARC
 from raftcache.cluster.messages import PublishRequest
 
 FLAGS: Final = ("KA", "KA", "EA", "KEAn", "KEAn", "Kg$xe", "Elshztn")
@@ -57,7 +58,7 @@ class _Subscription:
     form: str
     machines: dict[int, weakref.ref[Machine]]
     """The state machines of the node's replicas before the subscription, by group."""
-    committed: list[int] = field(default_factory=list)
+    committed: Counter[int] = field(default_factory=Counter)
     """The commit index of each group when the subscription was confirmed. Empty until then."""
     forwarded: bool = False
     """Whether the node receives the events of some group from another node."""
@@ -103,7 +104,7 @@ class NotificationWorkload(PushClient):
         while not self._stopped:
             with suppress(Rejected, OutcomeUnknown):
                 await self._execute("CONFIG", "SET", "notify-keyspace-events", self._flags)
-                flags = [group.model.settings.events for group in self._checker.groups]
+                flags = [x.settings.events for x in self._checker.models if x.arc != NO_ARC]
                 if any({*each} != {*self._flags} for each in flags):
                     details = f"the groups have the flags {flags}, expected {self._flags}"
                     self._host.violation("keyspace notifications not enabled", details)
@@ -123,7 +124,7 @@ class NotificationWorkload(PushClient):
             while not self._stopped:
                 await asyncio.sleep(3 * POLL_INTERVAL_S)
                 await connection.execute((b"PING",))
-            ends = [group.index + 1 for group in self._checker.groups]
+            ends = Counter({n: group.index + 1 for n, group in enumerate(self._checker.groups)})
             deadline = self._host.time_s + DELIVERY_TIMEOUT_S
             while self._missing(subscription, ends) and self._host.time_s < deadline:
                 await self._host.think(POLL_INTERVAL_S)
@@ -139,10 +140,10 @@ class NotificationWorkload(PushClient):
             return
         for group, reference in enumerate(self._checker.groups):
             known = (replica.raft.commit_index for _, replica in self._cluster.replicas(group))
-            subscription.committed.append(max((reference.index, *known)))
+            subscription.committed[group] = max((reference.index, *known))
         recordings = subscription.server.watches.recorder._recordings
         local = [each for each in recordings.values() if each.replica is not None]
-        subscription.forwarded = len(local) < self._cluster.groups
+        subscription.forwarded = len(local) < self._cluster.slots.groups
 
     # -- events
 
@@ -179,15 +180,15 @@ class NotificationWorkload(PushClient):
                 f" {expected[cursors[-1] :][:1] or 'none'}",
             )
 
-    def _reached(self, subscription: _Subscription) -> list[int]:
+    def _reached(self, subscription: _Subscription) -> Counter[int]:
         """Return each group's log index of the latest event that has certainly been received."""
-        indexes = [0] * self._cluster.groups
+        indexes = Counter[int]()
         for key, cursors in subscription.cursors.items():
             last = subscription.expected[key][cursors[0] - 1]
             indexes[last.group] = max(indexes[last.group], last.index)
         return indexes
 
-    def _missing(self, subscription: _Subscription, ends: list[int]) -> str:
+    def _missing(self, subscription: _Subscription, ends: Counter[int]) -> str:
         """Describe any undelivered event that precedes its group's log index in ``ends``."""
         for key in self._timeline.notifications if subscription.committed else ():
             expected, cursors = self._events(subscription, key)
@@ -196,7 +197,7 @@ class NotificationWorkload(PushClient):
                     return f"{each} for {key!r}"
         return ""
 
-    def _report_missing(self, subscription: _Subscription, ends: list[int]) -> None:
+    def _report_missing(self, subscription: _Subscription, ends: Counter[int]) -> None:
         if problem := self._missing(subscription, ends):
             details = f"{subscription.server.name} did not send {problem}"
             self._host.violation("keyspace notification not delivered", details)

@@ -14,6 +14,6 @@ class SimTtlClient(TtlClient):
         super().__init__(target)
         self._cluster = cluster
 
-    def _term(self, key: str) -> int:
-        replicas = self._cluster.replicas(self._cluster.slots.group_of(key.encode()))
-        return max((replica.raft.log.term for _, replica in replicas), default=0)
+    def _term(self, key: str) -> object:
+        replicas = self._cluster.replicas(group := self._cluster.slots.group_of(key.encode()))
+        return group, max((replica.raft.log.term for _, replica in replicas), default=0)

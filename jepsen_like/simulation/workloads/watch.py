@@ -21,6 +21,7 @@ from jepsen_like.simulation.workloads.target import SimTarget
 from jepsen_like.workloads.self_checking import DRIFT
 from jepsen_like.workloads.watch import WatchStream, WatchWorkload
 from raftcache.cluster.messages import ChangeRecord
+from raftcache.cluster.watch.cursors import context_of, decode_cursor
 from raftcache.cluster.watch.history import ChangeHistory, decode_versions
 from raftcache.config.limits import MAX_GROUPS
 
@@ -144,6 +145,14 @@ class SimWatchWorkload(WatchWorkload):
     def _committed(self, group: int) -> int:
         return self._checker.groups[group].index
 
+    def _first_group(self, stream: WatchStream, cursor: bytes) -> int:
+        nodes = self._cluster.last_incarnation.values()
+        cluster_id = max(node.peers.membership.cluster_id for node in nodes)
+        for group in () if stream.is_prefix else range(self._cluster.groups):
+            if decode_cursor(context_of(cluster_id, stream.name, False, group), cursor, 1):
+                return group
+        return 0
+
     def _retains_history(self) -> bool:
         large = self._cluster.settings(self._host.nodes[0]).max_watch_history >= 2**20
         return large and not self._marks.counts["change not recorded"]
@@ -164,8 +173,8 @@ class SimWatchWorkload(WatchWorkload):
         """Describe how ``event`` differs from the log entries since the last event, if at all."""
         if problem := super()._mismatch(stream, event):
             return problem
-        before, unmatched = stream.indexes(stream.cursor), event.changes
-        for group, last in stream.indexes(event.cursor).items():
+        before, unmatched = self._indexes(stream, stream.cursor), event.changes
+        for group, last in self._indexes(stream, event.cursor).items():
             for index in range(before[group] + 1, last + 1):
                 if (entry := self._log[group].get(index)) is None:
                     continue
