@@ -145,7 +145,7 @@ _MAY_MISS: Final = (Get, Export, Inspect, Delete, Expire, Rewrite)
 _INHERITED: Final = (
     *("entries", "used", "protected_bytes", "_protected", "_order", "_order_known"),
     *("time_ms", "epoch_ms", "_next_deadline", "removed_versions", "cleared", "refresh_leases"),
-    *("sessions", "large_results", "horizons", "fence"),
+    *("sessions", "large_results", "horizons"),
 )
 """The attributes of ``ReferenceModel`` that a child takes unchanged from the handoff."""
 
@@ -470,7 +470,7 @@ class ReferenceModel(SessionModel):
         own = {x: getattr(self.settings, x) for x in ("cluster_id", "revision", "budget_revision")}
         self.settings = replace(handoff.settings, **own)
         self.version = max(self.version, handoff.version)
-        self.prepared, self.outcomes = {}, {}
+        self.fence = max(self.fence, handoff.fence)
         for name in _INHERITED:
             setattr(self, name, getattr(handoff, name))
 

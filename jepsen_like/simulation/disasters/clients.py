@@ -22,6 +22,7 @@ from jepsen_like.clients.target import OutcomeUnknown, Rejected
 from jepsen_like.simulation.cluster import Cluster
 from jepsen_like.simulation.workloads.target import SimTarget
 from raftcache.cluster.slots import SlotMap
+from raftcache.config.limits import MAX_GROUPS
 
 THINK_S: Final = 0.15
 """Mean delay between the requests of a client."""
@@ -72,17 +73,18 @@ class DisasterWorkloads:
 
     must_succeed_from = None
 
-    def __init__(self, cluster: Cluster, target: SimTarget) -> None:
+    def __init__(self, cluster: Cluster, target: SimTarget, splits: int) -> None:
         self._cluster, self._target, self._scheduler = cluster, target, cluster.scheduler
         self.losses: list[LossWindow] = []
-        groups = range(cluster.groups)
+        groups = range(cluster.groups + splits)
         self._registers = [CounterRegister([self._key("register", x)], {x}) for x in groups]
         self._spanning = CounterRegister([self._key("spanning", x) for x in groups], {*groups})
         self._burst_until = 0.0
         self._stopped = False
 
     def _key(self, prefix: str, group: int) -> str:
-        slots, keys = SlotMap(self._cluster.groups), (f"{prefix}-{n}" for n in count())
+        """Return a key that belongs to ``group`` from its creation on."""
+        slots, keys = SlotMap(MAX_GROUPS), (f"{prefix}-{n}" for n in count())
         return next(key for key in keys if slots.group_of(key.encode()) == group)
 
     def _steps(self) -> list[Step]:

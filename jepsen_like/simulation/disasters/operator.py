@@ -9,9 +9,12 @@ from typing import Final
 
 from jepsen_like.simulation.cluster import Cluster
 from jepsen_like.simulation.disasters.clients import DisasterWorkloads, LossWindow
+from jepsen_like.simulation.faults.splits import STEP_MARKS
+from jepsen_like.simulation.invariants.splits import unfinished_splits
 from jepsen_like.simulation.marks import Marks
 from jepsen_like.simulation.workloads.target import SimTarget
 from jepsen_like.workloads.users import AclWorkload
+from raftcache.cache.keyspace.ring import parent_of
 
 POLL_S: Final = 0.1
 FORCE_AFTER_S: Final = 2.5
@@ -58,6 +61,14 @@ class Operator:
             self.cluster.join(f"n{number + 1}")
         await self.recover()
 
+    async def begin_split(self) -> None:
+        """Add a group, and return when the split has reached a random step."""
+        step, reached = self._rng.choice(STEP_MARKS), asyncio.Event()
+        self._marks.on_mark.append(lambda mark: reached.set() if mark == step else None)
+        self.cluster.raise_groups(self.cluster.groups + 1)
+        await reached.wait()
+        self.cluster.counts["splits interrupted"] += 1
+
     def wipe(self, victims: Collection[str]) -> None:
         """Stop the nodes in ``victims`` and erase their data."""
         cluster, now = self.cluster, self._scheduler.now
@@ -67,9 +78,12 @@ class Operator:
             for voters in cluster.configurations(group)
             if 2 * len({*voters} - {*victims}) <= len(voters)
         }
+        cluster.counts["groups that lost a majority"] += len(lost)
+        for future in range(cluster.groups, cluster.min_groups):
+            if parent_of(future) in lost:
+                lost.add(future)
         self._lost_groups |= lost
         self.workloads.losses.append(LossWindow(lost, now, now))
-        cluster.counts["groups that lost a majority"] += len(lost)
         for name in victims:
             cluster.wipe(name)
         self.bootstraps += not self._cluster_exists()
@@ -161,4 +175,4 @@ class Operator:
         controller = cluster.nodes.get(cluster.leader(0) or "")
         if controller is not None and (move := controller.controller.plan.move) is not None:
             problems.append(f"{move} is in progress")
-        return problems
+        return problems or unfinished_splits(cluster)

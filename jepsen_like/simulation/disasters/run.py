@@ -77,7 +77,7 @@ class DisasterRun:
     """A run of the scenario ``options.disaster``."""
 
     def __init__(self, seed: int, options: Options, trace: Callable[[str], None] | None) -> None:
-        self._first_disaster = options.disaster
+        self._first_disaster, self._splits = options.disaster, "splits" in options.focus
         self.scheduler = scheduler = Scheduler(f"sim/{seed}")
         scheduler.trace = trace
         self.marks = Marks(seed, options.buggify, lambda: scheduler.now)
@@ -88,7 +88,7 @@ class DisasterRun:
         self.cluster = cluster = Cluster(
             scheduler,
             shape.initial_members,
-            rng.choice((2, 3)),
+            rng.choice((2, 3)) - self._splits,
             durable_mode=options.durable,
             replication=shape.replication,
             settings=(*options.settings, ("acl_lease", LEASE_S), ("fixed_membership", fixed)),
@@ -97,7 +97,7 @@ class DisasterRun:
         if (branch := options.branch) is not None:
             scheduler.call_at(branch.at, cluster.network.random.seed, f"{seed}/{branch}")
         self._target = target = SimTarget(cluster)
-        self.clients = DisasterWorkloads(cluster, target)
+        self.clients = DisasterWorkloads(cluster, target, self._splits)
         self._users = AclWorkload(target, restrict_default=True)
         self._watcher = DisasterWatcher(cluster, target)
         self._operator = Operator(cluster, target, self.clients, self._users, self.marks, rng)
@@ -119,6 +119,8 @@ class DisasterRun:
         self._users.start()
         self._watcher.start()
         await asyncio.sleep(rng.uniform(1.0, 3.0))
+        if self._splits:
+            await operator.begin_split()
         disasters = [self._first_disaster]
         if rng.random() < SECOND_DISASTER_PROBABILITY:
             disasters.append(rng.choice([*SCENARIOS]))

@@ -23,6 +23,7 @@ from jepsen_like.simulation.disasters.operator import FORCE_AFTER_S, RECOVERY_TI
 from jepsen_like.workloads.users import CLOCK_MARGIN, LEASE_S
 from raftcache.cluster.control.reports import REPORT_TTL_S
 from raftcache.cluster.messages import RemoveRequest
+from raftcache.config.limits import MAX_GROUPS
 
 MAX_ATTEMPTS: Final = 5
 """Maximum number of attempts for each backup or restore request."""
@@ -123,7 +124,7 @@ async def _split_brain(operator: Operator, rng: random.Random) -> None:
     if not excluded:
         return
     cluster.network.block_all(bidirectional_links(excluded, [name, CLIENTS]), CutMode.REFUSE)
-    operator.workloads.losses.append(loss := LossWindow(range(cluster.groups), now, math.inf))
+    operator.workloads.losses.append(loss := LossWindow(range(MAX_GROUPS), now, math.inf))
     for grant in operator.users.grants:
         grant.enforced &= grant.revoked_in(survivor.users.table.value)
     await asyncio.sleep(REPORT_TTL_S + 1.0)
@@ -206,7 +207,7 @@ async def _restore(operator: Operator, rng: random.Random) -> None:
         if rng.random() < 0.7:
             operator.wipe(cluster.names)
             await operator.recover()
-        loss = LossWindow(range(cluster.groups), cluster.scheduler.now, math.inf)
+        loss = LossWindow(range(MAX_GROUPS), cluster.scheduler.now, math.inf)
         operator.workloads.losses.append(loss)
         session = rng.getrandbits(64)
         for number, page in enumerate(pages, 1):
