@@ -1,8 +1,8 @@
 """An executable specification of a group's state machine, in pure Python.
 
-The model leaves three choices to the real state machine: which entry is evicted when memory is
-full, which key ``RandomKey`` returns, and when a split's sweep reaches a key. It does specify when
-an entry must be evicted and which entries are eligible, and raises ``EvictionError`` otherwise.
+The model leaves two choices to the real state machine: which entry is evicted when memory is full,
+and which key ``RandomKey`` returns. It does specify when an entry must be evicted and which entries
+are eligible, and raises ``EvictionError`` on a violation.
 
 The real state machine bounds some work per log entry. It removes at most 1024 expired keys or
 stored results of idempotent writes, and evicts at most that many keys after the memory budget is
@@ -291,7 +291,6 @@ class ReferenceModel(SessionModel):
         """The detached states by ID, which the models of all groups share."""
         self._divided_with: Configure | None = None
         """During a sweep, the settings at its start, whose eviction rule still applies."""
-        self._unswept: dict[bytes, None] = {}
 
     def apply(
         self,
@@ -426,20 +425,12 @@ class ReferenceModel(SessionModel):
 
     # -- splits
 
-    def sweep(self, is_moved: Callable[[bytes], bool]) -> None:
-        """Record the keys that the next entry's sweep moves, which counts as their removal."""
-        for key in [*filter(is_moved, self._unswept)]:
-            del self._unswept[key]
-            if key in self.entries:
-                self._record_removal(key, self.entries[key].version)
-
     def _split(self, op: Divide | Detach | Adopt) -> Result:
         (start, end), middle = self.arc, sum(self.arc) // 2
         locked = any(each.locked for each in self.prepared.values())
         match op:
             case Divide() if self._divided_with is None and end - start > 1:
                 self._divided_with = self.settings
-                self._unswept = {key: None for key in self.entries if point_of(key) >= middle}
             case Detach() if self._divided_with is not None and not locked:
                 self._detach(op, (start, middle), (middle, end))
             case Adopt() if self.arc == NO_ARC:

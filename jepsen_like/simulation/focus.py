@@ -322,7 +322,7 @@ SPECIAL: Final[Mapping[str, Focus]] = {
         faults=("partition-one", "snapshot"), options={"nodes": (5,), "replication": (3,)}
     ),
     "splits": Focus(
-        code=("cluster.replica.split", "cluster.txn.rerouting", "cache.keyspace.store"),
+        code=("cluster.replica.split", "cluster.txn.rerouting", "cache.keyspace"),
         faults=("split-interrupted",),
         options={"groups": (1, 2, 3)},
         min_seconds=3.0,

@@ -420,7 +420,6 @@ class _GroupChecker:
             return ""
         before, version = model.settings, model.version
         applied = model.assembled(without_postponed(command, found))
-        follow_sweep(model, machine)
         results = self._apply(applied, found)
         expected = expected_effects(model, results, found)
         self._effects[index] = expected
@@ -584,7 +583,6 @@ class _GroupChecker:
             machine.cache.table.events = [] if notifies else None
             found = effects_of(machine, apply_entry(machine, command, encoded=True))
             version = model.version
-            follow_sweep(model, machine)
             results = model.apply(without_postponed(command, found), found.evicted, found.results)
             expected = expected_effects(model, results, found)
             for op, result in zip(command.ops, found.results, strict=True):
@@ -754,11 +752,6 @@ def apply_entry(machine: Machine, command: LogCommand, encoded: bool = False) ->
         (batch,) = machine.apply_payload(encode_command(command), [CommandBatch(command.ops)])
         return [*batch]
     return machine.apply(command)
-
-
-def follow_sweep(model: ReferenceModel, machine: Machine) -> None:
-    """Pass the keys that the last entry's sweep has moved, before ``model`` applies that entry."""
-    model.sweep(lambda key: key not in machine.cache.tables[0])
 
 
 def effects_of(machine: Machine, results: Sequence[Result]) -> EntryEffects:
