@@ -31,6 +31,7 @@ from raftcache.cache.databases import PREFIXES
 from raftcache.cache.engine.records import pages
 from raftcache.cache.errors import RedisError
 from raftcache.cache.ops import (
+    Adopt,
     Append,
     Atomic,
     Call,
@@ -41,6 +42,8 @@ from raftcache.cache.ops import (
     Configure,
     Decide,
     Delete,
+    Detach,
+    Divide,
     Effects,
     Eval,
     Execute,
@@ -84,7 +87,17 @@ SCENARIO_PROBABILITY: Final = 0.2
 NAMES: Final = (b"plain", b"other", b"keep:a", b"session:a", b"lock", b"locksmith")
 """Keys that are evictable, protected by a configured prefix, or protected by a built-in rule."""
 # The result of a ``Frequency`` depends on the LFU order, which the model does not specify.
-_NOT_GENERATED: Final = (Scan, ReadUnchanged, Eval, Effects, Stage, Frequency)
+_NOT_GENERATED: Final = (
+    Scan,
+    ReadUnchanged,
+    Eval,
+    Effects,
+    Stage,
+    Frequency,
+    Divide,
+    Detach,
+    Adopt,
+)
 KINDS: Final = tuple(kind for kind in get_args(Op) if kind not in _NOT_GENERATED)
 """Operation types that can appear in a Raft log entry."""
 

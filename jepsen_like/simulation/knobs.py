@@ -61,7 +61,7 @@ KNOBS: Final[dict[str, dict[str, float]]] = {
         "_FRAME_SESSIONS": 2,
     },
     "client.pool": {"UNROUTED_REQUESTS": 0},
-    "cache.keyspace.store": {"_CHANGE_BUCKETS": 4},
+    "cache.keyspace.store": {"SWEEP_KEYS": 1, "_CHANGE_BUCKETS": 4},
     "cache.keyspace.table": {"_SLACK": 0},
     "cluster.control.health": {"BAD_INTERVALS": 1, "MAX_WRITE_S": 0.05},
     "cluster.control.leader_balancer": {
