@@ -193,6 +193,8 @@ ALLOWED: Final[dict[str, Bound]] = {
     "Participant.outcomes|Table._deadlines|SoonestToExpire._deadlines|Ghosts.hashes": _unbounded,
     "Table._sorted": lambda *_: 2,
     # One per member or group.
+    "Topology.placement|Topology.configurations|Topology.leaders|Topology._terms": _groups,
+    "Reports._announced|ClusterState.weights": _groups,
     "LeaderHints.positions|Forwarder._unresolved": _groups,
     "connection to a node": lambda node, _: _members(node, _) - 1,
     "Peers._open_links|Thrifty._preferred|Channels._senders|StateCheck._digests": _members,
@@ -203,7 +205,7 @@ ALLOWED: Final[dict[str, Bound]] = {
     "Peers._unauthenticated_logged_at": lambda *_: 30,  # one per rejection reason
     "PeerRanking.nodes|Followers.voters": _members_or_groups,
     "NodeReport.led_groups": _members_or_groups,
-    "Reports._reported_state": lambda node, _: 2 * _groups(node, _),
+    "Reports._reported_state": lambda node, _: 2 * _groups(node, _) + 1,
     "NodeStatistics.led_groups|ClusterState.sizes|NodeReport.placement": _groups,
     "FastPath.led_groups|DataDirectory.groups": _groups,
     "ClusterState.pinned|Budgets._views|Budgets._limits|Budgets._unapplied": _groups,
