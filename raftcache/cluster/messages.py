@@ -9,7 +9,7 @@ from typing import Annotated
 import msgspec
 
 from raftcache.cache.keyspace.eviction import DEFAULT_POLICY
-from raftcache.cache.keyspace.ring import Arc
+from raftcache.cache.keyspace.ring import NO_ARC, Arc
 from raftcache.cache.ops import Attempt, Configure, Query, Result
 from raftcache.cache.types.collection import WaitCondition
 from raftcache.config import split_address
@@ -635,6 +635,7 @@ class HistoryPage(msgspec.Struct, array_like=True, gc=False, tag=28):
         fresh_at: The time as of which the history is complete with this page, on the receiver's
             clock (a ``HistoryRequest.sent``), or negative infinity if that is unknown.
         notifies: Whether keyspace notifications have been enabled while the sender was recording.
+        groups: The sender's ``SlotMap.groups``.
     """
 
     group: int
@@ -643,6 +644,7 @@ class HistoryPage(msgspec.Struct, array_like=True, gc=False, tag=28):
     records: list[ChangeRecord]
     fresh_at: float
     notifies: bool
+    groups: int
 
 
 class Wait(msgspec.Struct, array_like=True, frozen=True, gc=False):
@@ -666,12 +668,14 @@ class WaitUpdate(msgspec.Struct, array_like=True, gc=False, tag=30):
     """Registration of the sender's blocked clients with the leader of ``group``.
 
     ``ended`` holds ``Wait.id`` values. ``reset`` first discards the sender's earlier registrations.
+    ``groups`` is the sender's ``SlotMap.groups``.
     """
 
     group: int
     added: list[Wait]
     ended: list[int]
-    reset: bool = False
+    reset: bool
+    groups: int
 
 
 class Wakeup(msgspec.Struct, array_like=True, gc=False, tag=31):
@@ -685,12 +689,14 @@ class Wakeup(msgspec.Struct, array_like=True, gc=False, tag=31):
             available. The sender has not executed these commands.
         rejected: Whether the sender has dropped the receiver's blocked clients, or does not lead
             ``group``. The receiver must register them again, with the group's leader.
+        groups: The sender's ``SlotMap.groups``.
     """
 
     group: int
     served: list[tuple[int, Result]] = []
     woken: list[int] = []
     rejected: bool = False
+    groups: int = 0
 
 
 class UsersChanged(msgspec.Struct, array_like=True, gc=False, tag=70):
@@ -779,7 +785,7 @@ class YesVote(msgspec.Struct, array_like=True, frozen=True, gc=False):
 class BackupReply(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=81):
     """The reply to the ``BackupRequest`` with the same ``id``.
 
-    The reply to ``FREEZE`` sets ``votes``, ``keys``, ``version`` and ``users`` from
+    The reply to ``FREEZE`` sets ``votes``, ``keys``, ``version``, ``users`` and ``arc`` from
     the group's snapshot for this backup. The reply to ``PAGE`` sets ``page``, which is None after
     the last page.
     """
@@ -791,6 +797,7 @@ class BackupReply(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=81
     keys: int = 0
     version: int = 0
     users: bytes = b""
+    arc: Arc = NO_ARC
 
 
 class BootstrapQuery(msgspec.Struct, array_like=True, gc=False, tag=90):

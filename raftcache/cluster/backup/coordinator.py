@@ -12,7 +12,8 @@ If all confirm, the frozen states were all current at one instant between the la
 Otherwise the attempt is repeated. The pause, which lasts about two commits, only makes success
 likely; correctness does not depend on clocks. A cross-group transaction is in the backup if all its
 groups have voted yes by that instant, because those votes commit it (see
-``cache.engine.participant``).
+``cache.engine.participant``). An attempt is also repeated unless the frozen arcs cover the ring
+exactly, which a split can prevent.
 
 Pages are read from the nodes that froze the groups, even if leadership has changed since. The
 coordinator keeps no state, so each request may go to a different node.
@@ -24,6 +25,7 @@ import asyncio
 from collections.abc import Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
+from raftcache.cache.keyspace.ring import arc_of, groups_for
 from raftcache.cluster.backup.snapshots import FrozenGroups
 from raftcache.cluster.dispatch import NodeEvent, handles
 from raftcache.cluster.messages import BackupReply, BackupRequest, BackupStep, broadcast, payload
@@ -32,6 +34,7 @@ from raftcache.cluster.topology import Topology
 from raftcache.cluster.txn.coordinator import TXN_BYTES, votes_of
 from raftcache.config.limits import Limits
 from raftcache.raft.transport.peers import Peers
+from raftcache.runtime.buggify import mark
 from raftcache.runtime.effects import Cancellable, Runtime
 
 PAUSES_MS: Final = (100, 200, 400, 800)
@@ -104,13 +107,18 @@ class BackupCoordinator:
             await asyncio.sleep(retry_delay_s)
 
     def _leaders(self) -> list[str]:
-        leaders = self._topology.leaders
+        leaders = self._topology.leaders[: self._topology.slots.groups]
         if None in leaders:
             raise BackupUnavailableError(f"group {leaders.index(None)} has no known leader")
         return [leader for leader in leaders if leader is not None]
 
     async def _freeze(self, nodes: Sequence[str], backup: str, pause_ms: int) -> BackupPoint:
         groups = await self._run_step(nodes, backup, BackupStep.FREEZE, pause_ms=pause_ms)
+        for group, reply in enumerate(groups):
+            if reply.arc != arc_of(group, len(groups)):
+                mark("backup repeated because of a split")
+                self._topology.advance_slots(groups_for(group, reply.arc))
+                raise BackupUnavailableError(f"group {group} is being split")
         await self._run_step(nodes, backup, BackupStep.CONFIRM, committed=_committed_votes(groups))
         return BackupPoint(backup, nodes, groups)
 

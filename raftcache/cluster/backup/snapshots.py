@@ -203,6 +203,7 @@ class FrozenGroups:
                 keys=len(cache),
                 version=cache.table.version,
                 users=cache.users,
+                arc=replica.arc,
             )
             respond(reply)
 

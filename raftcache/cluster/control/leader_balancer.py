@@ -26,12 +26,14 @@ from typing import Final
 
 import structlog
 
+from raftcache.cache.keyspace.ring import parent_of
 from raftcache.cache.ops import Result, Status
 from raftcache.cluster.batches import FinishCallback
 from raftcache.cluster.control.health import Health
 from raftcache.cluster.dispatch import NodeEvent, handles, next_multiple
 from raftcache.cluster.messages import LoadReport, PinLeader, broadcast, payload
 from raftcache.cluster.replica.replica import Replica
+from raftcache.cluster.slots import SlotMap
 from raftcache.cluster.topology import Topology
 from raftcache.raft.transport.peers import Peers
 from raftcache.runtime.buggify import buggify
@@ -353,10 +355,17 @@ class LeaderBalancer:
 
         With ``recently``, include those that were advertised here within ``RECENT_S``.
         """
-        local = (self._topology.node, None)
-        groups = {group for group in self._replicas if self.advertised_leader(group) in local}
+        local, owners = (self._topology.node, None), self._topology.slots.groups
+        groups = {x for x in self._replicas if x < owners and self.advertised_leader(x) in local}
         # The replica of a recent group may have moved away; scans are then forwarded.
         return sorted(groups.union(filter(self._recent, self._advertised) if recently else ()))
+
+    @handles(NodeEvent.SLOTS)
+    def on_slots(self, previous: SlotMap) -> None:
+        """Count a child as recently advertised wherever its parent was."""
+        for child in range(previous.groups, self._topology.slots.groups):
+            if period := self._advertised.get(parent_of(child)):
+                self._advertised[child] = period
 
     def _recent(self, group: int) -> bool:
         since, until = self._advertised.get(group, (0.0, 0.0))

@@ -13,6 +13,9 @@ position, the history is *restarted*, and its watchers must resynchronize.
 A history is also restarted at a forced recovery and at the bootstrap of a group, even if it ends
 before the entries that the group has lost. Its watchers may have read the values of those entries.
 
+A node adopts the slot map of a split before the parent's history passes ``Detach``, so a confirmed
+history never hides that keys have left the group. The child's history begins after ``Adopt``.
+
 A *feed* receives the changes of all groups as they are recorded, and never resumes. It therefore
 needs a history only for groups without a local replica. Keyspace notifications are collected only
 while a feed needs them, because they disable the C apply path. Without watchers or feeds, nothing
@@ -29,6 +32,7 @@ from functools import partial
 from typing import Final, Protocol
 
 from raftcache.cache.keyspace.notifications import is_event_enabled, notifications_enabled
+from raftcache.cache.keyspace.ring import NO_ARC
 from raftcache.cluster.dispatch import NodeEvent, handles
 from raftcache.cluster.messages import (
     ChangeRecord,
@@ -175,10 +179,16 @@ class Recorder:
         self._confirm_interval_s = CONFIRM_INTERVAL_S
         if Interest.KEYS in interest:
             self._confirm_interval_s = min(CONFIRM_INTERVAL_S, confirm_interval_s)
-        for group in range(self._topology.groups):
+        for group in range(self._topology.slots.groups):
             if (recording := self._recording(group)).replica is None:
                 recording.confirmed_at = -math.inf
         self._tick.schedule(DISPATCH, self.on_timer)
+
+    @handles(NodeEvent.SLOTS)
+    def on_slots(self, _previous: object) -> None:
+        """Extend the feed to the new groups."""
+        if self._feed is not None:
+            self.set_feed(self._feed, self._interest, self._confirm_interval_s)
 
     def delivers(self, interest: Interest, since: float) -> bool:
         """Return whether all groups deliver ``interest``, which ``set_feed`` received at ``since``.
@@ -341,9 +351,8 @@ class Recorder:
         if before is not None:
             mark("change history restarted")
             self._listener.on_restart(recording.group)
-            self._report_missed(recording, missed)
-        else:  # clients may have cached keys already (see ``delivers``)
-            self._report_missed(recording, Interest.KEYS)
+        # Clients can be older than the first history: after a split, and see ``delivers``.
+        self._report_missed(recording, missed)
 
     def _set_fresh(self, recording: _Recording, fresh_at: float) -> None:
         if fresh_at >= recording.fresh_at:
@@ -357,7 +366,7 @@ class Recorder:
     def _choose_source(self, recording: _Recording) -> None:
         """Record changes from the local replica, if there is one and that leaves no gap."""
         replica, now = self._replicas.get(recording.group), self._now()
-        if replica is None or replica.raft.fail_stop.stop is not None:
+        if replica is None or replica.raft.fail_stop.stop is not None or replica.arc == NO_ARC:
             self._detach(recording)
             recording.behind_since = math.inf
             return
@@ -505,6 +514,7 @@ class Recorder:
     @handles(HistoryPage)
     def on_page(self, node: str, page: HistoryPage) -> None:
         """Append a page of changes from ``node`` to the history, and request the next page."""
+        self._topology.advance_slots(page.groups)
         recording = self._recordings.get(page.group)
         if recording is None or recording.source != node:
             return
@@ -600,7 +610,8 @@ class Recorder:
             complete = not records or records[-1].index == history.end.index
             fresh_at = reader.fresh_at if complete else -math.inf
             reader.answered = True
-            page = HistoryPage(recording.group, after, start, records, fresh_at, recording.notifies)
+            group, groups = recording.group, self._topology.slots.groups
+            page = HistoryPage(group, after, start, records, fresh_at, recording.notifies, groups)
             self._peers.send(node, payload(page))
             if buggify("history request answered twice"):  # as when it was renewed meanwhile
                 self._peers.send(node, payload(page))

@@ -7,6 +7,9 @@ until the next ``resync``.
 Watchers of the same keys share a *topic*, which queues each event once. A changed key is looked up
 in an index of the topics, so its cost does not depend on the number of watchers. A watcher that
 resumes first replays the histories up to the point at which it joined its topic.
+
+If a split changes the groups of a watcher, it leaves its topic and starts again. A cursor is
+decoded only after all groups are confirmed, so the node's slot map is then at least as new as it.
 """
 
 from __future__ import annotations
@@ -74,6 +77,8 @@ class ResyncReason(enum.StrEnum):
     """The node does not have all changes that follow the watcher's last cursor."""
     FLUSH = "flush"
     """All keys of a group were deleted."""
+    SPLIT = "split"
+    """A split has moved watched keys to a new group."""
     SLOW = "slow"
     """The watcher's unsent events exceeded ``max_watch_buffer``, or a log entry exceeded
     ``MAX_EXTRA_MATCHES``.
@@ -161,13 +166,15 @@ class Watcher:
         self.scope, self.is_stream = scope, is_stream
         self.groups = owner.groups_of(scope)
         self.opened_at = owner.now()
+        self.started = False
+        """Whether this node has ever been confirmed to be up to date on all watched groups."""
         self.ended = False
         """Whether the stream has ended, because the node cannot reach a watched group."""
         self._cursor = cursor
         self._topic: _Topic | None = None
         self._next = 0
         """Sequence number of the watcher's next event in the shared queue of its topic."""
-        self._resync: ResyncReason | None = None
+        self._resync: ResyncReason | None = ResyncReason.START
         self._positions: list[LogPosition] = []
         """The position in each group up to which changes have been replayed."""
         self._replay: list[tuple[int, LogPosition]] = []
@@ -176,17 +183,12 @@ class Watcher:
         self._checked_at = self.opened_at
         self._wakeup: asyncio.Future[None] | None = None
 
-    @property
-    def started(self) -> bool:
-        """Whether this node has been confirmed to be up to date on all watched groups."""
-        return self._topic is not None
-
     def start(self, topic: _Topic) -> None:
         """Subscribe to ``topic``, and prepare a replay from the cursor or a ``resync``."""
-        self._topic, self._next = topic, topic.end
+        self._topic, self._next, self.started = topic, topic.end, True
         topic.watchers += 1
-        cursor, self._cursor = self._cursor, None
-        self._resync = ResyncReason.START if cursor is None else self._resume(topic, cursor)
+        if self._cursor is not None:
+            self._resync, self._cursor = self._resume(topic, self._cursor), None
 
     def _resume(self, topic: _Topic, data: bytes) -> ResyncReason | None:
         """Prepare to replay from the cursor ``data``, or return the reason for a ``resync``."""
@@ -212,6 +214,15 @@ class Watcher:
     def close(self) -> None:
         """Release the watcher. Call this exactly once."""
         self.ended = True
+        self._unregister()
+
+    def regroup(self, groups: range) -> None:
+        """Unregister, and prepare to start again on ``groups``."""
+        self._unregister()
+        self.groups, self.opened_at, self._topic = groups, self._owner.now(), None
+        self._resync = self._resync or ResyncReason.SPLIT
+
+    def _unregister(self) -> None:
         if self._topic is not None:
             self._skip_queue(self._topic)
         self._owner.remove(self, self._topic)
@@ -220,7 +231,9 @@ class Watcher:
 
     @property
     def _has_work(self) -> bool:
-        queued = self._topic is not None and self._next < self._topic.end
+        if self._topic is None:
+            return self.ended
+        queued = self._next < self._topic.end
         pending = self._resync or self._replay or self._progress_due
         return bool(queued or pending or self.ended)
 
@@ -401,9 +414,17 @@ class Watches:
     def groups_of(self, scope: Scope) -> range:
         """Return the groups that can store keys of ``scope``."""
         if scope.is_prefix:
-            return range(self._topology.groups)
+            return range(self._topology.slots.groups)
         group = self._topology.slots.group_of(scope.name)
         return range(group, group + 1)
+
+    @handles(NodeEvent.SLOTS)
+    def on_slots(self, _previous: object) -> None:
+        for watcher in [*self._watchers]:
+            if (groups := self.groups_of(watcher.scope)) != watcher.groups:
+                mark("watcher restarted by a split")
+                watcher.regroup(groups)
+                self._add(watcher)
 
     def _add(self, watcher: Watcher) -> Watcher:
         if len(self._watchers) >= self._settings.max_watchers:
@@ -416,7 +437,7 @@ class Watches:
         return watcher
 
     def remove(self, watcher: Watcher, topic: _Topic | None) -> None:
-        """Unregister a closed watcher. ``topic`` is None if it never started."""
+        """Unregister a watcher. ``topic`` is None if it is waiting to start."""
         del self._watchers[watcher]
         self._scheduled.pop(watcher, None)
         self.counters.watchers["stream" if watcher.is_stream else "read"] -= 1
@@ -449,7 +470,7 @@ class Watches:
     def _topic_of(self, watcher: Watcher) -> _Topic:
         scope = watcher.scope
         if scope not in self._topics:
-            context = context_of(self._peers.membership.cluster_id, *scope)
+            context = context_of(self._peers.membership.cluster_id, *scope, watcher.groups.start)
             self._topics[scope] = _Topic(scope, watcher.groups, context)
             if scope.is_prefix:
                 self._prefixes.add(scope.name, self._topics[scope])

@@ -17,6 +17,7 @@ import msgspec
 
 from raftcache.cache.databases import name_of
 from raftcache.cache.engine.records import Record, StringRecord, is_first, longest_value
+from raftcache.cache.keyspace.ring import POINTS, parent_of
 from raftcache.cache.keyspace.store import ENTRY_BYTES
 from raftcache.cluster.control.budget_planner import UNITS_PER_SHARE
 from raftcache.cluster.slots import SlotMap
@@ -153,10 +154,10 @@ class RestoreRequirements:
     """The capacity and size limits that a cluster needs to restore a backup."""
 
     def __init__(self, target: Mapping[str, Any]) -> None:
-        self._slots = SlotMap(target["groups"], target["colocate_prefixes"])
+        self._slots = SlotMap(POINTS, target["colocate_prefixes"])
         self._now_ms = target["time_ms"]
         self._bytes: Counter[int] = Counter()
-        """Required memory in bytes, by group."""
+        """Required memory by group of the finest map, because groups may split before ``check``."""
         self._max_key_bytes = self._max_value_bytes = self._max_page_bytes = 0
         self.expired = 0
 
@@ -190,10 +191,13 @@ class RestoreRequirements:
                     f"the backup contains a {kind} of {size:,} bytes, but the cluster's limit is"
                     f" {limit:,}; {remedy}. Nothing was written"
                 )
+        sizes = self._bytes.copy()
+        for group in reversed(range(target["groups"], POINTS)):
+            sizes[parent_of(group)] += sizes[group]
         for node in () if evict else target["nodes"]:
             capacity, groups = node["capacity_bytes"], node["groups"]
             least = capacity // len(groups) // UNITS_PER_SHARE  # even an empty group keeps this
-            if (needed := sum(max(least, self._bytes[group]) for group in groups)) > capacity:
+            if (needed := sum(max(least, sizes[group]) for group in groups)) > capacity:
                 raise BackupError(
                     f"the backup does not fit: node {node['id']} needs {format_bytes(needed)} but"
                     f" is limited to {format_bytes(capacity)}; {_CAPACITY_HINT}, or use --evict."

@@ -121,7 +121,7 @@ def test_stream_ends_on_cut_off_node() -> None:
 def test_cursor_of_other_stream_or_from_the_future_causes_resync() -> None:
     stage = Stage(durable=False, size=1, groups=1)
     cursor, node = watch(stage, "n1", "key=a").cursor, stage.node()
-    context = context_of(node.peers.membership.cluster_id, b"a", False)
+    context = context_of(node.peers.membership.cluster_id, b"a", False, 0)
     end = node.watches.recorder.history(0).end
     assert (
         resume(stage, "n1", "key=a", encode_cursor(context, encode_positions([end]))).summary()

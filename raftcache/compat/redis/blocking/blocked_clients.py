@@ -4,6 +4,9 @@ A ``Wait`` describes one blocked client. The client's node owns the wait, regist
 leader of each key's group (see ``wait_queues``), and registers it again after a leader change or a
 reconnect. The position in the leader's queue derives from the cluster time (the Unix time that all
 nodes share) at which the client blocked, so the position survives re-registration.
+
+A split closes the parent's queues. Its clients finish any pop in progress and then begin a new
+wait. A leader accepts only waits that were planned for its current arc.
 """
 
 from __future__ import annotations
@@ -14,12 +17,14 @@ from typing import Final
 
 from msgspec.msgpack import encode
 
+from raftcache.cache.keyspace.ring import arc_of, parent_of
 from raftcache.cache.ops import ExecuteMany, Query, Result, Status
 from raftcache.cache.types.collection import WaitCondition
 from raftcache.cluster.dispatch import NodeEvent, handles
 from raftcache.cluster.messages import Wait, WaitUpdate, Wakeup, payload
 from raftcache.cluster.replica.replica import Replica
 from raftcache.cluster.routing.router import Router
+from raftcache.cluster.slots import SlotMap
 from raftcache.cluster.topology import Topology
 from raftcache.compat.redis.blocking.wait_queues import WaitQueues
 from raftcache.raft.transport.peers import Peers
@@ -43,6 +48,8 @@ class Waiter:
         """The single-group pop that this node may execute while it leads the group."""
         self.paused = False
         """Whether the client stays out of the wait queues until ``resume`` is called."""
+        self.outdated = False
+        """Whether one of ``groups`` has split, so that the wait must be replaced, not resumed."""
         self.result: Result | None = None
         """The result of the client's command, once a leader has executed it."""
 
@@ -134,9 +141,9 @@ class BlockedClients:
         self._schedule()
 
     def interrupt(self, waiter: Waiter) -> None:
-        """Wake a client, unless its pop is in progress."""
+        """Wake a client, unless its pop is in progress or the wait has ended."""
         waiter.paused = True
-        if waiter not in self._claimed:
+        if waiter not in self._claimed and waiter.id in self._waiters:
             waiter.wake()
 
     def end(self, waiter: Waiter) -> None:
@@ -174,7 +181,7 @@ class BlockedClients:
             state.unsent.clear()
         if state.leader is None or not (state.unsent or reset):
             return
-        update, size = WaitUpdate(group, [], [], reset), 0
+        update, size = WaitUpdate(group, [], [], reset, self._topology.slots.groups), 0
         limit = 1 if buggify("blocked clients registered one at a time") else MAX_WAITS_PER_TICK
         for wait_id in [*islice(state.unsent, limit)]:
             del state.unsent[wait_id]
@@ -198,6 +205,7 @@ class BlockedClients:
     @handles(Wakeup)
     def on_wakeup(self, node: str, wakeup: Wakeup) -> None:
         """Wake the clients listed in ``wakeup``, or register them again."""
+        self._topology.advance_slots(wakeup.groups)
         state = self._groups.get(wakeup.group)
         if wakeup.rejected and state is not None and state.leader == node:
             state.leader = None
@@ -225,11 +233,12 @@ class BlockedClients:
 
     @handles(WaitUpdate)
     def on_wait_update(self, node: str, update: WaitUpdate) -> None:
-        """Apply ``update`` to the wait queues, or reject it unless this node is the leader."""
+        """Apply ``update`` to the wait queues, or reject it unless this node leads its arc."""
         group, replica = update.group, self._replicas.get(update.group)
         if group in self._queues and self._queues[group].outdated:
             self._queues.pop(group).close()
-        if replica is None or not replica.raft.is_leader:
+        arcs = {arc_of(group, update.groups), arc_of(group, self._topology.slots.groups)}
+        if replica is None or not replica.raft.is_leader or arcs != {replica.arc}:
             self._send_wakeup(node, Wakeup(group, rejected=True))
             return
         if group not in self._queues:
@@ -242,9 +251,24 @@ class BlockedClients:
         if node == self._topology.node:
             self.on_wakeup(node, wakeup)
         else:
+            wakeup.groups = self._topology.slots.groups
             self._peers.send(node, payload(wakeup))
 
-    # -- disconnects and timers
+    # -- splits, disconnects and timers
+
+    @handles(NodeEvent.SLOTS)
+    def on_slots(self, previous: SlotMap) -> None:
+        for group in map(parent_of, range(previous.groups, self._topology.slots.groups)):
+            for waiter in self._waiters.values():
+                if group in waiter.groups:
+                    mark("wait of a blocked client outdated by a split")
+                    waiter.outdated = waiter.paused = True
+            if group in self._queues:
+                self._queues.pop(group).close()
+        self._runtime.tick.schedule(DISPATCH, self._wake_outdated)  # not while Detach is applied
+
+    def _wake_outdated(self) -> None:
+        for_each([each for each in self._waiters.values() if each.outdated], self.interrupt)
 
     @handles(NodeEvent.PEER_DOWN)
     def on_down(self, node: str) -> None:

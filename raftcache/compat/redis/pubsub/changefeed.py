@@ -150,7 +150,7 @@ class ChangeFeeds:
         self.on_progress()
         if not self.key_listeners:
             return
-        fresh_at = min(map(self._recorder.fresh_at, range(self._topology.groups)))
+        fresh_at = min(map(self._recorder.fresh_at, range(self._topology.slots.groups)))
         if self._now() - max(fresh_at, self._empty_at) > self._staleness_s:
             mark("stale change feed invalidated client-side caches")
             self._invalidate_all()

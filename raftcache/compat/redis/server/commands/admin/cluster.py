@@ -91,7 +91,7 @@ def cluster(session: Session, args: list[bytes]) -> Plan:
 
 
 class LayoutCache:
-    """Cache of topology replies, which list about 10,000 slot ranges."""
+    """Cache of topology replies, which list up to 256 slot ranges."""
 
     def __init__(self, backend: Backend) -> None:
         self._backend = backend
@@ -148,7 +148,7 @@ class ClusterLayout:
         self._available: list[bool] = []
         """Whether each group has a leader, or enough connected replicas to elect one."""
         isolated = backend.service.is_isolated()
-        for group, nodes in enumerate(backend.topology.placement):
+        for group, nodes in enumerate(backend.topology.placement[: backend.groups]):
             leader = backend.service.balancer.advertised_leader(group)
             reachable = [*filter(self._is_connected, nodes)]
             can_elect = 2 * len(reachable) > len(nodes) and not isolated

@@ -160,8 +160,8 @@ def _configuration(backend: Backend) -> dict[str, Reply]:
 
 # -- CONFIG SET
 
-ConfigChange = Callable[[], None] | list[ConfigOverride]
-"""A validated change: a function that applies it locally, or one operation per group."""
+ConfigChange = Callable[[], None] | ConfigOverride
+"""A validated change: a function that applies it locally, or a replicated operation."""
 
 
 def _set(session: Session, args: Sequence[bytes]) -> Plan:
@@ -180,15 +180,15 @@ def _set(session: Session, args: Sequence[bytes]) -> Plan:
             raise RedisError(
                 f"ERR CONFIG SET failed (possibly related to argument '{name}') - {exc}"
             ) from None
-    overrides = unchanged = [ConfigOverride()] * backend.groups
+    override = unchanged = ConfigOverride()
     for change in changes.values():
         if callable(change):
             change()
         else:
-            overrides = [*map(_merge_overrides, overrides, change)]
+            override = _merge_overrides(override, change)
     record_change = partial(log_change, session, "config|set", target=" ".join(changes).encode())
-    if overrides is not unchanged:
-        return _apply_overrides(backend, overrides, record_change)
+    if override is not unchanged:
+        return _apply_override(backend, override, record_change)
     record_change()
     return OK
 
@@ -199,14 +199,16 @@ def _merge_overrides(first: ConfigOverride, other: ConfigOverride) -> ConfigOver
     return ConfigOverride(limit, first.policy or other.policy, events)
 
 
-def _apply_overrides(
-    backend: Backend, overrides: Sequence[ConfigOverride], record_change: Callable[[], None]
+def _apply_override(
+    backend: Backend, requested: ConfigOverride, record_change: Callable[[], None]
 ) -> Steps:
-    """Submit each group's override, and wait until ``CONFIG GET`` on this node reflects it."""
+    """Submit an override, and wait until ``CONFIG GET`` on this node reflects it."""
     record_change()
-    for override in dict.fromkeys(each for each in overrides if each != ConfigOverride()):
-        groups = [group for group, candidate in enumerate(overrides) if candidate == override]
-        results = yield InGroups(override, groups)
+    for override, groups in (
+        (ConfigOverride(None, requested.policy, requested.events), range(backend.groups)),
+        (ConfigOverride(requested.memory_limit), range(1)),
+    ):
+        results = () if override == ConfigOverride() else (yield InGroups(override, groups))
         if any(result.status is not Status.OK for result in results):
             raise RedisError(
                 "CLUSTERDOWN Some groups have no leader and may not have applied the change;"
@@ -217,7 +219,7 @@ def _apply_overrides(
         group.policy == (requested.policy or group.policy)
         and (requested.memory_limit is None or budgets.is_in_effect(requested.memory_limit))
         and requested.events in (None, backend.redis.feeds.flags(group.group))
-        for group, requested in zip(backend.service.status().placement, overrides, strict=True)
+        for group in backend.service.status().placement[: backend.groups]
     ):
         yield POLL_INTERVAL_S
     return OK
@@ -272,19 +274,19 @@ def _parse_memory(value: bytes, minimum: int) -> int:
 def _max_memory(backend: Backend, value: bytes) -> ConfigChange:
     """Set every node's capacity. Unlike in Redis, 0 restores the configured capacities."""
     limit = _parse_memory(value, 0) and _parse_memory(value, MIN_MEMORY_BYTES)
-    return [ConfigOverride(limit), *[ConfigOverride()] * (backend.groups - 1)]
+    return ConfigOverride(limit)
 
 
 def _policy(backend: Backend, value: bytes) -> ConfigChange:
     name = value.decode(errors="replace").lower()
     if name not in RULES:
         raise ValueError("argument(s) must be one of the following: " + ", ".join(RULES))
-    return [ConfigOverride(policy=name)] * backend.groups
+    return ConfigOverride(policy=name)
 
 
 def _events(backend: Backend, value: bytes) -> ConfigChange:
     flags = event_flags(value.decode(errors="replace"))
-    return [ConfigOverride(events=flags)] * backend.groups
+    return ConfigOverride(events=flags)
 
 
 def _max_clients(backend: Backend, value: bytes) -> ConfigChange:

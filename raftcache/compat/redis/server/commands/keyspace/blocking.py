@@ -40,7 +40,7 @@ from raftcache.compat.redis.server.commands.keyspace.cross_group import (
     CommandAttempt,
     SubSteps,
 )
-from raftcache.compat.redis.server.plans import DeferredPlan, Plan, Steps
+from raftcache.compat.redis.server.plans import DeferredPlan, Plan, Steps, Waiting
 from raftcache.compat.redis.server.replies import (
     NULL_ARRAY,
     UNAVAILABLE,
@@ -180,18 +180,26 @@ class BlockedCommand:
                 return reply
         awaited = self._awaited()
         self._session.charge(BLOCKED_BYTES + memory_of(awaited) + sum(map(len, self._arguments)))
-        waits, ops = backend.redis.waits, self._leader_ops()
+        outcome = None
+        while outcome is None:
+            outcome = yield from self._block(awaited, since)
+        return outcome
+
+    def _block(self, awaited: Sequence[WaitCondition], since: float) -> Waiting[bytes | None]:
+        """Join the wait queues and return the reply, or None if a split requires a new wait."""
+        waits, ops = self._backend.redis.waits, self._leader_ops()
         self._waiter = waiter = waits.begin(awaited, self._condition.takes, since, ops, self._wake)
         self._session.blocked = self
         try:
             while True:
                 yield from self._sleep()
-                if backend.tick.exhausted:
+                if self._backend.tick.exhausted:
                     yield None
-                outcome = None if waiter.result else (yield from self._on_wakeup())
+                retries = not (waiter.result or waiter.outdated)
+                outcome = (yield from self._on_wakeup()) if retries else None
                 if outcome is None:
                     outcome = self._served_reply(waiter)
-                if outcome is not None:
+                if outcome is not None or waiter.outdated:
                     return outcome
                 waits.resume(waiter)
         finally:
