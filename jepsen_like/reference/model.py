@@ -1517,6 +1517,8 @@ def same_request(op: Any, earlier: Any) -> bool:
         return first == second
     if type(op) is Atomic and type(earlier) is Atomic:
         op = replace(op, max_reply_bytes=earlier.max_reply_bytes)
+    if type(op) is Restore and type(earlier) is Restore and op.whole:
+        return (op.whole, op.evict) == (earlier.whole, earlier.evict)
     return bool(op == earlier)
 
 

@@ -512,11 +512,14 @@ class Restore(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=80):
 
     The result is ``OUT_OF_MEMORY`` if the page fits only after evictions and ``evict`` is False.
     Its ``number`` counts the records skipped because a client changed a partly restored key.
+    ``whole`` is the hash of the request that this is a part of, if any. It identifies a retry,
+    whose parts differ after a split.
     """
 
     key: bytes
     value: bytes
     evict: bool = False
+    whole: bytes = b""
 
 
 class RaiseVersion(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=81):
@@ -989,7 +992,7 @@ def mark_indeterminate(
         return results
     unknown = Result(Status.UNKNOWN)
     return [
-        unknown if is_rejected else result
+        unknown if is_rejected and result != ARC_SPLIT else result
         for is_rejected, result in zip(rejected, results, strict=True)
     ]
 

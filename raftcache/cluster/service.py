@@ -236,17 +236,19 @@ def submit_to_arcs(
     finish: FinishCallback,
     max_staleness: float | None = None,
     caller: Caller | None = None,
+    halve: bool = True,
 ) -> None:
     """Submit a keyless operation to ``arcs``, replacing each that has split with its halves.
 
-    ``finish`` receives the results in order, so there may be more results than ``arcs``.
+    ``finish`` receives the results in order, so there may be more results than ``arcs``. Without
+    ``halve``, it receives ``ARC_SPLIT`` for such an arc.
     """
     received: dict[int, Sequence[Result]] = {}
     if not arcs:
         finish(())
 
     def on_results(index: int, results: Sequence[Result]) -> None:
-        if results[0] == ARC_SPLIT:
+        if halve and results[0] == ARC_SPLIT:
             done = partial(on_results, index)
             submit_to_arcs(service, op, halves(arcs[index]), deadline, done, max_staleness, caller)
             return

@@ -41,6 +41,7 @@ from raftcache.cache.ops import (
     NOT_APPLIED,
     Atomic,
     Configure,
+    Restore,
     Result,
     SessionUse,
     Status,
@@ -99,6 +100,8 @@ def fingerprint(op: msgspec.Struct) -> bytes:
     """
     if type(op) is Atomic:
         op = msgspec.structs.replace(op, max_reply_bytes=0)
+    elif type(op) is Restore and op.whole:
+        op = Restore(b"", b"", op.evict, op.whole)
     encoded = _encode((op.__struct_config__.tag, *_significant_fields(op)))
     digest: bytes = mmh3.mmh3_x64_128_digest(encoded)
     return digest

@@ -32,7 +32,6 @@ from functools import partial
 from typing import Final, Protocol
 
 from raftcache.cache.keyspace.notifications import is_event_enabled, notifications_enabled
-from raftcache.cache.keyspace.ring import NO_ARC
 from raftcache.cluster.dispatch import NodeEvent, handles
 from raftcache.cluster.messages import (
     ChangeRecord,
@@ -366,7 +365,7 @@ class Recorder:
     def _choose_source(self, recording: _Recording) -> None:
         """Record changes from the local replica, if there is one and that leaves no gap."""
         replica, now = self._replicas.get(recording.group), self._now()
-        if replica is None or replica.raft.fail_stop.stop is not None or replica.arc == NO_ARC:
+        if replica is None or replica.raft.fail_stop.stop is not None or replica.split.empty:
             self._detach(recording)
             recording.behind_since = math.inf
             return

@@ -485,7 +485,8 @@ class Watches:
         matched = self._match_prefixes(versions) if self._prefixes else {}
         for key, version in versions.items():
             # A plain tuple equals the ``Scope`` of the key, and is much faster to create.
-            if (topic := topics.get((key, False))) is not None:
+            topic = topics.get((key, False))
+            if topic is not None and group in topic.groups:  # a parent may lag behind its child
                 matched[topic] = [(key, version)]
         bodies: dict[range, bytes] = {}
         for topic, changes in matched.items():

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 
 from raftcache.cache.ops import Clear, Read, Result, Write, mark_indeterminate
 from raftcache.cluster.batches import Caller, ExtensibleDeadline, FinishCallback
-from raftcache.cluster.service import submit_to_groups
+from raftcache.cluster.service import submit_to_arcs
 from raftcache.compat.memcached.counters import MemcachedCounters
 from raftcache.runtime.counters import FrontEndCounters
 from raftcache.server.acl import Login
@@ -60,11 +60,5 @@ class MemcachedBackend:
         def on_cleared(results: Sequence[Result]) -> None:
             finish([max(mark_indeterminate(results), key=lambda result: result.status)])
 
-        submit_to_groups(
-            self.service,
-            ops[0],
-            range(self.service.topology.groups),
-            deadline,
-            on_cleared,
-            caller=caller,
-        )
+        arcs = self.service.topology.slots.arcs
+        submit_to_arcs(self.service, ops[0], arcs, deadline, on_cleared, caller=caller)

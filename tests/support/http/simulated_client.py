@@ -26,9 +26,17 @@ def close_requests() -> Iterator[None]:
 
 
 class PendingRequest(Transport):
-    """A ``GET`` request on its own connection. ``headers`` are complete lines without CRLF."""
+    """A request on its own connection. ``headers`` are complete lines without CRLF."""
 
-    def __init__(self, stage: Stage, node: str, target: str, *headers: str) -> None:
+    def __init__(
+        self,
+        stage: Stage,
+        node: str,
+        target: str,
+        *headers: str,
+        method: str = "GET",
+        body: bytes = b"",
+    ) -> None:
         super().__init__()
         self.stage, self._call_soon = stage, stage.node(node).process.call_soon
         self._events: list[StreamEvent] = []
@@ -40,8 +48,9 @@ class PendingRequest(Transport):
         def send() -> None:
             self._connection = factory()
             self._connection.connection_made(self)
-            lines = (f"GET {target} HTTP/1.1", "Host: a", *headers, "", "")
-            self._connection.data_received("\r\n".join(lines).encode())
+            length = [f"Content-Length: {len(body)}"] if body else []
+            lines = (f"{method} {target} HTTP/1.1", "Host: a", *length, *headers, "", "")
+            self._connection.data_received("\r\n".join(lines).encode() + body)
 
         self._call_soon(send)
         _REQUESTS.append(self)

@@ -237,8 +237,8 @@ class BlockedClients:
         group, replica = update.group, self._replicas.get(update.group)
         if group in self._queues and self._queues[group].outdated:
             self._queues.pop(group).close()
-        arcs = {arc_of(group, update.groups), arc_of(group, self._topology.slots.groups)}
-        if replica is None or not replica.raft.is_leader or arcs != {replica.arc}:
+        arc = arc_of(group, update.groups)
+        if replica is None or not replica.raft.is_leader or replica.arc != arc:
             self._send_wakeup(node, Wakeup(group, rejected=True))
             return
         if group not in self._queues:

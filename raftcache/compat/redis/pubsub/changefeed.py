@@ -122,7 +122,11 @@ class ChangeFeeds:
         if record.events is None:
             self._disconnect_subscribers()
         elif record.events and self._subscriptions.keyspace_subscribers:
-            self._subscriptions.notify(_as_messages(*decode_events(record.events)))
+            flags, events = decode_events(record.events)
+            if {*self._topology.slots.groups_of([key for _, key in events])} == {group}:
+                self._subscriptions.notify(_as_messages(flags, events))
+            else:  # the child may have delivered later events of the same keys
+                self._disconnect_subscribers()
 
     def on_missed(self, group: int, missed: Interest) -> None:
         if self.key_listeners or self._subscriptions.keyspace_subscribers:

@@ -77,8 +77,8 @@ def complete_outcomes(session: Session, count: int | None = None) -> Waiting[Non
     del session.script_outcomes[:count]
     # Only the keys of database 0 can have a refresh lease.
     if any(database <= 0 for outcome in outcomes for database in outcome.flushed):
-        groups = range(backend.groups)
-        yield DeferredPlan(partial(backend.submit_to_groups, RevokeRefreshLeases(b""), groups))
+        arcs = backend.topology.slots.arcs
+        yield DeferredPlan(partial(backend.submit_to_arcs, RevokeRefreshLeases(b""), arcs))
     messages = [x for outcome in outcomes for x in outcome.messages]
     replies = iter((yield from publish_messages(session, messages, committed=True)))
     for outcome in outcomes:

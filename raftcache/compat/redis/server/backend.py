@@ -8,9 +8,10 @@ from collections.abc import Callable, Generator, Sequence
 from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 
 from raftcache.cache.keyspace.hash_slots import slot_of
+from raftcache.cache.keyspace.ring import Arc
 from raftcache.cache.ops import Read, Write
 from raftcache.cluster.batches import Caller, ExtensibleDeadline, FinishCallback, key_of
-from raftcache.cluster.service import submit_to_groups
+from raftcache.cluster.service import submit_to_arcs, submit_to_groups
 from raftcache.cluster.slots import SlotMap
 from raftcache.compat.redis.components import RedisComponents
 from raftcache.compat.redis.server.replies import RedisError, error
@@ -46,7 +47,6 @@ class Backend:
         self.max_command_bytes = limits.max_command_bytes
         """The parser rejects a larger command and discards its bytes on arrival."""
         self.topology = service.topology
-        self.groups = self.topology.groups
         self.settings: dict[str, str] = {}
         """Settings that ``CONFIG`` stores and reports, but that have no effect."""
         self.idle_timeout_s = idle_timeout_s
@@ -70,6 +70,10 @@ class Backend:
     def addresses(self, tls: bool) -> dict[str, tuple[str, int]]:
         """Return the TLS or plaintext RESP address of each member that has one."""
         return self.topology.addresses("resp", tls)
+
+    @property
+    def groups(self) -> int:
+        return self.topology.slots.groups
 
     @property
     def cluster_version(self) -> int:
@@ -188,6 +192,19 @@ class Backend:
         self.service.submit(
             ops, deadline, finish, slots=slots, max_staleness=staleness, caller=caller
         )
+
+    def submit_to_arcs(
+        self,
+        op: Read | Write,
+        arcs: Sequence[Arc],
+        deadline: float,
+        finish: FinishCallback,
+        stale: bool = False,
+        caller: Caller | None = None,
+        halve: bool = True,
+    ) -> None:
+        staleness = self._max_staleness_s if stale else None
+        submit_to_arcs(self.service, op, arcs, deadline, finish, staleness, caller, halve)
 
     def submit_to_groups(
         self,

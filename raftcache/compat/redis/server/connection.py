@@ -58,6 +58,7 @@ from raftcache.compat.redis.server.plans import (
     AcrossGroups,
     ChainedPlan,
     DeferredPlan,
+    InArcs,
     InGroups,
     OpsPlan,
     PendingPlan,
@@ -723,7 +724,7 @@ class Connection(ClientConnection):
             self.pending_finish = None
             if isinstance(step, AcrossGroups):
                 record_outcomes(session, (step.op,), results)
-            elif not (reads or isinstance(step, InGroups)):
+            elif not (reads or isinstance(step, InGroups | InArcs)):
                 record_outcomes(session, cast(Sequence[Write], step), results)
             if self._maybe_applied or not reads:
                 results = mark_indeterminate(results, self._maybe_applied)
@@ -756,6 +757,11 @@ class Connection(ClientConnection):
                 backend.service.sequence((step.op,), self._deadline, finish, self)
             else:
                 backend.service.atomically(step.op, self._deadline, finish, self)
+        elif isinstance(step, InArcs):
+            reads = isinstance(step.op, Read)
+            backend.submit_to_arcs(
+                step.op, step.arcs, self._deadline, finish, session.read_only, self, step.halve
+            )
         elif isinstance(step, InGroups):
             reads = isinstance(step.op, Read)
             backend.submit_to_groups(

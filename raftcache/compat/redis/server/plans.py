@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Generator, Sequence
 from typing import Final, NamedTuple, TypeVar
 
+from raftcache.cache.keyspace.ring import Arc
 from raftcache.cache.ops import Atomic, Packed, Read, Result, Write
 from raftcache.cluster.batches import FinishCallback
 from raftcache.cluster.messages import Publication
@@ -24,6 +25,14 @@ class InGroups(NamedTuple):
 
     op: Read | Write
     groups: Sequence[int]
+
+
+class InArcs(NamedTuple):
+    """A step that submits the keyless ``op`` to each arc (see ``submit_to_arcs``)."""
+
+    op: Read | Write
+    arcs: Sequence[Arc]
+    halve: bool = True
 
 
 class AcrossGroups(NamedTuple):
@@ -49,7 +58,14 @@ class RestartTimeout:
 
 
 Steps = Generator[
-    Sequence[Read | Write] | InGroups | AcrossGroups | DeferredPlan | RestartTimeout | float | None,
+    Sequence[Read | Write]
+    | InGroups
+    | InArcs
+    | AcrossGroups
+    | DeferredPlan
+    | RestartTimeout
+    | float
+    | None,
     Sequence[Result],
     "Plan",
 ]

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Final, TypeAlias
 
 from msgspec.msgpack import decode
 
+from raftcache.cache.keyspace.ring import Arc
 from raftcache.compat.redis.commands.spec import TABLE, CommandSpec
 from raftcache.compat.redis.server.backend import Backend
 from raftcache.compat.redis.server.parser import ARGUMENT_BYTES
@@ -248,6 +249,9 @@ class Session:
         if self.aggregates_nodes:
             return self.backend.service.balancer.advertised_groups(recently=recently)
         return range(self.backend.groups)
+
+    def arcs(self, *, recently: bool = False) -> list[Arc]:
+        return [self.backend.topology.slots.arcs[x] for x in self.groups(recently=recently)]
 
     @property
     def aggregates_nodes(self) -> bool:

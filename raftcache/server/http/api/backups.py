@@ -13,6 +13,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Annotated, Final
 
+import mmh3
 import msgspec
 from aiohttp import web
 from msgspec import Meta
@@ -21,8 +22,10 @@ from raftcache import __version__
 from raftcache.cache.databases import DATABASES, name_of
 from raftcache.cache.engine.records import Record, decode_page, encode_page, longest_value
 from raftcache.cache.engine.sessions import RESTORE_PREFIX
+from raftcache.cache.keyspace.ring import Arc
 from raftcache.cache.memory_errors import group_name
 from raftcache.cache.ops import (
+    ARC_SPLIT,
     REVOKED,
     Count,
     Idempotent,
@@ -37,6 +40,7 @@ from raftcache.cluster.backup.coordinator import BackupRejectedError, BackupUnav
 from raftcache.cluster.control.planner import hosted
 from raftcache.cluster.messages import BackupStep
 from raftcache.cluster.metadata import users
+from raftcache.cluster.service import results_from_arcs
 from raftcache.config.limits import FRAME_OVERHEAD_BYTES, MAX_GROUPS, Limits
 from raftcache.server.acl import READ, WRITE, Access, RequiredPermissions, rules
 from raftcache.server.acl.user import DEFAULT, DEFAULT_USER
@@ -456,11 +460,8 @@ async def restore_target(request: web.Request, query: TimeoutQuery) -> web.Respo
     if not service.topology.member_list.revision:  # the memory budgets are also unknown
         with _as_problems():
             raise BackupUnavailableError("this node has not received the membership list yet")
-    counts, deadline = [*map(Count, range(DATABASES))], deadline_of(request, query)
-    results = await _submit_to_groups(
-        request, dict.fromkeys(range(service.topology.groups), counts), deadline
-    )
-    placement = service.topology.placement
+    results = await _in_all_groups(request, query, *map(Count, range(DATABASES)))
+    placement = service.topology.placement[: service.topology.slots.groups]
     target = RestoreTarget(
         sum(result.number for result in results),
         int(service.wall() * 1000),
@@ -510,10 +511,7 @@ async def restore_version(request: web.Request, query: VersionQuery) -> web.Resp
     Raises each group's counter for key versions above the versions in a backup, so that ETags are
     not reused after the restore.
     """
-    groups = range(server_of(request).service.topology.groups)
-    await _submit_to_groups(
-        request, dict.fromkeys(groups, (RaiseVersion(query.version),)), deadline_of(request, query)
-    )
+    await _in_all_groups(request, query, RaiseVersion(query.version))
     return web.Response(status=204)
 
 
@@ -559,26 +557,26 @@ async def restore(request: web.Request, query: RestoreQuery) -> web.Response:
         raise bad_request(f"The body is not a valid backup page: {error}.") from None
     await service.tick.pause()
     records = [*_within_limits(records, limits, int(service.wall() * 1000))]
-    parts: dict[int, list[Record]] = {}
-    groups = service.topology.slots.groups_of([record.key for record in records])
-    for group, record in zip(groups, records, strict=True):
-        parts.setdefault(group, []).append(record)
     # cannot collide with an Idempotency-Key
     session = scope_to_user(request, b"restore\1" + query.session.encode())
     if query.dated:  # a partly stored page cannot be redated, so clients must not displace it
         session = RESTORE_PREFIX + session
-    ops_by_group = {
-        group: [
-            Idempotent(session, query.seq, Restore(part[0].key, encode_page(part), query.evict))
-        ]
-        for group, part in parts.items()
-    }
+    whole = mmh3.mmh3_x64_128_digest(body)
+    deadline, results = deadline_of(request, query), [ARC_SPLIT]
+    while ARC_SPLIT in results:
+        slots, parts, ops = service.topology.slots, dict[int, list[Record]](), {}
+        for group, record in zip(slots.groups_of([x.key for x in records]), records, strict=True):
+            parts.setdefault(group, []).append(record)
+        for group, part in parts.items():
+            op = Restore(part[0].key, encode_page(part), query.evict, whole)
+            ops[slots.arcs[group]] = Idempotent(session, query.seq, op)
+        results = await _store_page(request, ops, deadline)
     try:
-        results = await _store_page(request, ops_by_group, deadline_of(request, query))
+        _check(results)
     except ProblemError as error:
         if (
             error.kind not in (ProblemType.UNAVAILABLE, ProblemType.TOO_MANY_IDEMPOTENCY_KEYS)
-            or len(ops_by_group) == 1
+            or len(results) == 1
         ):
             raise
         raise ProblemError(
@@ -590,17 +588,23 @@ async def restore(request: web.Request, query: RestoreQuery) -> web.Response:
 
 
 async def _store_page(
-    request: web.Request, ops_by_group: Mapping[int, Sequence[Write]], deadline: float
+    request: web.Request, ops: Mapping[Arc, Write], deadline: float
 ) -> list[Result]:
-    try:
-        results = await _submit_to_groups(request, ops_by_group, deadline)
-    except ProblemError as error:
-        if error.kind is not ProblemType.OUT_OF_MEMORY:
-            raise
+    service = server_of(request).service
+
+    def submit(arc: Arc) -> asyncio.Future[Sequence[Result]]:
+        future: asyncio.Future[Sequence[Result]] = service.runtime.future()
+        service.submit((ops[arc],), deadline, future.set_result, arc=arc, caller=caller_of(request))
+        return asyncio.shield(future)
+
+    results = [(await future)[0] for future in [*map(submit, ops)]]
+    if any(result.status is Status.OUT_OF_MEMORY for result in results):
         # The groups may have competed for the last free memory, so let them take turns.
         results = []
-        for group, ops in ops_by_group.items():
-            results += await _submit_to_groups(request, {group: ops}, deadline)
+        for arc in ops:
+            results += await submit(arc)
+            if results[-1].status is Status.OUT_OF_MEMORY:
+                break
     return results
 
 
@@ -708,16 +712,17 @@ def _merge_users(
     return rules.pack_all(new)
 
 
-async def _submit_to_groups(
-    request: web.Request, ops_by_group: Mapping[int, Sequence[Read | Write]], deadline: float
+async def _in_all_groups(
+    request: web.Request, query: TimeoutQuery, *ops: Read | Write
 ) -> list[Result]:
-    """Return the results of all operations, or raise ``ProblemError`` if one failed."""
-    service, futures = server_of(request).service, []
-    for group, ops in ops_by_group.items():
-        future: asyncio.Future[Sequence[Result]] = service.runtime.future()
-        service.submit(ops, deadline, future.set_result, group=group, caller=caller_of(request))
-        futures.append(future)
-    results = [result for future in futures for result in await asyncio.shield(future)]
+    service, deadline = server_of(request).service, deadline_of(request, query)
+    arcs = service.topology.slots.arcs
+    futures = [results_from_arcs(service, op, arcs, deadline, caller_of(request)) for op in ops]
+    return _check([result for future in futures for result in await future])
+
+
+def _check(results: list[Result]) -> list[Result]:
+    """Return ``results``, or raise ``ProblemError`` if one is a failure."""
     failed = [result for result in results if result.status is not Status.OK]
     if full := [result for result in failed if result.status is Status.OUT_OF_MEMORY]:
         raise ProblemError(

@@ -19,7 +19,7 @@ from raftcache.cache.keyspace.glob import MAX_PREFIX_BYTES
 from raftcache.cache.ops import Clear, Get, Result, Scan, Status, decode_keys
 from raftcache.cluster.batches import ExtensibleDeadline
 from raftcache.cluster.prefix_deletion import PrefixDeletion
-from raftcache.cluster.service import results_from_groups
+from raftcache.cluster.service import results_from_arcs, results_from_groups
 from raftcache.server.acl import WRITE, RequiredPermissions
 from raftcache.server.http.api.batch import BatchQuery, text_or_binary
 from raftcache.server.http.api.operations import Base64
@@ -397,16 +397,16 @@ async def flush(request: web.Request, query: TimeoutQuery) -> web.Response:
     Deletes the keys of all databases in all groups.
     """
     service = server_of(request).service
-    groups = range(service.topology.groups)
-    results = await results_from_groups(
-        service, Clear(), groups, deadline_of(request, query), caller_of(request)
+    arcs = service.topology.slots.arcs
+    results = await results_from_arcs(
+        service, Clear(), arcs, deadline_of(request, query), caller_of(request)
     )
     failed = [result for result in results if result.status is not Status.OK]
     if not failed:
         return web.Response(status=204)
     if len({result.status for result in results}) == 1:
         raise problem_for_result(failed[0])
-    detail = f"{len(failed)} of {len(groups)} groups may not have been flushed. Retry the request."
+    detail = f"{len(failed)} of {len(results)} groups may not have been flushed. Retry the request."
     raise ProblemError(ProblemType.OUTCOME_UNKNOWN, detail)
 
 

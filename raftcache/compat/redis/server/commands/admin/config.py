@@ -25,7 +25,7 @@ from raftcache.compat.redis.commands.spec import SERVER, CommandSpec
 from raftcache.compat.redis.server.backend import Backend
 from raftcache.compat.redis.server.commands.admin.slowlog import MAX_ENTRIES, SlowLog
 from raftcache.compat.redis.server.permissions import log_change
-from raftcache.compat.redis.server.plans import InGroups, Plan, Steps
+from raftcache.compat.redis.server.plans import InArcs, Plan, Steps
 from raftcache.compat.redis.server.replies import OK, RedisError, Reply, encode
 from raftcache.compat.redis.server.session import Session
 from raftcache.config.types import event_flags
@@ -204,11 +204,11 @@ def _apply_override(
 ) -> Steps:
     """Submit an override, and wait until ``CONFIG GET`` on this node reflects it."""
     record_change()
-    for override, groups in (
-        (ConfigOverride(None, requested.policy, requested.events), range(backend.groups)),
-        (ConfigOverride(requested.memory_limit), range(1)),
+    for override, arcs in (
+        (ConfigOverride(None, requested.policy, requested.events), backend.topology.slots.arcs),
+        (ConfigOverride(requested.memory_limit), backend.topology.slots.arcs[:1]),
     ):
-        results = () if override == ConfigOverride() else (yield InGroups(override, groups))
+        results = () if override == ConfigOverride() else (yield InArcs(override, arcs))
         if any(result.status is not Status.OK for result in results):
             raise RedisError(
                 "CLUSTERDOWN Some groups have no leader and may not have applied the change;"

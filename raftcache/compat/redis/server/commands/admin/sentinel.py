@@ -17,7 +17,7 @@ from typing import Final
 
 from raftcache.cache.ops import Count, Result, Status
 from raftcache.cluster.messages import Publication
-from raftcache.cluster.service import submit_to_groups
+from raftcache.cluster.service import submit_to_arcs
 from raftcache.compat.redis.commands.spec import CONNECTION, CommandSpec
 from raftcache.compat.redis.server.backend import Backend
 from raftcache.compat.redis.server.commands.admin.cluster import node_id
@@ -109,10 +109,11 @@ class FailoverAnnouncer:
         missed, previous = self._known - connected, self._missed
         self._missed = missed if service.not_ready_reason() is None else frozenset()
         if failed := self._missed & previous:
-            groups = [group.id for group in service.status().groups] or [0]
+            arcs = service.topology.slots.arcs
+            hosted = [arcs[x.id] for x in service.status().groups if x.id < len(arcs)] or arcs[:1]
             deadline = service.now() + CHECK_INTERVAL_S
-            submit_to_groups(
-                service, Count(), groups, deadline, partial(self._on_quorum_check, failed)
+            submit_to_arcs(
+                service, Count(), hosted, deadline, partial(self._on_quorum_check, failed)
             )
 
     def _on_quorum_check(self, failed: frozenset[str], results: Sequence[Result]) -> None:

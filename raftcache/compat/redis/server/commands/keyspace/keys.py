@@ -5,7 +5,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from functools import partial
 
+from raftcache.cache.keyspace.ring import halves, owner_of
 from raftcache.cache.ops import (
+    ARC_SPLIT,
     Clear,
     Count,
     Delete,
@@ -28,7 +30,7 @@ from raftcache.compat.redis.commands.spec import (
 from raftcache.compat.redis.server.backend import Backend
 from raftcache.compat.redis.server.commands.keyspace.scan import delete_all
 from raftcache.compat.redis.server.permissions import log_change
-from raftcache.compat.redis.server.plans import InGroups, OpsPlan, Plan, Steps
+from raftcache.compat.redis.server.plans import InArcs, OpsPlan, Plan, Steps
 from raftcache.compat.redis.server.replies import (
     NULL,
     OK,
@@ -76,7 +78,7 @@ def delete(session: Session, args: list[bytes]) -> Plan:
 @_command("dbsize", 1, READ, summary="Returns the number of keys in the database.")
 def dbsize(session: Session, args: list[bytes]) -> Steps:
     """Handle ``DBSIZE``. The count of each group is linearizable, but their sum is not atomic."""
-    results = yield InGroups(Count(session.database), session.groups())
+    results = yield InArcs(Count(session.database), session.arcs())
     return integer(sum(checked(each).number for each in results))
 
 
@@ -110,12 +112,18 @@ def flushdb(session: Session, args: list[bytes]) -> Plan:
 
 def _flush(session: Session, database: int) -> Steps:
     log_change(session, "flushall" if database < 0 else "flushdb")
-    groups = session.groups(recently=True)
-    for group, result in zip(groups, (yield InGroups(Clear(database), groups)), strict=True):
-        if checked(result).status is Status.PRECONDITION_FAILED:
-            if database == 0:  # only keys of this database can have a refresh lease
-                checked((yield InGroups(RevokeRefreshLeases(b""), (group,)))[0])
-            yield from delete_all(group, database)
+    arcs = session.arcs(recently=True)
+    while arcs:
+        submitted, arcs = arcs, []
+        results = yield InArcs(Clear(database), submitted, halve=False)
+        for arc, result in zip(submitted, results, strict=True):
+            if result == ARC_SPLIT:
+                arcs += halves(arc)
+            elif checked(result).status is Status.PRECONDITION_FAILED:
+                if database == 0:  # only keys of this database can have a refresh lease
+                    for each in (yield InArcs(RevokeRefreshLeases(b""), (arc,))):
+                        checked(each)
+                yield from delete_all(owner_of(arc), database)
     return OK
 
 
