@@ -134,10 +134,6 @@ class Transactions:
     def slots(self) -> SlotMap:
         return self.topology.slots
 
-    @handles(NodeEvent.SLOTS)
-    def on_slots(self, _previous: SlotMap) -> None:
-        self.declined_at.clear()  # the parent has declined votes in order to drain its locks
-
     def begin(
         self,
         op: Atomic | Idempotent,
