@@ -15,7 +15,7 @@ from raftcache.cache import Machine, SnapshotRestorer
 from raftcache.cache.command_batch import CommandBatch, Results
 from raftcache.cache.engine.fiber import in_steps
 from raftcache.cache.keyspace.ring import NO_ARC, Arc, next_child
-from raftcache.cache.ops import Result, Status
+from raftcache.cache.ops import Result, Status, TwoPhaseCommit
 from raftcache.cluster.batches import MUTATING_KINDS, Batch
 from raftcache.cluster.dispatch import CONTROL_INTERVAL_S
 from raftcache.cluster.messages import BatchKind
@@ -156,7 +156,11 @@ class Replica:
 
         The result is valid only until the next log entry is applied.
         """
-        if batch.arc is None or batch.arc == self.arc:
+        if batch.arc is None:
+            # ``Adopt`` would erase the no vote that a ``QueryVote`` or ``Decide`` can record.
+            if not (self.split.empty and batch.ops and isinstance(batch.ops[0], TwoPhaseCommit)):
+                return True
+        elif batch.arc == self.arc:
             return True
         if batch.is_older_than(self.arc):
             mark("batch rejected after a split")
