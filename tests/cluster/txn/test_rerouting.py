@@ -134,7 +134,7 @@ def test_delayed_commands_keep_their_results(place: str, native: bool) -> None:
 
 def test_open_connections_of_all_protocols_adopt_the_new_map() -> None:
     stage = new_stage(groups=1, native=ENABLED)
-    key, node, clients = stage.key_of(CHILD), stage.node("n2"), []
+    key, node, clients = stage.key_of(OTHER), stage.node("n2"), []
     requests = {
         "http": b"POST /v1/keys/%b/incr HTTP/1.1\r\nHost: a\r\nContent-Length: 0\r\n\r\n" % key,
         "resp": b"*2\r\n$4\r\nINCR\r\n$%d\r\n%b\r\n" % (len(key), key),
@@ -149,7 +149,7 @@ def test_open_connections_of_all_protocols_adopt_the_new_map() -> None:
     def send() -> None:
         for connection, request in clients:
             node.process.call_soon(connection.data_received, request)
-        stage.wait(0.2)
+        stage.wait(0.05)
 
     for port in requests:
         node.process.call_soon(connect, port)
@@ -157,11 +157,11 @@ def test_open_connections_of_all_protocols_adopt_the_new_map() -> None:
     send()
     with delayed(node.router, "_dispatch"):
         send()
-        split(stage)
+        split(stage, 2)
     stage.wait(0.2)
     with patch.object(node.router, "reroute", side_effect=AssertionError):
         send()
-    assert values(stage, key) == [b"9"], [each.transport.data for each, _ in clients]
+    assert values(stage, key) == [b"9"]
     for connection, _ in clients:
         node.process.call_soon(connection.connection_lost, None)
     stage.wait(0.01)
@@ -319,6 +319,18 @@ def test_cross_group_evaluation_is_repeated_after_a_split() -> None:
         results = start_transaction(stage, Atomic((Move(b, c),)))
         split(stage)
         stage.until(lambda: bool(results))
+    assert values(stage, b, c) == [None, b"1"]
+
+
+def test_cross_group_command_runs_during_the_sweep() -> None:
+    stage = new_stage()
+    b, c = stage.key_of(CHILD), stage.key_of(OTHER)
+    stage.set(b, b"1")
+    stage.cluster.raise_groups(3)
+    stage.until(lambda: stage.node().replicas[PARENT].machine.cache.outgoing is not None)
+    with patch.object(Split, "next_step", return_value=None):
+        run_transaction(stage, Atomic((Move(b, c),)))
+        assert stage.node().topology.slots.groups == 2
     assert values(stage, b, c) == [None, b"1"]
 
 

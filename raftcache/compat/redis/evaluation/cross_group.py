@@ -136,7 +136,7 @@ class CrossGroupCommandEvaluator(CrossGroupEvaluator):
     def overlay(self, reader: KeyReader, claim: Claim) -> ClusterOverlay:
         """Return a new overlay of all groups at the current time."""
         caches = [replica.machine.cache for replica in self.replicas.values()]
-        settings = Cache(type(caches[0].table) if caches else Table)
+        settings = Cache(type(caches[0].tables[0]) if caches else Table)
         settings.limits = self.transactions.router.limits.work
         settings.notifies = not caches or any(cache.notifies for cache in caches)
         overlay = ClusterOverlay(reader, settings, int(self._host.wall() * 1000), claim)
