@@ -14,7 +14,7 @@ from raftcache import __version__
 from raftcache.cache import Machine, SnapshotRestorer
 from raftcache.cache.command_batch import CommandBatch, Results
 from raftcache.cache.engine.fiber import in_steps
-from raftcache.cache.keyspace.ring import NO_ARC, Arc, next_child
+from raftcache.cache.keyspace.ring import NO_ARC, Arc
 from raftcache.cache.ops import Result, Status, TwoPhaseCommit
 from raftcache.cluster.batches import MUTATING_KINDS, Batch
 from raftcache.cluster.dispatch import CONTROL_INTERVAL_S
@@ -128,9 +128,7 @@ class Replica:
     def arc(self) -> Arc:
         """The arc to serve. It is empty while the node knows of a later split of the group."""
         arc = self.machine.cache.arc
-        if arc == NO_ARC or next_child(self.id, arc) < self.topology.slots.groups:
-            return NO_ARC
-        return arc
+        return NO_ARC if arc in self.topology.slots.split_arcs else arc
 
     # -- batches
 

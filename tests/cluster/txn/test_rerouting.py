@@ -34,6 +34,7 @@ from raftcache.cluster.replica.split import Split
 from raftcache.cluster.service import Consistency, submit_to_arcs
 from raftcache.cluster.slots import UNSPLIT, SlotMap
 from raftcache.compat.redis.evaluation import cross_group_overlay
+from raftcache.config.limits import MAX_ATOMIC_OPERATIONS
 from raftcache.native import ENABLED
 from raftcache.raft.proposals import ProposalOutcome
 from tests.support.cluster.stage import Stage
@@ -132,8 +133,21 @@ def test_delayed_commands_keep_their_results(place: str, native: bool) -> None:
         assert b" ".join([*replies, b"|", *stored]).decode() == PIPELINES[pipeline], pipeline
 
 
+@pytest.mark.parametrize("last", [("EXISTS", "0"), ("RENAME", "0", "moved")])
+def test_large_transaction_is_divided_again(last: tuple[str, ...]) -> None:
+    """With ``RENAME``, the transaction is a ``Packed``, and otherwise it has many slices."""
+    stage, keys = new_stage(groups=1), [b"%d" % x for x in range(MAX_ATOMIC_OPERATIONS + 1)]
+    client = Client(stage, "n2")
+    client.pipeline(("MULTI",), ("MSET", *(x for key in keys for x in (key, key))), last)
+    with delayed(stage.node("n2").router, "_dispatch"):
+        client.send(("EXEC",))
+        split(stage, 2)
+    assert client.replies(1)[0].startswith(b"*2\r\n+OK")
+    assert values(stage, *keys[1:]) == keys[1:]
+
+
 def test_open_connections_of_all_protocols_adopt_the_new_map() -> None:
-    stage = new_stage(groups=1, native=ENABLED)
+    stage = new_stage(groups=1, native=ENABLED, default_timeout=5.0)
     key, node, clients = stage.key_of(OTHER), stage.node("n2"), []
     requests = {
         "http": b"POST /v1/keys/%b/incr HTTP/1.1\r\nHost: a\r\nContent-Length: 0\r\n\r\n" % key,
