@@ -174,7 +174,7 @@ def test_split_disconnects_only_subscribers_that_may_miss_notifications(events: 
 
 @pytest.mark.parametrize("key", [KEPT, MOVED])
 def test_near_cache_lease_delays_writes_and_is_not_renewed(key: bytes) -> None:
-    stage = start(near_cache_prefixes=("key",), near_cache_lease=1.0)
+    stage = start(near_cache_prefixes=("key",))
 
     def acquire(key: bytes) -> Result:
         node, results = stage.node(LATE), list[Result]()
@@ -186,7 +186,7 @@ def test_near_cache_lease_delays_writes_and_is_not_renewed(key: bytes) -> None:
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(stage.node().replicas[0].proposer, "reserve_split_step", lambda: None)
         stage.cluster.raise_groups(2)
-        stage.wait(3.0)  # until the elections of both groups are more than one lease ago
+        stage.wait(2.0)  # until the elections of both groups are more than one lease ago
         requested_at, grant = stage.scheduler.now, acquire(key)
     split(stage)
     assert acquire(MOVED if key == KEPT else KEPT).version != grant.version
