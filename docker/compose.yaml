@@ -31,8 +31,7 @@ x-environment: &environment
     n3=n3.peers:7000/n3:8000/n3:6379,
     n4=n4.peers:7000/n4:8000/n4:6379,
     n5=n5.peers:7000/n5:8000/n5:6379
-  # 9 groups x 3 = 27 replicas: at most 6 per node with five nodes, 5 with six, and 4 with seven.
-  RAFTCACHE_GROUPS: ${RAFTCACHE_GROUPS:-9}
+  RAFTCACHE_GROUPS: ${RAFTCACHE_GROUPS:-4}
   RAFTCACHE_REPLICATION: ${RAFTCACHE_REPLICATION:-3}
   RAFTCACHE_MAX_MEMORY: 256mb
   # Peer traffic uses the internal "peers" network. Set your own secret if untrusted containers can

@@ -108,13 +108,11 @@ _log = structlog.get_logger()
 
 
 class LayoutMismatchError(Exception):
-    """A blank node's ``groups`` or ``colocate_prefixes`` differs from its cluster's."""
+    """A blank node's ``colocate_prefixes`` differs from its cluster's."""
 
-    def __init__(self, groups: int, colocate_prefixes: tuple[str, ...]) -> None:
-        super().__init__(
-            f"the cluster has {groups} groups, and colocate_prefixes is {[*colocate_prefixes]}"
-        )
-        self.groups, self.colocate_prefixes = groups, colocate_prefixes
+    def __init__(self, colocate_prefixes: tuple[str, ...]) -> None:
+        super().__init__(f"the cluster's colocate_prefixes is {[*colocate_prefixes]}")
+        self.colocate_prefixes = colocate_prefixes
 
 
 class Node:
@@ -306,9 +304,7 @@ class Node:
         if settings.data_dir is None:
             return None
         path = str(settings.data_dir.absolute())
-        return DataDirectory(
-            self.runtime, path, directory_identity(settings), any_groups=not settings.groups_given
-        )
+        return DataDirectory(self.runtime, path, directory_identity(settings))
 
     def _make_peers(self) -> Peers:
         options = _peer_options(self.settings, self.bootstrap_config, self._credentials.tls)
@@ -324,7 +320,6 @@ class Node:
         self.peers.tls = tls
 
     def _open_replicas(self) -> None:
-        """Open the stored replicas and, on a blank node, those of the initial placement."""
         membership, topology = self.peers.membership, self.topology
         version = membership.member_list.cluster_version
         if (
@@ -338,15 +333,13 @@ class Node:
                 version, (x.release for x in profiles if x.cluster_version >= version)
             )
             raise ReleaseError(cluster_version.describe_mismatch(self.name, __version__, needed))
-        if membership.member_list.revision:
-            topology.set_member_list(membership.member_list)
+        if membership.cluster_id:
+            topology.join(membership.member_list)
         if self.data is not None:
             topology.grow(max(self.data.groups, default=0) + 1)  # the stored list may be older
             file = HintFile(self.runtime, self.data.placement)
             topology.persist_to(file, read=bool(membership.cluster_id))
-        for group, voters in enumerate(topology.placement):
-            stored = self.data is not None and group in self.data.groups
-            if stored or (self.name in voters and not membership.cluster_id):
+            for group in self.data.groups:
                 self.replica_manager.add(group)
         logs = (replica.raft.log for replica in self.replica_manager.replicas.values())
         if not membership.cluster_id and any(x.term or not x.may_have_lost_state for x in logs):
@@ -484,10 +477,11 @@ class Node:
 
     def on_member_list(self) -> None:
         member_list, before = self.peers.membership.member_list, [*self.topology.listed]
-        if not member_list.revision:
-            return
-        grown = member_list.groups > self.topology.groups
-        self.topology.set_member_list(member_list)
+        grown = self.topology.joined and member_list.groups > self.topology.groups
+        if self.topology.joined:
+            self.topology.set_member_list(member_list)
+        else:
+            self.topology.join(member_list)
         if grown and self.name in member_list.founders.voters:
             self.replica_manager.add_child(member_list.groups - 1)
         if before != [*self.topology.listed]:
@@ -501,12 +495,10 @@ class Node:
             replica.raft.options = options
 
     def on_id_stored(self) -> None:
-        for replica in self.replica_manager.replicas.values():
-            replica.raft.recovery.on_connection_change()
+        self.replica_manager.add_missing()
 
-    def on_layout_mismatch(self, groups: int, colocate_prefixes: tuple[str, ...]) -> None:
-        if groups == self.bootstrap_config.groups or not self.settings.groups_given:
-            self.on_incompatible(LayoutMismatchError(groups, colocate_prefixes))
+    def on_layout_mismatch(self, colocate_prefixes: tuple[str, ...]) -> None:
+        self.on_incompatible(LayoutMismatchError(colocate_prefixes))
 
     def on_unsupported_release(self, error: ReleaseError) -> None:
         self.on_incompatible(error)
@@ -681,9 +673,7 @@ class Node:
 
 def directory_identity(settings: Settings) -> DirectoryIdentity:
     replication = min(settings.replication, len(settings.members))
-    config = BootstrapConfig(
-        settings.member_ids, settings.groups, replication, settings.colocate_prefixes
-    )
+    config = BootstrapConfig(settings.member_ids, replication, settings.colocate_prefixes)
     return DirectoryIdentity(settings.cluster, settings.node, config)
 
 
@@ -709,7 +699,6 @@ def _peer_options(settings: Settings, config: BootstrapConfig, tls: Tls) -> Peer
         {x.id: split_address(x.peer) for x in settings.members if x.id != settings.node},
         tls,
         MAX_FRAME_BYTES,
-        config.groups,
         split_address(settings.me.peer),
         settings.own_address,
         settings.member_ids if settings.fixed_membership else (),

@@ -11,7 +11,7 @@ image:
 imagePullSecrets: []
 
 # Node settings (see docs/reference/configuration.md), except those that the chart manages through
-# the values below. A change triggers a rolling restart. `groups` cannot be changed after bootstrap.
+# the values below. A change triggers a rolling restart.
 settings:
   max_memory: 256mb
   # Evicts the least recently used keys, except job queues, locks and sessions (docs/concepts/eviction.md).

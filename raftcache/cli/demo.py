@@ -47,11 +47,7 @@ def demo(
     groups: Annotated[
         int | None,
         typer.Option(
-            metavar="G",
-            min=1,
-            max=1024,
-            help="Number of Raft groups.",
-            show_default="6, rounded up to a multiple of --nodes",
+            metavar="G", min=1, max=256, help="Minimum number of Raft groups.", show_default="4"
         ),
     ] = None,
     port: Annotated[

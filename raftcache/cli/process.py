@@ -95,8 +95,8 @@ async def run(settings: Settings, install: Callable[[Node, FrontEnds], object]) 
     try:
         await _run(settings, install)
     except LayoutMismatchError as error:
-        overrides = {"groups": error.groups, "colocate_prefixes": error.colocate_prefixes}
-        _log.info("restarting with the cluster's group configuration", **overrides)
+        overrides = {"colocate_prefixes": error.colocate_prefixes}
+        _log.info("restarting with the cluster's colocate_prefixes", **overrides)
         await _run(settings.model_copy(update=overrides), install)
 
 

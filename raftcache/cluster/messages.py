@@ -816,6 +816,7 @@ class BootstrapReply(msgspec.Struct, array_like=True, gc=False, tag=91):
     cluster_id: str
     view: dict[str, int]
     nonce: bytes
+    profile: NodeProfile
 
 
 class ListConfirmed(msgspec.Struct, array_like=True, gc=False, tag=92):

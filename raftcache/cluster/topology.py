@@ -26,26 +26,28 @@ from raftcache.runtime.cluster_version import MIN_CLUSTER_VERSION
 
 
 class Topology:
-    """The cluster as known to the local node: at first, ``seeds`` and the initial placement."""
+    """The cluster as known to the local node: at first, ``seeds`` and a single group."""
 
     def __init__(
         self, me: NodeProfile, seeds: Sequence[Member], bootstrap: BootstrapConfig
     ) -> None:
         self.node, self.me = me.id, me
-        self.groups = groups = bootstrap.groups
+        self._bootstrap = bootstrap
+        self.joined = False
+        self.groups = 1
         """Number of groups. During a split, the last one may have no slots yet."""
         self.colocate_prefixes = bootstrap.colocate_prefixes
-        self.slots = SlotMap(groups, bootstrap.colocate_prefixes)
+        self.slots = SlotMap(1, bootstrap.colocate_prefixes)
         """The newest known slot map. A replica rejects a batch that was planned with an old arc."""
         self.on_slots: list[Callable[[SlotMap], object]] = []
         """Listeners that receive the previous map when ``slots`` is replaced."""
-        self.placement = [*place_groups(groups, bootstrap.members, bootstrap.replication)]
+        self.placement = [bootstrap.members[: bootstrap.replication]]
         """Each group's last known voters, preferred leader first. Staleness costs one hop."""
         self.configurations = [Configuration(0, voters) for voters in self.placement]
         """The last known committed configuration of each group."""
-        self.leaders: list[str | None] = [None] * groups
+        self.leaders: list[str | None] = [None]
         """The leader of each group, or None if unknown. Updated through ``set_leader``."""
-        self._terms = [0] * groups
+        self._terms = [0]
         """For each group, the highest term in which a node has reported itself as leader."""
         self._listeners: list[Callable[[int], object]] = []
         self.on_join: Callable[[str, str], None] = lambda node, host: None
@@ -58,15 +60,33 @@ class Topology:
         """The plaintext and TLS client addresses that members have advertised."""
         self._file: HintFile | None = None
         self._seeds = {member.id: member.model_dump() for member in seeds}
+        self.set_member_list(self._with_seeds(MemberList()))
+
+    # -- members
+
+    def join(self, member_list: MemberList) -> None:
+        """Adopt the first list of this process, and assume the initial placement of its groups."""
+        members, replication = self._bootstrap.members, self._bootstrap.replication
+        placement = place_groups(
+            member_list.groups, members, replication, member_list.initial_zones
+        )
+        self.joined = True
+        self.grow(member_list.groups)
+        for group, voters in enumerate(placement):
+            self.configurations[group], self.placement[group] = Configuration(0, voters), voters
+        self.set_member_list(member_list if member_list.revision else self._with_seeds(member_list))
+
+    def _with_seeds(self, member_list: MemberList) -> MemberList:
         hosted = Counter(chain.from_iterable(self.placement))
         initial = (
             MemberEntry(NodeProfile(**seed), max(1, hosted[n])) for n, seed in self._seeds.items()
         )
-        self.set_member_list(
-            MemberList(0, (*initial,), bootstrap.replication, MIN_CLUSTER_VERSION, groups=groups)
+        return replace(
+            member_list,
+            members=(*initial,),
+            replication=self._bootstrap.replication,
+            cluster_version=MIN_CLUSTER_VERSION,
         )
-
-    # -- members
 
     def set_member_list(self, member_list: MemberList) -> None:
         self.member_list = member_list

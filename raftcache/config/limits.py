@@ -8,8 +8,6 @@ from raftcache.config.tuning import MAX_WORK_STEPS, Tuning
 from raftcache.config.types import Duration, Size, setting
 
 MAX_GROUPS: Final = 256
-MIN_DEFAULT_GROUPS: Final = 6
-"""With a replication factor of 3, each added node increases the capacity, up to 6 nodes."""
 MAX_ATOMIC_OPERATIONS: Final = 4096
 """Maximum number of operations that a replica applies without yielding, about 10 ms of work.
 
@@ -161,8 +159,3 @@ class Limits(Tuning):
         """Maximum size of any request or response, in bytes."""
         value = self.max_value_bytes + self.max_key_bytes
         return max(self.max_batch_bytes, self.max_response_bytes, value)
-
-
-def default_groups(members: int) -> int:
-    """Return a multiple of ``members``, so that all members lead the same number of groups."""
-    return -(-MIN_DEFAULT_GROUPS // members) * members

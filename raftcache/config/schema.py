@@ -7,7 +7,7 @@ from typing import Annotated, Final
 
 from pydantic_settings import BaseSettings
 
-from raftcache.config.limits import MAX_GROUPS, Limits, default_groups
+from raftcache.config.limits import MAX_GROUPS, Limits
 from raftcache.config.types import (
     Addresses,
     AuthClients,
@@ -92,11 +92,9 @@ class SettingsSchema(BaseSettings, Limits):
     )
     groups: Integer = setting(
         "Cluster",
-        "Number of Raft groups (shards), fixed at bootstrap. Adding nodes increases capacity only"
-        " up to `groups` times `replication` nodes.",
-        default_factory=lambda fields: default_groups(len(fields.get("members", "123"))),
-        shown_default="the existing cluster's value; for a new cluster, the smallest multiple of"
-        " the number of members that is at least 6",
+        "Minimum number of Raft groups (shards). The highest value of any member applies. Groups"
+        " also split as the cluster grows, and never merge.",
+        default=2,
         ge=1,
         le=MAX_GROUPS,
     )
@@ -119,7 +117,8 @@ class SettingsSchema(BaseSettings, Limits):
     dead_node_timeout: Duration = setting(
         "Cluster",
         "Time after which the replicas of an unreachable node are rebuilt on other nodes with"
-        " enough free memory. 0 disables this.",
+        " enough free memory, and for which the membership must be stable before groups split"
+        " automatically. 0 disables both.",
         default=600.0,
         ge=0,
     )

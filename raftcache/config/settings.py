@@ -86,11 +86,6 @@ class Settings(SettingsSchema):
         return Member(id=self.node, **defaults)
 
     @property
-    def groups_given(self) -> bool:
-        """Whether ``groups`` was set explicitly. If not, the cluster's value applies."""
-        return "groups" in self.model_fields_set
-
-    @property
     def own_address(self) -> bool:
         """Whether this node's addresses come from ``address`` or the defaults, not ``members``."""
         return self.address is not None or self.node not in self.member_ids

@@ -26,7 +26,6 @@ class BootstrapConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """Settings that determine the initial placement. All initial members must agree on them."""
 
     members: tuple[str, ...]
-    groups: int
     replication: int
     colocate_prefixes: tuple[str, ...] = ()
 
@@ -97,6 +96,7 @@ class MemberList(msgspec.Struct, array_like=True, frozen=True):
         removed: ID and incarnation of recently removed nodes, which may rejoin after a restart.
         groups: Number of groups, which never decreases.
         founders: The first configuration of the last group, if a split has created it.
+        initial_zones: A number for the zone of each initial member at bootstrap.
     """
 
     revision: int = 0
@@ -107,6 +107,7 @@ class MemberList(msgspec.Struct, array_like=True, frozen=True):
     groups: int = 1
     split: SplitStage = SplitStage.NONE
     founders: Configuration = Configuration()
+    initial_zones: tuple[int, ...] = ()
 
     @property
     def child(self) -> int | None:

@@ -367,7 +367,6 @@ class Introduction(msgspec.Struct, array_like=True):
     connected: int
     survivor: bool
     member_list: MemberList
-    groups: int
     address: tuple[str, int] | None
     """The sender's peer address, if known."""
     explicit_address: bool

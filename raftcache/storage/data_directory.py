@@ -83,13 +83,8 @@ class IdentityFile(DirectoryIdentity, forbid_unknown_fields=True):
 class DataDirectory:
     """An open data directory, locked until ``close`` is called or the process exits."""
 
-    def __init__(
-        self, runtime: Runtime, path: str, identity: DirectoryIdentity, *, any_groups: bool = False
-    ) -> None:
+    def __init__(self, runtime: Runtime, path: str, identity: DirectoryIdentity) -> None:
         """Open or create the directory at ``path``.
-
-        Args:
-            any_groups: Accept a directory whose number of groups differs from ``identity``.
 
         Raises:
             StorageError: The directory is in use, belongs to another node, has an unsupported
@@ -118,9 +113,9 @@ class DataDirectory:
             numbers = _GROUPS.numbers(disk.list(path))
             states = {group: read_state(disk, self._directory(group))[0] for group in numbers}
             used = self.members.state.cluster_id or {*states.values()} & {*_STATES_WITH_DATA}
-            self.bootstrap_config = self._resolve_bootstrap_config(
-                found, identity.layout, bool(used), any_groups
-            )
+            if not used and found.layout != identity.layout:
+                found = self._write_identity(identity, found.seeds[0])
+            self.bootstrap_config = found.layout
             self.wal = WriteAheadLog.open(runtime, f"{path}/log", found.seeds[0])
             self._apply_records = self._map_apply_records()
             self.groups = self._find_replicas(states)
@@ -192,20 +187,6 @@ class DataDirectory:
             f"{self._path}: this data directory belongs to {owner}; use another data_dir or correct"
             " the settings"
         )
-
-    def _resolve_bootstrap_config(
-        self, found: IdentityFile, requested: BootstrapConfig, used: bool, any_groups: bool
-    ) -> BootstrapConfig:
-        """Return the stored settings if the directory is ``used``, or store ``requested``."""
-        if not used and found.layout != requested:
-            return self._write_identity(
-                DirectoryIdentity(found.cluster, found.node, requested), found.seeds[0]
-            ).layout
-        if found.layout.groups != requested.groups and not any_groups:
-            raise self._ownership_error(
-                f"a cluster with {found.layout.groups} groups, not {requested.groups}"
-            )
-        return found.layout
 
     def available_bytes(self) -> int:
         """Return the free disk space, or 0 if the disk fails."""

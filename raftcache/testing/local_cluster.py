@@ -24,7 +24,6 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final
 
-from raftcache.config.limits import default_groups
 from raftcache.config.tuning import Tuning
 from raftcache.testing.launcher import STOP_TIMEOUT_S, ServerProcess, log_tail
 from raftcache.testing.ports import HOST, free_ports
@@ -75,7 +74,7 @@ class ClusterSpec:
     Attributes:
         nodes: Number of nodes. Defaults to that of an existing cluster in ``directory``, or 3.
         groups: Number of Raft groups. Defaults to that of an existing cluster in ``directory``, or
-            a number suited to ``nodes``.
+            4. A higher number splits the groups of an existing cluster.
         directory: Directory for data and logs. Defaults to a temporary directory.
         memory: Whether the nodes keep their data in memory only.
     """
@@ -184,8 +183,13 @@ class LocalCluster:
         existing = _read_existing_counts(self.directory) if not self.memory else {}
         if not (existing and _nodes_with_data(self.directory)):
             self._bootstrapped.unlink(missing_ok=True)
-        count = _resolve_count("nodes", self._spec.nodes, existing, 3)
-        groups = _resolve_count("groups", self._spec.groups, existing, default_groups(count))
+        count = existing.get("nodes") or self._spec.nodes or 3
+        if self._spec.nodes not in (None, count):
+            raise LocalClusterError(
+                f"the data directory belongs to a cluster with {count} nodes; omit --nodes"
+                f" {self._spec.nodes}, or use a different --data-dir"
+            )
+        groups = self._spec.groups or existing.get("groups", 4)
         http_ports = _ports(self._spec.port, count, "--port")
         resp_ports = self._resp_ports(count)
         memcached_ports = self._preferred_ports(MEMCACHED_PORT, count)
@@ -513,17 +517,6 @@ def _nodes_with_data(directory: Path) -> list[str]:
     """Return the IDs (``n1``, ``n2``, ...) of the nodes that have data in ``directory``."""
     names = (path.parent.name for path in directory.glob("*/identity.json"))
     return sorted((x for x in names if re.fullmatch(r"n\d+", x)), key=lambda x: int(x[1:]))
-
-
-def _resolve_count(name: str, requested: int | None, existing: dict[str, Any], default: int) -> int:
-    """Return the number of ``"nodes"`` or ``"groups"``, which must match an existing cluster."""
-    stored: int | None = existing.get(name)
-    if requested is not None and stored is not None and requested != stored:
-        raise LocalClusterError(
-            f"the data directory belongs to a cluster with {stored} {name}; omit --{name}"
-            f" {requested}, or use a different --data-dir"
-        )
-    return requested or stored or default
 
 
 def _ports(first: int, count: int, flag: str) -> list[int]:

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections import Counter
 
-import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from raftcache.cache.keyspace.ring import weights
 from raftcache.cluster.placement import place_groups
 
 no_deadline = settings(deadline=None)
@@ -51,28 +51,15 @@ def test_placement_spreads_replicas_nearly_evenly(
     params: tuple[int, int, tuple[str, ...]],
 ) -> None:
     groups, replication, members = params
-    replica_counts = Counter(
-        m for replicas in place_groups(groups, members, replication) for m in replicas
-    )
-    counts = [replica_counts[member] for member in members]
+    placed = zip(place_groups(groups, members, replication), weights(groups), strict=True)
+    load = Counter(member for replicas, weight in placed for member in replicas * weight)
+    counts = [load[member] for member in members]
     assert max(counts) - min(counts) <= 3
 
 
 @no_deadline
-@given(placements)
-def test_placement_new_member_takes_only_its_share(
-    params: tuple[int, int, tuple[str, ...]],
-) -> None:
-    groups, replication, members = params
-    before = place_groups(groups, members, replication)
-    after = place_groups(groups, (*members, "new"), replication)
-    for old, new in zip(before, after, strict=True):
-        assert set(new) - set(old) <= {"new"}
-        assert new[0] in (old[0], "new")
-    taken = sum("new" in replicas for replicas in after)
-    assert taken <= groups * replication // (len(members) + 1)
-
-
-def test_placement_rejects_more_replicas_than_members() -> None:
-    with pytest.raises(ValueError, match="3 replicas"):
-        place_groups(4, ("a", "b"), 3)
+@given(st.integers(1, 32), st.lists(st.integers(0, 4), min_size=3, max_size=12))
+def test_placement_uses_as_many_zones_as_possible(groups: int, zones: list[int]) -> None:
+    members = tuple(map(str, range(len(zones))))
+    for replicas in place_groups(groups, members, 3, tuple(zones)):
+        assert len({zones[int(member)] for member in replicas}) == min(3, len({*zones}))

@@ -94,7 +94,7 @@ def test_toml_numbers_are_seconds_and_bytes(tmp_path: Path) -> None:
 
 def test_settings_constructor_ignores_environment(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("RAFTCACHE_GROUPS", "16")
-    assert Settings.model_validate({"node": "n1", "members": ONE, "memory": True}).groups == 6
+    assert Settings.model_validate({"node": "n1", "members": ONE, "memory": True}).groups == 2
 
 
 def test_empty_environment_variable_is_ignored(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -110,22 +110,6 @@ def test_settings_are_frozen() -> None:
 def test_replication_may_exceed_member_count() -> None:
     assert load_settings().replication == load_settings(members=ONE).replication == 3
     assert load_settings(replication=5).replication == 5
-
-
-@pytest.mark.parametrize(("count", "groups"), [(1, 6), (2, 6), (3, 6), (4, 8), (5, 10), (7, 7)])
-def test_groups_default_is_multiple_of_member_count(count: int, groups: int) -> None:
-    members = ",".join(f"n{i}=[::1]:700{i}/[::1]:800{i}" for i in range(1, count + 1))
-    assert load_settings(members=members).groups == groups
-
-
-def test_groups_given_detects_explicit_default_from_any_source(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    assert not load_settings().groups_given
-    assert load_settings(groups="6").groups_given
-    assert load_settings(toml(tmp_path, "groups = 6")).groups_given
-    monkeypatch.setenv("RAFTCACHE_GROUPS", "6")
-    assert load_settings().groups_given
 
 
 def test_node_defaults_to_host_name() -> None:
@@ -162,8 +146,8 @@ def test_address_applies_to_members_and_joining_nodes(node: str) -> None:
 @pytest.mark.parametrize(
     ("name", "value", "expected"),
     [
-        ("groups", "0", "an integer, at least 1 and at most 1024"),
-        ("groups", "four", "an integer, at least 1 and at most 1024"),
+        ("groups", "0", "an integer, at least 1 and at most 256"),
+        ("groups", "four", "an integer, at least 1 and at most 256"),
         ("max_memory", "12zb", "a size such as 64mb, 1gb or a number of bytes, at least 1mb"),
         (
             "heartbeat_interval",

@@ -195,7 +195,7 @@ class DataDirectoryCluster(RaftCluster):
 
     def make_log(self, runtime: SimRuntime) -> GroupLog:
         identity = DirectoryIdentity(
-            "cluster", runtime.process.name, BootstrapConfig(self.names, GROUP + 1, 3)
+            "cluster", runtime.process.name, BootstrapConfig(self.names, 3)
         )
         return DataDirectory(runtime, "/data", identity).group_log(GROUP)
 

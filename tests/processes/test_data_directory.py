@@ -138,7 +138,7 @@ async def test_partial_pre_release_directory_is_rejected_and_not_modified(
 ) -> None:
     extract_pre_release(tmp_path, pattern)
     before = contents(tmp_path)
-    identity = DirectoryIdentity("raftcache", "n2", BootstrapConfig(("n1",), 2, 1))
+    identity = DirectoryIdentity("raftcache", "n2", BootstrapConfig(("n1",), 1))
     with closing(AsyncioRuntime()) as runtime, pytest.raises(StorageError, match=error):
         DataDirectory(runtime, str(tmp_path), identity)
     assert contents(tmp_path) == before

@@ -19,50 +19,31 @@ def machine() -> NodeStorageHost:
     return NodeStorageHost(groups=1)
 
 
-def reopen(
-    machine: NodeStorageHost, layout: BootstrapConfig, *, any_groups: bool = False
-) -> DataDirectory:
+def reopen(machine: NodeStorageHost, layout: BootstrapConfig) -> DataDirectory:
     """Crash the node and reopen its data directory with the bootstrap settings ``layout``."""
     machine.runtime.process.crash()
     machine.runtime = machine.boot()
     identity = msgspec.structs.replace(IDENTITY, layout=layout)
-    return DataDirectory(machine.runtime, "/data", identity, any_groups=any_groups)
-
-
-def test_directory_with_different_group_count_is_rejected(machine: NodeStorageHost) -> None:
-    """A different number of groups would map keys to different groups."""
-    machine.open_all()
-    with pytest.raises(StorageError, match="belongs to a cluster with 8 groups, not 2; use"):
-        reopen(machine, BootstrapConfig(("n1",), 2, 1))
-
-
-def test_stored_group_count_is_used_if_unset(machine: NodeStorageHost) -> None:
-    machine.open_all()
-    assert (
-        reopen(machine, BootstrapConfig(("n1",), 2, 1), any_groups=True).bootstrap_config
-        == IDENTITY.layout
-    )
+    return DataDirectory(machine.runtime, "/data", identity)
 
 
 def test_changed_members_setting_keeps_bootstrap_config(machine: NodeStorageHost) -> None:
     """A group that was never reconfigured stays where the original settings placed it."""
     machine.open_all()
-    assert reopen(machine, BootstrapConfig(("n0", "n1"), 8, 2)).bootstrap_config == IDENTITY.layout
+    assert reopen(machine, BootstrapConfig(("n0", "n1"), 2)).bootstrap_config == IDENTITY.layout
 
 
 def test_unused_directory_accepts_new_settings(machine: NodeStorageHost) -> None:
     """The node never joined a cluster, for example because its peers rejected it."""
-    DataDirectory(machine.runtime, "/data", IDENTITY).group_log(7)
-    machine.run()
-    directory = reopen(machine, BootstrapConfig(("n1",), 2, 1))
-    machine.run()
-    assert directory.bootstrap_config.groups == 2 and directory.groups == []
+    DataDirectory(machine.runtime, "/data", IDENTITY)
+    layout = BootstrapConfig(("n1", "n2"), 2)
+    assert reopen(machine, layout).bootstrap_config == layout
 
 
 def test_checksum_seed_is_unique_and_stable(machine: NodeStorageHost) -> None:
     """The seed is preserved when the identity is rewritten with new settings."""
     seed = DataDirectory(machine.runtime, "/data", IDENTITY).wal.seed
-    assert reopen(machine, BootstrapConfig(("n1", "n2"), 2, 2)).wal.seed == seed
+    assert reopen(machine, BootstrapConfig(("n1", "n2"), 2)).wal.seed == seed
     assert b"n2" in machine.disk.contents()[IDENTITY_FILE]
     other = NodeStorageHost(seed=2)
     other.open_all()

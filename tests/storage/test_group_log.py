@@ -1191,7 +1191,7 @@ async def test_group_log_works_on_real_files(tmp_path: Path) -> None:
     wal.close()
 
 
-IDENTITY = DirectoryIdentity(cluster="c", node="n1", layout=BootstrapConfig(("n1",), 4, 1))
+IDENTITY = DirectoryIdentity(cluster="c", node="n1", layout=BootstrapConfig(("n1",), 1))
 
 
 @pytest.mark.slow
@@ -1204,7 +1204,7 @@ async def test_second_process_cannot_open_directory(tmp_path: Path) -> None:
         "from raftcache.storage.data_directory import DataDirectory, DirectoryIdentity\n"
         "from raftcache.raft.member_list import BootstrapConfig\n"
         "async def main():\n"
-        "    layout = BootstrapConfig(('n1',), 4, 1)\n"
+        "    layout = BootstrapConfig(('n1',), 1)\n"
         "    identity = DirectoryIdentity(cluster='c', node='n1', layout=layout)\n"
         "    DataDirectory(AsyncioRuntime(), sys.argv[1], identity)\n"
         "asyncio.run(main())\n"

@@ -24,7 +24,7 @@ LOG = "/data/log"
 DIRECTORY = "/data/group-0001"
 VOTERS = Configuration(0, ("n1",)).encode()
 """Placeholder configuration for snapshot headers in tests that do not depend on membership."""
-IDENTITY = DirectoryIdentity("cluster", "n1", BootstrapConfig(("n1",), 8, 1))
+IDENTITY = DirectoryIdentity("cluster", "n1", BootstrapConfig(("n1",), 1))
 
 
 class PowerCutError(BaseException):

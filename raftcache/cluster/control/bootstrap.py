@@ -11,7 +11,7 @@ all members are blank and have the same, complete view, the node *decides*: it d
 ID from the replies and adopts it. The ID then spreads to the peers over their connections (see
 ``raft.transport.identity``), and no replica starts to vote before the ID is on disk.
 
-There is no coordinator, and no state besides the ID:
+There is no coordinator, and no state besides the ID and the first list, which spreads with it:
 
 - Concurrent requests derive the same ID. A node decides only on its current view, and the
   incarnations in a view only increase. If two nodes decide, each has replied to the other
@@ -38,6 +38,7 @@ from raftcache.cluster.control.reports import Reports
 from raftcache.cluster.dispatch import NodeEvent, handles
 from raftcache.cluster.messages import BootstrapQuery, BootstrapReply, ListConfirmed, payload
 from raftcache.cluster.topology import Topology
+from raftcache.raft.member_list import MemberList
 from raftcache.raft.transport.peers import Peers
 from raftcache.runtime.buggify import buggify, mark
 from raftcache.runtime.callbacks import set_result_if_pending
@@ -199,7 +200,10 @@ class Bootstrap:
         view = {node: peers.incarnation_of(node) for node in peers.other_members}
         view[peers.node] = membership.incarnation
         return BootstrapReply(
-            membership.cluster_id or peers.handshake.contacted_by, view, self._nonce
+            membership.cluster_id or peers.handshake.contacted_by,
+            view,
+            self._nonce,
+            self._topology.me,
         )
 
     @handles(BootstrapQuery)
@@ -254,11 +258,19 @@ class Bootstrap:
             )
             cluster_id = hashlib.blake2b(b"".join(nonces), digest_size=8).hexdigest()
             _log.info("bootstrapping a new cluster", cluster_id=cluster_id)
-            peers.join_cluster(cluster_id, membership.member_list)
+            peers.join_cluster(cluster_id, self._first_list())
         self.on_decided(peers.node, ListConfirmed())
         for node in peers.other_members:
             peers.send(node, payload(ListConfirmed()))
         self._replies.clear()
+
+    def _first_list(self) -> MemberList:
+        """Return the list of revision 0, from which every member derives the initial placement."""
+        replies = self._replies | {self._peers.node: self.reply()}
+        profiles = [replies[node].profile for node in self._topology.listed]
+        zones = [each.zone for each in profiles]
+        numbers = tuple(zones.index(zone) if zone else n for n, zone in enumerate(zones))
+        return MemberList(groups=max(each.groups for each in profiles), initial_zones=numbers)
 
 
 _UNCONFIRMED: Final = (

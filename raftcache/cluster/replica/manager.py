@@ -64,6 +64,8 @@ class ReplicaManager:
         self._topology = owner.topology
         self.heartbeat_due = False
         """True in every second ``NodeEvent.TIMER``. A follower with a leader skips the others."""
+        self._is_new = not owner.peers.membership.member_list.revision
+        """Whether the node started blank or during bootstrap, so the initial placement applies."""
         self.replicas: dict[int, Replica] = {}
         """All replicas by group: voters, learners, and those awaiting deletion."""
         self.deleted: list[Replica] = []
@@ -182,10 +184,13 @@ class ReplicaManager:
             else:
                 self.update(group)
 
+    @handles(NodeEvent.CONTROL)
     def add_missing(self) -> None:
         """Create the missing replicas of groups that list this node as a voter."""
+        if not self._owner.peers.id_stored:
+            return
         for group, known in enumerate(self._topology.configurations):
-            missing = group not in self.replicas and known.version > 0
+            missing = group not in self.replicas and (known.version > 0 or self._is_new)
             if missing and self._topology.node in known.voters:
                 self._try_add(group)
 

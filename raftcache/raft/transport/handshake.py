@@ -46,7 +46,6 @@ class Handshake:
             self._peers.live_incarnation(receiver),
             self._peers.survivor,
             membership.member_list,
-            options.groups,
             options.address,
             options.explicit_address,
             __version__,
@@ -95,9 +94,7 @@ class Handshake:
             or membership.cluster_id
             or introduction.bootstrap_digest == options.bootstrap_digest
         ):
-            raise WireError(
-                "peer has different members, groups, colocate_prefixes or replication settings"
-            )
+            raise WireError("peer has different members, colocate_prefixes or replication settings")
         if (
             not introduction.cluster_id
             and membership.member_list.revision
@@ -110,17 +107,8 @@ class Handshake:
         trusted = membership.accepts_cluster_id(node, introduction, address, unreachable)
         if (joining and trusted) or introduction.cluster_id == membership.cluster_id:
             self._check_cluster_version(node, introduction)
-            if joining and (introduction.groups, introduction.colocate_prefixes) != (
-                options.groups,
-                options.colocate_prefixes,
-            ):
-                self._peers.events.on_layout_mismatch(
-                    introduction.groups, introduction.colocate_prefixes
-                )
-            if introduction.groups != options.groups:
-                raise WireError(
-                    f"groups is {introduction.groups} on the peer and {options.groups} on this node"
-                )
+            if joining and introduction.colocate_prefixes != options.colocate_prefixes:
+                self._peers.events.on_layout_mismatch(introduction.colocate_prefixes)
             self._check_colocate_prefixes(introduction)
         if trusted:
             self._peers.join_cluster(introduction.cluster_id, introduction.member_list)

@@ -124,8 +124,7 @@ class Membership:
         """Adopt a first cluster ID or a newer list, and return whether anything changed."""
         if not cluster_id or self.cluster_id not in ("", cluster_id):
             return False
-        newer = member_list.newer_than(self.member_list)
-        if self.cluster_id and not newer:
+        if self.cluster_id and not member_list.newer_than(self.member_list):
             return False
         if not self.cluster_id:
             self.cluster_id = cluster_id
@@ -135,8 +134,7 @@ class Membership:
                 node: reported_id for node, reported_id in self._reported_ids.items() if reported_id
             }
             _logger.info("joined cluster", cluster_id=cluster_id)
-        if newer:
-            self.member_list, self.other_members = member_list, self.other_members_of(member_list)
+        self.member_list, self.other_members = member_list, self.other_members_of(member_list)
         self._on_change(self.state)
         return True
 

@@ -75,7 +75,6 @@ class PeerOptions(NamedTuple):
     tls: Tls
     """TLS credentials at startup. ``Peers.tls`` holds the current ones after a reload."""
     max_frame_bytes: int
-    groups: int = 0
     address: tuple[str, int] | None = None
     explicit_address: bool = False
     """Whether ``address`` overrides the peers' ``members`` settings."""
@@ -103,8 +102,8 @@ class PeerEvents(Protocol):
         """Handle the completion of the disk write that stores this node's new cluster ID."""
         ...
 
-    def on_layout_mismatch(self, groups: int, colocate_prefixes: tuple[str, ...]) -> None:
-        """Handle joining a cluster whose given settings differ from this node's."""
+    def on_layout_mismatch(self, colocate_prefixes: tuple[str, ...]) -> None:
+        """Handle joining a cluster whose ``colocate_prefixes`` differ from this node's."""
         ...
 
     def on_unsupported_release(self, error: cluster_version.ReleaseError) -> None:

@@ -21,7 +21,6 @@ from raftcache.cluster.control.planner import (
     plan,
     zone_conflicts,
 )
-from raftcache.config.limits import default_groups
 from tests.support.cluster.planner import MB, names, new_cluster, with_nodes
 
 MAX_MOVES = 500
@@ -173,7 +172,8 @@ def test_plan_balances_replicas_and_leaders_on_equal_nodes(cluster: ClusterState
 
 @pytest.mark.parametrize("count", range(1, 13))
 def test_plan_is_empty_for_default_initial_placement(count: int) -> None:
-    assert [*plan(new_cluster(count, default_groups(count)))] == []
+    for groups in (1, 2, 4, 8):
+        assert [*plan(new_cluster(count, groups))] == []
 
 
 # -- examples

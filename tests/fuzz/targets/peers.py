@@ -49,8 +49,8 @@ class Events:
     def on_member_list(self) -> None:
         self.received.append("members")
 
-    def on_layout_mismatch(self, groups: int, colocate_prefixes: tuple[str, ...]) -> None:
-        self.received.append(groups)
+    def on_layout_mismatch(self, colocate_prefixes: tuple[str, ...]) -> None:
+        self.received.append(colocate_prefixes)
 
     def on_unsupported_release(self, error: Exception) -> None:
         self.received.append(error)

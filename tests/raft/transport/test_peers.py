@@ -66,7 +66,7 @@ def test_each_pair_connects_once() -> None:
         ({"cluster": "other"}, "cluster is "),
         (
             {"bootstrap_digest": "other"},
-            "peer has different members, groups, colocate_prefixes or replication settings",
+            "peer has different members, colocate_prefixes or replication settings",
         ),
     ],
 )

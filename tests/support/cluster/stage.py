@@ -15,7 +15,7 @@ from raftcache.cluster.service import Consistency
 from raftcache.cluster.slots import SlotMap
 from raftcache.cluster.topology import Topology
 from raftcache.config import Member
-from raftcache.raft.member_list import BootstrapConfig, NodeProfile
+from raftcache.raft.member_list import BootstrapConfig, MemberList, NodeProfile
 
 T = TypeVar("T")
 TIMEOUT_S = 5.0
@@ -31,7 +31,9 @@ def topology_of(
     members = [Member(id=name, peer=f"{name}:1", http=f"{name}:2") for name in names]
     node = node or names[0]
     me = NodeProfile(node, f"{node}:1", f"{node}:2", memory_bytes=2**28)
-    return Topology(me, members, BootstrapConfig(tuple(names), groups, replication or len(names)))
+    topology = Topology(me, members, BootstrapConfig(tuple(names), replication or len(names)))
+    topology.join(MemberList(groups=groups))
+    return topology
 
 
 class Stage:

@@ -45,7 +45,7 @@ from raftcache.cluster.status_schema import (
 from raftcache.cluster.topology import Topology
 from raftcache.cluster.txn.coordinator import split_result
 from raftcache.config import Member
-from raftcache.raft.member_list import BootstrapConfig, NodeProfile
+from raftcache.raft.member_list import BootstrapConfig, MemberList, NodeProfile
 from raftcache.runtime.effects import AsyncioRuntime
 from tests.support.cache import overlay
 
@@ -56,7 +56,9 @@ NODES = ("n1", "n2", "n3")
 def topology(groups: int) -> Topology:
     """Return the topology of a single-node cluster."""
     profile, member = NodeProfile("n1", "n1:1", "n1:2"), Member(id="n1", peer="n1:1", http="n1:2")
-    return Topology(profile, [member], BootstrapConfig(("n1",), groups, 1))
+    topology = Topology(profile, [member], BootstrapConfig(("n1",), 1))
+    topology.join(MemberList(groups=groups))
+    return topology
 
 
 class FakeService:

@@ -55,8 +55,8 @@ class Events:
     def on_id_stored(self) -> None:
         """Do nothing. Tests read ``Peers.id_stored`` instead."""
 
-    def on_layout_mismatch(self, groups: int, colocate_prefixes: tuple[str, ...]) -> None:
-        self.mismatches.append(colocate_prefixes or groups)
+    def on_layout_mismatch(self, colocate_prefixes: tuple[str, ...]) -> None:
+        self.mismatches.append(colocate_prefixes)
 
     def on_unsupported_release(self, error: ReleaseError) -> None:
         self.mismatches.append(str(error))
@@ -287,7 +287,6 @@ INTRODUCTION = wire.Introduction(
     connected=0,
     survivor=False,
     member_list=MemberList(),
-    groups=0,
     address=None,
     explicit_address=False,
     release="",
