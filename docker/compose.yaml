@@ -131,7 +131,11 @@ services:
       n5: *started
       # Without a dependent service, `up --wait` treats the exit of bootstrap as a failure.
       bootstrap: { condition: service_completed_successfully }
-    environment: { <<: *environment, RAFTCACHE_LEAVE_ON_STOP: "true" }
+    environment:
+      <<: *environment
+      RAFTCACHE_LEAVE_ON_STOP: "true"
+      # The highest value of any node applies.
+      RAFTCACHE_GROUPS: ${RAFTCACHE_EXTRA_GROUPS:-1}
     networks: { clients: { aliases: [extra.clients] }, peers: {} }
 
   # docker compose --profile monitoring up

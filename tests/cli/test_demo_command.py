@@ -147,7 +147,7 @@ def test_demo_nodes_ignore_conflicting_environment() -> None:
     )
     assert result.returncode == 0, result.stderr
     groups = json.loads(result.stdout)["nodes"]["n1"]["groups"]
-    assert [group["policy"] for group in groups] == ["cache-s3fifo"] * 6
+    assert [group["policy"] for group in groups] == ["cache-s3fifo"] * 4
 
 
 def test_demo_reports_port_in_use(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import io
 from typing import Any
 
+import msgspec
 import pytest
 import typer
 from rich.console import Console
@@ -17,6 +18,7 @@ from raftcache.cli.status import (
     placement_notes,
     print_status,
 )
+from raftcache.cluster.status_schema import SplitStatus
 from raftcache.tools import http_client
 from tests.support.cli.cluster_views import MOVE, replica, view_of
 
@@ -132,21 +134,17 @@ def test_status_reports_missing_replicas() -> None:
 
 
 @pytest.mark.parametrize(
-    ("groups", "nodes", "equivalent"),
-    [(3, 4, 3), (6, 7, 6), (6, 12, 9), (6, 3, None), (1, 3, None), (6, 4, None), (6, 9, None)],
+    ("reason", "note"),
+    [
+        (None, "Splitting group 1 (3 of 4 groups): 40% of the keys divided."),
+        ("not stable", "Waiting to split group 1 (3 of 4 groups): not stable."),
+    ],
 )
-def test_status_warns_when_extra_nodes_add_no_capacity(
-    groups: int, nodes: int, equivalent: int | None
-) -> None:
-    members = " ".join(f"n{i + 1}" for i in range(nodes))
-    messages = [
-        note.partition(".")[0] for note in placement_notes(view_of("n1", ["n1"] * groups, members))
-    ]
-    hint = (
-        f"With {groups} groups, {nodes} nodes have about the same capacity as {equivalent}"
-        " would have"
-    )
-    assert messages == ([hint] if equivalent else [])
+def test_status_shows_split_and_waits_only_if_it_is_due(reason: str | None, note: str) -> None:
+    due = reason is None
+    view = view_of("n1", split=msgspec.to_builtins(SplitStatus(1, 3, 4, 0.4, reason, due)))
+    assert placement_notes(view) == [note]
+    assert is_changing(dict.fromkeys(("n1", "n2", "n3"), view)) == due
 
 
 @pytest.mark.parametrize("change", [{"move": MOVE}, {"leaving": "n3"}, {"members": "n1 n2 n3 n4"}])

@@ -22,7 +22,7 @@ MIB = 1024 * 1024
 
 
 @pytest.mark.e2e
-def test_five_nodes_host_nine_groups_with_three_replicas(cluster: ComposeCluster) -> None:
+def test_five_nodes_host_four_groups_with_three_replicas(cluster: ComposeCluster) -> None:
     for node in NODES:
         assert cluster.inspect(node)["State"]["Health"]["Status"] == "healthy"
         status = cluster.status(node)

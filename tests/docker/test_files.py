@@ -42,7 +42,7 @@ def test_compose_settings_are_valid(service: str, monkeypatch: pytest.MonkeyPatc
     settings = load_settings(environment(service), monkeypatch)
     assert settings.node == service
     assert settings.member_ids == NODES
-    assert (settings.groups, settings.replication) == (9, 3)
+    assert (settings.groups, settings.replication) == (4, 3)
     assert settings.binds("http") == [("plain", "0.0.0.0", 8000)]
     assert settings.secret
 

@@ -38,23 +38,22 @@ def test_tutorial_runs_under_load(cluster: ComposeCluster) -> None:
 
 def grow_and_shrink(cluster: ComposeCluster) -> None:
     def budget() -> int:
-        return int(min(group["budget_bytes"] for group in cluster.status("n1")["groups"]))
+        budgets = [int(group["budget_bytes"]) for group in cluster.status("n1")["placement"]]
+        return min(budgets) * len(budgets)
 
     examples, five_node_budget = shell_examples(PAGE, "Add and remove nodes"), budget()
-    assert run_examples(cluster, examples[:3]).rstrip().endswith("bye")
+    assert run_examples(cluster, examples[:4]).rstrip().endswith("bye")
     wait_until(
-        lambda: sorted(cluster.replica_counts().values()) == [3] + [4] * 6,
+        lambda: sorted(cluster.replica_counts().values()) == [3] * 4 + [4] * 3,
         "replicas are balanced across seven nodes",
     )
-    wait_until(
-        lambda: budget() >= 1.49 * five_node_budget, "the memory budget of each group has grown"
-    )
-    run_examples(cluster, examples[3:])
+    wait_until(lambda: budget() >= 1.49 * five_node_budget, "the capacity has grown")
+    run_examples(cluster, examples[4:])
     wait_until(
         lambda: sorted(cluster.replica_counts()) == list(NODES),
         "only the original five nodes remain",
     )
-    assert cluster.replica_counts().total() == 3 * GROUPS
+    assert cluster.replica_counts().total() == 3 * 8
 
 
 def test_extra_replicas_serve_stale_reads_locally(cluster: ComposeCluster) -> None:

@@ -63,7 +63,6 @@ def test_data_directory_in_use_is_rejected(running: LocalCluster) -> None:
     "setting, value, owner",
     [
         ("cluster", '"another"', "cluster 'raftcache', not 'another'"),
-        ("groups", "2", "a cluster with 1 groups, not 2"),
         ("node", '"n9"', "node 'n1', not 'n9'"),
     ],
 )

@@ -207,21 +207,6 @@ def test_fixed_membership_must_match(fixed: tuple[str, ...], logs: list[dict[str
 
 
 @pytest.mark.parametrize("with_data", [True, False])
-def test_only_empty_node_adopts_cluster_group_count(
-    with_data: bool, logs: list[dict[str, Any]]
-) -> None:
-    net = Net("a")
-    start(net, "a", make_member_list("a"), groups=3)
-    start(net, "b", make_member_list("a") if with_data else None, groups=6)
-    net.run(1.0)
-    assert connected_to(net, "a") == "" and "groups is 3 on the peer and 6 on this node" in reasons(
-        logs
-    )
-    assert {*net.events["b"].mismatches} == (set() if with_data else {3})
-    assert not net.events["a"].mismatches
-
-
-@pytest.mark.parametrize("with_data", [True, False])
 def test_nodes_with_different_colocate_prefixes_do_not_connect(
     with_data: bool, logs: list[dict[str, Any]]
 ) -> None:

@@ -52,6 +52,7 @@ class Stage:
         native: bool | None = None,
         wall_errors: dict[str, float] | None = None,
         real_retention: bool = False,
+        zones: dict[str, str] | None = None,
         **settings: Any,
     ) -> None:
         """Start the cluster and wait until it is ready.
@@ -78,6 +79,7 @@ class Stage:
         if native is not None:
             self.cluster.pure_python_nodes = set() if native else {*self.cluster.names}
         self.cluster.wall_offsets.update(wall_errors or {})
+        self.cluster.zones.update(zones or {})
         self.cluster.start_all()
         self.slots = SlotMap(groups)
         self.until(lambda: self.ready() and self._bootstrapped(), 10.0)

@@ -25,7 +25,7 @@ from tests.support.waiting import wait_until
 
 COMPOSE = ROOT / "docker" / "compose.yaml"
 NODES = ("n1", "n2", "n3", "n4", "n5")
-GROUPS = 9
+GROUPS = 4
 _HOST_NETWORK_OVERRIDE = "services: {n1: {build: {network: host}}}\n"
 _HEALTHCHECK_OVERRIDE = "".join(
     f"  {node}: {{healthcheck: {{interval: 2s}}}}\n" for node in (*NODES, "extra")

@@ -27,7 +27,7 @@ _FIRST_SETTINGS: Final = {
     "data_dir": "A directory on a local disk",
     "max_memory": "The memory for the cache on each node. See [Sizing](../operate/sizing.md).",
     "policy": "What to evict when the memory is full",
-    "groups": "The number of shards, which cannot be changed later",
+    "groups": "The minimum number of shards",
     "secret": "A random string with which the nodes authenticate each other",
     "password": "The password for clients",
     "tls_cert_file": "The certificate for client connections. See [TLS](../operate/tls.md).",
@@ -102,7 +102,7 @@ therefore share one file, if `node` and `address` are passed as flags or default
 
 ## Settings that must agree across nodes
 
-- `cluster` and `secret` must be the same on all nodes, and so must `groups` wherever it is set.
+- `cluster` and `secret` must be the same on all nodes.
 - `members` and `replication` must be the same on all nodes when the cluster is bootstrapped.
 - Cluster-wide settings, such as `policy`, `no_evict_prefixes` and a lower `max_memory`, take effect
   when a majority of the members has the new value. See

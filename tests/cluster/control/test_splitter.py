@@ -1,0 +1,170 @@
+"""When groups split, and how the controller completes a split despite failures."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import pytest
+
+from raftcache.cache.ops import Get, Set
+from raftcache.cluster.control.planner import hosted
+from raftcache.cluster.control.splitter import automatic_target
+from raftcache.raft.member_list import MemberList, SplitStage
+from tests.support.cluster.stage import Stage
+
+KEYS = [b"key-%d" % number for number in range(40)]
+
+
+def filled(stage: Stage) -> Stage:
+    stage.batch([Set(key, key) for key in KEYS])
+    return stage
+
+
+def members(stage: Stage, name: str = "n1") -> MemberList:
+    return stage.node(name).topology.member_list
+
+
+def has_groups(stage: Stage, groups: int) -> bool:
+    return {members(stage, name).owners for name in stage.cluster.nodes} == {groups}
+
+
+def assert_reaches(stage: Stage, groups: int) -> None:
+    stage.until(lambda: has_groups(stage, groups), 20.0)
+    results = stage.batch([Get(key) for key in KEYS], min(stage.cluster.nodes))
+    assert [each.value for each in results] == KEYS
+
+
+def waiting_reason(stage: Stage) -> str:
+    split = stage.node().status().split
+    return (split and split.waiting_reason) or ""
+
+
+def test_automatic_target_matches_sizing_guide() -> None:
+    targets = [automatic_target(2, (2**28,) * n, 3) for n in (1, 3, 4, 5, 6, 9, 12, 24, 48)]
+    assert targets == [2, 2, 4, 8, 2, 8, 4, 8, 16]
+
+
+def test_automatic_target_keeps_a_sufficient_count() -> None:
+    assert automatic_target(1, (2**28, 2**28, 2**34), 3) == 1
+    assert automatic_target(6, (2**28,) * 6, 3) == 6
+
+
+def test_list_of_another_history_never_undoes_a_stage() -> None:
+    stages = [(2, "FREEZE"), (3, "CREATE"), (3, "DIVIDE"), (3, "NONE"), (4, "CREATE")]
+    lists = [MemberList(9 - n, groups=x, split=SplitStage[y]) for n, (x, y) in enumerate(stages)]
+    for n, later in enumerate(lists):
+        assert all(later.newer_than(x) and not x.newer_than(later) for x in lists[:n])
+
+
+def test_split_keeps_nodes_ready_and_divides_memory_by_slots() -> None:
+    stage = filled(Stage(groups=1))
+    stage.cluster.raise_groups(3)
+    capacity, reasons = stage.node().budgets.capacity("n1"), set()
+
+    def balanced() -> bool:
+        reasons.update(node.not_ready_reason() for node in stage.cluster.nodes.values())
+        budgets = [x.machine.settings.budget_bytes for x in stage.node().replicas.values()]
+        return budgets == [capacity // 4, capacity // 2, capacity // 4]
+
+    stage.until(balanced, 10.0)
+    assert reasons == {None}
+    assert_reaches(stage, 3)
+    assert stage.node().status().split is None
+
+
+@pytest.mark.parametrize("durable", [False, True])
+def test_restart_with_any_value_only_raises_groups(durable: bool) -> None:
+    stage = filled(Stage(durable=durable))
+    for groups in (3, 1):
+        stage.cluster.crash("n2", power=False)
+        stage.cluster.setting_overrides["n2"]["groups"] = groups
+        stage.cluster.start("n2")
+        stage.until(stage.ready, 10.0)
+        assert_reaches(stage, 3)
+
+
+STEPS: dict[str, Callable[[Stage], bool]] = {
+    "create": lambda stage: any(x.topology.groups == 2 for x in stage.cluster.nodes.values()),
+    "divide": lambda stage: members(stage).split is SplitStage.DIVIDE,
+    "detach": lambda stage: stage.node().topology.slots.groups == 2,
+}
+
+
+@pytest.mark.parametrize("step", STEPS)
+@pytest.mark.parametrize("victim", ["n1", "n3"], ids=["controller", "follower"])
+def test_split_finishes_without_a_lost_voter(step: str, victim: str) -> None:
+    stage = filled(Stage(groups=1))
+    stage.cluster.raise_groups(2)
+    stage.until(lambda: STEPS[step](stage))
+    stage.cluster.lose_permanently(victim, power=True)
+    assert_reaches(stage, 2)
+
+
+@pytest.mark.parametrize("step", STEPS)
+def test_split_resumes_after_power_failure(step: str) -> None:
+    stage = filled(Stage(groups=1))
+    stage.cluster.raise_groups(2)
+    stage.until(lambda: STEPS[step](stage))
+    for name in stage.cluster.names:
+        stage.cluster.crash(name, power=True)
+    stage.cluster.start_all()
+    assert_reaches(stage, 2)
+
+
+def test_frozen_parent_is_released_if_a_voter_fails() -> None:
+    stage = filled(Stage(groups=1))
+    stage.cluster.raise_groups(2)
+    stage.until(lambda: members(stage).split is SplitStage.FREEZE)
+    stage.cluster.lose_permanently("n3", power=False)
+    stage.until(lambda: members(stage).split is SplitStage.NONE)
+    assert waiting_reason(stage).startswith("n3 is unavailable")
+    stage.cluster.join("n4")
+    stage.until(lambda: "n3" not in stage.node().topology.placement[0], 10.0)
+
+
+def test_split_waits_for_memory_and_disk(monkeypatch: pytest.MonkeyPatch) -> None:
+    stage = filled(Stage(groups=1))
+    node = stage.node("n3")
+    monkeypatch.setattr(node.runtime.disk, "available_bytes", lambda path: 100)
+    node.memory_pressure.resident = lambda: (2**30, 2**30)
+    stage.wait(1.5)
+    stage.cluster.raise_groups(2)
+    stage.wait(2.0)
+    assert waiting_reason(stage).startswith("n3 needs 1 MB of free memory")
+    node.memory_pressure.resident = lambda: (2**29, 2**30)
+    stage.wait(2.0)
+    assert waiting_reason(stage) == "n3 needs 1 MB of free disk space"
+    assert members(stage).groups == 1
+    monkeypatch.undo()
+    assert_reaches(stage, 2)
+
+
+def test_growth_splits_after_timeout_but_replacement_does_not() -> None:
+    stage = filled(Stage(durable=False, dead_node_timeout=4.0))
+    stage.wait(4.0)
+    stage.cluster.lose_permanently("n3", power=True)
+    stage.cluster.join("n4")
+    stage.until(lambda: "n3" not in stage.node().topology.listed, 15.0)
+    stage.cluster.join("n5")
+    stage.wait(3.0)
+    assert members(stage).groups == 2 and "has not been stable" in waiting_reason(stage)
+    assert_reaches(stage, 4)
+
+
+def test_nodes_of_one_machine_never_share_a_group() -> None:
+    """Each of the 12 nodes ends with one whole group, which is 4 times the capacity of 3 nodes."""
+    zones = {f"n{n + 1}": "abc"[n // 4] for n in range(12)}
+    stage = filled(Stage(durable=False, size=12, replication=3, zones=zones))
+    node = stage.node()
+    placement = node.topology.placement
+    assert {each.version for each in node.topology.configurations} == {1}
+    stage.cluster.raise_groups(4)
+
+    def balanced() -> bool:
+        assert all({zones[x] for x in voters} == {*"abc"} for voters in placement)
+        budgets = [grant.budget for grant in node.budgets.allocation.grants]
+        return budgets == [node.budgets.capacity("n1")] * 4
+
+    stage.until(balanced, 30.0)
+    assert hosted(placement) == dict.fromkeys(zones, 1)
+    assert_reaches(stage, 4)
