@@ -21,7 +21,7 @@ def place_groups(
     numbered and in the order of ``members``.
     """
     zone_of = {x: zones[n] if n < len(zones) else n for n, x in enumerate(members)}
-    weight, load, placement = weights(groups), Counter[str](), {}
+    weight, load, zone_load, placement = weights(groups), Counter[str](), Counter[int](), {}
     for group in range(groups):
         load[members[group % len(members)]] += weight[group]
     for group in sorted(range(groups), key=weight.__getitem__, reverse=True):
@@ -29,8 +29,13 @@ def place_groups(
         replicas = [ring[0]]
         while len(replicas) < replication:
             used = Counter(zone_of[x] for x in replicas)
-            costs = {x: (used[zone_of[x]], load[x]) for x in ring if x not in replicas}
+            costs = {
+                x: (used[zone_of[x]], load[x], zone_load[zone_of[x]])
+                for x in ring
+                if x not in replicas
+            }
             replicas.append(min(costs, key=costs.__getitem__))
             load[replicas[-1]] += weight[group]
+        zone_load.update(zone_of[x] for x in replicas)
         placement[group] = tuple(x for x in ring if x in replicas)
     return tuple(placement[group] for group in range(groups))

@@ -315,8 +315,14 @@ class _Planner:
                         yield move
 
     def _balance_memory(self) -> Iterator[ReplicaMove]:
-        targets = sorted(self._targets, key=lambda node: self._load(node, 1))
-        for source in sorted(self._nodes, key=lambda x: (self._nodes[x].up, -self._load(x))):
+        # Even out the zones first. Later, each remaining move might put two replicas in one zone.
+        nodes, weight, memory = self._nodes, Counter[str](), Counter[str]()
+        for name, node in nodes.items():
+            weight[node.zone] += self._hosted[name]
+            memory[node.zone] += node.memory_bytes
+        zone_load = {name: weight[x.zone] / memory[x.zone] for name, x in nodes.items()}
+        targets = sorted(self._targets, key=lambda x: (self._load(x, 1), zone_load[x]))
+        for source in sorted(nodes, key=lambda x: (nodes[x].up, -zone_load[x], -self._load(x))):
             for target in targets:
                 if self._load(target, 1) >= self._load(source):
                     break

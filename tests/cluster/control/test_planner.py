@@ -21,6 +21,7 @@ from raftcache.cluster.control.planner import (
     plan,
     zone_conflicts,
 )
+from raftcache.cluster.placement import place_groups
 from tests.support.cluster.planner import MB, names, new_cluster, with_nodes
 
 MAX_MOVES = 500
@@ -282,3 +283,18 @@ def test_blocked_reason_mentions_disk_only_if_full(disk_full: bool, need: str) -
 def test_blocked_reason_names_leaderless_group() -> None:
     cluster = ClusterState([("n1",), ("n1",)], new_cluster(3).nodes, 3, [MB, MB], frozenset({1}))
     assert blocked_reason(cluster) == "group 1 is waiting for a leader"
+
+
+@pytest.mark.parametrize("zones", ["aaabbbcccddd", "abcdabcdabcd", "aaaabbbbcccc"])
+@pytest.mark.parametrize("before", [1, 2, 4])
+def test_plan_uses_every_node_of_equal_zones_after_splits(zones: str, before: int) -> None:
+    placement = place_groups(before, names(12), 3, tuple(zones.encode())) * (4 // before)
+    nodes = {name: NodeState(MB, zone) for name, zone in zip(names(12), zones, strict=True)}
+    after, _ = apply_plan(ClusterState(placement, nodes, 3, [0] * 4))
+    assert hosted(after.placement) == dict.fromkeys(nodes, 1)
+
+
+def test_plan_balances_slots_if_groups_are_unequal() -> None:
+    cluster = new_cluster(6, 3)._replace(placement=[names(3)] * 3, weights=[1, 2, 1])
+    first, large, last = map(set, apply_plan(cluster)[0].placement)
+    assert not large & (first | last)
