@@ -890,7 +890,9 @@ class Cluster:
         if group >= self.initial_groups:
             return self.committed(parent_of(group)).voters
         replication = min(len(self.initial_members), self.replication)
-        return place_groups(self.initial_groups, self.initial_members, replication)[group]
+        zones = [self.zones.get(name, name) for name in self.initial_members]
+        numbers = tuple(map(zones.index, zones))
+        return place_groups(self.initial_groups, self.initial_members, replication, numbers)[group]
 
     def configurations(self, group: int) -> list[tuple[str, ...]]:
         """Return the committed voter set of ``group``, followed by any newer uncommitted ones."""

@@ -51,7 +51,6 @@ VARIED_WITH_EVICTION: Final[Mapping[str, tuple[Any, ...]]] = {
 }
 """Overrides for runs with eviction, under which the protected keys stay protected and fit."""
 MUST_MATCH: Final[Mapping[str, Callable[[Settings], Any]]] = {
-    "groups": lambda settings: settings.groups + 1,
     "cluster": lambda settings: "another",
     "secret": lambda settings: "the secret of another cluster",
 }
