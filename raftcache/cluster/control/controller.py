@@ -81,7 +81,7 @@ class Controller:
         agreement: SettingsAgreement,
     ) -> None:
         self.budgets = Budgets(runtime, peers, topology, replicas, reports, lambda: self.plan.move)
-        self.splitter = Splitter(runtime.now, topology, reports, agreement, self.budgets)
+        self.splitter = Splitter(peers, topology, reports, agreement, self.budgets)
         self._runtime = runtime
         self._peers = peers
         self._topology = topology

@@ -19,7 +19,6 @@ A split cannot be undone, so replacing a node must not cause one. The cluster th
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from functools import lru_cache
 from typing import Final
 
@@ -35,6 +34,7 @@ from raftcache.cluster.topology import Topology
 from raftcache.config.limits import MAX_GROUPS
 from raftcache.raft.configuration import Configuration
 from raftcache.raft.member_list import MemberList, SplitStage
+from raftcache.raft.transport.peers import Peers
 from raftcache.runtime.buggify import mark
 
 USABLE_PERCENT: Final = 80
@@ -63,17 +63,18 @@ class Splitter:
 
     def __init__(
         self,
-        now: Callable[[], float],
+        peers: Peers,
         topology: Topology,
         reports: Reports,
         agreement: SettingsAgreement,
         budgets: Budgets,
     ) -> None:
-        self._now, self._topology, self._reports = now, topology, reports
+        self._peers, self._now = peers, peers.runtime.now
+        self._topology, self._reports = topology, reports
         self._agreement, self._budgets = agreement, budgets
         self._memories: dict[str, int] = {}
         """The memory of each connected member that is not leaving."""
-        self._stable_since = now()
+        self._stable_since = self._now()
 
     def observe_members(self) -> None:
         """Track the membership's stability on every node, so that elections do not reset it."""
@@ -111,7 +112,8 @@ class Splitter:
         """Describe a member, memory or disk space that the next split lacks."""
         topology, nodes = self._topology, self._reports.nodes
         for node in topology.listed:
-            if node not in nodes or nodes[node].lifecycle is not Lifecycle.RUNNING:
+            alive = node == topology.node or self._peers.live_incarnation(node)
+            if not alive or node not in nodes or nodes[node].lifecycle is not Lifecycle.RUNNING:
                 return f"{node} is unavailable: restart it, or see raftcache remove-node"
         parent = parent_of(topology.member_list.groups)
         size = self._reports.size_of(parent)

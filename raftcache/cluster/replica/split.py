@@ -269,7 +269,9 @@ class Split(StateGate):
 
     @property
     def _was_forced(self) -> bool:
-        return self._replica.raft.log.configurations.latest.epoch > 0
+        members, raft = self._topology.member_list, self._replica.raft
+        inherited = members.founders.epoch if raft.id == members.groups - 1 else 0
+        return raft.log.configurations.latest.epoch > inherited
 
     def _await_handoff(self) -> None:
         raft, handoff, now = self._replica.raft, self._handoff, self._now()
