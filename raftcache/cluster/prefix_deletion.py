@@ -6,7 +6,7 @@ are served in between. The order matters: a lease holder that stores its value b
 creates a key that the scan finds, and a later attempt is rejected.
 
 Every scan step is a linearizable read, and its cursor is valid on any replica. The deletion
-therefore finds every key that existed when it began, despite failovers and replica moves.
+therefore finds every key that existed when it began, despite failovers, replica moves and splits.
 Concurrent writes cannot keep it from ending (see ``FullScan``).
 """
 
@@ -16,8 +16,10 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Final
 
 from raftcache.cache.keyspace.protection import LOCK_PREFIX
+from raftcache.cache.keyspace.ring import Arc
 from raftcache.cache.keyspace.scan import FullScan
 from raftcache.cache.ops import (
+    ARC_SPLIT,
     BLOCKED,
     NOT_APPLIED,
     DeleteMany,
@@ -25,9 +27,10 @@ from raftcache.cache.ops import (
     RevokeRefreshLeases,
     Scan,
     Status,
+    decode_keys,
 )
 from raftcache.cluster.batches import Caller
-from raftcache.cluster.service import Service, results_from_groups
+from raftcache.cluster.service import Service, results_from_arcs
 from raftcache.runtime.buggify import mark
 
 SCAN_KEYS: Final = 5000
@@ -71,42 +74,46 @@ class PrefixDeletion:
             ``OK`` if the deletion is complete. After a failure, the status is one of
             ``NOT_APPLIED`` only if nothing has changed, and is ``UNKNOWN`` otherwise.
         """
-        groups = range(self._service.topology.groups)
-        status = await self._revoke_leases(groups)
+        arcs = self._service.topology.slots.arcs
+        status = await self._revoke_leases(arcs)
         if status is Status.OK:
-            status = await self._delete_keys(groups)
+            status = await self._delete_keys(arcs)
         if self._caller is not None and self._caller.revoked:
             mark("prefix deletion revoked")
         return Status.UNKNOWN if status is not Status.OK and self.maybe_applied else status
 
-    async def _revoke_leases(self, groups: Sequence[int]) -> Status:
+    async def _revoke_leases(self, arcs: Sequence[Arc]) -> Status:
         deadline, op = self._next_deadline(), RevokeRefreshLeases(self._prefix)
         self.maybe_applied = True
-        results = await results_from_groups(self._service, op, groups, deadline, self._caller)
+        results = await results_from_arcs(self._service, op, arcs, deadline, self._caller)
         self.maybe_applied = any(each.status not in NOT_APPLIED for each in results)
         return next((each.status for each in results if each.status is not Status.OK), Status.OK)
 
-    async def _delete_keys(self, groups: Sequence[int]) -> Status:
-        scan = FullScan(Scan(0, SCAN_KEYS, prefix=self._prefix), groups)
-        for op, group in scan:
-            page = await self._step(op, group)
-            if page.status is not Status.OK:
+    async def _delete_keys(self, arcs: Sequence[Arc]) -> Status:
+        scan = FullScan(Scan(0, SCAN_KEYS, prefix=self._prefix), arcs)
+        for op, arc in scan:
+            page = await self._step(op, arc)
+            if page.status is not Status.OK and page != ARC_SPLIT:
                 return page.status
-            keys = scan.keys(page)
+            keys = decode_keys(page.value)
             if not self._prefix.startswith(LOCK_PREFIX):
                 keys = [key for key in keys if not key.startswith(LOCK_PREFIX)]
             for chunk in _chunks(keys):
-                result = await self._step(DeleteMany(tuple(chunk)), group)
+                result = await self._step(DeleteMany(tuple(chunk)), arc)
+                if result == ARC_SPLIT:
+                    page = result  # the halves list the remaining keys again
+                    break
                 if result.status is not Status.OK:
                     mark("prefix deletion interrupted")
                     return result.status
                 self.deleted += result.number
+            scan.advance(page)
         return Status.OK
 
-    async def _step(self, op: Scan | DeleteMany, group: int) -> Result:
+    async def _step(self, op: Scan | DeleteMany, arc: Arc) -> Result:
         for _ in range(BLOCKED_ATTEMPTS):
-            (result,) = await results_from_groups(
-                self._service, op, (group,), self._next_deadline(), self._caller
+            (result,) = await results_from_arcs(
+                self._service, op, (arc,), self._next_deadline(), self._caller, halve=False
             )
             if result != BLOCKED:
                 break

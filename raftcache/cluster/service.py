@@ -267,39 +267,10 @@ def results_from_arcs(
     arcs: Sequence[Arc],
     deadline: float,
     caller: Caller | None = None,
+    halve: bool = True,
 ) -> asyncio.Future[Sequence[Result]]:
     """Return a future with the results of ``submit_to_arcs``."""
     future: asyncio.Future[Sequence[Result]] = asyncio.get_running_loop().create_future()
     finish = partial(set_result_if_pending, future)
-    submit_to_arcs(service, op, arcs, deadline, finish, caller=caller)
-    return future
-
-
-def submit_to_groups(
-    service: Service,
-    op: Read | Write,
-    groups: Sequence[int],
-    deadline: float,
-    finish: FinishCallback,
-    max_staleness: float | None = None,
-    caller: Caller | None = None,
-) -> None:
-    """Like ``submit_to_arcs``, for the current arcs of ``groups``."""
-    slots = service.topology.slots
-    arcs = [slots.arcs[group] for group in groups if group < slots.groups]
-    submit_to_arcs(service, op, arcs, deadline, finish, max_staleness, caller)
-
-
-def results_from_groups(
-    service: Service,
-    op: Read | Write,
-    groups: Sequence[int],
-    deadline: float,
-    caller: Caller | None = None,
-) -> asyncio.Future[Sequence[Result]]:
-    """Submit ``op`` to each of ``groups``, and return a future with one result per group."""
-    future: asyncio.Future[Sequence[Result]] = asyncio.get_running_loop().create_future()
-    submit_to_groups(
-        service, op, groups, deadline, partial(set_result_if_pending, future), caller=caller
-    )
+    submit_to_arcs(service, op, arcs, deadline, finish, caller=caller, halve=halve)
     return future

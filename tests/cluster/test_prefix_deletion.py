@@ -96,13 +96,13 @@ def test_prefix_deletion_reports_not_applied_only_without_progress(stage: Stage)
 def test_prefix_deletion_retries_blocked_step_once(
     stage: Stage, monkeypatch: pytest.MonkeyPatch, failures: list[Result], status: Status
 ) -> None:
-    submit, remaining = prefix_deletion.results_from_groups, [*failures]
+    submit, remaining = prefix_deletion.results_from_arcs, [*failures]
 
-    async def fail_first(service: object, op: object, *args: object) -> object:
+    async def fail_first(service: object, op: object, *args: object, **options: bool) -> object:
         if remaining and type(op) is DeleteMany:
             return [remaining.pop()]
-        return await submit(service, op, *args)
+        return await submit(service, op, *args, **options)
 
-    monkeypatch.setattr(prefix_deletion, "results_from_groups", fail_first)
+    monkeypatch.setattr(prefix_deletion, "results_from_arcs", fail_first)
     assert stage.result(start(stage, "n1")[1]) is status
     assert (existing(stage, "n1") == OTHERS) == (status is Status.OK)

@@ -133,6 +133,10 @@ class DividedTable:
         draw, position = divmod(draw, max(1, len(self)))
         return self.halves[position >= len(self.kept)].random_key(draw)
 
+    def walk(self, hashed: bool, rank: int, start: bytes, count: int) -> list[tuple[int, bytes]]:
+        query = hashed, rank, start, count
+        return sorted(self.kept.walk(*query) + self.outgoing.walk(*query))[:count]
+
     def databases(self) -> list[tuple[int, int, int]]:
         totals = {row[0]: row for row in self.kept.databases()}
         for number, entries, expiring in self.outgoing.databases():

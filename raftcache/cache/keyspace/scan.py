@@ -19,8 +19,9 @@ from msgspec.structs import replace
 from raftcache.cache.databases import PREFIXES, database_of, name_of
 from raftcache.cache.keyspace import hash_slots
 from raftcache.cache.keyspace.glob import glob, literal_prefix
+from raftcache.cache.keyspace.ring import Arc, halves
 from raftcache.cache.keyspace.table import HASH_BITS, AnyTable, IndexItem, index_item
-from raftcache.cache.ops import Result, Scan, decode_keys
+from raftcache.cache.ops import ARC_SPLIT, Result, Scan, decode_keys
 
 MAX_POSITION: Final = 1 << HASH_BITS
 FETCHED_KEYS: Final = 64
@@ -69,34 +70,36 @@ def candidates(table: Callable[[], AnyTable], op: Scan) -> Iterator[IndexItem]:
 
 
 class FullScan:
-    """The steps that return each key of ``groups`` that matches ``op`` once.
+    """The steps that return each key of ``arcs`` that matches ``op`` once.
 
-    Iteration yields an operation and its group. Pass the result to ``keys`` before the next step.
+    Iteration yields an operation and its arc. Pass the result to ``advance`` before the next step.
 
     Keys with a prefix are read in key order, where a writer of ascending keys could stay ahead of
     the cursor forever. After as many keys as the database had at first, the remaining ones are
     therefore read in hash order, which has a finite number of positions.
     """
 
-    def __init__(self, op: Scan, groups: Iterable[int]) -> None:
+    def __init__(self, op: Scan, arcs: Iterable[Arc]) -> None:
         op = replace(op, in_key_order=bool(prefix_of(op)))
-        self._pending: list[tuple[Scan, int, int | None]] = [(op, x, None) for x in groups]
-        """The next operation for each group, and how many more keys to examine in key order."""
+        self._pending: list[tuple[Scan, Arc, int | None]] = [(op, x, None) for x in arcs]
+        """The next operation for each arc, and how many more keys to examine in key order."""
 
-    def __iter__(self) -> Iterator[tuple[Scan, int]]:
+    def __iter__(self) -> Iterator[tuple[Scan, Arc]]:
         while self._pending:
             yield self._pending[0][:2]
 
-    def keys(self, result: Result) -> list[bytes]:
-        """Advance past a successful step, and return its keys."""
-        op, group, left = self._pending.pop(0)
-        if result.number:
+    def advance(self, result: Result) -> list[bytes]:
+        """Advance past a step, and return its keys. After ``ARC_SPLIT``, both halves repeat it."""
+        op, arc, left = self._pending.pop(0)
+        if result == ARC_SPLIT:
+            self._pending[:0] = [(op, half, left) for half in halves(arc)]
+        elif result.number:
             if op.in_key_order:
                 left = (result.version if left is None else left) - result.number
                 op = replace(op, start=result.parts[0].value, in_key_order=left > 0)
             else:
                 op = replace(op, cursor=result.number)
-            self._pending.insert(0, (op, group, left))
+            self._pending.insert(0, (op, arc, left))
         return decode_keys(result.value)
 
 

@@ -36,7 +36,7 @@ class Reader:
     ) -> None:
         self._replica, self._recency, self._proposer = replica, recency, proposer
         self._runtime, self._topology, self._peers = host.runtime, host.topology, host.peers
-        self.scans = Scans(host.runtime, lambda: replica.machine, host.topology.slots)
+        self.scans = Scans(replica, host)
         self._read_work = 0
         """Cost of the reads served so far in this tick."""
         self._held_reads: list[Callable[[], None]] = []

@@ -12,10 +12,10 @@ from raftcache.cache.databases import PREFIXES, name_of
 from raftcache.cache.keyspace.scan import candidates, matcher, scan_position
 from raftcache.cache.ops import Result, Scan, Status, encode_keys
 from raftcache.cluster.batches import Batch
+from raftcache.cluster.replica.interfaces import ReplicaHost, ReplicaState
 from raftcache.cluster.slots import SlotMap
 from raftcache.raft.proposals import ProposalOutcome
 from raftcache.runtime.buggify import buggify
-from raftcache.runtime.effects import Runtime
 
 MAX_COUNT: Final = 10_000
 MAX_BYTES: Final = 4 * 1024 * 1024
@@ -27,22 +27,22 @@ KEYS_PER_TIME_CHECK: Final = 8
 class Scans:
     """The handler of one replica's ``Scan`` operations."""
 
-    def __init__(self, runtime: Runtime, machine: Callable[[], Machine], slots: SlotMap) -> None:
-        self._runtime = runtime
-        self._slots = slots
-        self._machine = machine
+    def __init__(self, replica: ReplicaState, host: ReplicaHost) -> None:
+        self._replica, self._runtime, self._topology = replica, host.runtime, host.topology
         self.closed = False
         """Whether the replica's keys may be gone, so that scans end as ``NOT_APPLIED``."""
 
     def serve(self, batch: Batch) -> None:
         op = batch.ops[0]
         assert isinstance(op, Scan)
-        steps = scan_steps(self._machine, op, self._slots)
+        steps = scan_steps(lambda: self._replica.machine, op, self._topology.slots)
         self._runtime.tick.defer(partial(self._resume, batch, steps), long=True)
 
     def _resume(self, batch: Batch, steps: Iterator[Result | None]) -> None:
         if self.closed:
             batch.end_attempt(ProposalOutcome.NOT_APPLIED)
+            return
+        if not self._replica.passes_fence(batch):
             return
         while (result := next(steps)) is None:
             if self._runtime.tick.exhausted:

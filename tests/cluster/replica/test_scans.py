@@ -9,6 +9,7 @@ import pytest
 
 from raftcache.cache import Machine
 from raftcache.cache.databases import PREFIXES
+from raftcache.cache.keyspace.ring import FULL_ARC
 from raftcache.cache.keyspace.scan import FullScan, scan_position
 from raftcache.cache.ops import Clear, Delete, LogCommand, Result, Scan, Set, decode_keys
 from raftcache.cluster.replica.scans import scan_steps
@@ -121,13 +122,13 @@ def test_scan_examines_only_keys_with_prefix(database: int, in_key_order: bool) 
 
 def test_full_scan_ends_although_writer_stays_ahead() -> None:
     keys, found = [b"p:a", *(b"p:z%d" % number for number in range(100))], list[bytes]()
-    machine, scan = machine_with([*keys, b"other"]), FullScan(Scan(0, 10, prefix=b"p:"), [0])
+    machine, scan = machine_with([*keys, b"other"]), FullScan(Scan(0, 10, prefix=b"p:"), [FULL_ARC])
     for step, (op, _) in enumerate(scan):
         assert step < 500
         machine.apply(
             LogCommand(1, (), tuple(Set(b"p:m%03d%x" % (step, x), b"") for x in range(15)))
         )
-        found += scan.keys(run(machine, op))
+        found += scan.advance(run(machine, op))
     assert len(found) == len({*found})
     assert {key for key in found if not key.startswith(b"p:m")} == {*keys}
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import base64
 import re
-from base64 import b64decode
 from fnmatch import fnmatch
 from typing import Any
 
@@ -247,7 +246,7 @@ def test_slow_listing_ends_pages_only_at_visible_keys(monkeypatch: pytest.Monkey
     user(stage, "~*50 +@all")
     assert admin.call("MSET " + " ".join(f"{number} x" for number in range(100, 300))) == OK
     first = list_keys(stage, "limit=2")
-    assert (first["keys"], b64decode(first["cursor"] + "==")) == (["150"], b"150\0")
+    assert (first["keys"], base64.b64decode(first["cursor"] + "==")) == (["150"], b"150\0")
     assert list_keys(stage, f"limit=2&cursor={first['cursor']}")["keys"] == ["250"]
 
 

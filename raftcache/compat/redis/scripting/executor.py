@@ -29,7 +29,7 @@ from raftcache.compat.redis.scripting.scripts import script_of
 from raftcache.compat.redis.server import permissions
 from raftcache.compat.redis.server.backend import Backend
 from raftcache.compat.redis.server.commands.admin.unsupported import unsupported_hint
-from raftcache.compat.redis.server.plans import DeferredPlan, InGroups, OpsPlan
+from raftcache.compat.redis.server.plans import DeferredPlan, InArcs, OpsPlan
 from raftcache.compat.redis.server.replies import OK, array, bulk, error, integer
 from raftcache.compat.redis.server.session import Session
 from raftcache.native import ENABLED, core
@@ -310,8 +310,8 @@ class ScriptCommands:
                 return end.value
             if isinstance(step, DeferredPlan):
                 results = wait(partial(step.begin, self._backend.deadline()), idle=True)
-            elif isinstance(step, InGroups) and isinstance(step.op, Read):
-                results = self._keyspace().read(step.op, step.groups)
+            elif isinstance(step, InArcs) and isinstance(step.op, Read):
+                results = self._keyspace().read(step.op, step.arcs, step.halve)
             elif step is None:
                 checkpoint()
                 results = ()

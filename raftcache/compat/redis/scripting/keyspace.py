@@ -14,12 +14,17 @@ from typing import Final
 from raftcache.cache.databases import DATABASES, database_of, name_of
 from raftcache.cache.engine.fiber import checkpoint, wait
 from raftcache.cache.errors import LimitError, RedisError
+from raftcache.cache.keyspace.ring import Arc
 from raftcache.cache.keyspace.scan import FullScan, matcher
 from raftcache.cache.ops import Count, Delete, RandomKey, Read, Result, Scan, Status
 from raftcache.compat.redis.commands.arguments import check_flush
 from raftcache.compat.redis.commands.sampling import cursor_argument, pattern_argument
 from raftcache.compat.redis.evaluation.overlay import Overlay
-from raftcache.compat.redis.server.commands.keyspace.scan import PAGE_SIZE, scan_options
+from raftcache.compat.redis.server.commands.keyspace.scan import (
+    PAGE_SIZE,
+    checked_or_split,
+    scan_options,
+)
 from raftcache.compat.redis.server.replies import NULL, OK, bulk, checked, integer
 from raftcache.compat.redis.server.session import Session
 
@@ -37,15 +42,15 @@ class KeyspaceView:
         self._session, self._backend, self._overlay = session, session.backend, overlay
         self._check_limits = check_limits
 
-    def read(self, op: Read, groups: Sequence[int]) -> Sequence[Result]:
-        """Read from each group. A failure raises ``LimitError``, which scripts cannot catch."""
+    def read(self, op: Read, arcs: Sequence[Arc], halve: bool = True) -> Sequence[Result]:
+        """Read from each arc. A failure raises ``LimitError``, which scripts cannot catch."""
         self._check_limits()
         backend = self._backend
         results: Sequence[Result] = wait(
-            partial(backend.submit_to_groups, op, groups, backend.deadline())
+            partial(backend.submit_to_arcs, op, arcs, backend.deadline(), halve=halve)
         )
         try:
-            return [*map(checked, results)]
+            return [*map(checked_or_split, results)]
         except RedisError as exc:
             raise LimitError(str(exc)) from None
 
@@ -67,11 +72,11 @@ class KeyspaceView:
             if entry is not None and kind in (b"", getattr(entry.value, "name", "string").encode()):
                 page.append(key)
         yield page
-        groups = range(self._backend.groups)
-        scan = FullScan(Scan(0, PAGE_SIZE, pattern, -1, database, kind), groups)
-        for op, group in scan:
-            (result,) = self.read(op, (group,))
-            yield [key for key in scan.keys(result) if key not in changed]
+        arcs = self._backend.topology.slots.arcs
+        scan = FullScan(Scan(0, PAGE_SIZE, pattern, -1, database, kind), arcs)
+        for op, arc in scan:
+            (result,) = self.read(op, (arc,), halve=False)
+            yield [key for key in scan.advance(result) if key not in changed]
 
     def _list(self, pattern: bytes | None, kind: bytes = b"") -> bytes:
         """Return the names of the matching keys that the user may see, as a RESP array."""
@@ -102,14 +107,16 @@ class KeyspaceView:
 
     def dbsize(self, args: list[bytes]) -> bytes:
         database = self._session.database
-        stored = sum(x.number for x in self.read(Count(database), range(self._backend.groups)))
+        stored = sum(
+            x.number for x in self.read(Count(database), self._backend.topology.slots.arcs)
+        )
         added = sum(exists - existed for _, existed, exists in self._changes(database))
         return integer(max(0, stored + added))
 
     def randomkey(self, args: list[bytes]) -> bytes:
         """Handle ``RANDOMKEY``. Keys that the script has created are chosen only as a fallback."""
         database, draw = self._session.database, self._backend.service.random_int()
-        samples = self.read(RandomKey(draw), range(self._backend.groups))
+        samples = self.read(RandomKey(draw), self._backend.topology.slots.arcs)
         keys = [x.value or b"" for x in samples if x.status is Status.OK]
         keys = [key for key in keys if database_of(key) == database and self._overlay.live(key)]
         keys = keys or next(filter(None, self._pages(database)), [])

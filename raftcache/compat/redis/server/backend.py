@@ -11,7 +11,7 @@ from raftcache.cache.keyspace.hash_slots import slot_of
 from raftcache.cache.keyspace.ring import Arc
 from raftcache.cache.ops import Read, Write
 from raftcache.cluster.batches import Caller, ExtensibleDeadline, FinishCallback, key_of
-from raftcache.cluster.service import submit_to_arcs, submit_to_groups
+from raftcache.cluster.service import submit_to_arcs
 from raftcache.cluster.slots import SlotMap
 from raftcache.compat.redis.components import RedisComponents
 from raftcache.compat.redis.server.replies import RedisError, error
@@ -155,9 +155,6 @@ class Backend:
     def groups_of(self, ops: Sequence[Read | Write]) -> set[int]:
         return {*self.topology.slots.groups_of([key_of(op) or b"" for op in ops])}
 
-    def group_of_slot(self, slot: int) -> int:
-        return self.topology.slots.table[slot]
-
     def min_write_replicas(self) -> int:
         """Return the number of followers that are guaranteed to store an acknowledged write."""
         return min(map(len, self.topology.placement)) // 2
@@ -205,16 +202,3 @@ class Backend:
     ) -> None:
         staleness = self._max_staleness_s if stale else None
         submit_to_arcs(self.service, op, arcs, deadline, finish, staleness, caller, halve)
-
-    def submit_to_groups(
-        self,
-        op: Read | Write,
-        groups: Sequence[int],
-        deadline: float,
-        finish: FinishCallback,
-        stale: bool = False,
-        caller: Caller | None = None,
-    ) -> None:
-        """Submit ``op`` to each of ``groups``, and call ``finish`` with one result per group."""
-        staleness = self._max_staleness_s if stale else None
-        submit_to_groups(self.service, op, groups, deadline, finish, staleness, caller)

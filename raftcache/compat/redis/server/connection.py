@@ -59,7 +59,6 @@ from raftcache.compat.redis.server.plans import (
     ChainedPlan,
     DeferredPlan,
     InArcs,
-    InGroups,
     OpsPlan,
     PendingPlan,
     Plan,
@@ -724,7 +723,7 @@ class Connection(ClientConnection):
             self.pending_finish = None
             if isinstance(step, AcrossGroups):
                 record_outcomes(session, (step.op,), results)
-            elif not (reads or isinstance(step, InGroups | InArcs)):
+            elif not (reads or isinstance(step, InArcs)):
                 record_outcomes(session, cast(Sequence[Write], step), results)
             if self._maybe_applied or not reads:
                 results = mark_indeterminate(results, self._maybe_applied)
@@ -761,11 +760,6 @@ class Connection(ClientConnection):
             reads = isinstance(step.op, Read)
             backend.submit_to_arcs(
                 step.op, step.arcs, self._deadline, finish, session.read_only, self, step.halve
-            )
-        elif isinstance(step, InGroups):
-            reads = isinstance(step.op, Read)
-            backend.submit_to_groups(
-                step.op, step.groups, self._deadline, finish, session.read_only, self
             )
         else:
             reads = isinstance(step[0], Read)

@@ -20,13 +20,6 @@ CHUNK_KEYS: Final = 512
 """Number of keys that a large command processes before it yields to other clients."""
 
 
-class InGroups(NamedTuple):
-    """A step that submits the keyless ``op`` to each group and receives one result for each."""
-
-    op: Read | Write
-    groups: Sequence[int]
-
-
 class InArcs(NamedTuple):
     """A step that submits the keyless ``op`` to each arc (see ``submit_to_arcs``)."""
 
@@ -58,14 +51,7 @@ class RestartTimeout:
 
 
 Steps = Generator[
-    Sequence[Read | Write]
-    | InGroups
-    | InArcs
-    | AcrossGroups
-    | DeferredPlan
-    | RestartTimeout
-    | float
-    | None,
+    Sequence[Read | Write] | InArcs | AcrossGroups | DeferredPlan | RestartTimeout | float | None,
     Sequence[Result],
     "Plan",
 ]

@@ -19,7 +19,7 @@ from raftcache.cache.keyspace.glob import MAX_PREFIX_BYTES
 from raftcache.cache.ops import Clear, Get, Result, Scan, Status, decode_keys
 from raftcache.cluster.batches import ExtensibleDeadline
 from raftcache.cluster.prefix_deletion import PrefixDeletion
-from raftcache.cluster.service import results_from_arcs, results_from_groups
+from raftcache.cluster.service import results_from_arcs
 from raftcache.server.acl import WRITE, RequiredPermissions
 from raftcache.server.http.api.batch import BatchQuery, text_or_binary
 from raftcache.server.http.api.operations import Base64
@@ -230,11 +230,11 @@ class _MergedKeys:
         """Read from every group once. Return the next keys, which may be any number."""
         request, server = self._request, server_of(self._request)
         service, user = server.service, user_of(request)
-        groups = range(service.topology.groups)
+        arcs = service.topology.slots.arcs
         self._count = min(max(needed + needed // 4, 2 * self._count), STEP)
-        count = self._count // len(groups) + SPARE_KEYS
+        count = self._count // len(arcs) + SPARE_KEYS
         op = Scan(0, count, prefix=self.prefixes[0], start=self._start, in_key_order=True)
-        results = await results_from_groups(service, op, groups, self.deadline, caller_of(request))
+        results = await results_from_arcs(service, op, arcs, self.deadline, caller_of(request))
         for result in results:
             if result.status is not Status.OK:
                 raise problem_for_result(result)

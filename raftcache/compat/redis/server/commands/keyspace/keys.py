@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from functools import partial
 
-from raftcache.cache.keyspace.ring import halves, owner_of
+from raftcache.cache.keyspace.ring import halves
 from raftcache.cache.ops import (
     ARC_SPLIT,
     Clear,
@@ -123,7 +123,7 @@ def _flush(session: Session, database: int) -> Steps:
                 if database == 0:  # only keys of this database can have a refresh lease
                     for each in (yield InArcs(RevokeRefreshLeases(b""), (arc,))):
                         checked(each)
-                yield from delete_all(owner_of(arc), database)
+                yield from delete_all(arc, database)
     return OK
 
 

@@ -13,8 +13,9 @@ from hypothesis import strategies as st
 from raftcache.cache.keyspace.hash_slots import slot_of
 from raftcache.cache.keyspace.scan import matcher
 from raftcache.cache.ops import Result, Scan, Status, encode_keys
+from raftcache.cluster.slots import SlotMap
 from raftcache.compat.redis.server.commands.keyspace.scan import POSITION_BITS, _scan
-from raftcache.compat.redis.server.plans import InGroups
+from raftcache.compat.redis.server.plans import InArcs
 from raftcache.config.limits import Limits
 from raftcache.server.acl.user import DEFAULT_USER
 from tests.support.resp.server import Served
@@ -169,13 +170,14 @@ def test_scan_returns_early_after_delay(queued: float, reading: float) -> None:
     """The delays are fractions of the timeout. The returned cursor points to the next group."""
     clock = [1.0 + queued * Limits().default_timeout]
     backend: Any = SimpleNamespace(now=lambda: clock[0], limits=Limits())
+    backend.topology = SimpleNamespace(slots=SlotMap(2))
     session: Any = SimpleNamespace(backend=backend, user=DEFAULT_USER, database=0)
     session.charge, session.timeout_s = lambda size: None, Limits().default_timeout
     session.connection = SimpleNamespace(arrival=SimpleNamespace(since=1.0))
-    steps = _scan(session, Scan(0, 10), [0, 1, 2], 0, can_match=True)
-    assert next(steps) == InGroups(Scan(0, 10), (0,))
+    steps = _scan(session, Scan(0, 10), 0, 0, can_match=True)
+    assert next(steps) == InArcs(Scan(0, 10), ((0, 128),), halve=False)
     clock[0] += reading * Limits().default_timeout
     with pytest.raises(StopIteration) as end:
         steps.send([Result(Status.OK, value=encode_keys([b"k"]))])
-    cursor = b"%d" % (1 << POSITION_BITS)
+    cursor = b"%d" % (128 << POSITION_BITS)
     assert end.value.value == b"*2\r\n$%d\r\n%b\r\n*1\r\n$1\r\nk\r\n" % (len(cursor), cursor)
