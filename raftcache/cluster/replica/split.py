@@ -269,9 +269,13 @@ class Split(StateGate):
 
     @property
     def _was_forced(self) -> bool:
+        """Whether a forced recovery may have destroyed the handoff or the adopted state."""
         members, raft = self._topology.member_list, self._replica.raft
         inherited = members.founders.epoch if raft.id == members.groups - 1 else 0
-        return raft.log.configurations.latest.epoch > inherited
+        epoch = raft.log.configurations.latest.epoch
+        if raft.id == members.child:
+            epoch = max(epoch, self._topology.configurations[parent_of(raft.id)].epoch)
+        return epoch > inherited
 
     def _await_handoff(self) -> None:
         raft, handoff, now = self._replica.raft, self._handoff, self._now()
@@ -291,9 +295,18 @@ class Split(StateGate):
         lost = raft.is_leader and self._was_forced and detached and not self._expects_handoff
         self._lost_since = min(self._lost_since, now) if lost else inf
         if raft.fail_stop.waiting and now > self._lost_since + HANDOFF_LOST_S:
+            self._skip_adopt(raft.applied_index + 1)
+
+    def _skip_adopt(self, index: int) -> None:
+        raft = self._replica.raft
+        if any(
+            each.stop is None and raft.is_responsive(each.node) for each in raft.followers.voters
+        ):
+            return  # it may have the state
+        if all(skip.index != index for skip in raft.log.skips.values()):
             mark("split: Adopt skipped after forced recovery")
-            with suppress(ValueError):  # another replica has the state, or too few have stopped
-                raft.fail_stop.propose_skip(raft.applied_index + 1, keep_partial=False, force=True)
+            with suppress(ValueError):  # too few replicas have stopped yet
+                raft.fail_stop.propose_skip(index, keep_partial=False, force=True)
 
     def on_offer(self, offer: HandoffOffer) -> None:
         if self.empty and self._replica.raft.is_leader:

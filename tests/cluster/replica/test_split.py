@@ -62,6 +62,12 @@ def crash(stage: Stage, *names: str) -> None:
         stage.cluster.crash(name, power=True)
 
 
+def force_recovery(stage: Stage) -> None:
+    stage.wait(1)
+    stage.until(lambda: not any(replica(stage, "n3", group).raft.has_leader for group in (0, 1)))
+    assert stage.node("n3").forced_recovery.force(["n1", "n2"]) == [0, 1]
+
+
 def check_finished(stage: Stage, keys: Iterable[bytes] = KEYS, groups: int = 2) -> None:
     """Wait for the end of the splits, and check that each group has exactly its ``keys``."""
 
@@ -173,8 +179,7 @@ def test_forced_recovery_completes_split(step: str) -> None:
     stage = splitting()
     reach(stage, step)
     crash(stage, "n1", "n2")
-    stage.wait(1)
-    assert stage.node("n3").forced_recovery.force(["n1", "n2"]) == [0, 1]
+    force_recovery(stage)
     check_finished(stage)
 
 
@@ -192,7 +197,7 @@ def test_forced_recovery_repeats_lost_steps(
     crash(stage, "n1", "n2")
     stage.wait(1)
     monkeypatch.undo()
-    assert stage.node("n3").forced_recovery.force(["n1", "n2"]) == [0, 1]
+    force_recovery(stage)
     check_finished(stage)
 
 
@@ -204,8 +209,7 @@ def test_forced_child_without_handoff_starts_empty(monkeypatch: pytest.MonkeyPat
     stage.wait(1)  # the parent compacts its log
     crash(stage)
     stage.cluster.start("n3")
-    stage.wait(1)
-    assert stage.node("n3").forced_recovery.force(["n1", "n2"]) == [0, 1]
+    force_recovery(stage)
     check_finished(stage, KEPT)
 
 
