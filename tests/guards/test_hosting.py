@@ -86,10 +86,10 @@ def test_replica_created_by_delayed_message_is_inert_and_deleted(durable: bool) 
     stage.until(lambda: not node.hosted)
 
 
-def test_message_for_nonexistent_group_is_protocol_error() -> None:
+def test_message_for_unknown_group_is_ignored() -> None:
     node = Stage(size=1, groups=1, durable=False).node()
-    with pytest.raises(wire.WireError, match="unknown group 1"):
-        node.on_absent_group("n2", wire.Append(1, 1, 1, 0, 1, [], 0))
+    node.on_absent_group("n2", wire.Append(1, 1, 1, 0, 1, [], 0))
+    assert [*node.hosted] == [0]
 
 
 @pytest.mark.parametrize("durable", [False, True])

@@ -184,6 +184,7 @@ class ReplicaManager:
             else:
                 self.update(group)
 
+    @handles(NodeEvent.CONTROL)
     def add_missing(self) -> None:
         """Create the missing replicas of groups that list this node as a voter."""
         if not self._owner.peers.id_stored:

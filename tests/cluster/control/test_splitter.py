@@ -122,6 +122,36 @@ def test_frozen_parent_is_released_if_a_voter_fails() -> None:
     stage.until(lambda: "n3" not in stage.node().topology.placement[0], 10.0)
 
 
+def test_replicas_move_only_after_a_majority_has_stored_the_child(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    stage = filled(Stage(groups=1))
+    monkeypatch.setattr(stage.node("n2").reports, "_stored_child", lambda: None)
+    stage.cluster.raise_groups(2)
+    stage.until(lambda: STEPS["divide"](stage))
+    stage.cluster.lose_permanently("n3", power=False)
+    stage.cluster.join("n4")
+    stage.wait(2.0)
+    assert members(stage).child == 1 and not stage.node("n4").hosted
+    monkeypatch.undo()
+    stage.until(lambda: hosted(stage.node().topology.placement) == {"n1": 2, "n2": 2, "n4": 2})
+    assert_reaches(stage, 2)
+
+
+def test_group_count_survives_loss_of_group_zero() -> None:
+    stage = filled(Stage(durable=False, size=3, groups=2, replication=1))
+    stage.cluster.join("n4", {"groups": 3})
+    stage.until(lambda: has_groups(stage, 3))
+    stage.cluster.setting_overrides["n4"].clear()
+    before = members(stage).revision
+    for name in ("n4", stage.leader(0)):
+        stage.cluster.crash(name, power=False)
+        stage.cluster.start(name)
+    stage.until(lambda: stage.ready() and members(stage).revision > before, 10.0)
+    assert has_groups(stage, 3) and stage.node().topology.slots.groups == 3
+    assert {each.profile.groups for each in members(stage).members} == {2}
+
+
 def test_split_waits_for_memory_and_disk(monkeypatch: pytest.MonkeyPatch) -> None:
     stage = filled(Stage(groups=1))
     node = stage.node("n3")

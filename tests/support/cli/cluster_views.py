@@ -48,9 +48,8 @@ def view_of(
         member_statuses,
         (),
         (),
-        0.0,
-        placements,
-        3,
+        placement=placements,
+        replication=3,
         memory=MemoryStatus(memory),
     )
     view: dict[str, Any] = msgspec.json.decode(msgspec.json.encode(status))
