@@ -17,6 +17,7 @@ PROBABILITIES: Final = (0.01, 0.1, 0.5)
 ALWAYS_ENABLED: Final = {
     "transaction participants get zero reply size limit": 0.5,
     "cross-group evaluation pauses after a read": 0.5,
+    "split: handoff offered late": 0.5,
     "vote reply lost": 0.2,
     "results of the sequencer lost": 0.3,
     "reply to a write lost": 0.05,

@@ -108,6 +108,8 @@ FAULT_FREE_S: Final = (0.2, 0.2, 1.0)
 """Possible durations of the fault-free load after recovery."""
 BUSY_S: Final = 0.3
 """How long clients keep sending after the last fault. Also a polling interval and fault length."""
+SPLIT_LATENCIES: Final = 25
+"""Duration of the burst of requests at a step of a split, in network latencies."""
 WINDOWS: Final = (4 * 1024, WINDOW, WINDOW)
 """Possible TCP window sizes, in bytes. A small window causes frequent backpressure."""
 DELIVERY_QUANTA_S: Final = (0.0, 0.0, 0.003)
@@ -263,6 +265,7 @@ class SimRun:
         collections = [name for name in options.focus if name in COLLECTIONS]
         workloads = random_workloads(scheduler.make_rng("workloads"), eligible, collections)
         self.clients = WorkerPool(scheduler, self.target, options.clients, options.load, workloads)
+        self._burst_until = 0.0
         self._ready: set[str] = set()
         """Nodes that have been ready to serve clients at least once."""
         self.strict: list[WorkerPool | StrictClient] = [self.clients]
@@ -309,6 +312,7 @@ class SimRun:
         for participant in self.participants:
             participant.start()
         self.invariants.freshness.start()
+        self.marks.on_mark.append(self._on_mark)
         # Buggify can also cause requests to be rejected.
         if not self.faults and not self.options.buggify:
             restore_throughput()
@@ -366,6 +370,14 @@ class SimRun:
             self.invariants.check_leaks()
         if self.options.focus and not scheduler.violations:
             fuzz_replica(cluster)
+
+    def _on_mark(self, name: str) -> None:
+        """Send requests during the handoff of a split, which is too short for the normal load."""
+        now, network = self.scheduler.now, self.cluster.network
+        during_faults = self.options.clients and not self.marks.suspended
+        if name == "split: step proposed" and during_faults and now >= self._burst_until:
+            self._burst_until = now + SPLIT_LATENCIES * (network.latency + network.quantum)
+            self.scheduler.call_later(0.0, self.clients.add_burst, self._burst_until - now)
 
     def _expect_definite_outcomes(self) -> None:
         """Check the clients of all members, unless the latency alone can cause timeouts."""

@@ -21,6 +21,7 @@ from jepsen_like.simulation.workloads.target import SimTarget
 STRIDE: Final = 1000
 """Step between a worker's process IDs. It exceeds the number of workers, so IDs never collide."""
 HOUSEKEEPING_S: Final = 0.1
+BURST_WORKERS: Final = 6
 BURST_INTERVAL_S: Final = 3.0
 """Mean interval between load bursts."""
 FINAL_READS: Final = 50
@@ -82,6 +83,13 @@ class WorkerPool:
         self._start_workers(replace(self._shared, pace=pace))
         self._scheduler.call_later(seconds, self.stop_workers)
 
+    def add_burst(self, seconds: float) -> None:
+        """Add workers that send without delays for ``seconds``."""
+        first, pace = len(self._workers), replace(self._shared.pace, rate=0.0)
+        self._start_workers(replace(self._shared, pace=pace), BURST_WORKERS)
+        for worker in self._workers[first:]:
+            self._scheduler.call_later(seconds, setattr, worker, "stopped", True)
+
     def expect_success(self) -> None:
         """Require success, and replace the workers, whose connections may be silently broken."""
         self.stop_workers()
@@ -96,12 +104,12 @@ class WorkerPool:
         self._stopped = True
         self.stop_workers()
 
-    def _start_workers(self, shared: WorkerContext) -> None:
+    def _start_workers(self, shared: WorkerContext, count: int = 0) -> None:
         """Start new workers, whose unique numbers prefix their values."""
         first = len(self._workers)
         target = self._target
         protocols = ("resp",) if TYPES.keys() >= {*self._workloads} else target.protocols
-        for number in range(first, first + self._concurrency):
+        for number in range(first, first + (count or self._concurrency)):
             rng = self._scheduler.make_rng(f"client/{number}")
             protocol = protocols[number % len(protocols)]
             workload = Workload(number, rng, self._keys, target, protocol, self._workloads)
