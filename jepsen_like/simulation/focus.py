@@ -325,7 +325,7 @@ SPECIAL: Final[Mapping[str, Focus]] = {
         code=("cluster.replica.split", "cluster.txn.rerouting", "cache.keyspace"),
         faults=("split-interrupted",),
         options={"groups": (1, 2, 3)},
-        min_seconds=3.0,
+        min_seconds=3.5,
     ),
 }
 """Test conditions for a single node, no workers, partial replication, and splits.
@@ -380,8 +380,6 @@ def focus_faults(
     def add(family: str, length: float) -> None:
         length = max(length, MIN_DURATION_S.get(family, 0.0))
         start = rng.uniform(earliest, max(earliest + 0.1 * seconds, seconds - length))
-        if family.startswith("split-"):  # a split cannot start while another fault lasts
-            start = earliest + (start - earliest) / 3
         faults.append(Fault(start, min(length, seconds - start), family, rng.getrandbits(32)))
 
     for name in names:

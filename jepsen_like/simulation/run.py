@@ -108,6 +108,7 @@ FAULT_FREE_S: Final = (0.2, 0.2, 1.0)
 """Possible durations of the fault-free load after recovery."""
 BUSY_S: Final = 0.3
 """How long clients keep sending after the last fault. Also a polling interval and fault length."""
+SPLIT_FIRST_PROBABILITY: Final = 0.8
 SPLIT_LATENCIES: Final = 25
 """Duration of the burst of requests at a step of a split, in network latencies."""
 WINDOWS: Final = (4 * 1024, WINDOW, WINDOW)
@@ -166,12 +167,24 @@ def generate_faults(seed: int, options: Options) -> list[Fault]:
         share = rng.choice(BACKGROUND_SHARES)
         focused += [fault for fault in faults if rng.random() < share]
         faults = sorted(focused, key=lambda fault: fault.start)
+    if "splits" in options.focus and rng.random() < SPLIT_FIRST_PROBABILITY:
+        faults = _with_splits_first(faults, options.seconds)
     if options.branch is None:
         return faults
     at, rng = options.branch.at, make_rng(f"faults/{options.branch}")
     if "triggered" in families and at < options.seconds and rng.random() < 0.5:
         faults = sorted([*faults, Fault(at, BUSY_S, "triggered", 0)], key=lambda fault: fault.start)
     return [x if x.start < at else replace(x, seed=rng.getrandbits(32)) for x in faults]
+
+
+def _with_splits_first(faults: list[Fault], seconds: float) -> list[Fault]:
+    """Compress the other faults into the last two thirds, because they postpone splits."""
+    splits = [replace(x, start=seconds / 5) for x in faults if x.family == "split-interrupted"]
+    return splits + [
+        replace(x, start=(seconds + 2 * x.start) / 3, seconds=2 * x.seconds / 3)
+        for x in faults
+        if x.family != "split-interrupted"
+    ]
 
 
 def _probe_keys(groups: int) -> list[bytes]:

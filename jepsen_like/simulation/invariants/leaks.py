@@ -278,6 +278,7 @@ class LeakChecker:
         self._started: set[str] = set()
         self._variants: set[tuple[bool, int]] = set()
         """The kinds of nodes in the baseline, as (uses the C extension, number of replicas)."""
+        self._replica_variants: set[bool] = set()
         self._deleting: set[int] = set()
         """Groups whose keys are being deleted."""
 
@@ -289,6 +290,14 @@ class LeakChecker:
             for location, _, amount, _ in self._holdings(node):
                 self._baseline[location] = max(self._baseline[location], amount)
         self._started.add(node.name)
+
+    def on_replica(self, node: SimNode) -> None:
+        """Add the first replica of each implementation to the baseline. A blank node has none."""
+        if node.hosted and node.native not in self._replica_variants:
+            self._replica_variants.add(node.native)
+            for location, path, amount, _ in self._holdings(node):
+                if "replicas[]" in path:
+                    self._baseline[location] = max(self._baseline[location], amount)
 
     def check(self) -> None:
         """Disconnect all clients, delete all keys, and report leaks. All faults must have ended."""

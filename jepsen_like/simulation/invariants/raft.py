@@ -151,6 +151,7 @@ class InvariantChecker(Observer):
 
     def on_replica(self, node: SimNode, group: int) -> None:
         self.state_checker.grow(group + 1)
+        self._scheduler.call_later(0.0, self.leaks.on_replica, node)
         self.splits.on_replica(node, group)
         self._memory.on_replica(node, group)
         self._log_acks.on_replica(node, group)

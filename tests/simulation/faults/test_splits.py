@@ -180,15 +180,17 @@ def test_snapshots_from_before_and_after_detach_overlap(marks: Marks) -> None:
     with patch.object(leader.proposer, "reserve_split_step"):
         stage.isolate("n3")
         stage.until(lambda: not stage.node().peers.connected("n3"))
-        for _ in range(8):
-            stage.set(b"filler", bytes(2000))
-        stage.wait(1)
+        for _ in range(4):
+            stage.set(MOVED, b"0")
         stage.cluster.disks["n3"].sync_seconds = 0.2, 0.2
         marks.buggify = lambda name: name == "old state discarded"  # type: ignore[method-assign]
+        leader.raft.log.trim(leader.raft.applied_index, 0, None)
         stage.cluster.network.heal()
         stage.until(lambda: stage.replica("n3", 0).raft.fail_stop.discarded)
     stage.reach("split: Adopt applied")
     assert stage.replica("n3", 0).raft.fail_stop.discarded
-    stage.until(lambda: stage.replica("n3", 1).raft.snapshots.received > 0)
+    child = stage.replica(stage.leader(1), 1).raft
+    child.log.trim(child.applied_index, 0, None)
+    stage.until(lambda: child.snapshots.sent > 0)
     stage.cluster.disks["n3"].heal()
     stage.finish()
