@@ -105,6 +105,8 @@ def is_healthy(queried: ClusterView, nodes: Mapping[str, ClusterView | None]) ->
 def memory_of(queried: ClusterView, nodes: Mapping[str, ClusterView | None]) -> ClusterView:
     """Return the worst memory report, because reports of rejected writes take seconds to spread."""
     reports = [view["memory"] for view in (queried, *nodes.values()) if view is not None]
+    # A node that has not learned of a split lacks the new group.
+    reports = [x for x in reports if len(x["groups"]) >= len(queried["memory"]["groups"])]
     worst = max(
         reports, key=lambda x: (bool(x["alarm"]), sum(g["rejected_writes"] for g in x["groups"]))
     )

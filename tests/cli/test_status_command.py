@@ -206,3 +206,13 @@ def test_status_names_remedy_for_unreachable_member(members: str, remedy: str) -
     view["members"][1]["connected"] = False
     expected = f"Restart or reconnect n2, or {remedy} `raftcache remove-node n2`."
     assert expected in placement_notes(view)
+
+
+def test_status_ignores_memory_report_that_lacks_a_group(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    view = view_of("n1", ["n1", "n1"], members="n1", groups=[replica(0, "n1"), replica(1, "n1")])
+    other = view_of("n2", ["n1"])
+    other["memory"]["groups"][0]["rejected_writes"] = 987
+    print_status(view, {"n1": view, "n2": other}, {})
+    assert "987" not in capsys.readouterr().out
