@@ -120,7 +120,8 @@ class CommandAttempt:
         topology = self._backend.topology
         hosts = [topology.placement[x] for x in dict.fromkeys(topology.slots.groups_of(keys))]
         return max(
-            range(topology.groups), key=lambda x: [topology.leaders[x] in nodes for nodes in hosts]
+            range(topology.slots.groups),
+            key=lambda x: [topology.leaders[x] in nodes for nodes in hosts],
         )
 
     def _run_transaction(self, *ops: Simple) -> SubSteps[list[bytes]]:
