@@ -8,9 +8,11 @@ from typing import Final
 from jepsen_like.simulation.faults import disk, force_recovery, membership, process, raft
 from jepsen_like.simulation.faults.context import FaultAction, FaultContext
 from jepsen_like.simulation.faults.triggered import FAULT_KINDS, inject_fault
+from raftcache.cache.keyspace.ring import parent_of
 
 MAX_SPLITS: Final = 3
 """Limit on the explicit splits of a run, because each group costs CPU time."""
+STALL_PROBABILITY: Final = 0.4
 STEP_MARKS: Final = (
     "split freezes the parent's voters",
     "split creates the child",
@@ -49,6 +51,23 @@ def _interrupt(context: FaultContext, rng: random.Random, name: str, seconds: fl
     context.after(0.0, lambda: (_BASIC | disk.ACTIONS)[family](context, rng, seconds))
 
 
+def _stall(context: FaultContext, rng: random.Random, seconds: float) -> None:
+    """Keep a follower of the parent or the child from applying entries, as a large entry would."""
+    child = context.cluster.groups - 1
+    replicas = context.cluster.replicas(rng.choice((parent_of(child), parent_of(child), child)))
+    if followers := [(node, each.raft) for node, each in replicas if not each.raft.is_leader]:
+        node, group = rng.choice(followers)
+        context.log(f"group {group.id} stalls on {node.name}")
+        apply, until = group._apply, context.scheduler.now + seconds
+
+        def stalled() -> None:
+            if context.ended or context.scheduler.now >= until:
+                apply()
+
+        group._apply = stalled  # type: ignore[method-assign]
+        context.scheduler.call_at(until, node.process.call_soon, group.schedule)
+
+
 def _arm(context: FaultContext, rng: random.Random, seconds: float) -> None:
     """Interrupt the splits at one or two steps. A replica's step has a mark on every replica."""
     steps = rng.sample(STEP_MARKS, rng.choice((1, 2, 2)))
@@ -56,7 +75,11 @@ def _arm(context: FaultContext, rng: random.Random, seconds: float) -> None:
 
     def on_mark(mark: str) -> None:
         node = context.scheduler.current
-        if mark in countdowns and node is not None and not context.ended:
+        if node is None or context.ended:
+            return
+        if mark == "split child has a leader" and rng.random() < STALL_PROBABILITY:
+            _stall(context, rng, rng.choice((0.05, seconds, 1.3)))
+        if mark in countdowns:
             countdowns[mark] -= 1
             if not countdowns[mark]:
                 context.log(f"{node.name} reached mark {mark!r}")
