@@ -26,7 +26,7 @@ from jepsen_like.simulation.workloads.target import SimTarget
 from jepsen_like.workloads.pubsub import DELIVERY_TIMEOUT_S, POLL_INTERVAL_S, PushClient
 from raftcache.cache import Machine
 from raftcache.cache.databases import PREFIXES
-from raftcache.cache.keyspace.ring import NO_ARC
+from raftcache.cache.keyspace.ring import NO_ARC, Arc
 from raftcache.cluster.messages import PublishRequest
 
 FLAGS: Final = ("KA", "KA", "EA", "KEAn", "KEAn", "Kg$xe", "Elshztn")
@@ -62,6 +62,8 @@ class _Subscription:
     """The commit index of each group when the subscription was confirmed. Empty until then."""
     forwarded: bool = False
     """Whether the node receives the events of some group from another node."""
+    arcs: list[Arc] = field(default_factory=list)
+    """The arcs of the replicas that supplied the events when the subscription was confirmed."""
     disconnected: bool = False
     expected: dict[bytes, list[Notification]] = field(default_factory=dict)
     examined: Counter[bytes] = field(default_factory=Counter)
@@ -142,8 +144,9 @@ class NotificationWorkload(PushClient):
             known = (replica.raft.commit_index for _, replica in self._cluster.replicas(group))
             subscription.committed[group] = max((reference.index, *known))
         recordings = subscription.server.watches.recorder._recordings
-        local = [each for each in recordings.values() if each.replica is not None]
+        local = [each.replica for each in recordings.values() if each.replica is not None]
         subscription.forwarded = len(local) < self._cluster.slots.groups
+        subscription.arcs = sorted(each.machine.cache.arc for each in local)
 
     # -- events
 
@@ -249,6 +252,7 @@ class NotificationWorkload(PushClient):
             self._excused_at.get(server.name) != self._host.time_s
             and 2 * len(reachable) > len(members)
             and server.peers.id_stored
+            and subscription.arcs == sorted(server.topology.slots.arcs)
             and machines == {group: ref() for group, ref in subscription.machines.items()}
         ):
             self._host.violation(

@@ -292,7 +292,7 @@ class Recorder:
         groups = {}
         for group, recording in self._recordings.items():
             interest = Interest.HISTORY if recording.watchers else Interest.NONE
-            if (replica := self._replicas.get(group)) is None:
+            if (replica := self._replicas.get(group)) is None or replica.split.empty:
                 interest |= self._interest
             forwards = replica and recording.readers and not replica.raft.is_leader
             feeds = Interest.KEYS in self._interest or (self._interest and recording.notifies)
