@@ -384,6 +384,8 @@ class Machine:
                 first = replace(first, entries=max(0, first.entries - stored + len(cache.table)))
             early.append(self._execute_or_postpone(first, needed=True))
         self._advance(now_ms)
+        if cache.outgoing is not None:
+            cache.sweep(background=not size)
         self._expire_some(max_expired)
         cache.touch(touched)
         return early

@@ -344,6 +344,11 @@ class Cache:
         divided = DividedTable(self.table, outgoing.table, leaves, outgoing.is_pinned)
         self.table = cast(AnyTable, divided)
 
+    def sweep(self, *, background: bool) -> None:
+        """Do a log entry's part of the sweep, which is smaller if clients wait for the entry."""
+        keys = SWEEP_KEYS if background else max(1, SWEEP_KEYS // 8)
+        cast(DividedTable, self.table).sweep(keys, SWEEP_BYTES)
+
     def _end_sweep(self) -> Cache | None:
         """Return to a single table, which keeps the statistics, and return ``outgoing``."""
         outgoing, kept = self.outgoing, self.tables[0]
@@ -430,8 +435,6 @@ class Cache:
             self.refresh_leases.expire(self.time_ms, PURGES_PER_BATCH)
         if self.outgoing is None:
             self.classify(PURGES_PER_BATCH)
-        else:
-            cast(DividedTable, self.table).sweep(SWEEP_KEYS, SWEEP_BYTES)
         self.table.evict(PURGES_PER_BATCH)
 
     def over_budget(self) -> bool:

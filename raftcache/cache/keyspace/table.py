@@ -446,7 +446,7 @@ class Table:
         self._access_generations.pop(key, None)
 
     def copy_records(self, target: Any) -> None:
-        """Store the strings and versions of an ``lru`` table in another table of the same type."""
+        """Copy the strings and versions of an ``lru`` table to an empty one without ``indexed``."""
         for key in self.order.queues[0]:
             target.store(key, Entry(*self.entries[key][:2]), False, True)
 

@@ -225,19 +225,36 @@ static PyObject *table_forget(Table *table, PyObject *object)
     return Py_NewRef(Py_None);
 }
 
-static PyObject *table_copy_records(Table *table, PyObject *target)
+/* Requests wait for this during a split, so it sizes the index once and looks up no keys. */
+static PyObject *table_copy_records(Table *table, PyObject *object)
 {
-    if (Py_TYPE(target) != Py_TYPE(table) || (Table *)target == table || table->collections > 0)
-        return PyErr_Format(PyExc_TypeError, "expected two tables of strings");
+    Table *target = (Table *)object;
+    if (Py_TYPE(object) != Py_TYPE(table) || target->index.count > 0 || table->collections > 0
+        || target->sorted.enabled)
+        return PyErr_Format(PyExc_TypeError, "cannot copy records: expected strings, and an empty unindexed target");
+    Slot *slots = raw_calloc(table->index.current.mask + 1, sizeof(Slot));
+    if (slots == NULL)
+        return PyErr_NoMemory();
+    raw_free(target->index.current.slots);
+    target->index.current = (Slots){slots, table->index.current.mask, 0};
     for (Chunk *chunk = table->queues[0].first; chunk != NULL; chunk = chunk->next) {
         for (uint16_t i = chunk->first; i < chunk->end; i++) {
             if (chunk->slots[i] == 0)
                 continue;
             Entry *entry = entry_at(chunk->slots[i]);
+            uint64_t hash = index_hash(&target->index, key_span(entry));
+            __builtin_prefetch(&slots[hash & target->index.current.mask]);
             Content content = {.value = bytes_of(entry), .version = entry->version};
             content.object = entry->is_object ? object_of(entry) : NULL;
-            if (store_content((Table *)target, key_span(entry), &content, 0, 1) < 0)
+            if (!reserve_push(&target->order, &target->queues[0]))
+                return PyErr_NoMemory();
+            Entry *copy = new_entry_block(target, key_span(entry), &content);
+            if (copy == NULL)
                 return NULL;
+            queue_push(&target->order, &target->queues[0], copy, 0);
+            index_add(&target->index, copy, hash);
+            count_entry(target, copy, 1);
+            target->used += cost_of(target, copy);
         }
     }
     return Py_NewRef(Py_None);

@@ -15,7 +15,7 @@ from raftcache.cache.keyspace import store
 from raftcache.cache.keyspace.divided import SWEEP_BYTES, DividedTable
 from raftcache.cache.keyspace.eviction import RULES
 from raftcache.cache.keyspace.ring import arc_of, parent_of
-from raftcache.cache.keyspace.table import Table
+from raftcache.cache.keyspace.table import DEFAULT_TABLE, AnyTable, Table
 from raftcache.cache.ops import (
     Adopt,
     Atomic,
@@ -159,3 +159,15 @@ def test_steps_are_rejected_out_of_turn() -> None:
     results = apply_ops(machine, Adopt((0, 128)), Detach(1), Divide(), Divide(), vote, Detach(1))
     assert [x.status is Status.OK for x in results] == [False, False, True, False, True, False]
     assert machine.arc_change is None
+
+
+@pytest.mark.parametrize("table_type", [Table, DEFAULT_TABLE])
+def test_child_has_own_copy_of_idempotency_records(table_type: type[AnyTable]) -> None:
+    parent = Machine(table_type=table_type)
+    writes = [Idempotent(b"%d" % n, 1, Set(MOVED[0], bytes(20 * n), get=True)) for n in range(600)]
+    results = apply_ops(parent, *writes[:300])
+    child = split(parent)
+    assert child.sessions.used == parent.sessions.used
+    results += apply_ops(child, *writes[300:])
+    assert apply_ops(child, *writes) == results
+    assert (parent.sessions.count, child.sessions.count) == (300, 600)

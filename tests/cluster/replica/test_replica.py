@@ -189,8 +189,8 @@ def test_recovering_follower_forwards_bounded_stale_reads() -> None:
     stage.cluster.network.bandwidth = 1e6
     stage.cluster.start(follower)
     stage.until(lambda: follower in stage.cluster.nodes)
-    replica = stage.node(follower).replicas[0]
     stage.until(lambda: stage.node(follower).topology.leaders[0] is not None)
+    replica = stage.node(follower).replicas[0]
     assert stage.stale(key, follower, 0.1).value == b"1"
     assert replica.raft.recovery.active
 
