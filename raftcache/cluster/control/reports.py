@@ -197,7 +197,8 @@ class Reports:
 
     def _stored_child(self) -> int | None:
         child = self._topology.member_list.child
-        return child if child in self._hosted and self._hosted[child].split.stored else None
+        replica = None if child is None else self._hosted.get(child)
+        return child if replica is not None and replica.split.stored else None
 
     def _groups_with_data(self) -> tuple[int, ...]:
         return tuple(
