@@ -293,7 +293,7 @@ def build_options(
         small_memory=needs_pressure,
         small_disks=any(name == "disk" or name.startswith("disk-full") for name in families),
         settings=settings,
-        spares=arguments.nodes if elastic else 0,
+        spares=arguments.nodes * (3 if "members-grow" in families else elastic),
         old_release=arguments.old_release and arguments.old_release.absolute(),
         tls=arguments.tls,
     )

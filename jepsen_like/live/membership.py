@@ -240,6 +240,20 @@ async def replace_all(context: FaultContext, rng: random.Random, seconds: float)
                     return
 
 
+async def grow(context: FaultContext, rng: random.Random, seconds: float) -> None:
+    """Add all spares, wait for the splits and moves, and shrink to the initial size."""
+    async with context.operator_lock:
+        if context.finished:
+            return
+        async with _membership_fault(context, rng, "members-grow"):
+            for node in await context.spares():
+                await _join(context, rng, node)
+            await wait_until_settled(context)
+            await context.sleep(seconds)
+            while len(context.nodes) > len(_elastic(context).initial_members):
+                await _take_out(context, rng, rng.choice((_remove, _remove, _remove_dead)))
+
+
 async def upgrade(context: FaultContext, rng: random.Random, seconds: float) -> None:
     """Perform a rolling restart that upgrades or downgrades nodes at random."""
     del seconds

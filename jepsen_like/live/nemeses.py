@@ -320,6 +320,7 @@ NEMESES: Final[dict[str, Nemesis]] = {
     "members-dead": _nemesis(membership.remove_dead, _K.MEMBERS),
     "members-heal": _nemesis(membership.replace_dead, _K.MEMBERS),
     "members-return": _nemesis(membership.remove_and_rejoin, _K.MEMBERS),
+    "members-grow": _nemesis(membership.grow, _K.MEMBERS),
     "members-replace": _nemesis(membership.replace_all, _K.MEMBERS),
     "upgrade": _nemesis(membership.upgrade, _K.UPGRADE, _K.RESTART),
 }

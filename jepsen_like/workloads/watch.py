@@ -29,6 +29,7 @@ from jepsen_like.clients.http_connection import Response
 from jepsen_like.clients.target import OutcomeUnknown, Rejected
 from jepsen_like.workloads.self_checking import DRIFT, SelfCheckingClient
 from raftcache.cache.databases import database_of
+from raftcache.cluster.slots import SlotMap
 
 CONNECTED_S: Final = (0.1, 0.1, 0.3, 0.3, 0.3, 1.5, 4.0)
 """Possible durations, in seconds, for which a watch stream stays connected to one node."""
@@ -231,11 +232,11 @@ class WatchWorkload(SelfCheckingClient):
         for key, version in event.changes.items():
             if 0 < version <= stream.reported.get(key, 0):
                 return f"version {stream.reported[key]} of {key!r} was reported before"
+        group_of = SlotMap(len(after)).group_of  # a stream with several keys covers all groups
         for later in event.changes.keys() & self._created_before.keys():
             for key, version, sent_at in self._creations[: self._created_before[later]]:
-                same_group = self._host.slots.group_of(key) == self._host.slots.group_of(later)
                 if (
-                    same_group
+                    group_of(key) == group_of(later)
                     and sent_at > stream.resynced_at
                     and stream.reported.get(key) != version
                 ):

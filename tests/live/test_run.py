@@ -143,10 +143,10 @@ def test_run_rejects_faults_that_namespaces_cannot_inject(
     assert f"does not support {faults.split(',')[-1]};" in capsys.readouterr().err
 
 
-@pytest.mark.parametrize("groups", ["0", "-1", "1025"])
+@pytest.mark.parametrize("groups", ["0", "-1", "257"])
 def test_run_rejects_out_of_range_groups(groups: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["run", "--groups", groups]) == 2
-    assert "--groups must be between 1 and 1024" in capsys.readouterr().err
+    assert "--groups must be between 1 and 256" in capsys.readouterr().err
 
 
 def test_only_supported_workloads_are_selected() -> None:

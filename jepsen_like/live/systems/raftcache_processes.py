@@ -167,6 +167,7 @@ class RaftcacheSystem(ProcessSystem):
             }
             if node not in self.initial_members:
                 settings["address"] = "/".join(self._member(ANY_NODE, node)[1:])
+                settings["groups"] = 2 * (self.machines.index(node) + 1) // 3
             members = [self._member(node, other) for other in self._seeds(node)]
             write_private(self.directory / f"{node}.toml", settings_toml(settings, members))
 
@@ -311,7 +312,7 @@ class RaftcacheSystem(ProcessSystem):
 
     async def transfer(self, group: int, target: str | None) -> None:
         """Send the leadership transfer request to each node until one accepts it."""
-        path = f"/v1/cluster/groups/{group % self.groups}/transfer"
+        path = f"/v1/cluster/groups/{group % len(self.replicas)}/transfer"
         query = f"?timeout=300ms{'' if target is None else f'&to={target}'}"
         for node in self.nodes:
             response = await self._request(node, "POST", path + query)
@@ -346,6 +347,7 @@ def parse_view(status: Mapping[str, Any], replication: int) -> MembershipView:
     unfinished = [
         rebalance_blocked_reason,
         move and f"a replica of group {move['group']} is being moved",
+        (split := status["split"]) and split["due"] and "a group is splitting",
     ]
     for number, group in enumerate(groups):
         if len(group["replicas"]) != replication or group["leader"] is None:
