@@ -313,6 +313,8 @@ class LeakChecker:
                 )
             scheduler.run(scheduler.now + delay_s)
             for name, before in list(suspects.items()):
+                # With many groups, a different state check could be running in every sample.
+                scheduler.run_until(partial(_is_between_checks, nodes[name]), scheduler.now + 0.5)
                 found = self._excess(nodes[name])
                 suspects[name] = {p: found[p] for p in found if before is None or p in before}
                 if not suspects[name]:
@@ -415,6 +417,10 @@ class LeakChecker:
         for kind, paths in (("open", runtime.system_calls.open_paths()), ("file", [*files])):
             for path in paths:
                 yield f"{kind} {re.sub('[0-9]+', 'N', path.removeprefix('/data/'))}"
+
+
+def _is_between_checks(node: SimNode) -> bool:
+    return all(each.raft.state_check._chunks is None for each in node.hosted.values())
 
 
 @cache

@@ -321,13 +321,16 @@ class MembershipChecker:
             if unused and len({*used}) < len(used) and not cluster.small_memory:
                 problems.append(f"group {group} has replicas in the zones {used}, but not {unused}")
         profiles = {(each.memory_bytes, each.profile.zone) for each in topology.listed.values()}
+        slots = cluster.slots.counts()
         hosted = {
-            name: len(cluster.nodes[name].hosted) for name in staying if name in cluster.nodes
+            name: sum(slots[group] for group in cluster.nodes[name].hosted if group < len(slots))
+            for name in staying
+            if name in cluster.nodes
         }
-        if len(profiles) == 1 and max(hosted.values()) > min(hosted.values()) + 1:
+        if len(profiles) == 1 and max(hosted.values()) > min(hosted.values()) + max(slots):
             problems.append(
                 "replicas are unbalanced: expected identical nodes to differ by at most 1"
-                f" replica, got {hosted}"
+                f" replica, got the slot counts {hosted}"
             )
         return problems or self._wrong_budgets()
 
