@@ -5,7 +5,8 @@ Keys are partitioned across several Raft groups. Each group replicates a determi
 reads, are linearizable. Eviction and expiration are part of the replicated state.
 
 Applications use ``Client`` or ``AsyncClient``. The "Code layout" page of the documentation
-describes the subpackages and the modules ``node``, ``django``, ``network_errors`` and ``units``.
+describes the subpackages and the modules ``node``, ``django``, ``hash_tags``, ``network_errors``
+and ``units``.
 """
 
 from typing import TYPE_CHECKING

@@ -33,7 +33,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from contextlib import suppress
 from math import inf
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple, Protocol
 
 import structlog
 
@@ -42,14 +42,12 @@ from raftcache.cache.command_batch import decode_entry
 from raftcache.cache.keyspace.ring import NO_ARC, arc_of, groups_for, next_child, parent_of
 from raftcache.cache.ops import Adopt, Detach, Divide
 from raftcache.cluster.messages import HandoffOffer, payload
-from raftcache.cluster.replica.interfaces import ReplicaHost
+from raftcache.cluster.replica.interfaces import ReplicaHost, ReplicaState
+from raftcache.cluster.replica.proposer import Proposer
 from raftcache.raft.interfaces import StateGate
 from raftcache.raft.log_entries import COMMAND
 from raftcache.raft.member_list import SplitStage
 from raftcache.runtime.buggify import buggify, mark
-
-if TYPE_CHECKING:
-    from raftcache.cluster.replica.replica import Replica
 
 HANDOFF_TIMEOUT_S: Final = 1.0
 """Time that a replica waits at ``Adopt`` for the local parent before it needs a snapshot."""
@@ -62,6 +60,15 @@ DRAIN_INTERVAL_S: Final = 2.0
 _log = structlog.get_logger()
 
 
+class Splittable(ReplicaState, Protocol):
+    """The members of ``Replica`` that a split uses."""
+
+    proposer: Proposer
+    split: Split
+
+    def install(self, restored: Machine) -> None: ...
+
+
 class Handoff(NamedTuple):
     id: int
     machine: Machine
@@ -71,10 +78,10 @@ class Handoff(NamedTuple):
 class Split(StateGate):
     """The splits of one replica, first as a child and then as a parent."""
 
-    def __init__(self, replica: Replica, host: ReplicaHost) -> None:
+    def __init__(self, replica: Splittable, host: ReplicaHost) -> None:
         self._replica, self._host = replica, host
         self._topology, self._now = host.topology, host.runtime.now
-        self.siblings: Mapping[int, Replica] = {}
+        self.siblings: Mapping[int, Splittable] = {}
         """All replicas of this node. Set by ``ReplicaManager``."""
         self.handoffs: dict[int, Handoff] = {}
         """The handoffs that this replica has detached, by child."""
@@ -162,7 +169,7 @@ class Split(StateGate):
             replica.demand.reset()
             replica.raft.log.request_snapshot()  # or a restart would load the child's keys twice
             if child in self.siblings:
-                replica.runtime.call_soon(self.siblings[child].split.advance)
+                self._host.runtime.call_soon(self.siblings[child].split.advance)
         elif op.handoff:
             mark("split: Adopt applied")
             adopted = self.siblings[parent_of(replica.id)].split.handoffs.pop(replica.id).machine
@@ -176,7 +183,7 @@ class Split(StateGate):
         self.on_state()
         replica.isolated(replica.leases.reset)
         replica.proposer.update_epoch()
-        replica.runtime.call_soon(self._announce)
+        self._host.runtime.call_soon(self._announce)
 
     def on_state(self) -> None:
         """Adapt to the state machine's arc."""
@@ -236,7 +243,7 @@ class Split(StateGate):
             return Divide(self._topology.colocate_prefixes) if ordered or lost else None
         if replica.locked:
             return None
-        return Detach(replica.runtime.random.randrange(1, 2**63), not self._is_finished(child))
+        return Detach(self._host.runtime.random.randrange(1, 2**63), not self._is_finished(child))
 
     # -- the parent
 
@@ -252,7 +259,7 @@ class Split(StateGate):
     # -- the child
 
     @property
-    def _parent(self) -> Replica | None:
+    def _parent(self) -> Splittable | None:
         return self.siblings.get(parent_of(self._replica.id)) if self._replica.id else None
 
     @property
