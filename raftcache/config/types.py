@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from dataclasses import dataclass
+from functools import lru_cache
 from pathlib import Path
 from typing import Annotated, Any, Final, Literal, NamedTuple
 
@@ -37,6 +38,7 @@ def _address(value: object) -> object:
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
+@lru_cache(maxsize=1024)  # every peer repeats each membership list
 def split_address(address: str) -> tuple[str, int]:
     """Split ``host:port`` or ``[ipv6]:port``, or raise ``ValueError``."""
     match = re.fullmatch(r"(?:\[([0-9A-Fa-f:.]+)\]|(\w[\w.-]*)):([0-9]{1,5})", address)

@@ -145,7 +145,7 @@ class MemberList(msgspec.Struct, array_like=True, frozen=True):
             return ours > theirs
         if self.revision != other.revision or not self.revision:
             return self.revision > other.revision
-        return self.encode() > other.encode()
+        return self != other and self.encode() > other.encode()
 
 
 def decode_member_list(data: bytes) -> MemberList:
