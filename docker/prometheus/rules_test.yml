@@ -34,6 +34,7 @@ tests:
       - { eval_time: 3m, alertname: RaftcacheMultipleLeaders }
       - { eval_time: 3m, alertname: RaftcacheReplicaLagging }
       - { eval_time: 3m, alertname: RaftcacheDiskFull }
+      - { eval_time: 3m, alertname: RaftcacheNodeDegraded }
       - { eval_time: 3m, alertname: RaftcacheRebalanceBlocked }
       - { eval_time: 3m, alertname: RaftcacheUnderReplicated }
       - { eval_time: 3m, alertname: RaftcacheSettingsPending }

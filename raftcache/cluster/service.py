@@ -249,9 +249,12 @@ def submit_to_arcs(
 
     def on_results(index: int, results: Sequence[Result]) -> None:
         if halve and results[0] == ARC_SPLIT:
-            done = partial(on_results, index)
+            done = partial(collect, index)
             submit_to_arcs(service, op, halves(arcs[index]), deadline, done, max_staleness, caller)
-            return
+        else:
+            collect(index, results)
+
+    def collect(index: int, results: Sequence[Result]) -> None:
         received[index] = results
         if len(received) == len(arcs):
             finish([result for each in sorted(received) for result in received[each]])

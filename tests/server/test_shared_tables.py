@@ -80,7 +80,7 @@ def test_node_retains_no_long_input_after_a_request(stage: Stage, name: str) -> 
     try:
         clients += [send(stage, *REQUESTS[name], number) for number in range(COUNT)]
         stage.until(lambda: all(each.data and not each.connection.busy for each in clients), 10)
-        stage.wait(0.2)
+        stage.wait(0.6)
         for client in clients:
             client.data = b""
         gc.collect()

@@ -1254,8 +1254,8 @@ def test_directory_of_other_node_is_rejected(machine: StorageHost, field: str) -
 def test_unsupported_directory_format_is_rejected_with_remedy(machine: StorageHost) -> None:
     DataDirectory(machine.runtime, "/data", IDENTITY).close()
     disk, path = machine.runtime.disk, "/data/identity.json"
-    disk.replace(path, disk.read(path).replace(b'"format":1', b'"format":2,"new_field":0'))
-    with pytest.raises(StorageError, match=r"has format 2, .* reads only format 1\. .* empty the"):
+    disk.replace(path, disk.read(path).replace(b'"format":2', b'"format":3,"new_field":0'))
+    with pytest.raises(StorageError, match=r"has format 3, .* reads only format 2\. .* empty the"):
         DataDirectory(machine.runtime, "/data", IDENTITY)
 
 

@@ -221,7 +221,7 @@ def test_full_reserve_delays_writes_until_slow_local_work_ends(
             stage.submit(Clear(), 0)
         stage.wait(3.0)
         node.reserve.allocated_bytes = lambda: 12 * MB + 2 * RESERVE
-        stage.wait(0.1)
+        stage.wait(0.6)  # an idle node checks its reserve twice per second
         node.submit((Set(b"key", VALUE),), node.now() + 5.0, results.extend)
         stage.wait(2 * reserve.MAX_DELAY_S)
         assert not results
