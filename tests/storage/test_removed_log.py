@@ -233,4 +233,4 @@ def test_log_without_state_file_is_rejected() -> None:
     machine, _, _ = make_populated()
     machine.runtime.disk.delete(STATE)
     with pytest.raises(CorruptDataError, match="state: missing"):
-        restart(machine)
+        restart(machine, power=False)  # a power failure could undo the deletion

@@ -98,6 +98,7 @@ def test_every_code_path_succeeds_with_sufficient_permissions(native: bool) -> N
     for port, code_paths in CODE_PATHS.items():
         for code_path in sorted(code_paths.keys() - {"unauthenticated"}):
             attempt = Attempt(port, writes[port], code_path, variant=FIELDS.index("if-match: *"))
+            attempt = attempt._replace(node="n2")  # the leader of the counter's group
             outcome = run_attempt(world(native), ONLY_A, attempt)
             assert [*outcome.changed] == attempt.keys, (attempt, outcome)
 
