@@ -21,6 +21,7 @@ An unsafe change affects clients only after two or three more faults, so the rul
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterator
 
 from jepsen_like.simulation.cluster import Cluster, SimNode
@@ -321,13 +322,13 @@ class MembershipChecker:
             if unused and len({*used}) < len(used) and not cluster.small_memory:
                 problems.append(f"group {group} has replicas in the zones {used}, but not {unused}")
         profiles = {(each.memory_bytes, each.profile.zone) for each in topology.listed.values()}
-        slots = cluster.slots.counts()
+        slots = Counter(cluster.slots.table)
         hosted = {
-            name: sum(slots[group] for group in cluster.nodes[name].hosted if group < len(slots))
+            name: sum(slots[group] for group in cluster.nodes[name].hosted)
             for name in staying
             if name in cluster.nodes
         }
-        if len(profiles) == 1 and max(hosted.values()) > min(hosted.values()) + max(slots):
+        if len(profiles) == 1 and max(hosted.values()) > min(hosted.values()) + max(slots.values()):
             problems.append(
                 "replicas are unbalanced: expected identical nodes to differ by at most 1"
                 f" replica, got the slot counts {hosted}"
