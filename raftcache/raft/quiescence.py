@@ -5,7 +5,7 @@ leader then sends ``Heartbeat``, which abbreviates an empty AppendEntries and by
 All groups of a node send in the same tick, and replies wait for that tick, so a pair of nodes
 exchanges one frame per direction and heartbeat interval (CockroachDB's coalesced heartbeats).
 
-- Each replica decides anew in every interval. A live node therefore keeps neither a stopped
+- Each replica decides again in every interval. A live node therefore keeps neither a stopped
   replica's leadership alive, nor a deposed one's.
 - A follower that is not quiescent at the same term and index handles the full AppendEntries.
 - A reply counts only as a sign of life. It acknowledges no entry, confirms no read and grants no

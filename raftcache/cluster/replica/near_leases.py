@@ -188,7 +188,7 @@ class NearLeases:
         self._lease_s = settings.near_cache_lease_ms / 1000
 
     def reset(self) -> None:
-        """Start anew as after an election, because the group's arc has changed."""
+        """Start again as after an election, because the group's arc has changed."""
         self._term = -2
         self.update()
 
