@@ -7,7 +7,7 @@ are eligible, and raises ``EvictionError`` on a violation.
 The real state machine bounds some work per log entry. It removes at most 1024 expired keys or
 stored results of idempotent writes, and evicts at most that many keys after the memory budget is
 reduced. The model does all such work at once, so it applies only to logs that stay within these
-bounds.
+bounds, and in which at most 1024 keys of a group have a TTL.
 
 The model does not support collections that are too large to be copied whole or returned by a write.
 Nor does it support transaction replies that are encoded lazily or exceed the size limit per log

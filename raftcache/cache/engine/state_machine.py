@@ -273,7 +273,7 @@ class Machine:
             batches = [(len(each), ()) for each in proposed]
         first = commands[0] if commands.heavy else None
         staged = self.cache.staged
-        size = len(payload) if commands else None
+        size = len(payload) if commands else 0
         early = self._begin(now_ms, epoch_ms, touched, min_version, first, size)
         batch_results: list[Results] = []
         index, self.receipts = 0, []

@@ -44,6 +44,7 @@ from raftcache.config.limits import WorkLimits
 EvictionRule = tuple[str, tuple[bytes, ...]]
 """A policy name from ``eviction.RULES``, and the protected prefixes."""
 
+BACKGROUND_PURGES: Final = 256
 MIN_PURGES: Final = 16
 BYTES_PER_PURGE: Final = 8
 """Less than a new key with a TTL takes in a log entry (see ``Cache.expiry_limit``)."""
@@ -417,15 +418,15 @@ class Cache:
             self.table.touch(tuple(keys))
 
     def expiry_limit(self, size: int | None) -> int:
-        """Return how many keys the next log entry may expire. Call before the time advances.
+        """Return how many keys a log entry of ``size`` bytes may expire, or the maximum for None.
 
-        ``size`` is the entry's length, or None if it has no operations. A backlog is left to such
-        entries, which are background work. Others only outpace the keys that they can create.
+        A mass expiration is left to entries without operations (``size`` 0), which are background
+        work. Other entries only outpace the keys that they can create.
         """
-        table = self.table
-        if size and table.volatile > PURGES_PER_BATCH and table.next_deadline() <= table.time_ms:
-            return min(PURGES_PER_BATCH, MIN_PURGES + size // BYTES_PER_PURGE)
-        return PURGES_PER_BATCH
+        if size is None or self.table.volatile <= PURGES_PER_BATCH:
+            return PURGES_PER_BATCH
+        limit = MIN_PURGES + size // BYTES_PER_PURGE if size else BACKGROUND_PURGES
+        return min(limit, PURGES_PER_BATCH)
 
     def expire_some(self, max_expired: int) -> None:
         """Do the bounded cleanup that precedes each log entry."""

@@ -57,7 +57,6 @@ def test_write_expires_a_backlog_in_proportion_to_its_size(monkeypatch: pytest.M
     with suspended(stage, leader):
         stage.batch([Set(b"{%s}%d" % (key, n), b"v", ttl_ms=100) for n in range(600)])
         stage.wait(0.2)
-        assert expired_by(b"v") == 100
         assert store.MIN_PURGES < expired_by(b"v") < 40
         assert expired_by(bytes(1000)) == 100
     stage.until(lambda: all(table.expirations == 600 for table in tables))
