@@ -415,7 +415,7 @@ class Node:
             self.data.close()
 
     def _on_timer(self) -> None:
-        """Run the timers of all components, every half heartbeat."""
+        """Emit the timer events that are due. Runs every half heartbeat."""
         self._timer = self.runtime.call_later(self.settings.heartbeat_interval / 2, self._on_timer)
         self.health.on_timer(self.settings.heartbeat_interval / 2)
         now, topology = self.now(), self.topology

@@ -224,7 +224,7 @@ class FailStop:
         self._group.schedule()
 
     def on_timer(self) -> None:
-        """Repair stopped followers or try to resume. Call every half heartbeat interval."""
+        """Repair stopped followers or try to resume."""
         group, log = self._group, self._log
         self._record.reset_crashes(group.applied_index)
         if self.crash_index <= group.applied_index:

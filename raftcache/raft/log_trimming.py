@@ -29,7 +29,7 @@ Trim = Callable[["RaftGroup", int], None]
 
 
 def trim(group: RaftGroup) -> None:
-    """Drop applied entries that no replica needs. Call every half heartbeat interval."""
+    """Drop applied entries that no replica needs."""
     log, snapshots, max_bytes = group.log, group.snapshots, group.options.log_retention_bytes
     if buggify("log fully trimmed"):
         group.replication.flush_deferred()

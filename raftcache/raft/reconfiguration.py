@@ -53,7 +53,7 @@ class Reconfiguration:
 
     @aborts_on_error
     def advance(self, target: tuple[str, ...] | None) -> None:
-        """Step toward the voters ``target``, or cancel if None. Call every half heartbeat."""
+        """Step toward the voters ``target``, or cancel if None. Call periodically."""
         group = self._group
         if not self.can_change or not group.accepts_proposals:
             return

@@ -232,7 +232,7 @@ class Recovery:
             self._query()
 
     def on_timer(self) -> None:
-        """Retry queries and a survivor's campaign. Call every half heartbeat interval."""
+        """Retry queries and a survivor's campaign."""
         if not (self.active or self.survivor or self._bootstrapping):
             return
         now = self._runtime.now()

@@ -63,7 +63,7 @@ class StateCheck:
         """Whether the digests differ and none has a majority."""
 
     def on_timer(self) -> None:
-        """Start a check on the leader if one is due. Call every half heartbeat interval."""
+        """Start a check on the leader if one is due."""
         group, interval_s = self._group, self._group.options.state_check_interval_s
         if (
             not (interval_s and group.leader_ready and group.other_voters)

@@ -225,7 +225,7 @@ class LeaderBalancer:
         """The latest period in which ``CLUSTER SLOTS`` named this node for each group."""
 
     def on_timer(self, operations: int, routed: int, ready: Callable[[], bool]) -> None:
-        """Broadcast the load when due and start transfers. Called every half heartbeat."""
+        """Broadcast the load when due and start transfers."""
         if self.stopping:
             # A group may have been transferred here just before the shutdown began.
             self.transfer_all()

@@ -212,7 +212,7 @@ class UserStore:
 
     @handles(NodeEvent.TIMER)
     def on_timer(self) -> None:
-        """Renew the lease, restore a lost table and end waits. Called every half heartbeat."""
+        """Renew the lease, restore a lost table and end waits."""
         self.check_lease()
         now = self._now()
         renewal_due = self._has_users and now >= self._renew_at

@@ -202,7 +202,7 @@ class DemandTracker:
             self._resume()
 
     def on_timer(self) -> None:
-        """Recheck waiting writes and report changed demand. Called every half heartbeat."""
+        """Recheck waiting writes and report changed demand."""
         machine = self._machine()
         self._sample().update(self._now())
         self._report_if_changed(usage(machine)[0], machine.settings.budget_bytes)

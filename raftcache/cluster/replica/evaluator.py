@@ -97,7 +97,7 @@ class Evaluator:
         """Resume the client pipelines that were waiting for keys that are now unlocked."""
 
     def on_timer(self) -> None:
-        """End the batches that have waited too long. Called every half heartbeat."""
+        """End the batches that have waited too long."""
 
     def cancel(self, outcome: ProposalOutcome | None = None) -> None:
         """Discard an unproposed evaluation. Its batches end with ``outcome``, or are retried."""

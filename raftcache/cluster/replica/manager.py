@@ -139,7 +139,7 @@ class ReplicaManager:
 
     @handles(NodeEvent.TIMER)
     def on_timer(self) -> None:
-        """Run the replicas' timers. Called every half heartbeat."""
+        """Run the replicas' timers."""
         now, control_due = self._owner.runtime.now(), self._topology.control_due
         for group, replica in self.replicas.items():
             raft = replica.raft

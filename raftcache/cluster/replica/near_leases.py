@@ -490,7 +490,7 @@ class NearLeases:
         return not (self._waiting or self._delayed)
 
     def on_timer(self) -> None:
-        """Resume unblocked writes and drop unused sessions. Called every half heartbeat."""
+        """Resume unblocked writes and drop unused sessions."""
         self.update()
         self._forget_applied()
         if self._waiting:

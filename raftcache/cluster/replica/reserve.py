@@ -79,7 +79,7 @@ class MemoryReserve:
 
     @handles(NodeEvent.TIMER)
     def on_timer(self) -> None:
-        """Keep the reserve within its limit. Call every half heartbeat interval."""
+        """Keep the reserve within its limit."""
         replicas, now = [*self._replicas.values()], self._runtime.now()
         control_due = any(x.topology.control_due for x in replicas)
         if all(x.idle for x in replicas) and not (control_due or self._deleted):

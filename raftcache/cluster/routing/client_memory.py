@@ -135,7 +135,7 @@ class ClientMemory:
         return self.has_slow_clients() or self.has_unsent_replies()
 
     def on_timer(self) -> None:
-        """Resume the batches that wait for memory. Called every half heartbeat."""
+        """Resume the batches that wait for memory."""
         now, self.recent_state_bytes = self._now(), self.state_bytes
         if not (self._reserved or self._waiting or self._favored or self._copies):
             return

@@ -316,7 +316,7 @@ class Forwarder:
         self._buffered_bytes -= total_value_bytes(self._sent.pop(message_id).partial)
 
     def on_timer(self) -> None:
-        """End overdue batches as ``UNKNOWN``. Called every half heartbeat.
+        """End overdue batches as ``UNKNOWN``.
 
         A partitioned node's groups may have new leaders long before its connection closes.
         """

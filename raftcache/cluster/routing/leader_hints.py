@@ -148,7 +148,7 @@ class LeaderHints:
                 self._topology.set_leader(group, None)
 
     def on_timer(self) -> None:
-        """Expire hints and count unreachable groups. Called every half heartbeat."""
+        """Expire hints and count unreachable groups."""
         if self._unresponsive or self._no_leader_reports:
             now = self._runtime.now()
             self._unresponsive = {

@@ -740,7 +740,7 @@ class Router:
 
     @handles(NodeEvent.TIMER)
     def on_timer(self) -> None:
-        """Fail overdue batches and retry parked ones. Called every half heartbeat."""
+        """Fail overdue batches and retry parked ones."""
         now = self._runtime.now()
         self.leaders.on_timer()
         self.forwarder.on_timer()

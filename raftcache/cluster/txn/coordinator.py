@@ -275,7 +275,7 @@ class Transactions:
 
     @handles(NodeEvent.TIMER)
     def on_timer(self) -> None:
-        """Recover abandoned transactions and forget applied ones. Call every half heartbeat."""
+        """Recover abandoned transactions and forget applied ones."""
         for replica in self._replicas.values():
             if not (replica.machine.participant.prepared or replica.delayed):
                 continue

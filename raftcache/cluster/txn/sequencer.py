@@ -265,7 +265,7 @@ class Sequencer:
 
     @handles(NodeEvent.TIMER)
     def on_timer(self) -> None:
-        """Retry or fail the transactions that are waiting. Called every half heartbeat."""
+        """Retry or fail the transactions that are waiting."""
         now = self._runtime.now()
         for commit in self._running:
             decided_at = now if commit.decided_at is None else commit.decided_at

@@ -4,7 +4,7 @@ A cursor is the unpadded base64url encoding of three parts:
 
 1. A checksum of the other parts and of the cursor's *context*: the cluster ID, what is watched,
    and its first group.
-2. A digest of the positions. Listing the complete positions of 1,024 groups would exceed the size
+2. A digest of the positions. Listing the complete positions of 256 groups could exceed the size
    limit of an HTTP header. A node looks them up in its histories.
 3. The log indexes of the positions, as a MessagePack array.
 

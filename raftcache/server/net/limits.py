@@ -9,7 +9,7 @@ and unread replies. Above 50% of the budget, the node pauses reading from client
 memory, and resumes them a few at a time. At 100%, the client that uses the most is disconnected, as
 with Redis's ``maxmemory-clients``.
 
-State that clients share, such as the index for ``SCAN``, also counts toward the budget (see
+State that clients share, such as queued watch events, also counts toward the budget (see
 ``cluster.routing.client_memory``). Disconnecting a client would not release that state, so at most
 50% of the budget is deducted for it.
 """

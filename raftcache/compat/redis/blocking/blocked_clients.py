@@ -281,7 +281,7 @@ class BlockedClients:
 
     @handles(NodeEvent.TIMER)
     def on_timer(self) -> None:
-        """Drop unneeded wait queues and retry registrations. Called every half heartbeat."""
+        """Drop unneeded wait queues and retry registrations."""
         for group, queues in [*self._queues.items()]:
             queues.on_timer()
             drop = queues.outdated or not queues or buggify("wait queues dropped")

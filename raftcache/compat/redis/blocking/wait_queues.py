@@ -192,7 +192,7 @@ class WaitQueues:
         return queued
 
     def on_timer(self) -> None:
-        """Remove woken clients after ``GRACE_S``. Called every half heartbeat.
+        """Remove woken clients after ``GRACE_S``.
 
         If such a client is on another node, that node's other clients are removed too, or each
         would reserve the same elements in turn. A live node registers them again.

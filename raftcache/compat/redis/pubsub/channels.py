@@ -431,7 +431,7 @@ class Channels:
 
     @handles(NodeEvent.TIMER)
     def on_timer(self) -> None:
-        """Gossip, detect gaps and time out requests. Called every half heartbeat."""
+        """Gossip, detect gaps and time out requests."""
         self._gossip()
         in_use = self._rounds or self._publishers or any(self.subscriptions.topics.values())
         if not (in_use or self._topology.control_due):
