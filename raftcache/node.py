@@ -229,6 +229,7 @@ class Node:
         self.forced_recovery = ForcedRecovery(
             peers, topology, self.replica_manager, self.reports, self.bootstrapper
         )
+        peers.check_list = self.forced_recovery.check_list
         self.reporter = StatusReporter(self)
         self.metrics = Metrics(self.status, self.group_metrics)
         self.metrics.watch = self.watches.counters

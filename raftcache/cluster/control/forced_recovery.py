@@ -11,6 +11,7 @@ from collections.abc import Sequence
 
 import structlog
 
+from raftcache.cache.keyspace.ring import parent_of
 from raftcache.cluster.control.bootstrap import Bootstrap
 from raftcache.cluster.control.decommission import check_members
 from raftcache.cluster.control.reports import Reports
@@ -18,6 +19,8 @@ from raftcache.cluster.dispatch import NodeEvent, handles
 from raftcache.cluster.replica.manager import ReplicaManager
 from raftcache.cluster.topology import Topology
 from raftcache.raft.configuration import Configuration
+from raftcache.raft.member_list import MemberList, SplitStage
+from raftcache.raft.messages import WireError
 from raftcache.raft.transport.peers import Peers
 
 _log = structlog.get_logger()
@@ -42,6 +45,24 @@ class ForcedRecovery:
             x.serves and x.raft.recovery.survivor for x in replicas
         ):
             self._peers.survivor = False
+
+    def check_list(self, members: MemberList) -> None:
+        """Raise ``WireError`` if a peer's list has a split that a forced recovery has discarded.
+
+        The child would replace what the recovered parent has written since. It has no data at
+        ``CREATE``, a stage that the survivor itself may commit after the recovery.
+        """
+        known, group = self._topology.groups, members.groups - 1
+        divided = group if members.split is SplitStage.CREATE else members.groups
+        if divided <= known or not members.founders.version:
+            return
+        while group >= known:
+            group = parent_of(group)
+        if members.founders.epoch < self._topology.configurations[group].epoch:
+            raise WireError(
+                f"peer has a split of group {group} that a forced recovery has discarded. Stop all"
+                " peers with this error, empty their data directories, and then restart them"
+            )
 
     def tokens(self) -> dict[str, int]:
         """Return a mapping from each of ``ClusterStatus.recovery_tokens`` to its group."""

@@ -186,6 +186,8 @@ class Peers:
         self._backoff: dict[str, float] = {}
         self.survivor = False
         """Whether this node is the survivor of a forced recovery."""
+        self.check_list: Callable[[MemberList], None] = lambda member_list: None
+        """Raises ``WireError`` to reject a peer of this cluster because of its list."""
         self._logged_failures: dict[str, tuple[str, float]] = {}
         """Reason and time of the last logged connection failure, by node."""
         self._unauthenticated_logged_at: dict[str, float] = {}
@@ -322,6 +324,8 @@ class Peers:
 
     def on_cluster_info(self, node: str, info: wire.ClusterInfo) -> None:
         """Handle ``ClusterInfo``. The IDs can differ if both nodes connected while blank."""
+        if info.id == self.membership.cluster_id:
+            self.check_list(info.member_list)
         self.join_cluster(info.id, info.member_list)
         if info.id != self.membership.cluster_id:
             raise WireError(f"peer belongs to another cluster with the same name (ID {info.id})")

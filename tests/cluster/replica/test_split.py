@@ -12,6 +12,7 @@ from raftcache.cache.ops import Atomic, Decide, Prepare, Set, Status
 from raftcache.cluster.replica.replica import Replica
 from raftcache.cluster.slots import SlotMap
 from raftcache.raft.member_list import SplitStage
+from raftcache.raft.messages import ClusterInfo, WireError
 from tests.support.cache.strategies import snapshot_of
 from tests.support.cluster.stage import Stage
 
@@ -232,3 +233,39 @@ def test_detach_waits_for_locks_and_delays_new_votes() -> None:
         stage.submit(Decide(key, 0, True), 0)
     check_finished(stage)
     assert stage.read(MOVED[0]).value == stage.read(MOVED[1]).value == b"new"
+
+
+@pytest.mark.parametrize("groups", [2, 4])
+def test_split_that_forced_recovery_discarded_is_rejected(
+    groups: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    stage = Stage(groups=1, real_retention=True, leader_placement="first")
+    stage.set(MOVED[0], b"old")
+    stage.wait(0.5)
+    crash(stage, "n3")
+    splitter = stage.node().controller.splitter  # as if it had not detected the crash yet
+    monkeypatch.setattr(splitter, "_obstacle", lambda _: None if splitter._is_due else "done")
+    stage.cluster.raise_groups(groups)
+    stage.until(lambda: stage.node().topology.member_list.owners == groups, 20)
+    stage.wait(0.5)
+    crash(stage, "n1", "n2")
+    stage.cluster.start("n3")
+    stage.wait(2)
+    survivor = stage.node("n3")
+    assert survivor.forced_recovery.force(["n1", "n2"]) == [0]
+    stage.wait(1)
+    assert stage.set(MOVED[0], b"new", "n3").status is Status.OK
+    for name in ("n1", "n2"):
+        stage.cluster.start(name)
+    stage.wait(3)
+    assert stage.read(MOVED[0], "n3").value == b"new"
+    assert "empty their data directories" in str(survivor.peers.disconnect_reason("n1"))
+    with pytest.raises(WireError, match="forced recovery"):  # relayed by a connected node
+        old = stage.node().peers.membership
+        survivor.peers.on_cluster_info("n4", ClusterInfo(old.cluster_id, old.member_list, True))
+    for name in ("n1", "n2"):
+        stage.cluster.wipe(name)
+    for name in ("n1", "n2"):
+        stage.cluster.start(name)
+    check_finished(stage, MOVED[:1], groups)
+    assert stage.read(MOVED[0]).value == b"new"
