@@ -373,11 +373,20 @@ class MembershipChecker:
             for node, replica in cluster.replicas(group)
             for settings in [replica.machine.settings]
             for budget, quotas in [
-                (settings.share_bytes, shares[group]),
+                *[(settings.share_bytes, shares[group])]
+                * (not _may_keep_share(node, group, min(shares[group], default=0))),
                 *[(settings.budget_bytes, budgets[group])] * (not cluster.small_memory),
             ]
             if budget != min(quotas, default=0)
         ]
+
+
+def _may_keep_share(node: SimNode, group: int, share: int) -> bool:
+    """Return whether the plain sessions that a split has left justify more than ``share``."""
+    machine = node.replica_manager.replicas[group].machine
+    crowded = machine.sessions.plain.records.used >= share // 16 - 4  # the limit is rounded down
+    has_split = node.topology.member_list.founders.version > 0
+    return has_split and crowded and share < machine.settings.share_bytes <= 2 * share
 
 
 def succession_problems(before: Configuration, after: Configuration) -> Iterator[str]:

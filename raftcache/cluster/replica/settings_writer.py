@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from math import inf
+
 from msgspec.structs import replace
 
 from raftcache.cache.command_batch import CommandBatch, Results
@@ -24,6 +26,7 @@ class SettingsWriter:
         """The batch with the settings change (``Configure``) that is in progress, if any."""
         self.due = False
         """Whether the next log entry is reserved for a settings change (``Configure``)."""
+        self._share_kept_since = inf
 
     def check(self) -> bool:
         """Return whether the settings are outdated, and set ``due`` unless a change is pending."""
@@ -45,6 +48,22 @@ class SettingsWriter:
     def _on_configured(self, _batch: Batch, _outcome: ProposalOutcome, _results: Results) -> None:
         self.pending = None
 
+    def _share_after_split(self, share_bytes: int) -> int:
+        """Delay a lower share for one TTL if plain sessions would fill over half of their table.
+
+        A split lowers the share, but both groups keep all records. The factor of 2 bounds the
+        memory after repeated splits.
+        """
+        machine, now = self._replica.machine, self._host.runtime.now()
+        current, plain = machine.settings.share_bytes, machine.sessions.plain
+        crowded = 2 * plain.records.used * current > plain.max_bytes * share_bytes
+        if share_bytes >= current or not crowded:
+            self._share_kept_since = inf
+            return share_bytes
+        self._share_kept_since = min(self._share_kept_since, now)
+        expired = now > self._share_kept_since + plain.ttl_ms / 1000
+        return share_bytes if expired else min(current, 2 * share_bytes)
+
     def _desired_settings(self) -> Configure:
         replica = self._replica
         settings, members = replica.machine.settings, self._topology.member_list
@@ -54,6 +73,8 @@ class SettingsWriter:
             share_bytes = self._topology.share_bytes(
                 (*replica.raft.voters, *(replica.target_voters or ()))
             )
+            if members.founders.version:
+                share_bytes = self._share_after_split(share_bytes)
         budgets = self._host.budgets
         budget_bytes, budget_revision = settings.budget_bytes, settings.budget_revision
         grant = budgets.grant(replica.id)

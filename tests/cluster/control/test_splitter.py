@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 import pytest
 
-from raftcache.cache.ops import Get, Set
+from raftcache.cache.ops import Get, Idempotent, Set, Status
 from raftcache.cluster.control.planner import hosted
 from raftcache.cluster.control.splitter import automatic_target
 from raftcache.raft.member_list import MemberList, SplitStage
@@ -200,3 +200,24 @@ def test_nodes_of_one_machine_never_share_a_group() -> None:
     stage.until(balanced, 30.0)
     assert hosted(placement) == dict.fromkeys(zones, 1)
     assert_reaches(stage, 4)
+
+
+def test_split_leaves_room_for_idempotency_keys() -> None:
+    stage = Stage(groups=1, real_retention=True, max_memory="8mb", idempotency_key_ttl=8.0)
+    replicas, names = stage.node().replicas, (b"%01000d" % n for n in range(10_000))
+
+    def write() -> None:
+        node = stage.node()
+        writes = [node.write(Idempotent(next(names), 1, Set(x, x)), node.now() + 5) for x in KEYS]
+        assert {stage.result(each).status for each in writes} <= {Status.OK, Status.CREATED}
+
+    while replicas[0].machine.sessions.plain.usage < 0.6:
+        write()
+    share = replicas[0].machine.settings.share_bytes
+    stage.cluster.raise_groups(2)
+    assert_reaches(stage, 2)
+    stage.wait(1.0)
+    write()
+    stage.until(
+        lambda: {x.machine.settings.share_bytes for x in replicas.values()} == {share // 2}, 10.0
+    )
