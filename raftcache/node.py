@@ -158,6 +158,7 @@ class Node:
         near_prefixes = _prefixes(settings.near_cache_prefixes)
         self.holders = NearHolders(peers, self.name, self.replicas, settings, near_prefixes)
         self.replica_manager = ReplicaManager(self)
+        peers.membership.may_found = self.replica_manager.may_found
         self._timer: Cancellable | None = None
         self._control_at = self._settled_at = self.now()
         self.dispatcher = Dispatcher()
@@ -342,6 +343,7 @@ class Node:
             topology.persist_to(file, read=bool(membership.cluster_id))
             for group in self.data.groups:
                 self.replica_manager.add(group)
+            self.replica_manager.resume_founding()
         logs = (replica.raft.log for replica in self.replica_manager.replicas.values())
         if not membership.cluster_id and any(x.term or not x.may_have_lost_state for x in logs):
             raise CorruptDataError(
@@ -356,6 +358,7 @@ class Node:
 
     def delete_replica(self, group: int) -> None:
         del self.peers.groups[group]
+        self.peers.membership.on_replica_deleted(group)
         if self.data is not None:
             self.data.remove(group)
 
@@ -479,12 +482,15 @@ class Node:
     def on_member_list(self) -> None:
         member_list, before = self.peers.membership.member_list, [*self.topology.listed]
         grown = self.topology.joined and member_list.groups > self.topology.groups
+        names_child = member_list.groups > self.topology.member_list.groups
         if self.topology.joined:
             self.topology.set_member_list(member_list)
         else:
             self.topology.join(member_list)
         if grown and self.name in member_list.founders.voters:
             self.replica_manager.add_child(member_list.groups - 1)
+        elif names_child:
+            self.replica_manager.resume_founding()
         if before != [*self.topology.listed]:
             _log.info("cluster membership changed", members=[*self.topology.listed])
         if self.name in before and self.name not in self.topology.listed:

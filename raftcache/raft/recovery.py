@@ -118,6 +118,7 @@ class Recovery:
         self._querying = False
         self._bootstrapping = False
         """Whether the decision to bootstrap has yet to be persisted."""
+        self._skipped = False
         self._forcing = False
         """Whether the decision to force a recovery has yet to be persisted."""
         self._round = int(self._runtime.now() * 1e6)
@@ -190,6 +191,7 @@ class Recovery:
 
     def skip(self) -> None:
         """Start with an empty log, because this node has never participated in the group."""
+        self._skipped = True
         self._finish(bootstrap=True)
 
     def _query(self) -> None:
@@ -352,6 +354,8 @@ class Recovery:
     def on_reply(self, node: str, message: wire.RecoveryReply) -> None:
         if not (self._querying or self.survivor) or message.round != self._round:
             return
+        if self._skipped and self._bootstrapping:
+            return  # a restart would discard acknowledged entries, and skip recovery again
         epoch = self._log.configurations.latest.epoch
         if message.committed.epoch > epoch and self._log.term:
             return  # this replica is obsolete, and its node is about to delete it

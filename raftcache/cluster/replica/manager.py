@@ -8,6 +8,7 @@ groups without a local replica.
 The child of a split needs no recovery, which would wait for every member. A voter that first learns
 of the child while its replica of the parent is intact cannot have voted or acknowledged entries in
 it: after a loss of state, the quorum that restored the parent would have sent the membership list.
+The node stores this fact with the list, because it may crash before it has stored the replica.
 
 A node deletes a replica only when the group's leader reports that no membership change is in
 progress and that the node is neither a voter nor a learner. A lack of messages from the group never
@@ -98,13 +99,26 @@ class ReplicaManager:
             mark("replica created")
             _log.info("created replica", group=group)
 
+    def may_found(self, group: int) -> bool:
+        """Return whether the parent is intact, and any replica of ``group`` is still unused."""
+        parent, child = self.replicas.get(parent_of(group)), self.replicas.get(group)
+        unused = child is None or (child.raft.recovery.active and not child.raft.log.term)
+        return unused and parent is not None and not parent.raft.recovery.active
+
     def add_child(self, group: int) -> None:
-        """Create a founding replica of ``group``, of which this node has just learned."""
-        self._try_add(group)
-        parent = self.replicas.get(parent_of(group))
-        if group in self.replicas and parent is not None and not parent.raft.recovery.active:
+        """Create a founding replica of ``group``."""
+        if group not in self.replicas:
+            self._try_add(group)
+        if group in self.replicas and self.may_found(group):
             mark("split child founded")
+            self.update(group)
             self.replicas[group].raft.recovery.skip()
+
+    def resume_founding(self) -> None:
+        """Repeat an ``add_child`` that a crash may have interrupted."""
+        members, child = self._topology.member_list, self._owner.peers.membership.founding
+        if child == members.child and self._topology.configurations[child] == members.founders:
+            self.add_child(child)
 
     def update(self, group: int) -> None:
         """Apply the latest known configuration. Only a running voter serves clients."""

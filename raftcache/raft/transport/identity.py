@@ -52,6 +52,7 @@ class MembershipState(msgspec.Struct):
     member_list: MemberList = MemberList()
     confirmed: bool = False
     superseded: dict[str, tuple[int, ...]] = {}
+    founding: int | msgspec.UnsetType = msgspec.UNSET
 
 
 class Membership:
@@ -88,6 +89,9 @@ class Membership:
         """Latest known incarnation of every other node."""
         self.superseded = {**state.superseded}
         """Each restarted node's earlier incarnations, oldest first, until it has checked them."""
+        self.founding = state.founding or 0
+        """The child that needs no recovery here (see ``cluster.replica.manager``), or 0."""
+        self.may_found: Callable[[int], bool] = lambda child: False
         earlier = state.starts[-MAX_STORED_INCARNATIONS:]
         self.incarnation = first_incarnation
         self._raise_incarnation_above(max(earlier, default=0))
@@ -110,6 +114,7 @@ class Membership:
             self.member_list,
             self.confirmed,
             {**self.superseded},
+            self.founding or msgspec.UNSET,
         )
 
     # -- cluster ID and membership list
@@ -134,9 +139,17 @@ class Membership:
                 node: reported_id for node, reported_id in self._reported_ids.items() if reported_id
             }
             _logger.info("joined cluster", cluster_id=cluster_id)
+        elif (child := member_list.groups - 1) >= self.member_list.groups:
+            founds = self._node in member_list.founders.voters and self.may_found(child)
+            self.founding = child if founds else 0
         self.member_list, self.other_members = member_list, self.other_members_of(member_list)
         self._on_change(self.state)
         return True
+
+    def on_replica_deleted(self, group: int) -> None:
+        if 0 < group == self.founding == self.member_list.child:
+            self.founding = 0
+            self._on_change(self.state)
 
     def confirm(self) -> bool:
         """Set ``confirmed``, and return whether it changed."""
@@ -287,6 +300,7 @@ class Membership:
         The list is no longer ``confirmed``, because the lost writes may have included a newer one.
         """
         self.confirmed = False
+        self.founding = 0
         self._raise_incarnation_above(latest)
         later = [each for each in self.own_incarnations[:-1] if each > latest]
         self.own_incarnations = [latest, *later, self.incarnation]

@@ -10,6 +10,7 @@ from raftcache.cache.ops import Get, Idempotent, Set, Status
 from raftcache.cluster.control.planner import hosted
 from raftcache.cluster.control.splitter import automatic_target
 from raftcache.raft.member_list import MemberList, SplitStage
+from raftcache.storage.group_log import GroupLog
 from tests.support.cluster.stage import Stage
 
 KEYS = [b"key-%d" % number for number in range(40)]
@@ -221,3 +222,42 @@ def test_split_leaves_room_for_idempotency_keys() -> None:
     stage.until(
         lambda: {x.machine.settings.share_bytes for x in replicas.values()} == {share // 2}, 10.0
     )
+
+
+@pytest.mark.parametrize("list_stored", [False, True])
+def test_founders_resume_after_power_failure_without_a_member(
+    list_stored: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    stage = filled(Stage(groups=1))
+    monkeypatch.setattr(GroupLog, "end_recovery", lambda _: False)
+    stage.cluster.raise_groups(2)
+    for node in () if list_stored else stage.cluster.nodes.values():
+        monkeypatch.setattr(node.peers.membership, "_on_change", lambda _: None)
+    stage.until(lambda: STEPS["create"](stage))
+    stage.wait(0.3)
+    for name in stage.cluster.names:
+        stage.cluster.crash(name, power=True)
+    monkeypatch.undo()
+    stage.cluster.start("n1")
+    stage.cluster.start("n2")
+    assert_reaches(stage, 2)
+
+
+def test_founder_that_lost_its_disk_must_recover(monkeypatch: pytest.MonkeyPatch) -> None:
+    stage = filled(Stage(groups=1, leader_placement="first"))
+    monkeypatch.setattr(stage.node().budgets, "is_settled", lambda _: False)
+    stage.cluster.raise_groups(2)
+    stage.until(lambda: STEPS["create"](stage))
+    stage.wait(1.0)
+    stage.cluster.wipe("n3")
+    end_recovery = GroupLog.end_recovery
+    monkeypatch.setattr(GroupLog, "end_recovery", lambda log: not log.group and end_recovery(log))
+    stage.cluster.start("n3")
+    stage.wait(2.0)
+    for name in stage.cluster.names:
+        stage.cluster.crash(name, power=True)
+    monkeypatch.undo()
+    stage.cluster.start("n3")
+    stage.wait(2.0)
+    replicas = stage.node("n3").replica_manager.replicas
+    assert [replicas[group].raft.recovery.active for group in (0, 1)] == [False, True]
