@@ -278,11 +278,17 @@ class Split(StateGate):
     def _was_forced(self) -> bool:
         """Whether a forced recovery may have destroyed the handoff or the adopted state."""
         members, raft = self._topology.member_list, self._replica.raft
-        inherited = members.founders.epoch if raft.id == members.groups - 1 else 0
         epoch = raft.log.configurations.latest.epoch
-        if raft.id == members.child:
-            epoch = max(epoch, self._topology.configurations[parent_of(raft.id)].epoch)
-        return epoch > inherited
+        if not raft.id:
+            return epoch > 0
+        parent = self._topology.configurations[parent_of(raft.id)]
+        if raft.id != members.groups - 1:
+            return epoch not in (0, parent.epoch)  # epochs are random, so an equal one is inherited
+        # Before the first ``Adopt``, a forced parent offers its handoff through any common voter.
+        had_adopt = raft.fail_stop.waiting or raft.log.skips
+        if raft.id == members.child and (had_adopt or not {*parent.voters} & {*raft.voters}):
+            epoch = max(epoch, parent.epoch)
+        return epoch > members.founders.epoch
 
     def _await_handoff(self) -> None:
         raft, handoff, now = self._replica.raft, self._handoff, self._now()
@@ -312,8 +318,11 @@ class Split(StateGate):
             return  # it may have the state
         if all(skip.index != index for skip in raft.log.skips.values()):
             mark("split: Adopt skipped after forced recovery")
+            # If only the parent was forced, an absent voter may have acknowledged writes.
+            members, epoch = self._topology.member_list, raft.log.configurations.latest.epoch
+            force = raft.id != members.child or epoch > members.founders.epoch
             with suppress(ValueError):  # too few replicas have stopped yet
-                raft.fail_stop.propose_skip(index, keep_partial=False, force=True)
+                raft.fail_stop.propose_skip(index, keep_partial=False, force=force)
 
     def on_offer(self, offer: HandoffOffer) -> None:
         if self.empty and self._replica.raft.is_leader:

@@ -8,8 +8,10 @@ import pytest
 
 from raftcache.cache.keyspace.ring import arc_of
 from raftcache.cache.keyspace.table import rows
-from raftcache.cache.ops import Atomic, Decide, Prepare, Set, Status
+from raftcache.cache.ops import Adopt, Atomic, Decide, Prepare, Set, Status
+from raftcache.cluster.messages import HandoffOffer
 from raftcache.cluster.replica.replica import Replica
+from raftcache.cluster.replica.split import HANDOFF_LOST_S
 from raftcache.cluster.slots import SlotMap
 from raftcache.raft.member_list import SplitStage
 from raftcache.raft.messages import ClusterInfo, WireError
@@ -269,3 +271,42 @@ def test_split_that_forced_recovery_discarded_is_rejected(
         stage.cluster.start(name)
     check_finished(stage, MOVED[:1], groups)
     assert stage.read(MOVED[0]).value == b"new"
+
+
+def test_inherited_epoch_does_not_admit_a_stale_handoff() -> None:
+    stage = Stage(groups=1, real_retention=True)
+    crash(stage, "n1", "n2")
+    stage.wait(2)
+    assert stage.node("n3").forced_recovery.force(["n1", "n2"]) == [0]
+    stage.wait(1)
+    for name in ("n1", "n2"):
+        stage.cluster.start(name)
+    stage.cluster.raise_groups(3)
+    check_finished(stage, (), 3)
+    for group in (1, 2):
+        split = replica(stage, "n3", group).split
+        split._offer = HandoffOffer(group, 7, 0)
+        assert split._next_adopt() == Adopt(arc_of(group, 3))
+
+
+def test_child_waits_for_handoff_of_forced_parent(monkeypatch: pytest.MonkeyPatch) -> None:
+    stage = splitting()
+    with pytest.MonkeyPatch.context() as patch:
+        for _, parent in stage.cluster.replicas(0):
+            patch.setattr(parent.proposer, "reserve_split_step", lambda: None)
+        stage.isolate("n3")
+        stage.wait(2)
+        crash(stage, "n1", "n2")
+    monkeypatch.setattr(replica(stage, "n3", 1).split, "_await_handoff", lambda: None)
+    monkeypatch.setattr(replica(stage, "n3", 1).raft.election, "campaign", lambda **_: None)
+    assert stage.node("n3").forced_recovery.force(["n1", "n2"], [0]) == [0]
+    stage.wait(1)
+    raft = replica(stage, "n3", 0).raft
+    raft.log.trim(raft.applied_index, 0, None)  # the others cannot recreate the handoff
+    stage.cluster.network.heal()
+    for name in ("n1", "n2"):
+        stage.cluster.start(name)
+    stage.wait(3 * HANDOFF_LOST_S)
+    monkeypatch.undo()
+    assert stage.read(MOVED[0], "n3").value == MOVED[0]
+    check_finished(stage)
