@@ -115,7 +115,7 @@ class ReplicaManager:
             self.replicas[group].raft.recovery.skip()
 
     def resume_founding(self) -> None:
-        """Repeat an ``add_child`` that a crash may have interrupted."""
+        """Repeat an ``add_child`` that a crash or an I/O error may have interrupted."""
         members, child = self._topology.member_list, self._owner.peers.membership.founding
         if child == members.child and self._topology.configurations[child] == members.founders:
             self.add_child(child)
@@ -206,7 +206,12 @@ class ReplicaManager:
         for group, known in enumerate(self._topology.configurations):
             missing = group not in self.replicas and (known.version > 0 or self._is_new)
             if missing and self._topology.node in known.voters:
-                self._try_add(group)
+                self._add_late(group)
+
+    def _add_late(self, group: int) -> None:
+        self._try_add(group)
+        if group in self.replicas and group == self._topology.member_list.child:
+            self.resume_founding()
 
     def on_absent_group(self, node: str, message: wire.GroupMessage) -> None:
         """Handle a message for a group without a local replica."""
@@ -217,7 +222,7 @@ class ReplicaManager:
             if self._owner.peers.id_stored:
                 self._owner.peers.send(node, reply_without_replica(message, known))
         elif isinstance(message, _FROM_LEADER):
-            self._try_add(message.group)
+            self._add_late(message.group)
 
     def on_leader_report(self, leader: str, report: GroupReport) -> None:
         """Delete the local replica if the report shows that this node was removed."""

@@ -261,3 +261,16 @@ def test_founder_that_lost_its_disk_must_recover(monkeypatch: pytest.MonkeyPatch
     stage.wait(2.0)
     replicas = stage.node("n3").replica_manager.replicas
     assert [replicas[group].raft.recovery.active for group in (0, 1)] == [False, True]
+
+
+def test_founder_retries_after_disk_error(monkeypatch: pytest.MonkeyPatch) -> None:
+    def fail(group: int) -> None:
+        raise OSError("injected")
+
+    stage = filled(Stage(groups=1))
+    monkeypatch.setattr(stage.node("n2"), "make_replica", fail)
+    stage.cluster.raise_groups(2)
+    stage.until(lambda: stage.node("n2").topology.groups == 2)
+    stage.cluster.lose_permanently("n3", power=True)
+    monkeypatch.undo()
+    assert_reaches(stage, 2)
