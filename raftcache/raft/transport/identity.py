@@ -52,7 +52,7 @@ class MembershipState(msgspec.Struct):
     member_list: MemberList = MemberList()
     confirmed: bool = False
     superseded: dict[str, tuple[int, ...]] = {}
-    founding: int | msgspec.UnsetType = msgspec.UNSET
+    founding: int = 0
 
 
 class Membership:
@@ -89,7 +89,7 @@ class Membership:
         """Latest known incarnation of every other node."""
         self.superseded = {**state.superseded}
         """Each restarted node's earlier incarnations, oldest first, until it has checked them."""
-        self.founding = state.founding or 0
+        self.founding = state.founding
         """The child that needs no recovery here (see ``cluster.replica.manager``), or 0."""
         self.may_found: Callable[[int], bool] = lambda child: False
         earlier = state.starts[-MAX_STORED_INCARNATIONS:]
@@ -114,7 +114,7 @@ class Membership:
             self.member_list,
             self.confirmed,
             {**self.superseded},
-            self.founding or msgspec.UNSET,
+            self.founding,
         )
 
     # -- cluster ID and membership list
