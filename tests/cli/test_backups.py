@@ -348,7 +348,7 @@ def test_backup_endpoints_reject_invalid_requests(one: LocalCluster) -> None:
         return http_client.request_node(one.urls[0], method, path, body).status
 
     assert status("GET", "/v1/backups/%ff?group=0&node=n1&page=0") == 410
-    assert status("GET", "/v1/backups/x?group=999&node=nobody&page=0") == 410
+    assert status("GET", "/v1/backups/x?group=255&node=nobody&page=0") == 410
     assert status("GET", "/v1/backups/x") == 400
     assert status("POST", "/v1/restore?session=a&seq=1", b"\x91\x01") == 400
     assert status("POST", "/v1/restore?session=a&seq=1", b"\x90") == 200

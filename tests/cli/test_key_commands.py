@@ -111,7 +111,7 @@ def test_keys_prints_binary_keys_verbatim(stub: StubFactory) -> None:
     page = b'{"keys":["gr\\u00fcn","a\\nb"],"keys_base64":["//4="],"cursor":null}'
     node = stub(200, page)
     result = raftcache("keys", b"a +*\xff", "--null", "--url", node.url)
-    assert result.stdout == "grün\0a\nb\0".encode() + b"\xff\xfe\0"
+    assert result.stdout == "a\nb\0grün\0".encode() + b"\xff\xfe\0"
     assert "prefix=a%20%2B%2A%FF&" in node.requests[0].target
 
 

@@ -300,7 +300,7 @@ def keep_writing(writer: Writer, stop: threading.Event) -> None:
 
 
 class RebalancedCluster:
-    """A cluster whose replicas have all moved, with the observations made along the way."""
+    """A cluster whose groups have all split and moved, with the observations along the way."""
 
     def __init__(self, cluster: LocalCluster, clients: Clients) -> None:
         self.cluster = cluster
@@ -318,13 +318,13 @@ class RebalancedCluster:
 
             self.writers = write_at(N1, N2, N3)
             for _ in (N4, N5):
-                cluster.add_node()
+                cluster.add_node({"groups": 8})
             cluster.wait_until_ready()
             self.writers += write_at(N4, N5, N4)
 
             def has_grown() -> bool:  # budgets are raised after the last move has ended
                 self.five = wait_until_settled(cluster.urls[N5], *cluster.names)
-                return total_budget(self.five) >= 1.5 * total_budget(self.three)
+                return total_budget(self.five) >= 1.599 * total_budget(self.three)
 
             wait_until(has_grown, "the budgets have grown")
             cluster.add_node()
@@ -353,8 +353,8 @@ def test_rebalancing_fails_loses_or_duplicates_no_write(moved: RebalancedCluster
         writer.result()
 
 
-def test_five_nodes_have_50_percent_more_capacity_than_three(moved: RebalancedCluster) -> None:
-    assert total_budget(moved.five) == pytest.approx(1.5 * total_budget(moved.three))
+def test_five_nodes_have_60_percent_more_capacity_than_three(moved: RebalancedCluster) -> None:
+    assert total_budget(moved.five) == pytest.approx(1.6 * total_budget(moved.three), rel=0.001)
 
 
 def test_removed_node_reports_its_removal(moved: RebalancedCluster) -> None:

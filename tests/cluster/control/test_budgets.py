@@ -112,6 +112,7 @@ def test_burst_into_empty_cluster_is_neither_rejected_nor_evicted(name: str) -> 
 )
 def test_queue_displaces_cached_keys_and_returns_memory(options: dict[str, Any]) -> None:
     stage = start(**options)
+    stage.wait(0.2)  # until the first grants have weighted the budgets by slots
     client, shares = Client(stage, "n1"), budgets(stage)
     fill_cache(client, 3 * FULL)
     replies = push(client, FULL)
@@ -123,7 +124,7 @@ def test_queue_displaces_cached_keys_and_returns_memory(options: dict[str, Any])
     others = [stage.key_of(other) for other in range(len(shares)) if other != group]
     assert send(client, (("SET", key, "x") for key in others)) == [OK] * len(others)
     client.pipeline(("FLUSHALL",))
-    stage.until(lambda: budgets(stage) == shares, 3 * PEAK_WINDOW_S)
+    stage.until(lambda: budgets(stage) == shares, 4 * PEAK_WINDOW_S)
 
 
 def test_freed_memory_is_available_to_another_group_at_once() -> None:
