@@ -187,7 +187,7 @@ def scan_resumes_from_cursor(clients: Clients) -> Iterator[None]:
     while cursor:
         cursor, more = other.scan(cursor, "scanned-*", 30)
         found += more
-    assert sorted(found) == sorted(keys)
+    assert {*found} == {*keys}  # a split may repeat keys
 
 
 def cas_token_is_valid_once(clients: Clients) -> Iterator[None]:
