@@ -56,6 +56,7 @@ MUST_MATCH: Final[Mapping[str, Callable[[Settings], Any]]] = {
 }
 """Settings that must match on all nodes, each with a function that returns a mismatched value."""
 FIXED: Final[Mapping[str, Sequence[str]]] = {
+    "the split faults raise this setting": ("groups",),
     "changing these settings is equivalent to starting a different node, or to the disk-wipe"
     " fault": (
         "node",

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from jepsen_like.simulation.env.process import EPOCH
+from raftcache.cache.engine.state_machine import EPOCH_SLACK_MS
 from raftcache.cache.ops import Set
 from raftcache.cluster.metadata.clock import SLEW_RATE
 from tests.support.cluster.stage import Stage
@@ -61,7 +62,7 @@ def test_expiration_time_is_accurate_from_first_write(size: int) -> None:
     for group in range(size):
         stage = UnreadyStage(size=size, groups=size, replication=min(size, 3))
         key, at_ms = stage.key_of(group), int((EPOCH + stage.scheduler.now + 5) * 1000)
-        assert 4000 < stage.write(Set(key, b"v", at_ms=at_ms)).ttl_ms <= 5001  # rounding
+        assert 4000 < stage.write(Set(key, b"v", at_ms=at_ms)).ttl_ms <= 5000 + EPOCH_SLACK_MS
 
 
 def test_cluster_time_agrees_on_nodes_without_group_0() -> None:
