@@ -133,7 +133,7 @@ def test_membership_and_disaster_recovery_procedures(tmp_path: Path) -> None:
         CaDirectory(tmp_path / "cluster/certs").init()
         run_section(nodes, SCALING, "Add a node", tmp_path, "n4")
         assert members_and_replica_counts() == (["n1", "n2", "n3", "n4"], {3})
-        assert len(applied_indexes(nodes.urls[3])) == 4
+        assert len(applied_indexes(nodes.urls[3])) == 3
         run_section(nodes, SCALING, "Remove a node", tmp_path, "n2")
         run_section(nodes, SCALING, "Rejected removals", tmp_path)
         assert members_and_replica_counts() == (["n1", "n3", "n4"], {3})

@@ -88,7 +88,7 @@ def test_cli_lists_and_validates_guards(capsys: pytest.CaptureFixture[str]) -> N
     assert main(["sim", "--seed", "1", "--without", "pre-vote,nonsense"]) == 2
     assert "unknown guards ['nonsense']; available guards: " in capsys.readouterr().err
     command = Options(
-        seconds=1.0, families=(), testers=(), without=("pre-vote", "stickiness")
+        seconds=1.0, families=(), testers=(), without=("one-vote-per-voter", "stickiness")
     ).command(1)
     assert main(command.split()[3:]) == 0
 
