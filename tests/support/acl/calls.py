@@ -168,7 +168,7 @@ HTTP: Final = {
     "POST /v1/keys/<n>/incr?fencing_token=1": "incrby",
     "POST /v1/keys/<s>/expire?ttl=100&fencing_token=1": "expire",
     "POST /v1/keys/<s>/expire?ttl=100": "expire",
-    "GET /v1/keys?prefix=a&limit=50&cursor=0-0": "scan",
+    "GET /v1/keys?prefix=a&limit=50&cursor=YQA": "scan",
     "GET /v1/keys?prefix=&values=true&encoding=auto": "scan",
     "DELETE /v1/keys?prefix=<s>": "del",
     "GET /v1/keys/<s>?wait=1s": "get",
