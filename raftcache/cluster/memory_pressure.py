@@ -31,7 +31,9 @@ _NEVER: Final = EventCount(0, 0)
 class _Window:
     """A sliding window over one counter per group, which measures the counter's recent increase."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, from_zero: bool) -> None:
+        """With ``from_zero``, a counter that a sample lacks was 0 instead of unknown."""
+        self._from_zero = from_zero
         self._samples: deque[tuple[float, Mapping[int, int]]] = deque()
 
     def add(self, now: float, totals: Mapping[int, int]) -> None:
@@ -41,8 +43,8 @@ class _Window:
 
     def count(self, group: int, total: int) -> EventCount:
         """Return ``total`` together with its increase within the window."""
-        before = next((totals[group] for _, totals in self._samples if group in totals), 0)
-        return EventCount(total, max(0, total - before))
+        known = (x.get(group, 0) for _, x in self._samples if self._from_zero or group in x)
+        return EventCount(total, max(0, total - next(known, 0)))
 
 
 class MemoryPressure:
@@ -57,8 +59,8 @@ class MemoryPressure:
         self._now, self._replicas, self._metrics = now, replicas, metrics
         self.resident: Callable[[], tuple[int, int]] = lambda: (0, 0)
         """Returns the process's resident bytes and their upper bound, each 0 if unknown."""
-        self._evictions, self._rejections = _Window(), _Window()
-        self._rejections.add(now(), dict.fromkeys(metrics, 0))
+        self._evictions, self._rejections = _Window(from_zero=False), _Window(from_zero=True)
+        self._rejections.add(now(), {})
         self._peers: dict[str, MemoryStatistics] = {}
         self._reported_evictions: dict[int, EventCount] = {}
         """The number of evicted keys of each group, as last reported by a leader on another node.
