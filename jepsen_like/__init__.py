@@ -2,6 +2,7 @@
 
 - ``checkers``: check operation histories. They import nothing from raftcache, so they cannot share
   a bug with it.
+- ``waivers``: the documented exceptions that checkers accept.
 - ``clients``: clients, workloads and protocols for simulated and real clusters.
 - ``workloads``: feature workloads, such as queues and Pub/Sub, for simulated and real clusters.
 - ``faults``: fault schedules and partition topologies.

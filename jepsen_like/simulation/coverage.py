@@ -10,8 +10,8 @@ from collections import Counter
 from collections.abc import Sequence
 from typing import Final
 
-from jepsen_like.simulation.invariants.outcomes import EXCEPTIONS
 from jepsen_like.simulation.marks import all_marks
+from jepsen_like.waivers import WAIVERS
 
 COUNTERS: Final = (
     "elections",
@@ -117,6 +117,7 @@ def summary(runs: list[Counter[str]]) -> list[str]:
     if not runs:
         return []
     success_rate = 100.0 * total["succeeded"] / max(1, total["operations"])
-    names = [*COUNTERS, *EXCEPTIONS, *sorted(name for name in total if name.startswith("fault "))]
-    lines = [f"  {name:<34} {total[name]:>9} in {reached[name]} runs" for name in names]
-    return [*lines, f"  {'success rate':<34} {success_rate:>8.1f}%"]
+    names = [*COUNTERS, *sorted(name for name in total if name.startswith("fault "))]
+    names += [f"waived: {name}" for name in WAIVERS]
+    lines = [f"  {name:<44} {total[name]:>9} in {reached[name]} runs" for name in names]
+    return [*lines, f"  {'success rate':<44} {success_rate:>8.1f}%"]

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from jepsen_like.waivers import WAIVERS
 from tests.support.docs.pages import read
 from tests.support.paths import ROOT
 
@@ -38,6 +39,13 @@ def anchors(path: Path) -> set[str]:
     text = without_code(path.read_text())
     headings = re.findall(r"^#+ (.*)$", text, re.MULTILINE)
     return {*map(anchor, headings), *re.findall(r'<a id="(.*?)"', text)}
+
+
+def test_waivers_cite_existing_sections_for_users() -> None:
+    for name, link in WAIVERS.items():
+        page, section = link.split("#")
+        assert section in anchors(ROOT / "docs" / page), name
+        assert not page.startswith("development/"), name
 
 
 @pytest.mark.parametrize("page", PAGES)

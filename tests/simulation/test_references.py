@@ -25,6 +25,7 @@ from jepsen_like.simulation.invariants.census import GAUGES
 from jepsen_like.simulation.invariants.leaks import ALLOWED
 from jepsen_like.simulation.marks import ALWAYS_ENABLED, all_marks
 from jepsen_like.simulation.workloads.backups import BOOSTED_POINTS
+from jepsen_like.waivers import WAIVERS
 from raftcache.compat.redis.server import replies
 
 RAFTCACHE = Path(raftcache.__path__[0])
@@ -139,6 +140,7 @@ def test_coverage_counters_are_incremented() -> None:
     paths = [*SIMULATION.rglob("*.py"), *SIMULATION.with_name("workloads").rglob("*.py")]
     cited = {text for path in paths if path != coverage for text in literals(path)}
     assert set(COUNTERS) - cited - all_marks().keys() == set()
+    assert WAIVERS.keys() - cited == set()
 
 
 @pytest.mark.parametrize(

@@ -1,7 +1,7 @@
 """Checker that a client gets a definite outcome if its node stays with a majority.
 
 It inspects every reply to every client, while there is at most one fault (see ``failovers``). Only
-``EXCEPTIONS`` permit an unknown outcome. ``SimTarget.detect_hang`` covers missing replies.
+a waiver permits an unknown outcome. ``SimTarget.detect_hang`` covers missing replies.
 """
 
 from __future__ import annotations
@@ -19,15 +19,15 @@ from jepsen_like.clients.connection import REQUEST_TIMEOUT_S, PipelinedConnectio
 from jepsen_like.simulation.cluster import Cluster
 from jepsen_like.simulation.knobs import is_reduced
 from jepsen_like.simulation.marks import Marks
+from jepsen_like.waivers import waive
 from jepsen_like.workloads.counters import reports_unknown
 from raftcache.cluster.txn.sequencer import EXPIRY_MARGIN_S
 
-NO_LEADER: Final = "unknown: no leader before timeout"
-OVERSIZED: Final = "unknown: oversized reply"
-DISCARDED: Final = "unknown: discarded receipts"
-OWN_TIMEOUT: Final = "unknown: client's timeout too short"
-REVOKED: Final = "unknown: revoked prefix deletion"
-EXCEPTIONS: Final = (NO_LEADER, OVERSIZED, DISCARDED, OWN_TIMEOUT, REVOKED)
+NO_LEADER: Final = "no leader before timeout"
+OVERSIZED: Final = "oversized reply"
+DISCARDED: Final = "discarded receipts"
+OWN_TIMEOUT: Final = "client's timeout too short"
+REVOKED: Final = "revoked prefix deletion"
 _RECEIPTS: Final = "cluster.replica.receipts"
 _VOTES: Final = "cache.engine.vote_receipts"
 MARKED: Final = {
@@ -123,7 +123,7 @@ class OutcomeChecker:
         if not reports_unknown(replies):
             return
         if (exception := self._exception_for(request)) is not None:
-            counts[exception] += 1
+            waive(counts, exception)
         else:
             self._scheduler.violation(
                 "unknown outcome with a majority",

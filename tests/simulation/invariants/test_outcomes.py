@@ -12,9 +12,10 @@ from jepsen_like.clients.memcached_protocol import Frame
 from jepsen_like.clients.resp import Error, RespReader
 from jepsen_like.simulation.cluster import Cluster
 from jepsen_like.simulation.env.scheduler import Scheduler
-from jepsen_like.simulation.invariants.outcomes import EXCEPTIONS, MARKED, OutcomeChecker
+from jepsen_like.simulation.invariants.outcomes import MARKED, OutcomeChecker
 from jepsen_like.simulation.knobs import KNOBS
 from jepsen_like.simulation.marks import Marks, all_marks
+from jepsen_like.waivers import WAIVERS
 from jepsen_like.workloads.counters import reports_unknown
 
 
@@ -56,7 +57,7 @@ def test_unknown_outcome_needs_an_exception(
     with checker.observing():
         connection.data_received(b"-UNCERTAIN outcome\r\n")
     assert len(scheduler.violations) == (not permitted)
-    assert sum(cluster.counts[name] for name in EXCEPTIONS) == permitted
+    assert sum(cluster.counts[f"waived: {name}"] for name in WAIVERS) == permitted
 
 
 @pytest.mark.parametrize(
