@@ -26,7 +26,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         type=shlex.split,
         default=[],
         metavar="FLAGS",
-        help="options for the simulator, for example --sim-flags='--testers near'",
+        help="options for the simulator, for example --sim-flags='--testers observers'",
     )
     parser.add_argument("--set", help="run the mutants in this subdirectory of the patches")
     add_record_arguments(parser)

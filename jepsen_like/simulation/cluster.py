@@ -701,12 +701,13 @@ class Cluster:
         """
 
     def slow_hardware(self, factor: float) -> None:
-        """Multiply network and fsync latencies by ``factor``."""
+        """Multiply network and fsync latencies by ``factor``, but let some disks stay faster."""
         self.network.latency *= factor
         self.network.jitter *= factor
+        rng = self.scheduler.make_rng("hardware")
         for disk in self.disks.values():
-            shortest, longest = disk.healthy_sync_seconds
-            disk.healthy_sync_seconds = disk.sync_seconds = shortest * factor, longest * factor
+            (shortest, longest), own = disk.healthy_sync_seconds, factor * rng.choice((1, 1, 0.1))
+            disk.healthy_sync_seconds = disk.sync_seconds = shortest * own, longest * own
 
     def start(self, name: str) -> None:
         """Start a new process for a node, unless it is running or permanently lost."""

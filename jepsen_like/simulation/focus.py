@@ -15,13 +15,13 @@ from typing import TYPE_CHECKING, Any, Final
 
 from jepsen_like.clients.workloads import TYPES
 from jepsen_like.faults.schedule import MEMBERSHIP_FAMILIES, MIN_DURATION_S, Fault, expand
+from jepsen_like.simulation.cluster import MAX_VALUE_BYTES
 from jepsen_like.simulation.commands.http_tester import HttpTester
 from jepsen_like.simulation.commands.memcached_tester import MemcachedTester
 from jepsen_like.simulation.commands.redis_tester import RedisTester
 from jepsen_like.simulation.workloads import near, watch
 from jepsen_like.simulation.workloads.applications import ApplicationWorkload
 from jepsen_like.simulation.workloads.backups import SimBackupWorkload
-from jepsen_like.simulation.workloads.changes import ChangeWorkload
 from jepsen_like.simulation.workloads.notifications import NotificationWorkload
 from jepsen_like.simulation.workloads.permissions.clients import PermissionWorkload
 from jepsen_like.simulation.workloads.pubsub import SimPubSubWorkload
@@ -63,8 +63,6 @@ class Focus:
     """Minimum duration of fault injection, in simulated seconds."""
     clients: Callable[[SimRun], Iterable[Any]] = lambda run: ()
     """Factory for the ``SimWorkload`` clients that test this feature."""
-    strict: bool = False
-    """Whether all requests of the clients must succeed once the cluster has recovered."""
     rate: float = 30.0
     """Approximate CPU cost of the clients, in worker operations per second."""
 
@@ -80,11 +78,33 @@ _TRANSACTIONS: Final = (
 )
 _SCRIPTS: Final = ("compat.redis.scripting", *_TRANSACTIONS)
 _MOVES: Final = ("cluster.control", "cluster.replica.manager", "raft.reconfiguration")
+_MODELED_LIMITS: Final = {"max_value_bytes": (MAX_VALUE_BYTES,)}
+"""The limits that the command models assume. They override those of earlier testers."""
+
+
+def _observers(run: SimRun) -> list[Any]:
+    caches, watches = near.NearWorkload(run), watch.SimWatchWorkload(run)
+    tracking = SimTrackingWorkload(run.target, run.invariants.state_checker.timeline)
+    return [run.writers, caches, watches, tracking, ApplicationWorkload(run, caches, watches)]
+
 
 TESTERS: Final[Mapping[str, Focus]] = {
+    "observers": Focus(
+        clients=_observers,
+        code=(
+            "cluster.watch",
+            "cluster.replica.near_leases",
+            "cluster.replica.near_holders",
+            "cache.engine.sessions",
+            "compat.redis.pubsub.changefeed",
+            "compat.redis.server.commands.tracking",
+        ),
+        faults=(*_FAILOVER, *_LINKS, "clock-drift", "clients", "snapshot", "replace", "stop"),
+        settings={**near.SETTINGS, **watch.SETTINGS, "max_value_bytes": (8 * MAX_VALUE_BYTES,)},
+        rate=60.0,
+    ),
     "redis": Focus(
         clients=lambda run: [RedisTester(n, run.cluster, run.target) for n in run.tester_numbers],
-        strict=True,
         code=(
             "compat.redis.server",
             "compat.redis.scripting",
@@ -92,10 +112,10 @@ TESTERS: Final[Mapping[str, Focus]] = {
             "compat.redis.commands",
         ),
         faults=(*_FAILOVER, "clients", "clock-jump"),
+        settings=_MODELED_LIMITS,
     ),
     "http": Focus(
         clients=lambda run: [HttpTester(n, run.cluster, run.target) for n in run.tester_numbers],
-        strict=True,
         code=("server.http", "server.net", "cluster.prefix_deletion", "cache.engine.sessions"),
         faults=(*_FAILOVER, "clients", "reset"),
     ),
@@ -103,14 +123,15 @@ TESTERS: Final[Mapping[str, Focus]] = {
         clients=lambda run: [
             MemcachedTester(n, run.cluster, run.target) for n in run.tester_numbers
         ],
-        strict=True,
         code=("compat.memcached", "server.net"),
         faults=(*_FAILOVER, "clients", "clock-jump"),
+        settings=_MODELED_LIMITS,
     ),
     "contention": Focus(
         clients=lambda run: [run.contention],
         code=(*_SCRIPTS, "cache.keyspace.store"),
         faults=(*_FAILOVER, "crash-loop", "delay"),
+        settings=_MODELED_LIMITS,
         rate=50.0,
         options=_GROUPS,
     ),
@@ -146,29 +167,17 @@ TESTERS: Final[Mapping[str, Focus]] = {
         clients=lambda run: [
             SimPubSubWorkload(run.target, run.invariants.state_checker),
             NotificationWorkload(run.cluster, run.target, run.invariants.state_checker, run.marks),
-            ChangeWorkload(run.target, "notified"),
+            run.writers,
         ],
         code=("compat.redis.pubsub", "cluster.watch.recorder"),
         faults=(*_LINKS, "pause", "snapshot", "leave", "crash-kill", "crash-loop"),
-    ),
-    "tracking": Focus(
-        clients=lambda run: [
-            SimTrackingWorkload(run.target, run.invariants.state_checker.timeline),
-            ChangeWorkload(run.target, "tracked"),
-        ],
-        code=(
-            "cluster.watch.recorder",
-            "compat.redis.pubsub.changefeed",
-            "compat.redis.server.commands.tracking",
-        ),
-        faults=(*_LINKS, "partition-leader", "snapshot", "replace"),
     ),
     "backups": Focus(
         clients=lambda run: [
             SimBackupWorkload(
                 run.cluster, run.target, run.invariants.state_checker.timeline, run.marks
             ),
-            ChangeWorkload(run.target, "saved"),
+            run.writers,
         ],
         code=("cluster.backup", "cache.engine.records"),
         faults=("partition-leader", "transfer-storm", "pause", "delay"),
@@ -190,47 +199,10 @@ TESTERS: Final[Mapping[str, Focus]] = {
         },
         min_seconds=2.5 * LEASE_S,
     ),
-    "watch": Focus(
-        clients=lambda run: [
-            watch.SimWatchWorkload(
-                run.cluster,
-                run.target,
-                run.invariants.state_checker,
-                run.marks,
-                flushed=not run.options.clients,
-            )
-        ],
-        code=("cluster.watch",),
-        faults=(*_LINKS, "partition-leader", "snapshot", "replace"),
-        settings=watch.SETTINGS,
-    ),
     "pipelines": Focus(
         clients=lambda run: run.pipelines.clients,
-        strict=True,
         code=(*_SCRIPTS, "cluster.packing"),
         faults=(*_FAILOVER, "reset"),
-    ),
-    "near": Focus(
-        clients=lambda run: [
-            near.NearWorkload(
-                run.cluster,
-                run.target,
-                run.invariants.state_checker,
-                run.clients,
-                alone=not run.options.clients,
-            )
-        ],
-        code=("cluster.replica.near_leases", "cluster.replica.near_holders"),
-        faults=(*_FAILOVER, "clock-drift", "clients"),
-        settings=near.SETTINGS,
-    ),
-    "client": Focus(
-        clients=lambda run: [ApplicationWorkload(run)],
-        strict=True,
-        code=("cache.engine.sessions", "cluster.watch"),
-        faults=(*_FAILOVER, "clock-drift", "stop"),
-        settings=watch.SETTINGS,
-        rate=50.0,
     ),
 }
 """Features that are checked by dedicated clients (testers), in addition to the workers."""
@@ -330,22 +302,20 @@ SPECIAL: Final[Mapping[str, Focus]] = {
 }
 """Test conditions for a single node, no workers, partial replication, and splits.
 
-Without workers, the only testers are ``FLUSH_TESTERS`` if the run has ``near``, and otherwise
-``redis``. They can then send commands that flush or count all keys.
+Without workers, the only tester is ``observers`` or else ``redis``, which can then send commands
+that flush or count all keys.
 """
-FLUSH_TESTERS: Final = ("near", "tracking", "watch")
-_FORWARDED: Final = frozenset(("pubsub", "tracking", "watch"))
+_FORWARDED: Final = frozenset(("pubsub", "observers"))
 """The testers whose feature takes a different code path on a node that has no replica of the group.
 """
 
 FOCUSES: Final[Mapping[str, Focus]] = {**SPECIAL, **TOPICS, **TESTERS, **COLLECTIONS}
 """All features by name. If their ``options`` conflict, the earlier entry takes precedence."""
 
-_FLUSHES: Final = " ".join(("alone", *FLUSH_TESTERS))
 _ROTATIONS: Final[tuple[tuple[str, ...], ...]] = (
-    (_FLUSHES, *TESTERS, "alone redis", "single-node"),
-    (*reversed([*TESTERS]), "pipelines", "http", "contention", "watch", "near", "queues"),
-    (*[*TESTERS][::2], "redis", "client", *[*TESTERS][1::2], "pipelines"),
+    ("alone observers", *TESTERS, "alone redis", "single-node"),
+    (*reversed([*TESTERS]), "pipelines", "http", "contention", "queues"),
+    ("observers", "redis", "observers", "pipelines", "observers", "http", "contention"),
     (*TOPICS,),
     (*chain.from_iterable((name, "", "", "") for name in COLLECTIONS),),
 )

@@ -51,7 +51,6 @@ from jepsen_like.simulation.faults.injector import Injector
 from jepsen_like.simulation.faults.membership import DEAD_NODE_TIMEOUT_S, ZONE_LAYOUTS
 from jepsen_like.simulation.focus import (
     COLLECTIONS,
-    FLUSH_TESTERS,
     FOCUSES,
     TESTERS,
     code_of,
@@ -72,6 +71,7 @@ from jepsen_like.simulation.workloads.clients import WorkerPool
 from jepsen_like.simulation.workloads.load import random_workloads
 from jepsen_like.simulation.workloads.pipelines import SimPipelineWorkload
 from jepsen_like.simulation.workloads.target import SimTarget
+from jepsen_like.simulation.workloads.writes import Writers
 from jepsen_like.workloads.self_checking import Filler
 from jepsen_like.workloads.strict import StrictClient
 from raftcache.cache.ops import NOT_APPLIED, Delete, Result, Set, Status
@@ -221,6 +221,7 @@ class SimRun:
     clients: WorkerPool
     contention: ContentionWorkload
     pipelines: SimPipelineWorkload
+    writers: Writers
     tester_numbers: range
 
     def __init__(
@@ -289,9 +290,9 @@ class SimRun:
             self.cluster, self.target, self.invariants.state_checker.commits
         )
         self.pipelines = SimPipelineWorkload(self.target, self.invariants.state_checker)
-        if not options.clients and "near" in options.testers:
-            testers = [TESTERS[name] for name in FLUSH_TESTERS if name in options.testers]
-            self.strict, self.participants = [], [x for each in testers for x in each.clients(self)]
+        self.writers = Writers(self)
+        if not options.clients and "observers" in options.testers:
+            self.strict, self.participants = [], [*TESTERS["observers"].clients(self)]
             return
         if not options.clients:
             other_keys = _probe_keys(options.groups)
@@ -301,9 +302,9 @@ class SimRun:
         count = scheduler.make_rng("askers").choice(TESTER_COUNTS)
         # Number 0 tells a client that it is the only model-based client of its protocol.
         self.tester_numbers = range(1, count + 1) if count > 1 else range(1)
-        for tester in (TESTERS[name] for name in options.testers):
-            (self.strict if tester.strict else self.participants).extend(tester.clients(self))
-        self.participants += self.strict[1:]
+        testers = dict.fromkeys(x for name in options.testers for x in TESTERS[name].clients(self))
+        self.participants += testers
+        self.strict += [each for each in testers if hasattr(each, "expect_success")]
         if small:
             self.fillers = [Filler(self.target), Backlog(self.target)]
             self.participants += self.fillers

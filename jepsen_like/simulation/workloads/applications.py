@@ -1,4 +1,4 @@
-"""Applications that use the Python client's locks, cached functions, retries and watches.
+"""Applications that use the Python client's reads, locks, cached functions, retries and watches.
 
 Each application is a process with a wrong clock, whose tasks share one client and are canceled at
 random. It is paused or cut off while it holds the lock, and between a commit and its response.
@@ -7,77 +7,81 @@ random. It is paused or cut off while it holds the lock, and between a commit an
 from __future__ import annotations
 
 import asyncio
-import json
 import math
+from collections import Counter
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from functools import partial
 from itertools import count
 from typing import TYPE_CHECKING, Any, Final
 
 import raftcache
+from jepsen_like.clients.target import OutcomeUnknown, Rejected
 from jepsen_like.faults.partitions import CutMode, bidirectional_links
-from jepsen_like.reference.model import ReferenceEntry, ReferenceModel
 from jepsen_like.simulation.cluster import CLIENTS
 from jepsen_like.simulation.env.process import Process
+from jepsen_like.simulation.invariants.commits import Change
+from jepsen_like.simulation.workloads.near import NearWorkload
+from jepsen_like.simulation.workloads.watch import SimWatchWorkload
+from jepsen_like.simulation.workloads.writes import PREFIX
 from raftcache import AsyncClient
 
 if TYPE_CHECKING:
     from jepsen_like.simulation.run import SimRun
 
-COUNTERS: Final = "counted-"
+COUNTERS: Final = f"{PREFIX}-counter"
 TTL_S: Final = 1.0
 """Duration of locks, refresh leases and cached values."""
 CLOCK_ERRORS_S: Final = (0.0, 1.5, -1.5, 3600.0, -3600.0)
 CANCEL_AFTER_S: Final = (0.002, 0.02, 0.2, *[None] * 7)
 DISRUPTION_PROBABILITY: Final = 0.2
 DISRUPTIONS: Final = (
-    *[(CutMode.REFUSE, 0.0), (CutMode.REFUSE, 1.2)] * 2,
+    *[(CutMode.REFUSE, 0.0)] * 3,
+    (CutMode.REFUSE, 1.2),
     (CutMode.STALL, 0.3),
     (None, 1.2),
 )
 """How an application is cut off (None pauses it), and for how many seconds."""
-OVERTIME_S: Final = 1.7
-"""Disruptions continue while the cluster recovers, because few writes commit before that."""
 POLL_INTERVAL_S: Final = 0.05
 SETTLE_S: Final = 8.0
 """Time after the end of the workload by which the lock must be free and the watches up to date."""
 
 
 class ApplicationWorkload:
-    def __init__(self, run: SimRun) -> None:
-        self._run, self._target = run, run.target
+    def __init__(self, run: SimRun, near: NearWorkload, watches: SimWatchWorkload) -> None:
+        self._run, self._target, self._writers = run, run.target, run.writers
+        self._near, self._watches, self._checker = near, watches, run.invariants.state_checker
+        self._timeline = self._checker.timeline
         self._rng = run.target.make_rng("applications")
-        self._writers: dict[str, Any] = {}
+        self._senders: dict[bytes, Any] = {}
         """The process that last began to write each key."""
         self._healthy_since = self._stopped_at = math.inf
-        self._disrupt_until = run.options.seconds + OVERTIME_S if run.faults else 0.0
         self._numbers = count()
-        self._stored: dict[str, ReferenceEntry] = {}
-        self._token = 0
-        self._source = self._invalidated = 0
-        """The result of the cached function, now and before the last completed invalidation."""
-        self._allowed: dict[str, set[int]] = {}
+        self._tokens, self._increments = Counter[str](), Counter[bytes]()
+        self._allowed: dict[bytes, set[int]] = {}
         """The values of each counter that agree with the outcome of its only increment."""
-        self._unreported: list[dict[str, tuple[int, int]]] = []
-        """For each watch, the group and log index of the counters that it has yet to report."""
         small = run.cluster.small_memory
-        tag = next(f"{{a{n}}}" for n in count() if run.target.evicts(f"a{n}") is small)
-        self._cached_key, self._lock_name = f"{tag}cached", f"{tag}mutex"
-        run.invariants.state_checker.entry_listeners.append(self._on_entry)
+        self._mutex = next(f"{{a{n}}}mutex" for n in count() if run.target.evicts(f"a{n}") is small)
+        """A lock that only a flush removes, unlike the lock among the common keys."""
+        self._checker.commits.listeners.append(self._on_change)
 
     def start(self) -> None:
         target, rng = self._target, self._rng
-        for number in range(2):
+        for number, holder in enumerate(self._near.holders):
             process = Process(self._run.scheduler, f"{CLIENTS}{number}", rng.uniform(0.98, 1.02))
             process.clock.jump(rng.choice(CLOCK_ERRORS_S))
             self._run.cluster.network.attach(process)
             target.process.closers.append(process.crash)
-            client = target.python_client(
-                [rng.choice(target.nodes)], process, timeout=1.0, max_connections=rng.choice((2, 9))
-            )
-            for step in (self._lock, self._call, self._increment) * 2:
-                target.spawn(self._repeat(step, client), process=process)
-            target.spawn(self._watch(client), process=process, sends_requests=False)
+            connect = partial(target.python_client, process=process, timeout=1.0)
+            client = connect([rng.choice(target.nodes)], max_connections=rng.choice((2, 9)))
+            for step in (partial(self._lock, self._mutex), self._increment) * (2 - number):
+                target.spawn(self._repeat(step, client, strict=True), process=process)
+            target.spawn(self._watches.follow_with(client), process=process, sends_requests=False)
+            client = connect([rng.choice(target.nodes)])
+            client._dispatcher.near = holder  # type: ignore[assignment]
+            for step in (partial(self._lock, self._writers.lock_name), self._call):
+                target.spawn(self._repeat(step, client, strict=False), process=process)
+        target.spawn(self._keep_reading())
 
     def expect_success(self) -> None:
         self._healthy_since = self._target.time_s
@@ -86,24 +90,16 @@ class ApplicationWorkload:
         self._stopped_at = self._target.time_s
         self._target.spawn(self._check_settled())
 
-    def _on_entry(self, group: int, index: int, model: ReferenceModel) -> None:
-        for name in model.changed:
-            key = name.decode("latin-1").removeprefix("lock:")
-            if key not in self._writers:
-                continue
-            if name not in model.entries:
-                self._stored.pop(key, None)
-            elif model.entries[name] != self._stored.get(key):
-                self._stored[key] = model.entries[name]
-                evictable = key == self._lock_name and name not in model._protected
-                self._expect(not evictable, "lock can be evicted", name)
-                for unreported in self._unreported if key in self._allowed else ():
-                    unreported[key] = group, index
-                if self._rng.random() < DISRUPTION_PROBABILITY / (1 if key in self._allowed else 4):
-                    self._disrupt(self._writers[key])
+    def _on_change(self, change: Change) -> None:
+        for key, entry in change.items():
+            if entry is not None and key in self._senders:
+                if is_counter := key in self._allowed:
+                    self._increments[key] = max(self._increments[key] + 1, int(entry.value))
+                if self._rng.random() < DISRUPTION_PROBABILITY / (1 if is_counter else 4):
+                    self._disrupt(self._senders[key])
 
     def _disrupt(self, process: Any) -> None:
-        if self._target.time_s >= self._disrupt_until:
+        if self._writers.calm:
             return
         network, (cut, seconds) = self._run.cluster.network, self._rng.choice(DISRUPTIONS)
         self._target.log(f"{process.name}: {cut or 'pause'} for {seconds} s")
@@ -120,58 +116,94 @@ class ApplicationWorkload:
             self._target.violation(kind, str(details))
 
     async def _repeat(
-        self, step: Callable[[AsyncClient], Awaitable[None]], client: AsyncClient
+        self, step: Callable[[AsyncClient], Awaitable[None]], client: AsyncClient, *, strict: bool
     ) -> None:
+        """Repeat a step. If it is ``strict``, it must succeed once the cluster has recovered."""
+        expected = TimeoutError, raftcache.LockTimeout, raftcache.OutOfMemory, raftcache.WrongType
         while (began := self._target.time_s) < self._stopped_at:
             try:
-                with suppress(TimeoutError, raftcache.LockTimeout, raftcache.OutOfMemory):
+                with suppress(*expected):
                     async with asyncio.timeout(self._rng.choice(CANCEL_AFTER_S)):
                         await step(client)
             except (raftcache.Unavailable, raftcache.OutcomeUnknown, raftcache.LockLost) as error:
-                self._target.log(details := f"{step.__name__} since {began:.6f}: {error!r}")
-                self._expect(began < self._healthy_since, "client failed without a fault", details)
-            await asyncio.sleep(self._rng.uniform(0.0, 0.3))
-            if self._target.time_s >= self._disrupt_until:
-                await self._target.think(0.3)
+                self._target.log(details := f"{error!r} since {began:.6f}")
+                if strict and began >= self._healthy_since:
+                    self._target.violation("client failed without a fault", details)
+            await self._writers.think(0.15)
 
-    async def _lock(self, client: AsyncClient) -> None:
-        """Check that the log has the holder's token while ``held``, which excludes all others."""
-        process = self._writers[self._lock_name] = self._run.scheduler.current
-        async with client.lock(self._lock_name, ttl=TTL_S, timeout=0.5) as lock:
+    async def _keep_reading(self) -> None:
+        """Read the common keys through all nodes and protocols."""
+        target, rng, timeline = self._target, self._rng, self._timeline
+        while target.time_s < self._stopped_at:
+            client = target.connect(rng.choice(target.nodes), rng.choice(target.protocols))
+            with suppress(Rejected, OutcomeUnknown):
+                for key in rng.sample(self._writers.keys, 3):
+                    first = timeline.position
+                    try:
+                        text = await client.invoke("get", key, (), 0.5)
+                    except ValueError:  # the key must hold a collection
+                        text = None
+                    self._writers.check_read(key, None if text is None else text.encode(), first)
+            await client.close()
+            await self._writers.think(0.15)
+
+    async def _lock(self, name: str, client: AsyncClient) -> None:
+        """Check that the log has the holder's token while ``held``, and that tokens fence."""
+        process, key, earlier = self._run.scheduler.current, f"lock:{name}", self._tokens[name]
+        exclusive = name == self._mutex and self._run.options.clients
+        self._senders |= {key.encode(): process} if exclusive else {}
+
+        def owned() -> bool:
+            entry = self._timeline.current(key.encode())
+            return entry is not None and (entry.token or entry.version) == lock.token
+
+        async def write(tx: raftcache.AsyncTransaction[bytes]) -> None:
+            value = self._writers.new_value()
+            value.forbidden = "" if owned() else "write with a lost lock applied"
+            tx.require(lock)
+            tx.set(self._rng.choice(self._writers.keys), value.text)
+
+        async with client.lock(name, ttl=TTL_S, timeout=0.5) as lock:
             self._target.counts["locks acquired"] += 1
-            if lock.held:
-                self._expect(lock.token > self._token, "fencing token did not increase", lock.token)
-                self._token = lock.token
-            if is_long := self._rng.random() < 0.3:
+            self._expect(lock.token > earlier, "fencing token did not increase", lock.token)
+            self._tokens[name] = max(self._tokens[name], lock.token)
+            if (is_long := self._rng.random() < 0.3) and exclusive:
                 self._disrupt(process)
             until = self._target.time_s + (1.4 * TTL_S if is_long else POLL_INTERVAL_S / 2)
             while lock.held and self._target.time_s < until:
-                entry = self._stored.get(self._lock_name)
-                owned = entry and (entry.token or entry.version) == lock.token
-                self._expect(owned, "lock held without its key", f"token {lock.token}: {entry}")
+                self._expect(owned() or not exclusive, "lock held without its key", lock.token)
                 await asyncio.sleep(POLL_INTERVAL_S)
+            if not self._writers.calm:
+                await client.transaction(write)()
 
     async def _call(self, client: AsyncClient) -> None:
-        values = client.namespace(codec=json, ttl=TTL_S)
+        """Call a cached function in two tasks. Each gets its own result or a current value."""
+        writers, rng = self._writers, self._rng
+        key = rng.choice(writers.keys)
 
-        @values.cached(lambda: self._cached_key, refresh=TTL_S / 2, lease=TTL_S)
-        async def read() -> int:
-            value = self._source
-            await asyncio.sleep(self._rng.choice((0.0, 0.05, 0.3, 0.6)) * TTL_S)
-            self._writers[self._cached_key] = self._run.scheduler.current
-            return value
+        @client.cached(lambda _: key, ttl=TTL_S, refresh=TTL_S / 2, lease=TTL_S)
+        async def compute(own: list[bytes]) -> bytes:
+            own.append(writers.new_value(leased_key=key).text.encode())
+            await asyncio.sleep(rng.choice((0.0, 0.05, 0.3)))
+            return own[-1]
 
-        if self._rng.random() < 0.4:
-            self._source = value = self._source + 1
-            await read.invalidate()
-            self._invalidated = max(self._invalidated, value)
-        oldest, value = self._invalidated, await read()
-        self._target.counts["cached calls"] += 1
-        self._expect(value >= oldest, "invalidated value returned", f"{value} after {oldest}")
+        async def call(delay_s: float) -> None:
+            await asyncio.sleep(delay_s)
+            if rng.random() < 0.4:
+                with writers.replacing([key], "invalidate"):
+                    await compute.invalidate([])
+            first, own = self._timeline.position, list[bytes]()
+            if (value := await compute(own)) not in own:
+                writers.check_read(key, value, first)
+            self._target.counts["cached calls"] += 1
+
+        for error in await asyncio.gather(call(0.0), call(0.04), return_exceptions=True):
+            if error is not None:
+                raise error
 
     async def _increment(self, client: AsyncClient) -> None:
-        key = next(x for n in self._numbers if not self._target.evicts(x := f"{COUNTERS}{n}"))
-        self._allowed[key], self._writers[key] = {0, 1}, self._run.scheduler.current
+        key = f"{COUNTERS}{next(self._numbers)}".encode()
+        self._allowed[key], self._senders[key] = {0, 1}, self._run.scheduler.current
         try:
             try:
                 await client.incr(key)
@@ -182,33 +214,15 @@ class ApplicationWorkload:
             raise
         self._allowed[key] = {1}
 
-    async def _watch(self, client: AsyncClient) -> None:
-        watch, reported = client.watch(prefix=COUNTERS), set[object]()
-        unreported: dict[str, tuple[int, int]] = {}
-        self._unreported.append(unreported)
-        while True:
-            with suppress(raftcache.Unavailable):  # only before the first event
-                async for event in watch:
-                    if not isinstance(event, raftcache.Changed):
-                        unreported.clear()
-                        reported.clear()
-                        continue
-                    group, index = unreported.pop(event.key, (0, 0))
-                    missed = [x for x, at in unreported.items() if (group, 0) < at < (group, index)]
-                    self._expect(not missed, "watch missed a change", f"{missed} before {event}")
-                    self._expect(event not in reported, "watch repeated a change", event)
-                    reported.add(event)
-            await asyncio.sleep(TTL_S)
-
     async def _check_settled(self) -> None:
-        lock = self._lock_name
+        unreported, key = self._watches.unreported, f"lock:{self._mutex}".encode()
         while self._target.time_s < self._stopped_at + SETTLE_S:
             await asyncio.sleep(POLL_INTERVAL_S)
-            if self._target.running == 1 and not (lock in self._stored or any(self._unreported)):
+            if self._target.running == 1 and not (self._timeline.current(key) or any(unreported)):
                 break
-        self._expect(lock not in self._stored, "lock never released", self._stored.get(lock))
-        self._expect(not any(self._unreported), "watch missed a change", self._unreported)
+        self._expect(not self._timeline.current(key), "lock never released", key)
+        self._expect(not any(unreported), "watch missed a change", unreported)
         for key, allowed in self._allowed.items():
-            value = int(self._stored[key].value) if key in self._stored else 0
-            details = f"{key} was incremented {value} times, expected {allowed}"
+            value = self._increments[key]
+            details = f"{key!r} was incremented {value} times, expected {allowed}"
             self._expect(value in allowed, "client reported a wrong outcome", details)

@@ -1,9 +1,7 @@
-"""Workload for near caches, with the client's real ``NearCache`` class.
+"""Python clients that read the common keys through near caches.
 
 Each client process (*holder*) has a clock that drifts. It may process messages late, be paused or
-suspended, fork, reconnect, or never acknowledge. Its reads, from memory or not, enter the
-linearizability check together with writes of every kind. In addition, these invariants are checked
-directly:
+suspended, fork, reconnect, or never acknowledge. Its reads must be linearizable. In addition:
 
 - After every log entry and every grant, each valid copy has the committed version of its key.
 - A holder's lease ends no later than the leader assumes, and a copy ends before a leader with a
@@ -18,25 +16,21 @@ from __future__ import annotations
 
 import asyncio
 import copy
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
-from itertools import count
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import cachetools
 from msgspec.structs import replace
 from wsproto import ConnectionType, WSConnection, events
 
-from jepsen_like.checkers.history import Operation
+import raftcache
 from jepsen_like.clients.connection import PipelinedConnection
-from jepsen_like.clients.target import OutcomeUnknown, Rejected
+from jepsen_like.clients.target import OutcomeUnknown
 from jepsen_like.reference import ReferenceModel
 from jepsen_like.simulation.cluster import Cluster, SimNode
-from jepsen_like.simulation.invariants.state_checker import StateChecker
-from jepsen_like.simulation.workloads.clients import WorkerPool
-from jepsen_like.simulation.workloads.target import SimTarget
-from jepsen_like.workloads.self_checking import TIMEOUT_S, SelfCheckingClient
+from jepsen_like.simulation.workloads.writes import NEAR_PREFIX
 from raftcache.cache.command_batch import Results
 from raftcache.cache.engine.written_keys import ALL_KEYS
 from raftcache.cache.keyspace.ring import Arc
@@ -56,13 +50,17 @@ from raftcache.cache.ops import (
     SetMany,
     Status,
 )
+from raftcache.client.connection import Response
 from raftcache.client.near import Copy, NearCache
+from raftcache.client.operations import entry_of
 from raftcache.cluster.replica.replica import Replica
 
-PREFIX: Final = "near"
+if TYPE_CHECKING:
+    from jepsen_like.simulation.run import SimRun
+
 SETTINGS: Final = {
-    "near_cache_prefixes": ((PREFIX,),),
-    "near_cache_lease": (0.1, 0.2, 0.4),
+    "near_cache_prefixes": ((NEAR_PREFIX,),),
+    "near_cache_lease": (0.1, 0.2, 0.2),
     "max_near_cache_memory": (3_600, 2**20, 2**20, 2**20),
 }
 """Possible values of the node settings for a run with this workload."""
@@ -72,27 +70,11 @@ MIN_DRIFT: Final = 0.045
 """The lowest ``max_clock_drift`` that a simulated node uses."""
 CLOCK_BOOTTIME: Final = 7
 """The ID of Linux's clock that keeps running during a suspend."""
-KEYS: Final = 3
-MAX_KEY_OPERATIONS: Final = 150
-MAX_UNKNOWN: Final = 3
-"""Unknown outcomes after which the keys are replaced, so that the history is cheap to check."""
 MAX_READS_WITHOUT_HIT: Final = 60
 """Number of lease requests after which at least one read must have been a near cache hit.
 
 A failed request or a change of the settings resets the count.
 """
-FIRST_PROCESS: Final = 10**7
-"""Process ID of the first operation in the history. Each operation has an ID of its own."""
-SET_UNDECLARED: Final = "for i = 2, #ARGV do redis.call('SET', ARGV[i], ARGV[1]) end return 1"
-OTHER_WRITES: Final = (
-    *("SET {a} 1", "SET {a} 1", "MSETNX {a} 1 {b} 2", "INCR {a}", "APPEND {a} 1", "GETDEL {a}"),
-    *("SETRANGE {a} 0 2", "PEXPIRE {a} 300", "GETEX {a} PERSIST", "RENAME {a} {b}", "MOVE {a} 3"),
-    *("COPY {a} {b} REPLACE", "BITOP OR {a} {b}", "SORT {a}:none STORE {b}", "UNLINK {a} {b}"),
-    *("MULTI; GET {a}; INCR {b}; EXEC", "MULTI; DEL {a}; RPUSH {a} x; PEXPIRE {a} 50; EXEC"),
-    *("DELETE /v1/keys?prefix={a}", "POST /v1/keys/{a}/incr", "POST /v1/keys/{a}/expire?ttl=1s"),
-)
-"""Writes to ``OTHER_KEYS``, which are checked by the invariants but not for linearizability."""
-OTHER_KEYS: Final = (f"{PREFIX}:a", f"{PREFIX}:b")
 
 
 class _Frames:
@@ -117,162 +99,61 @@ class _Frames:
 
 
 class _Holder:
-    """A process with a near cache."""
+    """A process with a near cache. It replaces the ``NearListener``, which needs a thread."""
 
-    def __init__(self, cluster: Cluster, rate: float, *, deaf: bool = False) -> None:
-        self.rate, self.deaf = rate, deaf
+    def __init__(self, cluster: Cluster, rate: float, *, deaf: bool) -> None:
+        self._scheduler, self.rate, self.deaf = cluster.scheduler, rate, deaf
         self.frozen_until = self.suspended_s = 0.0
-        self.alive = True
         self.acknowledged = asyncio.Event()
         self.connection: PipelinedConnection | None = None
+        self.restart()
 
+    def restart(self) -> None:
         def clock_gettime(clock: int) -> float:
             lost_s = 0.0 if clock == CLOCK_BOOTTIME else self.suspended_s
-            return (cluster.scheduler.now - lost_s) * self.rate
+            return (self._scheduler.now - lost_s) * self.rate
 
-        self.cache = NearCache(cachetools.LRUCache(2 * KEYS + len(OTHER_KEYS)), clock_gettime)
+        self.cache = NearCache(cachetools.LRUCache(8), clock_gettime)
 
-    def fork(self, cluster: Cluster) -> _Holder:
-        """Return a child process that starts with a copy of this process's memory."""
-        child = _Holder(cluster, self.rate)
-        child.cache = copy.deepcopy(self.cache, {id(self.cache._unforked): b"\0"})
-        child.cache.after_fork()
-        return child
+    async def holder_for(self, _driver: object, key: bytes) -> str | None:
+        return self.cache.holder if key.startswith(self.cache.prefixes) else None
+
+    def after_fork(self) -> None:
+        """Ignore a fork of the simulator itself."""
 
 
-class NearWorkload(SelfCheckingClient):
-    """One writer and several holders. If they are ``alone``, the writer may flush all keys."""
-
-    prefix = PREFIX
-
-    def __init__(
-        self,
-        cluster: Cluster,
-        target: SimTarget,
-        checker: StateChecker,
-        history: WorkerPool,
-        *,
-        alone: bool,
-    ) -> None:
-        super().__init__(target)
-        self._cluster, self._scheduler, self._target = cluster, cluster.scheduler, target
-        self._checker, self._history, self._alone = checker, history, alone
+class NearWorkload:
+    def __init__(self, run: SimRun) -> None:
+        self._cluster = cluster = run.cluster
+        self._scheduler, self._target, self._writers = run.scheduler, run.target, run.writers
+        self._checker = run.invariants.state_checker
         self._lease_s = cluster.settings(cluster.names[0]).near_cache_lease
-        self._numbers, self._processes = count(), count(FIRST_PROCESS)
-        self._keys: list[str] = []
-        self._used_keys: list[str] = []
-        self._operations = self._unknown = self._requested = self._hits = 0
-        self._flush_in_doubt = False
-        """Whether a ``FLUSHALL`` with an unknown outcome may still delete any key."""
-        self._replace_keys()
-        rng = self._random
-        self._holders = [
+        self._keys = [*run.writers.near_keys, f"{NEAR_PREFIX}-unwritten"]
+        self._requested = self._hits = 0
+        self._stopped = False
+        self._random = rng = run.target.make_rng("near")
+        self.holders = [
             _Holder(cluster, rng.choice(CLOCK_RATES), deaf=deaf)
-            for deaf in (False, alone or rng.random() < 0.5)
+            for deaf in (False, rng.random() < 0.5)
         ]
         self._late = rng.choice((0.1, 0.3))
         """Probability that a near cache client processes a response or a revocation late."""
         self._grantors: dict[int, tuple[str, int, Arc]] = {}
         """The node and the term of the leader that created each lease session, by ID."""
-        checker.entry_listeners.append(self._on_entry)
-
-    def _replace_keys(self) -> None:
-        self._keys = [f"{PREFIX}{next(self._numbers)}" for _ in range(KEYS)]
-        self._used_keys += self._keys
-        self._operations = self._unknown = 0
-        for key in self._keys if self._flush_in_doubt else ():
-            self._record("del", key, (), None, self._target.now(), False)
+        self._checker.entry_listeners.append(self._on_entry)
 
     def start(self) -> None:
-        super().start()
-        for holder in self._holders:
-            self._start_holder(holder)
-
-    def _start_holder(self, holder: _Holder) -> None:
-        self._target.spawn(self._listen(holder), sends_requests=False)
-        self._target.spawn(self._use(holder))
+        for holder in self.holders:
+            self._target.spawn(self._listen(holder), sends_requests=False)
+            self._target.spawn(self._use(holder))
 
     def stop(self) -> None:
         """Stop the clients, and check that reads were served from a near cache."""
-        super().stop()
+        self._stopped = True
         self._configure(changed=False)
         if self._requested >= MAX_READS_WITHOUT_HIT and not self._hits:
             details = f"none of {self._requested} reads that requested a lease led to a hit"
             self._scheduler.violation("near cache never used", details)
-
-    def _record(self, op: str, key: str, args: Any, result: Any, start: int, ok: bool) -> None:
-        """Add an operation to the history. ``ok`` is False if its outcome is unknown."""
-        if key in OTHER_KEYS:
-            return
-        end, process = self._target.now() if ok else None, next(self._processes)
-        self._history.record(Operation(process, op, key, args, result, start, end, ok or None))
-        self._operations += 1
-
-    # -- writes
-
-    async def _step(self) -> None:
-        if self._unknown >= MAX_UNKNOWN or self._operations >= MAX_KEY_OPERATIONS:
-            self._replace_keys()
-        rng = self._random
-        if rng.random() < 0.04:
-            self._requested = 0
-            self._configure(changed=True)
-            self._scheduler.call_later(3 * self._lease_s, partial(self._configure, changed=False))
-        writes = [self._write() for _ in range(rng.choice((1, 1, 2)))]
-        await asyncio.gather(*writes, self._write_other_keys())
-
-    async def _write_other_keys(self) -> None:
-        a, b = self._random.sample(OTHER_KEYS, 2)
-        text = self._random.choice(OTHER_WRITES).format(a=a, b=b)
-        node = self._random.choice(self._target.nodes)
-        client = self._target.resp(node)
-        with suppress(Rejected, OutcomeUnknown):
-            if "/v1/" in text:
-                method, path = text.split()
-                header = b"Idempotency-Key: near%d\r\n" % next(self._numbers)
-                await self._target.http(node, method, path, headers=header * (method == "POST"))
-            else:
-                await client.send([(*each.split(),) for each in text.split(";")], TIMEOUT_S)
-        await client.close()
-
-    async def _write(self) -> None:
-        rng, value = self._random, f"v{next(self._numbers)}"
-        one, other = rng.sample(self._keys, 2)
-        ttl_ms = rng.choice((150, 400, 1000))
-        choices: list[tuple[Sequence[str], str, tuple[Any, ...], Sequence[str]]] = [
-            ((), "set", (value,), (one,)),
-            (("SET", one, value, "PX", str(ttl_ms)), "set", (value, ttl_ms), (one,)),
-            (("DEL", one), "del", (), (one,)),
-            (("DEL", one, other), "del", (), (one, other)),
-            (("MSET", one, value, other, value), "set", (value,), (one, other)),
-            (("EVAL", SET_UNDECLARED, "1", other, value, one), "set", (value,), (one,)),
-            (("EVAL", SET_UNDECLARED, "0", value, *self._keys), "set", (value,), self._keys),
-        ]
-        if self._alone and not self._flush_in_doubt:
-            choices += 2 * [(("FLUSHALL",), "del", (), self._used_keys)]
-        command, op, args, keys = rng.choice(choices)
-        node, start, ok = rng.choice(self._target.nodes), self._target.now(), True
-        client: Any = self._target.resp(node)
-        try:
-            if command:
-                with self._target.detect_hang(node, command[0]):
-                    (reply,) = await client.send([command], TIMEOUT_S)
-                client.check_reply(reply)
-            else:
-                client = self._target.connect(node, rng.choice(self._target.protocols))
-                await client.invoke(op, one, args, TIMEOUT_S)
-        except (Rejected, OutcomeUnknown) as error:
-            self._requested = 0
-            # A flush that is rejected in one group may have been applied in another.
-            if isinstance(error, Rejected) and keys is not self._used_keys:
-                return
-            ok, self._unknown = False, self._unknown + 1
-            if keys is self._used_keys:
-                self._flush_in_doubt = True
-        finally:
-            await client.close()
-        for key in [*keys]:
-            self._record(op, key, args, None, start, ok)
 
     def _configure(self, *, changed: bool) -> None:
         """Change or restore the near cache settings of all running nodes.
@@ -280,8 +161,7 @@ class NearWorkload(SelfCheckingClient):
         A rolling restart would do the same, but its leader changes would hide most bugs.
         """
         change: dict[str, Any] = {"near_cache_lease": self._lease_s / 2}
-        # Without the prefix, the keys could be evicted, which the history does not allow for.
-        if not self._cluster.small_memory and self._random.random() < 0.6:
+        if self._random.random() < 0.6:
             change = {"near_cache_prefixes": ()}
         for name, node in self._cluster.nodes.items():
             settings = node.settings
@@ -299,13 +179,13 @@ class NearWorkload(SelfCheckingClient):
 
     async def _run_when_awake(self, holder: _Holder) -> None:
         """Wait while the holder is paused, and sometimes for a random delay."""
-        if self._random.random() < self._late:
+        if self._random.random() < self._late and not self._writers.calm:
             await asyncio.sleep(self._random.choice((0.1, 0.3, 1.2)) * self._lease_s)
         if (frozen_s := holder.frozen_until - self._scheduler.now) > 0:
             await asyncio.sleep(frozen_s + 0.02 * self._random.random())
 
     async def _listen(self, holder: _Holder) -> None:
-        while holder.alive and not self._stopped:
+        while not self._stopped:
             node, frames = self._random.choice(self._target.nodes), _Frames()
             connection = PipelinedConnection(node, frames)
             with suppress(OSError, TimeoutError, OutcomeUnknown):
@@ -315,23 +195,24 @@ class NearWorkload(SelfCheckingClient):
                 finally:
                     connection.transport.abort()
             holder.cache.holder = None
-            await self._target.think(0.1)
+            await self._writers.think(0.05)
 
     async def _receive(
         self, holder: _Holder, connection: PipelinedConnection, protocol: WSConnection
     ) -> None:
         def send(event: events.Event) -> None:
-            if protocol.state.name in ("CONNECTING", "OPEN"):
+            if protocol.state.name == "OPEN" or isinstance(event, events.Request):
                 connection.transport.write(protocol.send(event))
 
         send(events.Request("a", "/v1/leases"))
-        while holder.alive:
+        while not self._stopped and self._random.random() > 0.02:
             event = await connection.reply()
             if isinstance(event, events.RejectConnection | events.CloseConnection):
                 return
             if isinstance(event, events.Ping):
                 send(event.response())
-            if not isinstance(event, str) or (holder.deaf and '"revoke"' in event):
+            deaf = holder.deaf and not self._writers.calm
+            if not isinstance(event, str) or (deaf and '"revoke"' in event):
                 continue
             await self._run_when_awake(holder)
             self._check_copies(holder)
@@ -340,75 +221,67 @@ class NearWorkload(SelfCheckingClient):
                 holder.acknowledged.set()
                 if self._random.random() < 0.4:  # a further revocation may be waiting
                     await asyncio.sleep(0.3 * self._lease_s)
-        release = events.TextMessage(holder.cache.release())
-        if protocol.state.name == "OPEN":
-            send(release)
-            await connection.reply()
+        send(events.TextMessage(holder.cache.release()))
+        self._check_copies(holder)
+        holder.restart()
+        await connection.reply()
 
-    async def _use(self, holder: _Holder, steps: float = float("inf")) -> None:
-        rng = self._random
-        while not self._stopped and (steps := steps - 1) > 0:
-            await self._target.think(rng.uniform(0.01, 0.06 if self._alone else 0.14))
-            if rng.random() < 0.06:
+    async def _use(self, holder: _Holder) -> None:
+        rng, target = self._random, self._target
+        client = target.python_client([rng.choice(target.nodes)], target.process, timeout=0.4)
+        dispatcher: Any = client._dispatcher
+        dispatcher.near, dispatcher.send = holder, partial(self._send, holder, dispatcher.send)
+        while not self._stopped:
+            await self._writers.think(0.04)
+            if rng.random() < 0.06 and not self._writers.calm:
                 await self._disturb(holder)
-            key = rng.choice((*self._keys, *OTHER_KEYS))
+            self._check_copies(holder)
+            cached = [key for key in self._keys if holder.cache.get(key.encode()) is not None]
+            self._hits += len(cached)
+            target.counts["near cache hits"] += len(cached)
             try:
-                if await self._read(holder, key) and rng.random() < 0.3:
-                    await self._read(holder, key)
-            except (Rejected, OutcomeUnknown):
+                for key in (*cached, rng.choice(self._keys)):
+                    first, keys = self._checker.timeline.position, client.namespace()
+                    if rng.random() < 0.7:
+                        value = await keys.get(key)
+                    else:
+                        value = (await keys.get_many([key])).get(key)
+                    self._writers.check_read(key, value, first)
+            except (raftcache.Unavailable, raftcache.WrongType):
                 self._requested = 0
-        holder.alive = False
+            self._check_copies(holder)
 
     async def _disturb(self, holder: _Holder) -> None:
-        fault = self._random.choice(("pause", "suspend", "suspend", "fork", *3 * ["reconnect"]))
+        fault = self._random.choice(("pause", "fork", "configure", *2 * ["suspend", "reconnect"]))
         if fault == "reconnect" and holder.connection is not None:
             holder.connection.transport.abort()
-        elif fault == "fork" and sum(each.alive for each in self._holders) < 3:
-            child = holder.fork(self._cluster)
-            self._holders = [*(each for each in self._holders if each.alive), child]
-            self._target.spawn(self._listen(child), sends_requests=False)
-            self._target.spawn(self._use(child, steps=8))
+        elif fault == "configure":
+            self._requested = 0
+            self._configure(changed=True)
+            self._scheduler.call_later(3 * self._lease_s, partial(self._configure, changed=False))
+        elif fault == "fork":
+            child = copy.deepcopy(holder.cache, {id(holder.cache._unforked): b"\0"})
+            child.after_fork()
+            if kept := [key for key in self._keys if child.get(key.encode()) is not None]:
+                self._scheduler.violation("near cache copy survived a fork", str(kept))
         elif fault in ("pause", "suspend"):
-            seconds = self._random.uniform(0.5, 4) * self._lease_s
+            seconds = self._random.uniform(0.5, 3) * self._lease_s
             holder.frozen_until = self._scheduler.now + seconds
             await asyncio.sleep(seconds)
             holder.suspended_s += seconds * (fault == "suspend")
-            self._check_copies(holder)
 
-    async def _read(self, holder: _Holder, key: str) -> bool:
-        """Read ``key`` through the near cache, and return whether a request was sent."""
-        cache, start = holder.cache, self._target.now()
-        self._check_copies(holder)
-        if (found := cache.get(key.encode())) is not None:
-            self._hits += 1
-            self._cluster.counts["near cache hits"] += 1
-            self._record("get", key, (), _text(found.value), start, True)
-            return False
-        if cache.holder is None:
-            return False
-        node, grant = self._random.choice(self._target.nodes), None
-        read = cache.begin_read(key.encode())
-        try:
-            response = await self._target.http(node, "GET", f"/v1/keys/{key}?holder={cache.holder}")
-            if response.status not in (200, 404):
-                raise Rejected(f"status {response.status}")
-            if response.status == 200:
-                read.value, read.version = response.body, int(response.headers[b"etag"][1:-1])
-            self._requested += 1
-            self._record("get", key, (), _text(read.value), start, True)
-            grant = response.headers.get(b"raftcache-lease")
-            if grant is not None:
-                self._check_ttl(read, grant, int(response.headers.get(b"raftcache-ttl-ms", -1)))
-                self._check_waiting_writes()
-                if not holder.deaf and self._random.random() < 0.2:
-                    await self._await_revocation(holder)
+    async def _send(self, holder: _Holder, send: Any, driver: object, request: Any) -> Response:
+        """Send a request of the holder's client, and check and delay any grant."""
+        response: Response = await send(driver, request)
+        path, leased, _ = request.target.partition(b"?holder=")
+        self._requested += bool(leased)
+        if (grant := response.headers.get(b"raftcache-lease")) is not None:
+            self._check_ttl(path.removeprefix(b"/v1/keys/"), response, int(grant.split()[2]))
+            self._check_waiting_writes()
+            if not holder.deaf and self._random.random() < 0.2:
+                await self._await_revocation(holder)
             await self._run_when_awake(holder)
-        finally:
-            cache.end_read(read, grant)
-        if grant is not None:
-            self._check_lifetime(read, int(grant.split()[2]))
-            self._check_copies(holder)
-        return True
+        return response
 
     async def _await_revocation(self, holder: _Holder) -> None:
         """Delay the response to a read, so that a near cache revocation may arrive first."""
@@ -419,7 +292,7 @@ class NearWorkload(SelfCheckingClient):
     # -- invariants
 
     def _on_entry(self, group: int, _index: int, _model: ReferenceModel) -> None:
-        for holder in self._holders:
+        for holder in self.holders:
             self._check_copies(holder)
         for node, replica in self._cluster.replicas(group):
             leases = replica.leases
@@ -437,7 +310,7 @@ class NearWorkload(SelfCheckingClient):
         A holder's own request rarely arrives in the short time before the entry is applied.
         """
         on_propose(batches)
-        raft, held = replica.raft, [key.encode() for key in (*self._keys, *OTHER_KEYS)]
+        raft, held = replica.raft, [key.encode() for key in self._keys]
         term, index = raft.log.term, raft.log.last_index + 1
         keys = [key for ops in batches for op in ops for key in held if _writes(op, key)]
 
@@ -463,6 +336,8 @@ class NearWorkload(SelfCheckingClient):
             if stored.version != version and cache.get(key) is not None:
                 details = f"{key!r} has version {version}, and a valid copy has {stored.version}"
                 self._scheduler.violation("stale near cache copy", details)
+            if stored.ttl and stored.until > stored.read_at + stored.ttl * (1 - MIN_DRIFT):
+                self._scheduler.violation("near cache copy may outlive its key", repr(key))
             session_id = sessions.get(stored.lease, -1)
             valid = cache.now() < min(stored.lease.until, stored.expires_at)
             for node, replica in self._cluster.replicas(self._cluster.slots.group_of(key)):
@@ -494,18 +369,13 @@ class NearWorkload(SelfCheckingClient):
         if remaining_s > 0 and key not in replica.machine.cache.protected:
             violation("near cache copy of an evictable key", f"{key!r} on {node.name}")
 
-    def _check_lifetime(self, read: Copy, ttl_ms: int) -> None:
-        if ttl_ms >= 0 and read.until > read.read_at + ttl_ms / 1000:
-            details = f"{read.key!r} is cached for longer than the granted {ttl_ms} ms"
-            self._scheduler.violation("near cache copy may outlive its key", details)
-
-    def _check_ttl(self, read: Copy, grant: bytes, ttl_ms: int) -> None:
-        model = self._checker.model_of(read.key)
-        entry, granted_ms = model.entries.get(read.key), int(grant.split()[2])
-        if entry is not None and entry.version == read.version and entry.deadline:
+    def _check_ttl(self, key: bytes, response: Response, granted_ms: int) -> None:
+        model, read = self._checker.model_of(key), entry_of(response)
+        entry, ttl_ms = model.entries.get(key), int(response.headers.get(b"raftcache-ttl-ms", -1))
+        if entry and read and entry.version == read.version and entry.deadline:
             limit_ms = max(0.0, ttl_ms - MIN_DRIFT * (entry.deadline - model.time_ms))
             if not 0 <= granted_ms <= limit_ms:
-                details = f"{read.key!r} is granted for {granted_ms} ms, at most {limit_ms} is safe"
+                details = f"{key!r} is granted for {granted_ms} ms, at most {limit_ms} is safe"
                 self._scheduler.violation("near cache copy may outlive its key", details)
 
     def _check_waiting_writes(self) -> None:
@@ -532,7 +402,3 @@ def _writes(op: Any, key: bytes) -> bool:
         case Set() | Delete() | Incr() | Append() | Rewrite() | Expire():
             return op.key == key
     return bool(op == Clear())
-
-
-def _text(value: bytes | None) -> str | None:
-    return None if value is None else value.decode(errors="replace")

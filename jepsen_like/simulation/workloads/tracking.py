@@ -23,7 +23,7 @@ from jepsen_like.workloads.pubsub import POLL_INTERVAL_S, PushClient
 from jepsen_like.workloads.self_checking import DRIFT
 from raftcache.cache.databases import database_of
 
-MODES: Final = ("", "", "", "NOLOOP", "OPTIN", "OPTOUT", "BCAST", "BCAST PREFIX chang PREFIX track")
+MODES: Final = ("", "", "", "NOLOOP", "OPTIN", "OPTOUT", "BCAST", "BCAST PREFIX comm PREFIX track")
 MAX_DEFERRAL_S: Final = 0.25
 """The documented time for which a node may delay an invalidation until after a reply."""
 RECENT_CHANGES: Final = 60
@@ -100,7 +100,7 @@ class SimTrackingWorkload(PushClient):
         self._caches: dict[PushConnection, _Cache] = {}
 
     def start(self) -> None:
-        for _ in range(3):
+        for _ in range(2):
             self._keep_connected(self._track, self._on_push)
 
     async def _track(self, reader: PushConnection) -> None:

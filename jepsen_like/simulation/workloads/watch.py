@@ -7,23 +7,27 @@ history, whether or not a stream is connected to that node.
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable
+from contextlib import suppress
 from copy import copy
 from functools import partial
-from typing import Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
+import raftcache
 from jepsen_like.clients.event_stream import StreamEvent
 from jepsen_like.reference import ReferenceModel
-from jepsen_like.simulation.cluster import Cluster, SimNode
-from jepsen_like.simulation.invariants.state_checker import StateChecker
-from jepsen_like.simulation.marks import Marks
-from jepsen_like.simulation.workloads.target import SimTarget
+from jepsen_like.simulation.cluster import SimNode
+from jepsen_like.simulation.workloads.writes import PREFIX
 from jepsen_like.workloads.self_checking import DRIFT
 from jepsen_like.workloads.watch import WatchStream, WatchWorkload
 from raftcache.cluster.messages import ChangeRecord
 from raftcache.cluster.watch.cursors import context_of, decode_cursor
 from raftcache.cluster.watch.history import ChangeHistory, decode_versions
 from raftcache.config.limits import MAX_GROUPS
+
+if TYPE_CHECKING:
+    from jepsen_like.simulation.run import SimRun
 
 SETTINGS: Final = {
     "watch_retention": (1.0,),
@@ -57,19 +61,17 @@ def _is_reported(entry: _EntryChanges) -> bool:
 
 
 class SimWatchWorkload(WatchWorkload):
-    """A ``WatchWorkload`` that has access to the reference model and the nodes."""
+    """A ``WatchWorkload`` on the common keys, with access to the reference model and the nodes."""
 
-    def __init__(
-        self,
-        cluster: Cluster,
-        target: SimTarget,
-        checker: StateChecker,
-        marks: Marks,
-        *,
-        flushed: bool,
-    ) -> None:
-        super().__init__(target, flushed=flushed)
-        self._cluster, self._checker, self._marks = cluster, checker, marks
+    prefix = PREFIX
+
+    def __init__(self, run: SimRun) -> None:
+        super().__init__(run.target, flushed=not run.options.clients)
+        checker, marks = run.invariants.state_checker, run.marks
+        self._cluster, self._checker, self._marks = run.cluster, checker, marks
+        self._keys = run.writers.keys
+        self.unreported: list[dict[tuple[str, int], tuple[int, int]]] = []
+        """For each Python client, the group and log index of each (key, version) still to come."""
         self._log: list[dict[int, _EntryChanges]] = [{} for _ in range(MAX_GROUPS)]
         self._versions: dict[bytes, int] = {}
         self._cleared = [0] * MAX_GROUPS
@@ -79,12 +81,39 @@ class SimWatchWorkload(WatchWorkload):
         checker.node_listeners.append(self._on_node)
         marks.boosted |= BOOSTED_POINTS
 
+    async def _run(self) -> None:
+        """Leave the writes to ``Writers``."""
+
+    async def follow_with(self, client: raftcache.AsyncClient) -> None:
+        """Check that a client's watch misses, repeats or reorders no change."""
+        watch, reported = client.watch(prefix=PREFIX), set[object]()
+        self.unreported.append(unreported := dict[tuple[str, int], tuple[int, int]]())
+        while True:
+            with suppress(raftcache.Unavailable):  # only before the first event
+                async for event in watch:
+                    if isinstance(event, raftcache.Resync):
+                        unreported.clear()
+                        reported.clear()
+                    elif isinstance(event, raftcache.Removed):
+                        unreported.pop((event.key, 0), None)
+                    else:
+                        at = unreported.pop(event, (0, 0))
+                        if missed := [x for x, y in unreported.items() if (at[0], 0) < y < at]:
+                            self._host.violation("watch missed a change", f"{missed}, got {event}")
+                        if event in reported:
+                            self._host.violation("watch repeated a change", str(event))
+                        reported.add(event)
+            await asyncio.sleep(1.0)
+
     def _on_entry(self, group: int, index: int, model: ReferenceModel) -> None:
         entries = model.entries
         allowed = {key: entries[key].version if key in entries else 0 for key in model.changed}
         required = {k: new for k, new in allowed.items() if not new or new != self._versions.get(k)}
         cleared, self._cleared[group] = model.cleared != self._cleared[group], model.cleared
         self._versions |= required
+        for key, version in required.items():
+            for unreported in self.unreported if key.startswith(PREFIX.encode()) else ():
+                unreported[key.decode(), version] = group, index
         if allowed or cleared:
             self._log[group][index] = _EntryChanges(required, allowed, cleared, self._host.time_s)
         self._check_records()
