@@ -28,7 +28,11 @@ class Subtask:
         self.node = node
         self.socket: tuple[int, bool] | None = None
         """The descriptor that the subtask waits for, and whether it waits to write."""
-        self._coroutine = function(cast(Driver, _SuspendingDriver(driver)), node)
+
+        def run() -> Generator[Any, None, Response]:  # an unstarted coroutine would warn if dropped
+            return (yield from function(cast(Driver, _SuspendingDriver(driver)), node).__await__())
+
+        self._coroutine = run()
         self.close = self._coroutine.close
 
     def step(self) -> Response | None:

@@ -1,0 +1,17 @@
+"""Tests of the attempts and probes that a call advances itself."""
+
+from __future__ import annotations
+
+from functools import partial
+
+import pytest
+
+from raftcache.client.connection import Node
+from raftcache.client.drivers import BLOCKING
+from raftcache.client.pool import probe_node
+from raftcache.client.subtasks import Subtask
+
+
+def test_unstarted_probe_is_dropped_without_a_warning(recwarn: pytest.WarningsRecorder) -> None:
+    Subtask(BLOCKING, Node("http://127.0.0.1:1", b"", None), partial(probe_node, deadline=0.0))
+    assert not recwarn.list
