@@ -332,7 +332,7 @@ def select_focus(number: int, rng: random.Random) -> set[str]:
     items += ["splits"] * (rng.random() < SPLIT_PROBABILITY)
     if "alone" in items[0]:
         return {*items[0].split(), items[3], *items[5:]}
-    partial = not _FORWARDED.isdisjoint(items) and rng.random() < 0.4
+    partial = not _FORWARDED.isdisjoint(items) and number % 3 == 0
     return {*items, "ttl" * (rng.random() < 0.3), "partial-replication" * partial} - {""}
 
 
