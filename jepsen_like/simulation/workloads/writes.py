@@ -18,14 +18,13 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 import raftcache
-from jepsen_like.clients.connection import RequestConnection
+from jepsen_like.clients.connection import REQUEST_TIMEOUT_S, RequestConnection
 from jepsen_like.clients.memcached_protocol import ReplyReader, raise_failure
 from jepsen_like.clients.resp import NOT_APPLIED_CODES, Error, RespReader
 from jepsen_like.clients.resp_client import send_pipeline
 from jepsen_like.clients.target import OutcomeUnknown, Rejected
 from jepsen_like.simulation.invariants.commits import Change
 from jepsen_like.simulation.knobs import is_reduced
-from jepsen_like.workloads.self_checking import TIMEOUT_S
 
 if TYPE_CHECKING:
     from jepsen_like.simulation.run import SimRun
@@ -80,6 +79,8 @@ OVERTIME_S: Final = 1.7
 """The load continues while the cluster recovers, because few writes commit before that."""
 LARGE_BYTES: Final = (20_000, 70_000, 270_000)
 MAX_TRANSFER_S: Final = 0.1
+TIMEOUT_S: Final = REQUEST_TIMEOUT_S + 7 * MAX_TRANSFER_S
+"""A request and its reply can contain several large values."""
 FRAGMENTING_KNOBS: Final = (
     ("cluster.routing.forwarder", "FRAGMENT_BYTES"),
     ("compat.redis.commands.bitmaps", "_CHUNK_BYTES"),
@@ -256,8 +257,8 @@ class Writers:
     async def _send_http(self, node: str, request: str) -> None:
         method, path, *body = request.split()
         with self._target.detect_hang(node, f"{method} {path}"):
-            data = "".join(body).encode()
-            response = await self._target.http(node, method, f"/v1/keys/{path}", data)
+            path, data = f"/v1/keys/{path}", "".join(body).encode()
+            response = await self._target.http(node, method, path, data, timeout_s=TIMEOUT_S)
         if response.status not in (200, 201, 204, 404):
             raise (OutcomeUnknown if response.status == 504 else Rejected)(str(response))
 
