@@ -128,7 +128,7 @@ class NearWorkload:
         self._scheduler, self._target, self._writers = run.scheduler, run.target, run.writers
         self._checker = run.invariants.state_checker
         self._lease_s = cluster.settings(cluster.names[0]).near_cache_lease
-        self._keys = [*run.writers.near_keys, f"{NEAR_PREFIX}-unwritten"]
+        self._keys = [*run.writers.near_keys, f"{NEAR_PREFIX}-quiet"]
         self._requested = self._hits = 0
         self._stopped = False
         self._random = rng = run.target.make_rng("near")
@@ -239,31 +239,35 @@ class NearWorkload:
             cached = [key for key in self._keys if holder.cache.get(key.encode()) is not None]
             self._hits += len(cached)
             target.counts["near cache hits"] += len(cached)
+            if cached and rng.random() < 0.1:
+                child = copy.deepcopy(holder.cache, {id(holder.cache._unforked): b"\0"})
+                child.after_fork()
+                if child.get(cached[0].encode()) is not None:
+                    self._scheduler.violation("near cache copy survived a fork", cached[0])
             try:
-                for key in (*cached, rng.choice(self._keys)):
+                wanted = [*cached, *rng.sample(self._keys, 3)]
+                if self._writers.calm:  # the margin of a TTL grows while its group logs nothing
+                    await client.set(wanted[0], "1", ttl=0.2)
+                    await asyncio.sleep(0.15)
+                for key in wanted:
                     first, keys = self._checker.timeline.position, client.namespace()
                     if rng.random() < 0.7:
                         value = await keys.get(key)
                     else:
                         value = (await keys.get_many([key])).get(key)
                     self._writers.check_read(key, value, first)
-            except (raftcache.Unavailable, raftcache.WrongType):
+            except (raftcache.NotApplied, raftcache.OutcomeUnknown):
                 self._requested = 0
             self._check_copies(holder)
 
     async def _disturb(self, holder: _Holder) -> None:
-        fault = self._random.choice(("pause", "fork", "configure", *2 * ["suspend", "reconnect"]))
+        fault = self._random.choice(("pause", "configure", *2 * ["suspend", "reconnect"]))
         if fault == "reconnect" and holder.connection is not None:
             holder.connection.transport.abort()
         elif fault == "configure":
             self._requested = 0
             self._configure(changed=True)
             self._scheduler.call_later(3 * self._lease_s, partial(self._configure, changed=False))
-        elif fault == "fork":
-            child = copy.deepcopy(holder.cache, {id(holder.cache._unforked): b"\0"})
-            child.after_fork()
-            if kept := [key for key in self._keys if child.get(key.encode()) is not None]:
-                self._scheduler.violation("near cache copy survived a fork", str(kept))
         elif fault in ("pause", "suspend"):
             seconds = self._random.uniform(0.5, 3) * self._lease_s
             holder.frozen_until = self._scheduler.now + seconds
@@ -278,9 +282,10 @@ class NearWorkload:
         if (grant := response.headers.get(b"raftcache-lease")) is not None:
             self._check_ttl(path.removeprefix(b"/v1/keys/"), response, int(grant.split()[2]))
             self._check_waiting_writes()
-            if not holder.deaf and self._random.random() < 0.2:
+            if not holder.deaf and self._random.random() < 0.1:
                 await self._await_revocation(holder)
-            await self._run_when_awake(holder)
+            if self._random.random() < 0.4:
+                await self._run_when_awake(holder)
         return response
 
     async def _await_revocation(self, holder: _Holder) -> None:
@@ -336,7 +341,7 @@ class NearWorkload:
             if stored.version != version and cache.get(key) is not None:
                 details = f"{key!r} has version {version}, and a valid copy has {stored.version}"
                 self._scheduler.violation("stale near cache copy", details)
-            if stored.ttl and stored.until > stored.read_at + stored.ttl * (1 - MIN_DRIFT):
+            if stored.ttl and stored.expires_at > stored.read_at + stored.ttl * (1 - MIN_DRIFT):
                 self._scheduler.violation("near cache copy may outlive its key", repr(key))
             session_id = sessions.get(stored.lease, -1)
             valid = cache.now() < min(stored.lease.until, stored.expires_at)
