@@ -13,11 +13,29 @@ WAIVERS: Final = {
     # Outcomes and timeouts
     "no leader before timeout": _UNKNOWN,
     "client's timeout too short": _UNKNOWN,
+    "timeout at the highest latency": _UNKNOWN,
+    "timeout during faults": _UNKNOWN,
+    "early unknown during faults": _UNKNOWN,
+    "client's node or connection failed": _UNKNOWN,
+    "element of an unknown pop": _UNKNOWN,
+    "timeout extended": "reference/redis-compatibility.md#large-commands",
     "revoked prefix deletion": _UNKNOWN,
     "oversized reply": "reference/limits.md#receipts",
     "discarded receipts": "reference/limits.md#receipts",
+    # Keys
+    "group clock behind": "concepts/eviction.md#expiration",
+    "approximate eviction in a sweep": "concepts/sharding.md#splitting-a-group",
+    "key removed during an evaluation": "concepts/consistency.md#operations-on-several-keys",
+    "WATCH of a missing key aborted": "reference/redis-compatibility.md#transactions",
+    "subscriber may have missed events": "reference/redis-pubsub.md#keyspace-notifications",
+    "subscriber's node has no replica": "reference/redis-pubsub.md#keyspace-notifications",
     # Clients' observations
     # Memory and membership
+    "budgets on a returning node": "concepts/eviction.md#memory-budget",
+    "capacity was lowered": "operate/change-settings.md#reduce-memory",
+    "voter removed for a shutdown": "operate/rolling-upgrades.md#shutdown-of-an-in-memory-node",
+    "lease during a forced recovery": "concepts/consistency.md#faults-that-raft-does-not-tolerate",
+    "corrupted replica": "concepts/failure-modes.md#state-divergence",
     # Disasters
 }
 """The section in ``docs/`` that permits each waiver."""

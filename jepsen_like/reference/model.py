@@ -145,7 +145,7 @@ _MAY_MISS: Final = (Get, Export, Inspect, Delete, Expire, Rewrite)
 _INHERITED: Final = (
     *("entries", "used", "protected_bytes", "_protected", "_order", "_order_known"),
     *("time_ms", "epoch_ms", "_next_deadline", "removed_versions", "cleared", "refresh_leases"),
-    *("sessions", "large_results", "horizons"),
+    *("sessions", "large_results", "horizons", "_unplaced"),
 )
 """The attributes of ``ReferenceModel`` that a child takes unchanged from the handoff."""
 
@@ -266,8 +266,11 @@ class ReferenceModel(SessionModel):
         self._protected: dict[bytes, None] = {}
         """Keys protected from eviction, in insertion order."""
         self.protected_bytes = 0
-        self._order: dict[bytes, None] = {}
-        """Evictable keys, least recently used first."""
+        self._order: dict[bytes, bool] = {}
+        """Evictable keys, least recently used first, and whether the use was during the sweep."""
+        self._unplaced: dict[bytes, ReferenceEntry] = {}
+        """Entries that were read during a sweep, which ignores reads of the keys that await it."""
+        self.evicted_approximately = False
         self._order_known = True
         """Whether ``_order`` matches the real order, which an unmodeled policy may have left."""
         self._reads: dict[bytes, None] = {}
@@ -311,7 +314,7 @@ class ReferenceModel(SessionModel):
         """
         self.stored, self.grown, self.changed, self.changes = [], [], {}, []
         self.steps = []
-        self._victims = iter(victims)
+        self._victims, self.evicted_approximately = iter(victims), False
         if command.ops and type(stage := command.ops[0]) is Stage:
             return [self._stage(stage)]
         command, self.staged = self.assembled(command), []
@@ -506,16 +509,22 @@ class ReferenceModel(SessionModel):
 
     def _expected_victim(self, victim: bytes) -> bytes:
         """Return the key that must be evicted next, which is ``victim`` if the model allows it."""
-        # During a sweep, each half has its own order.
-        policy = "random" if self._divided_with else self.settings.policy.rpartition("-")[2]
+        policy = self._rule.policy.rpartition("-")[2]
         if policy in _MODELED and self._order_known:
-            return next(iter(self._order))
+            self.evicted_approximately |= victim != next(iter(self._order))
+            return next(key for key in self._order if self._place(key) == self._place(victim))
         if victim in self._writes and len(self._order) > len(self._writes):
             return next(key for key in self._order if key not in self._writes)
-        if policy == "ttl":
+        if policy == "ttl" and not self._divided_with:
             others = [key for key in self._order if key not in self._writes] or self._order
             return min(others, key=lambda key: (self.entries[key].deadline, key))
         return victim
+
+    def _place(self, key: bytes) -> object:
+        """Identify the queue of ``key``. In a sweep, each half has one of old and of used keys."""
+        if self._unplaced.get(key) is self.entries[key]:
+            return key
+        return self._divided_with and (2 * point_of(key) < sum(self.arc), self._order[key])
 
     @property
     def _usage_description(self) -> str:
@@ -582,7 +591,7 @@ class ReferenceModel(SessionModel):
                 if entry is new:
                     self._protected[key] = None
             elif entry is new:
-                self._order[key] = None
+                self._order[key] = self._divided_with is not None
         if new is not None and new.deadline:
             self._next_deadline = min(new.deadline, self._next_deadline or new.deadline)
 
@@ -631,8 +640,9 @@ class ReferenceModel(SessionModel):
     def _use(self, key: bytes) -> None:
         """Mark ``key`` as most recently used."""
         if key in self._order:
-            del self._order[key]
-            self._order[key] = None
+            if not self._order.pop(key) and self._divided_with:
+                self._unplaced[key] = self.entries[key]
+            self._order[key] = self._divided_with is not None
 
     def _fits(self, before: dict[bytes, ReferenceEntry | None], grows: bool) -> bool:
         """Return whether the current operation's writes fit into the memory budget.

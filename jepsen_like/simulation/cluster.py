@@ -307,6 +307,7 @@ class SimNode(Node):
         self._retention_bytes = retention_bytes
         self._sim = cluster
         self._connections: Counter[str] = Counter()
+        """How often each peer has connected or disconnected."""
         self.proposed_at: dict[tuple[int, int, int], float] = {}
         """The time at which this node appended each entry as leader, by (group, index, term)."""
         self._applied: dict[int, int] = {}
@@ -422,8 +423,8 @@ class SimNode(Node):
         def traced_append(command: bytes, term: int) -> int:
             index = append(command, term)
             if raft.is_leader:
-                self.proposed_at[group, index, term] = self.process.scheduler.now
-                self._sim.leaders[group, term] = self.settings
+                now = self.proposed_at[group, index, term] = self.process.scheduler.now
+                self._sim.leaders.setdefault((group, term), (self.settings, now))
             elif self._sim.on_replicated and command[:1] == COMMAND and raft.leader is not None:
                 self._sim.on_replicated.pop()(raft.leader)
             if command[:1] == CONFIGURATION:
@@ -687,10 +688,12 @@ class Cluster:
         """Settings that have been changed since each node first started, by node."""
         self.force_recovering = False
         """Whether a majority has lost its data and the forced recovery has not finished."""
-        self.leaders: dict[tuple[int, int], Settings] = {}
-        """Node settings of every leader so far, by (group, term)."""
+        self.leaders: dict[tuple[int, int], tuple[Settings, float]] = {}
+        """Node settings and election time of every leader so far, by (group, term)."""
         self.settings_history: dict[str, list[Settings]] = {}
         """The settings with which each node was started, with one item per process start."""
+        self._replaced_at: dict[tuple[str, int], float] = {}
+        """When a restart superseded each of those items, by node and index."""
         self.min_members = size
         """Smallest number of members that the cluster has had so far."""
         self.forwarding_s: dict[tuple[str, float], tuple[float, float]] = {}
@@ -770,6 +773,7 @@ class Cluster:
             self.unaware_of_restore.discard(name)  # the node sees an empty disk
         self.nodes[name] = self.last_incarnation[name] = node
         self.settings_history.setdefault(name, []).append(settings)
+        self._replaced_at[name, len(self.settings_history[name]) - 2] = self.scheduler.now
         runtime.spawn(node.start(), f"start {name}")
 
     def _on_start_failure(self, name: str, error: Exception) -> None:
@@ -869,9 +873,12 @@ class Cluster:
         """Return the members in ``newest_list``."""
         return {each.profile.id: each for each in self.newest_list().members}
 
-    def majority_had(self, matches: Callable[[Settings], bool]) -> bool:
-        """Return whether a majority has run with matching settings, not necessarily at once."""
-        count = sum(any(map(matches, starts)) for starts in self.settings_history.values())
+    def majority_had(self, matches: Callable[[Settings], bool], since: float = 0.0) -> bool:
+        """Return whether a majority has run with matching settings since the given time."""
+        count = 0
+        for name, starts in self.settings_history.items():
+            ends = (self._replaced_at.get((name, n), since) for n in range(len(starts)))
+            count += any(end >= since and matches(x) for x, end in zip(starts, ends, strict=True))
         return 2 * count > self.min_members
 
     def _rafts(self, group: int) -> Iterator[tuple[Replica, RaftGroup]]:

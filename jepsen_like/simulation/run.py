@@ -93,8 +93,8 @@ FORCE_RECOVERY_TIMEOUT_S: Final = 5.0
 """Additional time allowed for a forced recovery."""
 SETTLE_TIMEOUT_S: Final = 15.0
 """Time allowed for splits and rebalancing to finish."""
-DRIFT: Final = 0.05
-"""Fraction of its TTL by which a key may expire early, because clocks drift by up to 2%."""
+DRIFT: Final = 1 / 0.98 - 1
+"""Error of a TTL or staleness bound. Clocks drift by up to 2% from the time of the history."""
 SLACK_NS: Final = 2_000_000
 """Timing tolerance for the millisecond resolution of clocks."""
 MAX_VIOLATIONS: Final = 20
@@ -269,7 +269,8 @@ class SimRun:
                 not self.marks.suspended and draw() < LATE_STEP_PROBABILITY
             )
         self.invariants = InvariantChecker(self.cluster)
-        self.outcomes = OutcomeChecker(self.cluster, self.marks)
+        slow = options.slowness >= max(SLOWNESS)
+        self.outcomes = OutcomeChecker(self.cluster, self.marks, slow=slow)
         delivery = DeliveryChecker(scheduler.violation)
         self.invariants.state_checker.node_listeners.append(delivery.on_node)
         small = self.cluster.small_memory
@@ -394,10 +395,8 @@ class SimRun:
             self.scheduler.call_later(0.0, self.clients.add_burst, self._burst_until - now)
 
     def _expect_definite_outcomes(self) -> None:
-        """Check the clients of all members, unless the latency alone can cause timeouts."""
         self.outcomes.failed = None
-        if self.options.slowness < max(SLOWNESS):
-            self.outcomes.cover(self.cluster.member_list())
+        self.outcomes.cover(self.cluster.member_list())
 
     def _settle(self) -> None:
         """Check recovery and rebalancing without the permanently lost nodes, then revive them."""
@@ -631,6 +630,7 @@ def _run(
             metering,
             recording,
             sim_run.invariants.splits.observing() if type(sim_run) is SimRun else nullcontext(),
+            sim_run.target.observing() if type(sim_run) is SimRun else nullcontext(),
             sim_run.outcomes.observing() if type(sim_run) is SimRun else nullcontext(),
         ):
             sim_run.execute()

@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -25,6 +26,7 @@ from jepsen_like.clients.connection import REQUEST_TIMEOUT_S
 from jepsen_like.clients.host import ClientHost
 from jepsen_like.clients.resp_client import RespClient
 from jepsen_like.clients.target import OutcomeUnknown, Rejected
+from jepsen_like.waivers import waive
 from jepsen_like.workloads.self_checking import TIMEOUT_S, SelfCheckingClient
 
 TIMEOUTS_S: Final = (0.001, 0.002, 0.004, 0.008, 0.016, 0.05, 0.1, 0.3)
@@ -79,6 +81,8 @@ class QueueRound:
     """Elements that ``BLMOVE`` reported as moved."""
     indeterminate_pops: list[float] = field(default_factory=list)
     """For each pop with an unknown outcome, the time of the last push that it may have consumed."""
+    indeterminate_moves: int = 0
+    """Number of those that are a ``BLMOVE``, which never loses its element."""
     remaining: list[str] = field(default_factory=list)
     """Elements that were still in the queues after all producers and consumers had finished."""
     arrived: list[str] = field(default_factory=list)
@@ -87,7 +91,7 @@ class QueueRound:
     """The entries received by the ``XREAD`` client, and its timeouts, in order."""
 
 
-def check_round(history: QueueRound) -> Iterator[tuple[str, str]]:
+def check_round(history: QueueRound, counts: Counter[str]) -> Iterator[tuple[str, str]]:
     """Yield the kind and details of each violation in ``history``."""
     popped = {pop.element: pop for pop in history.pops if pop.element is not None}
     delivered = [pop.element for pop in history.pops if pop.element is not None]
@@ -117,6 +121,10 @@ def check_round(history: QueueRound) -> Iterator[tuple[str, str]]:
             f"elements {missing}, pushed at {pushed_at}, were neither popped nor left in the"
             f" lists, and the pops with an unknown outcome explain only pushes until {limits}",
         )
+    lossy_pops = len(limits) - history.indeterminate_moves
+    for number, lost in enumerate(x for x in missing if x not in unreported):
+        if not waive(counts, "element of an unknown pop", number < lossy_pops):
+            yield "queue element lost", f"{lost} is in neither the source nor the destination"
     for push in history.pushed:
         if push.element in missing:
             continue
@@ -234,13 +242,16 @@ class QueueWorkload(SelfCheckingClient):
             await self._check_wakeup(blocked[nodes[0]], nodes[0], blocking_key, since)
         for consumer in blocked.values():
             consumer.cancel()
-        if (streams := await self._read(keys, arrivals, history)) is not None:
-            for counter in ("queue elements pushed", COUNTERS[kind]):
-                self._host.counts[counter] += len(history.pushed)
-            for problem, details in check_round(history):
-                self._host.violation(problem, f"{kind}s {first} and {second}: {details}")
-            for details in check_reader(history, streams):
-                self._host.violation("wrong reply to XREAD", details)
+        while (streams := await self._read(keys, arrivals, history)) is None:
+            if self._stopped:
+                return
+            await self._host.think(PROBE_INTERVAL_S)
+        for counter in ("queue elements pushed", COUNTERS[kind]):
+            self._host.counts[counter] += len(history.pushed)
+        for problem, details in check_round(history, self._host.counts):
+            self._host.violation(problem, f"{kind}s {first} and {second}: {details}")
+        for details in check_reader(history, streams):
+            self._host.violation("wrong reply to XREAD", details)
 
     async def _create_group(self, key: str) -> None:
         await self._execute("XGROUP", "CREATE", key, "g", "0", "MKSTREAM")
@@ -315,6 +326,7 @@ class QueueWorkload(SelfCheckingClient):
             except OutcomeUnknown:
                 elements = len(selected) if self._kind == "stream" else 1
                 history.indeterminate_pops += [self._failed_at(node, selected, start)] * elements
+                history.indeterminate_moves += is_move
                 break
             end = self._host.time_s
             if reply is None:
@@ -359,7 +371,9 @@ class QueueWorkload(SelfCheckingClient):
         name = "ZRANGE" if self._kind == "zset" else "LRANGE"
         reads: list[tuple[str, ...]] = [(name, key, "0", "-1") for key in (*keys, arrivals)]
         if self._kind == "stream":
-            reads = [(*_GROUP, "STREAMS", *keys, ">", ">"), ("XREAD", "STREAMS", *keys, "0", "0")]
+            # The pending entries of this consumer include those of a failed attempt.
+            reads = [("XREADGROUP", "GROUP", "g", "last", "STREAMS", *keys, x, x) for x in ">0"]
+            reads.append(("XREAD", "STREAMS", *keys, "0", "0"))
         try:
             *_, replies = await client.send([("MULTI",), *reads, ("EXEC",)], TIMEOUT_S)
             replies = [client.check_reply(each) for each in client.check_reply(replies)]
@@ -370,8 +384,8 @@ class QueueWorkload(SelfCheckingClient):
         if self._kind != "stream":
             history.remaining, history.arrived = [*replies[0], *replies[1]], replies[2]
             return {}
-        history.remaining = [element for _, _, element in _entries(replies[0])]
-        return {key: [x for owner, _, x in _entries(replies[1]) if owner == key] for key in keys}
+        history.remaining = [element for _, _, element in _entries(replies[1])]
+        return {key: [x for owner, _, x in _entries(replies[2]) if owner == key] for key in keys}
 
     # -- consumer without a timeout
 
@@ -425,7 +439,7 @@ class QueueWorkload(SelfCheckingClient):
             commands = [self._push(key, "wake", "x") for _ in range(1 + (self._kind == "stream"))]
         for command in commands:
             script = ("EVAL", _SCRIPT, "0") * (rng.random() < 0.25)
-            await self._execute(*script, *command, multi_step=True)
+            await self._execute(*script, *command)
 
     async def _check_wakeup(
         self, blocked_consumer: asyncio.Future[Any], node: str, key: str, since: float

@@ -13,9 +13,8 @@ which can slightly set back the clock by which the group expires its keys.
 from __future__ import annotations
 
 import asyncio
-import math
 import random
-from contextlib import nullcontext, suppress
+from contextlib import suppress
 from itertools import count, islice
 from typing import Any, Final
 
@@ -24,6 +23,7 @@ from jepsen_like.clients.host import ClientHost
 from jepsen_like.clients.keys import KeyKind
 from jepsen_like.clients.resp_client import RespClient
 from jepsen_like.clients.target import OutcomeUnknown, Rejected
+from jepsen_like.waivers import waive
 
 TIMEOUT_S: Final = REQUEST_TIMEOUT_S + 0.3
 THINK_RANGE_S: Final = (0.02, 0.3)
@@ -87,16 +87,13 @@ class SelfCheckingClient:
     async def _pause(self) -> None:
         await self._host.think(self._random.uniform(*THINK_RANGE_S))
 
-    async def _execute(self, *command: str, multi_step: bool = False) -> Any:
-        """Return a random node's reply, or raise ``Rejected`` or ``OutcomeUnknown``.
-
-        A ``multi_step`` command is exempt from hang detection, since each step has its own timeout.
-        """
+    async def _execute(self, *command: str) -> Any:
+        """Return a random node's reply, or raise ``Rejected`` or ``OutcomeUnknown``."""
         node = self._random.choice(self._host.nodes)
         if node not in self._clients:
             self._clients[node] = self._host.resp(node)
         client = self._clients[node]
-        with nullcontext() if multi_step else self._host.detect_hang(node, command[0]):
+        with self._host.detect_hang(node, command[0]):
             (reply,) = await client.send([command], TIMEOUT_S)
         return client.check_reply(reply)
 
@@ -177,7 +174,9 @@ class TtlClient(SelfCheckingClient):
         min_ms = ttl_ms - (now - earliest) * 1000 * (1 + DRIFT) - SLACK_MS
         max_ms = ttl_ms - (began - latest) * 1000 * (1 - DRIFT) + MAX_CLOCK_LAG_MS
         stable = term is not None and self._term(key) == term and now - began < PROMPT_REPLY_S
-        max_ms = max(max_ms, MAX_CLOCK_LAG_MS) if stable else math.inf
+        max_ms = max(max_ms, MAX_CLOCK_LAG_MS)
+        if remaining_ms > max_ms and waive(self._host.counts, "group clock behind", not stable):
+            max_ms = ttl_ms + SLACK_MS  # the clock can pause, but never precedes a log entry
         self._host.counts["TTL checks"] += 1
         if not min_ms <= remaining_ms <= max_ms:
             self._host.violation(

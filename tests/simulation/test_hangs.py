@@ -8,7 +8,9 @@ from jepsen_like.clients.host import HANG_S
 from jepsen_like.clients.target import RequestTimeout
 from jepsen_like.simulation.cluster import Cluster
 from jepsen_like.simulation.env.scheduler import Scheduler
-from jepsen_like.simulation.workloads.target import CRASH_GRACE_S, NETWORK_GRACE_S, SimTarget
+from jepsen_like.simulation.workloads.target import CRASH_GRACE_S, LOSS_GRACE_S, SimTarget
+from raftcache.cluster.batches import Batch
+from raftcache.cluster.messages import BatchKind
 
 
 @pytest.mark.parametrize(
@@ -44,4 +46,18 @@ def test_restart_does_not_shorten_the_grace_period_after_packet_loss(loss: float
     cluster.start("n1")
     target.update_health()
     assert target.is_healthy("n1", CRASH_GRACE_S + 0.1) is (not loss)
-    assert target.is_healthy("n1", NETWORK_GRACE_S + 0.1)
+    assert target.is_healthy("n1", LOSS_GRACE_S + 0.1)
+
+
+@pytest.mark.parametrize(("node", "hung"), [("n1", False), ("n2", True)])
+def test_large_command_excuses_only_the_node_that_extends_a_timeout(node: str, hung: bool) -> None:
+    cluster = Cluster(scheduler := Scheduler("hangs"), 3, 1, durable_mode=False)
+    target, batch = SimTarget(cluster), Batch(0, BatchKind.WRITE, lambda *_: None)
+    cluster.start("n1")
+    with target.observing():
+        cluster.runtimes["n1"].call_later(1.5, batch.extend, 0.0)
+        scheduler.run(2.0)
+    target.last_reached_at = {"slow command is queued": 1.5}
+    with pytest.raises(RequestTimeout), target.detect_hang(node, "SET"):
+        raise RequestTimeout(HANG_S, 1)
+    assert bool(scheduler.violations) is hung

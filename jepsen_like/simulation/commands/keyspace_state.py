@@ -188,6 +188,8 @@ class KeyspaceState:
         )  # keys whose expiration this command has already decided
         self._path: Sequence[bool] = ()
         self._choices: list[bool] = []
+        self.spurious_abort = False
+        """Whether the last command took a watched key that stayed missing for changed."""
 
     def __eq__(self, other: object) -> bool:
         names = ("databases", "sessions", "scripts", "recache_leases", "recache_tokens", "tokens")
@@ -222,6 +224,7 @@ class KeyspaceState:
                 return
             path = paths.pop()
             state = self._fork(interval, connection, path)
+            state.spurious_abort = False
             reply = command(state)
             choices = state._choices
             paths += [(*choices[:index], True) for index in range(len(path), len(choices))]
@@ -339,9 +342,9 @@ class KeyspaceState:
             entry = self.lookup(qualified_key[1])
         if version or entry is not None:
             return entry is None or entry.version != version
-        # The key was missing and still is. The server tracks some deletions only in aggregate, so a
-        # spurious abort is allowed.
-        return self._removed.get(qualified_key, 0) > watched_at or self.maybe()
+        removed = self._removed.get(qualified_key, 0) > watched_at
+        self.spurious_abort = not removed and self.maybe()
+        return removed or self.spurious_abort
 
     # -- expiration
 

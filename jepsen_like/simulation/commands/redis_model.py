@@ -38,7 +38,6 @@ SYNTAX: Final = "ERR syntax error"
 NOT_INTEGER: Final = "ERR value is not an integer or out of range"
 INVALID_OFFSET: Final = "ERR bit offset is not an integer or out of range"
 NOT_FLOAT: Final = "ERR value is not a valid float"
-CROSS_SLOT: Final = "CROSSSLOT Keys in request don't hash to the same slot"
 NO_KEY: Final = "ERR no such key"
 
 
@@ -849,9 +848,6 @@ def exec_(state: KeyspaceState) -> Any:
     queue = session.end_transaction()
     if dirty:
         raise CommandError("EXECABORT Transaction discarded because of previous errors.")
-    keys = {arg for args in queue for arg in args if arg.startswith(b"{")}
-    if len({key.partition(b"}")[0] for key in keys}) > 1 and state.maybe():
-        raise CommandError(CROSS_SLOT)
     return NULL_ARRAY if changed else [_dispatch_in_transaction(state, args) for args in queue]
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import Sequence
-from contextlib import nullcontext, suppress
+from contextlib import suppress
 from itertools import islice
 from typing import Any, Final
 
@@ -320,9 +320,7 @@ class RedisTester(PipelinedTester):
         self._flushing = self._flushing or any(args[0].lower() in FLUSHES for args in commands)
         await self._send(wire, b"".join(map(encode_command, commands)))
         for args in commands:
-            # KEYS has no overall deadline: each chunk has its own and first waits for transactions.
-            chunked = args[0].lower() == b"keys"
-            with nullcontext() if chunked else self._target.detect_hang(wire.node, _describe(args)):
+            with self._target.detect_hang(wire.node, _describe(args)):
                 actual = await wire.reply()
             self._recent.append(f"{_describe(args)} -> {actual!r:.100}")
             self._cluster.counts["commands sent"] += 1

@@ -21,6 +21,7 @@ from jepsen_like.simulation.commands.keyspace_state import (
 )
 from jepsen_like.simulation.env.process import EPOCH
 from jepsen_like.simulation.workloads.target import SimTarget
+from jepsen_like.waivers import waive
 from jepsen_like.workloads.strict import PooledClient, StrictClient
 
 FAST_STEPS: Final = 25
@@ -101,6 +102,8 @@ class Tester(StrictClient):
         if not possible:
             self._report("unexpected reply", expected())
             raise WrongReplyError
+        if all(state.spurious_abort for state in possible):
+            waive(self._cluster.counts, "WATCH of a missing key aborted")
         self._states = possible
 
     def _check_race(

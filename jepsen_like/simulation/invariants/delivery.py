@@ -13,7 +13,6 @@ from unittest.mock import patch
 
 from jepsen_like.simulation.cluster import SimNode
 from raftcache.cluster.messages import HistoryPage, decode_payload
-from raftcache.compat.redis.commands.blocking import available
 from raftcache.raft.messages import Payload
 
 
@@ -42,8 +41,9 @@ class DeliveryChecker:
             for key, conditions in queues._queues.items():
                 if key in queues._changed or key in replica.machine.participant.locks:
                     continue
+                value = getattr(replica.machine.cache.table.get(key), "value", None)
                 for condition, ((_, first), *_) in conditions.items():
-                    if first not in queues._woken and available(queues._value(key), condition):
+                    if first not in queues._woken and _can_proceed(value, condition):
                         details = f"{node.name} does not serve {first}, which awaits {condition}"
                         self._violation("blocked client not woken", details)
         on_timer()
@@ -71,14 +71,26 @@ class DeliveryChecker:
         def check(receiver: str, message: Payload) -> bool:
             page = decode_payload(message.data)
             assert isinstance(page, HistoryPage)
-            expected = history.page(page.start.index, history.bytes + 1)[: len(page.records)]
-            if page.start not in history or page.records != expected:
+            covered = range(page.start.index + 1, page.records[-1].index + 1 if page.records else 0)
+            expected = [x for x in history._records if x.index in covered and x.has_changes]
+            if page.start not in history or [x for x in page.records if x.has_changes] != expected:
                 details = f"{node.name} sent {page} to {receiver}"
                 self._violation("change feed has an unreported gap", details)
             return send(receiver, message)
 
         with patch.object(node.peers, "send", check):
             send_page(recording, reader, **options)
+
+
+def _can_proceed(value: Any, condition: Any) -> bool:
+    """Return whether a blocked client gets an element of ``value``, or the error ``NOGROUP``."""
+    if getattr(value, "number", None) != condition.kind:
+        return condition.group is not None
+    if value.name != "stream":
+        return True
+    positions = {None: int.from_bytes(condition.after, "big")}
+    after = (positions | {x.name: x.last_id for x in value.all_groups()}).get(condition.group)
+    return after is None or any(entry_id > after for entry_id, _ in value.all_entries())
 
 
 def _subscribers(node: SimNode) -> set[object]:

@@ -10,12 +10,13 @@ from __future__ import annotations
 from collections import Counter
 
 from jepsen_like.simulation.cluster import Cluster, SimNode
+from jepsen_like.waivers import waive
 
 
 class DivergenceChecker:
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
-        self._reported = False
+        self._reported, self._diverged = False, set[int]()
 
     def _report(self, kind: str, details: str) -> None:
         if not self._reported:
@@ -37,9 +38,13 @@ class DivergenceChecker:
 
     def check(self) -> None:
         """Report any digest mismatch that was not caused by injected corruption."""
-        for node in self._cluster.nodes.values():
+        cluster = self._cluster
+        for node in cluster.nodes.values():
             for group, replica in node.hosted.items():
-                if replica.raft.state_check.mismatches and group not in self._cluster.corrupted:
+                if not replica.raft.state_check.mismatches or group in self._diverged:
+                    continue
+                self._diverged.add(group)
+                if not waive(cluster.counts, "corrupted replica", group in cluster.corrupted):
                     self._report(
                         "state digests differ",
                         f"group {group} on {node.name}: digest mismatch, although no fault"

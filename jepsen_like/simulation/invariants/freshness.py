@@ -22,6 +22,7 @@ from functools import partial
 from typing import Final
 
 from jepsen_like.simulation.cluster import Cluster, SimNode
+from jepsen_like.waivers import waive
 from jepsen_like.workloads.self_checking import DRIFT
 from raftcache.cache.ops import Get
 from raftcache.cluster.batches import AttemptEnded, Batch
@@ -97,7 +98,7 @@ class FreshnessChecker:
             start -= 1
         self._term_starts[group][log.term] = start
         for other, replica in self._cluster.replicas(group):
-            if replica.raft.log.term < log.term and not self._cluster.force_recovering:
+            if replica.raft.log.term < log.term:
                 self._check_no_lease(other.name, group, replica.raft.log.term)
         self.probe(node, group)
 
@@ -120,7 +121,7 @@ class FreshnessChecker:
             case wire.Vote() | wire.RequestVote():
                 term, until = self._grants.get((sender, group), (0, 0.0))
                 binding = self._transferred[group] < term < message.term
-                if binding and self._scheduler.now < until and not self._cluster.force_recovering:
+                if binding and self._scheduler.now < until and not self._is_forced():
                     self._scheduler.violation(
                         "vote during a lease",
                         f"group {group}: {sender} voted in term {message.term}, although it has"
@@ -144,10 +145,15 @@ class FreshnessChecker:
                         f" {term}, expected at least {start}",
                     )
 
+    def _is_forced(self) -> bool:
+        cluster = self._cluster
+        return waive(cluster.counts, "lease during a forced recovery", cluster.force_recovering)
+
     def _check_no_lease(self, name: str, group: int, term: int) -> None:
         node = self._cluster.nodes.get(name)
         replica = None if node is None else node.replicas.get(group)
-        if replica and replica.raft.log.term == term and replica.raft.reads.lease_valid():
+        held = replica and replica.raft.log.term == term and replica.raft.reads.lease_valid()
+        if held and (term == self._transferred[group] or not self._is_forced()):
             self._scheduler.violation(
                 "lease outlives leadership",
                 f"group {group}: {name} holds a lease in term {term}, although a successor can be"

@@ -138,6 +138,25 @@ def _reusable_segments(node: Any, wal_segments: segments.Segments) -> int:
     return max(segments.MAX_REUSABLE, sum(at > cutoff for at, _ in wal_segments._reusable))
 
 
+def _needed_segments(node: Any, wal_segments: segments.Segments) -> int:
+    """Count the WAL segments from the last one with entries that snapshots have made obsolete."""
+    groups, first = node.data.wal._groups, 0
+    for position, segment in enumerate(wal_segments.retained):
+        if any(last > groups[x].durable.snapshot for x, last in segment.last_index.items()):
+            break
+        first = position if any(segment.last_index.values()) else first
+    return len(wal_segments.retained) - first
+
+
+def _segment_files(node: Any, disk: SimDisk) -> float:
+    """Count the segments that the WAL tracks or will overwrite, unless a deletion was missed."""
+    known = node.data.wal.segments
+    if disk.failures or node.data.wal._may_have_obsolete:
+        return math.inf
+    later = [x for x in disk.entries if "/journal-" in x and x > known.retained[-1].path]
+    return len(known.retained + known._reusable + known._skipped + later)
+
+
 def _recent_samples(_: SimNode, window: Any) -> int:
     """Return the number of samples within ``RECENT_S`` of the latest one."""
     times = [at for at, _ in window._samples]
@@ -150,8 +169,9 @@ ALLOWED: Final[dict[str, Bound]] = {
         log.last_index - log.first_index + 1
     ),
     "Log.bytes|GroupLog.bytes": _log_bytes,
-    "PagedRecords._first_indexes|PagedRecords._locations": _unbounded,  # only shrinks after startup
-    "Segments.retained|file log/journal-N": _unbounded,
+    "PagedRecords._first_indexes|PagedRecords._locations": lambda _, paged: 4 * paged.last_index,
+    "Segments.retained": _needed_segments,
+    "file log/journal-N": _segment_files,
     "Segments._reusable": _reusable_segments,
     "timer WriteAheadLog._delete_surplus": lambda *_: 1,
     "Segments.spares": lambda _, log: len({spare.size for spare in log.spares}),
@@ -180,7 +200,10 @@ ALLOWED: Final[dict[str, Bound]] = {
     "ServiceNames._names": lambda *_: sentinel_names.MAX_NAMES,
     "NearLeases.sessions": _lease_sessions,
     "NearLeases.bytes": lambda _, leases: sum(each.bytes for each in leases.sessions.values()),
-    "_LeaseSession.keys|_LeaseSession.bytes": _unbounded,
+    "_LeaseSession.keys": lambda _, session: session.bytes // near_leases.COPY_BYTES,
+    "_LeaseSession.bytes": lambda _, session: (
+        near_leases.SESSION_BYTES + sum(near_leases.COPY_BYTES + len(x) for x in session.keys)
+    ),
     "NearLeases.prefixes|NearCacheCounters.timeouts": lambda *_: 1,
     # Users are permanent.
     "Access.users|Access._defined|Access._by_certificate|Access.configured": _unbounded,

@@ -25,6 +25,7 @@ from collections import Counter
 from collections.abc import Iterator
 
 from jepsen_like.simulation.cluster import Cluster, SimNode
+from jepsen_like.waivers import waive
 from raftcache.cache.keyspace import ring
 from raftcache.config import Settings
 from raftcache.config.memory import capacity_bytes
@@ -127,7 +128,10 @@ class MembershipChecker:
                 f" {', '.join(with_data)} have it"
             )
         if len(voters) < min(len(before.voters), cluster.min_replicas):
-            if any(map(cluster.is_draining, before.voters)):
+            removed = min({*before.voters} - {*voters})
+            lost = node._connections[removed] != 1 or not cluster.has_data(removed, group)
+            permitted = any(map(cluster.is_draining, before.voters if lost else [removed]))
+            if waive(cluster.counts, "voter removed for a shutdown", permitted):
                 cluster.membership_changed = True
             else:
                 yield (
@@ -186,14 +190,10 @@ class MembershipChecker:
                 self._violation("replica deleted too early", node, group, details)
 
     def on_learner(self, node: SimNode, group: int, learner: str) -> None:
-        """Check that a new learner has enough memory for ``group``.
-
-        This is skipped if the controller lacks a current report from some leader, or if settings
-        have changed, because a node that restarts with less memory needs time to evict keys.
-        """
+        """Check that a new learner has memory for ``group``, if all leaders have reported."""
         cluster = self._cluster
         controller = cluster.nodes.get(cluster.leader(0) or "")
-        if controller is None or any(cluster.setting_overrides.values()):
+        if controller is None:
             return
         if controller.topology.member_list.child:
             return  # the two leaders may be at different steps of dividing one budget
@@ -205,9 +205,12 @@ class MembershipChecker:
             )
             if leader is None or report is None or report[0] != leader.name:
                 return
-            if other != group and learner in cluster.committed(other).voters:
+            current = leader.hosted[other].raft.leader_ready  # or else it replays older budgets
+            if current and other != group and learner in cluster.committed(other).voters:
                 budgets.append(leader.hosted[other].machine.settings.budget_bytes)
-        if sum(budgets) > (memory := node.topology.memory_bytes(learner)):
+        memory = node.topology.memory_bytes(learner)
+        lowered = any(memory < _memory(x) for x in cluster.settings_history.get(learner, ()))
+        if sum(budgets) > memory and not waive(cluster.counts, "capacity was lowered", lowered):
             details = (
                 f"the memory budgets {budgets} of the groups on {learner} add up to more than its"
                 f" {memory} bytes"

@@ -5,7 +5,7 @@
 - A node that the controller has kept track of never applies budgets that exceed its capacity,
   however far some of its replicas lag.
 - A budget does not shrink below the non-evictable data, unless a node has lost capacity.
-- Once the load is steady, every budget reaches its target and stays there.
+- Once the load is steady, every budget reaches its target, and no group is full beside free memory.
 
 ``membership`` checks that a node has made room before it receives a replica.
 """
@@ -15,6 +15,7 @@ from __future__ import annotations
 from collections import Counter
 
 from jepsen_like.simulation.cluster import Cluster, SimNode
+from jepsen_like.waivers import waive
 from raftcache.cache.ops import Configure
 from raftcache.cluster.control import budgets
 from raftcache.cluster.replica.replica import Replica
@@ -67,8 +68,6 @@ class MemoryChecker:
             self._committed[group] = new
         if old is None or old is new or last_index >= index or not old.budget_revision:
             return
-        if any(self._cluster.committed(each).epoch for each in range(self._cluster.groups)):
-            return  # a forced recovery discards committed budgets
         change = f"group {group} on {node.name}: {old.budget_bytes} -> {new.budget_bytes} bytes"
         if new.budget_revision < old.budget_revision:
             revisions = f"revision {old.budget_revision} -> {new.budget_revision}"
@@ -79,8 +78,9 @@ class MemoryChecker:
                 self._check_committed(name, change)
             self._check_local(node, change)
         elif first and new.budget_bytes < min(old.budget_bytes, machine.cache.table.pinned_bytes):
-            cluster = self._cluster
-            if not (cluster.membership_changed or any(cluster.setting_overrides.values())):
+            voters = self._cluster.committed(group).voters
+            lowered = any(node.budgets.capacity(x) < self._capacities[x] for x in voters)
+            if not waive(self._cluster.counts, "capacity was lowered", lowered):
                 pinned = f"{machine.cache.table.pinned_bytes} bytes cannot be evicted"
                 self._violation("memory budget below non-evictable data", f"{change}, but {pinned}")
 
@@ -91,21 +91,32 @@ class MemoryChecker:
         hosted = {
             x: s for x, s in self._committed.items() if name in self._cluster.committed(x).voters
         }
-        self._check_sum("memory budgets exceed a node's capacity", name, hosted, change)
+        if excess := self._excess(name, hosted):
+            self._violation("memory budgets exceed a node's capacity", f"{change}; {excess}")
 
     def _check_local(self, node: SimNode, change: str) -> None:
         hosted = {group: replica.machine.settings for group, replica in node.hosted.items()}
-        if node.name not in self._untracked:
-            self._check_sum("applied memory budgets exceed the capacity", node.name, hosted, change)
-        elif all(settings == self._committed.get(group) for group, settings in hosted.items()):
-            self._untracked.remove(node.name)
+        excess, silent = self._excess(node.name, hosted), node.name in self._untracked
+        if excess and not waive(self._cluster.counts, "budgets on a returning node", silent):
+            self._violation("applied memory budgets exceed the capacity", f"{change}; {excess}")
+        if all(settings == self._committed.get(group) for group, settings in hosted.items()):
+            self._untracked.discard(node.name)
 
-    def _check_sum(self, kind: str, name: str, hosted: dict[int, Configure], change: str) -> None:
+    def _excess(self, name: str, hosted: dict[int, Configure]) -> str:
         sizes = {group: each.budget_bytes for group, each in hosted.items() if each.budget_revision}
-        if 0 < self._capacities[name] < sum(sizes.values()):
-            self._violation(
-                kind, f"{change}; {name} has {self._capacities[name]} bytes for the budgets {sizes}"
-            )
+        exceeds = 0 < self._capacities[name] < sum(sizes.values())
+        return f"{name} has {self._capacities[name]} bytes for the budgets {sizes}" * exceeds
+
+    def _can_grow(self, node: SimNode, group: int) -> bool:
+        """Return whether ``group`` is nearly full although ``node`` has memory to spare.
+
+        Other groups may keep 1/3 as headroom. Minimum budgets and the smallest step take 1/16 each.
+        """
+        used = {x: replica.machine.cache.table.used for x, replica in node.hosted.items()}
+        if used.pop(group) < 0.9 * (budget := node.hosted[group].machine.settings.budget_bytes):
+            return False
+        others = sum(max(size, self._cluster.claimed_bytes(x)) for x, size in used.items())
+        return budget + others * 4 / 3 < node.budgets.capacity(node.name) * 7 / 8
 
     def convergence_problems(self) -> list[str]:
         """Describe each budget that has yet to reach its target."""
@@ -113,6 +124,9 @@ class MemoryChecker:
         controller = cluster.nodes.get(cluster.leader(0) or "")
         if controller is None or not controller.budgets.allocation.grants:
             return ["no memory allocation exists"]
+        for group in range(cluster.groups) if cluster.small_memory else ():
+            if all(self._can_grow(node, group) for node, _ in cluster.replicas(group)):
+                return [f"group {group} is about to evict keys although its nodes have free memory"]
         return [
             f"group {group} on {node.name} has not adopted its planned memory budget: {grant}"
             for group, grant in enumerate(controller.budgets.allocation.grants)

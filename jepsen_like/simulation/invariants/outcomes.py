@@ -23,11 +23,8 @@ from jepsen_like.waivers import waive
 from jepsen_like.workloads.counters import reports_unknown
 from raftcache.cluster.txn.sequencer import EXPIRY_MARGIN_S
 
-NO_LEADER: Final = "no leader before timeout"
 OVERSIZED: Final = "oversized reply"
 DISCARDED: Final = "discarded receipts"
-OWN_TIMEOUT: Final = "client's timeout too short"
-REVOKED: Final = "revoked prefix deletion"
 _RECEIPTS: Final = "cluster.replica.receipts"
 _VOTES: Final = "cache.engine.vote_receipts"
 MARKED: Final = {
@@ -79,7 +76,9 @@ class _Request:
 
 
 class OutcomeChecker:
-    def __init__(self, cluster: Cluster, marks: Marks) -> None:
+    def __init__(self, cluster: Cluster, marks: Marks, *, slow: bool = False) -> None:
+        """Create a checker. ``slow`` means that the latency alone can cause timeouts."""
+        self._slow = slow
         self._cluster, self._scheduler, self._marks = cluster, cluster.scheduler, marks
         self._requests: WeakKeyDictionary[PipelinedConnection, _Request] = WeakKeyDictionary()
         self._since: dict[str, float] = {}
@@ -114,15 +113,14 @@ class OutcomeChecker:
         if not replies or (request := self._requests.get(connection)) is None:
             return
         first, request.answered = not request.answered, True
-        since = self._since.get(connection.node, math.inf)
-        if request.sent_at < since:
-            return
         counts = self._cluster.counts
-        counts["outcomes checked"] += first
-        counts["outcomes checked in an election"] += first and request.sent_at < self._leaderless_at
+        if covered := request.sent_at >= self._since.get(connection.node, math.inf):
+            counts["outcomes checked"] += first
+            in_election = request.sent_at < self._leaderless_at
+            counts["outcomes checked in an election"] += first and in_election
         if not reports_unknown(replies):
             return
-        if (exception := self._exception_for(request)) is not None:
+        if (exception := self._exception_for(request, covered)) is not None:
             waive(counts, exception)
         else:
             self._scheduler.violation(
@@ -131,17 +129,20 @@ class OutcomeChecker:
                 f" returned {str(replies)[:300]}; last without a leader: {self._leaderless_at:.2f}",
             )
 
-    def _exception_for(self, request: _Request) -> str | None:
+    def _exception_for(self, request: _Request, covered: bool) -> str | None:
         now = self._scheduler.now
         deadline = min(now, request.sent_at + request.timeout_s)
         if request.has_short_timeout and request.timed_out(now):
-            return OWN_TIMEOUT
+            return "client's timeout too short"
         expired = request.timed_out(now + EXPIRY_MARGIN_S)  # a sequencer's timeouts end earlier
         if expired and self._leaderless_at > deadline - RESOLUTION_S:
-            return NO_LEADER
+            return "no leader before timeout"
+        if expired and (self._slow or not covered):
+            return "timeout at the highest latency" if covered else "timeout during faults"
         reached = {x for x, at in self._marks.last_reached_at.items() if at >= request.sent_at}
-        if request.deletes_prefix and "prefix deletion revoked" in reached:
-            return REVOKED
+        revocable = request.deletes_prefix and b"Authorization: " in request.data
+        if revocable and "prefix deletion revoked" in reached:
+            return "revoked prefix deletion"
         # A transaction's reply is also oversized if its encoding is deferred.
         deferred = b"EXEC" in request.data and is_reduced(
             "cache.engine.reply_limit", "EAGER_ELEMENTS"
@@ -153,4 +154,4 @@ class OutcomeChecker:
             possible = is_reduced(module, limit) or (installed and exception == DISCARDED)
             if possible and name in reached:
                 return exception
-        return None
+        return None if covered else "early unknown during faults"

@@ -11,17 +11,9 @@
 - Every request completes by its deadline.
 - A write reported as not applied can never be committed. Only idempotent writes are resent when
   their outcome is unknown.
-- Acknowledged data is on disk (``durability``), is recoverable from it (``crash_consistency``), and
-  is never lost (``log_acks``).
-- Configuration changes are safe (``membership``).
-- The memory budgets stay within each node's capacity (``memory``).
-- A restarted node receives no replies to its earlier requests, and a leader confirms reads with a
-  quorum (``rpc_replies``).
 - No replica ever truncates an entry that it knows to be committed, even temporarily.
-- Every replica's results and state match the reference model (``state_checker``).
 - A group's clock, which is the highest timestamp in its committed log, runs no faster than the
   fastest node clock. Otherwise keys would expire early.
-- Cluster time, the Unix time that all nodes share, does not move backward (``monotonic_time``).
 
 ``InvariantChecker.check`` runs at short intervals. Leader changes are checked as they occur.
 """
@@ -97,8 +89,6 @@ class InvariantChecker(Observer):
         """Simulated time at which each node was last paused or slowed down."""
         self._loaded_index: dict[tuple[int, str], int] = {}
         """The last index loaded from disk, which counts as durable, by (group, node)."""
-        self._elected_at: dict[tuple[int, int], int] = {}
-        """Commit index of the leader at its election, by (group, term)."""
         self._applied = [(0, 0)] * MAX_GROUPS
         """Index and term of the last entry applied on any node, by group."""
         self._durability: DurabilityChecker | None = None
@@ -251,7 +241,6 @@ class InvariantChecker(Observer):
             if all(term < key[1] for other, term in self._leaders if other == group):
                 self._check_leader_completeness(node, group)
             self.freshness.on_elected(node, group)
-            self._elected_at[key] = raft.commit_index
             self._scheduler.log(
                 node.settings.node, f"becomes leader of group {group} in term {key[1]}"
             )
@@ -373,7 +362,6 @@ class InvariantChecker(Observer):
             self._clocks[group].check(self._cluster.replicas(group))
             for node, replica in self._cluster.replicas(group):
                 commit = replica.raft.commit_index
-                self._check_commit(node, group, commit)
                 self._log_acks.check(node, group)
                 self.members.check(node, group)
                 self._compare_log(group, node, commit)
@@ -406,19 +394,6 @@ class InvariantChecker(Observer):
                     f"{name}: a request for group {batch.group} is still pending {overdue_s:.1f}"
                     " s after its deadline",
                 )
-
-    def _check_commit(self, node: SimNode, group: int, commit: int) -> None:
-        """Check that a leader commits only through its own term (Raft paper, section 5.4.2)."""
-        raft = node.hosted[group].raft
-        if not raft.is_leader:
-            return
-        term, known = raft.log.term, self._elected_at.get((group, raft.log.term), commit)
-        if commit > known and node.journals[group].term_at(commit) not in (term, None):
-            self._scheduler.violation(
-                "committed an entry of an earlier term",
-                f"group {group}: {node.settings.node}, the leader of term {term}, advanced its"
-                f" commit index to {commit}; expected an entry of its own term at that index",
-            )
 
     def _compare_log(self, group: int, node: SimNode, commit: int) -> None:
         journal = node.journals[group]

@@ -13,6 +13,7 @@ from typing import Any
 
 from jepsen_like.simulation.cluster import Cluster, SimNode
 from jepsen_like.simulation.invariants.timeline import KeyState, Timeline
+from jepsen_like.waivers import waive
 from raftcache.cache.ops import Result, Status
 
 ReadSet = Mapping[bytes, int]
@@ -48,18 +49,24 @@ class ReadSetChecker:
         first, last = timeline.position_at(began), timeline.position
 
         def matches(reads: ReadSet, key: bytes, state: KeyState) -> bool:
-            # Locks do not prevent expiration, eviction and flushes.
-            if state.lapsed and state.position > first:
-                return True
             if (entry := state.entry) is None:
                 return reads[key] == 0
             # The log entry that removes an expired key can also hold the evaluation that missed it.
             expired = 0 < entry.deadline <= timeline.time_ms(key)
             return reads[key] == entry.version or (expired and reads[key] == 0)
 
+        def lapsed(reads: ReadSet, key: bytes, state: KeyState) -> bool:
+            """Match an earlier state too: locks do not prevent flushes, expiration or eviction."""
+            removed = state.lapsed and state.position > first
+            states = timeline.during(key, first, state.position) if removed else [state]
+            return (removed and not reads[key]) or any(matches(reads, key, x) for x in states)
+
         self._cluster.counts["read sets checked"] += 1
         keys = [timeline.find_conflict(x, partial(matches, x), first, last) for x in candidates]
-        if None not in keys and (key := keys[-1]) is not None:
+        if None in keys or (key := keys[-1]) is None:
+            return
+        keys = [timeline.find_conflict(x, partial(lapsed, x), first, last) for x in candidates]
+        if not waive(self._cluster.counts, "key removed during an evaluation", None in keys):
             self._cluster.scheduler.violation(
                 "stale read set",
                 f"{node} returned the result of {op!r:.300}, but the versions {candidates[-1]} were"

@@ -38,6 +38,7 @@ from jepsen_like.simulation.invariants.commits import CommitTracker
 from jepsen_like.simulation.invariants.evaluations import Evaluations, as_logged
 from jepsen_like.simulation.invariants.read_sets import ReadSetChecker
 from jepsen_like.simulation.invariants.timeline import Timeline
+from jepsen_like.waivers import waive
 from raftcache.cache import Machine, SnapshotRestorer
 from raftcache.cache.command_batch import CommandBatch
 from raftcache.cache.engine.participant import all_keys
@@ -74,6 +75,7 @@ from raftcache.cache.ops import (
 )
 from raftcache.cluster.batches import PartialResults
 from raftcache.cluster.control.agreement import SHARED_FIELDS
+from raftcache.cluster.control.reports import REPORT_TTL_S
 from raftcache.cluster.messages import BatchKind
 from raftcache.cluster.replica.replica import Replica
 from raftcache.cluster.service import Consistency
@@ -469,6 +471,7 @@ class _GroupChecker:
         model, counts = self._model, self._cluster.counts
         sessions, vote = len(model.dropped_sessions), next(iter(model.outcomes), None)
         results = model.apply(command, found.evicted, found.results)
+        waive(counts, "approximate eviction in a sweep", model.evicted_approximately)
         counts["idempotency sessions dropped"] += len(model.dropped_sessions) - sessions
         statuses = [result.status for result in results]
         counts["dated writes rejected"] += statuses.count(Status.DATE_REJECTED)
@@ -489,13 +492,14 @@ class _GroupChecker:
     def _settings_difference(self, node: SimNode, command: LogCommand, before: Configure) -> str:
         """Describe any problem with the group's settings after ``command``.
 
-        A new value requires that a majority of the nodes has had it at some point, except that a
+        A new value requires that a majority can have reported it to this leader, except that a
         group's first leader may write its own settings. The settings must also equal the model's.
         """
         for op in command.ops:
             if type(op) is Configure:
                 term = node.journals[self._group].term_at(self.index) or 0
-                leader = self._cluster.leaders[self._group, term]
+                leader, elected_at = self._cluster.leaders[self._group, term]
+                since = elected_at - REPORT_TTL_S
                 # A new cluster's first entries precede agreement on the cluster version.
                 if op.cluster_version not in (MIN_CLUSTER_VERSION, CLUSTER_VERSION):
                     return (
@@ -509,7 +513,7 @@ class _GroupChecker:
                 for name in SHARED_FIELDS:
                     value = getattr(op, name)
                     if all(getattr(each, name) != value for each in unchanged) and not (
-                        self._cluster.majority_had(partial(_has_value, name, value))
+                        self._cluster.majority_had(partial(_has_value, name, value), since)
                     ):
                         return (
                             f"{leader.node} wrote the setting {name}={value!r} to the log;"

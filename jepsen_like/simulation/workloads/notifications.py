@@ -23,6 +23,7 @@ from jepsen_like.simulation.invariants.state_checker import StateChecker
 from jepsen_like.simulation.invariants.timeline import Notification
 from jepsen_like.simulation.marks import Marks
 from jepsen_like.simulation.workloads.target import SimTarget
+from jepsen_like.waivers import waive
 from jepsen_like.workloads.pubsub import DELIVERY_TIMEOUT_S, POLL_INTERVAL_S, PushClient
 from raftcache.cache import Machine
 from raftcache.cache.databases import PREFIXES
@@ -245,16 +246,17 @@ class NotificationWorkload(PushClient):
         members = server.topology.listed
         reachable = members.keys() & {server.name, *server.peers.connected_nodes}
         machines = {group: replica.machine for group, replica in server.replicas.items()}
-        if subscription.forwarded:
+        if waive(self._host.counts, "subscriber's node has no replica", subscription.forwarded):
             return
         self._host.counts["subscriber disconnections checked"] += 1
-        if (
+        intact = (
             self._excused_at.get(server.name) != self._host.time_s
             and 2 * len(reachable) > len(members)
             and server.peers.id_stored
             and subscription.arcs == sorted(server.topology.slots.arcs)
             and machines == {group: ref() for group, ref in subscription.machines.items()}
-        ):
+        )
+        if not waive(self._host.counts, "subscriber may have missed events", not intact):
             self._host.violation(
                 "subscriber disconnected needlessly",
                 f"{server.name} reaches a majority, has the same replicas and missed no events",

@@ -8,6 +8,7 @@ import random
 import traceback
 from collections.abc import Coroutine, Iterable, Iterator, Mapping
 from typing import Any, Final, Unpack
+from unittest.mock import patch
 
 from jepsen_like.clients.host import HANG_S, ClientHost
 from jepsen_like.clients.http_client import VersionCache
@@ -18,9 +19,11 @@ from jepsen_like.clients.workloads import PYTHON
 from jepsen_like.simulation.cluster import CLIENTS, PORTS, READONLY_STALENESS_S, Cluster
 from jepsen_like.simulation.env.client_driver import SimDriver
 from jepsen_like.simulation.env.process import Process
+from jepsen_like.waivers import waive
 from raftcache import AsyncClient
 from raftcache.client.dispatcher import Dispatcher
 from raftcache.client.options import DEFAULT_MAX_CONNECTIONS, Options
+from raftcache.cluster.batches import Batch
 from raftcache.cluster.replica.evaluator import BUSY_S
 from raftcache.cluster.slots import SlotMap
 
@@ -30,11 +33,8 @@ CRASH_GRACE_S: Final = 0.5
 A client may still receive the first replies of a pipeline from the crashed process, and then time
 out waiting for the rest.
 """
-NETWORK_GRACE_S: Final = 3.0
-"""Seconds after a network fault during which a client timeout is not reported as a hang.
-
-Packets that the fault delayed may take this long to be retransmitted.
-"""
+LOSS_GRACE_S: Final = 3.0
+"""Seconds after packet loss during which the clients' own segments may still be retransmitted."""
 
 
 class SimTarget(ClientHost):
@@ -65,6 +65,7 @@ class SimTarget(ClientHost):
         self.last_reached_at: Mapping[str, float] = {}
         """Simulated time at which the run most recently reached each coverage mark."""
         self._healthy_since = dict.fromkeys(cluster.disks, 0.0)
+        self._extended_at: dict[object, float] = {}
         self._loss_grace_until = 0.0
         """Simulated time until which packet loss may delay replies, even of a crashed process."""
         self._processes: dict[str, Process | None] = {}
@@ -113,7 +114,7 @@ class SimTarget(ClientHost):
         """Record which nodes are healthy, for ``detect_hang``. Call this at short intervals."""
         now = self._scheduler.now
         if self._cluster.network.loss:
-            self._loss_grace_until = now + NETWORK_GRACE_S
+            self._loss_grace_until = now + LOSS_GRACE_S
         for name in self.nodes:
             process = self._cluster.process(name)
             if process is None or process.is_degraded:
@@ -124,7 +125,7 @@ class SimTarget(ClientHost):
             network = self._cluster.network
             reachable = network.is_reachable(CLIENTS, name) and network.is_reachable(name, CLIENTS)
             if not reachable or self.process.is_degraded:
-                self._healthy_since[name] = now + NETWORK_GRACE_S
+                self._healthy_since[name] = now + network.rto_max + CRASH_GRACE_S
 
     def is_healthy(self, node: str, since: float) -> bool:
         return max(self._healthy_since[node], self._loss_grace_until) < since
@@ -143,15 +144,33 @@ class SimTarget(ClientHost):
                 if sender == node and start >= since
             ]
             # Each command of a pipeline has its own timeout.
-            overdue = error.seconds - max(suspended_s, default=0) >= HANG_S * error.requests
-            if overdue and self.is_healthy(node, since) and not self._may_be_extended():
+            overdue_s = error.seconds - HANG_S * error.requests
+            extended = overdue_s < max(suspended_s, default=0) or self._was_extended(node, since)
+            extended |= description.lower().startswith("keys ")  # each step restarts its timeout
+            failed = not self.is_healthy(node, since)
+            if overdue_s >= 0 and not (
+                waive(self.counts, "client's node or connection failed", failed)
+                or waive(self.counts, "timeout extended", extended)
+            ):
                 self._scheduler.violation(
                     "request hung", f"{description} on {node}, pending since {since:.6f}"
                 )
             raise
 
-    def _may_be_extended(self) -> bool:
-        """Return whether a large command's recent progress or locks may have extended a timeout."""
+    def observing(self) -> contextlib.AbstractContextManager[object]:
+        """Return a context that records when each node extends a timeout."""
+        extend = Batch.extend
+
+        def traced_extend(batch: Batch, deadline: float) -> None:
+            self._extended_at[self._scheduler.current] = self._scheduler.now
+            extend(batch, deadline)
+
+        return patch.object(Batch, "extend", traced_extend)
+
+    def _was_extended(self, node: str, since: float) -> bool:
+        """Return whether ``node`` has extended a timeout, and a large command justifies that."""
+        if self._extended_at.get(self._cluster.process(node), -HANG_S) < since - HANG_S:
+            return False
         marks = (
             "long-running command proposes a chunk of its effects",
             "long cross-group evaluation restarts its timeout",
