@@ -5,12 +5,14 @@
 Each data set gets a new cluster of three nodes, which is measured while empty and again when it is
 full. The load is 50% ``GET`` and 50% ``PUT`` at a constant rate, and latency is measured from each
 request's scheduled time. A case lasts until its background work ends, but at most ``--seconds``.
+Only ``split``, which doubles the groups, has no such limit, because its pauses come last.
 """
 
 from __future__ import annotations
 
 import argparse
 import asyncio
+import itertools
 import random
 import statistics
 import sys
@@ -26,7 +28,7 @@ import uvloop
 from raftcache.testing import local_cluster
 from raftcache.testing.local_cluster import ClusterSpec, LocalCluster
 
-CASES = ("prefix", "steady", "check", "snapshot", "expiry")
+CASES = ("prefix", "steady", "check", "snapshot", "expiry", "split")
 COMMANDS = {"strings": "SET {} 0123456789abcdef", "hashes": "HSET {} a 1 b v"}
 KEY = "key:{%06d}:%03d"
 PIPELINE = 1000
@@ -133,8 +135,9 @@ class Benchmark:
                 self.errors += not response.ok and response.status != 404
             latencies.append((time.perf_counter() - due) * 1000)
 
+        limit = int(self._options.seconds * self._options.rate)
         async with asyncio.TaskGroup() as tasks:
-            for number in range(int(self._options.seconds * self._options.rate)):
+            for number in itertools.count() if case == "split" else range(limit):
                 due = started + number / self._options.rate
                 await asyncio.sleep(due - time.perf_counter())
                 tasks.create_task(request(number, min(due, time.perf_counter())))

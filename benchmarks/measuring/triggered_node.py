@@ -1,7 +1,7 @@
 """``raftcache serve`` with a Unix socket, next to its configuration, that starts background work.
 
-A request is a line with ``check``, ``snapshot``, ``expiry`` or ``settle``. The last two only wait.
-The reply is one byte, which is sent when the work has ended.
+A request is a line with ``check``, ``snapshot``, ``split``, ``expiry`` or ``settle``. The last two
+only wait. The reply is one byte, which is sent when the work has ended.
 """
 
 from __future__ import annotations
@@ -13,6 +13,8 @@ import sys
 from functools import partial
 from pathlib import Path
 from unittest.mock import patch
+
+from msgspec.structs import replace
 
 from raftcache.cluster.replica.replica import Replica
 from raftcache.node import Node
@@ -36,8 +38,17 @@ async def finish(replica: Replica, work: str) -> None:
         await asyncio.sleep(0.1)
 
 
+async def double_groups(node: Node) -> None:
+    topology, groups = node.topology, 2 * node.settings.groups
+    topology.me = replace(topology.me, groups=groups)
+    while topology.member_list.owners < groups:  # noqa: ASYNC110
+        await asyncio.sleep(0.1)
+
+
 async def serve(node: Node, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
     work = (await reader.readline()).decode().strip()
+    if work == "split":
+        await double_groups(node)
     await asyncio.gather(*(finish(replica, work) for replica in node.replicas.values()))
     writer.write(b"\n")
     writer.close()
