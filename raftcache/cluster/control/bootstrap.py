@@ -46,7 +46,7 @@ from raftcache.runtime.effects import Runtime
 
 QUERY_INTERVAL_S: Final = 0.05
 LOG_AFTER_S: Final = 2.0
-"""Delay before a node logs what it is waiting for. A restarted node usually rejoins sooner."""
+"""Delay before a node logs a wait. A restarted node or a new group usually proceeds sooner."""
 LOG_INTERVAL_S: Final = 30.0
 
 _log = structlog.get_logger()
@@ -156,14 +156,14 @@ class Bootstrap:
             for node in self._peers.other_members:
                 self._peers.send(node, payload(BootstrapQuery()))
             self._decide()
-        if now >= self._log_at:
+        if not (reason := self.pending_reason or self._reports.needs_forced_recovery()):
+            self._log_at = now + LOG_AFTER_S
+        elif now >= self._log_at:
             self._log_at = now + LOG_INTERVAL_S
-            if reason := self.pending_reason:
+            if self.pending_reason:
                 _log.warning("waiting for bootstrap", reason=reason)
-            elif reason := self._reports.needs_forced_recovery():
-                _log.warning("waiting for forced recovery", reason=reason)
             else:
-                self._log_at = now + LOG_AFTER_S
+                _log.warning("waiting for forced recovery", reason=reason)
 
     def _finish_requests(self, now: float) -> None:
         complete, pending = self.complete, []

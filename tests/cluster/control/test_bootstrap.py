@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 import pytest
+from structlog.testing import capture_logs
 
 from jepsen_like.faults.partitions import bidirectional_links
 from jepsen_like.simulation.cluster import Cluster
@@ -290,6 +291,20 @@ def test_bootstrap_is_not_rejected_after_fixed_members_have_begun_it(
     request = cluster.nodes[name].bootstrapper.request(cluster.nodes[name].now() + 5.0)
     run(cluster, 1.0)
     assert (request.result().pending_reason, request.result().rejection) == (None, None)
+
+
+def test_forced_recovery_is_advised_only_if_the_need_persists(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """The replicas of a split's child briefly look like a group that has lost its majority."""
+    stage, reason = Stage(), None
+    monkeypatch.setattr(Reports, "needs_forced_recovery", lambda _: reason)
+    with capture_logs() as logs:
+        for reason in [None, "brief"] * 5:  # noqa: B007
+            stage.wait(1.1)
+        reason = "lasting"
+        stage.wait(4.0)
+    assert {x["reason"] for x in logs if x["event"] == "waiting for forced recovery"} == {"lasting"}
 
 
 def test_node_with_stale_data_does_not_confirm_the_membership_list() -> None:
