@@ -227,6 +227,9 @@ class SimServer:
     def getsockname(self) -> tuple[str, int]:
         return self._listener.address
 
+    def setsockopt(self, *_: int) -> None:
+        pass
+
     def dup(self) -> SimServer:
         return self
 

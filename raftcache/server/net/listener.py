@@ -71,6 +71,8 @@ class Server(Generic[C]):
         port = int(server.sockets[0].getsockname()[1])
         self.traffic.port = self.traffic.port or port
         self.traffic.addresses.setdefault("plain" if tls is None else "tls", str(port))
+        for sock in server.sockets:
+            _enable_keepalive(sock, self.context.tcp_keepalive_s)
         await self._listen(server, partial(loop.create_server, protocol))
         return port
 
@@ -95,7 +97,6 @@ class Server(Generic[C]):
 
     def admit(self, connection: C) -> bool:
         """Register a new connection, and return whether it got a regular slot."""
-        _enable_keepalive(connection.transport, self.context.tcp_keepalive_s)
         self.connections[connection] = None
         return self.context.clients.acquire(connection)
 
@@ -180,10 +181,9 @@ def _bind_unix_socket(path: str, mode: int) -> socket.socket:
     return sock
 
 
-def _enable_keepalive(transport: Any, idle_s: float) -> None:
-    """Enable TCP keepalive as Redis does, unless ``idle_s`` is 0."""
-    sock = transport.get_extra_info("socket")
-    if not idle_s or sock is None or sock.family not in (socket.AF_INET, socket.AF_INET6):
+def _enable_keepalive(sock: socket.socket, idle_s: float) -> None:
+    """Enable TCP keepalive as Redis does, unless ``idle_s`` is 0. Accepted sockets inherit it."""
+    if not idle_s:
         return
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     idle = max(1, round(idle_s))

@@ -30,3 +30,22 @@ def test_listener_accepts_a_batch_per_tick_and_closes_every_descriptor() -> None
             socket.create_connection(address)
 
     uvloop.run(connect())
+
+
+def test_accepted_connection_has_keepalive() -> None:
+    async def connect() -> None:
+        server = http_server(FakeService())
+        address = "127.0.0.1", await server.start("127.0.0.1", 0)
+        with ExitStack() as stack:
+            stack.callback(server.close)
+            stack.enter_context(socket.create_connection(address))
+            for _ in range(6):
+                await asyncio.sleep(0)
+            (connection,) = server.connections
+            assert connection.transport is not None
+            sock = connection.transport.get_extra_info("socket")
+            assert sock.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE)
+            assert sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE) == 300
+            assert sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL) == 100
+
+    uvloop.run(connect())
