@@ -52,6 +52,9 @@ DEADLINE_TOLERANCE_S: Final = 0.005
 """Maximum difference between the deadlines in a batch. The first request's applies to all."""
 
 
+EXPIRY_MARGIN_S: Final = 0.1
+"""A waiting write fails this early, so that it is reported as not applied instead of unknown."""
+
 _UNSHARED_KINDS: Final = (BatchKind.SCAN,)
 """Kinds of batches that hold exactly one request."""
 MUTATING_KINDS: Final = (BatchKind.WRITE, BatchKind.EVALUATE, BatchKind.SEQUENCE)
@@ -90,6 +93,11 @@ def extended(deadline: float, until: float) -> float:
     if until <= deadline:
         return deadline
     return ExtensibleDeadline(until) if type(deadline) is ExtensibleDeadline else float(until)
+
+
+def expiry_margin_s(timeout_s: float) -> float:
+    """Return ``EXPIRY_MARGIN_S``, or less for a short timeout."""
+    return min(EXPIRY_MARGIN_S, timeout_s / 4)
 
 
 class RenewedResults(list[Result]):

@@ -21,7 +21,7 @@ from jepsen_like.simulation.knobs import is_reduced
 from jepsen_like.simulation.marks import Marks
 from jepsen_like.waivers import waive
 from jepsen_like.workloads.counters import reports_unknown
-from raftcache.cluster.txn.sequencer import EXPIRY_MARGIN_S
+from raftcache.cluster.batches import EXPIRY_MARGIN_S
 
 OVERSIZED: Final = "oversized reply"
 DISCARDED: Final = "discarded receipts"

@@ -21,14 +21,12 @@ from raftcache.cache import Machine
 from raftcache.cache.command_batch import find_locked
 from raftcache.cache.engine.participant import Lockable, locks_of
 from raftcache.cache.ops import Count, Get, Prepare, RandomKey, Scan, TwoPhaseCommit
-from raftcache.cluster.batches import Batch, sub_batch
+from raftcache.cluster.batches import Batch, expiry_margin_s, sub_batch
 from raftcache.raft.proposals import ProposalOutcome
 from raftcache.runtime.effects import Runtime
 
 MAX_WAIT_S: Final = 2.5
 """After this wait, a batch ends as ``NOT_APPLIED`` and its sender retries."""
-REPLY_MARGIN_S: Final = 0.1
-"""A blocked forwarded write fails this early, so that it is reported as not applied."""
 LARGE_BATCH_OPERATIONS: Final = 64
 """A partly locked batch of this size waits as a whole until the next timer call."""
 _SPLIT: Final = b"split"
@@ -37,11 +35,8 @@ _WHOLE_KEYSPACE_OPS: Final = (Count, RandomKey, Scan)
 
 
 def is_expiring(batch: Batch, waiting_since: float, now: float) -> bool:
-    """Return whether a blocked batch must end as ``BUSY`` before its sender times out.
-
-    A batch with a short timeout still waits for half of it.
-    """
-    margin_s = min(REPLY_MARGIN_S, now - waiting_since)
+    """Return whether a blocked batch must end as ``BUSY`` before its sender times out."""
+    margin_s = expiry_margin_s(batch.deadline - waiting_since)
     return bool(batch.receipts) and 0 < batch.deadline <= now + margin_s
 
 

@@ -33,6 +33,7 @@ from raftcache.cache.engine.vote_receipts import VoteReceipt, decode_retained, d
 from raftcache.cache.ops import Atomic, Fence, Idempotent, Result, Status
 from raftcache.cluster.batches import (
     DEADLINE_TOLERANCE_S,
+    EXPIRY_MARGIN_S,
     Batch,
     ExtensibleDeadline,
     FinishCallback,
@@ -52,8 +53,6 @@ from raftcache.runtime.effects import Cancellable
 
 EXTENSION_INTERVAL_S: Final = 0.1
 """Interval at which the attempts adopt the deadline of a ``Fence`` that a slow command delays."""
-MIN_RETRY_S: Final = 0.25
-"""With less time left, a retry would risk turning "not applied" into an unknown outcome."""
 
 _UNKNOWN: Final = Result(Status.UNKNOWN)
 _UNAVAILABLE: Final = Result(Status.UNAVAILABLE)
@@ -225,7 +224,9 @@ class _Resolution:
         if any(ticket.stamp <= reply.number for reply in replies):
             mark("transaction receipts discarded")
             return _UNKNOWN
-        return _UNAVAILABLE if attempt.batch.deadline <= self._now() + MIN_RETRY_S else _LOCKED
+        # A retry needs time to commit before the margin begins, or its outcome would be unknown.
+        may_retry = attempt.batch.deadline - self._now() > 2 * EXPIRY_MARGIN_S
+        return _LOCKED if may_retry else _UNAVAILABLE
 
     def _collect(self, receipts: Sequence[VoteReceipt], manifests: Sequence[Manifest]) -> None:
         """Add the results of one commit to the attempts, if all of its votes were yes."""

@@ -25,10 +25,12 @@ from raftcache.cache.ops import POSTPONED, REVOKED, Atomic, Get, Idempotent, Ins
 from raftcache.cluster.batches import (
     DEADLINE_TOLERANCE_S,
     DECLINED,
+    EXPIRY_MARGIN_S,
     Batch,
     Caller,
     ExtensibleDeadline,
     FinishCallback,
+    expiry_margin_s,
     size_of,
 )
 from raftcache.cluster.dispatch import NodeEvent, handles
@@ -67,8 +69,6 @@ MAX_DEADLINE_SPREAD_S: Final = 0.5
 
 A commit may start until its latest deadline, but not long after any client has timed out.
 """
-EXPIRY_MARGIN_S: Final = 0.1
-"""A queued transaction fails this early, so that it is reported as not applied, not unknown."""
 
 _UNAVAILABLE: Final = Result(Status.UNAVAILABLE)
 TIMEOUTS: Final = (Status.UNAVAILABLE, Status.UNKNOWN)
@@ -86,11 +86,7 @@ def reached_deadline(results: Sequence[Result], remaining_s: float, timeout_s: f
 
 def near_deadline(remaining_s: float, timeout_s: float) -> bool:
     """Return whether a failure ``remaining_s`` before the deadline counts as a timeout."""
-    return remaining_s <= DEADLINE_TOLERANCE_S + _expiry_margin_s(timeout_s)
-
-
-def _expiry_margin_s(timeout_s: float) -> float:
-    return min(EXPIRY_MARGIN_S, timeout_s / 10)
+    return remaining_s <= DEADLINE_TOLERANCE_S + expiry_margin_s(timeout_s)
 
 
 def suits_sequencer(op: Atomic) -> bool:
@@ -115,7 +111,7 @@ class _Submission:
         """Whether the batch has several clients, which all get their results together."""
         self.in_doubt = False
         """Whether a vote is missing that the sender of the batch may be able to obtain."""
-        self.expires_at = batch.deadline - _expiry_margin_s(batch.deadline - now)
+        self.expires_at = batch.deadline - expiry_margin_s(batch.deadline - now)
 
     @property
     def extensible(self) -> bool:
