@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import enum
 import math
+from functools import reduce
+from operator import or_
 from typing import Annotated
 
 import msgspec
@@ -17,6 +19,10 @@ from raftcache.raft import messages as wire
 from raftcache.raft.configuration import Configuration
 from raftcache.raft.member_list import ALL_INCARNATIONS, NodeProfile
 from raftcache.raft.transport.peers import Peers
+
+
+class Message(msgspec.Struct, array_like=True, gc=False):
+    """The base class of the messages. Each has a unique tag."""
 
 
 class BatchKind(enum.IntEnum):
@@ -45,7 +51,7 @@ class Ticket(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """A random ID of the sending process."""
 
 
-class Forward(msgspec.Struct, array_like=True, gc=False, tag=0):
+class Forward(Message, tag=0):
     """A batch of operations forwarded to another node's replica.
 
     Attributes:
@@ -78,7 +84,7 @@ class Forward(msgspec.Struct, array_like=True, gc=False, tag=0):
     arc: Arc | None = None
 
 
-class Resolve(msgspec.Struct, array_like=True, gc=False, tag=19):
+class Resolve(Message, tag=19):
     """A request for the results of the ``count`` operations that were forwarded as ``attempt``."""
 
     id: int
@@ -87,7 +93,7 @@ class Resolve(msgspec.Struct, array_like=True, gc=False, tag=19):
     count: Annotated[int, msgspec.Meta(ge=1, le=2**24)]
 
 
-class ForwardReply(msgspec.Struct, array_like=True, gc=False, tag=1):
+class ForwardReply(Message, tag=1):
     """The reply to the ``Forward`` or ``Resolve`` with the same ``id``.
 
     Attributes:
@@ -109,7 +115,7 @@ class ForwardReply(msgspec.Struct, array_like=True, gc=False, tag=1):
     """The leader's term and commit index, for a recipient that may have no replica."""
 
 
-class Fragment(msgspec.Struct, array_like=True, gc=False, tag=16):
+class Fragment(Message, tag=16):
     """A part of the data of the sender's next large ``Forward`` or ``ForwardReply``.
 
     Attributes:
@@ -122,20 +128,20 @@ class Fragment(msgspec.Struct, array_like=True, gc=False, tag=16):
     reply_to: int = 0
 
 
-class InProgress(msgspec.Struct, array_like=True, gc=False, tag=17):
+class InProgress(Message, tag=17):
     """Notice that forwarded batches wait for a large command, so their timeouts restart."""
 
     ids: list[int]
 
 
-class Touches(msgspec.Struct, array_like=True, gc=False, tag=2):
+class Touches(Message, tag=2):
     """Keys read from the sender's replica, which the leader logs as touches."""
 
     group: int
     keys: list[bytes]
 
 
-class HandoffOffer(msgspec.Struct, array_like=True, gc=False, tag=110):
+class HandoffOffer(Message, tag=110):
     """A notice to the leader of ``group`` that the sender has a handoff (see ``ops.Adopt``)."""
 
     group: int
@@ -143,7 +149,7 @@ class HandoffOffer(msgspec.Struct, array_like=True, gc=False, tag=110):
     elapsed_ms: int
 
 
-class LoadReport(msgspec.Struct, array_like=True, gc=False, tag=3):
+class LoadReport(Message, tag=3):
     """The sender's client load during the last second (see ``control.leader_balancer``).
 
     Attributes:
@@ -161,14 +167,14 @@ class LoadReport(msgspec.Struct, array_like=True, gc=False, tag=3):
     degraded: str | None = None
 
 
-class ScriptUpdate(msgspec.Struct, array_like=True, gc=False, tag=4):
+class ScriptUpdate(Message, tag=4):
     """Scripts loaded on the sender. With ``flush``, the receiver first discards all others."""
 
     sources: list[bytes]
     flush: bool = False
 
 
-class ScriptRequest(msgspec.Struct, array_like=True, gc=False, tag=41):
+class ScriptRequest(Message, tag=41):
     """A leader's request for the source code of a script.
 
     It is sent to the node of the calling client.
@@ -177,7 +183,7 @@ class ScriptRequest(msgspec.Struct, array_like=True, gc=False, tag=41):
     sha: bytes
 
 
-class ScriptReply(msgspec.Struct, array_like=True, gc=False, tag=42):
+class ScriptReply(Message, tag=42):
     """The reply to a ``ScriptRequest``. ``source`` is None if the sender does not have it."""
 
     sha: bytes
@@ -214,7 +220,7 @@ class MemoryStatistics(msgspec.Struct, array_like=True, gc=False):
     rejected_writes: dict[int, EventCount]
 
 
-class NodeStatistics(msgspec.Struct, array_like=True, gc=False, tag=5):
+class NodeStatistics(Message, tag=5):
     """Periodic statistics of the sender, totaled over its replicas.
 
     ``latencies`` counts the requests since the previous message, in ``counters.SECONDS`` buckets.
@@ -230,17 +236,17 @@ class NodeStatistics(msgspec.Struct, array_like=True, gc=False, tag=5):
     memory: MemoryStatistics
 
 
-class PinLeader(msgspec.Struct, array_like=True, gc=False, tag=6):
+class PinLeader(Message, tag=6):
     """Notice that an operator is moving leadership to the receiver, which must keep it."""
 
     group: int
 
 
-class ShutdownQuery(msgspec.Struct, array_like=True, gc=False, tag=7):
+class ShutdownQuery(Message, tag=7):
     """A query from a stopping in-memory node about whether the receiver's replicas are intact."""
 
 
-class ShutdownReply(msgspec.Struct, array_like=True, gc=False, tag=8):
+class ShutdownReply(Message, tag=8):
     """The reply to ``ShutdownQuery``.
 
     ``intact`` means that the sender is running and has no stopped or recovering replica.
@@ -250,13 +256,13 @@ class ShutdownReply(msgspec.Struct, array_like=True, gc=False, tag=8):
     stopping: bool = False
 
 
-class SentinelNames(msgspec.Struct, array_like=True, gc=False, tag=9):
+class SentinelNames(Message, tag=9):
     """Sentinel lookups on the sender, as (service name, ACL user, connection ID)."""
 
     names: list[tuple[str, bytes, str]]
 
 
-class TimeRequest(msgspec.Struct, array_like=True, gc=False, tag=10):
+class TimeRequest(Message, tag=10):
     """The sender's monotonic clock, wall clock and cluster time (0 if unknown), in seconds."""
 
     sent: float
@@ -264,7 +270,7 @@ class TimeRequest(msgspec.Struct, array_like=True, gc=False, tag=10):
     time: float
 
 
-class TimeReply(msgspec.Struct, array_like=True, gc=False, tag=11):
+class TimeReply(Message, tag=11):
     """The cluster time in seconds. ``sent`` echoes the request, or is 0 if unsolicited."""
 
     sent: float
@@ -335,7 +341,7 @@ class Grant(msgspec.Struct, array_like=True, frozen=True, gc=False):
     revision: int = 0
 
 
-class Allocation(msgspec.Struct, array_like=True, frozen=True, tag=60):
+class Allocation(Message, tag=60):
     """The division of the nodes' memory among the groups (see ``control.budgets``).
 
     Attributes:
@@ -391,7 +397,7 @@ class Lifecycle(enum.IntEnum):
     """The node is about to exit, and no longer waits for its replicas to move to other nodes."""
 
 
-class NodeReport(msgspec.Struct, array_like=True, gc=False, tag=12):
+class NodeReport(Message, tag=12):
     """The state of the sender and of the groups that it leads (see ``control.reports``).
 
     ``placement`` is sent only in the first report on a connection and after a forced recovery.
@@ -457,7 +463,7 @@ class MoveStatus(msgspec.Struct, frozen=True):
     """Bytes still to be copied by all remaining moves."""
 
 
-class RebalancePlan(msgspec.Struct, array_like=True, frozen=True, tag=13):
+class RebalancePlan(Message, tag=13):
     """The move in progress or the obstacle to it, based on the membership list ``revision``."""
 
     revision: int = 0
@@ -466,7 +472,7 @@ class RebalancePlan(msgspec.Struct, array_like=True, frozen=True, tag=13):
     rebalance_blocked_reason: str | None = None
 
 
-class RemoveRequest(msgspec.Struct, array_like=True, frozen=True, tag=14):
+class RemoveRequest(Message, tag=14):
     """Request to the controller to remove ``nodes`` from the cluster.
 
     Attributes:
@@ -483,7 +489,7 @@ class RemoveRequest(msgspec.Struct, array_like=True, frozen=True, tag=14):
     is_retry: bool = False
 
 
-class RemoveReply(msgspec.Struct, array_like=True, frozen=True, tag=15):
+class RemoveReply(Message, tag=15):
     """The reply to a ``RemoveRequest``. ``rejection`` is None if the removal has started."""
 
     id: int
@@ -506,7 +512,7 @@ class Publication(msgspec.Struct, array_like=True, frozen=True, gc=False):
     sharded: bool = False
 
 
-class PublishRequest(msgspec.Struct, array_like=True, gc=False, tag=20):
+class PublishRequest(Message, tag=20):
     """Pub/Sub messages that the sender's clients have published (see ``pubsub.channels``).
 
     ``round`` is the request ID. ``number`` is a sequence number, from 1 in each incarnation.
@@ -518,7 +524,7 @@ class PublishRequest(msgspec.Struct, array_like=True, gc=False, tag=20):
     messages: list[Publication]
 
 
-class SubscriptionsRequest(msgspec.Struct, array_like=True, gc=False, tag=21):
+class SubscriptionsRequest(Message, tag=21):
     """Request for the subscriber counts of ``names``, or the names that match ``pattern``."""
 
     round: int
@@ -529,7 +535,7 @@ class SubscriptionsRequest(msgspec.Struct, array_like=True, gc=False, tag=21):
     """The serialized user for whom to match ``pattern``, or empty for an unrestricted one."""
 
 
-class SubscriptionsReply(msgspec.Struct, array_like=True, gc=False, tag=22):
+class SubscriptionsReply(Message, tag=22):
     """The reply to a ``PublishRequest`` or ``SubscriptionsRequest``.
 
     Attributes:
@@ -546,7 +552,7 @@ class SubscriptionsReply(msgspec.Struct, array_like=True, gc=False, tag=22):
     too_many: bool = False
 
 
-class LastPublished(msgspec.Struct, array_like=True, gc=False, tag=23):
+class LastPublished(Message, tag=23):
     """Gossip to detect missed messages: each node's last (ID, incarnation, sequence number)."""
 
     senders: list[tuple[str, int, int]]
@@ -602,7 +608,7 @@ class ChangeRecord(msgspec.Struct, array_like=True, frozen=True, gc=False):
         return LogPosition(self.index, self.term, self.last_version)
 
 
-class WatchedGroups(msgspec.Struct, array_like=True, gc=False, tag=26):
+class WatchedGroups(Message, tag=26):
     """Periodic notice of what the receiver's replicas must record for the sender's clients.
 
     The leader of each listed group also sends new commit indexes to the sender immediately, even if
@@ -612,7 +618,7 @@ class WatchedGroups(msgspec.Struct, array_like=True, gc=False, tag=26):
     groups: dict[int, Interest]
 
 
-class HistoryRequest(msgspec.Struct, array_like=True, gc=False, tag=27):
+class HistoryRequest(Message, tag=27):
     """Request for the next page of a group's change history. It replaces any earlier request.
 
     Attributes:
@@ -626,7 +632,7 @@ class HistoryRequest(msgspec.Struct, array_like=True, gc=False, tag=27):
     sent: float
 
 
-class HistoryPage(msgspec.Struct, array_like=True, gc=False, tag=28):
+class HistoryPage(Message, tag=28):
     """The reply to the ``HistoryRequest`` with the same ``after``.
 
     Attributes:
@@ -664,7 +670,7 @@ class Wait(msgspec.Struct, array_like=True, frozen=True, gc=False):
     read: Query | None = None
 
 
-class WaitUpdate(msgspec.Struct, array_like=True, gc=False, tag=30):
+class WaitUpdate(Message, tag=30):
     """Registration of the sender's blocked clients with the leader of ``group``.
 
     ``ended`` holds ``Wait.id`` values. ``reset`` first discards the sender's earlier registrations.
@@ -678,7 +684,7 @@ class WaitUpdate(msgspec.Struct, array_like=True, gc=False, tag=30):
     groups: int
 
 
-class Wakeup(msgspec.Struct, array_like=True, gc=False, tag=31):
+class Wakeup(Message, tag=31):
     """Message from the leader of ``group`` about some of the receiver's blocked clients.
 
     Each client is identified by its ``Wait.id``.
@@ -699,13 +705,13 @@ class Wakeup(msgspec.Struct, array_like=True, gc=False, tag=31):
     groups: int = 0
 
 
-class UsersChanged(msgspec.Struct, array_like=True, gc=False, tag=70):
+class UsersChanged(Message, tag=70):
     """Notice that the sender has changed the user table. ``UsersAck`` echoes ``round``."""
 
     round: int
 
 
-class UsersAck(msgspec.Struct, array_like=True, gc=False, tag=71):
+class UsersAck(Message, tag=71):
     """Acknowledgment that the sender has reloaded the user table."""
 
     round: int
@@ -713,13 +719,13 @@ class UsersAck(msgspec.Struct, array_like=True, gc=False, tag=71):
     """Whether a second acknowledgment follows, once the revoked requests have ended."""
 
 
-class Recall(msgspec.Struct, array_like=True, gc=False, tag=74):
+class Recall(Message, tag=74):
     """Request to start no further operation of forwarded batches, and to reply to them."""
 
     ids: list[int]
 
 
-class UsersRequest(msgspec.Struct, array_like=True, gc=False, tag=72):
+class UsersRequest(Message, tag=72):
     """Request to the leader of group 0 to confirm the sender's copy of the user table."""
 
     id: int
@@ -731,7 +737,7 @@ class UsersRequest(msgspec.Struct, array_like=True, gc=False, tag=72):
     """Whether every node should reply with its version, and with its table if that is newer."""
 
 
-class UsersReply(msgspec.Struct, array_like=True, gc=False, tag=73):
+class UsersReply(Message, tag=73):
     """The reply to the ``UsersRequest`` with the same ``id`` and ``sent``."""
 
     id: int
@@ -757,7 +763,7 @@ class BackupStep(enum.IntEnum):
     DROP = 5
 
 
-class BackupRequest(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=80):
+class BackupRequest(Message, tag=80):
     """Request to perform one ``step`` of a backup.
 
     Attributes:
@@ -782,7 +788,7 @@ class YesVote(msgspec.Struct, array_like=True, frozen=True, gc=False):
     voters: tuple[tuple[int, int], ...]
 
 
-class BackupReply(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=81):
+class BackupReply(Message, tag=81):
     """The reply to the ``BackupRequest`` with the same ``id``.
 
     The reply to ``FREEZE`` sets ``votes``, ``keys``, ``version``, ``users`` and ``arc`` from
@@ -800,11 +806,11 @@ class BackupReply(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=81
     arc: Arc = NO_ARC
 
 
-class BootstrapQuery(msgspec.Struct, array_like=True, gc=False, tag=90):
+class BootstrapQuery(Message, tag=90):
     """Request for a ``BootstrapReply``."""
 
 
-class BootstrapReply(msgspec.Struct, array_like=True, gc=False, tag=91):
+class BootstrapReply(Message, tag=91):
     """The sender's state during bootstrap (see ``control.bootstrap``).
 
     Attributes:
@@ -819,11 +825,11 @@ class BootstrapReply(msgspec.Struct, array_like=True, gc=False, tag=91):
     profile: NodeProfile
 
 
-class ListConfirmed(msgspec.Struct, array_like=True, gc=False, tag=92):
+class ListConfirmed(Message, tag=92):
     """Notice that a bootstrap request has verified that the membership list is complete."""
 
 
-class ClientAddresses(msgspec.Struct, array_like=True, gc=False, tag=95):
+class ClientAddresses(Message, tag=95):
     """The sender's client addresses by protocol. Empty means the one in the membership list."""
 
     plain: dict[str, str]
@@ -834,7 +840,7 @@ class ClientAddresses(msgspec.Struct, array_like=True, gc=False, tag=95):
             split_address(address)
 
 
-class RevokeCopies(msgspec.Struct, array_like=True, gc=False, tag=100):
+class RevokeCopies(Message, tag=100):
     """A leader's request that ``holders`` drop their copies of ``keys`` (None for all)."""
 
     group: int
@@ -843,7 +849,7 @@ class RevokeCopies(msgspec.Struct, array_like=True, gc=False, tag=100):
     holders: list[str]
 
 
-class RevocationAck(msgspec.Struct, array_like=True, gc=False, tag=101):
+class RevocationAck(Message, tag=101):
     """Confirmation that ``holder`` has dropped the keys of the ``RevokeCopies`` with this ID."""
 
     group: int
@@ -851,63 +857,14 @@ class RevocationAck(msgspec.Struct, array_like=True, gc=False, tag=101):
     holder: str
 
 
-class ReleaseLeases(msgspec.Struct, array_like=True, gc=False, tag=102):
+class ReleaseLeases(Message, tag=102):
     """Notice that the client ``holder`` has stopped using its near cache."""
 
     holder: str
 
 
-Message = (
-    Forward
-    | Resolve
-    | ForwardReply
-    | Fragment
-    | InProgress
-    | WaitUpdate
-    | Wakeup
-    | Touches
-    | HandoffOffer
-    | LoadReport
-    | ScriptUpdate
-    | ScriptRequest
-    | ScriptReply
-    | NodeStatistics
-    | PinLeader
-    | RevokeCopies
-    | RevocationAck
-    | ReleaseLeases
-    | ShutdownQuery
-    | ShutdownReply
-    | SentinelNames
-    | ClientAddresses
-    | BootstrapQuery
-    | BootstrapReply
-    | ListConfirmed
-    | UsersChanged
-    | UsersAck
-    | Recall
-    | UsersRequest
-    | UsersReply
-    | TimeRequest
-    | TimeReply
-    | NodeReport
-    | RebalancePlan
-    | Allocation
-    | RemoveRequest
-    | RemoveReply
-    | PublishRequest
-    | SubscriptionsRequest
-    | SubscriptionsReply
-    | LastPublished
-    | WatchedGroups
-    | HistoryRequest
-    | HistoryPage
-    | BackupRequest
-    | BackupReply
-)
-
 _encoder = msgspec.msgpack.Encoder()
-_decoder = msgspec.msgpack.Decoder(Message)
+_decoder = msgspec.msgpack.Decoder(reduce(or_, Message.__subclasses__()))
 
 
 def payload(message: Message) -> wire.Payload:

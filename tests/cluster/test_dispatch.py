@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import get_args
-
 from raftcache.cluster.dispatch import Dispatcher, NodeEvent, handles
 from raftcache.cluster.messages import Message, PinLeader
 from tests.support.cluster.stage import Stage
@@ -19,7 +17,7 @@ class Component:
 
 
 def test_dispatcher_has_one_handler_for_each_message_type(stage: Stage) -> None:
-    for kind in get_args(Message):
+    for kind in Message.__subclasses__():
         ((component, name),) = stage.node().dispatcher.handlers[kind]
         _, message, _ = getattr(type(component), name).__annotations__.values()
         assert kind.__name__ in message.split(" | ")

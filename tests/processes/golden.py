@@ -52,7 +52,7 @@ CODECS: dict[type, _Codec] = {
         (lambda message: wire.encode_body([message]), lambda body: wire.decode_messages(body)[0]),
     ),
     **dict.fromkeys(
-        typing.get_args(payloads.Message),
+        payloads.Message.__subclasses__(),
         (
             lambda message: wire.encode_body([payloads.payload(message)]),
             lambda body: payloads.decode_payload(wire.decode_messages(body)[0].data),
