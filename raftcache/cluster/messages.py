@@ -190,17 +190,6 @@ class ScriptReply(Message, tag=42):
     source: bytes | None
 
 
-class GroupStatistics(msgspec.Struct, array_like=True, gc=False):
-    """Statistics of a group, reported by its leader in ``term``."""
-
-    id: int
-    term: int
-    entries: int
-    bytes: int
-    budget_bytes: int
-    policy: str
-
-
 class EventCount(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """A count since the node started, and within the last ``memory_pressure.RECENT_S``."""
 
@@ -232,7 +221,6 @@ class NodeStatistics(Message, tag=5):
     hits: int
     misses: int
     not_ready_reason: str | None
-    led_groups: list[GroupStatistics]
     memory: MemoryStatistics
 
 
@@ -385,6 +373,7 @@ class GroupReport(msgspec.Struct, array_like=True, gc=False):
     commit_index: int = 0
     arc: tuple[int, int] = (0, 0)
     split_progress: float = 0.0
+    entries: int = 0
 
 
 class Lifecycle(enum.IntEnum):

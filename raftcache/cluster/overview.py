@@ -1,8 +1,8 @@
 """Cluster-wide statistics and recent request history, available on every node.
 
 A node hosts only some of the groups and sees only its own clients. Every ``STEP_S`` it therefore
-broadcasts its request statistics and the state of the groups that it leads
-(see ``messages.NodeStatistics``).
+broadcasts its request statistics (see ``messages.NodeStatistics``). The state of the groups comes
+from the status reports.
 """
 
 from __future__ import annotations
@@ -14,9 +14,8 @@ from typing import Final
 from raftcache import __version__
 from raftcache.cluster.dispatch import NodeEvent, handles, next_multiple
 from raftcache.cluster.memory_pressure import MemoryPressure
-from raftcache.cluster.messages import GroupStatistics, NodeStatistics, broadcast
-from raftcache.cluster.replica.manager import ReplicaOwner
-from raftcache.cluster.status import StatusReporter
+from raftcache.cluster.messages import NodeStatistics, broadcast
+from raftcache.cluster.status import StatusReporter, StatusSources
 from raftcache.cluster.status_schema import (
     GroupOverview,
     History,
@@ -44,7 +43,7 @@ class OverviewCollector:
 
     def __init__(
         self,
-        node: ReplicaOwner,
+        node: StatusSources,
         status: StatusReporter,
         memory: MemoryPressure,
         clients: Callable[[], tuple[Sequence[int], int]],
@@ -52,17 +51,14 @@ class OverviewCollector:
         self._now = node.runtime.now
         self._peers = node.peers
         self._topology = node.topology
-        self._replicas = node.replicas
+        self._replicas, self._reports = node.replicas, node.reports
         self._status, self._memory = status, memory
-        self._not_ready_reason = status.not_ready_reason
         self._clients = clients
         self._next_report_at = next_multiple(self._now(), STEP_S)
         self._reported_counts: Sequence[int] = ()
         """Cumulative request count of each latency bucket at the time of the previous report."""
         self._loads: dict[str, NodeStatistics] = {}
         """The latest statistics of this node and of each connected peer."""
-        self._groups: dict[int, GroupStatistics] = {}
-        """The latest statistics of each group, from its most recent leader."""
         self._history: deque[tuple[float, float | None, float | None]] = deque(maxlen=STEPS)
 
     @handles(NodeEvent.CONTROL)
@@ -92,19 +88,7 @@ class OverviewCollector:
             sum(machine.stats.bytes for machine in machines),
             sum(machine.stats.hits for machine in machines),
             sum(machine.stats.misses for machine in machines),
-            self._not_ready_reason(),
-            [
-                GroupStatistics(
-                    group,
-                    replica.raft.log.term,
-                    replica.machine.stats.entries,
-                    replica.machine.stats.bytes,
-                    replica.machine.settings.budget_bytes,
-                    replica.machine.settings.policy,
-                )
-                for group, replica in self._replicas.items()
-                if replica.raft.is_leader
-            ],
+            self._status.not_ready_reason(),
             self._memory.measure(),
         )
 
@@ -113,10 +97,6 @@ class OverviewCollector:
         self._loads[node] = load
         if node != self._topology.node:
             self._memory.on_statistics(node, load.memory)
-        for group in load.led_groups:
-            last = self._groups.get(group.id)
-            if last is None or last.term <= group.term:
-                self._groups[group.id] = group
 
     @handles(NodeEvent.PEER_DOWN)
     def on_down(self, node: str) -> None:
@@ -153,7 +133,7 @@ class OverviewCollector:
             id=name,
             http=member.http,
             connected=connected,
-            not_ready_reason=self._not_ready_reason() if member.self else not_ready_reason,
+            not_ready_reason=self._status.not_ready_reason() if member.self else not_ready_reason,
             requests_per_s=sum(load.latencies) / STEP_S if load else 0.0,
             clients=load.clients if load else 0,
             bytes=load.bytes if load else 0,
@@ -168,15 +148,15 @@ class OverviewCollector:
         )
 
     def _group_overview(self, group: int) -> GroupOverview:
-        stats = self._groups.get(group) or GroupStatistics(group, 0, 0, 0, 0, "")
+        report = self._reports.last(group)
         return GroupOverview(
             id=group,
             replicas=self._topology.placement[group],
             leader=self._reachable_leader(group),
-            entries=stats.entries,
-            bytes=stats.bytes,
-            budget_bytes=stats.budget_bytes,
-            policy=stats.policy,
+            entries=report.entries if report else 0,
+            bytes=report.bytes if report else 0,
+            budget_bytes=report.budget_bytes if report else 0,
+            policy=report.policy if report else "",
         )
 
     def _reachable_leader(self, group: int) -> str | None:

@@ -229,7 +229,7 @@ ALLOWED: Final[dict[str, Bound]] = {
     "PeerRanking.nodes|Followers.voters": _members_or_groups,
     "NodeReport.led_groups": _members_or_groups,
     "Reports._reported_state": lambda node, _: 2 * _groups(node, _) + 1,
-    "NodeStatistics.led_groups|ClusterState.sizes|NodeReport.placement": _groups,
+    "ClusterState.sizes|NodeReport.placement": _groups,
     "FastPath.led_groups|DataDirectory.groups": _groups,
     "ClusterState.pinned|Budgets._views|Budgets._limits|Budgets._unapplied": _groups,
     "_Policy.*": _members_or_groups,
@@ -279,7 +279,7 @@ ALLOWED: Final[dict[str, Bound]] = {
     "MemcachedBackend._flush_timers|timer MemcachedBackend._flush": lambda *_: 1,
     # These hold no resources: totals of work and statistics of other nodes.
     "Meter.bytes|Meter.steps|PythonMeter.bytes|PythonMeter.steps": _unbounded,
-    "GroupStatistics.bytes|NodeStatistics.bytes|GroupReport.bytes|MoveStatus.bytes": _unbounded,
+    "NodeStatistics.bytes|GroupReport.bytes|MoveStatus.bytes": _unbounded,
     "Demand.used|ReplicaBudget.held_bytes": _unbounded,
     # The simulator's own record of the keys that the last entry evicted.
     "Table.evicted": _unbounded,

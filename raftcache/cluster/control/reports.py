@@ -346,4 +346,5 @@ def _group_report(replica: Replica, live: tuple[str, ...]) -> GroupReport:
         raft.commit_index,
         replica.arc,
         replica.split.progress,
+        stats.entries,
     )
