@@ -147,18 +147,6 @@ class ClientRequest:
     A request must not reference its batches. Collecting those cycles took 50% of the CPU time.
     """
 
-    __slots__ = (
-        "_count",
-        "_renewed",
-        "_results",
-        "caller",
-        "deadline",
-        "disconnected",
-        "finish",
-        "held_bytes",
-        "is_keyed",
-    )
-
     def __init__(
         self, count: int, deadline: float, finish: FinishCallback, caller: Caller | None = None
     ) -> None:
@@ -208,11 +196,6 @@ class SharedRequest(ClientRequest):
     another. ``finish`` may therefore be called several times, each time with ``PartialResults``.
     """
 
-    __slots__ = ("_delivered", "callers")
-
-    callers: Callers
-    _delivered: int
-
     def __init__(
         self, count: int, deadline: float, finish: FinishCallback, callers: Callers
     ) -> None:
@@ -247,37 +230,6 @@ class Batch:
         max_staleness_s: Staleness bound of a ``STALE_READ``; None for no bound.
         target: New leader for a ``TRANSFER``; empty for any node.
     """
-
-    __slots__ = (
-        "_attempt_ended",
-        "arc",
-        "attempt",
-        "blocked",
-        "deadline",
-        "extensible_until",
-        "finished",
-        "group",
-        "idempotent",
-        "in_flight_write",
-        "kind",
-        "max_staleness_s",
-        "maybe_applied",
-        "needs_leader",
-        "ops",
-        "parent",
-        "partial",
-        "parts",
-        "pipelines",
-        "recalled",
-        "receipts",
-        "sent_at",
-        "sent_to",
-        "size",
-        "target",
-        "ticket",
-        "waiting_since",
-        "working",
-    )
 
     def __init__(
         self,

@@ -39,24 +39,6 @@ class Progress:
     Invariants: ``match <= acknowledged <= last index`` and ``match <= sent <= last index``.
     """
 
-    __slots__ = (
-        "_engine",
-        "acknowledged",
-        "commit_sent",
-        "congested",
-        "deferred",
-        "disk_writable",
-        "healthy",
-        "installed",
-        "last_reply_at",
-        "node",
-        "rewound_at",
-        "rewound_to",
-        "sent_at",
-        "state",
-        "stop",
-    )
-
     def __init__(self, node: str, engine: Engine) -> None:
         self.node = node
         self._engine = engine

@@ -39,18 +39,6 @@ ReadCallback = Callable[[bool], None]
 class _Round:
     """One ReadIndex round. ``index`` is the commit index at its start."""
 
-    __slots__ = (
-        "contacted",
-        "index",
-        "lease",
-        "number",
-        "race",
-        "started",
-        "term",
-        "voters",
-        "waiting",
-    )
-
     def __init__(
         self, number: int, term: int, index: int, started: float, waiting: list[ReadCallback]
     ) -> None:

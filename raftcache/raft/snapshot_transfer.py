@@ -48,19 +48,6 @@ _logger = structlog.get_logger()
 class _Outgoing:
     """A snapshot being sent to one follower."""
 
-    __slots__ = (
-        "acknowledged",
-        "chunks",
-        "command",
-        "configuration",
-        "finished",
-        "generation",
-        "index",
-        "prev_term",
-        "sent",
-        "term",
-    )
-
     def __init__(self, header: SnapshotHeader, chunks: Iterator[bytes], generation: int) -> None:
         self.index, self.term, self.prev_term, self.command, self.configuration = astuple(header)
         self.chunks, self.generation = chunks, generation
@@ -80,18 +67,6 @@ class _Incoming:
         installing: Whether the last chunk has been decoded.
         may_discard: Whether the latest chunk permits this replica to discard its old state.
     """
-
-    __slots__ = (
-        "arrived",
-        "chunks",
-        "first",
-        "installing",
-        "leader",
-        "may_discard",
-        "reader",
-        "received",
-        "undecoded",
-    )
 
     def __init__(self, leader: str, first: wire.SnapshotChunk, reader: SnapshotReader) -> None:
         self.leader = leader

@@ -97,28 +97,6 @@ class SequencerCounters:
 class GroupMetrics:
     """One node's counters for one Raft group."""
 
-    __slots__ = (
-        "applied",
-        "batch_operations",
-        "commit_seconds",
-        "elections",
-        "evaluated",
-        "evaluation_seconds",
-        "failed_validations",
-        "follower_reads",
-        "forwarded",
-        "not_applied",
-        "read_rounds",
-        "read_seconds",
-        "rejected_writes",
-        "replica_stops",
-        "snapshots_received",
-        "snapshots_sent",
-        "state_checks",
-        "state_mismatches",
-        "unknown",
-    )
-
     def __init__(self) -> None:
         self.batch_operations = Histogram(OPERATIONS)
         """Operations per batch that this node proposed as leader."""

@@ -56,17 +56,6 @@ class PythonMeter:
     ``pause`` may suspend the command or raise, but must not modify the command's containers.
     """
 
-    __slots__ = (
-        "_bytes_before",
-        "_max_bytes",
-        "_max_steps",
-        "_pause",
-        "_paused_at",
-        "_steps_before",
-        "bytes",
-        "steps",
-    )
-
     def __init__(self, pause: Callable[[], object] | None = None, /) -> None:
         self.steps = self.bytes = self._paused_at = 0
         self._pause = pause

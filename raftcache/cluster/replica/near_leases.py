@@ -79,20 +79,6 @@ class Grantor(Protocol):
 class _LeaseSession:
     """The keys that this leader has allowed one client to keep in its near cache."""
 
-    __slots__ = (
-        "bytes",
-        "delays_write",
-        "holder",
-        "id",
-        "keys",
-        "node",
-        "retired",
-        "revocations",
-        "revoked",
-        "until",
-        "user",
-    )
-
     def __init__(self, session_id: int, op: AcquireLease) -> None:
         self.id, self.holder, self.node, self.user = session_id, op.holder, op.node, op.user
         self.until = 0.0

@@ -58,17 +58,6 @@ class TokenBucket:
 class Recency:
     """One replica's touches that wait for the next write, or for at most ``interval_s``."""
 
-    __slots__ = (
-        "_bucket",
-        "_created",
-        "_generation_since",
-        "_interval_s",
-        "_now",
-        "_since",
-        "generation",
-        "waiting",
-    )
-
     def __init__(self, now: Callable[[], float], interval_s: float, bucket: TokenBucket) -> None:
         self._now = now
         self._interval_s = interval_s
