@@ -20,10 +20,8 @@ from raftcache.cache.command_batch import CommandBatch
 from raftcache.cache.keyspace.ring import Arc, owner_of
 from raftcache.cache.keyspace.table import DEFAULT_TABLE, Table
 from raftcache.cache.ops import (
-    Atomic,
     Configure,
     Get,
-    Idempotent,
     Read,
     ReadUnchanged,
     Result,
@@ -58,7 +56,7 @@ from raftcache.cluster.messages import (
     payload,
 )
 from raftcache.cluster.metadata.clock import ClusterClock
-from raftcache.cluster.metadata.users import UserStore, UserStoreDependencies
+from raftcache.cluster.metadata.users import UserStore
 from raftcache.cluster.overview import OverviewCollector
 from raftcache.cluster.replica.interfaces import ReplicaOptions
 from raftcache.cluster.replica.manager import ReplicaManager
@@ -89,6 +87,7 @@ from raftcache.raft.options import RaftOptions
 from raftcache.raft.transport.credentials import NodeCredentials
 from raftcache.raft.transport.peers import MAX_FRAME_BYTES, PeerOptions, Peers
 from raftcache.runtime import cluster_version
+from raftcache.runtime.callbacks import set_result_if_pending
 from raftcache.runtime.cluster_version import ReleaseError
 from raftcache.runtime.counters import GroupMetrics
 from raftcache.runtime.effects import Cancellable, Runtime
@@ -200,6 +199,8 @@ class Node:
         self.transactions = Transactions(runtime, topology, self.replicas, self.router)
         self.sequencer = Sequencer(self.transactions, self.holders.prefixes)
         self.router.forwarder.to_sequencer = self.sequencer.submit
+        self.atomically, self.sequence = self.sequencer.atomically, self.router.sequence
+        self.note_disconnect = self.router.note_disconnect
         self.router.resolver = Resolver(self.transactions, self.clock)
         self.router.reroute = partial(ReroutedPipeline, self.transactions, self.sequencer)
         self.backups = BackupCoordinator(runtime, peers, topology, self.replicas, settings)
@@ -207,10 +208,9 @@ class Node:
         self.reserve = MemoryReserve(runtime, settings, manager.replicas, manager.deleted)
         self.reserve.abort_backups = self.backups.frozen.abort_all
         file = None if self.data is None else HintFile(runtime, self.data.users)
-        dependencies = UserStoreDependencies(
-            runtime, peers, self.router, self.replicas, topology, self.clock
+        self.users = UserStore(
+            peers, self.router, self.replicas, topology, self.clock, settings, file
         )
-        self.users = UserStore(dependencies, settings, file)
         self.controller.awaited_members = self.users.awaited_members
         self.watches = Watches(self, settings)
         self.client_memory.sources.append(self._shared_client_bytes)
@@ -589,40 +589,13 @@ class Node:
             self.transactions.note_version(owner_of(arc), results[len(results) - 1].version)
         finish(results)
 
-    def atomically(
-        self,
-        op: Atomic | Idempotent,
-        deadline: float,
-        finish: FinishCallback,
-        caller: Caller | None = None,
-    ) -> None:
-        self.sequencer.atomically(op, deadline, finish, caller)
-
-    def sequence(
-        self,
-        ops: Sequence[Read | Write],
-        deadline: float,
-        finish: FinishCallback,
-        caller: Caller | None = None,
-        group: int = 0,
-    ) -> None:
-        self.router.sequence(ops, deadline, finish, caller, group)
-
     def known_versions(self) -> list[int]:
         return [self.transactions.version_of(group) for group in range(self.topology.groups)]
-
-    def note_disconnect(self, finish: FinishCallback) -> None:
-        self.router.note_disconnect(finish)
 
     def _future(self) -> tuple[asyncio.Future[Result], FinishCallback]:
         """Return a future for one result, and the callback that resolves it."""
         future: asyncio.Future[Result] = self.runtime.future()
-
-        def finish(results: Sequence[Result]) -> None:
-            if not future.done():
-                future.set_result(results[0])
-
-        return future, finish
+        return future, lambda results: set_result_if_pending(future, results[0])
 
     def write(
         self, op: Write, deadline: float, caller: Caller | None = None
@@ -655,8 +628,7 @@ class Node:
         future: asyncio.Future[list[Result]] = self.runtime.future()
 
         def finish(results: Sequence[Result]) -> None:
-            if not future.done():
-                future.set_result(list(results))
+            set_result_if_pending(future, list(results))
 
         if atomic and len(ops) > 1:
             combined, count = combine_atomic(ops, self.router.limits.max_response_bytes), len(ops)

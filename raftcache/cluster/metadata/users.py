@@ -53,7 +53,6 @@ from raftcache.raft.recovery import SKIPPED_TERMS
 from raftcache.raft.transport.peers import Peers
 from raftcache.runtime.buggify import buggify, mark
 from raftcache.runtime.callbacks import for_each, set_result_if_pending
-from raftcache.runtime.effects import Runtime
 
 GROUP: Final = 0
 MAX_BYTES: Final = 512 * 1024
@@ -106,17 +105,6 @@ class UserTable(NamedTuple):
         return self.digest + _HEADER.pack(self.version, self.term) + self.value
 
 
-class UserStoreDependencies(NamedTuple):
-    """The components of a node that ``UserStore`` depends on."""
-
-    runtime: Runtime
-    peers: Peers
-    router: Router
-    replicas: Mapping[int, Replica]
-    topology: Topology
-    clock: ClusterClock
-
-
 class _Reader(NamedTuple):
     """A caller waiting for the leader to confirm ``request`` or a later one."""
 
@@ -129,11 +117,17 @@ class UserStore:
     """A node's copy of the user table. It is persisted only if ``file`` is given."""
 
     def __init__(
-        self, dependencies: UserStoreDependencies, settings: Settings, file: HintFile | None
+        self,
+        peers: Peers,
+        router: Router,
+        replicas: Mapping[int, Replica],
+        topology: Topology,
+        clock: ClusterClock,
+        settings: Settings,
+        file: HintFile | None,
     ) -> None:
-        self._runtime, self._peers, self._router, self._replicas, self._topology, self._clock = (
-            dependencies
-        )
+        self._runtime, self._peers, self._router = peers.runtime, peers, router
+        self._replicas, self._topology, self._clock = replicas, topology, clock
         self._now, self._file = self._runtime.now, file
         self._lease_s = settings.acl_lease * (1.0 - settings.max_clock_drift)
         self.table = UserTable.decode(b"".join(file.read()) if file is not None else b"")
