@@ -324,12 +324,7 @@ class Node:
     def _open_replicas(self) -> None:
         membership, topology = self.peers.membership, self.topology
         version = membership.member_list.cluster_version
-        if (
-            version
-            and not cluster_version.MIN_CLUSTER_VERSION
-            <= version
-            <= cluster_version.CLUSTER_VERSION
-        ):
+        if not cluster_version.is_supported(version):
             profiles = (each.profile for each in membership.member_list.members)
             needed = cluster_version.releases_of(
                 version, (x.release for x in profiles if x.cluster_version >= version)

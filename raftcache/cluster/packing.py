@@ -9,8 +9,8 @@ the results in chunks as well.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
-from typing import Any, Final
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import Any, Final, TypeVar
 
 import msgspec
 from msgspec.structs import astuple, replace
@@ -43,6 +43,7 @@ _MAX_COPIED_BYTES: Final = 4096
 _BIN_32: Final = b"\xc6"
 """MessagePack marker of a byte string with a 32-bit length."""
 
+_T = TypeVar("_T")
 _Item = bytes | tuple[bytes, bytes]
 """An argument of a command or script, or a key-value pair of a ``SetMany``."""
 
@@ -50,6 +51,19 @@ _encode: Final = msgspec.msgpack.Encoder().encode
 _decode_chunk: Final = msgspec.msgpack.Decoder(tuple[list[_Item], list[Simple]]).decode
 _decode_results: Final = msgspec.msgpack.Decoder(list[Result]).decode
 _decode_stage: Final = msgspec.msgpack.Decoder(Stage).decode
+
+
+def in_chunks(items: Iterable[_T], size: Callable[[_T], int], max_size: int) -> Iterator[list[_T]]:
+    """Yield ``items`` in non-empty lists of at most ``max_size``, or of one larger item."""
+    chunk, total = list[_T](), 0
+    for item in items:
+        total += (own := size(item))
+        if chunk and total > max_size:
+            yield chunk
+            chunk, total = [], own
+        chunk.append(item)
+    if chunk:
+        yield chunk
 
 
 # -- operations

@@ -30,6 +30,7 @@ from raftcache.cache.ops import (
     decode_keys,
 )
 from raftcache.cluster.batches import Caller
+from raftcache.cluster.packing import in_chunks
 from raftcache.cluster.service import Service, results_from_arcs
 from raftcache.runtime.buggify import mark
 
@@ -122,13 +123,5 @@ class PrefixDeletion:
 
 def _chunks(keys: Sequence[bytes]) -> Iterator[list[bytes]]:
     """Split ``keys`` into lists that are each small enough for one transaction."""
-    chunk: list[bytes] = []
-    size = 0
-    for key in keys:
-        chunk.append(key)
-        size += len(key)
-        if len(chunk) >= MAX_CHUNK_KEYS or size >= MAX_CHUNK_BYTES:
-            yield chunk
-            chunk, size = [], 0
-    if chunk:
-        yield chunk
+    min_size = MAX_CHUNK_BYTES // MAX_CHUNK_KEYS
+    return in_chunks(keys, lambda key: max(len(key), min_size), MAX_CHUNK_BYTES)

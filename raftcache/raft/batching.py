@@ -19,6 +19,7 @@ network frames, which reduces wakeups of the receiving process.
 
 from __future__ import annotations
 
+import operator
 from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple
@@ -149,11 +150,7 @@ class DispatchWindow:
 
     def _wake(self) -> None:
         waiting, self._waiting = self._waiting, {}
-        for_each(waiting, _call)
-
-
-def _call(function: Callable[[], None]) -> None:
-    function()
+        for_each(waiting, operator.call)
 
 
 class InFlight:

@@ -185,7 +185,7 @@ class LeaderReads:
 
     def _finish_applied(self) -> None:
         while self._applying and self._applying[0][0] <= self._group.applied_index:
-            for_each(self._applying.popleft()[1], _call_with_true)
+            for_each(self._applying.popleft()[1], lambda callback: callback(True))
 
     def _start(self, term: int) -> None:
         self._number += 1
@@ -322,12 +322,4 @@ class LeaderReads:
         self._reject([*callbacks, *waiting])
 
     def _reject(self, waiting: list[ReadCallback]) -> None:
-        for_each(waiting, _call_with_false)
-
-
-def _call_with_true(callback: ReadCallback) -> None:
-    callback(True)
-
-
-def _call_with_false(callback: ReadCallback) -> None:
-    callback(False)
+        for_each(waiting, lambda callback: callback(False))

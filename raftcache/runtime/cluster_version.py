@@ -27,6 +27,11 @@ class ReleaseError(Exception):
     """This node's release is incompatible with the cluster."""
 
 
+def is_supported(cluster_version: int) -> bool:
+    """Return whether this release can run at ``cluster_version``, or that is unknown."""
+    return not cluster_version or MIN_CLUSTER_VERSION <= cluster_version <= CLUSTER_VERSION
+
+
 def releases_of(cluster_version: int, running: Iterable[str] = ()) -> str:
     """Describe the releases that support a version, or those ``running`` if it is too new."""
     if cluster_version > CLUSTER_VERSION:

@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+import operator
 from collections import deque
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -68,7 +69,7 @@ class Tick:
 
     def _end(self) -> None:
         steps, self._steps = self._steps, {}
-        for_each(sorted(steps, key=steps.__getitem__) if len(steps) > 1 else steps, _call)
+        for_each(sorted(steps, key=steps.__getitem__) if len(steps) > 1 else steps, operator.call)
 
     @property
     def exhausted(self) -> bool:
@@ -131,7 +132,3 @@ class Tick:
         for queue in queues[::-1] if self._long_first else queues:
             while queue and not self.exhausted:
                 queue.popleft()()
-
-
-def _call(step: Callable[[], object]) -> None:
-    step()

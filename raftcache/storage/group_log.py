@@ -413,9 +413,5 @@ class GroupLog(Log):
     def close(self) -> None:
         """Stop submitting records to the WAL. A write in progress is not interrupted."""
         self._closed = True
-        self.on_durable = _noop
+        self.on_durable = lambda: None
         self._wal.cancel_write(self)
-
-
-def _noop() -> None:
-    pass

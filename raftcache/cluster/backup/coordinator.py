@@ -35,6 +35,7 @@ from raftcache.cluster.txn.coordinator import TXN_BYTES, votes_of
 from raftcache.config.limits import Limits
 from raftcache.raft.transport.peers import Peers
 from raftcache.runtime.buggify import mark
+from raftcache.runtime.callbacks import set_result_if_pending
 from raftcache.runtime.effects import Cancellable, Runtime
 
 PAUSES_MS: Final = (100, 200, 400, 800)
@@ -187,8 +188,7 @@ class BackupCoordinator:
         pending = self._pending.pop(request_id, None)
         if pending is not None:
             pending.timer.cancel()
-            if not pending.reply.done():
-                pending.reply.set_result(reply)
+            set_result_if_pending(pending.reply, reply)
 
     @handles(BackupRequest)
     def on_request(self, node: str, request: BackupRequest) -> None:

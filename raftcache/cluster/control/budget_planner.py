@@ -99,15 +99,6 @@ def limits(capacities: Mapping[str, int], views: Sequence[GroupView]) -> list[tu
     ]
 
 
-def granted_budget(grant: Grant, budget: int, used: int, pinned: int) -> int:
-    """Return the budget that a leader sets for ``grant``, which is based on older reports.
-
-    It covers the data that ``grant.keep`` protects, up to ``budget``, which is still reserved.
-    """
-    kept = {Keep.EVERYTHING: used, Keep.PINNED: pinned, Keep.NOTHING: 0}[grant.keep]
-    return max(grant.budget, min(budget, kept))
-
-
 def forecast(
     allocation: Allocation, capacities: Mapping[str, int], views: Sequence[GroupView]
 ) -> Callable[[int, Demand], int]:

@@ -143,9 +143,6 @@ class Budgets:
             )
         return self._forecast(group, demand)
 
-    def granted_budget(self, grant: Grant, budget: int, used: int, pinned: int) -> int:
-        return budget_planner.granted_budget(grant, budget, used, pinned)
-
     def is_in_effect(self, memory_limit: int) -> bool:
         """Return whether the groups have adapted their budgets to a ``CONFIG SET maxmemory``."""
         allocation, views = self.allocation, self._current_views()

@@ -19,7 +19,7 @@ from raftcache.cache import Machine
 from raftcache.cache.engine.cost import ENTRY_WORK
 from raftcache.cache.keyspace.store import ENTRY_BYTES
 from raftcache.cache.ops import Configure
-from raftcache.cluster.messages import Allocation, Demand, Grant
+from raftcache.cluster.messages import Allocation, Demand, Grant, Keep
 from raftcache.cluster.replica.idle_times import IdleTimes
 from raftcache.runtime.buggify import mark
 
@@ -49,8 +49,6 @@ class BudgetSource(Protocol):
 
     def grant(self, group: int) -> Grant | None: ...
 
-    def granted_budget(self, grant: Grant, budget: int, used: int, pinned: int) -> int: ...
-
     def limit(self, group: int) -> tuple[int, str]: ...
 
     def expected_budget(self, group: int, demand: Demand) -> int: ...
@@ -66,6 +64,15 @@ def usage(machine: Machine) -> tuple[int, int]:
     """Return a group's used and non-evictable bytes, including prepared transactions."""
     table, prepared = machine.cache.table, machine.participant.bytes
     return table.used + prepared, table.pinned_bytes + table.unclassified_bytes + prepared
+
+
+def granted_budget(grant: Grant, budget: int, used: int, pinned: int) -> int:
+    """Return the budget that a leader sets for ``grant``, which is based on older reports.
+
+    It covers the data that ``grant.keep`` protects, up to ``budget``, which is still reserved.
+    """
+    kept = {Keep.EVERYTHING: used, Keep.PINNED: pinned, Keep.NOTHING: 0}[grant.keep]
+    return max(grant.budget, min(budget, kept))
 
 
 def entry_overhead(work: int) -> int:

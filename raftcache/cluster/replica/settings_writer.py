@@ -11,7 +11,7 @@ from raftcache.cache.engine.state_machine import merge_settings
 from raftcache.cache.ops import Configure
 from raftcache.cluster.batches import Batch
 from raftcache.cluster.messages import BatchKind
-from raftcache.cluster.replica.demand import usage
+from raftcache.cluster.replica.demand import granted_budget, usage
 from raftcache.cluster.replica.interfaces import ReplicaHost, ReplicaState
 from raftcache.raft.proposals import ProposalOutcome
 from raftcache.runtime.buggify import buggify
@@ -79,7 +79,7 @@ class SettingsWriter:
         budget_bytes, budget_revision = settings.budget_bytes, settings.budget_revision
         grant = budgets.grant(replica.id)
         if grant is not None and grant.revision > budget_revision:
-            budget_bytes = budgets.granted_budget(grant, budget_bytes, *usage(replica.machine))
+            budget_bytes = granted_budget(grant, budget_bytes, *usage(replica.machine))
             budget_revision = grant.revision
         desired = replace(
             self._host.agreed_settings(settings),

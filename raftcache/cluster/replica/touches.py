@@ -18,6 +18,7 @@ from itertools import accumulate, islice
 from typing import Final
 
 from raftcache.cache.keyspace.table import AnyTable
+from raftcache.cluster.packing import in_chunks
 
 MAX_WAITING: Final = 4096
 """Maximum queued touches per group, and also touches per node and ``touch_interval``."""
@@ -125,13 +126,5 @@ class Recency:
 
     def messages(self) -> Iterator[list[bytes]]:
         """Dequeue all touches, in chunks for the leader."""
-        chunk, size = list[bytes](), 0
         waiting, self.waiting = self.waiting, {}
-        for key in waiting:
-            if chunk and size + len(key) > MAX_MESSAGE_BYTES:
-                yield chunk
-                chunk, size = [], 0
-            chunk.append(key)
-            size += len(key)
-        if chunk:
-            yield chunk
+        return in_chunks(waiting, len, MAX_MESSAGE_BYTES)

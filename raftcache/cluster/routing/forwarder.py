@@ -561,7 +561,7 @@ def _reply_in_chunks(
     message_id: int, results: Sequence[Result], max_bytes: int
 ) -> Iterator[ForwardReply | Fragment]:
     """Yield the messages that carry ``results``."""
-    for chunk in _split_into_chunks(results, max_bytes):
+    for chunk in packing.in_chunks(results, lambda each: total_value_bytes((each,)), max_bytes):
         reply = ForwardReply(message_id, ProposalOutcome.APPLIED.value, b"")
         if total_value_bytes(chunk) > _MIN_FRAGMENTS * FRAGMENT_BYTES:
             for fragment in _numbered(packing.encode_results(chunk, FRAGMENT_BYTES), message_id):
@@ -580,16 +580,3 @@ def _numbered(fragments: Iterator[bytes], reply_to: int) -> Iterator[Fragment]:
     for index, data in enumerate(fragments):
         mark("large message sent in fragments")
         yield Fragment(index, data, reply_to)
-
-
-def _split_into_chunks(results: Sequence[Result], max_bytes: int) -> Iterator[list[Result]]:
-    chunk: list[Result] = []
-    size = 0
-    for result in results:
-        weight = total_value_bytes((result,))
-        if chunk and size + weight > max_bytes:
-            yield chunk
-            chunk, size = [], 0
-        chunk.append(result)
-        size += weight
-    yield chunk

@@ -142,12 +142,7 @@ class Handshake:
         local_list = self._membership.member_list
         version = max(local_list.cluster_version, introduction.member_list.cluster_version)
         lowest, highest = introduction.cluster_versions
-        if (
-            version
-            and not cluster_version.MIN_CLUSTER_VERSION
-            <= version
-            <= cluster_version.CLUSTER_VERSION
-        ):
+        if not cluster_version.is_supported(version):
             required = (
                 introduction.required_releases
                 if version > cluster_version.CLUSTER_VERSION

@@ -17,11 +17,11 @@ from hypothesis import strategies as st
 from raftcache.cluster.control.budget_planner import (
     GroupView,
     equal_shares,
-    granted_budget,
     limits,
     next_allocation,
 )
 from raftcache.cluster.messages import Allocation, Demand, ReplicaBudget
+from raftcache.cluster.replica.demand import granted_budget
 from tests.support.cache.access_trace import grouped_hits, load_trace, machine_hits, skewed_groups
 
 NODES = "abcd"
