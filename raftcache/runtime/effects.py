@@ -55,22 +55,16 @@ class Runtime(Protocol):
     ``now`` reads the monotonic clock and ``wall`` reads the wall clock, both in seconds.
     """
 
+    tick: Tick
+    background: Background
+    simulated: bool
+    """Whether this is the simulator, where computation takes no time."""
+
     @property
     def random(self) -> random.Random: ...
 
     @property
     def disk(self) -> Disk: ...
-
-    @property
-    def tick(self) -> Tick: ...
-
-    @property
-    def background(self) -> Background: ...
-
-    @property
-    def simulated(self) -> bool:
-        """Whether this is the simulator, where computation takes no time."""
-        ...
 
     def now(self) -> float: ...
 
@@ -160,15 +154,14 @@ class AsyncioRuntime:
     """A ``Runtime`` backed by the running event loop (uvloop or asyncio) and the operating system.
 
     Args:
-        seed: Seed for reproducible random numbers. By default, the system's secure source is used.
         writer: The C extension's WAL writer, if it is available.
     """
 
-    def __init__(self, seed: int | None = None, writer: NativeWriter | None = None) -> None:
+    def __init__(self, writer: NativeWriter | None = None) -> None:
         self._loop = asyncio.get_running_loop()
         # These random numbers are also used for cryptographic keys, so they must be unpredictable.
-        self._random = random.SystemRandom() if seed is None else random.Random(seed)
-        self._disk = Disk(OperatingSystem())
+        self.random = random.SystemRandom()
+        self.disk = Disk(OperatingSystem())
         self._threads = ThreadPool(self._loop)
         self._writer = None if writer is None else BlockWriter(self._loop, writer)
         self._tasks: set[asyncio.Task[None]] = set()
@@ -182,14 +175,6 @@ class AsyncioRuntime:
         self.simulated = False
         self.tick = Tick(self.now, self.call_soon, self.future)
         self.background = Background(self.now, self.call_later)
-
-    @property
-    def random(self) -> random.Random:
-        return self._random
-
-    @property
-    def disk(self) -> Disk:
-        return self._disk
 
     def spawn(self, coroutine: Coroutine[Any, Any, None], name: str) -> Cancellable:
         task = self._loop.create_task(coroutine, name=name)

@@ -13,7 +13,7 @@ from __future__ import annotations
 import re
 from functools import partial
 from sys import getsizeof
-from typing import TYPE_CHECKING, Final, Protocol
+from typing import TYPE_CHECKING, Final
 
 from cachetools import LRUCache, cached
 
@@ -64,17 +64,6 @@ def _item_as_regex(item: frozenset[int]) -> bytes:
     return members if len(item) == 1 else b"[%b%b]" % (b"^" * negated, members)
 
 
-class _Segment(Protocol):
-    """The part of a glob pattern between two stars, which matches exactly ``length`` bytes."""
-
-    length: int
-    size: int
-    """Memory usage in bytes."""
-
-    def find(self, text: bytes, start: int, end: int) -> int:
-        """Return the offset of the first match within ``text[start:end]``, or -1."""
-
-
 class _Literal:
     """A pattern segment (the text between two ``*``) that contains no wildcards."""
 
@@ -86,6 +75,7 @@ class _Literal:
         self.size = getsizeof(self) + getsizeof(self._bytes)
 
     def find(self, text: bytes, start: int, end: int) -> int:
+        """Return the offset of the first match within ``text[start:end]``, or -1."""
         return text.find(self._bytes, start, end)
 
 
@@ -129,14 +119,14 @@ class PythonGlob:
     __slots__ = ("_first", "_last", "_middle", "size")
 
     def __init__(self, pattern: bytes) -> None:
-        first, *rest = [
+        segments: list[_Literal | _Wildcard] = [
             _Literal(items) if all(len(item) == 1 for item in items) else _Wildcard(items)
             for items in _segments(pattern)
         ]
-        self._first: _Segment = first
-        self._middle: list[_Segment] = list(rest[:-1])
-        self._last: _Segment | None = rest[-1] if rest else None
-        self.size = getsizeof(self) + getsizeof(self._middle) + sum(x.size for x in (first, *rest))
+        self._first, *rest = segments
+        self._middle = rest[:-1]
+        self._last = rest[-1] if rest else None
+        self.size = getsizeof(self) + getsizeof(self._middle) + sum(x.size for x in segments)
         """Memory usage in bytes, excluding the text of the pattern."""
 
     def matches(self, text: bytes) -> bool:

@@ -36,7 +36,7 @@ class Reader:
     ) -> None:
         self._replica, self._recency, self._proposer = replica, recency, proposer
         self._runtime, self._topology, self._peers = host.runtime, host.topology, host.peers
-        self.scans = Scans(replica, host)
+        self._scans = Scans(replica, host)
         self._read_work = 0
         """Cost of the reads served so far in this tick."""
         self._held_reads: list[Callable[[], None]] = []
@@ -93,7 +93,7 @@ class Reader:
                 return
             batch = unlocked
         if batch.kind is BatchKind.SCAN:
-            self.scans.serve(batch)
+            self._scans.serve(batch)
             return
         results, needs_expiry = replica.machine.query(batch.ops, now_ms, self._recency_tracker())
         self._count_read_work()

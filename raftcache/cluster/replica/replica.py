@@ -372,7 +372,6 @@ class Replica:
             )
 
     def on_leadership(self) -> None:
-        self.reader.scans.closed = self.raft.closed or self.raft.fail_stop.stop is not None
         self.isolated(self._on_leadership)
 
     def _on_leadership(self) -> None:
@@ -499,7 +498,6 @@ class Replica:
         self.raft.close()
         self.split.close()
         self._end_steps()
-        self.reader.scans.closed = True
         self.leases.update()
         self.locks.expire_waiters(force=True)
 

@@ -29,8 +29,6 @@ class Scans:
 
     def __init__(self, replica: ReplicaState, host: ReplicaHost) -> None:
         self._replica, self._runtime, self._topology = replica, host.runtime, host.topology
-        self.closed = False
-        """Whether the replica's keys may be gone, so that scans end as ``NOT_APPLIED``."""
 
     def serve(self, batch: Batch) -> None:
         op = batch.ops[0]
@@ -39,7 +37,8 @@ class Scans:
         self._runtime.tick.defer(partial(self._resume, batch, steps), long=True)
 
     def _resume(self, batch: Batch, steps: Iterator[Result | None]) -> None:
-        if self.closed:
+        raft = self._replica.raft
+        if raft.closed or raft.fail_stop.stop is not None:  # the keys may be gone
             batch.end_attempt(ProposalOutcome.NOT_APPLIED)
             return
         if not self._replica.passes_fence(batch):

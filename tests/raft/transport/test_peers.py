@@ -561,7 +561,7 @@ async def wait_for(predicate: Any) -> None:
 
 
 async def test_peers_work_over_real_sockets() -> None:
-    runtime: Runtime = AsyncioRuntime(seed=1)
+    runtime: Runtime = AsyncioRuntime()
     events = {name: Events() for name in "ab"}
     tls = {name: runtime.tls(WITH_SECRET, "cluster", name) for name in "ab"}
     low = Peers(runtime, options("b", "ab", tls["b"]), events["b"])
