@@ -12,6 +12,9 @@ neither side copies them into or out of the body (see ``Attachments``).
 from __future__ import annotations
 
 import enum
+from functools import reduce
+from operator import or_
+from types import GenericAlias
 from typing import Final, final
 
 import msgspec
@@ -34,7 +37,13 @@ class WireError(Exception):
     """A peer violated the protocol. The connection is closed and the message is logged."""
 
 
-class Append(msgspec.Struct, array_like=True, gc=False, tag=1):
+class GroupMessage(msgspec.Struct, array_like=True, gc=False):
+    """The base class of the messages between the replicas of a group. Each has a unique tag."""
+
+    group: int
+
+
+class Append(GroupMessage, tag=1):
     """AppendEntries request (Raft figure 2).
 
     Attributes:
@@ -43,7 +52,6 @@ class Append(msgspec.Struct, array_like=True, gc=False, tag=1):
         match_all: Highest index that every replica has persisted.
     """
 
-    group: int
     term: int
     prev_index: int
     prev_term: int
@@ -75,7 +83,7 @@ class ReplicaStop(msgspec.Struct, array_like=True, frozen=True, gc=False):
     cause: StopCause
 
 
-class AppendReply(msgspec.Struct, array_like=True, gc=False, tag=2):
+class AppendReply(GroupMessage, tag=2):
     """AppendEntries reply. Without ``success`` or ``reset``, it only shows liveness.
 
     Attributes:
@@ -84,7 +92,6 @@ class AppendReply(msgspec.Struct, array_like=True, gc=False, tag=2):
         healthy: The follower is neither recovering nor stopped, and ``StateGate.has_state``.
     """
 
-    group: int
     term: int
     next_index: int
     success: bool
@@ -94,105 +101,93 @@ class AppendReply(msgspec.Struct, array_like=True, gc=False, tag=2):
     stop: ReplicaStop | None = None
 
 
-class Heartbeat(msgspec.Struct, array_like=True, gc=False, tag=24):
+class Heartbeat(GroupMessage, tag=24):
     """An empty ``Append`` after the entry at ``index``, which is committed and from ``term``."""
 
-    group: int
     term: int
     index: int
     clock_ms: int
 
 
-class HeartbeatReply(msgspec.Struct, array_like=True, gc=False, tag=25):
+class HeartbeatReply(GroupMessage, tag=25):
     """A quiescent follower's sign of life."""
 
-    group: int
     term: int
 
 
-class RequestVote(msgspec.Struct, array_like=True, gc=False, tag=3):
+class RequestVote(GroupMessage, tag=3):
     """RequestVote (Raft figure 2). ``transfer`` means that the leader has released its lease."""
 
-    group: int
     term: int
     last_index: int
     last_term: int
     transfer: bool
 
 
-class Vote(msgspec.Struct, array_like=True, gc=False, tag=4):
+class Vote(GroupMessage, tag=4):
     """A granted vote, with the latest known incarnation of every node (see ``recovery``)."""
 
-    group: int
     term: int
     incarnations: dict[str, int]
 
 
-class PreVote(msgspec.Struct, array_like=True, gc=False, tag=5):
+class PreVote(GroupMessage, tag=5):
     """PreVote request (Raft dissertation, section 9.6). ``term`` is the sender's current term."""
 
-    group: int
     term: int
     last_index: int
     last_term: int
     transfer: bool = False
 
 
-class PreVoteGranted(msgspec.Struct, array_like=True, gc=False, tag=6):
+class PreVoteGranted(GroupMessage, tag=6):
     """A granted pre-vote. ``term`` is copied from the request."""
 
-    group: int
     term: int
 
 
-class TermNotice(msgspec.Struct, array_like=True, gc=False, tag=7):
+class TermNotice(GroupMessage, tag=7):
     """Response to a message with a stale term. ``term`` is the sender's current term."""
 
-    group: int
     term: int
 
 
-class LeaderCheck(msgspec.Struct, array_like=True, gc=False, tag=8):
+class LeaderCheck(GroupMessage, tag=8):
     """Heartbeat of a ReadIndex round. A reply also promises not to vote for ``lease_ms``."""
 
-    group: int
     term: int
     round: int
     lease_ms: int
 
 
-class LeaderCheckReply(msgspec.Struct, array_like=True, gc=False, tag=9):
+class LeaderCheckReply(GroupMessage, tag=9):
     """Confirmation that the sender follows the receiver in ``term``."""
 
-    group: int
     term: int
     round: int
 
 
-class TimeoutNow(msgspec.Struct, array_like=True, gc=False, tag=10):
+class TimeoutNow(GroupMessage, tag=10):
     """Instruction to campaign immediately (Raft dissertation, section 3.10)."""
 
-    group: int
     term: int
 
 
-class ReadIndex(msgspec.Struct, array_like=True, gc=False, tag=11):
+class ReadIndex(GroupMessage, tag=11):
     """A follower's request for a read index. ``term`` is -1 while it is recovering."""
 
-    group: int
     id: int
     term: int = -1
 
 
-class ReadIndexReply(msgspec.Struct, array_like=True, gc=False, tag=12):
+class ReadIndexReply(GroupMessage, tag=12):
     """Reply to ``ReadIndex``. An ``index`` of 0 means that leadership was not confirmed."""
 
-    group: int
     id: int
     index: int
 
 
-class SnapshotChunk(msgspec.Struct, array_like=True, gc=False, tag=13):
+class SnapshotChunk(GroupMessage, tag=13):
     """One chunk of an InstallSnapshot transfer (Raft figure 13).
 
     Attributes:
@@ -206,7 +201,6 @@ class SnapshotChunk(msgspec.Struct, array_like=True, gc=False, tag=13):
         urgent: Whether the sender's background work is falling behind (``Background.hurry``).
     """
 
-    group: int
     term: int
     index: int
     last_term: int
@@ -221,7 +215,7 @@ class SnapshotChunk(msgspec.Struct, array_like=True, gc=False, tag=13):
     urgent: bool = False
 
 
-class SnapshotReply(msgspec.Struct, array_like=True, gc=False, tag=14):
+class SnapshotReply(GroupMessage, tag=14):
     """InstallSnapshot reply. It never advances the follower's match index.
 
     Attributes:
@@ -229,24 +223,21 @@ class SnapshotReply(msgspec.Struct, array_like=True, gc=False, tag=14):
         done: The snapshot was installed, is no longer needed, or was aborted.
     """
 
-    group: int
     term: int
     index: int
     offset: int
     done: bool
 
 
-class RecoveryRequest(msgspec.Struct, array_like=True, gc=False, tag=16):
+class RecoveryRequest(GroupMessage, tag=16):
     """Request for a replica's status, sent by a replica that has lost its state."""
 
-    group: int
     round: int
 
 
-class RecoveryReply(msgspec.Struct, array_like=True, gc=False, tag=17):
+class RecoveryReply(GroupMessage, tag=17):
     """A replica's status, with a ``RecoveryPhase``. Nodes without a replica also reply."""
 
-    group: int
     round: int
     phase: int
     term: int
@@ -272,23 +263,21 @@ class ClusterInfo(msgspec.Struct, array_like=True, gc=False, tag=22):
     confirmed: bool = False
 
 
-class LastAcknowledged(msgspec.Struct, array_like=True, gc=False, tag=23):
+class LastAcknowledged(GroupMessage, tag=23):
     """The leader's record of the last entry that a follower has acknowledged in this term.
 
     This is the leader's first message on a new connection. A follower that lacks the entry at
     ``index`` with term ``entry_term`` has lost state.
     """
 
-    group: int
     term: int
     index: int
     entry_term: int
 
 
-class StateDigest(msgspec.Struct, array_like=True, gc=False, tag=40):
+class StateDigest(GroupMessage, tag=40):
     """Hash of the sender's state at ``index``. An empty ``digest`` starts a state check."""
 
-    group: int
     term: int
     round: int
     index: int
@@ -310,29 +299,8 @@ class Attachments(msgspec.Struct, array_like=True, gc=False, tag=18):
     items: list[tuple[int, int, int]]
 
 
-GroupMessage = (
-    Append
-    | AppendReply
-    | Heartbeat
-    | HeartbeatReply
-    | RequestVote
-    | Vote
-    | PreVote
-    | PreVoteGranted
-    | TermNotice
-    | LeaderCheck
-    | LeaderCheckReply
-    | TimeoutNow
-    | ReadIndex
-    | ReadIndexReply
-    | SnapshotChunk
-    | SnapshotReply
-    | RecoveryRequest
-    | RecoveryReply
-    | LastAcknowledged
-    | StateDigest
-)
 Message = GroupMessage | Payload | ClusterInfo | Attachments
+MESSAGE_TYPES: Final = (*GroupMessage.__subclasses__(), Payload, ClusterInfo, Attachments)
 
 
 class _Preamble(msgspec.Struct, array_like=True):
@@ -386,7 +354,8 @@ class Introduction(msgspec.Struct, array_like=True):
 MAGIC: Final = "raftcache-peer"
 
 _encoder = msgspec.msgpack.Encoder()
-_decoder = msgspec.msgpack.Decoder(list[Message])
+_decoder: msgspec.msgpack.Decoder[list[Message]]
+_decoder = msgspec.msgpack.Decoder(GenericAlias(list, reduce(or_, MESSAGE_TYPES)))
 _hello_decoder = msgspec.msgpack.Decoder(Hello)
 _preamble_decoder = msgspec.msgpack.Decoder(_Preamble)
 _introduction_decoder = msgspec.msgpack.Decoder(Introduction)

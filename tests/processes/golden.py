@@ -12,7 +12,6 @@ import hashlib
 import itertools
 import json
 import tempfile
-import typing
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -48,7 +47,7 @@ CODECS: dict[type, _Codec] = {
     wire.Hello: (wire.encode_body, wire.decode_hello),
     wire.Introduction: (wire.encode_body, wire.decode_introduction),
     **dict.fromkeys(
-        typing.get_args(wire.Message),
+        wire.MESSAGE_TYPES,
         (lambda message: wire.encode_body([message]), lambda body: wire.decode_messages(body)[0]),
     ),
     **dict.fromkeys(

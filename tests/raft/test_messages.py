@@ -21,7 +21,7 @@ from raftcache.raft.replication import check_commands
 from tests.support.raft.harness import GROUP, RaftCluster
 from tests.support.raft.peers import PickleBomb
 
-MESSAGES: tuple[type, ...] = typing.get_args(wire.Message)
+MESSAGES: tuple[type, ...] = wire.MESSAGE_TYPES
 NUMBERS = st.integers(0, 2**63)
 NAMES = st.text(max_size=10)
 PROFILES = st.builds(NodeProfile, NAMES, st.just("host:7000"), st.just("[::1]:8000"))
