@@ -122,13 +122,8 @@ class OverviewCollector:
 
     def _node_overview(self, member: MemberStatus) -> NodeOverview:
         name, connected, load = member.id, member.connected, self._loads.get(member.id)
-        not_ready_reason = (
-            load.not_ready_reason
-            if load
-            else "no status report received yet"
-            if connected
-            else None
-        )
+        unreported = "no status report received yet" if connected else None
+        not_ready_reason = load.not_ready_reason if load else unreported
         return NodeOverview(
             id=name,
             http=member.http,

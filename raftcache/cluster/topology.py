@@ -123,19 +123,11 @@ class Topology:
             local = self._advertised_address(self.node, port, tls)
             found = {}
             for name, member in self.members.items():
+                address = self._advertised_address(name, port, tls)
                 # Assume that members that have not advertised addresses are set up like this node.
-                advertised = (
-                    self._advertised_address(name, port, tls)
-                    if name in self._ports
-                    else None
-                    if local
-                    else ""
-                )
-                if (
-                    address := getattr(member, port)
-                    if local is None or advertised == ""
-                    else advertised
-                ):
+                if local is None or (address if name in self._ports else local) == "":
+                    address = getattr(member, port)
+                if address:
                     found[name] = split_address(address)
             self._addresses[port, tls] = found
         return self._addresses[port, tls]

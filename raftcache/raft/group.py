@@ -460,10 +460,8 @@ class RaftGroup:
             return
         if buggify("one entry applied per tick"):
             max_entries = 1
-        last_index, bytes_left = (
-            min(self.commit_index, self.applied_index + max_entries),
-            MAX_APPLY_BYTES,
-        )
+        last_index = min(self.commit_index, self.applied_index + max_entries)
+        bytes_left = MAX_APPLY_BYTES
         deadline, fail_stop, machine = now() + MAX_APPLY_S, self.fail_stop, self.machine
         while self.applied_index < last_index and bytes_left > 0 and now() < deadline:
             entry = log.entry_at(self.applied_index + 1)

@@ -248,11 +248,8 @@ class Replication:
         if not self._group.is_leader or not self._is_current(term):
             self._election.on_higher_term(term)
             return
-        follower.last_reply_at, follower.disk_writable, follower.healthy = (
-            self._now(),
-            disk_writable,
-            healthy,
-        )
+        follower.last_reply_at = self._now()
+        follower.disk_writable, follower.healthy = disk_writable, healthy
         follower.stop = stop
         if not 1 <= next_index <= self._log.last_index + 1:
             return

@@ -170,4 +170,4 @@ def _route_logging(
     handler.addFilter(rate_limit.filter)
     root = logging.getLogger()
     root.handlers[:] = [handler]
-    root.setLevel(max(number, logging.INFO) if number < logging.INFO else number)
+    root.setLevel(max(number, logging.INFO))

@@ -493,14 +493,11 @@ class SnapshotReader:
         first = unclassified + older + (head.split if table.policy == "s3fifo" else head.entries)
         """Index of the first entry in S3-FIFO's main queue."""
         for index, (key, entry, mark) in enumerate(entries_in(astuple(columns)), added):
-            queue = (
-                UNCLASSIFIED
-                if index < unclassified
-                else OLDER
-                if index < unclassified + older
-                else 0
-            )
-            table.add(key, entry, pinned, queue or int(not pinned and index >= first), mark)
+            if index < unclassified + older:
+                queue = UNCLASSIFIED if index < unclassified else OLDER
+            else:
+                queue = int(not pinned and index >= first)
+            table.add(key, entry, pinned, queue, mark)
         self._added[pinned] += len(columns.keys)
 
 

@@ -137,11 +137,8 @@ class Frozen:
         before = [(key, 0) for key in chain(evictable, table.older)]
         order = [*before, *table.order.order()]
         self.split = table.order.split()
-        self.unclassified, self.unclassified_pinned, self.older = (
-            len(evictable),
-            len(pinned),
-            len(table.older),
-        )
+        self.unclassified, self.unclassified_pinned = len(evictable), len(pinned)
+        self.older = len(table.older)
         """Numbers of entries that predate the last policy change.
 
         The evictable and the pinned entries each start with their unclassified ones. Among the

@@ -151,10 +151,8 @@ class Controller:
 
     def _read_log(self, settings: Configure) -> None:
         if settings.members != self._logged_bytes:
-            self._logged, self._logged_bytes = (
-                decode_member_list(settings.members),
-                settings.members,
-            )
+            self._logged = decode_member_list(settings.members)
+            self._logged_bytes = settings.members
             self._peers.join_cluster(settings.cluster_id, self._logged)
 
     @property
@@ -185,10 +183,8 @@ class Controller:
 
     def _decide(self) -> None:
         before, situation = self._topology.member_list, self._situation()
-        self._moves, now = (
-            self._moves or Rebalancer(self._topology, self._reports, self.budgets),
-            self._runtime.now(),
-        )
+        self._moves = self._moves or Rebalancer(self._topology, self._reports, self.budgets)
+        now = self._runtime.now()
         movable = situation._replace(
             splitting=self._topology.frozen if before.child else (),
             may_balance=not self.splitter.postpones_balancing,

@@ -187,10 +187,8 @@ class Reports:
         if unchanged and self._now() < self._next_report_at:
             return
         copying = any(replica.raft.reconfiguration.learner for replica in led_replicas)
-        self._reported_state, self._next_report_at = (
-            state,
-            next_multiple(self._now(), PROGRESS_INTERVAL_S if copying else REPORT_INTERVAL_S),
-        )
+        interval_s = PROGRESS_INTERVAL_S if copying else REPORT_INTERVAL_S
+        self._reported_state, self._next_report_at = state, next_multiple(self._now(), interval_s)
         report = self._report()
         broadcast(self._peers, report)
         self.on_report(self._topology.node, report)

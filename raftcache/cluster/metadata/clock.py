@@ -119,12 +119,8 @@ class ClusterClock:
         return self._uncertainty_s + (self._now() - self._at) * (DRIFT + SLEW_RATE)
 
     def _set(self, time: float, uncertainty_s: float) -> None:
-        self._base, self._at, self._uncertainty_s, self.known = (
-            time,
-            self._now(),
-            uncertainty_s,
-            True,
-        )
+        self._base, self._at, self._uncertainty_s = time, self._now(), uncertainty_s
+        self.known = True
         if self._last_returned - time > STEP_THRESHOLD_S:
             self._last_returned = time  # stalling for that long would be worse than stepping back
         for replica in self._replicas.values():
@@ -207,16 +203,9 @@ class ClusterClock:
         if self._is_source or (self.known and not message.is_source):
             return
         delay_s = (now - message.sent) / 2 if message.sent else 0.0
-        time, estimate, uncertainty_s = (
-            message.time + delay_s,
-            self._estimate(),
-            self._estimate_uncertainty_s(),
-        )
-        if (
-            not self.known
-            or delay_s <= uncertainty_s
-            or abs(time - estimate) > delay_s + uncertainty_s
-        ):
+        time, uncertainty_s = message.time + delay_s, self._estimate_uncertainty_s()
+        contradicts = abs(time - self._estimate()) > delay_s + uncertainty_s
+        if not self.known or delay_s <= uncertainty_s or contradicts:
             self._set(time, delay_s)
 
     def _warn(self) -> None:

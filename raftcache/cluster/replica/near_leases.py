@@ -128,11 +128,8 @@ class NearLeases:
         max_drift: float,
     ) -> None:
         self._replica, self._holders, self._resubmit = replica, holders, resubmit
-        self._runtime, self._counters, self._max_drift = (
-            holders.runtime,
-            holders.counters,
-            max_drift,
-        )
+        self._runtime, self._counters = holders.runtime, holders.counters
+        self._max_drift = max_drift
         self._term = -1
         """The term in which this replica is the leader, or -1 if it is not the leader."""
         self._elected_at = 0.0

@@ -397,10 +397,8 @@ class Proposer:
 
     def throttle(self, throttled: bool) -> None:
         """Set whether writes are delayed because the node is low on memory (see ``reserve``)."""
-        self._replica.raft.throttled, resumed = (
-            throttled,
-            self._replica.raft.throttled and not throttled,
-        )
+        resumed = self._replica.raft.throttled and not throttled
+        self._replica.raft.throttled = throttled
         if resumed:
             self.schedule()
 

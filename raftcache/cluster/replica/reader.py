@@ -183,10 +183,5 @@ class Reader:
         """Send this follower's touches to the leader, or drop them if there is none."""
         leader = self._topology.leaders[self._replica.id]
         for keys in self._recency.messages():
-            connected = leader is not None and self._peers.connected(leader)
-            if (
-                leader is not None
-                and connected
-                and not buggify("key access reports to leader dropped")
-            ):
+            if leader is not None and not buggify("key access reports to leader dropped"):
                 self._peers.send(leader, payload(Touches(self._replica.id, keys)))

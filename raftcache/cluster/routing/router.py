@@ -256,8 +256,6 @@ class Router:
             finish([_UNAVAILABLE] * count)
             return
         self.total_operations += count
-        self.operations += count
-        self.bytes += size
         batch = Batch(owner_of(arc), kind, self._attempt_ended, deadline)
         batch.ops, batch.size, batch.arc = ops, size, None if kind is _SEQUENCE else arc
         batch.extensible_until = deadline + self.limits.max_extension_s
@@ -266,8 +264,7 @@ class Router:
         batch.parts.append(
             (SharedRequest(count, deadline, finish, callers), range(count), slice(None))
         )
-        self.outstanding[batch] = None
-        self._dispatch(batch)
+        self._start(batch)
 
     def sequence(
         self,
@@ -287,13 +284,10 @@ class Router:
             finish([_UNAVAILABLE] * count)
         else:
             self.total_operations += count
-            self.operations += count
-            self.bytes += size
             batch = Batch(group, _SEQUENCE, self._attempt_ended, deadline)
             self._allow_extension(batch)
             batch.add(ClientRequest(count, deadline, finish, caller), range(count), ops, size)
-            self.outstanding[batch] = None
-            self._dispatch(batch)
+            self._start(batch)
 
     def _allow_extension(self, batch: Batch) -> None:
         if type(batch.deadline) is ExtensibleDeadline:
@@ -386,11 +380,16 @@ class Router:
         batch = Batch(group, BatchKind.TRANSFER, self._attempt_ended, deadline, target=target)
         # A batch has one result per operation, so add a dummy read to carry the result.
         batch.add(ClientRequest(1, deadline, finish), (0,), (Get(b""),), 0)
-        self.operations += 1
-        self.outstanding[batch] = None
-        self._dispatch(batch)
+        self._start(batch)
 
     # -- batches
+
+    def _start(self, batch: Batch) -> None:
+        """Dispatch a new batch that no other request will join."""
+        self.operations += len(batch.ops)
+        self.bytes += batch.size
+        self.outstanding[batch] = None
+        self._dispatch(batch)
 
     def _schedule(self) -> None:
         if self._open:
