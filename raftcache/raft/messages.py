@@ -137,7 +137,6 @@ class PreVote(GroupMessage, tag=5):
     term: int
     last_index: int
     last_term: int
-    transfer: bool = False
 
 
 class PreVoteGranted(GroupMessage, tag=6):
