@@ -489,15 +489,17 @@ class Forwarder:
             self._queue(node, _reply_in_chunks(message_id, limited, chunk_bytes))
             return
         reply = ForwardReply(message_id, outcome.value, results.encode())
-        topology = self._topology
-        if topology.leaders[batch.group] == topology.node and (
-            outcome is not ProposalOutcome.APPLIED or node not in topology.placement[batch.group]
-        ):
-            reply.position = self._leaders.position_of(batch.group)
-        if outcome is not ProposalOutcome.APPLIED:
-            reply.leader = self._topology.leaders[batch.group] or ""
-            reply.no_leader_expected = self._leaders.no_leader_expected(batch.group)
+        if batch.group < self._topology.groups:  # the sender may have learned of a split first
+            self._add_hints(reply, node, batch.group, outcome is not ProposalOutcome.APPLIED)
         self._peers.send(node, payload(reply))
+
+    def _add_hints(self, reply: ForwardReply, node: str, group: int, rejected: bool) -> None:
+        topology, leader = self._topology, self._topology.leaders[group]
+        if leader == topology.node and (rejected or node not in topology.placement[group]):
+            reply.position = self._leaders.position_of(group)
+        if rejected:
+            reply.leader = leader or ""
+            reply.no_leader_expected = self._leaders.no_leader_expected(group)
 
     def _queue(self, node: str, messages: Iterator[Forward | ForwardReply | Fragment]) -> None:
         self._queued_chunks.setdefault(node, deque()).append(messages)

@@ -12,7 +12,7 @@ from msgspec import msgpack
 from raftcache.cache.command_batch import CommandBatch, Results
 from raftcache.cache.ops import Delete, Get, Result, Status
 from raftcache.cluster.batches import Batch
-from raftcache.cluster.messages import BatchKind, Forward, Fragment
+from raftcache.cluster.messages import BatchKind, Forward, ForwardReply, Fragment, payload
 from raftcache.cluster.routing import forwarder
 from raftcache.cluster.routing.client_memory import ClientMemory
 from raftcache.cluster.routing.forwarder import REPLY_TIMEOUT_S, Forwarder
@@ -138,6 +138,15 @@ def test_reply_goes_only_to_requesting_incarnation(incarnation: int, replied: bo
     node.peers.incarnations["b"] = incarnation
     node.replica.submitted[0].end_attempt(ProposalOutcome.APPLIED, Results([Result(Status.OK)]))
     assert bool(node.peers.sent) is replied
+
+
+def test_batch_for_unknown_group_is_not_applied() -> None:
+    """The sender may have learned of a split first."""
+    node = StubNode()
+    node.forwarder.on_forward(
+        "b", Forward(1, 1, BatchKind.READ, CommandBatch([Get(b"k")]).encode())
+    )
+    assert node.peers.sent == [("b", payload(ForwardReply(1, ProposalOutcome.NOT_APPLIED.value)))]
 
 
 @pytest.mark.parametrize(
