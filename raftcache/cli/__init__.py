@@ -11,7 +11,7 @@
 - ``migrate``: import from and export to Redis-compatible servers.
 - ``bench``: measures throughput and latency.
 - ``certs``: creates a CA and certificates.
-- ``options``: options that several commands share. ``help``: the format of ``--help``.
+- ``options``: options that several commands share. ``command``: errors and ``--help``.
 
 Reusable code is in ``raftcache.tools`` and ``raftcache.testing``. Commands import their
 dependencies when they run, so ``raftcache get`` does not load the server.
@@ -21,6 +21,7 @@ from __future__ import annotations
 
 import gc
 import sys
+from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
@@ -61,8 +62,8 @@ def build(command: str | None) -> typer.Typer:
         skip_entry,
         status,
     )
-    from raftcache.cli.help import Command, Group
-    from raftcache.cli.options import reports_usage_errors
+    from raftcache.cli.command import Command, Group
+    from raftcache.cli.options import with_connection_options
 
     def root(
         version: bool = typer.Option(
@@ -75,6 +76,10 @@ def build(command: str | None) -> typer.Typer:
     ) -> None:
         pass
 
+    def add_clients(*commands: Callable[..., None]) -> None:
+        for each in commands:
+            app.command()(with_connection_options(each))
+
     app = typer.Typer(
         name="raftcache",
         cls=Group,
@@ -86,24 +91,21 @@ def build(command: str | None) -> typer.Typer:
     )
     app.callback()(root)
     serve.add_to(app, with_flags=command == "serve")
-    demo.add_to(app)
-    init.add_to(app)
-    bootstrap.add_to(app)
-    status.add_to(app)
+    app.command()(demo.demo)
+    app.command()(init.init)
+    add_clients(bootstrap.bootstrap, status.status)
     ready.add_to(app)
-    remove_node.add_to(app)
-    force_recovery.add_to(app)
-    skip_entry.add_to(app)
-    backup.add_to(app)
+    add_clients(remove_node.remove_node, force_recovery.force_recovery, skip_entry.skip_entry)
+    add_clients(backup.backup, backup.restore)
+    app.command()(backup.verify_backup)
     keys.add_to(app)
-    migrate.add_to(app)
-    bench.add_to(app)
+    app.command("import")(with_connection_options(migrate.import_))
+    add_clients(migrate.export, bench.bench)
     certs.add_to(app)
     for registered in app.registered_commands:
         assert registered.callback is not None
         registered.cls = Command
         registered.help = _unwrap(registered.help or registered.callback.__doc__ or "")
-        registered.callback = reports_usage_errors(registered.callback)
     return app
 
 

@@ -9,10 +9,9 @@ from typing import Annotated, Final
 
 import typer
 
-from raftcache.cli.options import UrlsOption, with_connection_options
-from raftcache.cli.remove_node import fail
+from raftcache.cli.options import UrlsOption
 from raftcache.tools import http_client
-from raftcache.tools.backup.errors import BackupError
+from raftcache.tools.errors import CommandError
 
 DEFAULT_WAIT_S: Final = 60.0
 
@@ -34,22 +33,14 @@ WaitOption = Annotated[
 ]
 
 
-def add_to(app: typer.Typer) -> None:
-    app.command("backup")(with_connection_options(backup))
-    app.command("restore")(with_connection_options(restore))
-    app.command("verify-backup")(verify_backup)
-
-
 @contextlib.contextmanager
-def _handle_errors(command: str) -> Iterator[None]:
-    """Convert errors to exit statuses, and handle SIGTERM like Ctrl-C so that cleanup runs."""
+def _interruptible() -> Iterator[None]:
+    """Handle SIGTERM like Ctrl-C, so that cleanup runs."""
     previous_handler = signal.signal(signal.SIGTERM, signal.default_int_handler)
     try:
         yield
-    except BackupError as error:
-        fail(str(error), error.code, command)
     except KeyboardInterrupt:
-        fail("interrupted", 130, command)
+        raise CommandError("interrupted", 130) from None
     finally:
         signal.signal(signal.SIGTERM, previous_handler)
 
@@ -76,10 +67,7 @@ def backup(
     """
     from raftcache.tools.backup import create, nodes, progress, storage
 
-    with (
-        _handle_errors("backup"),
-        nodes.FailoverClient(http_client.base_urls(url), wait_s) as cluster,
-    ):
+    with _interruptible(), nodes.FailoverClient(http_client.base_urls(url), wait_s) as cluster:
         summary = create.create_backup(cluster, target, progress.BackupProgress(quiet))
         if not quiet:
             typer.echo(summary, err=storage.is_standard_output(target))
@@ -129,10 +117,7 @@ def restore(
     from raftcache.tools.backup import nodes, progress
     from raftcache.tools.backup import restore as restore_tool
 
-    with (
-        _handle_errors("restore"),
-        nodes.FailoverClient(http_client.base_urls(url), wait_s) as cluster,
-    ):
+    with _interruptible(), nodes.FailoverClient(http_client.base_urls(url), wait_s) as cluster:
         options = restore_tool.RestoreOptions(
             replace, merge, evict, users or overwrite_users, overwrite_users
         )
@@ -164,7 +149,7 @@ def verify_backup(
     from raftcache.tools.backup import progress
     from raftcache.tools.backup import restore as restore_tool
 
-    with _handle_errors("verify-backup"):
+    with _interruptible():
         summary = restore_tool.verify(source, progress.BackupProgress(quiet), max_page_bytes)
         if not quiet:
             typer.echo(summary)

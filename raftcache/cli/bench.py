@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from raftcache.cli.options import with_connection_options
 from raftcache.tools import http_client
 
 if TYPE_CHECKING:
@@ -21,10 +20,6 @@ if TYPE_CHECKING:
 
 DEFAULT_ADDRESSES = {"resp": "127.0.0.1:6379", "http": "127.0.0.1:8001"}
 _ENVIRONMENT = {"resp": "RAFTCACHE_RESP", "http": "RAFTCACHE_URLS"}
-
-
-def add_to(app: typer.Typer) -> None:
-    app.command("bench")(with_connection_options(bench))
 
 
 def bench(
@@ -78,11 +73,9 @@ def bench(
 
     Reads are linearizable. Workloads that read populate their keys first.
     """
-    import asyncio
-
     import uvloop
 
-    from raftcache.tools.loadgen.load import BenchError, measure
+    from raftcache.tools.loadgen.load import measure
     from raftcache.tools.loadgen.protocols import DIALECTS
     from raftcache.tools.loadgen.workload import WORKLOADS, Workload
 
@@ -103,23 +96,8 @@ def bench(
         print(f"{'':<8}{'ops/s':>12}{'p50 ms':>10}{'p99 ms':>10}{'p99.9 ms':>10}{'errors':>8}")
     for name in names:
         load = Workload(name, keys, value_size, zipf, pipeline)
-        try:
-            with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
-                report = runner.run(
-                    measure(
-                        DIALECTS[protocol],
-                        servers,
-                        load,
-                        clients,
-                        seconds,
-                        warm_up,
-                        _progress_printer(name),
-                    )
-                )
-        except BenchError as error:
-            for line in str(error).splitlines():
-                print(f"raftcache bench: {line}", file=sys.stderr)
-            raise typer.Exit(3) from None
+        dialect, progress = DIALECTS[protocol], _progress_printer(name)
+        report = uvloop.run(measure(dialect, servers, load, clients, seconds, warm_up, progress))
         _clear_progress()
         results[name] = summary = report.summary()
         if not as_json:

@@ -7,15 +7,11 @@ from typing import Annotated, Final
 
 import typer
 
-from raftcache.cli.options import UrlsOption, with_connection_options
-from raftcache.cli.remove_node import fail
+from raftcache.cli.options import UrlsOption
 from raftcache.tools import http_client
+from raftcache.tools.errors import CommandError
 
 RETRY_INTERVAL_S: Final = 0.2
-
-
-def add_to(app: typer.Typer) -> None:
-    app.command("bootstrap")(with_connection_options(bootstrap))
 
 
 def bootstrap(
@@ -48,7 +44,7 @@ def bootstrap(
                     each, "POST", "/v1/cluster/bootstrap?timeout=1s"
                 )
             except http_client.TlsHandshakeError as error:
-                fail(str(error), http_client.EXIT_FAILURE, "bootstrap")
+                raise CommandError(str(error)) from None
             except (http_client.UnavailableError, http_client.OutcomeUnknownError) as error:
                 reasons.append(str(error))
                 continue
@@ -57,14 +53,14 @@ def bootstrap(
                 typer.echo(f"Cluster {response.json['cluster_id']} {state} bootstrapped.")
                 return
             if response.status not in (409, 503) and not response.outcome_unknown:
-                fail(response.detail, http_client.EXIT_FAILURE, "bootstrap")
+                raise CommandError(response.detail)
             rejections += response.status == 409
             reasons.append(f"{each}: {response.detail}")
         if rejections == len(urls):
-            fail("\n".join(reasons), http_client.EXIT_FAILURE, "bootstrap")
+            raise CommandError("\n".join(reasons))
         if time.monotonic() >= deadline:
             timeout_message = f"timed out after {wait_s:g} s; it is safe to run the command again"
-            fail("\n".join([*reasons, timeout_message]), http_client.EXIT_UNAVAILABLE, "bootstrap")
+            raise http_client.UnavailableError("\n".join([*reasons, timeout_message]))
         for reason in reasons:
             if reason not in shown:
                 typer.echo(reason, err=True)

@@ -9,8 +9,9 @@ from typing import Annotated
 
 import typer
 
-from raftcache.cli.help import Command, Group
-from raftcache.tools.ca import CA_DAYS, CERT_DAYS, LOOPBACK, CaDirectory, CertsError
+from raftcache.cli.command import Command, Group
+from raftcache.tools.ca import CA_DAYS, CERT_DAYS, LOOPBACK, CaDirectory
+from raftcache.tools.errors import CommandError
 
 _Dir = Annotated[
     Path, typer.Option("--dir", metavar="DIR", help="Directory for the CA and its certificates.")
@@ -33,10 +34,8 @@ def add_to(app: typer.Typer) -> None:
 def _handle_errors() -> Iterator[None]:
     try:
         yield
-    except (CertsError, OSError) as error:
-        message = f"{error.filename}: {error.strerror}" if isinstance(error, OSError) else error
-        typer.echo(f"raftcache certs: {message}", err=True)
-        raise typer.Exit(1) from None
+    except OSError as error:
+        raise CommandError(f"{error.filename}: {error.strerror}") from None
 
 
 def init(directory: _Dir = Path("certs"), days: _Days = CA_DAYS) -> None:

@@ -35,10 +35,6 @@ class StopSignal(BaseException):
         self.signum = signum
 
 
-def add_to(app: typer.Typer) -> None:
-    app.command("demo")(demo)
-
-
 def demo(
     nodes: Annotated[
         int | None,
@@ -137,8 +133,7 @@ def demo(
     """Run a local cluster with one process per node. Press Ctrl-C to stop it."""
     if memory and data_dir is not None:
         raise typer.BadParameter("--memory and --data-dir are mutually exclusive")
-    from raftcache.testing.local_cluster import ClusterSpec, LocalClusterError
-    from raftcache.testing.ports import PortsError
+    from raftcache.testing.local_cluster import ClusterSpec
 
     settings = {"max_memory": max_memory, "policy": policy, "no_evict_prefixes": no_evict_prefixes}
     overrides = {name: value for name, value in settings.items() if value is not None}
@@ -148,10 +143,6 @@ def demo(
     _set_signal_handlers(_raise_stop)
     try:
         status = _run_cluster(plan, run)
-    except (LocalClusterError, PortsError) as error:
-        for line in str(error).splitlines():
-            typer.echo(f"raftcache demo: {line}", err=True)
-        status = 1
     except StopSignal as stop:
         # Ctrl-C is the normal way to end an interactive demo.
         status = 0 if run is None and stop.signum == signal.SIGINT else 128 + stop.signum

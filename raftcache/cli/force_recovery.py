@@ -9,8 +9,7 @@ from urllib.parse import urlencode
 
 import typer
 
-from raftcache.cli.options import with_connection_options
-from raftcache.cli.remove_node import RETRY_TIMEOUT_S, RejectedError, Removal, fail
+from raftcache.cli.remove_node import RETRY_TIMEOUT_S, RejectedError, Removal
 from raftcache.cli.status import POLL_INTERVAL_S, ClusterView, fetch_member_views, replica_of
 from raftcache.tools import http_client
 from raftcache.tools.formatting import format_list, pluralize
@@ -55,10 +54,6 @@ class GroupRecovery(NamedTuple):
             f"group {self.group} will be recovered from the replica on {self.node} ({keys});"
             f" writes stored only on {format_list(self.others)} will be lost"
         )
-
-
-def add_to(app: typer.Typer) -> None:
-    app.command("force-recovery")(with_connection_options(force_recovery))
 
 
 def force_recovery(
@@ -113,16 +108,9 @@ def force_recovery(
             _recover_without(base, lost, yes=yes)
         else:
             _recover_from_node(base, tokens or _tokens_to_recover(base), yes=yes)
-    except RejectedError as error:
-        fail(str(error), http_client.EXIT_FAILURE, "force-recovery")
-    except http_client.UnavailableError as error:
-        fail(str(error), http_client.EXIT_UNAVAILABLE, "force-recovery")
     except http_client.OutcomeUnknownError as error:
-        fail(
-            f"{error}; the outcome is unknown, check `raftcache status`",
-            http_client.EXIT_UNKNOWN,
-            "force-recovery",
-        )
+        message = f"{error}; the outcome is unknown, check `raftcache status`"
+        raise http_client.OutcomeUnknownError(message) from None
 
 
 def _tokens_to_recover(url: str) -> str:

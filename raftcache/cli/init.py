@@ -17,8 +17,8 @@ from typing import Annotated, Final
 
 import typer
 
-from raftcache.cli.remove_node import fail
 from raftcache.tools import ca
+from raftcache.tools.errors import CommandError
 
 UNIT: Final = Path(__file__).with_name("raftcache.service")
 DATA_DIR: Final = Path("/var/lib/raftcache")
@@ -28,10 +28,6 @@ MAX_NODES: Final = 99
 _CERTS: Final = "certs"
 
 _Value = str | list[str]
-
-
-class InitError(Exception):
-    """Initialization failed and no files were written."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -113,33 +109,33 @@ class ClusterLayout:
         return re.sub(r"(?m)^#MemoryMax=.*", f"MemoryMax={limit // 1024**2}M", UNIT.read_text())
 
     def check(self) -> None:
-        """Validate the settings of every node. Raise ``InitError`` if any are invalid."""
+        """Validate the settings of every node. Raise ``CommandError`` if any are invalid."""
         from raftcache.config import validation_errors
 
         if len({node.is_local for node in self.nodes}) > 1:
-            raise InitError(
+            raise CommandError(
                 "cannot mix loopback and remote addresses; use a host name or address that the"
                 " other nodes can reach"
             )
         host, count = Counter(node.host for node in self.nodes).most_common(1)[0]
         if count > 1 and not self.is_local:
-            raise InitError(f"{host} is listed {count} times; each node needs its own host")
+            raise CommandError(f"{host} is listed {count} times; each node needs its own host")
         addresses = Counter(node.address(name) for node in self.nodes for name in PROTOCOLS)
         if duplicates := [address for address, count in addresses.items() if count > 1]:
-            raise InitError(
+            raise CommandError(
                 f"{duplicates[0]} would be used twice; choose --ports that are further apart"
             )
         members = [node.member for node in self.nodes]
         for node in self.nodes:
             if problems := validation_errors(self.settings(node) | {"members": members}):
-                raise InitError("\n".join(problems))
+                raise CommandError("\n".join(problems))
 
     def write(self) -> None:
         """Write all files. On failure, remove those that were already written."""
         names = [node.id for node in self.nodes] + [_CERTS] * self.tls + [UNIT.name]
         paths = [self.directory / name for name in names]
         if existing := [path for path in paths if os.path.lexists(path)]:
-            raise InitError(
+            raise CommandError(
                 f"{existing[0]} already exists and will not be overwritten; use a different --dir"
             )
         self.directory.mkdir(parents=True, exist_ok=True)
@@ -244,7 +240,7 @@ def _create(path: Path, content: bytes, mode: int) -> None:
 def parse_nodes(hosts: Sequence[str], ports: str) -> list[NodeSpec]:
     """Parse ``HOST`` and ``ID=HOST`` arguments. Nodes on the same host get consecutive ports."""
     if not re.fullmatch(r"(\d{1,5}/){3}\d{1,5}", ports):
-        raise InitError(
+        raise CommandError(
             f"invalid --ports {ports!r}: expected four ports, such as 7001/8001/6379/11211"
         )
     first = dict(zip(PROTOCOLS, map(int, ports.split("/")), strict=True))
@@ -262,7 +258,7 @@ def parse_nodes(hosts: Sequence[str], ports: str) -> list[NodeSpec]:
                 if text.isdigit()
                 else " without a port"
             )
-            raise InitError(f"invalid host {text!r}: expected a host name or IP address{hint}")
+            raise CommandError(f"invalid host {text!r}: expected a host name or IP address{hint}")
         nodes.append(node)
     return nodes
 
@@ -274,10 +270,6 @@ def _has_valid_host(node: NodeSpec) -> bool:
         return not ipaddress.ip_address(node.host).is_unspecified
     except ValueError:
         return False
-
-
-def add_to(app: typer.Typer) -> None:
-    app.command()(init)
 
 
 def init(
@@ -332,17 +324,15 @@ def init(
 
     Exit status: 0 on success; 1 if no files were written.
     """
+    if hosts and nodes not in (None, len(hosts)):
+        raise CommandError(
+            f"--nodes {nodes} does not match the number of hosts ({', '.join(hosts)})"
+        )
+    planned = parse_nodes(hosts or ["127.0.0.1"] * (nodes or 3), ports)
+    cluster = ClusterLayout(directory, planned, tls, names or (), max_memory)
     try:
-        if hosts and nodes not in (None, len(hosts)):
-            raise InitError(
-                f"--nodes {nodes} does not match the number of hosts ({', '.join(hosts)})"
-            )
-        planned = parse_nodes(hosts or ["127.0.0.1"] * (nodes or 3), ports)
-        cluster = ClusterLayout(directory, planned, tls, names or (), max_memory)
         cluster.check()
         cluster.write()
-    except (InitError, ca.CertsError) as error:
-        fail(str(error), 1, "init")
     except OSError as error:
-        fail(f"{error.filename or directory}: {error.strerror}", 1, "init")
+        raise CommandError(f"{error.filename or directory}: {error.strerror}") from None
     typer.echo(cluster.next_steps())

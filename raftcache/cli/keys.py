@@ -18,6 +18,7 @@ import typer
 import raftcache
 from raftcache.cli.options import UrlsOption, with_connection_options
 from raftcache.tools import http_client
+from raftcache.tools.errors import EXIT_FAILURE, EXIT_UNAVAILABLE, EXIT_UNKNOWN, EXIT_USAGE
 from raftcache.units import parse_duration
 
 DEFAULT_TIMEOUT = "5s"
@@ -88,7 +89,7 @@ def get(
                 typer.echo(json.dumps(reply, ensure_ascii=False))
                 return
     if entry is None:
-        raise typer.Exit(http_client.EXIT_FAILURE)
+        raise typer.Exit(EXIT_FAILURE)
     sys.stdout.buffer.write(entry.value)
     sys.stdout.buffer.flush()
 
@@ -183,7 +184,7 @@ def delete(
             limit = None if timeout is None else _duration(timeout, "--timeout")
             typer.echo(client.delete_prefix(os.fsencode(key), timeout=limit))
         elif not client.delete(os.fsencode(key), if_version=if_version):
-            raise typer.Exit(http_client.EXIT_FAILURE)
+            raise typer.Exit(EXIT_FAILURE)
 
 
 def incr(
@@ -206,7 +207,7 @@ def ttl(key: KeyArgument, url: UrlsOption = None, timeout: TimeoutOption = DEFAU
         except raftcache.WrongType:
             ttl_ms = _query(client, "PTTL", os.fsencode(key))
     if ttl_ms == -2:
-        raise typer.Exit(http_client.EXIT_FAILURE)
+        raise typer.Exit(EXIT_FAILURE)
     typer.echo(NEVER if ttl_ms < 0 else f"{ttl_ms / 1000:.3f}s")
 
 
@@ -230,7 +231,7 @@ def expire(
     with _connect(url, timeout) as client:
         version = client.expire(os.fsencode(key), seconds, if_version=if_version)
     if version is None:
-        raise typer.Exit(http_client.EXIT_FAILURE)
+        raise typer.Exit(EXIT_FAILURE)
     typer.echo(version)
 
 
@@ -343,8 +344,8 @@ def _fail(error: raftcache.Error) -> NoReturn:
     for line in lines:
         typer.echo(f"raftcache: {line}", err=True)
     if isinstance(error, raftcache.Conflict | raftcache.WrongType) or error.problem == "overflow":
-        raise typer.Exit(http_client.EXIT_FAILURE)
+        raise typer.Exit(EXIT_FAILURE)
     if isinstance(error, raftcache.InvalidRequest | raftcache.TooLarge):
-        raise typer.Exit(http_client.EXIT_USAGE)
+        raise typer.Exit(EXIT_USAGE)
     unknown = isinstance(error, raftcache.OutcomeUnknown)
-    raise typer.Exit(http_client.EXIT_UNKNOWN if unknown else http_client.EXIT_UNAVAILABLE)
+    raise typer.Exit(EXIT_UNKNOWN if unknown else EXIT_UNAVAILABLE)

@@ -7,7 +7,7 @@ from typing import Annotated, Final
 
 import typer
 
-from raftcache.cli.options import UrlsOption, with_connection_options
+from raftcache.cli.options import UrlsOption
 
 
 def _flag(name: str, text: str) -> typer.models.OptionInfo:
@@ -60,11 +60,6 @@ RetryTimeoutOption = Annotated[
 CaFile = Annotated[Path | None, _file("--redis-cacert", "CA certificates for rediss://.")]
 CertFile = Annotated[Path | None, _file("--redis-cert", "Client certificate for rediss://.")]
 KeyFile = Annotated[Path | None, _file("--redis-key", "Private key for --redis-cert.")]
-
-
-def add_to(app: typer.Typer) -> None:
-    app.command("import")(with_connection_options(import_))
-    app.command("export")(with_connection_options(export))
 
 
 def import_(

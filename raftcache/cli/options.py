@@ -1,4 +1,4 @@
-"""Options and error handling shared by several commands."""
+"""Options shared by several commands."""
 
 from __future__ import annotations
 
@@ -10,7 +10,6 @@ from typing import Annotated, Any, Final, get_type_hints
 
 import typer
 
-from raftcache.tools.errors import UsageError
 from raftcache.tools.http_client import DEFAULT_URL, NODE_CONFIG_PATH
 
 UrlsOption = Annotated[
@@ -64,17 +63,4 @@ def with_connection_options(command: Callable[..., None]) -> Callable[..., None]
         [each.replace(annotation=annotations_by_name[each.name]) for each in parameters]
     )
     wrapper.__annotations__ = annotations_by_name
-    return wrapper
-
-
-def reports_usage_errors(command: Callable[..., None]) -> Callable[..., None]:
-    """Wrap a command so that a ``UsageError`` prints its message and exits with status 2."""
-
-    @functools.wraps(command)
-    def wrapper(**arguments: Any) -> None:
-        try:
-            command(**arguments)
-        except UsageError as error:
-            raise typer.BadParameter(str(error)) from None
-
     return wrapper

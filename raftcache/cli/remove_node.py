@@ -9,14 +9,15 @@ from __future__ import annotations
 import sys
 import time
 from collections.abc import Sequence
-from typing import Annotated, Final, NoReturn
+from typing import Annotated, Final
 from urllib.parse import quote
 
 import typer
 
-from raftcache.cli.options import UrlsOption, with_connection_options
+from raftcache.cli.options import UrlsOption
 from raftcache.cli.status import POLL_INTERVAL_S, ClusterView
 from raftcache.tools import formatting, http_client
+from raftcache.tools.errors import CommandError
 from raftcache.tools.formatting import format_list, pluralize
 
 RETRY_TIMEOUT_S: Final = 30.0
@@ -25,12 +26,8 @@ LOG_INTERVAL_S: Final = 5.0
 """Interval between progress updates for one replica move if the output is not a terminal."""
 
 
-class RejectedError(Exception):
+class RejectedError(CommandError):
     """The cluster rejected the request. The message gives the cause and remedy."""
-
-
-def add_to(app: typer.Typer) -> None:
-    app.command("remove-node")(with_connection_options(remove_node))
 
 
 def remove_node(
@@ -75,19 +72,12 @@ def remove_node(
     """
     deadline = time.monotonic() + wait_s
     removal = Removal(http_client.base_urls(url), [*dict.fromkeys(names)])
-    try:
-        before = removal.fetch_status()
-        if ignore_missing and before["ready"]:  # otherwise it may list only its configured members
-            removal.names = [x["id"] for x in before["members"] if x["id"] in names]
-            if not removal.names:
-                return
-        removal.submit(before, allow_under_replication=allow_under_replication, evict=evict)
-    except RejectedError as error:
-        fail(str(error), http_client.EXIT_FAILURE)
-    except http_client.UnavailableError as error:
-        fail(str(error), http_client.EXIT_UNAVAILABLE)
-    except http_client.OutcomeUnknownError as error:
-        fail(str(error), http_client.EXIT_UNKNOWN)
+    before = removal.fetch_status()
+    if ignore_missing and before["ready"]:  # otherwise it may list only its configured members
+        removal.names = [x["id"] for x in before["members"] if x["id"] in names]
+        if not removal.names:
+            return
+    removal.submit(before, allow_under_replication=allow_under_replication, evict=evict)
     for name in removal.names:
         typer.echo(describe_handoff(before, name, removal.names))
     if not wait_s:
@@ -98,20 +88,10 @@ def remove_node(
         for name in removal.names:
             typer.echo(f"{name} was removed from the cluster and can now be stopped.")
     else:
-        timeout_message = (
+        raise http_client.OutcomeUnknownError(
             f"the removal is still in progress after {wait_s:g} s; do not stop"
-            f" {format_list(removal.names)}"
+            f" {format_list(removal.names)} yet, and monitor it with `raftcache status`"
         )
-        fail(
-            f"{timeout_message} yet, and monitor it with `raftcache status`",
-            http_client.EXIT_UNKNOWN,
-        )
-
-
-def fail(reason: str, code: int, command: str = "remove-node") -> NoReturn:
-    for line in reason.splitlines():
-        typer.echo(f"raftcache {command}: {line}", err=True)
-    raise typer.Exit(code)
 
 
 def describe_handoff(view: ClusterView, name: str, leaving: Sequence[str]) -> str:
@@ -121,10 +101,8 @@ def describe_handoff(view: ClusterView, name: str, leaving: Sequence[str]) -> st
         return f"{name} hosts no groups."
     remaining = [x["id"] for x in view["members"] if not (x["leaving"] or x["id"] in leaving)]
     recipients = [node for node in remaining if any(node not in replicas for replicas in hosted)]
-    summary, them = (
-        f"{name} hosts {pluralize(len(hosted), 'group')}",
-        "them" if hosted[1:] else "it",
-    )
+    summary = f"{name} hosts {pluralize(len(hosted), 'group')}"
+    them = "them" if hosted[1:] else "it"
     if not recipients:
         return f"{summary}; the remaining nodes already replicate {them}."
     return f"{summary}; moving {them} to {format_list(recipients)}."

@@ -7,13 +7,14 @@ import gc
 import inspect
 import os
 import signal
-import sys
 import threading
 from collections.abc import Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
+
+from raftcache.tools.errors import EXIT_USAGE, CommandError
 
 if TYPE_CHECKING:
     from raftcache.config import Settings
@@ -123,16 +124,12 @@ def _serve(
     try:
         settings = load(flags, config, tuning)
     except SettingsError as error:
-        for problem in error.problems:
-            print(f"raftcache serve: {problem}", file=sys.stderr)
-        if any(problem.startswith("members: required") for problem in error.problems):
-            hint = "to run a local cluster without any configuration, use `raftcache demo`"
-            print(f"raftcache serve: {hint}", file=sys.stderr)
-        raise typer.Exit(2) from None
+        lines = [*error.problems]
+        if any(problem.startswith("members: required") for problem in lines):
+            lines.append("to run a local cluster without any configuration, use `raftcache demo`")
+        raise CommandError("\n".join(lines), EXIT_USAGE) from None
     if until_stdin_closes:
         threading.Thread(target=_stop_when_stdin_closes, daemon=True).start()
-    import asyncio
-
     import structlog
     import uvloop
 
@@ -149,12 +146,10 @@ def _serve(
     settings = _apply_open_file_limit(settings)
     _check_memory_limit(settings)
     try:
-        with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
-            runner.run(run(settings, install))
+        uvloop.run(run(settings, install))
     except (OSError, StorageError, CorruptDataError, ReleaseError) as error:
         # Operational errors, such as an address in use or a failed disk, need no traceback.
-        print(f"raftcache serve: {error}", file=sys.stderr)
-        raise typer.Exit(1) from None
+        raise CommandError(str(error)) from None
 
 
 def _apply_open_file_limit(settings: Settings) -> Settings:

@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 import time
-from typing import Annotated, Final, NoReturn
+from typing import Annotated, Final
 from urllib.parse import urlencode
 
 import typer
 
-from raftcache.cli.options import UrlsOption, with_connection_options
-from raftcache.cli.remove_node import fail
+from raftcache.cli.options import UrlsOption
 from raftcache.cli.status import POLL_INTERVAL_S, ClusterView, fetch_member_views
 from raftcache.tools import http_client
+from raftcache.tools.errors import EXIT_UNAVAILABLE, CommandError
 
 RESUME_TIMEOUT_S: Final = 30.0
 WARNING: Final = """\
@@ -22,10 +22,6 @@ DISCARDED: Final = "All of these writes will be discarded."
 PARTIAL: Final = (
     "Writes that the leader has already applied, even partially, will remain in effect."
 )
-
-
-def add_to(app: typer.Typer) -> None:
-    app.command("skip-entry")(with_connection_options(skip_entry))
 
 
 def skip_entry(
@@ -61,37 +57,32 @@ def skip_entry(
     or the outcome is unknown.
     """
     urls = http_client.base_urls(url)
+    stopped = _stopped_replicas(urls, group)
+    if not stopped:
+        raise CommandError(f"no replica of group {group} is stopped")
+    leader = next((node for node, replica in stopped.items() if replica["leader"]), None)
+    if leader is None:
+        raise CommandError(
+            f"no stopped replica of group {group} is the leader: if the group has a running leader,"
+            " that leader repairs the stopped replicas; otherwise, start a quorum of the group's"
+            " replicas so that they can elect a leader"
+        )
+    if not yes:
+        effect = PARTIAL if keep_partial else DISCARDED
+        typer.echo(WARNING.format(index=index, group=group, effect=effect))
+        typer.confirm("Continue?", abort=True)
+    flags = {"keep_partial": str(keep_partial).lower(), "force": str(force).lower()}
+    path = f"/v1/cluster/groups/{group}/skip-entry?{urlencode({'index': index, **flags})}"
     try:
-        stopped = _stopped_replicas(urls, group)
-        if not stopped:
-            _fail(f"no replica of group {group} is stopped", http_client.EXIT_FAILURE)
-        leader = next((node for node, replica in stopped.items() if replica["leader"]), None)
-        if leader is None:
-            reason = (
-                "if the group has a running leader, that leader repairs the stopped replicas;"
-                " otherwise, start a quorum of the group's replicas so that they can elect a"
-                " leader"
-            )
-            _fail(
-                f"no stopped replica of group {group} is the leader: {reason}",
-                http_client.EXIT_FAILURE,
-            )
-        if not yes:
-            effect = PARTIAL if keep_partial else DISCARDED
-            typer.echo(WARNING.format(index=index, group=group, effect=effect))
-            typer.confirm("Continue?", abort=True)
-        flags = {"keep_partial": str(keep_partial).lower(), "force": str(force).lower()}
-        path = f"/v1/cluster/groups/{group}/skip-entry?{urlencode({'index': index, **flags})}"
         response = http_client.request_node(leader, "POST", path, timeout_s=5)
-        if response.outcome_unknown:
-            raise http_client.OutcomeUnknownError(
-                f"{response.detail}; the outcome is unknown, check `raftcache status`"
-            )
-        if response.status != 202:
-            _fail(response.detail, http_client.EXIT_FAILURE)
-        _wait_until_resumed(urls, group, index)
-    except (http_client.UnavailableError, http_client.OutcomeUnknownError) as error:
-        _fail(str(error), http_client.EXIT_UNAVAILABLE)
+    except http_client.OutcomeUnknownError as error:
+        raise CommandError(str(error), EXIT_UNAVAILABLE) from None
+    if response.outcome_unknown:
+        reason = f"{response.detail}; the outcome is unknown, check `raftcache status`"
+        raise CommandError(reason, EXIT_UNAVAILABLE)
+    if response.status != 202:
+        raise CommandError(response.detail)
+    _wait_until_resumed(urls, group, index)
 
 
 def _stopped_replicas(urls: list[str], group: int) -> dict[str, ClusterView]:
@@ -111,15 +102,9 @@ def _wait_until_resumed(urls: list[str], group: int, index: int) -> None:
     while stopped := _stopped_replicas(urls, group):
         if all(replica["index"] > index for replica in stopped.values()):
             later = max(replica["index"] for replica in stopped.values())
-            _fail(
-                f"entry {index} was skipped, but entry {later} also fails", http_client.EXIT_FAILURE
-            )
+            raise CommandError(f"entry {index} was skipped, but entry {later} also fails")
         if time.monotonic() >= deadline:
             reason = f"group {group} has not resumed on all nodes yet; check `raftcache status`"
-            _fail(reason, http_client.EXIT_UNAVAILABLE)
+            raise CommandError(reason, EXIT_UNAVAILABLE)
         time.sleep(POLL_INTERVAL_S)
     typer.echo(f"Skipped entry {index}; group {group} has resumed.")
-
-
-def _fail(reason: str, status: int) -> NoReturn:
-    fail(reason, status, "skip-entry")

@@ -10,8 +10,9 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from raftcache.cli.options import UrlsOption, with_connection_options
+from raftcache.cli.options import UrlsOption
 from raftcache.tools import formatting, http_client
+from raftcache.tools.errors import EXIT_FAILURE, EXIT_UNAVAILABLE
 from raftcache.tools.formatting import format_list, pluralize
 from raftcache.units import format_bytes
 
@@ -29,10 +30,6 @@ Right after a node joins, the cluster appears balanced because rebalancing has n
 RECHECK_S = 1.0
 """How long to recheck an unhealthy cluster: a leadership transfer briefly leaves no leader."""
 MAX_CLOCK_SKEW_S = 1.0
-
-
-def add_to(app: typer.Typer) -> None:
-    app.command("status")(with_connection_options(status))
 
 
 def status(
@@ -67,19 +64,18 @@ def status(
             queried_url, queried = http_client.fetch_cluster_status(urls)
             nodes, errors = fetch_member_views(queried, queried_url)
             ok = is_healthy(queried, nodes) and not (wait_s and is_changing(nodes))
-            code = 0 if ok else http_client.EXIT_FAILURE
+            code = 0 if ok else EXIT_FAILURE
         except http_client.UnavailableError as error:
-            code, failure = http_client.EXIT_UNAVAILABLE, str(error)
+            code, failure = EXIT_UNAVAILABLE, str(error)
         now = time.monotonic()
         healthy_since = math.inf if code else min(healthy_since, now)
-        recheck_s = RECHECK_S if code == http_client.EXIT_FAILURE else 0
+        recheck_s = RECHECK_S if code == EXIT_FAILURE else 0
         if now >= min(started + max(wait_s, recheck_s), healthy_since + SETTLE_TIME_S):
             break
         time.sleep(POLL_INTERVAL_S)
-    if code == http_client.EXIT_UNAVAILABLE:
-        for line in failure.splitlines():
-            typer.echo(f"raftcache status: {line}", err=True)
-    elif as_json:
+    if code == EXIT_UNAVAILABLE:
+        raise http_client.UnavailableError(failure)
+    if as_json:
         memory = memory_of(queried, nodes)
         report = {"cluster": queried["cluster"], "memory": memory, "nodes": nodes}
         typer.echo(json.dumps(report, indent=2))
@@ -94,7 +90,7 @@ def is_healthy(queried: ClusterView, nodes: Mapping[str, ClusterView | None]) ->
     if queried["under_replicated"] or any(x["degraded"] for x in queried["members"]):
         return False
     all_views = (queried, *nodes.values())
-    if groups_with("state_conflict", nodes) or memory_of(queried, nodes)["alarm"]:
+    if diverged_groups(nodes) or memory_of(queried, nodes)["alarm"]:
         return False
     return has_leaders and all(
         x is not None and x["ready"] and not (x["rebalance_blocked_reason"] or x.get("conflict"))
@@ -113,10 +109,10 @@ def memory_of(queried: ClusterView, nodes: Mapping[str, ClusterView | None]) -> 
     return {name: worst[name] for name in ("alarm", "fullest_group", "groups")}
 
 
-def groups_with(flag: str, nodes: Mapping[str, ClusterView | None]) -> list[int]:
-    """Return the groups in which any replica has the ``GroupStatus`` field ``flag`` set."""
+def diverged_groups(nodes: Mapping[str, ClusterView | None]) -> list[int]:
+    """Return the groups in which any replica reports a ``state_conflict``."""
     groups = (group for view in nodes.values() if view is not None for group in view["groups"])
-    return sorted({group["id"] for group in groups if group.get(flag)})
+    return sorted({group["id"] for group in groups if group.get("state_conflict")})
 
 
 def is_changing(nodes: Mapping[str, ClusterView | None]) -> bool:
@@ -211,7 +207,7 @@ def print_status(
                 f"[yellow]{name} has settings that are not in effect[/yellow]:"
                 f" {format_list(pending)}. A majority of the members must have the same value.\n"
             )
-    for group in groups_with("state_conflict", nodes):
+    for group in diverged_groups(nodes):
         console.print(
             f"[red]Group {group} has diverged[/red]: the state digests of its replicas differ and"
             " none has a majority\n"

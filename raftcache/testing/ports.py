@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Final
 
 from raftcache.runtime.process import OTHER_OPEN_FILES, allow_open_files
+from raftcache.tools.errors import CommandError
 
 HOST: Final = "127.0.0.1"
 LOWEST_PORT: Final = 10_000
@@ -18,7 +19,7 @@ _reserved: Final[deque[socket.socket]] = deque()
 """UDP sockets that reserve the TCP ports with the same numbers, across processes."""
 
 
-class PortsError(Exception):
+class PortsError(CommandError):
     """Not enough free ports are available."""
 
 

@@ -3,7 +3,7 @@
 - ``http_client``: sends HTTP requests to nodes.
 - ``ca``: a certificate authority.
 - ``formatting``: formats counts, lists and rebalancing progress.
-- ``errors``: ``UsageError``.
+- ``errors``: exceptions and exit statuses.
 - ``backup``: creates, verifies and restores backups.
 - ``loadgen``: the load generator.
 """

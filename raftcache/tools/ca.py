@@ -9,6 +9,8 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
+from raftcache.tools.errors import CommandError
+
 if TYPE_CHECKING:
     from raftcache.runtime.certificates import KeyPair
 
@@ -19,7 +21,7 @@ _NAME: Final = r"[A-Za-z0-9][A-Za-z0-9._@-]{0,62}"
 _HOST: Final = r"(\*\.)?[A-Za-z0-9_-]+(\.[A-Za-z0-9_-]+)*|([0-9A-Fa-f]*:){2,}[0-9A-Fa-f.]*"
 
 
-class CertsError(Exception):
+class CertsError(CommandError):
     """A certificate operation failed. The message is suitable for display to the user."""
 
 

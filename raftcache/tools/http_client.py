@@ -29,7 +29,7 @@ from raftcache.network_errors import (
     describe_tls_failure,
     rejects_certificate,
 )
-from raftcache.tools.errors import UsageError
+from raftcache.tools.errors import EXIT_UNAVAILABLE, EXIT_UNKNOWN, CommandError, UsageError
 
 DEFAULT_URL: Final = "http://127.0.0.1:8001"
 NODE_CONFIG_PATH: Final = Path("/etc/raftcache/node.toml")
@@ -40,14 +40,6 @@ NO_CLUSTER_HINT: Final = (
 )
 _NODE_TLS_FILES_VAR: Final = "RAFTCACHE_TLS_NODE_FILES"
 """Lists the local node's certificate files, which the CLI trusts in addition to the system CAs."""
-
-EXIT_FAILURE: Final = 1
-"""Exit status for a failed operation, a missing key, or a precondition that was not met."""
-EXIT_USAGE: Final = 2
-EXIT_UNAVAILABLE: Final = 3
-"""Exit status if no node accepted the request, so nothing was applied."""
-EXIT_UNKNOWN: Final = 4
-"""Exit status for a write that may or may not have been applied."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,16 +71,20 @@ class HttpResponse:
             return f"HTTP status {self.status}"
 
 
-class UnavailableError(Exception):
+class UnavailableError(CommandError):
     """No node accepted the request. It was not applied and is safe to retry."""
+
+    code = EXIT_UNAVAILABLE
 
 
 class TlsHandshakeError(UnavailableError):
     """The node is reachable, but the TLS handshake failed."""
 
 
-class OutcomeUnknownError(Exception):
+class OutcomeUnknownError(CommandError):
     """The request was sent, but no response shows whether it was applied."""
+
+    code = EXIT_UNKNOWN
 
 
 def _getenv(name: str) -> str | None:

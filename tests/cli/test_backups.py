@@ -15,9 +15,9 @@ from raftcache.testing.local_cluster import ClusterSpec, LocalCluster
 from raftcache.tools import http_client
 from raftcache.tools.backup import create
 from raftcache.tools.backup import restore as restoring
-from raftcache.tools.backup.errors import BackupError
 from raftcache.tools.backup.nodes import FailoverClient
 from raftcache.tools.backup.progress import BackupProgress
+from raftcache.tools.errors import EXIT_UNKNOWN, BackupError
 from tests.support.cli.runner import raftcache
 from tests.support.waiting import wait_until
 
@@ -200,7 +200,7 @@ def test_restore_deletes_nothing_if_backup_is_corrupt_or_too_large(
         keys.config_set("maxmemory", 4_000_000)
         with pytest.raises(BackupError, match=r"does not fit: .*Group \d.* use --evict") as error:
             restore(one, path, merge=True)
-        assert error.value.code == http_client.EXIT_UNKNOWN
+        assert error.value.code == EXIT_UNKNOWN
         assert len(keys.keys("new-*")) == 15
         assert "The cluster now has 39 keys" in restore(one, path, merge=True, evict=True)
     finally:
@@ -233,7 +233,7 @@ def test_restore_retries_a_flush_only_if_it_was_not_applied(
     else:
         with pytest.raises(BackupError, match="may still be applied") as error:
             restore(one, tmp_path / "backup", replace=True)
-        assert error.value.code == http_client.EXIT_UNKNOWN
+        assert error.value.code == EXIT_UNKNOWN
 
 
 @pytest.mark.integration

@@ -11,7 +11,7 @@ from typer.testing import CliRunner
 
 from raftcache.cli import build
 from raftcache.tools import http_client
-from raftcache.tools.errors import UsageError
+from raftcache.tools.errors import EXIT_USAGE, UsageError
 from raftcache.tools.http_client import configured_password
 from tests.support.cli.runner import invoke
 
@@ -52,7 +52,7 @@ def test_configured_password_is_sent_only_to_members(
 
 def test_explicit_config_file_must_exist(environment: dict[str, str]) -> None:
     result = CliRunner().invoke(build("status"), ["status", "--config", "/no/such/file"])
-    assert result.exit_code == http_client.EXIT_USAGE and "No such file" in result.output
+    assert result.exit_code == EXIT_USAGE and "No such file" in result.output
     environment["RAFTCACHE_CONFIG"] = os.devnull
     assert http_client.base_urls(None) == [http_client.DEFAULT_URL]
 

@@ -11,8 +11,8 @@ import pytest
 from raftcache.config import split_address
 from raftcache.testing.local_cluster import ClusterSpec, LocalCluster, is_ready
 from raftcache.tools import http_client
-from raftcache.tools.backup.errors import BackupError
 from raftcache.tools.backup.nodes import FailoverClient
+from raftcache.tools.errors import BackupError
 from tests.support.waiting import WAIT_TIMEOUT_S, wait_until
 
 pytestmark = pytest.mark.integration

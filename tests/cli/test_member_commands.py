@@ -14,6 +14,7 @@ from typer.testing import CliRunner, Result
 
 from raftcache.cli import build, force_recovery, remove_node
 from raftcache.tools import http_client
+from raftcache.tools.errors import EXIT_UNAVAILABLE, EXIT_UNKNOWN
 from tests.support.cli.cluster_views import MOVE, replica, view_of
 
 FOUR = "n1 n2 n3 n4"
@@ -95,7 +96,7 @@ def test_remove_node_ignores_membership_of_unready_node(nodes: FakeNodes) -> Non
         n1=[four_node_view("n1"), (202, None), blank],
         n3=[four_node_view("n3")],
     )
-    assert result.exit_code == http_client.EXIT_UNKNOWN
+    assert result.exit_code == EXIT_UNKNOWN
     assert "do not stop n4 yet" in result.stderr and "can now be stopped" not in result.stdout
 
 
@@ -120,7 +121,7 @@ def test_remove_node_rejection_of_retry_keeps_outcome_unknown(nodes: FakeNodes) 
         n1=[four_node_view("n1"), (504, {"detail": "failed"})],
         n3=[(409, {"detail": "group 0 has no leader"})],
     )
-    assert result.exit_code == http_client.EXIT_UNKNOWN
+    assert result.exit_code == EXIT_UNKNOWN
     assert "may have started the removal" in result.stderr and "no leader" in result.stderr
 
 
@@ -240,13 +241,13 @@ def test_force_recovery_skips_empty_replica_if_another_has_data(nodes: FakeNodes
 
 def test_force_recovery_reports_server_error_as_unknown_outcome(nodes: FakeNodes) -> None:
     result = nodes.run("force-recovery n1:1 --yes --tokens 0.a", n1=[(502, {})])
-    assert result.exit_code == http_client.EXIT_UNKNOWN
+    assert result.exit_code == EXIT_UNKNOWN
 
 
 def test_skip_entry_reports_server_error_as_unknown_outcome(nodes: FakeNodes) -> None:
     view = view_of("n1", stopped=[{"group": 0, "index": 7, "leader": True}])
     result = nodes.run("skip-entry --group 0 --index 7 --yes --url n1:1", n1=[view, (500, {})])
-    assert result.exit_code == http_client.EXIT_UNAVAILABLE
+    assert result.exit_code == EXIT_UNAVAILABLE
     assert "the outcome is unknown" in result.stderr
 
 

@@ -19,6 +19,7 @@ from pymemcache.client.base import Client as Memcached
 from raftcache import Client, Forbidden
 from raftcache.testing.ports import HOST, free_ports
 from raftcache.tools import http_client
+from raftcache.tools.errors import EXIT_UNAVAILABLE
 from tests.support.cli.runner import invoke, terminal
 from tests.support.clients import packages
 from tests.support.processes.tls import (
@@ -261,7 +262,7 @@ def test_cli_reports_tls_failure_as_unavailable_with_reason(
         ((plain, *ca), "the node does not use TLS on this port; use http://"),
     ):
         code, output = raftcache(environment, "set", "a", "b" * 1_000_000, "--url", *extra)
-        assert code == http_client.EXIT_UNAVAILABLE and reason in output, output
+        assert code == EXIT_UNAVAILABLE and reason in output, output
         assert http_client.NO_CLUSTER_HINT not in output
     assert "use https://" in raftcache(environment, "status", "--url", url.replace("ps:", "p:"))[1]
 

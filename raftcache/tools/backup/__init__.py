@@ -6,5 +6,4 @@
 - ``storage``: local files, pipes and URLs.
 - ``nodes``: HTTP requests with failover between nodes.
 - ``progress``: the progress display.
-- ``errors``: ``BackupError``.
 """

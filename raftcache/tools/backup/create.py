@@ -12,12 +12,11 @@ from urllib.parse import urlencode
 
 import msgspec
 
-from raftcache.tools import http_client
 from raftcache.tools.backup import storage
-from raftcache.tools.backup.errors import BackupError
 from raftcache.tools.backup.file import BackupHeader, BackupWriter
 from raftcache.tools.backup.nodes import FailoverClient, check_response
 from raftcache.tools.backup.progress import BackupProgress
+from raftcache.tools.errors import EXIT_UNAVAILABLE, BackupError
 from raftcache.tools.formatting import pluralize
 from raftcache.units import format_bytes
 
@@ -113,7 +112,7 @@ def read_pages(nodes: FailoverClient, backup: Mapping[str, Any]) -> Iterator[byt
                     message = (
                         f"the snapshot of group {group} can no longer be read from {holder['node']}"
                     )
-                    raise GroupLostError(f"{message}:\n{reason}", http_client.EXIT_UNAVAILABLE)
+                    raise GroupLostError(f"{message}:\n{reason}", EXIT_UNAVAILABLE)
                 if check_response(response).status == 204:
                     break
                 yield response.body

@@ -15,7 +15,7 @@ import msgspec
 
 from raftcache.cache.engine.records import Record, decode_page, is_first
 from raftcache.runtime.checksums import crc32
-from raftcache.tools.backup.errors import BackupError
+from raftcache.tools.errors import BackupError
 
 try:
     from isal import isal_zlib as zlib  # same format as zlib, several times faster

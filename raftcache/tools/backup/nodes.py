@@ -10,7 +10,7 @@ from typing import Final, Self
 import msgspec
 
 from raftcache.tools import http_client
-from raftcache.tools.backup.errors import BackupError
+from raftcache.tools.errors import EXIT_UNAVAILABLE, EXIT_UNKNOWN, BackupError
 
 TIMEOUT_S: Final = 8.0
 """Exceeds the default request timeout of a node, which is 5 s."""
@@ -91,7 +91,7 @@ class FailoverClient:
                 raise BackupError(
                     f"{failures[url]}\n{method} {path} may still be applied; wait until every node"
                     " is healthy or stopped",
-                    http_client.EXIT_UNKNOWN,
+                    EXIT_UNKNOWN,
                 )
             self._urls.append(self._urls.pop(0))
             if len(failures) >= len(self._urls):
@@ -100,7 +100,7 @@ class FailoverClient:
                         *failures.values(),
                         *[http_client.NO_CLUSTER_HINT] * (not self._reached),
                     ]
-                    raise BackupError("\n".join(reasons), http_client.EXIT_UNAVAILABLE)
+                    raise BackupError("\n".join(reasons), EXIT_UNAVAILABLE)
                 time.sleep(RETRY_INTERVAL_S)
 
     def request_ok(

@@ -25,10 +25,8 @@ class BackupProgress:
         now = time.monotonic()
         if self._quiet or (step == self._step and now < self._next_update):
             return
-        self._step, self._next_update = (
-            step,
-            now + (TERMINAL_INTERVAL_S if self._terminal else LOG_INTERVAL_S),
-        )
+        self._step = step
+        self._next_update = now + (TERMINAL_INTERVAL_S if self._terminal else LOG_INTERVAL_S)
         if total is None:
             line = f"{step} {keys:,} keys, {format_bytes(size)}"
         else:

@@ -21,12 +21,11 @@ from raftcache.cache.keyspace.ring import POINTS, parent_of
 from raftcache.cache.keyspace.store import ENTRY_BYTES
 from raftcache.cluster.control.budget_planner import UNITS_PER_SHARE
 from raftcache.cluster.slots import SlotMap
-from raftcache.tools import http_client
 from raftcache.tools.backup import storage
-from raftcache.tools.backup.errors import BackupError
 from raftcache.tools.backup.file import BackupHeader, BackupReader
 from raftcache.tools.backup.nodes import MIN_BYTES_PER_S, FailoverClient, check_response
 from raftcache.tools.backup.progress import BackupProgress
+from raftcache.tools.errors import EXIT_UNKNOWN, BackupError
 from raftcache.tools.formatting import format_list, pluralize
 from raftcache.units import format_bytes
 
@@ -87,10 +86,8 @@ def restore(
                     " ACL LIST"
                 )
             target = _check_target(nodes, reader.header, options)
-            requirements, page_limit = (
-                RestoreRequirements(target),
-                target["max_page_bytes"],
-            )
+            requirements = RestoreRequirements(target)
+            page_limit = target["max_page_bytes"]
             for page, records in reader.pages(page_limit):
                 requirements.add(page, records)
                 progress.show("verifying", reader.keys, reader.bytes)
@@ -264,5 +261,5 @@ def _write_to_cluster(
         raise BackupError(
             f"{str(error) or 'interrupted'}\nthe backup may be partially restored; run the"
             f" restore again with {flag}",
-            http_client.EXIT_UNKNOWN,
+            EXIT_UNKNOWN,
         ) from None

@@ -17,8 +17,7 @@ from pathlib import Path
 from typing import IO, Any, Final
 from urllib.parse import urlsplit
 
-from raftcache.tools.backup.errors import BackupError
-from raftcache.tools.errors import UsageError
+from raftcache.tools.errors import BackupError, UsageError
 
 STDIO: Final = "-"
 _ATOMIC_UPLOAD_SCHEMES: Final = ("s3", "s3a", "gs", "gcs")

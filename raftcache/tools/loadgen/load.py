@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Final, NamedTuple
 
 from raftcache.network_errors import describe_address_error
+from raftcache.tools.errors import EXIT_UNAVAILABLE, CommandError
 from raftcache.tools.http_client import describe_tls_error
 from raftcache.tools.loadgen.protocols import Dialect, LoadClient, LoadRun
 from raftcache.tools.loadgen.report import LoadResult
@@ -20,8 +21,10 @@ RESPONSE_TIMEOUT_S: Final = 30.0
 _FILL_CLIENTS: Final = 32
 
 
-class BenchError(Exception):
+class BenchError(CommandError):
     """The benchmark cannot run. The message is suitable for display to the user."""
+
+    code = EXIT_UNAVAILABLE
 
 
 class ServerAddress(NamedTuple):

@@ -16,9 +16,8 @@ import pytest
 from raftcache.cache.engine.records import StringRecord, encode_page
 from raftcache.cache.ops import Restore, Status
 from raftcache.tools.backup import file, storage
-from raftcache.tools.backup.errors import BackupError
 from raftcache.tools.backup.file import MAGIC, BackupHeader, BackupReader, BackupWriter, SavedUser
-from raftcache.tools.errors import UsageError
+from raftcache.tools.errors import BackupError, UsageError
 from tests.support.cache.commands import Server
 from tests.support.cache.records import contents, filled, pages_of
 from tests.support.cli.runner import raftcache

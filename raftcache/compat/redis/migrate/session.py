@@ -33,6 +33,7 @@ from raftcache.compat.redis.migrate.servers import (
     UnreachableError,
 )
 from raftcache.tools import http_client
+from raftcache.tools.errors import EXIT_FAILURE, EXIT_UNAVAILABLE, EXIT_USAGE
 from raftcache.tools.formatting import pluralize
 
 REDIS_PORT: Final = 6379
@@ -134,13 +135,13 @@ def run(migration: MigrationOptions) -> int:
         return EXIT_INTERRUPTED
     except MigrationAbortedError as error:
         display.log(f"Aborted: {error}.")
-        return http_client.EXIT_FAILURE
+        return EXIT_FAILURE
     except MigrationError as error:
         display.log(f"Error: {error}.")
-        return http_client.EXIT_USAGE
+        return EXIT_USAGE
     except (UnreachableError, http_client.UnavailableError) as error:
         display.log(f"Connection failed: {error}")
-        return http_client.EXIT_UNAVAILABLE
+        return EXIT_UNAVAILABLE
 
 
 # -- endpoints
@@ -192,10 +193,8 @@ def _cluster_endpoint(migration: MigrationOptions) -> MigrationEndpoint:
             "--to and --from must not include a database number; keys are copied to the same"
             " database"
         )
-    user, password = (
-        first.user or http_client.configured_user(),
-        first.password or http_client.configured_password(),
-    )
+    user = first.user or http_client.configured_user()
+    password = first.password or http_client.configured_password()
     login = ServerCredentials(
         user, password, http_client.ssl_context() if first.tls else None, _RAFTCACHE_AUTH_HINT
     )
@@ -360,7 +359,7 @@ def _report(result: ComparisonResult) -> int:
         )
         hint = " Run again with --replace to copy the differing keys." if result.different else ""
         print(f"Verification failed: {', '.join(filter(None, (compared, *counts)))}.{hint}")
-        return http_client.EXIT_FAILURE
+        return EXIT_FAILURE
     if result.source_still_changing:
         print(
             f"The source is still receiving writes: {compared}, but later changes were not copied."

@@ -22,7 +22,7 @@ from raftcache.server.http.problems import (
     http_status_of,
     problem_for_result,
 )
-from raftcache.tools import http_client
+from raftcache.tools.errors import EXIT_FAILURE, EXIT_UNAVAILABLE, EXIT_UNKNOWN, EXIT_USAGE
 from tests.support.docs.reference.markdown import join, table
 
 _INTRODUCTION: Final = """
@@ -213,13 +213,13 @@ _EXIT: Final = """
 """
 _EXIT_STATUSES: Final = {
     0: "Success.",
-    http_client.EXIT_FAILURE: "The request failed or was rejected, the key does not exist, a"
+    EXIT_FAILURE: "The request failed or was rejected, the key does not exist, a"
     " condition is not met, or the cluster is unhealthy. For `serve`: an operational error, such"
     " as an address in use or a corrupt data directory.",
-    http_client.EXIT_USAGE: "An argument or a setting is invalid. Correct it.",
-    http_client.EXIT_UNAVAILABLE: "The cluster is unreachable or unavailable. Commands on keys have"
+    EXIT_USAGE: "An argument or a setting is invalid. Correct it.",
+    EXIT_UNAVAILABLE: "The cluster is unreachable or unavailable. Commands on keys have"
     " applied nothing and are safe to retry.",
-    http_client.EXIT_UNKNOWN: "The outcome is unknown, or the operation is incomplete. Check the"
+    EXIT_UNKNOWN: "The outcome is unknown, or the operation is incomplete. Check the"
     " state of the cluster before you retry.",
     EXIT_FATAL: "`serve` stopped after an internal error that may have left its Raft state"
     " inconsistent. See the log, and restart the node.",
