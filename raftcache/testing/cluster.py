@@ -21,6 +21,7 @@ from cachetools import LRUCache
 from raftcache.client import Client
 from raftcache.client.options import Options
 from raftcache.testing import local_cluster
+from raftcache.testing.launcher import log_tail
 from raftcache.testing.ports import HOST, free_ports
 from raftcache.testing.relay import RelayProcess
 from raftcache.tools import http_client
@@ -320,7 +321,7 @@ class Cluster:
 
         def responds() -> bool:
             if node.exit_reason is not None:
-                lines = "\n".join(self.log(number).splitlines()[-12:])
+                lines = log_tail(node.log)
                 raise RuntimeError(f"node {number} failed to start ({node.exit_reason}):\n{lines}")
             return number in self._paused or self._get(number, path) is not None
 
@@ -338,13 +339,7 @@ class Cluster:
     def _get(self, number: int, path: str) -> http_client.HttpResponse | None:
         token = base64.b64encode(f"default:{self._password}".encode()).decode()
         headers = {"Authorization": f"Basic {token}"}
-        try:
-            response = http_client.request_node(
-                self._process(number).url, "GET", path, None, headers, 2, self._local.context
-            )
-        except (http_client.UnavailableError, http_client.OutcomeUnknownError):
-            return None
-        return response if response.status == 200 else None
+        return local_cluster.try_get(self._process(number).url, path, self._local.context, headers)
 
     def _leaders(self) -> list[int]:
         """Return the node number of each group's leader, or 0 for a group without one."""

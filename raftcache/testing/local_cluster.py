@@ -28,7 +28,8 @@ from raftcache.config.tuning import Tuning
 from raftcache.testing.launcher import STOP_TIMEOUT_S, ServerProcess, log_tail
 from raftcache.testing.ports import HOST, free_ports
 from raftcache.tools import http_client
-from raftcache.tools.ca import CaDirectory, CertsError
+from raftcache.tools.ca import CaDirectory
+from raftcache.tools.errors import CommandError
 from raftcache.tools.http_client import configured_password
 
 REDIS_PORT: Final = 6379
@@ -63,7 +64,7 @@ _MANAGED_SETTINGS: Final = frozenset(
 _ADDRESS_FIELDS: Final = ("peer", "http", "resp", "memcached")
 
 
-class LocalClusterError(Exception):
+class LocalClusterError(CommandError):
     """The cluster cannot be started. The message gives the cause and remedy."""
 
 
@@ -227,13 +228,10 @@ class LocalCluster:
             return {}
         from raftcache.runtime import tls
 
-        try:
-            if not self.certs.ca.exists():
-                self.certs.init()
-            cert, key = self.certs.issue("node", node=True)
-            client_files = [file.read_bytes() for file in self.certs.issue("client", node=False)]
-        except CertsError as error:
-            raise LocalClusterError(str(error)) from None
+        if not self.certs.ca.exists():
+            self.certs.init()
+        cert, key = self.certs.issue("node", node=True)
+        client_files = [file.read_bytes() for file in self.certs.issue("client", node=False)]
         ca = self.certs.ca.read_bytes()
         self.context = tls.context(server=False, cert=client_files[0], key=client_files[1], ca=ca)
         files = {"cert": cert, "key": key, "ca": self.certs.ca, "crl": self.certs.crl}
@@ -290,15 +288,8 @@ class LocalCluster:
         ]
         write_private(config, settings_toml(settings, members))
         http, resp, memcached = addresses
-        self.nodes.append(
-            self._launch(
-                name,
-                f"{'https' if self.certs else 'http'}://{http}",
-                resp,
-                memcached,
-                config,
-            )
-        )
+        url = f"{'https' if self.certs else 'http'}://{http}"
+        self.nodes.append(self._launch(name, url, resp, memcached, config))
         return self.nodes[-1]
 
     def _resp_ports(self, count: int) -> list[int]:
@@ -471,13 +462,13 @@ def serve_command(config: Path, *extra_args: str) -> list[str]:
 
 def cluster_status(url: str, context: ssl.SSLContext | None = None) -> dict[str, Any] | None:
     """Return the response to ``GET /v1/cluster``, or None if the request fails."""
-    response = _get(url, "/v1/cluster", context)
+    response = try_get(url, "/v1/cluster", context)
     return None if response is None else response.json
 
 
 def is_ready(url: str, context: ssl.SSLContext | None = None) -> bool:
     """Return whether the node at ``url`` is ready to serve requests."""
-    return _get(url, "/readyz", context) is not None
+    return try_get(url, "/readyz", context) is not None
 
 
 def not_ready_reason(url: str, context: ssl.SSLContext | None = None) -> str:
@@ -492,10 +483,12 @@ def not_ready_reason(url: str, context: ssl.SSLContext | None = None) -> str:
     return "ready" if response.status == 200 else response.detail
 
 
-def _get(url: str, path: str, context: ssl.SSLContext | None) -> http_client.HttpResponse | None:
+def try_get(
+    url: str, path: str, context: ssl.SSLContext | None, headers: Mapping[str, str] | None = None
+) -> http_client.HttpResponse | None:
     """Return the response to a ``GET`` if its status is 200, and otherwise None."""
     try:
-        response = http_client.request_node(url, "GET", path, timeout_s=2, context=context)
+        response = http_client.request_node(url, "GET", path, None, headers, 2, context)
     except (http_client.UnavailableError, http_client.OutcomeUnknownError):
         return None
     return response if response.status == 200 else None
