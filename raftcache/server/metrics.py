@@ -385,19 +385,25 @@ class Metrics(Collector):
             "Total number of failed authentication attempts.",
             labels=["protocol"],
         )
-        for front_end, count in self.auth_failures.items():
-            failures.add_metric([front_end], count)
-        yield failures
+        yield _with_samples(failures, self.auth_failures)
         expiry = _Gauge(
             "raftcache_certificate_expiry_timestamp_seconds",
             "Earliest expiration time of a certificate or revocation list in a TLS file. The"
             " file label is the name of the setting.",
             labels=["file"],
         )
-        for setting, time in self.certificates.items():
-            expiry.add_metric([setting], time())
-        yield expiry
+        yield _with_samples(
+            expiry, {setting: time() for setting, time in self.certificates.items()}
+        )
         yield from _audit_metrics(self.audit_counts)
+
+
+def _with_samples(metric: Any, samples: Mapping[Any, Any]) -> Any:
+    """Add ``samples`` to a metric by the value of its only label, and return the metric."""
+    for label, value in samples.items():
+        fields = (value.buckets(), value.total) if isinstance(value, Histogram) else (value,)
+        metric.add_metric([str(label)], *fields)
+    return metric
 
 
 def _audit_metrics(counts: Mapping[tuple[str, str, str], int]) -> Iterable[Metric]:
@@ -457,9 +463,7 @@ def _node_metrics(status: ClusterStatus) -> Iterable[Metric]:
 def _group_status_metrics(status: ClusterStatus) -> Iterable[Metric]:
     for name, family, text, read in _STATUS:
         metric = family(f"raftcache_group_{name}", text, labels=["group"])
-        for group in status.groups:
-            metric.add_metric([str(group.id)], read(group))
-        yield metric
+        yield _with_samples(metric, {group.id: read(group) for group in status.groups})
     leader = _Gauge(
         "raftcache_group_leader",
         "1 for the group's leader as known to this node; absent if no leader is known.",
@@ -473,15 +477,12 @@ def _group_status_metrics(status: ClusterStatus) -> Iterable[Metric]:
     for group in status.groups:
         if group.leader is not None:
             leader.add_metric([str(group.id), group.leader], 1)
-        is_leader.add_metric([str(group.id)], float(group.leader == status.node))
     yield leader
-    yield is_leader
+    yield _with_samples(is_leader, {x.id: float(x.leader == status.node) for x in status.groups})
     policy = InfoMetricFamily(
         "raftcache_group_eviction", "Eviction policy of the group.", labels=["group"]
     )
-    for group in status.groups:
-        policy.add_metric([str(group.id)], {"policy": group.policy})
-    yield policy
+    yield _with_samples(policy, {group.id: {"policy": group.policy} for group in status.groups})
 
 
 def _memory_metrics(status: ClusterStatus) -> Iterable[Metric]:
@@ -506,10 +507,8 @@ def _memory_metrics(status: ClusterStatus) -> Iterable[Metric]:
         metric = _Gauge(
             f"raftcache_memory_group_{name}", f"{text} Reported by every node.", labels=["group"]
         )
-        for group in memory.groups:
-            if group.limit_bytes:  # otherwise no leader has reported the group yet
-                metric.add_metric([str(group.id)], read(group))
-        yield metric
+        # A group has no limit until a leader has reported it.
+        yield _with_samples(metric, {x.id: read(x) for x in memory.groups if x.limit_bytes})
 
 
 def _group_counter_metrics(groups: Mapping[int, GroupMetrics]) -> Iterable[Metric]:
@@ -526,15 +525,10 @@ def _group_counter_metrics(groups: Mapping[int, GroupMetrics]) -> Iterable[Metri
     yield proposals
     for name, text, read in _COUNTS:
         counter = _Counter(f"raftcache_group_{name}", text, labels=["group"])
-        for group, counts in groups.items():
-            counter.add_metric([str(group)], read(counts))
-        yield counter
+        yield _with_samples(counter, {group: read(counts) for group, counts in groups.items()})
     for name, text, histogram in _HISTOGRAMS:
         metric = HistogramMetricFamily(f"raftcache_group_{name}", text, labels=["group"])
-        for group, counts in groups.items():
-            values = histogram(counts)
-            metric.add_metric([str(group)], values.buckets(), values.total)
-        yield metric
+        yield _with_samples(metric, {group: histogram(counts) for group, counts in groups.items()})
 
 
 def _request_metrics(front_ends: Sequence[FrontEndCounters]) -> Iterable[Metric]:
@@ -563,9 +557,8 @@ def _request_metrics(front_ends: Sequence[FrontEndCounters]) -> Iterable[Metric]
         " write with `recache_token` is stored, or rejected because the lease has ended.",
         labels=["outcome"],
     )
-    for outcome in RECACHE_OUTCOMES:
-        recaches.add_metric([outcome], sum(each.recaches[outcome] for each in front_ends))
-    yield recaches
+    totals = {x: sum(each.recaches[x] for each in front_ends) for x in RECACHE_OUTCOMES}
+    yield _with_samples(recaches, totals)
 
 
 def _sequencer_metrics(sequencer: SequencerCounters) -> Iterable[Metric]:
@@ -595,23 +588,19 @@ def _watch_metrics(watch: WatchCounters) -> Iterable[Metric]:
         "Number of open watch streams (kind stream) and of blocking reads in progress (kind read).",
         labels=["kind"],
     )
-    for kind, count in watch.watchers.items():
-        watchers.add_metric([kind], count)
+    yield _with_samples(watchers, watch.watchers)
     events = _Counter(
         "raftcache_watch_events",
         "Total number of events sent to watch streams, by type: resync, change or progress.",
         labels=["type"],
     )
-    for kind, count in watch.events.items():
-        events.add_metric([kind], count)
+    yield _with_samples(events, watch.events)
     resyncs = _Counter(
         "raftcache_watch_resyncs",
         f"Total number of watch resync events, by reason: {', '.join(ResyncReason)}.",
         labels=["reason"],
     )
-    for reason in ResyncReason:
-        resyncs.add_metric([reason.value], watch.resyncs.get(reason, 0))
-    yield from (watchers, events, resyncs)
+    yield _with_samples(resyncs, {x.value: watch.resyncs.get(x, 0) for x in ResyncReason})
     yield _Counter(
         "raftcache_watch_resumptions",
         "Total number of watch streams that resumed from a cursor without a resync.",
@@ -668,15 +657,13 @@ def _near_cache_metrics(near: NearCacheCounters) -> Iterable[Metric]:
         "Total number of near cache leases that delayed a write until they expired, by ACL user.",
         labels=["user"],
     )
-    for user, count in near.timeouts.items():
-        timeouts.add_metric([user], count)
-    yield timeouts
-    seconds = HistogramMetricFamily(
+    yield _with_samples(timeouts, near.timeouts)
+    yield HistogramMetricFamily(
         "raftcache_near_cache_write_wait_seconds",
         "Time that writes waited for near cache leases to be revoked or to expire.",
+        buckets=near.wait_seconds.buckets(),
+        sum_value=near.wait_seconds.total,
     )
-    seconds.add_metric([], near.wait_seconds.buckets(), near.wait_seconds.total)
-    yield seconds
 
 
 def _resp_metrics(resp: RespCounters) -> Iterable[Metric]:
@@ -700,14 +687,10 @@ def _resp_metrics(resp: RespCounters) -> Iterable[Metric]:
         "Total number of RESP error replies, by error code.",
         labels=["error"],
     )
-    for code, count in resp.errors.items():
-        errors.add_metric([code], count)
-    yield errors
+    yield _with_samples(errors, resp.errors)
     seconds = HistogramMetricFamily(
         "raftcache_resp_command_duration_seconds",
         "Latency of Redis commands. The commands of a pipeline are timed together.",
         labels=["command"],
     )
-    for command, values in resp.seconds.items():
-        seconds.add_metric([command], values.buckets(), values.total)
-    yield seconds
+    yield _with_samples(seconds, resp.seconds)
