@@ -115,18 +115,13 @@ class Endpoint:
 
     @property
     def accesses_data(self) -> bool:
-        """Whether the endpoint accesses stored data, as opposed to node or cluster state."""
+        """Whether the endpoint accesses stored data, which requires a current user table."""
         return self.path.startswith(_DATA_PATHS)
 
     @property
     def linkable(self) -> bool:
         """Whether other sites may link to the endpoint. Under ``/v1/``, a read can take a lease."""
         return self.method == "GET" and not self.path.startswith("/v1/")
-
-    @property
-    def needs_current_users(self) -> bool:
-        """Whether a current user table is required. Endpoints for repairs work without one."""
-        return self.accesses_data or self.path.startswith(("/v1/backups", "/v1/restore"))
 
 
 ENDPOINTS: Final[list[Endpoint]] = []

@@ -136,7 +136,7 @@ async def control_access(request: web.Request, handler: Handler) -> web.StreamRe
     endpoint, connection = request[ENDPOINT], connection_of(request)
     if endpoint.requires_auth:
         if not connection.access.current:
-            await wait_for_user_table(request, endpoint.needs_current_users, _deadline(request))
+            await wait_for_user_table(request, endpoint.accesses_data, _deadline(request))
         await authenticate(request)
         connection.reset_revocation()
         authorize(request)
@@ -148,7 +148,7 @@ async def control_access(request: web.Request, handler: Handler) -> web.StreamRe
     request[_ADMITTED] = endpoint
     try:
         response = await handler(request)
-        if endpoint.needs_current_users and endpoint.method == "GET" and not response.prepared:
+        if endpoint.accesses_data and endpoint.method == "GET" and not response.prepared:
             reject_if_revoked(request)
     except ProblemError as problem:
         if (

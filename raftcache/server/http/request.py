@@ -64,7 +64,7 @@ def user_of(request: web.Request) -> User:
 
 def authorize(request: web.Request) -> None:
     """Raise ``ProblemError`` unless the user has the permissions that the endpoint declares."""
-    if request[ENDPOINT].needs_current_users and not server_of(request).context.access.current:
+    if request[ENDPOINT].accesses_data and not server_of(request).context.access.current:
         raise problem_for_result(Result(Status.UNAVAILABLE))
     if not user_of(request).unrestricted:
         require(request, request[ENDPOINT].required_permissions(lambda: key_of(request)))

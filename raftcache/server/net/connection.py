@@ -222,9 +222,7 @@ class ClientConnection(Client):
         self._writer.writable = self.fastpath_eligible = False
         self._memory.record_reading(self, False)
         self._pause_or_resume()
-        asyncio.get_running_loop().call_soon(
-            self.account_memory
-        )  # deferred: a write is in progress
+        asyncio.get_running_loop().call_soon(self.account_memory)  # a write is in progress
 
     def resume_writing(self) -> None:
         self._writer.resume()
@@ -583,11 +581,9 @@ class ClientConnection(Client):
     def sync_activity(self) -> None:
         """Update ``last_active_at`` if the fast path has handled commands since the last call."""
         if self.received_commands:
-            self.received_commands, self.has_sent_request, self.last_active_at = (
-                False,
-                True,
-                self.now(),
-            )
+            self.received_commands = False
+            self.has_sent_request = True
+            self.last_active_at = self.now()
 
     @property
     def idle_s(self) -> float:

@@ -593,9 +593,9 @@ async def _store_page(
     service = server_of(request).service
 
     def submit(arc: Arc) -> asyncio.Future[Sequence[Result]]:
-        future: asyncio.Future[Sequence[Result]] = service.runtime.future()
-        service.submit((ops[arc],), deadline, future.set_result, arc=arc, caller=caller_of(request))
-        return asyncio.shield(future)
+        return results_from_arcs(
+            service, ops[arc], (arc,), deadline, caller_of(request), halve=False
+        )
 
     results = [(await future)[0] for future in [*map(submit, ops)]]
     if any(result.status is Status.OUT_OF_MEMORY for result in results):

@@ -337,11 +337,8 @@ async def get(request: web.Request, query: ReadQuery) -> web.Response:
     Returns the value as stored, with its version in `ETag`. Reads are linearizable by default. With
     `wait`, the request blocks until the key is created, changed or removed.
     """
-    service, key, deadline = (
-        server_of(request).service,
-        key_of(request),
-        deadline_of(request, query),
-    )
+    service = server_of(request).service
+    key, deadline = key_of(request), deadline_of(request, query)
     early_ms, headers = 0, dict[str, str]()
     if query.wait and (query.recache is not None or query.consistency != "linearizable"):
         raise bad_request("wait requires a linearizable read without recache.")
@@ -388,8 +385,13 @@ async def get(request: web.Request, query: ReadQuery) -> web.Response:
     if status == 304:
         headers = {"Cache-Control": "no-cache"} | headers | _etag(result)
         return web.Response(status=304, headers=headers)
-    response = get_response(result)
-    response.headers.update(headers)
+    entry = _VALUE_HEADERS | _version_headers(result)
+    if result.ttl_ms >= 0:
+        entry["Raftcache-TTL-Ms"] = str(result.ttl_ms)
+    if flags := flags_of(result):
+        entry["Raftcache-Flags"] = str(flags)
+    response = web.Response(headers=entry | headers, body=result.value or b"")
+    response[SHARED_BODY] = True
     return response
 
 
@@ -425,7 +427,9 @@ async def put(request: web.Request, query: PutQuery) -> web.Response:
     limit = server_of(request).limits.max_value_bytes
     value = await read_body(request, limit, ProblemType.VALUE_TOO_LARGE, query)
     operation = Set(key, value, ttl_ms, query.flags, condition, query.keep_ttl)
-    return put_response(await _write(request, query, operation))
+    result = await _write(request, query, operation)
+    status = 201 if result.status is Status.CREATED else 200
+    return web.Response(status=status, headers=_version_headers(result))
 
 
 @endpoint(
@@ -585,26 +589,3 @@ def _etag(result: Result) -> dict[str, str]:
 
 def _version_headers(result: Result) -> dict[str, str]:
     return _etag(result) | {FENCING_TOKEN: str(result.fencing_token)}
-
-
-def get_response(result: Result) -> web.Response:
-    """Return the response to a ``GET``, or raise ``ProblemError`` if the read failed."""
-    if result.status is not Status.OK:
-        raise problem_for_result(result)
-    headers = _VALUE_HEADERS | _version_headers(result)
-    if result.ttl_ms >= 0:
-        headers["Raftcache-TTL-Ms"] = str(result.ttl_ms)
-    if flags := flags_of(result):
-        headers["Raftcache-Flags"] = str(flags)
-    response = web.Response(headers=headers, body=result.value or b"")
-    response[SHARED_BODY] = True
-    return response
-
-
-def put_response(result: Result) -> web.Response:
-    """Return the response to a ``PUT``, or raise ``ProblemError`` if the write failed."""
-    if result.status not in (Status.OK, Status.CREATED):
-        raise problem_for_result(result)
-    return web.Response(
-        status=201 if result.status is Status.CREATED else 200, headers=_version_headers(result)
-    )

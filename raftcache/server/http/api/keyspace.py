@@ -199,9 +199,8 @@ async def list_(request: web.Request, query: ListQuery) -> web.Response:
     listing = _page(keys, cursor)
     if not query.values:
         return json_response(listing)
-    async with server_of(
-        request
-    ).encode_lock:  # a response is charged to the client once it is written
+    # A response is charged to the client only once it is written.
+    async with server_of(request).encode_lock:
         entries: list[Any] = []
         for key, result in zip(keys, reader.results, strict=True):
             entry = _entry(key, result, binary=query.encoding == "base64")

@@ -346,10 +346,8 @@ class HttpConnection(ClientConnection):
     def check_timeouts(self) -> None:
         self._release_idle_handler()
         self.release_input()  # timeouts also apply to a partial request held by the fast path
-        handler, timed_out = (
-            self._handler,
-            self.now() - self._request_started > self.server.limits.client_header_timeout,
-        )
+        handler = self._handler
+        timed_out = self.now() - self._request_started > self.server.limits.client_header_timeout
         if handler is not None and handler.head is None and timed_out:
             self._reject(
                 ProblemError(ProblemType.REQUEST_TIMEOUT, "Timed out reading the request headers.")
