@@ -271,7 +271,6 @@ ALLOWED: Final[dict[str, Bound]] = {
     # Fixed when an interpreter or the pool of workers is created.
     "Interpreter._sandbox|Json._settings|_WorkerPool._create[]": _unbounded,
     "ScriptLimits.memory_bytes": _unbounded,
-    "LayoutCache._replies": lambda *_: 6,  # three commands in two RESP versions
     # Effects of operator commands: CONFIG SET, CLIENT PAUSE and a delayed ``flush_all``.
     "Backend.settings": lambda *_: len(config.NO_EFFECT_SETTINGS),
     "_Window._samples": _recent_samples,

@@ -15,6 +15,7 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Sequence
 from functools import partial
+from itertools import groupby
 from typing import Final
 
 from raftcache.cluster.status_schema import ClusterStatus
@@ -27,7 +28,6 @@ from raftcache.compat.redis.server.replies import (
     EMPTY,
     RedisError,
     Reply,
-    array,
     bulk,
     encode,
     integer,
@@ -87,33 +87,13 @@ def cluster(session: Session, args: list[bytes]) -> Plan:
     if name == b"NODES" and _STACKEXCHANGE_REDIS in session.library + session.name:
         raise RedisError("ERR This instance has cluster support disabled")
     session.cluster_aware = True
-    return session.backend.shared(LayoutCache).reply(name, session.resp3, session.tls)
-
-
-class LayoutCache:
-    """Cache of topology replies, which list up to 256 slot ranges."""
-
-    def __init__(self, backend: Backend) -> None:
-        self._backend = backend
-        self._replies: dict[tuple[bytes, bool, bool], tuple[object, bytes]] = {}
-        """(layout fingerprint, reply) pairs, by subcommand, RESP3 flag and TLS flag."""
-
-    def reply(self, name: bytes, resp3: bool, tls: bool) -> bytes:
-        """Return the reply to a topology subcommand, or fail if no group is available."""
-        topology = ClusterLayout(self._backend, tls)
-        if not topology.available_slots:
-            reason = self._backend.service.not_ready_reason() or "no group has a known leader"
-            raise RedisError(f"CLUSTERDOWN {reason}")
-        fingerprint, cached = self._replies.get((name, resp3, tls), (None, b""))
-        if fingerprint != topology.fingerprint:
-            if name == b"SLOTS":
-                cached = topology.slots()
-            elif name == b"SHARDS":
-                cached = encode(topology.shards(), resp3)
-            else:
-                cached = verbatim(topology.nodes().encode(), resp3)
-            self._replies[name, resp3, tls] = topology.fingerprint, cached
-        return cached
+    layout = ClusterLayout(session.backend, session.tls)
+    if not layout.available_slots:
+        reason = session.backend.service.not_ready_reason() or "no group has a known leader"
+        raise RedisError(f"CLUSTERDOWN {reason}")
+    if name == b"NODES":
+        return verbatim(layout.nodes().encode(), session.resp3)
+    return encode(layout.slots() if name == b"SLOTS" else layout.shards(), session.resp3)
 
 
 def node_id(name: str) -> str:
@@ -137,12 +117,13 @@ def _info(status: ClusterStatus, slots_ok: int) -> str:
 
 
 class ClusterLayout:
-    """The topology as clients see it. Layouts with equal fingerprints give equal replies."""
+    """The topology as clients see it."""
 
     def __init__(self, backend: Backend, tls: bool) -> None:
         self._tls = tls
         self._status = status = backend.service.status()
         self._addresses = backend.addresses(tls)
+        self._connected = {member.id for member in status.members if member.connected}
         self._nodes: list[list[str]] = []
         """Each group's nodes, primary first."""
         self._available: list[bool] = []
@@ -150,13 +131,11 @@ class ClusterLayout:
         isolated = backend.service.is_isolated()
         for group, nodes in enumerate(backend.topology.placement[: backend.groups]):
             leader = backend.service.balancer.advertised_leader(group)
-            reachable = [*filter(self._is_connected, nodes)]
+            reachable = [name for name in nodes if name in self._connected]
             can_elect = 2 * len(reachable) > len(nodes) and not isolated
             self._available.append(leader is not None or can_elect)
             primary = leader or next(iter(reachable or nodes), None)
             self._nodes.append(self._leader_first(primary, nodes))
-        connected = [(m.id, m.connected) for m in status.members]
-        self.fingerprint = (self._nodes, connected, self._addresses)
 
     @property
     def available_slots(self) -> int:
@@ -173,22 +152,14 @@ class ClusterLayout:
         host, port = self._addresses[name]
         return [host, port, node_id(name), []]
 
-    def slots(self) -> bytes:
-        """Return the reply to ``CLUSTER SLOTS``."""
-        # Encode the nodes once per group rather than once per range.
-        nodes = [b"".join(encode(self._node(n), False) for n in names) for names in self._nodes]
-        ranges: list[tuple[int, int, bytes]] = []
-        for first, last, group in self._status.slot_ranges:
-            if ranges and ranges[-1][2] == nodes[group]:
-                ranges[-1] = (ranges[-1][0], last, nodes[group])
-            else:
-                ranges.append((first, last, nodes[group]))
-        lengths = {nodes[group]: 2 + len(names) for group, names in enumerate(self._nodes)}
-        return array(
-            b"*%d\r\n:%d\r\n:%d\r\n%b" % (lengths[each], first, last, each)
-            for first, last, each in ranges
-            if each
-        )
+    def slots(self) -> list[Reply]:
+        """Return the reply to ``CLUSTER SLOTS``, merging adjacent ranges with the same nodes."""
+        found: list[Reply] = []
+        for names, adjacent in groupby(self._status.slot_ranges, lambda x: self._nodes[x[2]]):
+            ranges = [*adjacent]
+            if names:
+                found.append([ranges[0][0], ranges[-1][1], *map(self._node, names)])
+        return found
 
     def shards(self) -> list[Reply]:
         """Return the reply to ``CLUSTER SHARDS``, with one shard per group."""
@@ -207,15 +178,12 @@ class ClusterLayout:
                         "endpoint": host,
                         "role": "replica" if index else "master",
                         "replication-offset": 0,
-                        "health": "online" if self._is_connected(name) else "fail",
+                        "health": "online" if name in self._connected else "fail",
                     }
                 )
             bounds: list[Reply] = [bound for first, last, _ in ranges for bound in (first, last)]
             found.append({"slots": bounds, "nodes": nodes})
         return found
-
-    def _is_connected(self, name: str) -> bool:
-        return any(m.id == name and m.connected for m in self._status.members)
 
     def nodes(self) -> str:
         """Return the text of ``CLUSTER NODES``."""
