@@ -14,7 +14,7 @@ import math
 import re
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Final
+from typing import Any, Final
 
 from raftcache.cache.databases import DATABASES
 from raftcache.cache.keyspace.eviction import RULES
@@ -160,8 +160,8 @@ def _configuration(backend: Backend) -> dict[str, Reply]:
 
 # -- CONFIG SET
 
-ConfigChange = Callable[[], None] | ConfigOverride
-"""A validated change: a function that applies it locally, or a replicated operation."""
+ConfigChange = Callable[[], None] | dict[str, Any]
+"""A validated change: a function that applies it locally, or fields of a ``ConfigOverride``."""
 
 
 def _set(session: Session, args: Sequence[bytes]) -> Plan:
@@ -180,23 +180,17 @@ def _set(session: Session, args: Sequence[bytes]) -> Plan:
             raise RedisError(
                 f"ERR CONFIG SET failed (possibly related to argument '{name}') - {exc}"
             ) from None
-    override = unchanged = ConfigOverride()
+    replicated: dict[str, Any] = {}
     for change in changes.values():
         if callable(change):
             change()
         else:
-            override = _merge_overrides(override, change)
+            replicated |= change
     record_change = partial(log_change, session, "config|set", target=" ".join(changes).encode())
-    if override is not unchanged:
-        return _apply_override(backend, override, record_change)
+    if replicated:
+        return _apply_override(backend, ConfigOverride(**replicated), record_change)
     record_change()
     return OK
-
-
-def _merge_overrides(first: ConfigOverride, other: ConfigOverride) -> ConfigOverride:
-    events = other.events if first.events is None else first.events
-    limit = other.memory_limit if first.memory_limit is None else first.memory_limit
-    return ConfigOverride(limit, first.policy or other.policy, events)
 
 
 def _apply_override(
@@ -273,20 +267,18 @@ def _parse_memory(value: bytes, minimum: int) -> int:
 
 def _max_memory(backend: Backend, value: bytes) -> ConfigChange:
     """Set every node's capacity. Unlike in Redis, 0 restores the configured capacities."""
-    limit = _parse_memory(value, 0) and _parse_memory(value, MIN_MEMORY_BYTES)
-    return ConfigOverride(limit)
+    return {"memory_limit": _parse_memory(value, 0) and _parse_memory(value, MIN_MEMORY_BYTES)}
 
 
 def _policy(backend: Backend, value: bytes) -> ConfigChange:
     name = value.decode(errors="replace").lower()
     if name not in RULES:
         raise ValueError("argument(s) must be one of the following: " + ", ".join(RULES))
-    return ConfigOverride(policy=name)
+    return {"policy": name}
 
 
 def _events(backend: Backend, value: bytes) -> ConfigChange:
-    flags = event_flags(value.decode(errors="replace"))
-    return ConfigOverride(events=flags)
+    return {"events": event_flags(value.decode(errors="replace"))}
 
 
 def _max_clients(backend: Backend, value: bytes) -> ConfigChange:
@@ -297,19 +289,13 @@ def _max_clients(backend: Backend, value: bytes) -> ConfigChange:
             f" {allowed}"
         )
 
-    def apply() -> None:
-        backend.context.clients.max_clients = requested
-
-    return apply
+    return partial(setattr, backend.context.clients, "max_clients", requested)
 
 
 def _max_client_memory(backend: Backend, value: bytes) -> ConfigChange:
     limit = _parse_memory(value, 2 * backend.limits.max_payload_bytes)
 
-    def apply() -> None:
-        backend.context.clients.memory.max_bytes = limit
-
-    return apply
+    return partial(setattr, backend.context.clients.memory, "max_bytes", limit)
 
 
 def _slower_than(backend: Backend, value: bytes) -> ConfigChange:
