@@ -19,7 +19,6 @@ from raftcache.cache.keyspace.eviction import Ghosts
 from raftcache.cache.ops import Change, Get, Op, Query, Read, ReadUnchanged, Result, Status, Write
 from raftcache.cache.types.collection import Collection
 
-MAX_GROUPS: Final[int]
 MAX_CALL_ARGS: Final[int]
 REDIS_COMMANDS: Final[list[str]]
 MEMCACHED_COMMANDS: Final[list[tuple[str, int]]]

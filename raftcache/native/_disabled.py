@@ -5,7 +5,7 @@ that have a Python implementation are deliberately absent: their modules select 
 according to ``ENABLED``.
 """
 
-MAX_CALL_ARGS = MAX_GROUPS = 0
+MAX_CALL_ARGS = 0
 REDIS_COMMANDS: list[str] = []
 MEMCACHED_COMMANDS: list[tuple[str, int]] = []
 

@@ -322,7 +322,6 @@ PyMODINIT_FUNC PyInit__core(void)
         && (EntryType.tp_name != NULL || PyStructSequence_InitType2(&EntryType, &entry_description) == 0)
         && PyModule_AddObjectRef(module, "Entry", (PyObject *)&EntryType) == 0
         && PyModule_AddIntConstant(module, "MAX_CALL_ARGS", MAX_ARGS) == 0
-        && PyModule_AddIntConstant(module, "MAX_GROUPS", MAX_GROUPS) == 0
         && PyModule_AddIntConstant(module, "SOURCE_CHECKSUM", SOURCE_CHECKSUM) == 0;
     Py_XDECREF(redis);
     Py_XDECREF(memcached);
