@@ -196,7 +196,7 @@ def hvals(fields: Hash, args: Args) -> Reply:
 def hscan(fields: Hash, args: Args, cursor: int) -> Reply:
     pattern, count, no_values = scan_options(args)
     found, cursor = fields.page(cursor, count)
-    found = filter_matching(found, pattern, args)
+    found = filter_matching(found, pattern)
     return [b"%d" % cursor, [field for field, _ in found] if no_values else [*chain(*found)]]
 
 

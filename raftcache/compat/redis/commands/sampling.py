@@ -70,7 +70,7 @@ def scan_options(args: Args) -> ScanOptions:
     return parsed
 
 
-def filter_matching(found: list[Element], pattern: bytes, args: Args) -> list[Element]:
+def filter_matching(found: list[Element], pattern: bytes) -> list[Element]:
     """Return the elements whose member matches the glob ``pattern``."""
     if pattern == b"*":
         return found

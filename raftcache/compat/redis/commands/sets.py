@@ -99,7 +99,7 @@ def smembers(members: Set, args: Args) -> Reply:
 def sscan(members: Set, args: Args, cursor: int) -> Reply:
     pattern, count, _ = scan_options(args)
     found, cursor = members.page(cursor, count)
-    return [b"%d" % cursor, [member for member, _ in filter_matching(found, pattern, args)]]
+    return [b"%d" % cursor, [member for member, _ in filter_matching(found, pattern)]]
 
 
 def _parse_random_count(args: Args) -> int | None:

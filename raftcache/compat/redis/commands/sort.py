@@ -102,7 +102,7 @@ class SortOptions:
             return [*members]
         args.spend(len(members) * (len(self.gets) - 1))
         return [
-            _resolve_pattern(pattern, member, args, lookup)
+            _resolve_pattern(pattern, member, lookup)
             for member in paced(members)
             for pattern in self.gets
         ]
@@ -110,7 +110,7 @@ class SortOptions:
     def _sorted(self, members: list[bytes], args: Args, lookup: Lookup) -> list[bytes]:
         values: Sequence[bytes | None] = members
         if self.by is not None:
-            values = [_resolve_pattern(self.by, member, args, lookup) for member in members]
+            values = [_resolve_pattern(self.by, member, lookup) for member in members]
         elif self.alpha:
             return sort_in_runs(members, reverse=self.descending)
         order: list[tuple[float, bytes]]
@@ -145,7 +145,7 @@ def _parse_score(text: bytes | None) -> float:
     return number
 
 
-def _resolve_pattern(pattern: bytes, member: bytes, args: Args, lookup: Lookup) -> bytes | None:
+def _resolve_pattern(pattern: bytes, member: bytes, lookup: Lookup) -> bytes | None:
     """Return the value that ``pattern`` refers to, with ``member`` for its first ``*``."""
     if pattern == b"#":
         return member

@@ -580,10 +580,8 @@ class Overlay(Transaction):
         value, _, deadline, flags, date, _ = before.entry
         size = sum(_EDIT_BYTES + len(new) for _, new in edit.chunks)
         edits = before.edits, edit.chunks, size + (before.edits[2] if before.edits else 0)
-        entry, cost = (
-            Entry(value, edit.version, deadline, flags, date),
-            self.cache.cost(key, edit.size),
-        )
+        entry = Entry(value, edit.version, deadline, flags, date)
+        cost = self.cache.cost(key, edit.size)
         if edits[2] < edit.size:
             return _Pending(entry, cost, before.source, edits)
         edited = {key: entry}

@@ -125,12 +125,10 @@ class Mirror:
         only_database: int | None,
         notify: Callable[[str], None],
     ) -> None:
-        self.source, self.target, self._only_database, self._notify = (
-            source,
-            target,
-            only_database,
-            notify,
-        )
+        self.source = source
+        self.target = target
+        self._only_database = only_database
+        self._notify = notify
         self.changes, self.progress = ChangeTracker(source), MigrationProgress()
         self.skipped: dict[Key, str] = {}
         """Keys that cannot be copied, with the reason for each."""
@@ -191,10 +189,8 @@ class Mirror:
 
     async def warn_if_target_too_small(self) -> None:
         """Warn if the source's dataset is larger than the target's memory limit."""
-        source_infos, target_infos = (
-            await self.source.info("memory"),
-            await self.target.info("memory"),
-        )
+        source_infos = await self.source.info("memory")
+        target_infos = await self.target.info("memory")
         if not any(target_infos):
             self._notify(
                 "INFO is not permitted on the target. Evictions will be detected only by the"
@@ -271,13 +267,12 @@ class Mirror:
         self.changes.add([*self.target.retried_keys])
         await self.catch_up(force=True)
         self._notify("Final changes copied.")
-        different = await self._find_differences("Comparing")
+        different = await self._find_differences()
         keys, written = self.progress.done, set[Key]()
         for _ in range(FINAL_ROUNDS):
             self._written = set()
-            if (
-                self.changes.tracking_error
-            ):  # the full scan was complete, so any difference is a later change
+            if self.changes.tracking_error:
+                # The full scan was complete, so any difference is a later change.
                 self.changes.missed_since = None
                 self.changes.add([name for _, name in different])
             await self.catch_up(force=True)
@@ -290,7 +285,7 @@ class Mirror:
 
     async def compare(self) -> ComparisonResult:
         """Compare the source with the target without writing anything."""
-        different = await self._find_differences("Comparing")
+        different = await self._find_differences()
         keys = self.progress.done
         await self._report_libraries()
         return ComparisonResult(keys, await self._recheck(different), self.skipped, 0, False)
@@ -301,10 +296,8 @@ class Mirror:
         times = [next(iter(names.values()), None) for names in pending]
         times += self.changes.missed_since, self.progress.swept_from
         now = time.monotonic()
-        if (
-            self._round_started and now - self._round_started > POLL_INTERVAL_S
-        ):  # a server may be hung
-            times.append(self._round_started)
+        if self._round_started and now - self._round_started > POLL_INTERVAL_S:
+            times.append(self._round_started)  # a server may be hung
         return sum(map(len, pending)), now - min(filter(None, times), default=now)
 
     # -- full scans
@@ -355,8 +348,8 @@ class Mirror:
                     del self.skipped[database, name]
         progress.phase, progress.done, progress.swept_from = "", done, None
 
-    async def _find_differences(self, phase: str) -> dict[Key, str]:
-        await self._start_phase(phase)
+    async def _find_differences(self) -> dict[Key, str]:
+        await self._start_phase("Comparing")
         different: dict[Key, str] = {}
         for database in sorted(self._databases):
             async for batch in _prefetch(self._read_batches(database, self.source.scan(database))):

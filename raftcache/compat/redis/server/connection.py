@@ -181,12 +181,10 @@ class PendingReply:
         backend: Backend,
         allowance: ReplyAllowance | None = None,
     ) -> None:
-        self._plan, self._results, self._backend, self._allowance = (
-            ops_plan,
-            results,
-            backend,
-            allowance,
-        )
+        self._plan = ops_plan
+        self._results = results
+        self._backend = backend
+        self._allowance = allowance
         self.unfinished = False
 
     def wait_for_returned(self) -> None:
@@ -404,9 +402,8 @@ class Connection(ClientConnection):
         return True
 
     def sync_activity(self) -> None:
-        if self.received_commands and self.last_command < len(
-            core.REDIS_COMMANDS
-        ):  # otherwise ``plan`` has set it
+        # ``plan`` sets the name of a command that C does not implement.
+        if self.received_commands and self.last_command < len(core.REDIS_COMMANDS):
             self.session.last_command = core.REDIS_COMMANDS[self.last_command]
         super().sync_activity()
 

@@ -146,11 +146,9 @@ async def commands(request: web.Request, query: TimeoutQuery) -> web.Response:
     remaining commands fail without effect; a write that was already applied still returns its
     reply.
     """
-    server, limits, tick = (
-        server_of(request),
-        server_of(request).limits,
-        server_of(request).service.tick,
-    )
+    server = server_of(request)
+    limits = server_of(request).limits
+    tick = server_of(request).service.tick
     handler = handler_of(request)
     handler.timeout_s = timeout_of(request, query)
     parsed = _parse(await read_json(request, query, COMMAND_CATEGORIES))
@@ -329,10 +327,8 @@ class ReplyConverter:
 
     def _scalar(self, type_byte: bytes, text: bytes, is_key: bool) -> bytes:
         if type_byte in b"$=":
-            start, self._offset = (
-                self._offset + 4 * (type_byte == b"="),
-                self._offset + int(text) + 2,
-            )
+            start = self._offset + 4 * (type_byte == b"=")
+            self._offset = self._offset + int(text) + 2
             text = self._data[start : self._offset - 2]
         elif type_byte in b"*~%":
             raise ProblemError(

@@ -241,10 +241,8 @@ class SortedSetPopArgs(NamedTuple):
             raise RedisError(SYNTAX)
         limit, rest = 1, argv[end + 1 :]
         if len(rest) >= 2 and rest[0].upper() == b"COUNT":
-            limit, rest = (
-                integer_at_least(1, rest[1], "ERR count should be greater than 0"),
-                rest[2:],
-            )
+            limit = integer_at_least(1, rest[1], "ERR count should be greater than 0")
+            rest = rest[2:]
         if rest:
             raise RedisError(SYNTAX)
         return cls(list(argv[1:end]), argv[end].upper() == b"MAX", limit)
@@ -306,6 +304,6 @@ def zscan(zset: SortedSet, args: Args, cursor: int) -> Reply:
     else:
         found, cursor = page(zset.scores, cursor, options.limit)
     texts = []
-    for member, packed in sampling.filter_matching(found, options.pattern, args):
+    for member, packed in sampling.filter_matching(found, options.pattern):
         texts += [member] if options.members_only else [member, format_double(unpack_score(packed))]
     return [b"%d" % cursor, texts]

@@ -284,9 +284,8 @@ class Tracker:
         elif command.reads or command.group == "scripting":
             for name in names:
                 self._reading.setdefault(name, False)
-                if 0 in self._own_versions.get(
-                    name, ()
-                ):  # the next deletion may be another client's
+                # The next deletion may be another client's.
+                if 0 in self._own_versions.get(name, ()):
                     del self._own_versions[name]
                 if should_track:
                     self._tracking.track(name, client_id)

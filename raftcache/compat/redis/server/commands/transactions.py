@@ -190,9 +190,8 @@ def exec_(session: Session, args: list[bytes]) -> Plan:
     )
     if queue is None:
         raise RedisError("ERR EXEC without MULTI")
-    session.working_bytes += (
-        session.transaction_bytes
-    )  # the commands stay in memory until EXEC completes
+    # The commands stay in memory until EXEC completes.
+    session.working_bytes += session.transaction_bytes
     session.end_transaction()
     if dirty:
         raise RedisError("EXECABORT Transaction discarded because of previous errors.")

@@ -35,11 +35,7 @@ from raftcache.compat.redis.commands.spec import TABLE
 from raftcache.compat.redis.commands.streams.ids import parse_id
 from raftcache.compat.redis.commands.streams.reading import MAX_DELIVERED, parse_read
 from raftcache.compat.redis.server import permissions
-from raftcache.compat.redis.server.commands.keyspace.cross_group import (
-    NULL_REPLIES,
-    CommandAttempt,
-    SubSteps,
-)
+from raftcache.compat.redis.server.commands.keyspace.cross_group import NULL_REPLIES, CommandAttempt
 from raftcache.compat.redis.server.plans import DeferredPlan, Plan, Steps, Waiting
 from raftcache.compat.redis.server.replies import (
     NULL_ARRAY,
@@ -242,7 +238,7 @@ class BlockedCommand:
         }
         return {group: op for group, op in ops.items() if isinstance(op, Query)}
 
-    def _on_wakeup(self) -> SubSteps[bytes | None]:
+    def _on_wakeup(self) -> Waiting[bytes | None]:
         """Retry the command unless it has ended. Return its reply, or None to keep waiting."""
         session, attempt = self._session, self._attempt()
         if self._closing:
@@ -280,7 +276,7 @@ class BlockedCommand:
 
     # -- wait conditions
 
-    def _read_first(self) -> SubSteps[bytes]:
+    def _read_first(self) -> Waiting[bytes]:
         """Make the first attempt of a stream read, and return its reply.
 
         The IDs ``$`` and ``+`` move while the client waits, so they are resolved just before this
@@ -310,7 +306,7 @@ class BlockedCommand:
 
     # -- suspension
 
-    def _sleep(self) -> SubSteps[None]:
+    def _sleep(self) -> Waiting[None]:
         started_at = self._backend.now()
         yield DeferredPlan(self._suspend)
         self._session.blocked_s += self._backend.now() - started_at

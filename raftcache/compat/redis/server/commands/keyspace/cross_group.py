@@ -7,9 +7,9 @@ has replicas of those collections and need not fetch them.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator, Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 
 from msgspec.structs import replace
 
@@ -20,7 +20,7 @@ from raftcache.cluster.txn.coordinator import cause_of, split_result
 from raftcache.compat.redis.commands import COMMANDS_BY_NAME, CommandSpec, operation_for
 from raftcache.compat.redis.commands.plans import render_call, stored_key
 from raftcache.compat.redis.commands.streams.reading import parse_read
-from raftcache.compat.redis.server.plans import DeferredPlan, Steps
+from raftcache.compat.redis.server.plans import DeferredPlan, Steps, Waiting
 from raftcache.compat.redis.server.replies import (
     NULL,
     NULL_ARRAY,
@@ -32,10 +32,6 @@ from raftcache.compat.redis.server.session import Session
 
 NULL_REPLIES: Final = frozenset((*NULL, *NULL_ARRAY))
 """The null replies, which mean that a command found no elements."""
-
-_T = TypeVar("_T")
-SubSteps = Generator[DeferredPlan, Sequence[Result], _T]
-"""A helper generator that a multi-step command runs with ``yield from`` (see ``Steps``)."""
 
 
 class CommandAttempt:
@@ -55,7 +51,7 @@ class CommandAttempt:
         self.keys = [stored_key(session.database, name) for name in self._names]
         self._deadline = self._session.deadline()
 
-    def reply(self) -> SubSteps[bytes]:
+    def reply(self) -> Waiting[bytes]:
         """Run the command and return its reply, or raise ``RedisError``."""
         if self._spec.cross_group == "move" or self._backend.in_one_group(self.keys):
             return self._execute(self._arguments, self.keys)
@@ -76,18 +72,18 @@ class CommandAttempt:
         spec = COMMANDS_BY_NAME[name] if name else self._spec
         return operation_for(spec, arguments, self._session.database, self._session.resp3)
 
-    def read(self, ops: Sequence[Get | Query]) -> SubSteps[Sequence[Result]]:
+    def read(self, ops: Sequence[Get | Query]) -> Waiting[Sequence[Result]]:
         """Submit reads and return their results. The reads are not atomic across groups."""
         return self._wait(partial(self._backend.submit, ops))
 
-    def _wait(self, submit: Callable[..., None]) -> SubSteps[Sequence[Result]]:
+    def _wait(self, submit: Callable[..., None]) -> Waiting[Sequence[Result]]:
         """Return the results of ``submit``, and keep any deadline extension for later steps."""
         submit = partial(submit, caller=self._session.connection)
         results = yield DeferredPlan(lambda _, finish: submit(self._deadline, finish))
         self._deadline = extended(self._deadline, final_deadline(results, self._deadline))
         return results
 
-    def _send(self, submit: Callable[..., None]) -> SubSteps[Sequence[Result]]:
+    def _send(self, submit: Callable[..., None]) -> Waiting[Sequence[Result]]:
         """Like ``_wait``, but a disconnect cancels the operation if it has not been applied."""
         connection = self._session.connection
 
@@ -104,7 +100,7 @@ class CommandAttempt:
             if connection is not None:
                 connection.pending_finish = None
 
-    def _execute(self, arguments: Sequence[bytes], large: Sequence[bytes]) -> SubSteps[bytes]:
+    def _execute(self, arguments: Sequence[bytes], large: Sequence[bytes]) -> Waiting[bytes]:
         """Run the command with ``arguments``. The keys in ``large`` may hold many elements."""
         op, service = self.make_op(*arguments), self._backend.service
         if self._backend.in_one_group(keys_used(op)):
@@ -124,12 +120,12 @@ class CommandAttempt:
             key=lambda x: [topology.leaders[x] in nodes for nodes in hosts],
         )
 
-    def _run_transaction(self, *ops: Simple) -> SubSteps[list[bytes]]:
+    def _run_transaction(self, *ops: Simple) -> Waiting[list[bytes]]:
         (result,) = yield from self._send(partial(self._backend.service.atomically, Atomic(ops)))
         parts = result.parts if result.status is Status.OK else (cause_of(result),)
         return [join_chunks(render_call((part,))) for part in parts]
 
-    def probe(self, keys: Sequence[bytes]) -> SubSteps[list[Result]]:
+    def probe(self, keys: Sequence[bytes]) -> Waiting[list[Result]]:
         """Read ``keys`` atomically to learn which exist and what types they have."""
         reads = tuple(map(Get, keys))
         if self._backend.in_one_group(keys):
@@ -139,7 +135,7 @@ class CommandAttempt:
 
     # -- cross-group commands
 
-    def _pop(self) -> SubSteps[bytes]:
+    def _pop(self) -> Waiting[bytes]:
         """Run a multi-key pop, such as ``BLPOP``, without the keys after the first nonempty one.
 
         Those cannot affect the reply, so they need not be fetched or locked. If that key has been
@@ -158,7 +154,7 @@ class CommandAttempt:
                 break
         return reply
 
-    def _read_streams(self) -> SubSteps[bytes]:
+    def _read_streams(self) -> Waiting[bytes]:
         """Run ``XREAD`` or ``XREADGROUP``. An ``XREAD`` that finds nothing is not logged."""
         read = parse_read(self._spec.name, self._arguments)
         head = self._arguments[: -2 * len(read.keys)]
@@ -174,7 +170,7 @@ class CommandAttempt:
         # Each reply is an array or a map with a single stream.
         return b"%b%d\r\n" % (found[0][:1], len(found)) + b"".join(x[4:] for x in found)
 
-    def last_ids(self, names: Sequence[bytes]) -> SubSteps[list[bytes]]:
+    def last_ids(self, names: Sequence[bytes]) -> Waiting[list[bytes]]:
         """Return the ID of the last entry of each stream, or ``0-0`` if it has no entries."""
         ops = [self.make_op(name, b"+", b"-", b"COUNT", b"1", name="xrevrange") for name in names]
         results = yield from self.read([op for op in ops if isinstance(op, Query)])
