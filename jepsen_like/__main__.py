@@ -79,7 +79,7 @@ def _add_check(parser: argparse.ArgumentParser) -> None:
         for_file.add_argument(
             "--cycles",
             action="store_true",
-            help="check multi-key transactions for dependency cycles, like Elle",
+            help="check list-append transactions for dependency cycles, like Elle",
         ),
     ]
     for_run = parser.add_argument_group(

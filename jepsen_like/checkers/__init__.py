@@ -58,6 +58,6 @@ Each key is checked independently, since linearizability is local (Herlihy and W
 1): a history is linearizable if and only if the history of each key is. ``stale`` reads need not be
 linearizable and are checked by ``staleness``.
 
-Transactions that span hash tags cannot be modeled as one object. ``cycles`` checks them, ignoring
-their ``key`` field. It runs in time linear in the history, but detects fewer anomalies.
+Transactions that share any key must have the same ``key`` field. If they only read and append,
+``cycles`` can check them instead. It ignores that field, and runs in time linear in the history.
 """

@@ -19,7 +19,7 @@ from __future__ import annotations
 
 import heapq
 import json
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
 from itertools import pairwise
 from typing import Final
@@ -34,7 +34,6 @@ from jepsen_like.checkers.dependencies import (
 )
 from jepsen_like.checkers.history import Operation
 
-ANTI_DEPENDENCIES: Final = (Dependency.RW, Dependency.RW_BY_TIME)
 MAX_SHOWN_CHARS: Final = 200
 """The explanation of an anomaly quotes only the end of a longer value."""
 
@@ -48,18 +47,13 @@ class CycleReport:
     """Keys that could not be checked, with the reason for each."""
 
 
-def check(
-    history: Sequence[Operation], *, evictable: Callable[[str], bool] = lambda key: False
-) -> CycleReport:
-    """Check a history for dependency cycles and other transactional anomalies.
+def check(history: Sequence[Operation]) -> CycleReport:
+    """Check a history of reads and appends for dependency cycles and other anomalies.
 
-    Args:
-        history: Single-key operations and ``txn`` operations on any keys; the ``key`` field of a
-            ``txn`` is ignored. The history must include the write of every value that was read.
-        evictable: Returns whether a key may be evicted.
+    The ``key`` field of a ``txn`` is ignored. The history must include every append that was read.
     """
     numbered = [x if x.index >= 0 else replace(x, index=i) for i, x in enumerate(history)]
-    graph = DependencyGraph(numbered, evictable)
+    graph = DependencyGraph(numbered)
     found = list(graph.anomalies.values())
     suspects = [
         x
@@ -178,13 +172,9 @@ def _shortest_cycle(
         for other, (kind, *_) in graph.successors[node].items():
             if kind <= weakest and other in nodes and other not in predecessor:
                 is_operation = node < len(graph.operations)
-                is_real_time, is_anti_dependency = (
-                    is_operation and kind == Dependency.REAL_TIME,
-                    kind in ANTI_DEPENDENCIES,
-                )
                 costs = (
-                    cost[0] + is_real_time,
-                    cost[1] + is_anti_dependency,
+                    cost[0] + (is_operation and kind == Dependency.REAL_TIME),
+                    cost[1] + (kind == Dependency.RW),
                     cost[2] + is_operation,
                 )
                 heapq.heappush(queue, (costs, other, node))
@@ -229,7 +219,7 @@ def _build_anomaly(graph: DependencyGraph, cycle: Sequence[int]) -> Anomaly:
 
 def _classify(reasons: Sequence[Edge]) -> AnomalyType:
     kinds = [kind for kind, *_ in reasons]
-    anti_dependencies = sum(kind in ANTI_DEPENDENCIES for kind in kinds)
+    anti_dependencies = kinds.count(Dependency.RW)
     if Dependency.REAL_TIME in kinds:
         return AnomalyType.REAL_TIME
     if anti_dependencies == 0:
@@ -254,11 +244,6 @@ def _describe_edge(one: str, reason: Edge, other: str) -> str:
             return (
                 f"{one} read {_format_version(first)} from {key} before {other} wrote"
                 f" {_format_version(second)}"
-            )
-        case Dependency.RW_BY_TIME:
-            return (
-                f"{one} read {_format_version(first)} from {key}, which {other} replaced with"
-                f" {_format_version(second)} (the value was written before {other} began)"
             )
     return f"{one} completed before {other} began"
 

@@ -109,7 +109,9 @@ class KeySet:
 
     def find_violation(self) -> tuple[str, str] | None:
         """Return the kind and details of an anomaly in the history, or None if there is none."""
-        for anomaly in cycles.check(self.history).anomalies:
+        report = cycles.check(self.history)
+        assert not report.skipped, report.skipped
+        for anomaly in report.anomalies:
             return "pipelined units not serializable", str(anomaly)
         longest: dict[str, str] = {}
         applied = [each for each in self.history if each.ok]

@@ -14,7 +14,7 @@ from jepsen_like.__main__ import main
 from jepsen_like.checkers import linearizability
 from jepsen_like.checkers.cycles import check
 from jepsen_like.checkers.dependencies import AnomalyType
-from jepsen_like.checkers.history import Operation, load, parse
+from jepsen_like.checkers.history import Operation, load
 from jepsen_like.checkers.linearizability import Verdict
 from jepsen_like.checkers.transactions import run
 from tests.support.paths import ROOT
@@ -61,12 +61,6 @@ def anomalies(history: Sequence[Operation]) -> set[AnomalyType]:
             'T2 read x after T1 wrote "1 "',
         ),
         ("lost_update", AnomalyType.LOST_UPDATE, 'T2 read "1 " from x before T1 wrote "2 "'),
-        (
-            "lost_update_register",
-            AnomalyType.LOST_UPDATE,
-            'T1 read "1" from x before T2 wrote "3"',
-        ),
-        ("lost_update_counter", AnomalyType.LOST_UPDATE, "T2 read 0 from n before T1 wrote 1"),
         ("read_skew", AnomalyType.READ_SKEW, 'T2 read y after T1 wrote "2"'),
         (
             "write_skew",
@@ -90,7 +84,7 @@ def test_anomaly_is_classified_and_explained(name: str, anomaly: AnomalyType, pr
         (
             "mixed_key",
             2,
-            "(the key is accessed by an unsupported mix of operations: append, set): x",
+            "(unsupported operations: set): x",
         ),
     ],
 )
@@ -107,18 +101,9 @@ def test_transaction_that_reads_its_own_append_twice_is_an_anomaly() -> None:
     assert anomalies(history) == {AnomalyType.INTERNAL}
 
 
-def test_initial_values_count_as_writes() -> None:
-    """This applies to lists, counters and registers."""
-    history = [
-        parse(f'{{"op": "set", "key": "{key}", "args": ["{value}"], "start": null}}', index)
-        for index, (key, value) in enumerate([("a", "x y "), ("n", "5"), ("r", "z")])
-    ]
-    micro_ops = [("get", "a"), ("append", "a", "1 "), ("incr", "n", 2), ("get", "r")]
-    read = Operation(1, "txn", "", tuple(micro_ops), ("x y ", None, 7, "z"), 5, 6, True, 3)
-    assert check([*history, read]).anomalies == ()
-    assert {x.kind for x in check([read]).anomalies} == {AnomalyType.UNWRITTEN}
-    empty_read = Operation(1, "txn", "", (("get", "r"), ("get", "a")), (None, None), 5, 6, True, 3)
-    assert anomalies([*history, empty_read]) == {AnomalyType.REAL_TIME}
+def test_read_of_an_unwritten_element_is_an_anomaly() -> None:
+    history = [Operation(1, "txn", "", (("get", "a"),), ("1 ",), 5, 6, True, 0)]
+    assert anomalies(history) == {AnomalyType.UNWRITTEN}
 
 
 # -- serial executions ----------------------------------------------------------------------------
@@ -127,29 +112,21 @@ def test_initial_values_count_as_writes() -> None:
 class Execution:
     """A serial execution of transactions, recorded with imprecise client timestamps."""
 
-    def __init__(self, seed: int, deletes: bool = False) -> None:
+    def __init__(self, seed: int) -> None:
         self.rng = random.Random(seed)
-        self.deletes = deletes
         self.state: str | None = None
         self.history: list[Operation] = []
         self.written = 0
 
     def write(self, key: str) -> tuple[Any, ...]:
-        """Return a write to a list (a, b), a register (r, s) or a counter (n)."""
         self.written += 1
-        if self.deletes and self.rng.random() < 0.05:
-            return ("del", key)
-        if key == "n":
-            return ("incr", key, self.rng.randint(1, 3))
-        if key in "ab":
-            return ("append", key, f"{self.written} ")
-        return ("set", key, str(self.written))
+        return ("append", key, f"{self.written} ")
 
     def run_random(self, count: int) -> None:
         """Run ``count`` random transactions, some aborted and some with an unknown outcome."""
         rng = self.rng
         for _ in range(count):
-            keys = rng.choices("abrsn", k=rng.randint(1, 4))
+            keys = rng.choices("abcde", k=rng.randint(1, 4))
             micro_ops = [("get", key) if rng.random() < 0.5 else self.write(key) for key in keys]
             after, results = run(self.state, micro_ops)
             ok = rng.choices([True, None, False], [8, 1, 1])[0]
@@ -198,7 +175,7 @@ class Execution:
 @settings(max_examples=2 * EXAMPLES, deadline=None)
 @given(st.integers(0, 2**32), st.integers(0, 80))
 def test_serial_execution_has_no_anomaly(seed: int, count: int) -> None:
-    execution = Execution(seed, deletes=True)
+    execution = Execution(seed)
     execution.run_random(count)
     report = check(execution.history)
     assert not report.anomalies, str(report.anomalies[0])
@@ -218,7 +195,7 @@ def test_serial_execution_has_no_anomaly(seed: int, count: int) -> None:
     seed=st.integers(0, 2**32),
     before=st.integers(0, 30),
     after=st.integers(0, 30),
-    keys=st.permutations("abrsn"),
+    keys=st.permutations("abcde"),
 )
 def test_injected_anomaly_is_always_detected(
     inject: Callable[[Execution, str, str], None],
@@ -239,7 +216,7 @@ def test_injected_anomaly_is_always_detected(
 @given(st.integers(0, 2**32), st.integers(2, 6))
 def test_history_with_anomaly_is_not_linearizable(seed: int, count: int) -> None:
     """Updates are dropped at random. The linearizability checker serves as the oracle."""
-    execution = Execution(seed, deletes=True)
+    execution = Execution(seed)
     rng = execution.rng
     while len(execution.history) < count:
         before = execution.state
