@@ -484,8 +484,8 @@ class Router:
                 self._finish_some(batch, result_list, retry, _find_crossing(batch, result_list))
             else:
                 self._finish(batch, results)
-        elif outcome is ProposalOutcome.FULL:
-            # Retrying cannot help until disk space is freed.
+        elif outcome is ProposalOutcome.FULL and not _resolves_transaction(batch.ops[0]):
+            # Retrying cannot help until disk space is freed. A resolution waits for that.
             self._finish_all(batch, _UNKNOWN if batch.maybe_applied else _STORAGE_FULL)
         elif outcome is ProposalOutcome.TOO_LARGE:
             self._finish_all(batch, _UNKNOWN if batch.maybe_applied else ENCODED_TOO_LARGE)

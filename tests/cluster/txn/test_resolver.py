@@ -22,6 +22,7 @@ from raftcache.cache.ops import (
     Status,
 )
 from raftcache.cluster.batches import Batch
+from raftcache.cluster.replica.replica import Replica
 from raftcache.cluster.routing import forwarder
 from raftcache.cluster.txn import coordinator
 from raftcache.config.limits import MAX_ATOMIC_OPERATIONS
@@ -406,3 +407,23 @@ def test_resolver_retries_only_with_enough_time(
     node.sequence((increments(stage),), node.now() + timeout_s, results.extend)
     stage.until(lambda: bool(results))
     assert results[0].status is status
+
+
+@pytest.mark.parametrize("via", ["n1", "n2"])
+def test_missing_vote_is_awaited_while_disks_are_full(
+    stage: Stage, monkeypatch: pytest.MonkeyPatch, via: str
+) -> None:
+    stage.lead(0, "n1")
+    node, results = stage.node(via), list[Result]()
+    with monkeypatch.context() as full:
+
+        def buggify(name: str) -> bool:
+            if name == "vote reply lost":
+                full.setattr(Replica, "submit", lambda _, x: x.end_attempt(ProposalOutcome.FULL))
+            return name == "vote reply lost"
+
+        full.setattr(coordinator, "buggify", buggify)
+        node.atomically(increments(stage), node.now() + 5.0, results.extend)
+        stage.wait(0.5)
+    stage.until(lambda: bool(results))
+    assert numbers(results[0]) == [1, 1]
