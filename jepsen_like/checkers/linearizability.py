@@ -41,7 +41,7 @@ from dataclasses import dataclass, field, replace
 from typing import Final
 
 from jepsen_like.checkers.history import Operation, by_key
-from jepsen_like.checkers.models import INITIAL, CacheModel, Model, State
+from jepsen_like.checkers.models import INITIAL, CacheModel, State
 from jepsen_like.checkers.pruning import is_unobserved
 
 NEVER: Final = math.inf
@@ -137,7 +137,7 @@ class _Search:
     def __init__(
         self,
         operations: Sequence[Operation],
-        model: Model,
+        model: CacheModel,
         budget: SearchBudget,
         max_unknown: int | None = None,
     ) -> None:
@@ -160,12 +160,12 @@ class _Search:
         self.path: list[Operation] = []
         self.best: list[Operation] = []
         self.best_depth = -1
-        self.best_configuration: tuple[int, int, State] = (0, 0, model.initial)
+        self.best_configuration: tuple[int, int, State] = (0, 0, INITIAL)
 
     def run(self) -> bool:
         """Return whether a linearization exists. If so, ``path`` contains one."""
         stack: list[tuple[Iterator[tuple[int, int, int, State]], int]] = []
-        low, mask, used, state = 0, 0, 0, self.model.initial
+        low, mask, used, state = 0, 0, 0, INITIAL
         while True:
             mark = len(self.path)
             low, mask, state = self._linearize_read_only(low, mask, state)
@@ -360,7 +360,7 @@ def _history_as_of(operations: Sequence[Operation], instant: int) -> list[Operat
 
 
 def check_key(
-    key: str, history: Sequence[Operation], model: Model, budget: SearchBudget
+    key: str, history: Sequence[Operation], model: CacheModel, budget: SearchBudget
 ) -> KeyReport:
     operations = model.prepare([x for x in history if x.ok is not False])
     search = _Search(operations, model, budget.share(FIRST_SEARCH_DIVISOR))
@@ -375,7 +375,7 @@ def check_key(
 
 
 def _retry_search(
-    operations: Sequence[Operation], model: Model, budget: SearchBudget
+    operations: Sequence[Operation], model: CacheModel, budget: SearchBudget
 ) -> tuple[_Search, Verdict]:
     """Search with 0, 1, 2 and so on unknown outcomes applied, and then without a limit."""
     search, share = _Search(operations, model, budget), budget.share(FIRST_SEARCH_DIVISOR)
@@ -394,7 +394,7 @@ def _explain(
     report: KeyReport,
     operations: Sequence[Operation],
     search: _Search,
-    model: Model,
+    model: CacheModel,
     budget: SearchBudget,
 ) -> KeyReport:
     """Return a copy of ``report`` that names the first operation that cannot be linearized.
@@ -427,7 +427,7 @@ def _explain(
 def check(
     history: Sequence[Operation],
     *,
-    model: Model | None = None,
+    model: CacheModel | None = None,
     seconds: float = 60.0,
     configurations: int = 1_000_000,
 ) -> LinearizabilityReport:

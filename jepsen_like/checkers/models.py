@@ -18,7 +18,7 @@ import math
 import re
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
-from typing import Any, Final, NamedTuple, Protocol
+from typing import Any, Final, NamedTuple
 
 from jepsen_like.checkers import collections, transactions
 from jepsen_like.checkers.history import Operation
@@ -41,31 +41,6 @@ class State(NamedTuple):
 
 
 INITIAL: Final = State()
-
-
-class Model(Protocol):
-    initial: State
-
-    def prepare(self, history: Sequence[Operation]) -> list[Operation]:
-        """Return the history with implicit operations, such as ``expire``, added."""
-        ...
-
-    def step(self, state: State, operation: Operation) -> State | None:
-        """Return the state after ``operation``, or None if its result is impossible in ``state``.
-
-        An operation with an unknown outcome may have had any result.
-        """
-        ...
-
-    def is_read_only(self, operation: Operation) -> bool:
-        """Return whether ``operation``, given its result, leaves every state unchanged."""
-        ...
-
-    def pruning(
-        self, known: Sequence[Operation], unknown: Sequence[Operation]
-    ) -> tuple[PrefixReads | None, UniqueWrites | None]:
-        """Return the pruning rules that apply. ``known`` must be sorted by start time."""
-        ...
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,14 +70,13 @@ class Tolerance:
 class CacheModel:
     """Model of a register or counter with expiration."""
 
-    initial = INITIAL
-
     def __init__(self, tolerance: Tolerance = Tolerance()) -> None:
         self._tolerance = tolerance
         self._expired_by: dict[int, float] = {}
         """Time by which the value of each ``set`` must have expired, by operation index."""
 
     def prepare(self, history: Sequence[Operation]) -> list[Operation]:
+        """Return the history with the implicit ``expire`` operations added."""
         prepared: list[Operation] = []
         tolerance = self._tolerance
         for operation in history:
@@ -120,6 +94,7 @@ class CacheModel:
         return prepared
 
     def is_read_only(self, operation: Operation) -> bool:
+        """Return whether ``operation``, given its result, leaves every state unchanged."""
         if operation.op == "get":
             return True
         if operation.op in ("cas", "del"):
@@ -133,6 +108,7 @@ class CacheModel:
     def pruning(
         self, known: Sequence[Operation], unknown: Sequence[Operation]
     ) -> tuple[PrefixReads | None, UniqueWrites | None]:
+        """Return the pruning rules that apply. ``known`` must be sorted by start time."""
         ops = {x.op for x in [*known, *unknown]}
         if ops == {"txn"}:
             return PrefixReads(known, unknown), None
@@ -141,6 +117,7 @@ class CacheModel:
         return None, None
 
     def step(self, state: State, operation: Operation) -> State | None:
+        """Return the state after ``operation``, or None if its known result is impossible."""
         known, result = operation.ok is True, operation.result
         overdue = operation.start > self._expired_by.get(state.expiry, math.inf)
         if overdue and known and _key_existed(operation):

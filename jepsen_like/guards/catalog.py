@@ -88,6 +88,10 @@ GUARANTEES: Final = {
 }
 
 
+def noop(*_args: Any, **_kwargs: Any) -> None:
+    pass
+
+
 @dataclass(frozen=True, slots=True)
 class Guard:
     """A guard. ``defects`` and ``guarantees`` are keys of ``DEFECTS`` and ``GUARANTEES``."""

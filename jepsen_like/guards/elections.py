@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from typing import Any, Final
+from typing import Final
 
-from jepsen_like.guards.catalog import Guard
+from jepsen_like.guards.catalog import Guard, noop
 from raftcache.raft import messages as wire
 from raftcache.raft.election import Election
 from raftcache.raft.recovery import Recovery
@@ -32,10 +32,6 @@ def _campaign_without_pre_vote(self: Election) -> None:
 
 def _skip_recovery(self: Recovery) -> None:
     self._finish(bootstrap=False)
-
-
-def _noop(*_args: Any, **_kwargs: Any) -> None:
-    pass
 
 
 GUARDS: Final = (
@@ -79,7 +75,7 @@ GUARDS: Final = (
         (),
         (8,),
         "followers wait a full election timeout after the leader crashes",
-        ((Election, "on_down", _noop),),
+        ((Election, "on_down", noop),),
     ),
     Guard(
         "diskless-recovery",
@@ -109,13 +105,13 @@ GUARDS: Final = (
         (12,),
         "a node restored from an older copy of its data helps elect a leader that lacks"
         " acknowledged writes",
-        ((Recovery, "on_last_acknowledged", _noop),),
+        ((Recovery, "on_last_acknowledged", noop),),
     ),
     Guard(
         "recovered-vote",
         ("amnesia",),
         (3, 6),
         "a node that lost its state and recovered votes a second time in the same term",
-        ((Recovery, "_vote_for", _noop),),
+        ((Recovery, "_vote_for", noop),),
     ),
 )

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from typing import Any, Final
+from typing import Final
 
-from jepsen_like.guards.catalog import Guard
+from jepsen_like.guards.catalog import Guard, noop
 from raftcache.raft.transport import secure_stream
 from raftcache.raft.transport.handshake import Handshake
 from raftcache.raft.transport.identity import Membership
@@ -12,32 +12,27 @@ from raftcache.raft.transport.link import PeerLink
 from raftcache.raft.transport.peers import Peers
 from raftcache.storage.member_file import MemberFile
 
-
-def _noop(*_args: Any, **_kwargs: Any) -> None:
-    pass
-
-
 GUARDS: Final = (
     Guard(
         "peer-authentication",
         ("network-pickles",),
         (11,),
         "any holder of a certificate can impersonate a member",
-        ((secure_stream, "check_certificate", _noop),),
+        ((secure_stream, "check_certificate", noop),),
     ),
     Guard(
         "frame-limit",
         ("network-pickles",),
         (11,),
         "a frame with a declared length of several gigabytes is buffered",
-        ((PeerLink, "_check_length", _noop),),
+        ((PeerLink, "_check_length", noop),),
     ),
     Guard(
         "one-connection",
         ("network-pickles",),
         (1,),
         "a message on an old connection is handled after later messages on the new connection",
-        ((Peers, "_close_older", _noop),),
+        ((Peers, "_close_older", noop),),
     ),
     Guard(
         "incarnation-order",
@@ -45,7 +40,7 @@ GUARDS: Final = (
         (1, 6),
         "a delayed connection from a node's previous process replaces the connection from its"
         " current process",
-        ((Handshake, "_check_incarnation", _noop),),
+        ((Handshake, "_check_incarnation", noop),),
     ),
     Guard(
         "duplicate-node-id",
@@ -60,8 +55,8 @@ GUARDS: Final = (
         (12,),
         "nodes of two clusters created from the same configuration connect to each other",
         (
-            (Membership, "check_cluster", _noop),
-            (Peers, "on_cluster_info", _noop),
+            (Membership, "check_cluster", noop),
+            (Peers, "on_cluster_info", noop),
         ),
     ),
     Guard(

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from typing import Any, Final
+from typing import Final
 
-from jepsen_like.guards.catalog import Guard
+from jepsen_like.guards.catalog import Guard, noop
 from raftcache.raft import messages as wire
 from raftcache.raft.election import Election
 from raftcache.raft.replication import Replication
@@ -28,10 +28,6 @@ def _acknowledge_failure(self: SnapshotTransfer, incoming: _Incoming) -> None:
 
 def _acknowledge_unsynced(self: Replication, node: str, term: int, next_index: int) -> int:
     return next_index
-
-
-def _noop(*_args: Any) -> None:
-    pass
 
 
 def _send_unsynced(self: Election, node: str, message: wire.Message) -> None:
@@ -66,7 +62,7 @@ GUARDS: Final = (
         ("truncating-appends",),
         (2,),
         "a faulty leader makes a follower overwrite a committed entry",
-        ((Replication, "_check_committed", _noop),),
+        ((Replication, "_check_committed", noop),),
     ),
     Guard(
         "fast-backtracking",
@@ -81,7 +77,7 @@ GUARDS: Final = (
         (7,),
         "a follower with a higher term than the leader receives no entries, and the leader never"
         " notices",
-        ((Election, "on_higher_term", _noop),),
+        ((Election, "on_higher_term", noop),),
     ),
     Guard(
         "ack-durability",

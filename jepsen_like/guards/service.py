@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any, Final
 
-from jepsen_like.guards.catalog import Guard
+from jepsen_like.guards.catalog import Guard, noop
 from raftcache.cache import Machine
 from raftcache.cache.engine.transaction import Transaction
 from raftcache.cache.keyspace.refresh_leases import RefreshLeases
@@ -82,10 +82,6 @@ def _validate_versions_only(self: Transaction, watched: Sequence[tuple[bytes, in
     return all(self.version(key) == max(0, mark) for key, mark in watched)
 
 
-def _noop(*_args: Any) -> None:
-    pass
-
-
 GUARDS: Final = (
     Guard(
         "read-index",
@@ -120,7 +116,7 @@ GUARDS: Final = (
         (),
         (9,),
         "a new leader is elected during a lease, and lease reads miss its writes",
-        ((Election, "promise", _noop),),
+        ((Election, "promise", noop),),
     ),
     Guard(
         "lease-restart",
@@ -128,14 +124,14 @@ GUARDS: Final = (
         (9,),
         "a node forgets the leader's lease when it restarts, and grants a vote before the lease"
         " expires",
-        ((Election, "_assume_promise", _noop),),
+        ((Election, "_assume_promise", noop),),
     ),
     Guard(
         "lease-transfer",
         (),
         (9,),
         "the old leader serves lease reads after transferring leadership",
-        ((LeaderReads, "release_lease", _noop),),
+        ((LeaderReads, "release_lease", noop),),
     ),
     Guard(
         "follower-freshness",
@@ -175,7 +171,7 @@ GUARDS: Final = (
         "a proposal is reported as applied although another entry was committed at its index",
         (
             (Proposal, "__call__", _complete_ignoring_term),
-            (Proposals, "complete_overwritten", _noop),
+            (Proposals, "complete_overwritten", noop),
         ),
     ),
     Guard(
@@ -190,7 +186,7 @@ GUARDS: Final = (
         ("false-failures",),
         (10,),
         "a proposal never completes if a snapshot from a new leader replaces its log entry",
-        ((Proposals, "complete_compacted", _noop),),
+        ((Proposals, "complete_compacted", noop),),
     ),
     Guard(
         "drop-timed-out-writes",
@@ -228,6 +224,6 @@ GUARDS: Final = (
         (),
         "a lease to recompute a missing key stays in force after the value is stored and removed"
         " again, so other clients wait until a timeout",
-        ((RefreshLeases, "revoke", _noop),),
+        ((RefreshLeases, "revoke", noop),),
     ),
 )

@@ -62,7 +62,7 @@ class Focus:
     min_seconds: float = 0.0
     """Minimum duration of fault injection, in simulated seconds."""
     clients: Callable[[SimRun], Iterable[Any]] = lambda run: ()
-    """Factory for the ``SimWorkload`` clients that test this feature."""
+    """Factory for the ``FeatureWorkload`` clients that test this feature."""
     rate: float = 30.0
     """Approximate CPU cost of the clients, in worker operations per second."""
 

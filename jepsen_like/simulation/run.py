@@ -24,7 +24,7 @@ from contextlib import nullcontext
 from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import cycle
-from typing import Any, Final, Protocol
+from typing import Any, Final
 from unittest.mock import patch
 
 import structlog
@@ -72,6 +72,7 @@ from jepsen_like.simulation.workloads.load import random_workloads
 from jepsen_like.simulation.workloads.pipelines import SimPipelineWorkload
 from jepsen_like.simulation.workloads.target import SimTarget
 from jepsen_like.simulation.workloads.writes import Writers
+from jepsen_like.workloads.registry import FeatureWorkload
 from jepsen_like.workloads.self_checking import Filler
 from jepsen_like.workloads.strict import StrictClient
 from raftcache.cache.ops import NOT_APPLIED, Delete, Result, Set, Status
@@ -196,18 +197,6 @@ def _probe_keys(groups: int) -> list[bytes]:
     ]
 
 
-class SimWorkload(Protocol):
-    """A client workload that runs during fault injection and reports to ``Scheduler.violation``."""
-
-    def start(self) -> None:
-        """Start the workload. Called once all nodes are ready for the first time."""
-        ...
-
-    def stop(self) -> None:
-        """Stop issuing requests. The cluster has recovered, and those in flight have 5 s to end."""
-        ...
-
-
 class SimRun:
     """A simulated run in progress. The ``focus`` module determines which testers it has."""
 
@@ -285,7 +274,7 @@ class SimRun:
         """Nodes that have been ready to serve clients at least once."""
         self.strict: list[WorkerPool | StrictClient] = [self.clients]
         """Clients whose requests must all succeed once the cluster has recovered."""
-        self.participants: list[SimWorkload] = [self.clients]
+        self.participants: list[FeatureWorkload] = [self.clients]
         self.fillers: list[Filler] = []
         self.contention = ContentionWorkload(
             self.cluster, self.target, self.invariants.state_checker.commits

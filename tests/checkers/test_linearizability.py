@@ -374,7 +374,7 @@ def simulate(
     history = []
     for _, index, process, start, end in sorted(calls):
         key = f"k{rng.randrange(keys)}"
-        state = states.get(key, model.initial)
+        state = states.get(key, State())
         name = rng.choice(["get", "get", "set", "cas", "incr", "del"])
         lost = rng.random() < unknown
         args: tuple[Any, ...] = ()

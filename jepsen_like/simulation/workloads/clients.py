@@ -29,7 +29,7 @@ FINAL_READS: Final = 50
 
 
 class WorkerPool:
-    """A ``SimWorkload`` that manages the workers of a run and their keys."""
+    """A ``FeatureWorkload`` that manages the workers of a run and their keys."""
 
     def __init__(
         self,

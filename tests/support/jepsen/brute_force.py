@@ -41,7 +41,7 @@ def _precedes_in_pipeline(first: Operation, second: Operation) -> bool:
 
 
 def _is_valid_order(model: CacheModel, order: Sequence[Operation]) -> bool:
-    state: State | None = model.initial
+    state: State | None = State()
     for operation in order:
         assert state is not None
         state = model.step(state, operation)
