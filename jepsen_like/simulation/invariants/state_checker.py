@@ -99,7 +99,6 @@ MAX_KEYS: Final = 1000
 A larger one would spread work such as expiration over several entries, unlike the model.
 """
 UNLIMITED: Final = 2**40
-COLLECTION: Final = b"(a collection)"
 MAX_RETAINED_STATES: Final = 20
 """Number of past states retained per group for checking lagging replicas."""
 
@@ -358,10 +357,6 @@ class _GroupChecker:
         """The expected state at recent indexes, with which each replica is compared on arrival."""
         self._compare_at = 0
         """Log index of the next full state comparison."""
-        self._values: dict[bytes, bytes] = {}
-        """Current value of each key."""
-        self._superseded_at: dict[tuple[bytes, bytes | None], int] = {}
-        """The ``Timeline.position`` that last superseded each (key, value). None means missing."""
         self._writers: dict[int, Any] = {}
         """For each version number, the write operation that created that version of a key."""
         self._replies: set[tuple[Call, int, bytes | None]] = set()
@@ -461,7 +456,6 @@ class _GroupChecker:
 
     def _inherit(self, parent: _GroupChecker) -> None:
         """Copy the history of the adopted keys. The parent's later versions will recur here."""
-        self._values, self._superseded_at = parent._values.copy(), parent._superseded_at.copy()
         self._replies, self._stored = parent._replies.copy(), parent._stored.copy()
         self._evaluated_reads = parent._evaluated_reads.copy()
         self._writers = {x: op for x, op in parent._writers.items() if x <= self._model.version}
@@ -627,22 +621,17 @@ class _GroupChecker:
             self._check_deferred(node, partial(self._value_mismatch, key, value, position))
 
     def _value_mismatch(self, key: bytes, value: bytes | None, position: int) -> str:
-        found = self._values.get(key)
-        if value == found or self._superseded_at.get((key, value), 0) > position:
+        timeline = self._checker.timeline
+        window = key, position, timeline.position
+        if value in timeline.strings(*window):
             return ""
         return (
-            f"a linearizable read of {key!r} returned {value!r:.60}, expected the current value"
-            f" {found!r:.60} or a value that the key had during the read"
+            f"a linearizable read of {key!r} returned {value!r:.60}, but the key had the states"
+            f" {timeline.describe(*window)}"
         )
 
     def _record(self, command: LogCommand, results: Sequence[Result]) -> None:
-        """Record the changed values and the writer of each version, to check results later."""
-        for key in self._model.changed:
-            old, entry = self._values.pop(key, None), self._model.entries.get(key)
-            if entry is not None:
-                self._values[key] = entry.value if type(entry.value) is bytes else COLLECTION
-            if self._values.get(key) != old:
-                self._superseded_at[key, old] = self._checker.timeline.position + 1
+        """Record the entry and the writer of each version, to check results later."""
         for key, entry in self._model.stored:
             self._stored[entry.version, key] = entry
         changes = self._model.changes

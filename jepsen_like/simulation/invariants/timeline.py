@@ -143,6 +143,11 @@ class Timeline:
         start, end = (bisect_right(states, each, key=_POSITION) for each in (first, last))
         return states[start - 1 : end]
 
+    def strings(self, key: bytes, first: int, last: int) -> list[bytes | None]:
+        """Return the value of each state in ``during``, or None unless it is a string."""
+        values = (state.entry and state.entry.value for state in self.during(key, first, last))
+        return [value if type(value) is bytes else None for value in values]
+
     def current(self, key: bytes) -> ReferenceEntry | None:
         """Return the committed entry of ``key``, or None if the key does not exist."""
         return self.states[key][-1].entry if key in self.states else None

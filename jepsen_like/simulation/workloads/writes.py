@@ -160,10 +160,8 @@ class Writers:
     @contextmanager
     def replacing(self, keys: Iterable[str], request: str) -> Iterator[None]:
         """Check a write that replaces or deletes ``keys``, unless it raises an exception."""
-        timeline, number, at = self._timeline, len(self._values), self._timeline.position
-        states = {key: timeline.during(key.encode(), at, at)[0] for key in keys}
-        # A prefix deletion may precede a transaction whose second phase is in progress.
-        before = {key: state.entry if state.index else None for key, state in states.items()}
+        timeline, number = self._timeline, len(self._values)
+        before = {key: timeline.current(key.encode()) for key in keys}
         yield
         self._target.counts["common key writes"] += 1
         for key, old in before.items():
@@ -189,9 +187,8 @@ class Writers:
     def check_read(self, key: str, value: bytes | None, first: int) -> None:
         """Check a read that began at the timeline position ``first``. A collection is a miss."""
         window = key.encode(), first, self._timeline.position
-        values = [each.entry and each.entry.value for each in self._timeline.during(*window)]
         self._target.counts["common key reads"] += 1
-        if value not in [each if type(each) is bytes else None for each in values]:
+        if value not in self._timeline.strings(*window):
             details = f"{key} returned {value!r:.60}, but had {self._timeline.describe(*window)}"
             self._target.violation("read of a common key not linearizable", details)
 
