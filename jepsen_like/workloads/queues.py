@@ -4,7 +4,8 @@ The workload runs in independent *rounds*. Each round has two new queues of one 
 consumers on random nodes, and one producer of unique elements. The consumers of streams form a
 consumer group, and one more client follows them with ``XREAD``. At the end, the queues are read and
 ``check_round`` validates all results. One element may be missing for each pop with an unknown
-outcome, but not one that was pushed after the client's node had failed.
+outcome, but not one that was pushed after the client's node had failed. ``BLMOVE`` and
+``XREADGROUP`` *move* their element, to a list or to the pending entries, and never lose it.
 
 Two additional consumers block without a timeout on a separate queue. They must receive its
 elements, as long as their nodes serve writes to it. While the first of them is in
@@ -78,15 +79,15 @@ class QueueRound:
     pops: list[QueueOperation] = field(default_factory=list)
     """Completed pops. For a successful pop, ``keys`` contains only the key that was popped."""
     moved: list[str] = field(default_factory=list)
-    """Elements that ``BLMOVE`` reported as moved."""
+    """Elements that were reported as moved."""
     indeterminate_pops: list[float] = field(default_factory=list)
     """For each pop with an unknown outcome, the time of the last push that it may have consumed."""
     indeterminate_moves: int = 0
-    """Number of those that are a ``BLMOVE``, which never loses its element."""
+    """Number of those that move their element."""
     remaining: list[str] = field(default_factory=list)
     """Elements that were still in the queues after all producers and consumers had finished."""
     arrived: list[str] = field(default_factory=list)
-    """Elements in the ``BLMOVE`` destination at the end of the round."""
+    """Elements in the destination of the moves at the end of the round."""
     reads: list[QueueOperation] = field(default_factory=list)
     """The entries received by the ``XREAD`` client, and its timeouts, in order."""
 
@@ -100,7 +101,7 @@ def check_round(history: QueueRound, counts: Counter[str]) -> Iterator[tuple[str
         if element in unreported:
             unreported.remove(element)
         else:
-            yield "queue element lost", f"{element} was moved but is not in the destination list"
+            yield "queue element lost", f"{element} was moved but is not in the destination"
     seen = [*delivered, *history.remaining, *unreported]
     known = {push.element for push in history.pushed} | history.maybe_pushed
     for element in dict.fromkeys(seen):
@@ -243,8 +244,6 @@ class QueueWorkload(SelfCheckingClient):
         for consumer in blocked.values():
             consumer.cancel()
         while (streams := await self._read(keys, arrivals, history)) is None:
-            if self._stopped:
-                return
             await self._host.think(PROBE_INTERVAL_S)
         for counter in ("queue elements pushed", COUNTERS[kind]):
             self._host.counts[counter] += len(history.pushed)
@@ -326,15 +325,15 @@ class QueueWorkload(SelfCheckingClient):
             except OutcomeUnknown:
                 elements = len(selected) if self._kind == "stream" else 1
                 history.indeterminate_pops += [self._failed_at(node, selected, start)] * elements
-                history.indeterminate_moves += is_move
+                history.indeterminate_moves += elements if self._kind == "stream" else is_move
                 break
             end = self._host.time_s
             if reply is None:
                 history.pops.append(QueueOperation(selected, None, start, end))
             elif self._kind == "stream":
-                history.pops += (
-                    QueueOperation([key], x, start, end) for key, _, x in _entries(reply)
-                )
+                for key, _, element in _entries(reply):
+                    history.moved.append(element)
+                    history.pops.append(QueueOperation([key], element, start, end))
             else:
                 key, element, *_ = (selected[0], reply) if is_move else reply
                 while isinstance(element, list):
@@ -373,7 +372,7 @@ class QueueWorkload(SelfCheckingClient):
         if self._kind == "stream":
             # The pending entries of this consumer include those of a failed attempt.
             reads = [("XREADGROUP", "GROUP", "g", "last", "STREAMS", *keys, x, x) for x in ">0"]
-            reads.append(("XREAD", "STREAMS", *keys, "0", "0"))
+            reads += [(*x, "STREAMS", *keys, "0", "0") for x in (("XREAD",), _GROUP)]
         try:
             *_, replies = await client.send([("MULTI",), *reads, ("EXEC",)], TIMEOUT_S)
             replies = [client.check_reply(each) for each in client.check_reply(replies)]
@@ -385,6 +384,7 @@ class QueueWorkload(SelfCheckingClient):
             history.remaining, history.arrived = [*replies[0], *replies[1]], replies[2]
             return {}
         history.remaining = [element for _, _, element in _entries(replies[1])]
+        history.arrived = [element for _, _, element in _entries(replies[3])]
         return {key: [x for owner, _, x in _entries(replies[2]) if owner == key] for key in keys}
 
     # -- consumer without a timeout
