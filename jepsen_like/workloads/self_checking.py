@@ -32,7 +32,9 @@ MAX_PAGES_PER_SIZE: Final = 16
 TTL_MS: Final = (1_000, 20_000)
 MAX_TTL_READS: Final = 6
 DRIFT: Final = 0.05
-"""Tolerated relative clock drift. Each clock drifts by up to 2%."""
+"""The default ``max_clock_drift``, for which nodes allow when they estimate another's clock."""
+MAX_CLOCK_RATE: Final = 1.02
+"""No group clock runs faster than the fastest node's clock, so this bounds early expiration."""
 SLACK_MS: Final = 2.0
 """Timing tolerance for the millisecond resolution of clocks."""
 PROMPT_REPLY_S: Final = 0.05
@@ -171,7 +173,7 @@ class TtlClient(SelfCheckingClient):
             0, await self._execute("PTTL", key)
         )  # -2 means that the key does not exist
         now = self._host.time_s
-        min_ms = ttl_ms - (now - earliest) * 1000 * (1 + DRIFT) - SLACK_MS
+        min_ms = ttl_ms - (now - earliest) * 1000 * MAX_CLOCK_RATE - SLACK_MS
         max_ms = ttl_ms - (began - latest) * 1000 * (1 - DRIFT) + MAX_CLOCK_LAG_MS
         stable = term is not None and self._term(key) == term and now - began < PROMPT_REPLY_S
         max_ms = max(max_ms, MAX_CLOCK_LAG_MS)

@@ -16,9 +16,8 @@ from dataclasses import dataclass, field, replace
 from typing import Any, Final, NamedTuple
 
 from jepsen_like.clients.resp import Map, Null, Simple, Verbatim
+from jepsen_like.workloads.self_checking import DRIFT, MAX_CLOCK_RATE
 
-DRIFT: Final = 0.05
-"""Tolerated relative error of a TTL. Each clock drifts by up to 2%, so two differ by about 4%."""
 SLACK_S: Final = 0.003
 """Timing tolerance for the millisecond resolution of clocks."""
 MAX_OUTCOMES: Final = 64
@@ -352,7 +351,7 @@ class KeyspaceState:
         """Return the expiration bounds for a TTL that the current command sets."""
         start, end, seconds = self.interval.start, self.interval.end, ttl_ms / 1000
         return Expiry(
-            start + seconds * (1 - DRIFT) - SLACK_S, end + seconds * (1 + DRIFT) + SLACK_S, start
+            start + seconds / MAX_CLOCK_RATE - SLACK_S, end + seconds * (1 + DRIFT) + SLACK_S, start
         )
 
     def expires_at(self, unix_ms: int) -> Expiry:
