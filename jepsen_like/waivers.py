@@ -8,6 +8,8 @@ from collections import Counter
 from typing import Final
 
 _UNKNOWN: Final = "concepts/consistency.md#unknown-outcomes-and-repeated-writes"
+_WEAKER: Final = "concepts/consistency.md#features-with-weaker-guarantees"
+_INTOLERABLE: Final = "concepts/consistency.md#faults-that-raft-does-not-tolerate"
 
 WAIVERS: Final = {
     # Outcomes and timeouts
@@ -15,8 +17,11 @@ WAIVERS: Final = {
     "client's timeout too short": _UNKNOWN,
     "timeout at the highest latency": _UNKNOWN,
     "timeout during faults": _UNKNOWN,
-    "early unknown during faults": _UNKNOWN,
     "client's node or connection failed": _UNKNOWN,
+    "client's node has no majority": "concepts/failure-modes.md#loss-of-quorum",
+    "message without a majority": "reference/redis-pubsub.md#delivery-guarantees",
+    "partly applied command": _WEAKER,
+    "discarded idempotency record": _UNKNOWN,
     "element of an unknown pop": _UNKNOWN,
     "timeout extended": "reference/redis-compatibility.md#large-commands",
     "revoked prefix deletion": _UNKNOWN,
@@ -27,16 +32,21 @@ WAIVERS: Final = {
     "approximate eviction in a sweep": "concepts/sharding.md#splitting-a-group",
     "key removed during an evaluation": "concepts/consistency.md#operations-on-several-keys",
     "WATCH of a missing key aborted": "reference/redis-compatibility.md#transactions",
+    # Clients' observations
+    "message of a script lost": _WEAKER,
+    "revoked permission within its lease": _WEAKER,
     "subscriber may have missed events": "reference/redis-pubsub.md#keyspace-notifications",
     "subscriber's node has no replica": "reference/redis-pubsub.md#keyspace-notifications",
-    # Clients' observations
     # Memory and membership
     "budgets on a returning node": "concepts/eviction.md#memory-budget",
     "capacity was lowered": "operate/change-settings.md#reduce-memory",
     "voter removed for a shutdown": "operate/rolling-upgrades.md#shutdown-of-an-in-memory-node",
-    "lease during a forced recovery": "concepts/consistency.md#faults-that-raft-does-not-tolerate",
+    "lease during a forced recovery": _INTOLERABLE,
     "corrupted replica": "concepts/failure-modes.md#state-divergence",
     # Disasters
+    "write lost in a disaster": _INTOLERABLE,
+    "transaction torn in a disaster": _INTOLERABLE,
+    "revocation lost in a disaster": _INTOLERABLE,
 }
 """The section in ``docs/`` that permits each waiver."""
 

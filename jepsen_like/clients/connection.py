@@ -42,7 +42,7 @@ class ReplyParser(Protocol):
 
 
 class ConnectionObserver(Protocol):
-    def on_write(self, connection: PipelinedConnection, data: bytes) -> None: ...
+    def on_write(self, connection: PipelinedConnection, data: bytes, rest: bool) -> None: ...
 
     def on_replies(self, connection: PipelinedConnection, replies: list[Any]) -> None: ...
 
@@ -98,10 +98,10 @@ class PipelinedConnection(asyncio.Protocol):
         if self._waiter is not None and not self._waiter.done():
             self._waiter.set_result(in_time)
 
-    def write(self, data: bytes) -> None:
-        """Send ``data``, unless the connection has been lost."""
+    def write(self, data: bytes, rest: bool = False) -> None:
+        """Send ``data``, unless the connection is lost. ``rest`` continues the last pipeline."""
         if self.observer is not None:
-            self.observer.on_write(self, data)
+            self.observer.on_write(self, data, rest)
         if not self.lost:
             self.transport.write(data)
 
@@ -188,7 +188,7 @@ class RequestConnection:
         stream.idle = False
         stream.write(request)
         if rest:
-            loop.call_later(rest_after_s, stream.write, rest)
+            loop.call_later(rest_after_s, stream.write, rest, True)
         try:
             await stream.wait_for(count, timeout_s, count)
             if len(stream.replies) > count:

@@ -459,6 +459,8 @@ class SimNode(Node):
             def on_done(outcome: ProposalOutcome, result: Any) -> None:
                 if outcome is ProposalOutcome.NOT_APPLIED and position[0]:
                     self._sim.observer.on_not_applied(self, group, *position)
+                elif outcome is ProposalOutcome.UNKNOWN:
+                    self._sim.lost_proposal_at[self.name] = self.process.scheduler.now
                 done(outcome, result)
 
             propose(payload, decoded, on_done)
@@ -690,6 +692,8 @@ class Cluster:
         """Whether a majority has lost its data and the forced recovery has not finished."""
         self.leaders: dict[tuple[int, int], tuple[Settings, float]] = {}
         """Node settings and election time of every leader so far, by (group, term)."""
+        self.lost_proposal_at = dict.fromkeys(machines, -1.0)
+        """When a snapshot or a stopped replica last left the outcome of a node's entry unknown."""
         self.settings_history: dict[str, list[Settings]] = {}
         """The settings with which each node was started, with one item per process start."""
         self._replaced_at: dict[tuple[str, int], float] = {}

@@ -76,6 +76,7 @@ COUNTERS: Final = (
     "restored keys checked",
     "commands on shared keys",
     "races checked",
+    "replies that no model predicts",
     "transcripts replayed",
     "pipelined units",
     "watch events",

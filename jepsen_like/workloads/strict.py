@@ -134,8 +134,9 @@ class PooledClient(StrictClient):
             cut = self._rng.randint(1, len(data) - 1)
             wire.write(data[:cut])
             await asyncio.sleep(self._rng.choice((0.0, 0.01, 0.3)))
-            data = data[cut:]
-        wire.write(data)
+            wire.write(data[cut:], rest=True)
+        else:
+            wire.write(data)
 
     def _drop(self, connection_id: int) -> None:
         """Close a connection that has no requests in flight."""

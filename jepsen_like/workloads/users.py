@@ -21,6 +21,7 @@ from jepsen_like.clients.host import HANG_S, ClientHost
 from jepsen_like.clients.resp import Error, RespReader
 from jepsen_like.clients.resp_client import Command, send_pipeline
 from jepsen_like.clients.target import OutcomeUnknown, Rejected
+from jepsen_like.waivers import waive
 from raftcache.server.acl.rules import unpack_all
 
 LEASE_S: Final = 2.0
@@ -130,7 +131,7 @@ class AclWorkload:
 
     async def _send_probes(self) -> None:
         while not self._stopped:
-            if grants := [grant for grant in self.grants if grant.enforced]:
+            if grants := self.grants:
                 # A node is most likely to have missed the latest grants.
                 grant = self._rng.choice(self._rng.choice((grants, grants[-2:])))
                 self.probe(grant, self._rng.choice(self._host.nodes))
@@ -151,11 +152,15 @@ class AclWorkload:
         with suppress(Rejected, OutcomeUnknown):
             permitted = await request(grant, node, key)
         self._host.log(f"{node} {grant.user}, sent at {sent_at:.6f}: permitted {permitted}")
-        if sent_at <= grant.revoked_at + LEASE_S * CLOCK_MARGIN or not grant.enforced:
-            self._host.counts["requests permitted by an ACL"] += permitted
+        counts, overdue = self._host.counts, sent_at > grant.revoked_at + LEASE_S * CLOCK_MARGIN
+        counts["requests after a revocation"] += overdue and grant.enforced
+        counts["requests permitted by an ACL"] += permitted and not overdue
+        if not permitted or sent_at <= grant.revoked_at:
             return
-        self._host.counts["requests after a revocation"] += 1
-        if permitted:
+        if not (
+            waive(counts, "revocation lost in a disaster", not grant.enforced)
+            or waive(counts, "revoked permission within its lease", not overdue)
+        ):
             self._host.violation(
                 "revoked permission honored",
                 f"{node} served a request of {grant.user} that was sent at {sent_at:.3f} s;"

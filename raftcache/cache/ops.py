@@ -22,6 +22,8 @@ from typing import Annotated, Final
 
 import msgspec
 
+from raftcache.runtime.buggify import mark
+
 MAX_TTL_MS: Final = 2**53
 """Maximum TTL, about 285,000 years. The protocol servers reject larger values."""
 
@@ -990,6 +992,7 @@ def mark_indeterminate(
     ]
     if not any(rejected) or (all(rejected) and not partially_applied):
         return results
+    mark("command rejected after some of its steps")
     unknown = Result(Status.UNKNOWN)
     return [
         unknown if is_rejected and result != ARC_SPLIT else result

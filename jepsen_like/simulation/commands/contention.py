@@ -259,7 +259,7 @@ class _ContendingClient:
     async def _exchange(self, commands: Sequence[Args]) -> list[Any]:
         wire = self._connection
         assert wire is not None
-        wire.transport.write(b"".join(map(encode_command, commands)))
+        wire.write(b"".join(map(encode_command, commands)))
         try:
             with self._target.detect_hang(wire.node, repr(commands[-1][0])):
                 return [await wire.reply() for _ in commands]

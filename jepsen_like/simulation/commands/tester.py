@@ -37,7 +37,7 @@ class WrongReplyError(Exception):
 
 
 class Tester(StrictClient):
-    """A ``SimWorkload`` that uses keys of its own and checks each reply against a model."""
+    """A ``FeatureWorkload`` that uses keys of its own and checks each reply against a model."""
 
     def __init__(
         self, name: str, cluster: Cluster, target: SimTarget, think_s: float | None
@@ -63,7 +63,8 @@ class Tester(StrictClient):
             self._record_failure(error)
             await self._wait_out_unknown()
             self._switch_keys()
-        except (WrongReplyError, UndecidedError):
+        except (WrongReplyError, UndecidedError) as error:
+            self._cluster.counts["replies that no model predicts"] += type(error) is UndecidedError
             self._switch_keys()
 
     async def _wait_out_unknown(self) -> None:

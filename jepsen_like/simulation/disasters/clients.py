@@ -21,6 +21,7 @@ from jepsen_like.clients.resp_client import Command
 from jepsen_like.clients.target import OutcomeUnknown, Rejected
 from jepsen_like.simulation.cluster import Cluster
 from jepsen_like.simulation.workloads.target import SimTarget
+from jepsen_like.waivers import waive
 from raftcache.cluster.slots import SlotMap
 from raftcache.config.limits import MAX_GROUPS
 
@@ -223,27 +224,26 @@ class DisasterWorkloads:
     ) -> None:
         """Check that a read was atomic and observed the latest acknowledged write.
 
-        The check is skipped if injected data loss may have destroyed that write. In ``numbers``, -1
-        is a missing key.
+        In ``numbers``, -1 is a missing key.
         """
-        writes = register.writes
+        writes, counts = register.writes, self._cluster.counts
         acknowledged = (
             n for n in reversed(range(len(writes))) if writes[n].acknowledged_at < began_at
         )
-        if (latest := next(acknowledged, None)) is None:
-            return
-        since = writes[latest].began_at
-        if any(x.end >= since and not register.groups.isdisjoint(x.groups) for x in self.losses):
-            return
+        latest = next(acknowledged, -1)
+        since = writes[latest].began_at if latest >= 0 else 0.0
+        lost = any(x.end >= since and not register.groups.isdisjoint(x.groups) for x in self.losses)
         details = (
             f"{node} returned {numbers} for {register.keys}, expected one value for all keys, no"
             f" older than the acknowledged write {latest}"
         )
         number = numbers[0]
         if len(set(numbers)) > 1:
-            self._scheduler.violation("cross-group read saw partial transaction", details)
+            if not waive(counts, "transaction torn in a disaster", lost):
+                self._scheduler.violation("cross-group read saw partial transaction", details)
         # An earlier write with an unknown outcome may be applied late.
         elif number < latest and (number < 0 or writes[number].acknowledged_at < math.inf):
-            self._scheduler.violation("acknowledged write lost", details)
-        else:
+            if not waive(counts, "write lost in a disaster", lost):
+                self._scheduler.violation("acknowledged write lost", details)
+        elif latest >= 0 and not lost:
             register.reads.append((began_at, self._scheduler.now, number))

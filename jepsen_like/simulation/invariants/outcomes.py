@@ -1,7 +1,8 @@
 """Checker that a client gets a definite outcome if its node stays with a majority.
 
-It inspects every reply to every client, while there is at most one fault (see ``failovers``). Only
-a waiver permits an unknown outcome. ``SimTarget.detect_hang`` covers missing replies.
+It inspects every reply to every client, and only a waiver permits an unknown outcome. Fewer waivers
+apply while there is at most one fault (see ``failovers``). ``SimTarget.detect_hang`` covers missing
+replies.
 """
 
 from __future__ import annotations
@@ -25,6 +26,7 @@ from raftcache.cluster.batches import EXPIRY_MARGIN_S
 
 OVERSIZED: Final = "oversized reply"
 DISCARDED: Final = "discarded receipts"
+_FORGOTTEN: Final = "discarded idempotency record"
 _RECEIPTS: Final = "cluster.replica.receipts"
 _VOTES: Final = "cache.engine.vote_receipts"
 MARKED: Final = {
@@ -38,6 +40,16 @@ MARKED: Final = {
 Simulated clients never reach a production limit. The run must therefore have reduced the knob, or
 have installed a snapshot, which has no receipts.
 """
+MARKED_DURING_FAULTS: Final = {
+    "receipts discarded before resolution": DISCARDED,  # after a restart or a forced recovery
+    "transaction receipts discarded": DISCARDED,
+    "retry finds its record in only some groups": _FORGOTTEN,
+    "write in doubt on a node without a majority": "client's node has no majority",
+    "message not acknowledged by a majority": "message without a majority",
+    "command rejected after some of its steps": "partly applied command",
+}
+"""The same during the scheduled faults. Only discarded data may concern another node."""
+_NOT_ATOMIC: Final = (b"DELETE /v1/keys?", b"POST /v1/flush", b"POST /v1/restore")
 RESOLUTION_S: Final = 0.25
 """Time for which all groups need a leader before a timeout."""
 EARLY_S: Final = 0.04
@@ -84,6 +96,9 @@ class OutcomeChecker:
         self._since: dict[str, float] = {}
         """The time from which the requests to each node are checked."""
         self._leaderless_at = -math.inf
+        self._reached_at: dict[tuple[str, str], float] = {}
+        """When each of ``MARKED_DURING_FAULTS`` was last reached, by mark and node."""
+        marks.on_mark.append(self._on_mark)
         self.failed: str | None = None
         """The node that is down, paused or isolated, and so does not count as a leader."""
 
@@ -97,14 +112,18 @@ class OutcomeChecker:
         if self._since and any(leader in (None, self.failed) for leader in leaders):
             self._leaderless_at = self._scheduler.now
 
+    def _on_mark(self, name: str) -> None:
+        if name in MARKED_DURING_FAULTS and (process := self._scheduler.current) is not None:
+            self._reached_at[name, process.name] = self._scheduler.now
+
     @contextmanager
     def observing(self) -> Iterator[None]:
         with patch.object(PipelinedConnection, "observer", self):
             yield
 
-    def on_write(self, connection: PipelinedConnection, data: bytes) -> None:
+    def on_write(self, connection: PipelinedConnection, data: bytes, rest: bool) -> None:
         request = self._requests.get(connection)
-        if request is None or request.answered:
+        if request is None or (request.answered and not rest):
             snapshots = self._cluster.counts["snapshots installed"]
             request = self._requests[connection] = _Request(self._scheduler.now, snapshots)
         request.data += data
@@ -120,11 +139,14 @@ class OutcomeChecker:
             counts["outcomes checked in an election"] += first and in_election
         if not reports_unknown(replies):
             return
-        if (exception := self._exception_for(request, covered)) is not None:
+        exception = self._exception_for(request, covered)
+        if exception is None and not covered:
+            exception = self._exception_during_faults(request, connection.node, str(replies))
+        if exception is not None:
             waive(counts, exception)
         else:
             self._scheduler.violation(
-                "unknown outcome with a majority",
+                "unknown outcome with a majority" if covered else "unknown outcome without a cause",
                 f"{request.data[:300]!r}, sent to {connection.node} at {request.sent_at:.6f},"
                 f" returned {str(replies)[:300]}; last without a leader: {self._leaderless_at:.2f}",
             )
@@ -154,4 +176,18 @@ class OutcomeChecker:
             possible = is_reduced(module, limit) or (installed and exception == DISCARDED)
             if possible and name in reached:
                 return exception
-        return None if covered else "early unknown during faults"
+        return None
+
+    def _exception_during_faults(self, request: _Request, node: str, reply: str) -> str | None:
+        """Return why the outcome may be unknown before the timeout."""
+        if self._cluster.lost_proposal_at[node] >= request.sent_at:
+            return "client's node or connection failed"
+        for (name, reached_by), at in self._reached_at.items():
+            exception = MARKED_DURING_FAULTS[name]
+            if at >= request.sent_at and (
+                reached_by == node or exception in (DISCARDED, _FORGOTTEN)
+            ):
+                return exception
+        if "too large to retain" in reply or "result_discarded" in reply:
+            return _FORGOTTEN  # the reference model checks the retention
+        return "partly applied command" if request.data.startswith(_NOT_ATOMIC) else None

@@ -586,6 +586,8 @@ class Router:
         """Fail the batch without retrying and without waiting for the current attempt."""
         cause = BLOCKED if batch.blocked and not self.leaderless(batch.group) else _UNAVAILABLE
         maybe_applied = batch.in_flight_write or batch.maybe_applied
+        if maybe_applied and self.leaders.no_leader_expected(batch.group):
+            mark("write in doubt on a node without a majority")
         self._finish_all(batch, _UNKNOWN if maybe_applied else cause)
 
     def _finish_all(self, batch: Batch, result: Result) -> None:

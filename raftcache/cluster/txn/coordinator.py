@@ -565,6 +565,8 @@ class Coordinator:
             self._finish((DECLINED,))
         # No lock to wait for, or no time left.
         elif Status.ABORTED not in statuses or owner.runtime.now() >= self._deadline:
+            if maybe_applied:
+                mark("retry finds its record in only some groups")
             self._finish((Result(Status.UNKNOWN if maybe_applied else Status.UNAVAILABLE),))
         # Still locked after a sequential attempt.
         elif sequential:

@@ -11,8 +11,9 @@ from jepsen_like.clients.http_connection import Response
 from jepsen_like.clients.memcached_protocol import Frame
 from jepsen_like.clients.resp import Error, RespReader
 from jepsen_like.simulation.cluster import Cluster
+from jepsen_like.simulation.env.process import Process
 from jepsen_like.simulation.env.scheduler import Scheduler
-from jepsen_like.simulation.invariants.outcomes import MARKED, OutcomeChecker
+from jepsen_like.simulation.invariants.outcomes import MARKED, MARKED_DURING_FAULTS, OutcomeChecker
 from jepsen_like.simulation.knobs import KNOBS
 from jepsen_like.simulation.marks import Marks, all_marks
 from jepsen_like.waivers import WAIVERS
@@ -43,7 +44,7 @@ def test_unknown_outcome_needs_an_exception(
     marks = Marks(0, 0.0, lambda: scheduler.now)
     checker, connection = OutcomeChecker(cluster, marks), PipelinedConnection("n1", RespReader())
     checker.cover(["n1"])
-    scheduler.call_at(1.0, checker.on_write, connection, b"INCR a\r\n")
+    scheduler.call_at(1.0, checker.on_write, connection, b"INCR a\r\n", False)
     if event in MARKED:
         assert event in all_marks()
         _, module, limit = MARKED[event]
@@ -58,6 +59,32 @@ def test_unknown_outcome_needs_an_exception(
         connection.data_received(b"-UNCERTAIN outcome\r\n")
     assert len(scheduler.violations) == (not permitted)
     assert sum(cluster.counts[f"waived: {name}"] for name in WAIVERS) == permitted
+
+
+@pytest.mark.parametrize(
+    ("mark", "node", "mark_at", "reply_at", "waiver"),
+    [
+        *((name, "n1", 1.1, 1.5, waiver) for name, waiver in MARKED_DURING_FAULTS.items()),
+        *((name, "n1", 0.9, 1.5, None) for name in MARKED_DURING_FAULTS),
+        ("message not acknowledged by a majority", "n2", 1.1, 1.5, None),
+        ("message not acknowledged by a majority", "n2", 1.1, 2.0, "timeout during faults"),
+    ],
+)
+def test_unknown_outcome_during_faults_needs_a_cause(
+    mark: str, node: str, mark_at: float, reply_at: float, waiver: str | None
+) -> None:
+    assert mark in all_marks()
+    cluster = Cluster(scheduler := Scheduler("outcomes"), 3, 1, durable_mode=False)
+    marks = Marks(0, 0.0, lambda: scheduler.now)
+    checker, connection = OutcomeChecker(cluster, marks), PipelinedConnection("n1", RespReader())
+    Process(scheduler, node).schedule(mark_at, marks.mark, (mark,), None)
+    scheduler.call_at(1.0, checker.on_write, connection, b"PING\r\nINCR a\r\n", False)
+    scheduler.call_at(1.2, checker.on_replies, connection, [b"PONG"])
+    scheduler.call_at(1.3, checker.on_write, connection, b"INCR b\r\n", True)
+    scheduler.run(reply_at)
+    checker.on_replies(connection, [Error(b"UNCERTAIN outcome")])
+    assert len(scheduler.violations) == (waiver is None)
+    assert [x for x in WAIVERS if cluster.counts[f"waived: {x}"]] == [waiver] * bool(waiver)
 
 
 @pytest.mark.parametrize(

@@ -208,6 +208,8 @@ class Channels:
         messages, finish = publisher.messages, publisher.finish
 
         def on_replies(replies: list[SubscriptionsReply] | None) -> None:
+            if not replies:
+                mark("message not acknowledged by a majority")
             finish(_sum_counts(replies) if replies else [Result(Status.UNKNOWN)] * len(messages))
 
         self._number += 1
