@@ -5,7 +5,8 @@
 Each data set gets a new cluster of three nodes, which is measured while empty and again when it is
 full. The load is 50% ``GET`` and 50% ``PUT`` at a constant rate, and latency is measured from each
 request's scheduled time. A case lasts until its background work ends, but at most ``--seconds``.
-Only ``split``, which doubles the groups, has no such limit, because its pauses come last.
+Only ``split``, which doubles the groups, has no such limit, because its pauses come last. It takes
+minutes, so it runs only if ``--cases`` names it.
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ from __future__ import annotations
 import argparse
 import asyncio
 import itertools
+import os
 import random
 import statistics
 import sys
@@ -24,10 +26,19 @@ from unittest.mock import patch
 
 import aiohttp
 import uvloop
+from measuring.stats import RunResult, Runs, print_tables
 
 from raftcache.testing import local_cluster
 from raftcache.testing.local_cluster import ClusterSpec, LocalCluster
 
+LOADS = {
+    "empty": "Empty cluster",
+    "steady": "Steady state",
+    "check": "State check",
+    "snapshot": "Snapshot",
+    "expiry": "Mass expiration",
+    "split": "Split",
+}
 CASES = ("prefix", "steady", "check", "snapshot", "expiry", "split")
 COMMANDS = {"strings": "SET {} 0123456789abcdef", "hashes": "HSET {} a 1 b v"}
 KEY = "key:{%06d}:%03d"
@@ -44,8 +55,7 @@ class Benchmark:
         self, cluster: LocalCluster, session: aiohttp.ClientSession, options: argparse.Namespace
     ) -> None:
         self._cluster, self._session, self._options = cluster, session, options
-        self._baselines: dict[str, float] = {}
-        self.errors = 0
+        self.results: dict[str, list[RunResult]] = {}
 
     async def run(self, kind: str, count: int) -> None:
         cases, seconds, expiring = (
@@ -56,12 +66,12 @@ class Benchmark:
         await asyncio.sleep(min(3, seconds))  # for the leaders to move
         await self._probe("empty", asyncio.sleep(seconds))
         if "prefix" in cases:
-            await self._prefix("empty")
+            await self._prefix("empty cluster")
         await self._fill(COMMANDS[kind], 0, count)
         await self._trigger("settle")
         for case in (each for each in CASES if each in cases):
             if case == "prefix":
-                await self._prefix("full")
+                await self._prefix("full cluster")
             elif case == "steady":
                 await self._probe(case, asyncio.sleep(seconds))
             elif case == "expiry":
@@ -124,15 +134,18 @@ class Benchmark:
 
     async def _probe(self, case: str, work: Awaitable[None]) -> None:
         """Measure the latency while ``work`` runs, and then wait for its end."""
-        working, started, errors = asyncio.ensure_future(work), time.perf_counter(), self.errors
+        print(f"  {LOADS[case]}", file=sys.stderr, flush=True)
+        working, started = asyncio.ensure_future(work), time.perf_counter()
         latencies: list[float] = []
+        failures: list[int] = []
 
         async def request(number: int, due: float) -> None:
             url = f"{self._cluster.urls[number % 3]}/v1/keys/probe{random.randrange(10_000)}"
             method, body = ("GET", None) if number % 2 else ("PUT", bytes(100))
             async with self._session.request(method, url, data=body) as response:
                 await response.read()
-                self.errors += not response.ok and response.status != 404
+                if not response.ok and response.status != 404:
+                    failures.append(response.status)
             latencies.append((time.perf_counter() - due) * 1000)
 
         limit = int(self._options.seconds * self._options.rate)
@@ -145,21 +158,23 @@ class Benchmark:
                     break
         await working
         percentiles = statistics.quantiles(latencies, n=100, method="inclusive")
-        print(
-            f"{case:9} {self._compare('p99', percentiles[98])}, p50 {percentiles[49]:.1f} ms,"
-            f" max {max(latencies):.0f} ms, {self.errors - errors} of {len(latencies)} failed,"
-            f" took {time.perf_counter() - started:.1f} s",
-            flush=True,
-        )
+        result = {
+            "p50_ms": percentiles[49],
+            "p99_ms": percentiles[98],
+            "max_ms": max(latencies),
+            "seconds": time.perf_counter() - started,
+            "errors": len(failures),
+            "first_error": f"status {failures[0]}" if failures else "",
+        }
+        self.results[LOADS[case]] = [result]
 
     async def _prefix(self, case: str) -> None:
-        """Measure the median time to list 10 keys, and to delete them."""
+        """Measure the time to list 10 keys, and to delete them."""
         url = f"{self._cluster.urls[0]}/v1/keys"
-        times: dict[str, list[float]] = {"GET": [], "DELETE": []}
         for _ in range(9):
             for number in range(10):
                 await self._session.put(f"{url}/tenant:{number}", data=b"x")
-            for method, samples in times.items():
+            for method, name in {"GET": "List", "DELETE": "Delete"}.items():
                 started, query = time.perf_counter(), {"prefix": "tenant:"}
                 found = 0
                 while query.get("cursor", True):
@@ -168,53 +183,67 @@ class Benchmark:
                     page: dict[str, Any] = await response.json()
                     found += len(page["keys"]) if method == "GET" else page["deleted"]
                     query["cursor"] = page.get("cursor", "")
-                samples.append((time.perf_counter() - started) * 1000)
-                self.errors += found != 10
-        listing, deletion = map(statistics.median, times.values())
-        print(f"{case:9} {self._compare('list', listing)}, {self._compare('delete', deletion)}")
-
-    def _compare(self, name: str, ms: float) -> str:
-        """Format a result with its ratio to the first result of that name."""
-        return f"{name} {ms:.1f} ms ({ms / self._baselines.setdefault(name, ms):.1f}x)"
+                result: dict[str, Any] = {"ms": (time.perf_counter() - started) * 1000}
+                if found != 10:
+                    result |= {"errors": 1, "first_error": f"{found} keys instead of 10"}
+                self.results.setdefault(f"{name} 10 keys, {case}", []).append(result)
 
 
-async def measure(cluster: LocalCluster, kind: str, options: argparse.Namespace) -> int:
+async def run_cases(
+    cluster: LocalCluster, kind: str, options: argparse.Namespace
+) -> dict[str, list[RunResult]]:
     async with aiohttp.ClientSession() as session:
         benchmark = Benchmark(cluster, session, options)
         await benchmark.run(kind, getattr(options, kind))
-        return benchmark.errors
+        return benchmark.results
 
 
 def serve_command(config: Path, *flags: str) -> list[str]:
     return [sys.executable, "-P", str(NODE), "serve", "--config", str(config), *flags]
 
 
-def main() -> int:
+def build_parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("--strings", type=int, default=10_000_000, help="0 skips this data set")
     parser.add_argument("--hashes", type=int, default=2_000_000, help="0 skips this data set")
     parser.add_argument("--expiring", type=int, default=1_000_000, help="keys that expire at once")
-    parser.add_argument("--cases", nargs="+", choices=CASES, default=CASES)
+    parser.add_argument("--cases", nargs="+", choices=CASES, default=CASES[:-1])
     parser.add_argument("--seconds", type=float, default=10, help="maximum duration of each load")
     parser.add_argument("--rate", type=int, default=400, help="requests per second")
     parser.add_argument("--groups", type=int, help="number of groups")
     parser.add_argument("--max-memory", default="4gb", help="per node")
-    options, errors = parser.parse_args(), 0
+    return parser
+
+
+def measure(options: argparse.Namespace) -> Runs:
+    """Return the results by case and data set."""
+    runs: Runs = {}
     settings = {"max_memory": options.max_memory}
     environment = {"RAFTCACHE_TUNING": "state_check_interval=24h"}
     spec = ClusterSpec(3, options.groups, port=0, settings=settings, environment=environment)
     for kind in COMMANDS:
         if count := getattr(options, kind):
-            print(f"{count:,} {kind}", flush=True)
+            print(label := f"{count:,} {kind}", file=sys.stderr, flush=True)
+            os.sync()  # the previous cluster's files
             with (
                 patch.object(local_cluster, "serve_command", serve_command),
                 LocalCluster(spec) as cluster,
             ):
                 cluster.wait_until_ready()
-                errors += uvloop.run(measure(cluster, kind, options))
-    return 1 if errors else 0
+                for case, results in uvloop.run(run_cases(cluster, kind, options)).items():
+                    runs.setdefault(case, {})[label] = results
+    return runs
+
+
+def main() -> int:
+    runs = measure(build_parser().parse_args())
+    loads = {case: runs.pop(case) for case in LOADS.values() if case in runs}
+    units = {"p50_ms": "p50 in ms", "p99_ms": "p99 in ms", "max_ms": "Maximum in ms"}
+    status = print_tables(loads, **units, seconds="Duration in s")
+    print()
+    return print_tables(runs, ms="Duration in ms") or status
 
 
 if __name__ == "__main__":

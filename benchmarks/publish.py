@@ -28,7 +28,7 @@ from measuring import machine, page, prerequisites
 
 ROOT = Path(__file__).resolve().parents[1]
 OUTPUTS = (page.PAGE, page.RESULTS, page.IMAGES, page.README)
-SECTION_TIMEOUT_S = 300.0
+SECTION_TIMEOUT_S = 600.0
 STOP_TIMEOUT_S = 20.0
 IDLE_SAMPLES = 10
 """Number of seconds to wait for the machine to become idle."""

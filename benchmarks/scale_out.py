@@ -1,6 +1,6 @@
 """Measure capacity and throughput while one cluster grows from 3 to 6 to 12 nodes.
 
-    python benchmarks/scale_out.py [--quota 0.12] [--max-memory 64mb] [--plot FILE]
+    python benchmarks/scale_out.py [--quota 0.12] [--max-memory 64mb]
 
 Every node has the same memory and CPU quota, so that one machine can stand in for many. Each step
 raises ``groups`` in proportion to the nodes. Clients that route send writes to a group's leader and
@@ -22,9 +22,9 @@ from pathlib import Path
 from typing import Any
 
 import uvloop
-from measuring import chart, machine, prerequisites
+from measuring import labels, machine, prerequisites
 from measuring.servers import send_request
-from measuring.stats import RunResult, Runs, interleave, metric_values, print_tables
+from measuring.stats import RunResult, Runs, interleave, print_tables
 from measuring.wrk import Replay, run_wrk
 
 from raftcache.cluster.slots import SlotMap
@@ -109,29 +109,28 @@ def run_load(cluster: LocalCluster, method: str, routed: bool, seconds: int) -> 
     return run_wrk(addresses, cluster.pids, replay, CONNECTIONS_PER_NODE * len(urls), seconds)
 
 
-def main() -> int:
-    """Run the benchmark and print the results."""
+def build_parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(description=__doc__.split("\n")[0])
     parser.add_argument("--quota", type=float, default=0.12, help="cores per node")
     parser.add_argument("--max-memory", default="64mb")
     parser.add_argument("--seconds", type=int, default=4, help="duration of each measurement")
     parser.add_argument("--rounds", type=int, default=3)
-    parser.add_argument("--plot", type=Path, metavar="FILE", help="write an SVG chart")
-    args = parser.parse_args()
+    return parser
+
+
+def measure(args: argparse.Namespace) -> Runs:
+    """Return the results by workload and cluster size."""
     if os.geteuid() != 0:
-        parser.error("CPU quotas require root")
-    prerequisites.require(["wrk"])
-    print(machine.format_description(machine.describe()))
+        raise prerequisites.PrerequisiteError("CPU quotas require root")
     settings = {"max_memory": args.max_memory, "leader_placement": "spread"}
-    runs: Runs = {}
-    held = {}
+    runs: Runs = {labels.KEYS_HELD: {}}
     with LocalCluster(ClusterSpec(groups=GROUPS[3], port=0, settings=settings)) as cluster:
         cluster.wait_until_ready()
         for nodes in GROUPS:
             grow(cluster, nodes)
             label = f"{nodes} nodes"
-            held[label] = [count_keys_held(cluster, parse_size(args.max_memory))]
-            print(f"{label} hold {held[label][0]:,} keys of {FILLER_BYTES:,} bytes", flush=True)
+            held = count_keys_held(cluster, parse_size(args.max_memory))
+            runs[labels.KEYS_HELD][label] = [{"keys": held}]
             plan = {
                 f"{method} per second, {'routed' if routed else 'not routed'}": {
                     label: partial(run_load, cluster, method, routed, args.seconds)
@@ -142,13 +141,17 @@ def main() -> int:
             with cpu_quota(cluster.pids, args.quota):
                 for workload, results in interleave(plan, args.rounds).items():
                     runs.setdefault(workload, {}).update(results)
-    if args.plot:
-        panels = {
-            workload: {label: metric_values(each, "ops_per_s") for label, each in results.items()}
-            for workload, results in runs.items()
-        }
-        title = f"Nodes with {args.quota:.0%} of a core and max_memory = {args.max_memory}"
-        chart.draw(args.plot, title, {**panels, "Keys held": held})
+    return runs
+
+
+def main() -> int:
+    """Run the benchmark and print the results."""
+    args = build_parser().parse_args()
+    prerequisites.require(["wrk"])
+    print(machine.format_description(machine.describe()))
+    runs = measure(args)
+    print_tables({labels.KEYS_HELD: runs.pop(labels.KEYS_HELD)}, keys="Capacity")
+    print()
     return print_tables(runs, ops_per_s="Throughput", server_cpu_us_per_op="CPU µs per request")
 
 

@@ -31,7 +31,7 @@ README_BEGIN = "<!-- begin: written by `make bench` -->\n"
 README_END = "<!-- end: written by `make bench` -->\n"
 SECTIONS = (
     *("http", "near-cache", "commands", "queues"),
-    *("latency", "failover", "memory", "large-writes"),
+    *("latency", "failover", "memory", "large-writes", "scale-out", "large-keyspace"),
 )
 MAX_BUSY_SHARE = 0.05
 """Maximum fraction of the CPU capacity that other processes may use during a benchmark section.
@@ -162,6 +162,8 @@ class Page:
             ("Job queue libraries", "queues", self._queues),
             ("Latency", "latency", self._latency),
             ("Failover time", "failover", self._failover),
+            ("Scale-out", "scale-out", self._scale_out),
+            ("Large keyspaces", "large-keyspace", self._large_keyspace),
             ("Bytes per key", "memory", self._memory),
             ("Slow cases", "large-writes", self._slow_cases),
         ):
@@ -197,7 +199,7 @@ class Page:
         if found := warnings(results):
             blocks += ['!!! warning "Unreliable results"', _bullets(*found, indent="    ")]
         rows = [
-            (labels.DEFAULT, "`make demo`: three nodes, six groups", "Synced to disk", "All nodes"),
+            (labels.DEFAULT, "`make demo`: three nodes, four groups", "Synced to disk", "All nodes"),
             (labels.ONE_GROUP, "Three nodes, one group", "Synced to disk", "The leader"),
             (labels.IN_MEMORY, "Three nodes, one group", "Memory", "The leader"),
             ("etcd", "Three members", "Synced to disk", "All members, or the leader"),
@@ -325,6 +327,42 @@ class Page:
                 [failure](../concepts/failure-modes.md#leader-failure)."""),
             self._chart("failover", title, {"": gaps}, 1),
             markdown_table(("Failure", "Time in ms", "Failed requests in all trials"), rows),
+        ]
+
+    def _scale_out(self, runs: Runs, parameters: Json) -> list[str]:
+        held = _select(runs, labels.KEYS_HELD)
+        loads = {name: each for name, each in runs.items() if name not in held}
+        panels = _panels(loads, "ops_per_s") | _panels(held, "keys")
+        tabs = _throughput_tabs(loads, "request", ("6 nodes", "3 nodes"), ("12 nodes", "3 nodes"))
+        return [
+            _wrap(
+                """One cluster grows from 3 to 6 to 12 nodes, and from 2 to 4 to 8 groups. Each node
+                has {quota:.0%} of a core, `max_memory = {max_memory}` and {connections} HTTP
+                connections, in {rounds} rounds of {seconds} s. *Routed* requests go to a node that
+                can serve them, as those of the Python client do. The others go to any node, as
+                behind a load balancer. Capacity is measured with {bytes:,}-byte values.""".format(
+                    **parameters
+                )
+            ),
+            self._chart("scale-out", "Throughput and capacity (higher is better)", panels),
+            _tabs(tabs | {"Capacity": metric_table(held, "keys", "Keys")}),
+        ]
+
+    def _large_keyspace(self, runs: Runs, parameters: Json) -> list[str]:
+        prefixes = {name: each for name, each in runs.items() if "10 keys" in name}
+        loads = {name: each for name, each in runs.items() if name not in prefixes}
+        units = {"p99_ms": "p99", "p50_ms": "p50", "max_ms": "Maximum"}
+        return [
+            _wrap(
+                """Clients send {rate} HTTP requests per second to three nodes, half of them writes.
+                Each case is one run of up to {seconds} s. State checks and snapshots run on all
+                replicas at once, and {expiring:,} keys expire at the same time.""".format(
+                    **parameters
+                )
+            ),
+            _tabs({name: metric_table(loads, key, f"{name} in ms") for key, name in units.items()}),
+            "Listing and deleting keys by prefix takes the following time:",
+            metric_table(prefixes, "ms", "Duration in ms"),
         ]
 
     def _memory(self, runs: Runs, parameters: Json) -> list[str]:

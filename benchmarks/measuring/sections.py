@@ -1,7 +1,7 @@
 """The measurements of ``publish.py``: one function per section, which calls a benchmark script.
 
 Each function takes ``quick``, which selects one short round. It returns the runs and the parameters
-that the page states. Together, the full runs must take less than 13 minutes on 2 cores.
+that the page states. Together, the full runs must take less than 25 minutes on 2 cores.
 """
 
 from __future__ import annotations
@@ -15,9 +15,11 @@ import compare
 import everyday
 import failover
 import http_requests
+import large_keyspace
 import memory
 import pytest
 import python_client
+import scale_out
 from systems import first_output_line, load_systems
 
 from measuring import labels, prerequisites
@@ -124,6 +126,21 @@ def measure_memory(quick: bool) -> Measured:
     return memory.measure(SHAPES, megabytes), {"megabytes": megabytes}
 
 
+def measure_scale_out(quick: bool) -> Measured:
+    """Measure capacity and throughput with 3, 6 and 12 nodes."""
+    flags = "--rounds 1 --seconds 1 --max-memory 16mb" if quick else ""
+    args = scale_out.build_parser().parse_args(flags.split())
+    sizes = {"connections": scale_out.CONNECTIONS_PER_NODE, "bytes": scale_out.FILLER_BYTES}
+    return scale_out.measure(args), vars(args) | sizes
+
+
+def measure_large_keyspace(quick: bool) -> Measured:
+    """Measure latency and prefix operations beside millions of keys."""
+    flags = "--strings 10000 --hashes 10000 --expiring 10000 --seconds 0.5" if quick else ""
+    args = large_keyspace.build_parser().parse_args(flags.split())
+    return large_keyspace.measure(args), vars(args)
+
+
 SECTIONS: dict[str, tuple[Callable[[bool], Measured], tuple[str, ...]]] = {
     "http": (measure_http, ("wrk", "etcd")),
     "near-cache": (measure_near_cache, ("redis-server",)),
@@ -133,6 +150,8 @@ SECTIONS: dict[str, tuple[Callable[[bool], Measured], tuple[str, ...]]] = {
     "failover": (measure_failover, ()),
     "memory": (measure_memory, ("redis-server", "redis-cli")),
     "large-writes": (measure_large_writes, ("redis-server",)),
+    "scale-out": (measure_scale_out, ("wrk",)),
+    "large-keyspace": (measure_large_keyspace, ()),
 }
 """The function of each section, and the programs that it needs."""
 
