@@ -347,13 +347,12 @@ class HttpConnection(ClientConnection):
         self._release_idle_handler()
         self.release_input()  # timeouts also apply to a partial request held by the fast path
         handler = self._handler
-        timed_out = self.now() - self._request_started > self.server.limits.client_header_timeout
-        if handler is not None and handler.head is None and timed_out:
+        if handler is None or handler.head is not None:
+            super().check_timeouts()
+        elif self.now() - self._request_started > self.server.limits.client_header_timeout:
             self._reject(
                 ProblemError(ProblemType.REQUEST_TIMEOUT, "Timed out reading the request headers.")
             )
-        else:
-            super().check_timeouts()
 
     def evict(self) -> None:
         handler = self._handler
