@@ -199,7 +199,12 @@ class Page:
         if found := warnings(results):
             blocks += ['!!! warning "Unreliable results"', _bullets(*found, indent="    ")]
         rows = [
-            (labels.DEFAULT, "`make demo`: three nodes, four groups", "Synced to disk", "All nodes"),
+            (
+                labels.DEFAULT,
+                "`make demo`: three nodes, four groups",
+                "Synced to disk",
+                "All nodes",
+            ),
             (labels.ONE_GROUP, "Three nodes, one group", "Synced to disk", "The leader"),
             (labels.IN_MEMORY, "Three nodes, one group", "Memory", "The leader"),
             ("etcd", "Three members", "Synced to disk", "All members, or the leader"),
