@@ -278,6 +278,7 @@ class Demand(msgspec.Struct, array_like=True, frozen=True, gc=False):
         idle_s: Quantiles of the evictable keys' idle times, longest first.
         exact: Whether a waiting write would fail instead of evicting keys. Even small amounts of
             free memory are then redistributed.
+        unclassified: The part of ``pinned`` that a split or a policy change has yet to examine.
     """
 
     used: int = 0
@@ -288,6 +289,7 @@ class Demand(msgspec.Struct, array_like=True, frozen=True, gc=False):
     age_s: float = math.inf
     idle_s: tuple[float, ...] = ()
     exact: bool = False
+    unclassified: int = 0
 
 
 class ReplicaBudget(msgspec.Struct, array_like=True, frozen=True, gc=False):

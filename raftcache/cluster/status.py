@@ -9,6 +9,7 @@ from typing import Protocol
 from msgspec.structs import replace
 
 from raftcache import __version__
+from raftcache.cache.ops import Configure
 from raftcache.cluster.control.agreement import SettingsAgreement
 from raftcache.cluster.control.bootstrap import Bootstrap
 from raftcache.cluster.control.budgets import Budgets
@@ -21,6 +22,7 @@ from raftcache.cluster.control.reports import REPORT_TTL_S, Reports
 from raftcache.cluster.control.shutdown import GracefulStop
 from raftcache.cluster.dispatch import NodeEvent, handles
 from raftcache.cluster.memory_pressure import MemoryPressure
+from raftcache.cluster.messages import GroupReport
 from raftcache.cluster.metadata.clock import ClusterClock
 from raftcache.cluster.metadata.users import UserStore
 from raftcache.cluster.replica.demand import usage
@@ -318,11 +320,14 @@ class StatusReporter:
         zones = (topology.members[node].zone for node in voters if node in topology.members)
         leader = None if leader_report is None else leader_report.leader
         found = Placement(group, voters, leader, reports.size_of(group), zone_conflicts(zones) > 0)
-        replica = self._replicas.get(group)
-        known = reports.last(group) if replica is None else replica.machine.settings
-        if known is None:
+        known: Configure | GroupReport
+        if (replica := self._replicas.get(group)) is not None:
+            known, table = replica.machine.settings, replica.machine.cache.table
+            pinned = usage(replica.machine)[1] - table.unclassified_bytes
+        elif (report := reports.last(group)) is not None:
+            known, pinned = report, report.demand.pinned - report.demand.unclassified
+        else:
             return found
-        pinned = reports.pinned_size_of(group) if replica is None else usage(replica.machine)[1]
         limit_bytes, limiting_node = self._node.budgets.limit(group)
         return replace(
             found,

@@ -243,7 +243,8 @@ class DemandTracker:
         few = used - pinned <= machine.settings.budget_bytes // CHECKS_PER_BUDGET
         age_s = 0.0 if few else self._sample().oldest_s(now)
         peak, exact = self._note_peak(needed, now), request is not None and request.exact
-        return Demand(used, pinned, needed, required, peak, age_s, exact=exact)
+        unclassified = machine.cache.table.unclassified_bytes
+        return Demand(used, pinned, needed, required, peak, age_s, (), exact, unclassified)
 
     def report(self) -> Demand:
         """Return the group's memory demand, for the node's status report."""

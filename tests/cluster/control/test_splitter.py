@@ -6,6 +6,7 @@ from collections.abc import Callable
 
 import pytest
 
+from raftcache.cache.keyspace.store import Cache
 from raftcache.cache.ops import Get, Idempotent, Set, Status
 from raftcache.cluster.control.planner import hosted
 from raftcache.cluster.control.splitter import automatic_target
@@ -71,6 +72,20 @@ def test_split_keeps_nodes_ready_and_divides_memory_by_slots() -> None:
     assert reasons == {None}
     assert_reaches(stage, 3)
     assert stage.node().status().split is None
+
+
+def test_sweep_does_not_report_keys_as_protected(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Cache, "sweep", lambda self, background: None)
+    stage = filled(Stage(size=4, groups=1))
+    stage.batch([Set(b"lock:a", b"held")])
+    stage.wait(2.0)
+    protected = stage.node().status().placement[0].pinned_bytes
+    stage.cluster.raise_groups(2)
+    stage.until(lambda: stage.node().replicas[0].machine.cache.outgoing is not None)
+    stage.wait(2.0)
+    for node in stage.cluster.nodes.values():
+        group = node.status().placement[0]
+        assert group.pinned_bytes <= protected < group.bytes
 
 
 @pytest.mark.parametrize("durable", [False, True])
