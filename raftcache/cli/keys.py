@@ -163,7 +163,11 @@ def delete(
     key: KeyArgument,
     prefix: Annotated[
         bool,
-        typer.Option("--prefix", help="Delete all keys that start with KEY and print the count."),
+        typer.Option(
+            "--prefix",
+            help="Delete all keys that start with KEY and print the count. Locks remain, unless"
+            " KEY starts with `lock:`.",
+        ),
     ] = False,
     if_version: IfVersionOption = None,
     url: UrlsOption = None,
