@@ -2,7 +2,7 @@
 
 A bug usually needs a workload, a fault and a limit to coincide, which rarely happens if they are
 chosen independently. Each ``Focus`` therefore declares them together. Seeds rotate through the
-declarations, so that any ``CYCLE`` consecutive seeds include all of them.
+declarations (see ``CYCLE``).
 """
 
 from __future__ import annotations
@@ -10,7 +10,6 @@ from __future__ import annotations
 import random
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from itertools import chain
 from typing import TYPE_CHECKING, Any, Final
 
 from jepsen_like.clients.workloads import TYPES
@@ -36,11 +35,10 @@ from jepsen_like.workloads.users import LEASE_S, AclWorkload
 if TYPE_CHECKING:
     from jepsen_like.simulation.run import SimRun
 
-CYCLE: Final = 30
-"""Number of consecutive seeds needed to cover all of ``FOCUSES`` and every disaster scenario."""
+CYCLE: Final = 10
+"""Number of consecutive seeds that cover every tester, every topic and splits."""
 TRIGGER_PROBABILITY: Final = 0.7
 """Fraction of runs that inject faults at the coverage marks of the features under test."""
-SPLIT_PROBABILITY: Final = 0.45
 REPEATS: Final = (2, 2, 4)
 """Possible repeat counts for the main fault of the feature under test (see ``TOPICS``)."""
 
@@ -312,28 +310,33 @@ _FORWARDED: Final = frozenset(("pubsub", "observers"))
 FOCUSES: Final[Mapping[str, Focus]] = {**SPECIAL, **TOPICS, **TESTERS, **COLLECTIONS}
 """All features by name. If their ``options`` conflict, the earlier entry takes precedence."""
 
-_ROTATIONS: Final[tuple[tuple[str, ...], ...]] = (
-    ("alone observers", *TESTERS, "alone redis", "single-node"),
-    (*reversed([*TESTERS]), "pipelines", "http", "contention", "queues"),
-    ("observers", "redis", "observers", "pipelines", "observers", "http", "contention"),
-    (*TOPICS,),
-    (*chain.from_iterable((name, "", "", "") for name in COLLECTIONS),),
-)
-"""A run takes the next item from each list. An item is keys of ``FOCUSES``, separated by spaces."""
+_MAIN_TOPICS: Final = tuple(name for name in TOPICS if name != "reads")
+"""One topic for each run of a ``CYCLE``. ``reads`` joins each of them in turn."""
+_SINGLE_NODE_TOPICS: Final = ("storage", "moves-recovery", "repair", "operations")
+_DEALT: Final = (*TESTERS, "observers")
+_DEAL_RUNS: Final = 4
+"""Runs among which ``_DEALT`` is divided at random. Every ``CYCLE`` contains a whole deal."""
 
 
 def select_focus(number: int, rng: random.Random) -> set[str]:
     """Return the keys of ``FOCUSES`` for the ``number``-th seed, not counting disaster runs."""
-    # Each rotation repeats an item at its own interval, so that all combinations occur eventually.
-    items = [
-        rotation[(number - number // (CYCLE + 7 * index)) % len(rotation)]
-        for index, rotation in enumerate(_ROTATIONS)
-    ]
-    items += ["splits"] * (rng.random() < SPLIT_PROBABILITY)
-    if "alone" in items[0]:
-        return {*items[0].split(), items[3], *items[5:]}
-    partial = not _FORWARDED.isdisjoint(items) and number % 3 == 0
-    return {*items, "ttl" * (rng.random() < 0.3), "partial-replication" * partial} - {""}
+    deal, position = divmod(number, _DEAL_RUNS)
+    dealer, topic = random.Random(f"{deal}/deal"), _MAIN_TOPICS[number % len(_MAIN_TOPICS)]
+    names = {topic, "reads" * (number % 7 == 0)}
+    if position in dealer.sample(range(_DEAL_RUNS), 2):
+        names.add("splits")
+    runs = [x for x in range(number - position, number - position + _DEAL_RUNS) if x % 7 != 3]
+    if number not in runs:
+        return {*names, "alone", ("observers", "redis")[number // 7 % 2]} - {""}
+    dealer.shuffle(runs)
+    names.update(dealer.sample(_DEALT, len(_DEALT))[runs.index(number) :: len(runs)])
+    if number == runs[-1]:
+        names.add([*COLLECTIONS][deal % len(COLLECTIONS)])
+    if topic in _SINGLE_NODE_TOPICS and "reads" not in names and rng.random() < 0.17:
+        names.add("single-node")
+    elif not _FORWARDED.isdisjoint(names) and number % 3 == 0:
+        names.add("partial-replication")
+    return names - {""}
 
 
 def code_of(names: Iterable[str]) -> tuple[str, ...]:

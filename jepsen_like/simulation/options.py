@@ -41,7 +41,7 @@ DISASTERS: Final = (
 )
 """Names of the scenarios in ``jepsen_like.simulation.disasters``."""
 DISASTER_INTERVAL: Final = 5
-"""One in this many seeds runs a disaster, so that ``focus.CYCLE`` seeds include every scenario."""
+"""One in this many seeds runs a disaster. ``focus.CYCLE`` depends on this."""
 _SCHEDULE_OPTIONS: Final = frozenset(
     (
         "nodes",

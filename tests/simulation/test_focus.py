@@ -9,7 +9,7 @@ import pytest
 
 from jepsen_like.faults.schedule import FAMILIES, expand
 from jepsen_like.simulation import command, knobs
-from jepsen_like.simulation.focus import CYCLE, FOCUSES, TESTERS, TOPICS
+from jepsen_like.simulation.focus import COLLECTIONS, CYCLE, FOCUSES, TESTERS, TOPICS
 from jepsen_like.simulation.options import DISASTERS, options_for_seed
 from jepsen_like.simulation.run import generate_faults
 from raftcache.cluster.replica import proposer
@@ -21,25 +21,28 @@ def covered_by(seed: int) -> set[str]:
     options = options_for_seed(seed, {})
     if options.disaster:
         return {options.disaster}
-    if options.nodes == 1 or not options.clients:
-        return {"single-node" if options.nodes == 1 else "alone"}
     families = {fault.family for fault in generate_faults(seed, options)}
-    return {name for name in options.focus if families & {*expand(FOCUSES[name].faults)}}
+    faults = {name: {*expand(FOCUSES[name].faults)} for name in options.focus}
+    return {name for name in faults if families & faults[name] or not faults[name]}
 
 
 @pytest.mark.parametrize("first", [0, 9_400_000])
-def test_consecutive_seeds_cover_every_focus_with_its_faults(first: int) -> None:
-    covered = [covered_by(seed) for seed in range(first, first + 5 * CYCLE)]
-    for start in range(len(covered) - CYCLE):
-        missing = {*FOCUSES, *DISASTERS}.difference(*covered[start : start + CYCLE])
-        # The workloads on collections need workers, which a few runs lack.
-        assert len(missing) <= 2 and all(name.startswith("type-") for name in missing), start
+@pytest.mark.parametrize(
+    ("seeds", "expected"),
+    [(CYCLE, {*TESTERS, *TOPICS, "splits", "alone"}), (3 * CYCLE, {*COLLECTIONS, *DISASTERS})],
+)
+def test_consecutive_seeds_cover_every_focus_with_its_faults(
+    first: int, seeds: int, expected: set[str]
+) -> None:
+    covered = [covered_by(seed) for seed in range(first, first + 500)]
+    for start in range(len(covered) - seeds):
+        assert not expected.difference(*covered[start : start + seeds]), start
 
 
 def test_seeds_combine_every_tester_with_every_topic() -> None:
     runs = [options_for_seed(seed, {}) for seed in range(1000)]
     pairs = {pair for run in runs if not run.disaster for pair in product(run.testers, run.focus)}
-    assert {*product(TESTERS, TOPICS)} - pairs == set()
+    assert {*product(TESTERS, [*TOPICS, *COLLECTIONS, "splits", "single-node"])} - pairs == set()
 
 
 def test_every_fault_family_belongs_to_a_focus() -> None:
