@@ -22,6 +22,7 @@ from functools import cache, partial
 from typing import Any, Final
 
 import structlog
+from greenlet import getcurrent, greenlet
 
 from jepsen_like.simulation.cluster import (
     CLIENTS,
@@ -37,6 +38,7 @@ from jepsen_like.simulation.env.disk import SimDisk
 from jepsen_like.simulation.invariants.census import Holding, census
 from raftcache.cache.databases import DATABASES
 from raftcache.cache.engine import vote_receipts
+from raftcache.cache.engine.fiber import Fiber
 from raftcache.cache.keyspace import eviction, refresh_leases, table
 from raftcache.cache.ops import Clear, Delete
 from raftcache.cache.types.btree import free_dropped
@@ -460,7 +462,8 @@ class NativeMemoryTracker:
     """A context manager that detects native memory leaks in one simulation run.
 
     It disables garbage collection, whose timing would depend on earlier runs. On exit, it frees the
-    simulation's objects and counts the memory blocks that the C extension has not released.
+    simulation's objects and counts the memory blocks that the C extension has not released. Older
+    objects are frozen until then, because freeing them could mask a leak.
     """
 
     def __init__(self) -> None:
@@ -469,8 +472,7 @@ class NativeMemoryTracker:
         self._cluster: Cluster | None = None
 
     def __enter__(self) -> NativeMemoryTracker:
-        if _count_blocks():
-            gc.collect()  # freeing older garbage during the run could mask a leak
+        gc.freeze()
         self._gc_was_enabled, self._blocks_before = gc.isenabled(), _count_blocks()
         gc.disable()
         return self
@@ -480,7 +482,7 @@ class NativeMemoryTracker:
         self._cluster = cluster
 
     def _end_processes(self) -> Callable[[], object]:
-        """Kill all processes, whose pending tasks would keep the nodes alive.
+        """Kill all processes, whose pending tasks and greenlets would keep the nodes alive.
 
         Return a weak reference to the scheduler, which is cleared once the run is unreachable.
         """
@@ -492,12 +494,19 @@ class NativeMemoryTracker:
         for process in (*map(cluster.process, cluster.names), cluster.clients):
             if process is not None:
                 process.crash()
+        # The garbage collector cannot free the stack of a suspended greenlet.
+        for stack in [x for x in gc.get_objects() if type(x) in (Fiber, greenlet)]:
+            if isinstance(stack, Fiber):
+                stack.cancel()
+            elif stack and stack.parent is not None:
+                stack.parent = getcurrent()
+                stack.throw()
         structlog.configure(**previous_logging)
         return weakref.ref(cluster.scheduler)
 
     def __exit__(self, *_: object) -> None:
         run = self._end_processes()
-        gc.collect(0)  # the whole run is in the youngest generation
+        gc.collect()
         # Closing a suspended generator can resurrect the run after ``run`` has been cleared. Such a
         # pass frees nothing, so collection continues until the number of objects is stable too.
         while _count_blocks() > self._blocks_before:
@@ -506,6 +515,7 @@ class NativeMemoryTracker:
                 break
         if run() is None:
             self.leaked_blocks = max(0, _count_blocks() - self._blocks_before)
+        gc.unfreeze()
         if self._gc_was_enabled:
             gc.enable()
 

@@ -25,6 +25,7 @@ from jepsen_like.simulation.run import run
 from jepsen_like.simulation.workloads.target import SimTarget
 from raftcache.cache import Machine
 from raftcache.cache.command_batch import CommandBatch
+from raftcache.cache.engine import fiber
 from raftcache.cache.engine.cost import ENTRY_WORK, WorkEstimator
 from raftcache.cache.keyspace.eviction import Ghosts
 from raftcache.cache.keyspace.table import Entry, Table
@@ -65,6 +66,15 @@ def test_correct_run_is_freed_without_violations() -> None:
     outcome = run(1, SHORT)
     assert outcome.violations == []
     assert outcome.counts["native leak checks"] == 1
+
+
+@pytest.mark.integration
+def test_run_with_suspended_fiber_is_freed(monkeypatch: pytest.MonkeyPatch) -> None:
+    def suspend(node: Node) -> None:
+        fiber.Fiber(node.runtime.tick, lambda: (node, fiber.wait(lambda _: None))).start()
+
+    patch_after(monkeypatch, Node, "open", suspend)
+    assert run(1, SHORT).counts["native leak checks"] == 1
 
 
 @pytest.mark.integration
