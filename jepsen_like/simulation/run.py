@@ -306,7 +306,11 @@ class SimRun:
         injector = Injector(cluster, self.faults, self.marks)
         cluster.start_all()
         self._check()
-        if not scheduler.run_until(self._all_ready, START_TIMEOUT_S) and not injector.started:
+        # An early fault can keep a node unready for the whole schedule, so clients do not wait.
+        scheduler.run_until(
+            lambda: bool(injector.started and self._ready) or self._all_ready(), START_TIMEOUT_S
+        )
+        if not (self._all_ready() or injector.started):
             # Buggify can legitimately prevent startup, for example through constant leadership
             # transfers. Retry without it.
             self.marks.suspended = True
