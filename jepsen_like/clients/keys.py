@@ -116,6 +116,7 @@ class KeyPool:
         closed: Called with each key whose history is complete.
         share: Fraction of the default number of keys to use at a time. Fewer keys mean more
             contention.
+        first: Number after which the names of the keys begin.
     """
 
     def __init__(
@@ -124,12 +125,13 @@ class KeyPool:
         evicts: Callable[[str], bool],
         closed: Callable[[Key], None],
         share: float = 1.0,
+        first: int = 0,
     ) -> None:
         self._kinds = kinds
         self._evicts = evicts
         self._closed = closed
         self._target_counts = {kind: math.ceil(kind.in_use * share) for kind in kinds}
-        self._numbers = dict.fromkeys(KeyKind, 0)
+        self._numbers = dict.fromkeys(KeyKind, first)
         self._open: dict[Key, None] = {}
         self._retired: deque[Key] = deque()
         self._closing: deque[Key] = deque()

@@ -109,12 +109,12 @@ class Worker:
                 if request is None:
                     await asyncio.sleep(IDLE_S)
                 else:
-                    await self._execute(request)
+                    await self.execute(request)
         finally:
             for client in self._clients.values():
                 await client.close()
 
-    async def _execute(self, request: WorkloadRequest | WorkloadBatch) -> None:
+    async def execute(self, request: WorkloadRequest | WorkloadBatch) -> None:
         """Execute a request and record each of its operations, with the request's start time.
 
         The operations of an unordered batch are concurrent, so each gets its own process ID.

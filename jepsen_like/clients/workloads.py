@@ -75,6 +75,7 @@ COUNTER_DELTAS: Final = (1, 1, 1, 5, -2)
 BATCH_SHARE: Final = 0.7
 """Fraction of the ``batch`` workload's requests that are batches."""
 MAX_BATCH_SIZE: Final = 6
+PIPELINE_KEYS: Final = 20
 BUSY_THRESHOLD: Final = 6
 """Operations in flight at which batches avoid a key. Each may double the time to check it."""
 EXPENSIVE_KINDS: Final = (KeyKind.TRANSACTION, KeyKind.EVICTABLE, *COLLECTIONS)
@@ -233,6 +234,13 @@ class Workload:
                 key = self._choose_idle_key(self._keys.in_use[rng.choice(WORKLOADS["batch"])])
             parts.append(self._part(key))
         return WorkloadBatch(tuple(parts))
+
+    def pipeline(self) -> WorkloadBatch:
+        """Generate a long batch, with few enough operations per key that it can be checked."""
+        keys = [key for kind in WORKLOADS["batch"] for key in self._keys.in_use[kind]]
+        keys = [key for key in keys if key.pending < BUSY_THRESHOLD and not key.exhausted]
+        keys = self._rng.sample(keys, min(len(keys), PIPELINE_KEYS)) * 3
+        return WorkloadBatch((*map(self._part, self._rng.sample(keys, len(keys))),))
 
     def _part(self, key: Key) -> WorkloadRequest:
         roll = self._rng.random()

@@ -321,6 +321,7 @@ class SimRun:
             participant.start()
         self.invariants.freshness.start()
         self.marks.on_mark.append(self._on_mark)
+        self.clients.pipeline_during(self.faults)
         # Buggify can also cause requests to be rejected.
         if not self.faults and not self.options.buggify:
             restore_throughput()

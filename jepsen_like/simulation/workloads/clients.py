@@ -14,6 +14,7 @@ from jepsen_like.clients.measurements import Measurements
 from jepsen_like.clients.target import OutcomeUnknown, Rejected
 from jepsen_like.clients.worker import Pacing, Worker, WorkerContext
 from jepsen_like.clients.workloads import TYPES, Workload, WorkloadRequest, full_read, kinds_of
+from jepsen_like.faults.schedule import Fault
 from jepsen_like.simulation.env.scheduler import Scheduler
 from jepsen_like.simulation.workloads.load import ATTEMPT_TIMEOUT_S, ClientLoad
 from jepsen_like.simulation.workloads.target import SimTarget
@@ -24,6 +25,12 @@ HOUSEKEEPING_S: Final = 0.1
 BURST_WORKERS: Final = 6
 BURST_INTERVAL_S: Final = 3.0
 """Mean interval between load bursts."""
+PIPELINE_SHARE: Final = 0.7
+"""Fraction of the faults that meet long pipelines. Some bugs need an idle cluster."""
+PIPELINE_PROTOCOLS: Final = ("resp", "resp", "http", "memcached")
+PIPELINES_PER_FAULT: Final = 4
+LEAD_LATENCIES: Final = 12
+"""Maximum time by which the first pipeline precedes its fault, in network latencies."""
 FINAL_READS: Final = 50
 """Number of keys per pipeline when all keys are read at the end of a run."""
 
@@ -47,6 +54,10 @@ class WorkerPool:
         self._workers: list[Worker] = []
         self._history: list[Operation] = []
         self._keys = KeyPool(kinds_of(workloads), target.evicts, self._on_key_closed, load.keys)
+        self._pipelined: list[Key] = []
+        """The keys of ``pipeline_during``, whose operations are counted separately."""
+        kinds, closed = kinds_of(["batch"]), self._pipelined.append
+        self._pipeline_keys = KeyPool(kinds, target.evicts, closed, share=2.0, first=100_000)
         self._measurements = Measurements()
         self._shared = WorkerContext(
             target=target,
@@ -90,6 +101,30 @@ class WorkerPool:
         for worker in self._workers[first:]:
             self._scheduler.call_later(seconds, setattr, worker, "stopped", True)
 
+    def pipeline_during(self, faults: Sequence[Fault]) -> None:
+        """Start workers that keep long pipelines in flight while faults begin and end.
+
+        Operations that share requests and log entries cost a fraction of the usual CPU time.
+        """
+        rng, latency_s = self._scheduler.make_rng("long pipelines"), self._target.latency_s
+        faults = [x for x in faults if self._concurrency and rng.random() < PIPELINE_SHARE]
+        times = [x.start + x.seconds * (rng.random() < 0.3) for x in faults]
+        shared = replace(self._shared, keys=self._pipeline_keys, measurements=Measurements())
+        for protocol in rng.sample(PIPELINE_PROTOCOLS, 3):
+            starts = sorted(at - rng.uniform(0.0, LEAD_LATENCIES * latency_s) for at in times)
+            self._target.spawn(self._pipeline(*self._add_worker(shared, protocol), starts))
+
+    async def _pipeline(self, worker: Worker, workload: Workload, starts: list[float]) -> None:
+        worker.stopped = True  # so it does not retry
+        for start in starts:
+            if start >= self._scheduler.now:
+                await asyncio.sleep(start - self._scheduler.now)
+                for _ in range(PIPELINES_PER_FAULT):
+                    self._pipeline_keys.fill(self._scheduler.now)
+                    if (batch := workload.pipeline()).parts and self.must_succeed_from is None:
+                        await worker.execute(batch)
+        await worker.run()  # closes its connections
+
     def expect_success(self) -> None:
         """Require success, and replace the workers, whose connections may be silently broken."""
         self.stop_workers()
@@ -105,17 +140,18 @@ class WorkerPool:
         self.stop_workers()
 
     def _start_workers(self, shared: WorkerContext, count: int = 0) -> None:
-        """Start new workers, whose unique numbers prefix their values."""
-        first = len(self._workers)
-        target = self._target
-        protocols = ("resp",) if TYPES.keys() >= {*self._workloads} else target.protocols
-        for number in range(first, first + (count or self._concurrency)):
-            rng = self._scheduler.make_rng(f"client/{number}")
-            protocol = protocols[number % len(protocols)]
-            workload = Workload(number, rng, self._keys, target, protocol, self._workloads)
-            worker = Worker(number, STRIDE, protocol, rng, shared, workload)
-            self._workers.append(worker)
-            target.spawn(worker.run())
+        protocols = ("resp",) if TYPES.keys() >= {*self._workloads} else self._target.protocols
+        for _ in range(count or self._concurrency):
+            protocol = protocols[len(self._workers) % len(protocols)]
+            self._target.spawn(self._add_worker(shared, protocol)[0].run())
+
+    def _add_worker(self, shared: WorkerContext, protocol: str) -> tuple[Worker, Workload]:
+        """Create a worker, whose unique number prefixes its values."""
+        number = len(self._workers)
+        rng = self._scheduler.make_rng(f"client/{number}")
+        workload = Workload(number, rng, shared.keys, self._target, protocol, self._workloads)
+        self._workers.append(Worker(number, STRIDE, protocol, rng, shared, workload))
+        return self._workers[-1], workload
 
     async def _housekeeping(self) -> None:
         while not self._stopped:
@@ -144,7 +180,7 @@ class WorkerPool:
 
     async def _read_at(self, node: str, process: int) -> None:
         client = self._target.connect(node, "resp")
-        reads = [full_read(key) for key in self._keys.open]
+        reads = [full_read(key) for key in self._keys.open + self._pipeline_keys.open]
         plain_keys = [read.key for read in reads if read.op == "get"]
         for request in (read for read in reads if read.op != "get"):
             tag = request.key
@@ -197,16 +233,19 @@ class WorkerPool:
     def history(self) -> list[Operation]:
         """Return all operations in invocation order. Call this after the run has finished."""
         self._keys.close_all()
-        numbered = enumerate(sorted(self._history, key=lambda operation: operation.start))
+        self._pipeline_keys.close_all()
+        history = self._history + [x for key in self._pipelined for x in key.operations]
+        numbered = enumerate(sorted(history, key=lambda operation: operation.start))
         return [validate(replace(operation, index=index)) for index, operation in numbered]
 
     def count(self) -> Counter[str]:
         """Return the test clients' event counts for the run's summary (see ``coverage.py``)."""
-        history = self._history
+        history, pipelined = self._history, (x for key in self._pipelined for x in key.operations)
         return Counter(
             {
                 "operations": len(history),
                 "succeeded": sum(operation.ok is True for operation in history),
+                "successes in long pipelines": sum(x.ok is True for x in pipelined),
                 "failed attempts": sum(self._measurements.reasons.values()),
                 "unknown outcomes": sum(operation.ok is None for operation in history),
             }
