@@ -280,7 +280,6 @@ class _Totals:
     undecided: int = 0
     virtual_s: float = 0.0
     cpu_s: float = 0.0
-    check_s: float = 0.0
     counts: list[Counter[str]] = field(default_factory=list)
 
     def add(self, outcome: RunResult, options: Options) -> None:
@@ -290,7 +289,6 @@ class _Totals:
         self.undecided += outcome.undecided
         self.virtual_s += outcome.virtual_s
         self.cpu_s += outcome.cpu_s
-        self.check_s += outcome.check_s
         self.counts.append(outcome.counts)
 
     @property
@@ -320,10 +318,11 @@ class _Totals:
             if completed == self.requested
             else f"stopped after {completed} of {self.requested}"
         )
+        rate = sum(x["checked operations"] for x in self.counts) / max(self.cpu_s, 1e-9)
         return "\n".join(summary(self.counts)) + (
             f"\n{seeds} seeds{branches}, {self.failed} with violations, {self.undecided} undecided;"
             f" {self.virtual_s:.0f} s simulated in {seconds:.0f} s ({self.speed:.1f}x real time"
-            f" per core, checker {self.check_s:.1f} s)"
+            f" per core); {rate:.0f} checked operations per CPU second"
         )
 
 
@@ -417,7 +416,7 @@ def _run_one(arguments: argparse.Namespace, options: Options, faults: list[Fault
     print("\n".join(summary([outcome.counts])))
     print(
         f"seed {outcome.seed}: {outcome.callbacks} callbacks; {outcome.virtual_s:.0f} s simulated"
-        f" in {outcome.cpu_s:.2f} s of CPU time, checker {outcome.check_s:.2f} s"
+        f" in {outcome.cpu_s:.2f} s of CPU time"
     )
     if arguments.history is not None:
         dump(outcome.history, arguments.history)
@@ -437,5 +436,7 @@ def report(outcome: RunResult, options: Options) -> None:
             suffix = f" (and {extra} more)" if extra else ""
             command = options.command(outcome.seed)
             print(f"seed {outcome.seed}: {violation.line}{suffix}  [{command}]")
+    if outcome.leak_check_skipped:
+        print(f"seed {outcome.seed}: native leak check skipped, because the run was not freed")
     if outcome.undecided:
         print(f"seed {outcome.seed}: undecided  [{options.command(outcome.seed)}]")

@@ -19,8 +19,8 @@ import sys
 import time
 import traceback
 from collections import Counter
-from collections.abc import Callable, Sequence
-from contextlib import nullcontext
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import cycle
@@ -133,30 +133,14 @@ class RunResult:
     callbacks: int = 0
     virtual_s: float = 0.0
     cpu_s: float = 0.0
-    """CPU time of the simulation, in seconds."""
-    check_s: float = 0.0
-    """CPU time of the history checkers, in seconds."""
-    total_cpu_s: float = 0.0
-    """CPU time of the whole run, including the checkers and freeing its memory, in seconds."""
+    """CPU time of the whole run, including the checkers and freeing its memory."""
+    leak_check_skipped: bool = False
     undecided: bool = False
     """Whether the linearizability checker timed out."""
     marks: dict[str, float] = field(default_factory=dict)
     """Simulated time at which each coverage mark was first reached."""
     history: list[Operation] = field(default_factory=list)
     report: LinearizabilityReport = LinearizabilityReport()  # noqa: RUF009  (immutable)
-
-    @property
-    def operations(self) -> int:
-        return self.counts["operations"]
-
-    @property
-    def succeeded(self) -> int:
-        return self.counts["succeeded"]
-
-    @property
-    def elections(self) -> int:
-        """Number of elections won."""
-        return self.counts["elections"]
 
 
 def generate_faults(seed: int, options: Options) -> list[Fault]:
@@ -299,6 +283,19 @@ class SimRun:
             self.fillers = [Filler(self.target), Backlog(self.target)]
             self.participants += self.fillers
 
+    @contextmanager
+    def observing(self) -> Iterator[None]:
+        """Install the checkers that patch classes."""
+        checks = self.invariants
+        with (
+            checks.budgets.metering(),
+            checks.state_checker.evaluations.recording(),
+            checks.splits.observing(),
+            self.target.observing(),
+            self.outcomes.observing(),
+        ):
+            yield
+
     def execute(self) -> None:
         """Execute all phases of the run except the history check."""
         scheduler, cluster = self.scheduler, self.cluster
@@ -362,6 +359,7 @@ class SimRun:
         for participant in self.participants:
             participant.stop()
         scheduler.run_until(lambda: not self.target.running, scheduler.now + 5.0)
+        cluster.counts["checked operations"] = self.invariants.state_checker.at_most_once.executed
         self.clients.read_all_keys()
         scheduler.run_until(lambda: not self.target.running, scheduler.now + 20.0)
         # A key may be expiring right now, and some replicas apply the expiration slightly later.
@@ -572,8 +570,9 @@ def run(
     started = time.process_time()
     with guards.without(*options.without), NativeMemoryTracker() as memory:
         outcome = _run(seed, options, faults, trace, check_seconds, memory)
-    outcome.total_cpu_s = time.process_time() - started
-    outcome.counts["native leak checks"] = memory.leaked_blocks is not None
+    outcome.cpu_s = time.process_time() - started
+    outcome.leak_check_skipped = memory.leaked_blocks is None
+    outcome.counts["native leak checks"] = not outcome.leak_check_skipped
     if memory.leaked_blocks:
         details = (
             f"{memory.leaked_blocks} memory blocks are still allocated by the C extension after"
@@ -591,7 +590,6 @@ def _run(
     check_seconds: float,
     memory: NativeMemoryTracker,
 ) -> RunResult:
-    started = time.process_time()
     sim_run = (
         DisasterRun(seed, options, trace)
         if options.disaster
@@ -602,14 +600,6 @@ def _run(
     try:
         # Process metrics would make the length of /metrics nondeterministic.
         no_process_metrics = patch.object(ProcessCollector, "collect", lambda collector: ())
-        metering = (
-            sim_run.invariants.budgets.metering() if type(sim_run) is SimRun else nullcontext()
-        )
-        recording = (
-            sim_run.invariants.state_checker.evaluations.recording()
-            if type(sim_run) is SimRun
-            else nullcontext()
-        )
         with (
             simulated(sim_run.marks),
             randomized_knobs(
@@ -621,11 +611,7 @@ def _run(
             ),
             no_process_metrics,
             patch.object(sys, "unraisablehook", partial(_on_unraisable, sim_run.scheduler)),
-            metering,
-            recording,
-            sim_run.invariants.splits.observing() if type(sim_run) is SimRun else nullcontext(),
-            sim_run.target.observing() if type(sim_run) is SimRun else nullcontext(),
-            sim_run.outcomes.observing() if type(sim_run) is SimRun else nullcontext(),
+            sim_run.observing() if type(sim_run) is SimRun else nullcontext(),
         ):
             sim_run.execute()
     except LivelockError:
@@ -640,7 +626,6 @@ def _run(
         counts=sim_run.count(),
         callbacks=scheduler.callbacks,
         virtual_s=scheduler.now,
-        cpu_s=time.process_time() - started,
         marks=sim_run.marks.reached_at,
         history=history,
     )
@@ -657,11 +642,10 @@ def _on_unraisable(scheduler: Scheduler, event: Any) -> None:
 
 
 def _check_history(outcome: RunResult, timely_from: float, seconds: float) -> None:
-    started, history = time.process_time(), outcome.history
+    history = outcome.history
     tolerance = Tolerance(SLACK_NS, DRIFT, evictable, timely_from)
     outcome.report = report = check(history, model=CacheModel(tolerance), seconds=seconds)
     too_stale = staleness.check(history, tolerance)
-    outcome.check_s = time.process_time() - started
     outcome.undecided = report.verdict is Verdict.UNDECIDED
     for failure in report.invalid_keys:
         at = outcome.virtual_s if failure.culprit is None else (failure.culprit.end or 0) / 1e9

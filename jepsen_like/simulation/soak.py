@@ -12,7 +12,7 @@ from jepsen_like.simulation.run import RunResult
 
 def record_run(record: Record, outcome: RunResult, options: Options) -> None:
     result: dict[str, Any] = {"seed": outcome.seed, "branch": str(options.branch or "")}
-    result |= {"cpu_s": round(outcome.total_cpu_s, 2), "virtual_s": round(outcome.virtual_s, 1)}
+    result |= {"cpu_s": round(outcome.cpu_s, 2), "virtual_s": round(outcome.virtual_s, 1)}
     if outcome.violations or outcome.undecided:
         result["failure"] = outcome.violations[0].kind if outcome.violations else "undecided"
         result["replay"] = options.command(outcome.seed)

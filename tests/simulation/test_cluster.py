@@ -41,8 +41,8 @@ def test_run_without_faults_completes_every_operation() -> None:
     load = ClientLoad(rate=140.0)
     outcome = run(1, Options(seconds=3.0, families=(), load=load))
     assert outcome.violations == []
-    assert outcome.succeeded == outcome.operations > 300
-    assert outcome.elections == 2
+    assert outcome.counts["succeeded"] == outcome.counts["operations"] > 300
+    assert outcome.counts["elections"] == 2
 
 
 def test_schedule_covers_all_families_within_duration() -> None:
@@ -77,7 +77,7 @@ def test_checker_detects_reads_without_quorum() -> None:
 
 @pytest.mark.integration
 def test_guard_is_disabled_only_for_requesting_run() -> None:
-    assert run(0, Options(seconds=1.0, testers=(), without=("pre-vote", "read-index"))).operations
+    assert run(0, Options(seconds=1.0, testers=(), without=("pre-vote", "read-index"))).history
     assert run(1, Options(seconds=4.0, families=expand(["partition"]), testers=())).violations == []
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import re
 import shlex
 import signal
 import subprocess
@@ -67,6 +68,7 @@ def test_summary_includes_coverage_counters(
     output = capsys.readouterr()
     assert "elections" in output.out
     assert "2 seeds, 0 with violations, 0 undecided" in output.out
+    assert re.search(r" [1-9]\d* checked operations per CPU second", output.out)
     assert "\r" not in output.err, "no progress bar without a terminal"
 
 

@@ -36,7 +36,7 @@ def test_sim_record_resumes_and_keeps_failures(
 
     def run(seed: int, options: Options) -> RunResult:
         ran.append(seed)
-        return RunResult(seed, [Violation(1.0, "two leaders", "")] * (seed == 1), total_cpu_s=6.0)
+        return RunResult(seed, [Violation(1.0, "two leaders", "")] * (seed == 1), cpu_s=6.0)
 
     def sim(*flags: str) -> tuple[int, list[int]]:
         ran.clear()

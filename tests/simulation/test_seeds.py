@@ -87,4 +87,4 @@ def test_disaster_preserves_remaining_guarantees(seed: int, disaster: str) -> No
     outcome, failures = run_seed(seed, disaster=disaster)
     assert not failures, "\n".join(failures)
     assert outcome.counts["requests after a revocation"]
-    assert outcome.succeeded
+    assert outcome.counts["succeeded"]

@@ -110,6 +110,7 @@ class DisasterWorkloads:
             with suppress(Rejected, OutcomeUnknown):
                 succeeded = await step(rng.choice(self._cluster.names))
                 self._cluster.counts["succeeded"] += succeeded
+                self._cluster.counts["checked operations"] += succeeded
             bursting = bursts and self._scheduler.now < self._burst_until
             await self._target.think(rng.uniform(0.0, 2 * THINK_S) / (15 if bursting else 1))
 

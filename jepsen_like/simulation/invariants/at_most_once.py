@@ -44,6 +44,8 @@ class AtMostOnceChecker:
 
     def __init__(self, scheduler: Scheduler) -> None:
         self._scheduler = scheduler
+        self.executed = 0
+        """Number of operations for which a client has received the result of an execution."""
         self._submitted: Counter[Any] = Counter()
         self._rejected: Counter[Any] = Counter()
         """Number of times that each write was reported to its client as not applied."""
@@ -57,6 +59,7 @@ class AtMostOnceChecker:
     def on_results(self, ops: Sequence[Any], results: Sequence[Result]) -> None:
         """Record the results that a client received for ``ops``."""
         for op, result in zip(map(_unpacked, ops), results, strict=False):
+            self.executed += result.status < Status.UNAVAILABLE
             if result.status in NOT_APPLIED:
                 self._rejected[op] += 1
                 self._check(op)

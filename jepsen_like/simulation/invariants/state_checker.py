@@ -142,7 +142,7 @@ class StateChecker:
 
     def __init__(self, cluster: Cluster, budgets: BudgetChecker) -> None:
         self._cluster = cluster
-        self._at_most_once = AtMostOnceChecker(cluster.scheduler)
+        self.at_most_once = AtMostOnceChecker(cluster.scheduler)
         self.commits = CommitTracker(cluster.scheduler)
         self.evaluations = Evaluations()
         self.entry_listeners: list[Callable[[int, int, ReferenceModel], None]] = []
@@ -150,7 +150,7 @@ class StateChecker:
         self.groups: list[_GroupChecker] = []
         self.models: list[ReferenceModel] = []
         self.timeline = Timeline(cluster.scheduler, self.commits, self.models)
-        self._new_group = partial(_GroupChecker, cluster, self._at_most_once, budgets, self)
+        self._new_group = partial(_GroupChecker, cluster, self.at_most_once, budgets, self)
         self.handoffs: dict[int, ReferenceModel] = {}
         self.grow(cluster.groups)
         self.entry_listeners.append(self.timeline.on_entry)
@@ -212,7 +212,7 @@ class StateChecker:
     def _claim(self, claim: Callable[[int], Any], wait_id: int) -> Any:
         """Count the pop that a leader executes for a blocked client as submitted."""
         if (op := claim(wait_id)) is not None:
-            self._at_most_once.on_submitted([op])
+            self.at_most_once.on_submitted([op])
         return op
 
     def _sequence(
@@ -231,13 +231,13 @@ class StateChecker:
         groups store them, and because a batch of transactions stores only each key's last write.
         """
         submitted, began = [*ops], self._cluster.scheduler.now
-        self._at_most_once.on_submitted(submitted)
+        self.at_most_once.on_submitted(submitted)
 
         def finished(results: Sequence[Result]) -> None:
             ended = submitted
             if type(results) is PartialResults:
                 ended = [submitted[index] for index in results.indexes]
-            self._at_most_once.on_results(ended, results)
+            self.at_most_once.on_results(ended, results)
             self._read_sets.on_results(node, ended, results, began)
             finish(results)
 
@@ -253,11 +253,11 @@ class StateChecker:
         *args: Any,
         **options: Any,
     ) -> None:
-        self._at_most_once.on_submitted((op,))
+        self.at_most_once.on_submitted((op,))
         began = self._cluster.scheduler.now
 
         def finished(results: Sequence[Result]) -> None:
-            self._at_most_once.on_results((op,), results)
+            self.at_most_once.on_results((op,), results)
             self._read_sets.on_results(node, (op,), results, began)
             self._on_result(node, op, results[0])
             finish(results)
@@ -275,7 +275,7 @@ class StateChecker:
         **options: Any,
     ) -> None:
         submitted, began = [*ops], self._cluster.scheduler.now
-        self._at_most_once.on_submitted(submitted)
+        self.at_most_once.on_submitted(submitted)
         stale = (
             options.get("max_staleness") is not None
             or options.get("consistency") is Consistency.STALE
@@ -291,7 +291,7 @@ class StateChecker:
             ended = submitted
             if type(results) is PartialResults:
                 ended = [submitted[index] for index in results.indexes]
-            self._at_most_once.on_results(ended, results)
+            self.at_most_once.on_results(ended, results)
             if not stale:
                 self._read_sets.on_results(node, ended, results, began)
             if reads:
