@@ -312,13 +312,13 @@ FOCUSES: Final[Mapping[str, Focus]] = {**SPECIAL, **TOPICS, **TESTERS, **COLLECT
 
 _MAIN_TOPICS: Final = tuple(name for name in TOPICS if name != "reads")
 """One topic for each run of a ``CYCLE``. ``reads`` joins each of them in turn."""
-_SINGLE_NODE_TOPICS: Final = ("storage", "moves-recovery", "repair", "operations")
+_SINGLE_NODE_TOPICS: Final = ("operations", "moves-recovery", "storage", "repair")
 _DEALT: Final = (*TESTERS, "observers")
 _DEAL_RUNS: Final = 4
 """Runs among which ``_DEALT`` is divided at random. Every ``CYCLE`` contains a whole deal."""
 
 
-def select_focus(number: int, rng: random.Random) -> set[str]:
+def select_focus(number: int) -> set[str]:
     """Return the keys of ``FOCUSES`` for the ``number``-th seed, not counting disaster runs."""
     deal, position = divmod(number, _DEAL_RUNS)
     dealer, topic = random.Random(f"{deal}/deal"), _MAIN_TOPICS[number % len(_MAIN_TOPICS)]
@@ -332,7 +332,8 @@ def select_focus(number: int, rng: random.Random) -> set[str]:
     names.update(dealer.sample(_DEALT, len(_DEALT))[runs.index(number) :: len(runs)])
     if number == runs[-1]:
         names.add([*COLLECTIONS][deal % len(COLLECTIONS)])
-    if topic in _SINGLE_NODE_TOPICS and "reads" not in names and rng.random() < 0.17:
+    single = _SINGLE_NODE_TOPICS[number // len(_MAIN_TOPICS) % len(_SINGLE_NODE_TOPICS)]
+    if topic == single and "reads" not in names:
         names.add("single-node")
     elif not _FORWARDED.isdisjoint(names) and number % 3 == 0:
         names.add("partial-replication")

@@ -206,7 +206,7 @@ def branch(text: str) -> Branch:
 def options_for_seed(seed: int, explicit: Mapping[str, Any]) -> Options:
     """Return the options for ``seed``, overridden by the user's ``explicit`` options."""
     number, remainder = divmod(seed, DISASTER_INTERVAL)
-    names = select_focus(seed - number, random.Random(f"{seed}/focus"))
+    names = select_focus(seed - number)
     if "testers" in explicit:
         names = (names & TOPICS.keys()) | {*explicit["testers"]}
     focus = explicit.get("focus", tuple(name for name in FOCUSES if name in names))

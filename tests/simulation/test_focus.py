@@ -29,7 +29,7 @@ def covered_by(seed: int) -> set[str]:
 @pytest.mark.parametrize("first", [0, 9_400_000])
 @pytest.mark.parametrize(
     ("seeds", "expected"),
-    [(CYCLE, {*TESTERS, *TOPICS, "splits", "alone"}), (3 * CYCLE, {*COLLECTIONS, *DISASTERS})],
+    [(CYCLE, {*TESTERS, *TOPICS, "splits", "alone"}), (3 * CYCLE, {*FOCUSES, *DISASTERS})],
 )
 def test_consecutive_seeds_cover_every_focus_with_its_faults(
     first: int, seeds: int, expected: set[str]
