@@ -35,11 +35,8 @@ class EventStreamParser:
             line, rest = self._input.split(b"\r\n", 1)
             if len(rest) < (size := int(line, 16)) + 2:
                 break
-            self._body, self._input, self.ended = (
-                self._body + rest[:size],
-                rest[size + 2 :],
-                not size,
-            )
+            self._body += rest[:size]
+            self._input, self.ended = rest[size + 2 :], not size
         *blocks, self._body = self._body.split(b"\n\n")
         return [*map(_parse_event, blocks)]
 

@@ -108,7 +108,6 @@ class ClientHost(ABC):
         return contextlib.nullcontext()
 
     def resp(self, node: str) -> RespClient:
-        """Return a new RESP client for ``node``."""
         return RespClient(self.address(node, "resp"), ifeq=True)
 
     async def http(

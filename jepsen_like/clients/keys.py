@@ -75,7 +75,6 @@ class Key:
     created_s: float
     """Creation time, in seconds since the start of the run."""
     started: int = 0
-    """Number of operations started."""
     pending: int = 0
     """Number of operations in flight."""
     unknown: int = 0

@@ -117,9 +117,7 @@ class Target(Protocol):
     staleness_ms: Mapping[str, tuple[int, ...]]
     """The ``max_staleness`` values that clients can use, by protocol."""
 
-    def supports(self, protocol: str, op: str) -> bool:
-        """Return whether ``protocol`` supports the operation ``op``."""
-        ...
+    def supports(self, protocol: str, op: str) -> bool: ...
 
     def connect(self, node: str, protocol: str) -> Client:
         """Create a client for ``node``. The client connects on first use."""

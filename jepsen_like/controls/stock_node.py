@@ -43,7 +43,6 @@ class StockNodeConfig:
     peer_addresses: dict[str, tuple[str, int]]
     """The address at which this node reaches each other node."""
     client_address: tuple[str, int]
-    """The listen address for clients."""
     barrier: bool
     """Whether each read first waits for a no-op write, which should make it linearizable."""
     journal: str | None

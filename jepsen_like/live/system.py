@@ -205,9 +205,7 @@ class System(Target, Protocol):
     # -- faults; each method is a no-op if the node is already in the requested state
 
     @property
-    def network(self) -> Network:
-        """The network between the nodes."""
-        ...
+    def network(self) -> Network: ...
 
     async def kill(self, node: str) -> None:
         """Send SIGKILL and wait for the node's processes to exit."""
@@ -338,7 +336,6 @@ class Featured(Protocol):
     """A ``System`` with all features of raftcache. Its ``operations`` include ``FEATURES``."""
 
     groups: int
-    """Number of Raft groups."""
 
     def address(self, node: str, protocol: str) -> tuple[str, int]:
         """Return the address at which clients reach ``node`` with ``protocol``."""

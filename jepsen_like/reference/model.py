@@ -558,7 +558,6 @@ class ReferenceModel(SessionModel):
     # -- memory accounting and recency
 
     def _is_protected(self, key: bytes, entry: ReferenceEntry) -> bool:
-        """Return whether the entry is protected from eviction."""
         scope, name = self._rule.policy.partition("-")[0], name_of(key)
         if scope == "noeviction" or name.startswith(_protected_prefixes(self._rule)):
             return True

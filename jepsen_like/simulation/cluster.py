@@ -874,7 +874,6 @@ class Cluster:
         return max(known, key=lambda each: each.revision, default=MemberList())
 
     def member_list(self) -> dict[str, MemberEntry]:
-        """Return the members in ``newest_list``."""
         return {each.profile.id: each for each in self.newest_list().members}
 
     def majority_had(self, matches: Callable[[Settings], bool], since: float = 0.0) -> bool:

@@ -9,7 +9,7 @@ import time
 from collections import Counter, deque
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from multiprocessing import Pool
 from pathlib import Path
@@ -312,12 +312,9 @@ class _Totals:
 
     def format_summary(self, seconds: float) -> str:
         """Format the final summary. ``seconds`` is the elapsed wall-clock time."""
-        completed, branches = self.seeds, f" and {self.branches} branches" * bool(self.branches)
-        seeds = (
-            str(completed)
-            if completed == self.requested
-            else f"stopped after {completed} of {self.requested}"
-        )
+        seeds, branches = str(self.seeds), f" and {self.branches} branches" * bool(self.branches)
+        if self.seeds < self.requested:
+            seeds = f"stopped after {self.seeds} of {self.requested}"
         rate = sum(x["checked operations"] for x in self.counts) / max(self.cpu_s, 1e-9)
         return "\n".join(summary(self.counts)) + (
             f"\n{seeds} seeds{branches}, {self.failed} with violations, {self.undecided} undecided;"
@@ -368,14 +365,11 @@ def _workers(jobs: int) -> Iterator[Callable[[RunSpec], Callable[[], RunResult]]
 
 def _run_without_history(work: RunSpec) -> RunResult:
     """Run a seed and drop its history, which is expensive to send to the parent process."""
-    outcome = run(*work)
-    outcome.history = []
-    return outcome
+    return replace(run(*work), history=[])
 
 
 def _shrink(arguments: argparse.Namespace, options: Options, faults: list[Fault] | None) -> int:
     """Shrink a failing run and return 1, or return 0 if it does not fail."""
-
     progress = ProgressLine()
 
     def on_progress(best: ReducedRun, runs: int) -> None:

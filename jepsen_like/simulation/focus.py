@@ -304,8 +304,7 @@ Without workers, the only tester is ``observers`` or else ``redis``, which can t
 that flush or count all keys.
 """
 _FORWARDED: Final = frozenset(("pubsub", "observers"))
-"""The testers whose feature takes a different code path on a node that has no replica of the group.
-"""
+"""The testers whose feature takes another code path on a node without a replica."""
 
 FOCUSES: Final[Mapping[str, Focus]] = {**SPECIAL, **TOPICS, **TESTERS, **COLLECTIONS}
 """All features by name. If their ``options`` conflict, the earlier entry takes precedence."""

@@ -25,10 +25,7 @@ from jepsen_like.simulation.workloads.load import ClientLoad, random_load
 SECONDS: Final = (4.0, 6.0, 6.0, 10.0, 10.0, 20.0)
 """Short runs cover more configurations, and long runs accumulate more state."""
 MAX_OPERATIONS: Final = 600.0
-"""Approximate limit on client operations in a run with 3 nodes, which may shorten the run.
-
-Operations dominate the CPU time: an idle simulated second costs only as much as 6 of them.
-"""
+"""Approximate limit on client operations in a run with 3 nodes, which may shorten the run."""
 BURST_RATE: Final = 40.0
 """Estimated number of operations per second that load bursts add."""
 DISASTERS: Final = (
@@ -42,21 +39,6 @@ DISASTERS: Final = (
 """Names of the scenarios in ``jepsen_like.simulation.disasters``."""
 DISASTER_INTERVAL: Final = 5
 """One in this many seeds runs a disaster. ``focus.CYCLE`` depends on this."""
-_SCHEDULE_OPTIONS: Final = frozenset(
-    (
-        "nodes",
-        "replication",
-        "groups",
-        "families",
-        "failovers",
-        "seconds",
-        "clients",
-        "testers",
-        "focus",
-        "without",
-    )
-)
-"""Options that do not apply to disasters. If one is specified, no seed selects a disaster."""
 NODES: Final = (3, 3, 3, 5)
 """Possible cluster sizes. With ``--focus single-node``, the size is 1."""
 REPLICATION: Final = {1: (0, 0, 1), 3: (0, 0, 0, 0, 0, 1), 5: (0, 0, 0, 3, 3)}
@@ -172,6 +154,8 @@ FLAGS: Final[Mapping[str, Callable[[Any], str]]] = {
     "disaster": lambda value: f"--disaster {value or 'none'}",
 }
 """The flag formatter of each ``Options`` field, in the order in which fields are randomized."""
+_SCHEDULE_OPTIONS: Final = {*FLAGS, "without"} - {"durable", "buggify", "disaster"}
+"""Options that do not apply to disasters. If one is specified, no seed selects a disaster."""
 
 
 def parse_setting(text: str) -> tuple[str, Any]:

@@ -150,7 +150,6 @@ class NamespaceNetwork:
         raise NotImplementedError("network namespaces do not support half-open connections")
 
     def _destroy_sockets(self, node: str, peer: str) -> None:
-        """Destroy the sockets on ``node`` of all its connections with ``peer``."""
         # The command fails for sockets that are already closed.
         command = ["ss", "-K", "-t", "dst", self.address(peer)]
         _run(self.command(node, command), lenient=True)

@@ -210,7 +210,6 @@ def _check_recache(
 def _check_read(
     state: KeyspaceState, request: ModelRequest, entry: ModelEntry, actual: Response
 ) -> bool:
-    """Return whether a read response matches ``entry``."""
     if actual.headers.get(b"etag") != b'"%d"' % entry.version:
         return False
     if actual.status == 304:

@@ -436,7 +436,6 @@ class SimDisk:
     # -- offline operations
 
     def contents(self) -> dict[str, bytes]:
-        """Return the contents of every file, by path."""
         files = sorted(self.entries.items())
         return {path: bytes(file.data) for path, file in files if isinstance(file, _File)}
 

@@ -104,7 +104,6 @@ class Network(Links):
             del self._listeners[listener.address]
 
     def listeners(self, host: str) -> dict[int, SimListener]:
-        """Return the listeners of ``host`` by port."""
         return {port: each for (name, port), each in self._listeners.items() if name == host}
 
     async def connect(

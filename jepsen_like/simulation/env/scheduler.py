@@ -148,16 +148,13 @@ class Scheduler:
         heapq.heappush(self._timers, (handle.when, self._sequence, handle))
 
     def timers_of(self, process: CallbackOwner) -> list[Callable[..., object]]:
-        """Return the callbacks of all pending timers of ``process``."""
         handles = [handle for _, _, handle in self._timers if handle.process is process]
         return [handle.function for handle in handles if handle.function is not None]
 
     def call_at(self, when: float, function: Callable[..., object], *args: Any) -> Handle:
         """Schedule a callback of the environment at the simulated time ``when``."""
-        now = self.now
-        handle = Handle(None, function, args, None, when if when > now else now)
-        self._sequence += 1
-        heapq.heappush(self._timers, (handle.when, self._sequence, handle))
+        handle = Handle(None, function, args, None, max(when, self.now))
+        self.push(handle)
         return handle
 
     def call_later(self, delay: float, function: Callable[..., object], *args: Any) -> Handle:

@@ -63,9 +63,7 @@ def _depose(context: FaultContext, rng: random.Random, seconds: float) -> None:
     if context.deposing:
         return
     context.deposing = True
-    context.boost_buggify(
-        "probe without entries", 0.5, seconds
-    )  # so that heartbeats hit those log tails
+    context.boost_buggify("probe without entries", 0.5, seconds)  # heartbeats hit those log tails
 
     def poll() -> None:
         leader = cluster.leader(group)

@@ -82,11 +82,8 @@ class AtMostOnceChecker:
         return first is not versions
 
     def _check(self, op: Any) -> None:
-        submitted, rejected, applied_count = (
-            self._submitted[op],
-            self._rejected[op],
-            self._applied[op],
-        )
+        submitted, rejected = self._submitted[op], self._rejected[op]
+        applied_count = self._applied[op]
         allowed = submitted - rejected
         parts = op.ops if type(op) is Atomic else (op,)
         reads = all(x.read_only if type(x) is Eval else spec_of(x).reads for x in parts)

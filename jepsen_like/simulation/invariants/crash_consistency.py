@@ -62,14 +62,9 @@ class CrashConsistencyChecker:
                 calls = max(CALLS_AFTER_REMOVAL, self._calls_after_error[name])
                 self._calls_after_error[name] = calls
         self._calls_after_error[name] -= 1
-        after_error = self._calls_after_error[name] >= 0
-        probability = (
-            1.0
-            if disk.is_rewriting_after_failed_sync
-            else PROBABILITY_AFTER_ERROR
-            if after_error
-            else PROBABILITY
-        )
+        probability = PROBABILITY_AFTER_ERROR if self._calls_after_error[name] >= 0 else PROBABILITY
+        if disk.is_rewriting_after_failed_sync:
+            probability = 1.0
         rate_limited = cluster.counts["crash-consistency checks"] >= MAX_CHECKS_PER_S * now
         if self._rng.random() >= probability or rate_limited:
             return

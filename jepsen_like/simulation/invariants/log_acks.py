@@ -45,10 +45,8 @@ class LogAckChecker:
         Replies from a minority could all come from a deposed leader and its followers, which may
         lack committed entries ("Viewstamped Replication Revisited", section 4.3).
         """
-        raft, by_sender = (
-            node.hosted[message.group].raft,
-            self._recovery_replies[node.name, message.group],
-        )
+        raft = node.hosted[message.group].raft
+        by_sender = self._recovery_replies[node.name, message.group]
         normalized = replace(message, round=0, term=0, last_index=0)
         if normalized not in by_sender.setdefault(sender, []):
             by_sender[sender].append(normalized)

@@ -244,25 +244,16 @@ class StateChecker:
         sequence(ops, deadline, finished, *args, **options)
 
     def _atomically(
-        self,
-        node: SimNode,
-        atomically: Callable[..., None],
-        op: Any,
-        deadline: float,
-        finish: Callable[[Sequence[Result]], None],
-        *args: Any,
-        **options: Any,
+        self, node: SimNode, atomically: Callable[..., None], op: Any, *args: Any, **options: Any
     ) -> None:
-        self.at_most_once.on_submitted((op,))
-        began = self._cluster.scheduler.now
+        def send(_ops: Any, deadline: float, finish: Any, *args: Any, **options: Any) -> None:
+            def finished(results: Sequence[Result]) -> None:
+                self._on_result(node, op, results[0])
+                finish(results)
 
-        def finished(results: Sequence[Result]) -> None:
-            self.at_most_once.on_results((op,), results)
-            self._read_sets.on_results(node, (op,), results, began)
-            self._on_result(node, op, results[0])
-            finish(results)
+            atomically(op, deadline, finished, *args, **options)
 
-        atomically(op, deadline, finished, *args, **options)
+        self._sequence(node, send, (op,), *args, **options)
 
     def _submit(
         self,
@@ -447,10 +438,8 @@ class _GroupChecker:
                 del self._states[next(iter(self._states))]
             problem = "" if self._restored is None else self._apply_random_entries(self._restored)
             restoring = SnapshotRestorer(Table if machine.native else DEFAULT_TABLE)
-            self._restored, self._restoring = (
-                None,
-                _PendingRestore(machine.snapshot(), restoring, index, []),
-            )
+            self._restored = None
+            self._restoring = _PendingRestore(machine.snapshot(), restoring, index, [])
             return problem
         return ""
 
