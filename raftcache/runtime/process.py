@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Final
 
 OTHER_OPEN_FILES: Final = 1_000
-"""Number of file descriptors reserved for peers, logs and snapshots, in addition to clients."""
+"""Number of file descriptors reserved for listeners, peers, logs and snapshots."""
 _LIBRARY_PATHS: Final = ("LD_LIBRARY_PATH", "DYLD_LIBRARY_PATH")
 """Environment variables that a child process may need to find its shared libraries."""
 

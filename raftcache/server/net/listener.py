@@ -30,7 +30,7 @@ DRAIN_LINGER_S: Final = 0.25
 KEEPALIVE_PROBES: Final = 3
 BACKLOG: Final = 16_384
 """The kernel caps this at ``net.core.somaxconn``. A client beyond it retries only after 1 s."""
-ACCEPT_BATCH: Final = 16
+ACCEPT_BATCH: Final = 48
 """Connections accepted per socket and tick.
 
 uvloop accepts only one per descriptor, so each listening socket is duplicated.
