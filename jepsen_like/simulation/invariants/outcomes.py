@@ -166,7 +166,7 @@ class OutcomeChecker:
         if revocable and "prefix deletion revoked" in reached:
             return "revoked prefix deletion"
         # A transaction's reply is also oversized if its encoding is deferred.
-        deferred = b"EXEC" in request.data and is_reduced(
+        deferred = b"EXEC" in request.data.upper() and is_reduced(
             "cache.engine.reply_limit", "EAGER_ELEMENTS"
         )
         if deferred and "receipt omits an oversized reply" in reached:
