@@ -94,6 +94,12 @@ MAX_EXTRA_LIFETIMES: Final = 10.5
 """Maximum extension, in ``LIFETIME_MS``. The total must stay below ``MAX_AHEAD_MS``."""
 TXN_BYTES: Final = 16
 
+_PAST: Final = -1
+"""The voting deadline for a group whose clock is unknown. It votes no and reports its clock.
+
+With a guessed deadline, a lost vote could not be determined if that deadline had passed.
+"""
+_PRESUMED_NO: Final = Result(Status.ABORTED)
 _UNKNOWN: Final = Result(Status.UNKNOWN)
 INDETERMINATE: Final = frozenset((Status.UNKNOWN, Status.RESPONSE_TOO_LARGE))
 """Result statuses of a ``Prepare`` that leave open whether the group voted yes."""
@@ -161,13 +167,15 @@ class Transactions:
     def voters(self, groups: Sequence[int], extra_s: float = 0.0) -> TransactionVoters:
         """Return the voters for a transaction that starts now (see ``extra_time_s``)."""
         lifetime_ms = LIFETIME_MS + int(extra_s * 1000)
-        return tuple((group, self._now_ms(group) + lifetime_ms) for group in groups)
+        return tuple((group, self._voting_deadline(group, lifetime_ms)) for group in groups)
 
-    def _now_ms(self, group: int) -> int:
+    def _voting_deadline(self, group: int, lifetime_ms: int) -> int:
         now, replica = self.runtime.now(), self._replicas.get(group)
-        time_ms, at = self._clocks.get(group, (0, now))
         local = 0 if replica is None else replica.clock.now_ms()
-        return max(local, time_ms + int((now - at) * 1000))
+        if not local and group not in self._clocks:
+            return _PAST
+        time_ms, at = self._clocks.get(group, (0, now))
+        return max(local, time_ms + int((now - at) * 1000)) + lifetime_ms
 
     def note_votes(self, voters: TransactionVoters, votes: Sequence[Result]) -> None:
         """Record the groups that declined, and the clock readings of those that voted no."""
@@ -176,7 +184,7 @@ class Transactions:
                 continue
             if vote == DECLINED:
                 self.declined_at[group] = self.runtime.now()
-            else:
+            elif vote is not _PRESUMED_NO:
                 self._clocks[group] = vote.number, self.runtime.now()
 
     def version_of(self, group: int) -> int:
@@ -640,6 +648,9 @@ class Ballot:
                 _UNKNOWN if vote.status is Status.ABORTED and vote.number > until_ms else vote
                 for vote, (_, until_ms) in zip(votes, self._voters, strict=True)
             ]
+        for index, (_, until_ms) in enumerate(self._voters):
+            if until_ms == _PAST and votes[index].status is Status.UNKNOWN:
+                votes[index] = _PRESUMED_NO
         missing = [index for index, vote in enumerate(votes) if vote.status is Status.UNKNOWN]
         in_doubt = missing and outcome_of(self._voters, votes) is None
         # Other nodes resolve their own transactions. They may reach a group that this node cannot.

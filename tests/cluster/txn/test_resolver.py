@@ -427,3 +427,24 @@ def test_missing_vote_is_awaited_while_disks_are_full(
         stage.wait(0.5)
     stage.until(lambda: bool(results))
     assert numbers(results[0]) == [1, 1]
+
+
+def test_lost_vote_of_a_group_with_an_unknown_clock_is_resolved() -> None:
+    stage = Stage(size=4, replication=3)
+    stage.wait(coordinator.LIFETIME_MS / 1000 + 1)
+    stage.write(Set(stage.key_of(1, 1), b"advances the clock"))
+    (name,) = [x for x in stage.cluster.names if 1 not in stage.node(x).replicas]
+    stage.lead(0, name)
+    router, lost = stage.node(name).router, list[Prepare]()
+    original = router.submit
+
+    def submit(ops: Any, deadline: float, finish: Any, *args: Any, **options: Any) -> None:
+        if type(ops[0]) is Prepare and options["group"] == 1 and not lost:
+            lost.append(ops[0])
+            router._runtime.call_soon(finish, [Result(Status.UNKNOWN)])
+        else:
+            original(ops, deadline, finish, *args, **options)
+
+    router.submit = submit  # type: ignore[method-assign]
+    assert numbers(run_transaction(stage, increments(stage), name)) == [1, 1]
+    assert lost
