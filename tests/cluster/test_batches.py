@@ -137,7 +137,7 @@ def test_multi_group_request_creates_no_reference_cycles(
     stage.batch(ops, atomic=atomic)
 
     def objects() -> list[object]:
-        return [each for each in gc.get_objects() if isinstance(each, (ClientRequest, Batch))]
+        return [each for each in gc.get_objects() if issubclass(type(each), (ClientRequest, Batch))]
 
     gc.collect()
     gc.disable()

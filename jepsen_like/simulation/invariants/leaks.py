@@ -472,7 +472,8 @@ class NativeMemoryTracker:
         self._cluster: Cluster | None = None
 
     def __enter__(self) -> NativeMemoryTracker:
-        gc.freeze()
+        gc.collect()
+        gc.freeze()  # later collections and searches cover only this run's objects
         self._gc_was_enabled, self._blocks_before = gc.isenabled(), _count_blocks()
         gc.disable()
         return self
@@ -515,7 +516,6 @@ class NativeMemoryTracker:
                 break
         if run() is None:
             self.leaked_blocks = max(0, _count_blocks() - self._blocks_before)
-        gc.unfreeze()
         if self._gc_was_enabled:
             gc.enable()
 
