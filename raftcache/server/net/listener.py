@@ -35,6 +35,8 @@ ACCEPT_BATCH: Final = 48
 
 uvloop accepts only one per descriptor, so each listening socket is duplicated.
 """
+CLIENTS_PER_DUPLICATE: Final = 32
+"""Limits the duplicates if ``max_clients`` is low, because descriptors may then be scarce."""
 
 
 class Server(Generic[C]):
@@ -92,7 +94,8 @@ class Server(Generic[C]):
         if len(self._listeners) == 1:
             self.context.clients.start()
             self._sweep()
-        for sock in [*server.sockets] * (ACCEPT_BATCH - 1):
+        duplicates = self.context.clients.max_clients // CLIENTS_PER_DUPLICATE
+        for sock in [*server.sockets] * min(duplicates, ACCEPT_BATCH - 1):
             self._listeners.append(await serve(sock=sock.dup(), backlog=BACKLOG))
 
     def admit(self, connection: C) -> bool:
