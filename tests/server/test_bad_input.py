@@ -346,6 +346,19 @@ async def test_json_limits_ignore_the_content_of_strings(ports: Ports, padding: 
     assert b"very long field" in await ports.exchange("http", encode(commands, body))
 
 
+@pytest.mark.parametrize("field", [b"op", rb"\u006Fp"])
+@pytest.mark.parametrize("padding", [0, CHUNK_BYTES - 4, 2 * CHUNK_BYTES])
+async def test_long_op_is_rejected_before_decoding(
+    ports: Ports, field: bytes, padding: int
+) -> None:
+    text, spaces = b"a" * 2 * CHUNK_BYTES, b" " * padding
+    body = b'[{%b"%b"%b:%b"%b"}]' % (spaces, field, spaces, spaces, text)
+    assert b"very long op" in await ports.exchange("http", encode(at("/v1/batch"), body))
+    body = b'[{"op":"set","key":"op","value":%b"%b"}]' % (spaces, text)
+    assert await ports.status(encode(at("/v1/batch"), body)) == 200
+    assert await ports.status(encode(at("/v1/commands"), b'["SET","op","%b"]' % text)) == 200
+
+
 def stream_page(entries: int, fields: int) -> bytes:
     row: Any = Raw(b"\xdd" + (2 * fields).to_bytes(4) + b"\xc4\x02ab" * 2 * fields)
     rows: list[Any] = [records.StreamHeaderRow(b"\xff" * 16, bytes(16), entries)]
