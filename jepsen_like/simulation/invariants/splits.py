@@ -39,6 +39,9 @@ class SplitChecker:
         self._adopted_at: dict[int, int] = {}
         self._late: WeakSet[Log] = WeakSet()
         """The logs that started empty after their group's split was finished."""
+        self._founders: dict[int, set[str]] = {}
+        """The parent's voters at ``Detach``, by child. A paused one may found the child late."""
+        self._opened: set[tuple[str, int]] = set()
 
     def on_entry(self, group: int, index: int, model: ReferenceModel) -> None:
         self._check_keys("stored", model.arc, model.changed.keys() & model.entries.keys())
@@ -46,7 +49,8 @@ class SplitChecker:
         if before == model.arc:
             return
         if before != NO_ARC:
-            self._detached_at[next_child(group, before)] = index
+            self._detached_at[child := next_child(group, before)] = index
+            self._founders[child] = {*self._cluster.committed(group).voters}
         elif group in self._detached_at:
             self._adopted_at[group] = index
             self._cluster.counts["splits"] += 1
@@ -74,7 +78,11 @@ class SplitChecker:
 
     def on_replica(self, node: SimNode, group: int) -> None:
         log, finished = node.journals[group], group < self._cluster.newest_list().owners
-        if finished and group in self._adopted_at and log.last_index <= 1:
+        founds = (
+            node.name in self._founders.get(group, ()) and (node.name, group) not in self._opened
+        )
+        self._opened.add((node.name, group))
+        if finished and group in self._adopted_at and log.last_index <= 1 and not founds:
             self._late.add(log)
 
     def on_configuration(self, node: SimNode, group: int, configuration: Configuration) -> None:
