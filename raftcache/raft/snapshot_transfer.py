@@ -248,10 +248,13 @@ class SnapshotTransfer:
     def abort_slow(self, log_bytes: int) -> None:
         """Abort transfers that cannot keep up with the log, which would grow without bound.
 
-        ``log_bytes`` is the log's excess over the limit for a lagging follower.
+        ``log_bytes`` is the log's excess over the limit for a lagging follower. A snapshot of the
+        current state retains nothing, and later entries may need its receiver in order to commit.
         """
-        min_sent = log_bytes / LOG_BYTES_PER_SENT_BYTE
-        for node in [node for node, out in self._outgoing.items() if out.sent < min_sent]:
+        min_sent, applied = log_bytes / LOG_BYTES_PER_SENT_BYTE, self._group.applied_index
+        for node, out in [*self._outgoing.items()]:
+            if out.sent >= min_sent or out.index >= applied:
+                continue
             mark("slow snapshot transfer aborted")
             self._resume_at = self._runtime.now() + RETRY_S
             _logger.warning(
