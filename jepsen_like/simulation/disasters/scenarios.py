@@ -24,6 +24,7 @@ from jepsen_like.workloads.users import CLOCK_MARGIN, LEASE_S
 from raftcache.cluster.control.reports import REPORT_TTL_S
 from raftcache.cluster.messages import RemoveRequest
 from raftcache.config.limits import MAX_GROUPS
+from raftcache.raft.messages import WireError
 
 MAX_ATTEMPTS: Final = 5
 """Maximum number of attempts for each backup or restore request."""
@@ -147,6 +148,13 @@ async def _split_brain(operator: Operator, rng: random.Random) -> None:
         for each in restarted:
             cluster.crash(each, power=rng.random() < 0.5)
         await _restart(operator, restarted, rng)
+    try:
+        for node in cluster.nodes.values():
+            cluster.last_incarnation[name].forced_recovery.check_list(node.topology.member_list)
+    except WireError:  # the survivor will reject them, and its log gives this remedy
+        for each in excluded:
+            cluster.wipe(each)
+        await _restart(operator, excluded, rng)
     for each in rng.sample(excluded, len(excluded)):
         cluster.network.unblock(*bidirectional_links([each], [name]))
         await asyncio.sleep(rng.choice((0.0, 0.05, 1.0)))
