@@ -107,10 +107,24 @@ def test_aborted_snapshot_transfer_is_retried_after_a_delay() -> None:
     stage.cluster.start("n3")
     snapshots = stage.node().replicas[0].raft.snapshots
     stage.until(lambda: snapshots.sent > 0)
-    stage.wait(4 * RETRY_S)
+    for _ in range(100):
+        stage.node().write(Set(stage.key_of(0), b"new"), stage.node().now() + 5.0)
+        stage.wait(4 * RETRY_S / 100)
     assert 1 < snapshots.sent <= 5
     stage.node().reserve.allocated_bytes = None
     stage.until(lambda: len(stage.node("n3").hosted[0].machine.cache) == 200)
+
+
+def test_snapshot_transfer_that_a_quorum_needs_is_not_aborted() -> None:
+    stage = make_stage()
+    stage.cluster.crash("n3", power=False)
+    write(stage, 200)
+    retain(stage, "n1", 2 * RESERVE)
+    stage.cluster.network.delay("n3", "n1", 0.02)
+    stage.cluster.start("n3")
+    stage.until(lambda: stage.node().replicas[0].raft.snapshots.sent > 0)
+    stage.cluster.crash("n2", power=False)
+    assert stage.set(stage.key_of(0), b"new").status is Status.OK
 
 
 @pytest.mark.parametrize("groups", [1, 3])
