@@ -102,7 +102,7 @@ format: $(VENV)/installed-dev ## Format the code and apply automatic lint fixes
 	@$(BIN)/ruff format .
 	@$(BIN)/clang-format -i $(C_FILES)
 
-bench: $(VENV)/installed-dev ## Run the benchmarks and write docs/reference/benchmarks.md (about 25 minutes)
+bench: $(VENV)/installed-dev ## Run the benchmarks and write docs/reference/benchmarks.md (about 20 minutes)
 	@$(BIN)/python benchmarks/publish.py $(BENCH_FLAGS)
 
 # Building the wheel from the sdist verifies that the sdist is complete. auditwheel selects the oldest
