@@ -361,7 +361,9 @@ class Page:
             _wrap(
                 """Clients send {rate} HTTP requests per second to three nodes, half of them writes.
                 Each case is one run of up to {seconds} s. State checks and snapshots run on all
-                replicas at once, and {expiring:,} keys expire at the same time.""".format(
+                replicas at once, and {expiring:,} keys expire at the same time. The second cluster
+                starts just after the files of the first were deleted, which can disturb its first
+                case. Use the lower result for an empty cluster as the baseline.""".format(
                     **parameters
                 )
             ),
