@@ -98,15 +98,20 @@ def test_reserve_delays_writes_so_that_one_snapshot_suffices() -> None:
         stage.wait(0.002)
 
 
-def test_aborted_snapshot_transfer_is_retried_after_a_delay() -> None:
+def start_transfer_with_full_reserve() -> Stage:
     stage = make_stage()
     stage.cluster.crash("n3", power=False)
     write(stage, 200)
     retain(stage, "n1", 2 * RESERVE)
     stage.cluster.network.delay("n3", "n1", 0.02)
     stage.cluster.start("n3")
+    stage.until(lambda: stage.node().replicas[0].raft.snapshots.sent > 0)
+    return stage
+
+
+def test_aborted_snapshot_transfer_is_retried_after_a_delay() -> None:
+    stage = start_transfer_with_full_reserve()
     snapshots = stage.node().replicas[0].raft.snapshots
-    stage.until(lambda: snapshots.sent > 0)
     for _ in range(100):
         stage.node().write(Set(stage.key_of(0), b"new"), stage.node().now() + 5.0)
         stage.wait(4 * RETRY_S / 100)
@@ -116,13 +121,7 @@ def test_aborted_snapshot_transfer_is_retried_after_a_delay() -> None:
 
 
 def test_snapshot_transfer_that_a_quorum_needs_is_not_aborted() -> None:
-    stage = make_stage()
-    stage.cluster.crash("n3", power=False)
-    write(stage, 200)
-    retain(stage, "n1", 2 * RESERVE)
-    stage.cluster.network.delay("n3", "n1", 0.02)
-    stage.cluster.start("n3")
-    stage.until(lambda: stage.node().replicas[0].raft.snapshots.sent > 0)
+    stage = start_transfer_with_full_reserve()
     stage.cluster.crash("n2", power=False)
     assert stage.set(stage.key_of(0), b"new").status is Status.OK
 
