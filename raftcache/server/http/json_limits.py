@@ -1,7 +1,7 @@
 """Limits on the structure of a JSON body, checked in steps before it is decoded.
 
 msgspec decodes in one step. It accepts a field any number of times, and its error for an unknown
-field or ``op`` needs up to 20 times the size of the name.
+field or ``op`` needs up to 12 times the size of the name.
 """
 
 from __future__ import annotations
