@@ -33,7 +33,7 @@ This page lists the errors of the HTTP, Redis and memcached APIs, and the exit s
 
 ## Retrying after an error
 
-Two errors occur during a failover, and an application must distinguish them:
+When the cluster cannot complete a write, an application must distinguish two errors:
 
 | Meaning | HTTP | Redis | memcached | Exit status |
 |---|---|---|---|---|
