@@ -159,16 +159,22 @@ class CommandAttempt:
         read = parse_read(self._spec.name, self._arguments)
         head = self._arguments[: -2 * len(read.keys)]
         ops = [self.make_op(*head, *pair) for pair in zip(read.keys, read.ids, strict=True)]
-        replies: list[bytes] = []
-        if queries := [op for op in ops if isinstance(op, Query)]:
-            replies = [join_chunks(render_call((x,))) for x in (yield from self.read(queries))]
-        if not replies or not NULL_REPLIES.issuperset(replies):
-            replies = yield from self._run_transaction(*ops)
+        queries = [op for op in ops if isinstance(op, Query)]
+        idle = queries and (yield from self._find_nothing(queries))
+        replies = [] if idle else (yield from self._run_transaction(*ops))
         found = [reply for reply in replies if reply not in NULL_REPLIES]
         if not found:
             return NULL_ARRAY[self._session.resp3]
         # Each reply is an array or a map with a single stream.
         return b"%b%d\r\n" % (found[0][:1], len(found)) + b"".join(x[4:] for x in found)
+
+    def _find_nothing(self, queries: list[Query]) -> Waiting[bool]:
+        """Return whether all replies are null, and no key has changed since one atomic read."""
+        before = yield from self.probe(self.keys)
+        results = yield from self.read([*queries, *map(Get, self.keys)])
+        replies = [join_chunks(render_call((x,))) for x in results[: len(queries)]]
+        after = [checked_any_type(x).version for x in results[len(queries) :]]
+        return NULL_REPLIES.issuperset(replies) and after == [x.version for x in before]
 
     def last_ids(self, names: Sequence[bytes]) -> Waiting[list[bytes]]:
         """Return the ID of the last entry of each stream, or ``0-0`` if it has no entries."""

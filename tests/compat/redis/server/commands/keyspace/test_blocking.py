@@ -736,6 +736,24 @@ def test_xread_across_groups(shared: BlockingCluster) -> None:
     assert shared.call(f"XREADGROUP GROUP g c STREAMS {b} {a} > >") == expected
 
 
+def test_xread_across_groups_is_atomic_if_it_finds_nothing(cluster: BlockingCluster) -> None:
+    """One of the streams has an entry at all times, but each is empty when it is first read."""
+    a, b, stage = cluster.a, cluster.b, cluster.stage
+    stage.lead(0, "n3")
+    stage.lead(1, "n1")
+    logged = cluster.log_entries()
+    assert cluster.call(f"XREAD STREAMS {a} {b} 0 0") == NIL
+    assert cluster.log_entries() == logged
+    cluster.call(f"XADD {b} 1-1 f v")
+    reader, writer = cluster.client("n3"), cluster.client("n2")
+    stage.cluster.network.delay("n3", "n1", 0.08)
+    reader.send(("XREAD", "STREAMS", a, b, "0", "0"))
+    stage.wait(0.01)
+    writer.pipeline(("XADD", a, "1-1", "f", "v"))
+    writer.pipeline(("DEL", b))
+    assert reader.replies(1) == [resp_array(resp_array(a, ENTRY))]
+
+
 def test_pipelined_pops_return_replies_above_response_limit() -> None:
     cluster = BlockingCluster(max_response_bytes=100_000)
     leader = cluster.stage.node("n1").topology.leaders[0]
