@@ -40,12 +40,11 @@ from jepsen_like.reference.semantics import Event, check_call
 from jepsen_like.reference.sessions import SessionModel
 from jepsen_like.reference.sizes import (
     entry_bytes,
-    max_ahead_ms,
     removal_cells,
     value_bytes,
 )
 from raftcache.cache.databases import database_of, name_of
-from raftcache.cache.engine import vote_receipts
+from raftcache.cache.engine import participant, vote_receipts
 from raftcache.cache.engine.records import Record, StringRecord, decode_page
 from raftcache.cache.engine.registry import OPERATIONS
 from raftcache.cache.engine.reply_limit import REPLY_TOO_LARGE
@@ -679,7 +678,7 @@ class ReferenceModel(SessionModel):
                 if op.txn not in self.prepared and op.txn not in self.outcomes:
                     if op.until_ms < self.time_ms:
                         return Result(Status.NOT_FOUND)
-                    self.outcomes[op.txn] = min(op.until_ms, self.time_ms + max_ahead_ms()), False
+                    self.outcomes[op.txn] = min(op.until_ms, self._max_until_ms()), False
                 if op.txn in self.prepared:
                     self._add_receipt(op.txn)
                 elif not self.outcomes[op.txn][1]:
@@ -699,7 +698,8 @@ class ReferenceModel(SessionModel):
             case Forget():
                 for txn in op.txns:
                     if txn in self.prepared and self.prepared[txn].committed:
-                        self.outcomes[txn] = self.prepared.pop(txn).op.until_ms, True
+                        min_ms = self.time_ms + participant.MIN_OUTCOME_MS
+                        self.outcomes[txn] = max(self.prepared.pop(txn).op.until_ms, min_ms), True
                 return Result(Status.OK)
         if any(transaction.locked & locks_of(op) for transaction in self.prepared.values()):
             return Result(Status.LOCKED)
@@ -760,7 +760,7 @@ class ReferenceModel(SessionModel):
             self._decide(Decide(txn, 0, True))
         if op.txn in self.prepared or (op.txn in self.outcomes and self.outcomes[op.txn][1]):
             return self._yes_vote(op.txn)
-        in_time = self.time_ms <= op.until_ms <= self.time_ms + max_ahead_ms()
+        in_time = self.time_ms <= op.until_ms <= self._max_until_ms()
         if op.txn in self.outcomes or not in_time:
             return Result(Status.ABORTED, number=self.time_ms)
         self.outcomes[op.txn] = op.until_ms, False
@@ -795,6 +795,9 @@ class ReferenceModel(SessionModel):
         if op.stamps is not None:
             self._add_receipt(op.txn, op.stamps, op.manifest)
         return result
+
+    def _max_until_ms(self) -> int:
+        return self.time_ms + participant.MAX_AHEAD_MS
 
     def _add_receipt(self, txn: bytes, *fields: Any) -> None:
         parts = vote_receipts.encode_retained(self.prepared[txn].result.parts)
@@ -907,7 +910,7 @@ class ReferenceModel(SessionModel):
         transaction = self.prepared.get(op.txn)
         if transaction is None:
             if not op.commit and op.txn not in self.outcomes and self.time_ms <= op.until_ms:
-                self.outcomes[op.txn] = min(op.until_ms, self.time_ms + max_ahead_ms()), False
+                self.outcomes[op.txn] = min(op.until_ms, self._max_until_ms()), False
         elif not transaction.committed and not op.commit:
             del self.prepared[op.txn]
             self.outcomes[op.txn] = transaction.op.until_ms, False

@@ -6,7 +6,6 @@ their consequences: which writes are rejected and when entries are evicted.
 
 from __future__ import annotations
 
-from raftcache.cache.engine import participant
 from raftcache.cache.keyspace import table
 from raftcache.cache.keyspace.store import ENTRY_BYTES
 from raftcache.cache.types import collection
@@ -35,8 +34,3 @@ def value_bytes(value: bytes | Collection) -> int:
 def removal_cells() -> int:
     """Return the number of hash buckets in ``Table.removals``."""
     return table.REMOVAL_BUCKETS
-
-
-def max_ahead_ms() -> int:
-    """Return how far ahead a voting deadline may be before the group votes to abort."""
-    return participant.MAX_AHEAD_MS

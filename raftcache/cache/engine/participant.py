@@ -47,6 +47,12 @@ MAX_PREPARED_BYTES: Final = 64 * 1024 * 1024
 """Memory for the writes of all prepared transactions, unless the memory budget is larger."""
 MAX_AHEAD_MS: Final = 120_000
 """The group votes no on a transaction whose voting deadline is further in the future."""
+MIN_OUTCOME_MS: Final = 9000
+"""Minimum retention of a commit's outcome, which exceeds the coordinator's ``ATTEMPT_TIMEOUT_S``.
+
+An outdated clock reading shortens the voting deadline. Without the outcome, a resent ``Prepare``
+would then get a no vote, and the coordinator would repeat a transaction that has committed.
+"""
 _UNRECORDED: Final = (Status.INVALID, Status.OUT_OF_MEMORY, Status.LIMIT_EXCEEDED)
 """Reasons for a no vote that are not stored in the session, because a retry may succeed."""
 
@@ -97,9 +103,9 @@ class Participant:
         self.prepared: dict[bytes, PreparedTransaction] = {}
         """Transactions for which the group voted yes, by transaction ID."""
         self.outcomes: dict[bytes, tuple[int, bool]] = {}
-        """The voting deadline of each finished transaction, and whether it committed.
+        """When the record of each finished transaction expires, and whether it committed.
 
-        The record is kept until the deadline, so that a delayed ``Prepare`` is recognized.
+        The record lasts until the voting deadline or longer, to recognize a delayed ``Prepare``.
         """
         self.bytes = 0
         """Memory used by the pending writes of prepared transactions."""
@@ -255,13 +261,13 @@ class Participant:
             sessions.remember(cache, *transaction.session, transaction.result)
         self.prepared[txn] = replace(transaction, locked=(), changes=(), committed=True, events=())
 
-    def forget(self, op: Forget) -> Result:
+    def forget(self, op: Forget, now_ms: int) -> Result:
         """Drop the records of transactions that all groups have committed."""
         for txn in op.txns:
             transaction = self.prepared.get(txn)
             if transaction is not None and transaction.committed:
                 del self.prepared[txn]
-                self.outcomes[txn] = transaction.until_ms, True
+                self.outcomes[txn] = max(transaction.until_ms, now_ms + MIN_OUTCOME_MS), True
         return Result(Status.OK)
 
     def clear(self) -> None:
@@ -270,7 +276,7 @@ class Participant:
             self.prepared[txn] = replace(transaction, changes=())
 
     def expire(self, now_ms: int) -> None:
-        """Drop the outcomes past their voting deadline, after which a ``Prepare`` fails anyway."""
+        """Drop the expired outcomes. A ``Prepare`` after the voting deadline fails anyway."""
         self.vote_receipts.expire(now_ms)
         while self.outcomes:
             txn = next(iter(self.outcomes))

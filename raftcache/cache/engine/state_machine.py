@@ -536,7 +536,7 @@ class Machine:
             case Decide():
                 return self.participant.decide(self.cache, self.sessions, op)
             case Forget():
-                return self.participant.forget(op)
+                return self.participant.forget(op, self.cache.time_ms)
             case Fence():
                 return self.participant.vote_receipts.raise_fence(op)
             case Clear():

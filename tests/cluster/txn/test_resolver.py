@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 import pytest
@@ -448,3 +449,30 @@ def test_lost_vote_of_a_group_with_an_unknown_clock_is_resolved() -> None:
     router.submit = submit  # type: ignore[method-assign]
     assert numbers(run_transaction(stage, increments(stage), name)) == [1, 1]
     assert lost
+
+
+@pytest.mark.parametrize("resent_after_s", [0.6, 3.0])
+def test_vote_with_an_outdated_clock_reading_commits_once(resent_after_s: float) -> None:
+    """The voting deadline passes, and recovery may finish, before the router resends the vote."""
+    stage = Stage(size=4, replication=3)
+    stage.wait(coordinator.LIFETIME_MS / 1000 + 1)
+    (name,) = [x for x in stage.cluster.names if 1 not in stage.node(x).replicas]
+    stage.lead(0, name)
+    node, lost = stage.node(name), list[Result]()
+    time_ms = stage.node(stage.leader(1)).replicas[1].clock.now_ms()
+    node.transactions._clocks[1] = time_ms - coordinator.LIFETIME_MS + 500, node.now()
+    original = node.router.submit
+
+    def submit(ops: Any, deadline: float, finish: Any, **options: Any) -> None:
+        send = partial(original, ops, deadline, **options)
+        if type(ops[0]) is Prepare and options["group"] == 1 and not lost:
+            send(lost.extend)
+            node.runtime.call_later(resent_after_s, send, finish)
+        else:
+            send(finish)
+
+    node.router.submit = submit  # type: ignore[method-assign]
+    results = start_transaction(stage, increments(stage), name)
+    stage.until(lambda: bool(results), 6.0)
+    assert [vote.status for vote in lost] == [Status.OK]
+    assert numbers(results[0]) == [1, 1]
