@@ -117,7 +117,9 @@ class StatusReporter:
         for group, replica in self._node.replica_manager.replicas.items():
             if (stop := replica.raft.fail_stop.stop) and not self._is_new_child(group):
                 return describe_stop(group, stop) + _restart_hint(replica)
-        pending_reason = pending_reason or self._node.reports.needs_forced_recovery()
+        # The first replica of a split's child looks like the only survivor of its group.
+        child = self._topology.frozen[1:]
+        pending_reason = pending_reason or self._node.reports.needs_forced_recovery(ignored=child)
         for group, replica in self._replicas.items():
             raft, nodes = replica.raft, self._topology.placement[group]
             if self._in_leadership_transfer(group) or self._is_new_child(group):

@@ -7,7 +7,7 @@ controller, which manages membership and rebalancing.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Container, Mapping
 from typing import Final, NamedTuple
 
 from raftcache.cache.keyspace.store import ENTRY_BYTES
@@ -128,10 +128,10 @@ class Reports:
         """Return the reporting nodes that store data for ``group``."""
         return sorted(node for node, report in self.nodes.items() if group in report.with_data)
 
-    def needs_forced_recovery(self) -> str | None:
+    def needs_forced_recovery(self, ignored: Container[int] = ()) -> str | None:
         """Return a message if a leaderless group's data survives only on a minority."""
         for group, voters in enumerate(self._topology.placement):
-            if self.leader_report(group) is not None:
+            if group in ignored or self.leader_report(group) is not None:
                 continue
             holders = self.with_data(group)
             survivors = [node for node in voters if node in holders]

@@ -267,7 +267,9 @@ def test_bootstrap_is_not_rejected_while_new_replicas_leave_recovery(
     """The first replica to leave recovery briefly looks like the only survivor of its group."""
     cluster = blank_nodes()
     node = cluster.nodes["n1"]
-    monkeypatch.setattr(type(node.reports), "needs_forced_recovery", lambda _: "lost its majority")
+    monkeypatch.setattr(
+        type(node.reports), "needs_forced_recovery", lambda *_, **__: "lost its majority"
+    )
     first = node.bootstrapper.request(node.now() + 5.0)
     run(cluster, 2.0)
     assert (first.result().pending_reason, first.result().rejection) == (None, None)
@@ -285,7 +287,7 @@ def test_bootstrap_is_not_rejected_after_fixed_members_have_begun_it(
     monkeypatch.setattr(
         Reports, "leader_report", lambda self, group: None if group else original(self, group)
     )
-    monkeypatch.setattr(Reports, "needs_forced_recovery", lambda _: "lost its majority")
+    monkeypatch.setattr(Reports, "needs_forced_recovery", lambda *_, **__: "lost its majority")
     cluster = blank_nodes(fixed_membership=True)
     run(cluster, 1.0)
     request = cluster.nodes[name].bootstrapper.request(cluster.nodes[name].now() + 5.0)
@@ -298,7 +300,7 @@ def test_forced_recovery_is_advised_only_if_the_need_persists(
 ) -> None:
     """The replicas of a split's child briefly look like a group that has lost its majority."""
     stage, reason = Stage(), None
-    monkeypatch.setattr(Reports, "needs_forced_recovery", lambda _: reason)
+    monkeypatch.setattr(Reports, "needs_forced_recovery", lambda *_, **__: reason)
     with capture_logs() as logs:
         for reason in [None, "brief"] * 5:  # noqa: B007
             stage.wait(1.1)

@@ -10,6 +10,7 @@ from raftcache.cache.keyspace.store import Cache
 from raftcache.cache.ops import Get, Idempotent, Set, Status
 from raftcache.cluster.control.planner import hosted
 from raftcache.cluster.control.splitter import automatic_target
+from raftcache.raft.group import RaftGroup
 from raftcache.raft.member_list import MemberList, SplitStage
 from raftcache.storage.group_log import GroupLog
 from tests.support.cluster.stage import Stage
@@ -289,3 +290,17 @@ def test_founder_retries_after_disk_error(monkeypatch: pytest.MonkeyPatch) -> No
     stage.cluster.lose_permanently("n3", power=True)
     monkeypatch.undo()
     assert_reaches(stage, 2)
+
+
+def test_new_child_does_not_cause_advice_to_force_recovery() -> None:
+    stage = filled(Stage(groups=1))
+    node = stage.node(stage.followers(0)[0])
+    stage.until(lambda: node.not_ready_reason() is None)
+    stage.cluster.raise_groups(2)
+    stage.until(lambda: node.topology.member_list.child == 1)
+    assert node.reports.leader_report(1) is None
+    for name, report in node.reports.nodes.items():  # only one founder has reported the child
+        report.with_data = (0, 1) if name == "n1" else (0,)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(RaftGroup, "has_leader", False)
+        assert node.not_ready_reason() == "group 0 has no known leader"
