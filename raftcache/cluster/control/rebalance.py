@@ -134,6 +134,8 @@ class Rebalancer:
         counted_moves = [each for each in moves if each.target or each is move]
         remaining = sum(cluster.sizes[each.group] for each in counted_moves) - copied
         started_at, count, total = self._series or _Series(now)
+        if remaining >= total:  # the wait for the first bytes must not lower the measured rate
+            started_at = now
         self._series = started_at, count, total = _Series(
             started_at, max(count, len(counted_moves)), max(total, remaining)
         )
