@@ -87,9 +87,8 @@ class SortOptions:
         start = max(0, self.offset)
         selected = range(len(source))[start : None if self.count < 0 else start + self.count]
         if not self.unsorted:
-            members = self._sorted(_all_members(source, args), args, lookup)[
-                selected.start : selected.stop
-            ]
+            members = self._sorted(_all_members(source, args), lookup)
+            members = members[selected.start : selected.stop]
         elif isinstance(source, Set):  # Redis guarantees this order in scripts and with STORE
             members = sort_in_runs(_all_members(source, args), reverse=self.descending)
             members = members[selected.start : selected.stop]
@@ -107,7 +106,7 @@ class SortOptions:
             for pattern in self.gets
         ]
 
-    def _sorted(self, members: list[bytes], args: Args, lookup: Lookup) -> list[bytes]:
+    def _sorted(self, members: list[bytes], lookup: Lookup) -> list[bytes]:
         values: Sequence[bytes | None] = members
         if self.by is not None:
             values = [_resolve_pattern(self.by, member, lookup) for member in members]
