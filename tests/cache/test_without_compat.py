@@ -18,12 +18,15 @@ sys.modules["raftcache.compat"] = None
 from raftcache.cache import Machine, ops
 from raftcache.cache.command_batch import CommandBatch
 from raftcache.cache.engine.records import pages
+from raftcache.cache.engine.state_machine import SnapshotRestorer
 
 entry, keys = pickle.load(sys.stdin.buffer)
 machine = Machine()
 machine.apply(entry)
 snapshot = b"".join(machine.snapshot())
-machine = Machine.restore(snapshot)
+restorer = SnapshotRestorer()
+restorer.add(snapshot)
+machine = restorer.finish()
 backup = [*pages((key, machine.cache.table.get(key).value, 0, 0) for key in keys)]
 writes = ops.Execute("lpop", b"l", ()), ops.Eval(b"l", b"")
 results = machine.apply(ops.LogCommand(1, (), writes))

@@ -22,7 +22,6 @@ import msgspec
 import redis
 from msgspec import inspect
 
-from raftcache.cache.engine.state_machine import Machine
 from raftcache.cache.ops import Result, Status
 from raftcache.cluster import messages as payloads
 from raftcache.raft import messages as wire
@@ -32,6 +31,7 @@ from raftcache.runtime.cluster_version import CLUSTER_VERSION
 from raftcache.runtime.effects import AsyncioRuntime
 from raftcache.storage.data_directory import DataDirectory, DirectoryIdentity
 from raftcache.testing.local_cluster import ClusterSpec, LocalCluster, NodeProcess, cluster_status
+from tests.support.cache.snapshots import restore_machine
 from tests.support.waiting import wait_until
 
 DATA = Path(__file__).parent / "data"
@@ -142,7 +142,7 @@ def _replay(log: Log) -> dict[str, Any]:
     """Summarize a group's log and the state that results from replaying it."""
     assert log.stored_snapshot is not None
     state = b"".join(log.stored_snapshot.chunks)
-    header, machine = log.stored_snapshot.header, Machine.restore(state)
+    header, machine = log.stored_snapshot.header, restore_machine(state)
     entries = log.entries_after(header.index)
     for command, _, _ in entries:
         if command.startswith(COMMAND):

@@ -153,8 +153,6 @@ class MachineStats(NamedTuple):
     entries: int
     bytes: int
     """Memory used by all cache entries, excluding the results stored for idempotent retries."""
-    sessions: int
-    session_bytes: int
 
 
 class Machine:
@@ -195,7 +193,7 @@ class Machine:
 
     @property
     def stats(self) -> MachineStats:
-        table, sessions = self.cache.table, self.sessions
+        table = self.cache.table
         return MachineStats(
             table.hits,
             table.misses,
@@ -204,8 +202,6 @@ class Machine:
             table.expirations,
             len(table),
             table.used,
-            sessions.count,
-            sessions.used,
         )
 
     def replace(self, previous: Machine) -> None:
@@ -800,13 +796,6 @@ class Machine:
         """
         state = snapshot.MachineState(self.settings, self.cache, self.sessions, self.participant)
         return snapshot.write(state)
-
-    @classmethod
-    def restore(cls, data: bytes) -> Machine:
-        """Create a state machine from a complete snapshot, or raise ``SnapshotError``."""
-        restorer = SnapshotRestorer()
-        restorer.add(data)
-        return restorer.finish()
 
 
 def _decode_receipts(encoded: bytes, count: int) -> EntryReceipts:

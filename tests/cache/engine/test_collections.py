@@ -29,6 +29,7 @@ from raftcache.config.limits import WorkLimits
 from raftcache.runtime.cluster_version import CLUSTER_VERSION
 from tests.support.cache.commands import Server
 from tests.support.cache.data_types import ADD, each_type
+from tests.support.cache.snapshots import restore_machine
 from tests.support.cache.strategies import snapshot_of
 
 
@@ -78,7 +79,7 @@ def test_prepared_transaction_keeps_collections_across_snapshot(kind: str) -> No
     fill(server, kind, 3)
     part = Atomic((op(ADD[kind].format("new")),))  # type: ignore[arg-type]
     assert server.apply(Prepare(b"txn", ((0, 5000),), 5000, part)).status is Status.OK
-    restored = Server(Machine.restore(snapshot_of(server.machine)))
+    restored = Server(restore_machine(snapshot_of(server.machine)))
     for each in (server, restored):
         each.apply(Decide(b"txn", 5000, True))
         assert len(each.machine.cache.table.get(b"k").value) == 4  # type: ignore[union-attr]

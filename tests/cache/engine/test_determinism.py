@@ -19,6 +19,7 @@ from raftcache.cache.ops import (
     decode_command,
     encode_command,
 )
+from tests.support.cache.snapshots import restore_machine
 from tests.support.cache.strategies import logs, snapshot_of, wild_logs
 
 no_deadline = settings(deadline=None)
@@ -93,7 +94,7 @@ def test_decodable_batch_gets_one_result_per_operation(log: list[LogCommand]) ->
     for batch in log:
         assert len(machine.apply(decode_command(encode_command(batch)))) == len(batch.ops)
         machine.next_deadline_ms()
-    assert snapshot_of(Machine.restore(snapshot_of(machine))) == snapshot_of(machine)
+    assert snapshot_of(restore_machine(snapshot_of(machine))) == snapshot_of(machine)
 
 
 @no_deadline
@@ -131,4 +132,4 @@ def test_corrupt_but_decodable_entry_never_raises(
         payload[offset % len(payload)] = byte
         if decodes(bytes(payload)):
             machine.apply_payload(bytes(payload))
-    assert snapshot_of(Machine.restore(snapshot_of(machine))) == snapshot_of(machine)
+    assert snapshot_of(restore_machine(snapshot_of(machine))) == snapshot_of(machine)

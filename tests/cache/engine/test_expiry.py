@@ -10,6 +10,7 @@ from hypothesis import strategies as st
 from raftcache.cache import Machine
 from raftcache.cache.keyspace.store import PURGES_PER_BATCH
 from raftcache.cache.ops import MAX_TTL_MS, Delete, Expire, Get, Incr, LogCommand, Set, Status
+from tests.support.cache.snapshots import restore_machine
 from tests.support.cache.strategies import (
     configured,
     contents,
@@ -112,5 +113,5 @@ def test_next_deadline_is_the_earliest_expiration(
 def test_max_ttl_at_max_time_is_exact() -> None:
     machine = Machine()
     machine.apply(LogCommand(2**64 - 1, (), (Set(b"k", b"v", ttl_ms=MAX_TTL_MS),)))
-    restored = Machine.restore(snapshot_of(machine))
+    restored = restore_machine(snapshot_of(machine))
     assert restored.read(b"k").ttl_ms == machine.read(b"k").ttl_ms == MAX_TTL_MS

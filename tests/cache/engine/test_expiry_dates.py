@@ -21,6 +21,7 @@ from raftcache.cache.ops import (
     Status,
 )
 from tests.support.cache.long_values import set_range
+from tests.support.cache.snapshots import restore_machine
 
 EPOCH = 1_700_000_000_000
 """The group's epoch as a Unix time."""
@@ -59,7 +60,7 @@ def test_absolute_expiry_is_reported_exactly_despite_clock_changes(size: int, fl
         assert expires(machine) == DATE
         assert expires(machine, b"relative") == DATE + offset
         assert machine.read(b"k").ttl_ms == 58_000
-    restored = Machine.restore(b"".join(machine.snapshot()))
+    restored = restore_machine(b"".join(machine.snapshot()))
     assert restored.read(b"k") == machine.read(b"k")
     assert restored.read(b"relative") == machine.read(b"relative")
     apply_ops(restored, now_ms=59_999, epoch_ms=0)

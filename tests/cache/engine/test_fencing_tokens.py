@@ -29,6 +29,7 @@ from raftcache.cache.ops import (
     Status,
     encode_command,
 )
+from tests.support.cache.snapshots import restore_machine
 
 LONG = b"v" * 5000
 """A value that the C table edits in place."""
@@ -110,7 +111,7 @@ def test_fencing_token_survives_rollback_and_two_phase_commit(machine: Machine) 
     assert run(machine, failing).status is Status.PRECONDITION_FAILED
     renewal = Atomic((Expire(b"lock", 500, holding(1)),))
     assert run(machine, Prepare(b"txn", ((0, 50),), 50, renewal)).status is Status.OK
-    restored = Machine.restore(b"".join(machine.snapshot()))
+    restored = restore_machine(b"".join(machine.snapshot()))
     run(restored, Decide(b"txn", 50, commit=True))
     read = run(restored, Get(b"lock"))
     assert (read.fencing_token, read.ttl_ms) == (1, 500)

@@ -36,6 +36,7 @@ from raftcache.cache.ops import (
     Status,
 )
 from tests.support.cache.operations import apply_ops
+from tests.support.cache.snapshots import restore_machine
 from tests.support.cache.strategies import configured, logs, simple, snapshot_of
 
 
@@ -348,7 +349,7 @@ def test_read_matches_get_and_changes_nothing(log: list[LogCommand]) -> None:
         if read.status is Status.NOT_FOUND:
             read = replace(read, number=0)  # ignore the missing-since version
         assert snapshot_of(machine) == before
-        assert Machine.restore(before).apply(LogCommand(0, (), (Get(key),)))[0] == read
+        assert restore_machine(before).apply(LogCommand(0, (), (Get(key),)))[0] == read
 
 
 @pytest.mark.parametrize("offset", [0, 60, 64, 72, 100, 800])

@@ -30,6 +30,7 @@ from raftcache.cache.ops import (
     TakeRefreshLease,
     encode_command,
 )
+from tests.support.cache.snapshots import restore_machine
 from tests.support.cache.strategies import snapshot_of
 
 
@@ -56,7 +57,7 @@ def test_session_lock_does_not_collide_with_keys() -> None:
 
 def test_session_lock_survives_snapshot_restore() -> None:
     snapshot = snapshot_of(prepared())
-    restored = Machine.restore(snapshot)
+    restored = restore_machine(snapshot)
     assert snapshot_of(restored) == snapshot
     assert apply_op(restored, Idempotent(b"s", 1, Incr(b"n"))).status is Status.LOCKED
     assert apply_op(restored, Decide(b"txn", 1000, commit=True)).status is Status.OK

@@ -37,6 +37,7 @@ from raftcache.cache.ops import (
     Status,
     encode_command,
 )
+from tests.support.cache.snapshots import restore_machine
 from tests.support.cache.strategies import (
     atomics,
     configured,
@@ -209,7 +210,7 @@ def test_dated_write_is_rejected_after_its_record_was_dropped(expires: bool) -> 
     apply_op(machine, op)
     other = Idempotent(CLIENT_PREFIX + b"b", 3, Delete(b"k"))
     apply_op(machine, *((Delete(b"k"), CLIENT_TTL_MS) if expires else (other,)))
-    machine = Machine.restore(snapshot_of(machine))
+    machine = restore_machine(snapshot_of(machine))
     assert (rejection := apply_op(machine, op)).status is Status.DATE_REJECTED
     assert apply_op(machine, incr(CLIENT_PREFIX + b"c", rejection.number)).number == 2
 
@@ -244,7 +245,7 @@ def test_flood_of_clients_is_bounded_and_keeps_results_of_restores() -> None:
     admitted = [x for seq, x in enumerate(names) if apply_op(machine, incr(x, seq)).version]
     for seq, name in enumerate(admitted, 1000):
         pop(machine, name, 1000, seq)
-    assert machine.stats.session_bytes <= 14 * MIN_UNIT_BYTES
+    assert machine.sessions.used <= 14 * MIN_UNIT_BYTES
     assert apply_op(machine, own).value == bytes(5000)
 
 
@@ -252,4 +253,4 @@ def test_default_group_retains_documented_number_of_sessions() -> None:
     machine = configured(budget=32 * 1024**2, sessions=100_000)
     ops = tuple(Idempotent(b"%036d" % number, 0, Set(b"k", b"v")) for number in range(25_000))
     machine.apply_payload(encode_command(LogCommand(0, (), ops, min_version=2**50)))
-    assert 22_000 < machine.stats.sessions < 24_000
+    assert 22_000 < machine.sessions.count < 24_000

@@ -6,6 +6,7 @@ from msgspec.structs import replace
 
 from raftcache.cache import Machine
 from raftcache.cache.ops import ConfigOverride, Configure, LogCommand, Op, Status
+from tests.support.cache.snapshots import restore_machine
 
 CONFIGURED = Configure(5000, "cache-lru", 1000, 10, configured_memory=10_000)
 
@@ -29,7 +30,7 @@ def effective_settings(machine: Machine) -> tuple[int, str]:
 
 
 def test_override_survives_leader_change_and_snapshot() -> None:
-    machine = Machine.restore(b"".join(machine_with_override().snapshot()))
+    machine = restore_machine(b"".join(machine_with_override().snapshot()))
     assert run(machine, CONFIGURED) is Status.OK
     assert effective_settings(machine) == (700, "cache-s3fifo")
 

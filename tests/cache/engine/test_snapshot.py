@@ -16,6 +16,7 @@ from raftcache.cache import Machine, SnapshotError, SnapshotRestorer
 from raftcache.cache.engine.snapshot import CHUNK_BYTES, MAGIC
 from raftcache.cache.keyspace.table import rows
 from raftcache.cache.ops import Delete, Idempotent, Incr, LogCommand, Set
+from tests.support.cache.snapshots import restore_machine
 from tests.support.cache.strategies import (
     ALLKEYS,
     at_pace,
@@ -86,7 +87,7 @@ def compare_with_restored(
     whole = configured(policy, budget)
     for batch in first:
         whole.apply(batch)
-    restored = Machine.restore(snapshot_of(whole))
+    restored = restore_machine(snapshot_of(whole))
     assert snapshot_of(restored) == snapshot_of(whole)
     for batch in rest:
         assert restored.apply(batch) == whole.apply(batch)
@@ -121,13 +122,13 @@ def test_different_states_have_different_snapshots(
 @each_policy
 def test_eviction_order_and_counts_survive_restore(policy: str) -> None:
     machine = filled(policy)
-    restored = Machine.restore(snapshot_of(machine))
+    restored = restore_machine(snapshot_of(machine))
     assert order(restored) == order(machine)
     assert restored.settings == machine.settings
-    assert (restored.stats.entries, restored.stats.bytes, restored.stats.session_bytes) == (
+    assert (restored.stats.entries, restored.stats.bytes, restored.sessions.used) == (
         machine.stats.entries,
         machine.stats.bytes,
-        machine.stats.session_bytes,
+        machine.sessions.used,
     )
 
 
@@ -152,7 +153,7 @@ def test_snapshot_chunks_are_bounded_for_any_value_size() -> None:
     machine.apply(LogCommand(0, (), tuple(Set(b"%d" % n, bytes(5_000)) for n in range(1000))))
     chunks = list(machine.snapshot())
     assert max(map(len, chunks)) <= CHUNK_BYTES
-    assert snapshot_of(Machine.restore(b"".join(chunks))) == b"".join(chunks)
+    assert snapshot_of(restore_machine(b"".join(chunks))) == b"".join(chunks)
 
 
 @settings(deadline=None)
@@ -173,7 +174,7 @@ def test_any_flipped_bit_is_detected(policy: str) -> None:
         corrupted = bytearray(data)
         corrupted[offset] ^= 1 << rng.randrange(8)
         with pytest.raises(SnapshotError):
-            Machine.restore(bytes(corrupted))
+            restore_machine(bytes(corrupted))
 
 
 @each_policy
@@ -181,7 +182,7 @@ def test_truncated_snapshot_is_rejected(policy: str) -> None:
     data = snapshot_of(filled(policy, 12))
     for length in range(len(data)):
         with pytest.raises(SnapshotError):
-            Machine.restore(data[:length])
+            restore_machine(data[:length])
 
 
 @given(st.binary(max_size=300), st.binary(max_size=30))
@@ -193,14 +194,14 @@ def test_non_snapshot_data_is_rejected(data: bytes, tail: bytes) -> None:
         snapshot_of(Machine()) + b"x" + tail,
     ):
         with pytest.raises(SnapshotError):
-            Machine.restore(candidate)
+            restore_machine(candidate)
 
 
 def test_newer_snapshot_format_is_rejected() -> None:
     data = bytearray(snapshot_of(Machine()))
     data[len(MAGIC) + 1] = 9
     with pytest.raises(SnapshotError, match="format 9"):
-        Machine.restore(bytes(data))
+        restore_machine(bytes(data))
 
 
 def test_reordered_frames_are_rejected() -> None:
@@ -210,7 +211,7 @@ def test_reordered_frames_are_rejected() -> None:
     assert len(chunks) > 4
     chunks[2], chunks[3] = chunks[3], chunks[2]
     with pytest.raises(SnapshotError):
-        Machine.restore(b"".join(chunks))
+        restore_machine(b"".join(chunks))
 
 
 @given(logs(simple))
@@ -228,4 +229,4 @@ def test_hit_and_miss_counters_are_not_in_the_snapshot(log: list[LogCommand]) ->
 def test_snapshot_with_pre_release_magic_is_rejected() -> None:
     data = b"raftcache\n" + snapshot_of(Machine()).removeprefix(MAGIC)
     with pytest.raises(SnapshotError, match="not a raftcache snapshot"):
-        Machine.restore(data)
+        restore_machine(data)

@@ -36,6 +36,7 @@ from raftcache.cluster.slots import SlotMap
 from tests.support.cache import strategies
 from tests.support.cache.operations import apply_ops
 from tests.support.cache.overlay import apply, call
+from tests.support.cache.snapshots import restore_machine
 from tests.support.cache.strategies import at_pace, configured, contents, logs, snapshot_of
 
 KEYS = [b"key-%d" % number for number in range(60)]
@@ -65,7 +66,7 @@ def test_replicas_stay_identical(
         apply(machines[0], command, encoded=True, followers=machines[1:])
     with at_pace(1), patch.object(store, "SWEEP_KEYS", 1):
         for command in during:
-            machines[2:] = [Machine.restore(snapshot_of(machines[-1]))]
+            machines[2:] = [restore_machine(snapshot_of(machines[-1]))]
             apply(machines[0], command, encoded=True, followers=machines[1:])
             assert len({*map(snapshot_of, machines)}) == 1
     children = [*map(detach, machines)]
@@ -105,7 +106,7 @@ def test_repeated_splits_follow_ring_and_keep_lru_order() -> None:
         machines.append(split(machines[parent_of(child)], "job:"))
     slots = SlotMap(7, ["job:"])
     for group, machine in enumerate(machines):
-        assert Machine.restore(snapshot_of(machine)).cache.arc == arc_of(group, 7)
+        assert restore_machine(snapshot_of(machine)).cache.arc == arc_of(group, 7)
         assert [*contents(machine)] == [key for key in keys if slots.group_of(key) == group]
         assert machine.stats.bytes < machine.settings.budget_bytes
     assert sum(machine.settings.budget_bytes for machine in machines) == 100_000

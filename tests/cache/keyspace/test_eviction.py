@@ -17,6 +17,7 @@ from raftcache.cache import Machine
 from raftcache.cache.keyspace.store import ENTRY_BYTES
 from raftcache.cache.ops import Configure, Delete, Get, Incr, LogCommand, Set
 from tests.support.cache.access_trace import load_trace, machine_hits, reference_hits, served_hits
+from tests.support.cache.snapshots import restore_machine
 from tests.support.cache.strategies import ALLKEYS, configured, contents, snapshot_of
 from tests.support.repetitions import EXAMPLES
 
@@ -80,7 +81,7 @@ class LruMachine(RuleBasedStateMachine):
 
     @rule()
     def restart(self) -> None:
-        self.machine = Machine.restore(snapshot_of(self.machine))
+        self.machine = restore_machine(snapshot_of(self.machine))
 
     @invariant()
     def keys_and_size_match(self) -> None:
@@ -212,7 +213,7 @@ def test_policy_matches_its_reference_model(
             machine.apply(LogCommand(0, (), (Delete(key),)))
             reference.delete(key)
         else:
-            machine = Machine.restore(snapshot_of(machine))
+            machine = restore_machine(snapshot_of(machine))
         assert stored_keys(machine) == set(reference.costs)
 
 
@@ -255,7 +256,7 @@ def test_policy_change_keeps_every_entry(policy: str, log: list[tuple[str, int]]
     before = contents(machine)
     machine.apply(LogCommand(0, (), (Configure(0, to, 10_000, 1000),)))
     assert contents(machine) == before
-    assert snapshot_of(Machine.restore(snapshot_of(machine))) == snapshot_of(machine)
+    assert snapshot_of(restore_machine(snapshot_of(machine))) == snapshot_of(machine)
 
 
 @pytest.mark.parametrize("policy", sorted(set(ALLKEYS) - {"allkeys-random"}))

@@ -25,6 +25,7 @@ from raftcache.cache.ops import (
     Set,
     Status,
 )
+from tests.support.cache.snapshots import restore_machine
 from tests.support.cache.strategies import (
     ALLKEYS,
     atomics,
@@ -149,7 +150,7 @@ def test_atomic_batch_is_all_or_nothing(
     [result] = machine.apply(LogCommand(0, (), (op,)))
     assert len(result.parts) == len(op.ops)
     if result.status is Status.OK:
-        unlimited = Machine.restore(before)
+        unlimited = restore_machine(before)
         unlimited.apply(LogCommand(0, (), (Configure(0, policy, 10_000, 1000), op)))
         for key in {part.key for part in op.ops if type(part) in (Set, Incr)}:
             assert machine.read(key) == unlimited.read(key), "evicted by its own batch"

@@ -33,6 +33,7 @@ from raftcache.cache.ops import (
 )
 from tests.support.cache.long_values import set_range
 from tests.support.cache.operations import apply_ops
+from tests.support.cache.snapshots import restore_machine
 from tests.support.cache.strategies import (
     ALLKEYS,
     configured,
@@ -104,7 +105,7 @@ def test_volatile_ttl_evicts_shortest_remaining_ttl_first() -> None:
         machine, *(Set(b"%d" % n, bytes(100), ttl_ms=1000 + n * 37 % 100) for n in range(100))
     )
     apply_ops(machine, Configure(machine.stats.bytes, "volatile-ttl", 1000, 1000))
-    machine = Machine.restore(snapshot_of(machine))
+    machine = restore_machine(snapshot_of(machine))
     apply_ops(machine, *(Set(b"new:%d" % n, bytes(96), ttl_ms=9000) for n in range(40)))
     remaining = [n for n in range(100) if machine.read(b"%d" % n).value is not None]
     assert remaining == [n for n in range(100) if n * 37 % 100 >= 100 - len(remaining)]
@@ -200,7 +201,7 @@ def test_pinned_entry_keeps_absolute_expiry_across_rename_and_snapshot() -> None
     )
     machine.apply(LogCommand(1000, (), ops, epoch_ms=epoch_ms))
     assert pinned_keys(machine) == {b"lock:b", b"lock:c"}
-    restored = Machine.restore(snapshot_of(machine))
+    restored = restore_machine(snapshot_of(machine))
     for key in (b"lock:b", b"lock:c", b"page"):
         assert restored.read(key) == machine.read(key)
         assert machine.read(key).number == date
@@ -260,4 +261,4 @@ def test_rule_change_keeps_every_entry_and_applies_immediately(
     apply_ops(machine, Configure(0, after, 10_000, 1000, no_evict_prefixes=prefixes))
     assert contents(machine) == entries
     assert pinned_keys(machine) == {key for key, e in entries.items() if cache.is_pinned(key, e)}
-    assert snapshot_of(Machine.restore(snapshot_of(machine))) == snapshot_of(machine)
+    assert snapshot_of(restore_machine(snapshot_of(machine))) == snapshot_of(machine)

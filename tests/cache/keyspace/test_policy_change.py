@@ -15,6 +15,7 @@ from raftcache.cache.keyspace.store import ENTRY_BYTES, PURGES_PER_BATCH
 from raftcache.cache.keyspace.table import DEFAULT_TABLE, Table
 from raftcache.cache.ops import ConfigOverride, Configure, Get, LogCommand, Set, Status
 from raftcache.runtime.cluster_version import CLUSTER_VERSION
+from tests.support.cache.snapshots import restore_machine
 from tests.support.cache.strategies import at_pace, contents, pinned_keys, snapshot_of
 
 ENTRIES = 6_000
@@ -132,7 +133,7 @@ def test_overlapping_policy_change_is_queued_and_survives_restore(
     change(machine, "allkeys-lfu")
     change(machine, "allkeys-random")
     change(machine, "volatile-ttl")
-    restored = Machine.restore(snapshot_of(machine))
+    restored = restore_machine(snapshot_of(machine))
     policies = []
     while machine.next_deadline_ms() is not None:
         policies.append(machine.cache.table.policy)

@@ -18,6 +18,7 @@ from raftcache.compat.redis.commands import COMMANDS_BY_NAME, operation_for
 from raftcache.config import Settings
 from raftcache.runtime.cluster_version import CLUSTER_VERSION
 from tests.support.cache import overlay
+from tests.support.cache.snapshots import restore_machine
 from tests.support.cache.strategies import at_pace, contents, snapshot_of
 from tests.support.docs.pages import PAGES, blocks, read
 
@@ -160,7 +161,7 @@ def test_switch_to_default_policy_protects_existing_keys_across_a_snapshot(
     with at_pace(2):
         apply(machine, ConfigOverride(policy=DEFAULT_POLICY))
         assert machine.cache.table.unclassified > 0
-        restored = Machine.restore(snapshot_of(machine))
+        restored = restore_machine(snapshot_of(machine))
         assert survivors(machine) == survivors(restored) == protected
     assert snapshot_of(machine) == snapshot_of(restored)
 

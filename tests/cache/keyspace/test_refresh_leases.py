@@ -27,6 +27,7 @@ from raftcache.cache.ops import (
 from raftcache.cache.types.hashing import hash_of
 from raftcache.compat.redis.commands import COMMANDS_BY_NAME, operation_for
 from tests.support.cache import overlay
+from tests.support.cache.snapshots import restore_machine
 
 
 def apply_ops(machine: Machine, now_ms: int, *ops: Op) -> list[Status]:
@@ -77,7 +78,7 @@ def is_stored_after(exists: bool, *ops: Op, now_ms: int = 0) -> bool:
     machine = Machine()
     apply_ops(machine, 0, Set(b"other", b"1"), Set(b"k" if exists else b"other", b"1", ttl_ms=100))
     store = take_lease(machine)
-    machine = Machine.restore(b"".join(machine.snapshot()))
+    machine = restore_machine(b"".join(machine.snapshot()))
     overlay.apply(machine, LogCommand(0, (), ops), encoded=True)
     return apply_ops(machine, now_ms, store) != [Status.PRECONDITION_FAILED]
 

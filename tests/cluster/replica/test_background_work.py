@@ -12,6 +12,7 @@ from raftcache.cache import Machine
 from raftcache.cache.keyspace import store
 from raftcache.cache.ops import Clear, LogCommand, Set
 from raftcache.native import ENABLED
+from tests.support.cache.snapshots import restore_machine
 from tests.support.cluster.stage import Stage
 
 
@@ -94,6 +95,6 @@ def test_freeing_skips_a_table_that_a_snapshot_needs() -> None:
     machine.apply(LogCommand(2, (), (Clear(), *ops, Clear())))
     assert not all(machine.reclaim(100) for _ in range(1000))
     assert [*machine.cache.discarded] == [table]
-    assert len(Machine.restore(b"".join(snapshot)).cache) == 2000
+    assert len(restore_machine(b"".join(snapshot)).cache) == 2000
     assert not all(machine.reclaim(100) for _ in range(1000))
     assert not machine.cache.discarded

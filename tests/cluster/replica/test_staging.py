@@ -15,6 +15,7 @@ from raftcache.cluster.batches import ExtensibleDeadline
 from raftcache.cluster.replica import proposer, replica
 from raftcache.compat.redis.evaluation.overlay import Overlay
 from tests.support.cache.overlay import call
+from tests.support.cache.snapshots import restore_machine
 from tests.support.cluster.stage import Stage
 from tests.support.resp.simulated_client import Client
 
@@ -64,7 +65,7 @@ def test_snapshot_includes_staged_effects(stage: Stage) -> None:
     machine = stage.node(stage.leader(0)).replicas[0].machine
     submit(stage, stage.leader(0), call("sadd", stage.key_of(0), *MEMBERS))
     stage.until(lambda: bool(machine.cache.staged))
-    assert Machine.restore(b"".join(machine.snapshot())).cache.staged == machine.cache.staged
+    assert restore_machine(b"".join(machine.snapshot())).cache.staged == machine.cache.staged
 
 
 def test_staged_effects_are_discarded_after_a_leader_change(stage: Stage) -> None:

@@ -20,6 +20,7 @@ from raftcache.cache.types.packed import Packed
 from raftcache.native import core
 from tests.support.cache import overlay
 from tests.support.cache.commands import Server
+from tests.support.cache.snapshots import restore_machine
 from tests.support.native.memory import live_blocks
 
 
@@ -101,7 +102,7 @@ def test_snapshot_has_inline_forms_however_collections_are_stored() -> None:
     (data,) = snapshots
     forms = [*filter(None, map(packed.inline_form, collections))]
     assert 0 < len(forms) < len(collections) and all(form in data for form in forms)
-    table = Machine.restore(data).cache.table
+    table = restore_machine(data).cache.table
     assert [table.get(b"%d" % number).value for number in range(20)] == collections
 
 

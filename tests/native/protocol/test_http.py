@@ -187,7 +187,7 @@ def observe(native: bool, name: str, steps: list[tuple[KeyRequest, bool]]) -> li
     stage, server = shared_server(native)
     client, versions, observed = HttpClient(stage, server), list[bytes](), list[object]()
     machine = stage.node().replicas[stage.slots.group_of(name.encode())].machine
-    counted, sessions = Counter(server.counters.requests), machine.stats.sessions
+    counted, sessions = Counter(server.counters.requests), machine.sessions.count
 
     def normalize(version: re.Match[bytes]) -> bytes:
         if version[0] not in versions:
@@ -212,7 +212,7 @@ def observe(native: bool, name: str, steps: list[tuple[KeyRequest, bool]]) -> li
     return [
         *observed,
         Counter(server.counters.requests) - counted,
-        machine.stats.sessions - sessions,
+        machine.sessions.count - sessions,
     ]
 
 

@@ -7,11 +7,11 @@ import random
 import pytest
 
 from jepsen_like.simulation import cluster
-from raftcache.cache import Machine
 from raftcache.cluster.messages import RemoveRequest
 from raftcache.cluster.metadata.users import MAX_BYTES
 from raftcache.compat.redis.server.replies import UNAVAILABLE, error
 from tests.support.acl.simulated_client import NO_KEY, OK, WRONGPASS, Client, set_user
+from tests.support.cache.snapshots import restore_machine
 from tests.support.cluster.stage import Stage
 from tests.support.repetitions import nightly
 from tests.support.resp.wire import strings
@@ -63,7 +63,7 @@ def test_users_are_not_keys_and_survive_flush_and_restart() -> None:
     before = admin.call("ACL LIST")
     assert admin.pipeline("DBSIZE", "KEYS *", "FLUSHALL") == [b":0\r\n", b"*0\r\n", OK]
     machine = stage.node().replicas[0].machine
-    assert Machine.restore(b"".join(machine.snapshot())).cache.users == machine.cache.users != b""
+    assert restore_machine(b"".join(machine.snapshot())).cache.users == machine.cache.users != b""
     for node in NODES:
         stage.cluster.crash(node, power=True)
     for node in NODES:

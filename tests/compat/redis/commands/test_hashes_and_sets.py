@@ -8,11 +8,11 @@ from collections import Counter
 
 import pytest
 
-from raftcache.cache import Machine
 from raftcache.cache.types.btree import Elements
 from raftcache.cache.types.member_map import PAGE_MEMBERS, page
 from raftcache.config.limits import WorkLimits
 from tests.support.cache.commands import Server
+from tests.support.cache.snapshots import restore_machine
 from tests.support.valkey import Reply
 
 
@@ -66,7 +66,7 @@ def test_sscan_continues_on_another_replica_despite_writes() -> None:
         calls += 1
         server.call("SREM", "k", *names(200, 1000 * calls - 200))
         server.call("SADD", "k", *names(200, 1000 * calls + 800))
-        server = Server(Machine.restore(b"".join(server.machine.snapshot())))
+        server = Server(restore_machine(b"".join(server.machine.snapshot())))
     assert calls > 5
     assert len(set(found)) == len(found) and set(found) >= set(stable)
 

@@ -1,0 +1,12 @@
+"""Restoring a state machine in one step."""
+
+from __future__ import annotations
+
+from raftcache.cache.engine.state_machine import Machine, SnapshotRestorer
+
+
+def restore_machine(data: bytes) -> Machine:
+    """Create a state machine from a complete snapshot, or raise ``SnapshotError``."""
+    restorer = SnapshotRestorer()
+    restorer.add(data)
+    return restorer.finish()
