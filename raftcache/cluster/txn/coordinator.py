@@ -629,21 +629,21 @@ class Ballot:
         self._voters, self._slots = requests[0][1].groups, slots
 
     def begin(self, attempt_deadline: float, *, sequential: bool = False) -> None:
-        owner, on_votes = self._owner, partial(self._on_votes, attempt_deadline)
+        owner, on_votes = self._owner, partial(self._on_votes, self._owner.runtime.now())
         owner.coordinated.add(self._requests[0][1].txn)
         Round(
             owner.router, self._requests, attempt_deadline, on_votes, self._slots, sequential
         ).begin()
 
-    def _on_votes(self, attempt_deadline: float, received: Sequence[Result]) -> None:
+    def _on_votes(self, began: float, received: Sequence[Result]) -> None:
         votes = [*received]
         if len(votes) < len(self._voters):
             self._end(votes)
             return
         if buggify("vote reply lost"):
             votes[-1] = _UNKNOWN
-        if self._owner.runtime.now() > attempt_deadline:
-            # After its voting deadline, a group also rejects a transaction that it has committed.
+        if self._owner.runtime.now() > began + ATTEMPT_TIMEOUT_S:
+            # A late group may have committed the transaction and dropped it (``MIN_OUTCOME_MS``).
             votes = [
                 _UNKNOWN if vote.status is Status.ABORTED and vote.number > until_ms else vote
                 for vote, (_, until_ms) in zip(votes, self._voters, strict=True)

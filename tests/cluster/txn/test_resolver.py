@@ -451,16 +451,23 @@ def test_lost_vote_of_a_group_with_an_unknown_clock_is_resolved() -> None:
     assert lost
 
 
-@pytest.mark.parametrize("resent_after_s", [0.6, 3.0])
-def test_vote_with_an_outdated_clock_reading_commits_once(resent_after_s: float) -> None:
-    """The voting deadline passes, and recovery may finish, before the router resends the vote."""
+@pytest.mark.parametrize(("extra_s", "resent_after_s"), [(0, 0.6), (0, 3.0), (10, 13.0)])
+def test_vote_with_an_outdated_clock_reading_commits_once(
+    extra_s: int, resent_after_s: float, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The voting deadline passes, and recovery may finish, before the router resends the vote.
+
+    The attempt of a large transaction has ``extra_s``, so it can outlast the retained outcome.
+    """
+    monkeypatch.setattr(coordinator, "extra_time_s", lambda *_, **__: extra_s)
+    lifetime_ms = coordinator.LIFETIME_MS + extra_s * 1000
     stage = Stage(size=4, replication=3)
-    stage.wait(coordinator.LIFETIME_MS / 1000 + 1)
+    stage.wait(lifetime_ms / 1000 + 1)
     (name,) = [x for x in stage.cluster.names if 1 not in stage.node(x).replicas]
     stage.lead(0, name)
     node, lost = stage.node(name), list[Result]()
     time_ms = stage.node(stage.leader(1)).replicas[1].clock.now_ms()
-    node.transactions._clocks[1] = time_ms - coordinator.LIFETIME_MS + 500, node.now()
+    node.transactions._clocks[1] = time_ms - lifetime_ms + 500, node.now()
     original = node.router.submit
 
     def submit(ops: Any, deadline: float, finish: Any, **options: Any) -> None:
@@ -472,7 +479,10 @@ def test_vote_with_an_outdated_clock_reading_commits_once(resent_after_s: float)
             send(finish)
 
     node.router.submit = submit  # type: ignore[method-assign]
-    results = start_transaction(stage, increments(stage), name)
-    stage.until(lambda: bool(results), 6.0)
+    results: list[Result] = []
+    node.atomically(increments(stage), node.now() + 5.0 + extra_s, results.extend)
+    stage.until(lambda: bool(results), 6.0 + extra_s)
+    del node.router.submit
     assert [vote.status for vote in lost] == [Status.OK]
-    assert numbers(results[0]) == [1, 1]
+    assert results[0].status is Status.UNKNOWN if extra_s else numbers(results[0]) == [1, 1]
+    assert [stage.read(stage.key_of(group)).value for group in (0, 1)] == [b"1", b"1"]
