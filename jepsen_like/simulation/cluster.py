@@ -1046,11 +1046,6 @@ class Cluster:
             if name in self.committed(group).voters
         )
 
-    def without_cluster_id(self) -> list[str]:
-        """Return the running nodes that do not know the cluster ID yet."""
-        nodes = self.nodes.items()
-        return [name for name, node in nodes if not node.peers.membership.cluster_id]
-
     def crash(self, name: str, *, power: bool) -> None:
         """Kill a node's process, or cut power to its machine if ``power`` is set."""
         self.damaged()  # record any completed recovery
@@ -1096,10 +1091,10 @@ class Cluster:
     @property
     def without_state(self) -> int:
         """Number of nodes that are ``absent``, or lack the cluster ID or a replica's data."""
-        without_cluster_id = self.without_cluster_id()
         return self.absent + sum(
-            name not in self._stopping and (name in without_cluster_id or self._recovering(name))
-            for name in self.nodes
+            not node.peers.membership.cluster_id or self._recovering(name)
+            for name, node in self.nodes.items()
+            if name not in self._stopping
         )
 
     @property

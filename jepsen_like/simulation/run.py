@@ -322,7 +322,7 @@ class SimRun:
         # Buggify can also cause requests to be rejected.
         if not self.faults and not self.options.buggify:
             restore_throughput()
-            self._expect_definite_outcomes()
+            self.outcomes.cover(cluster.member_list())
             for client in () if self.options.failovers else self.strict:
                 client.expect_success()
         scheduler.run(self.options.seconds)
@@ -344,14 +344,10 @@ class SimRun:
             self._check_recovery([name for name in cluster.names if name != excluded])
             cluster.network.heal()
             cluster.start(excluded)
-        self._check_recovery(cluster.names)
-        self._wait_until_settled()
-        self._expect_definite_outcomes()
+        self._check_full_recovery()
         for number in range(self.options.failovers):
             if self.options.slowness < max(SLOWNESS) and fail_over(self, number):
-                self._check_recovery(cluster.names)
-                self._wait_until_settled()
-                self._expect_definite_outcomes()
+                self._check_full_recovery()
         # At the highest latency, contending transactions may time out.
         for client in self.strict if self.options.slowness < max(SLOWNESS) else ():
             client.expect_success()
@@ -386,7 +382,10 @@ class SimRun:
             self._burst_until = now + SPLIT_LATENCIES * (network.latency + network.quantum)
             self.scheduler.call_later(0.0, self.clients.add_burst, self._burst_until - now)
 
-    def _expect_definite_outcomes(self) -> None:
+    def _check_full_recovery(self) -> None:
+        """Check that all nodes recover, and expect definite outcomes from then on."""
+        self._check_recovery(self.cluster.names)
+        self._wait_until_settled()
         self.outcomes.failed = None
         self.outcomes.cover(self.cluster.member_list())
 

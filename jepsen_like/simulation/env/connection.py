@@ -407,14 +407,8 @@ class Endpoint(asyncio.Transport):
         self._reading = True
         self._schedule_read()
 
-    def is_reading(self) -> bool:
-        return self._reading and not self.closing
-
     def get_write_buffer_size(self) -> int:
         return len(self.buffer)
-
-    def get_write_buffer_limits(self) -> tuple[int, int]:
-        return self._low, self._high
 
     def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
         if high is None:

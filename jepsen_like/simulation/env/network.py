@@ -14,6 +14,7 @@ import socket
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
+from itertools import permutations, product
 from typing import Final
 
 from jepsen_like.faults.partitions import CutMode
@@ -247,11 +248,8 @@ class Network(Links):
 
     def partition(self, sides: Sequence[Iterable[str]], cut: CutMode = CutMode.STALL) -> None:
         """Block both directions between all hosts on different sides."""
-        numbered = [(number, host) for number, side in enumerate(sides) for host in side]
-        for number, host in numbered:
-            for other_number, other in numbered:
-                if number != other_number:
-                    self.block(host, other, cut)
+        for side, other_side in permutations(map(list, sides), 2):
+            self.block_all(product(side, other_side), cut)
 
     def heal(self) -> None:
         """Remove all blocks, delays and packet loss, including for data already in flight."""

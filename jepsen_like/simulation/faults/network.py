@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import random
+from functools import partial
 from typing import Final
 
 from jepsen_like.faults.partitions import SHAPES, CutMode, Partition, isolated, one_way
@@ -32,13 +33,8 @@ def _random_cut(rng: random.Random) -> CutMode:
     return rng.choice((CutMode.STALL, CutMode.STALL, CutMode.REFUSE))
 
 
-def _partition_action(family: str) -> FaultAction:
-
-    def act(context: FaultContext, rng: random.Random, seconds: float) -> None:
-        partition = SHAPES[family](context.cluster.names, rng)
-        _partition(context, partition, _random_cut(rng), seconds)
-
-    return act
+def _shape(family: str, context: FaultContext, rng: random.Random, seconds: float) -> None:
+    _partition(context, SHAPES[family](context.cluster.names, rng), _random_cut(rng), seconds)
 
 
 def _leader(context: FaultContext, rng: random.Random, seconds: float) -> None:
@@ -175,7 +171,7 @@ class Replayer(asyncio.Protocol):
 
 
 ACTIONS: Final[dict[str, FaultAction]] = {
-    **{family: _partition_action(family) for family in SHAPES},
+    **{family: partial(_shape, family) for family in SHAPES},
     "partition-leader": _leader,
     "partition-one-way": _one_way,
     "reset": _reset,

@@ -24,22 +24,11 @@ def _crash(
             crash()
 
 
-def _victims(context: FaultContext, rng: random.Random) -> list[str]:
-    """Choose the nodes to crash: a single node in 80% of cases, otherwise a random subset."""
-    names = context.cluster.names
-    if rng.random() < 0.8:
-        return [context.victim(rng)]
-    return rng.sample(names, rng.randint(1, len(names)))
-
-
-def _kill(context: FaultContext, rng: random.Random, seconds: float) -> None:
-    """Kill processes. Their unsynced writes survive in the page cache."""
-    _crash(context, rng, seconds, _victims(context, rng), power=False)
-
-
-def _power_off(context: FaultContext, rng: random.Random, seconds: float) -> None:
-    """Cut power to machines. Their unsynced writes are lost, torn or preserved."""
-    _crash(context, rng, seconds, _victims(context, rng), power=True)
+def _crash_some(context: FaultContext, rng: random.Random, seconds: float, *, power: bool) -> None:
+    """Crash a single node in 80% of cases, otherwise a random subset."""
+    names, single = context.cluster.names, rng.random() < 0.8
+    victims = [context.victim(rng)] if single else rng.sample(names, rng.randint(1, len(names)))
+    _crash(context, rng, seconds, victims, power)
 
 
 def _crash_loop(context: FaultContext, rng: random.Random, seconds: float) -> None:
@@ -56,7 +45,7 @@ def _crash_all(context: FaultContext, rng: random.Random, seconds: float) -> Non
     if rng.random() < 0.3:
         for name in context.cluster.names:
             if rng.random() < 0.5:
-                _slow_down(context, rng, 2.0 * seconds, name)
+                _slow(context, rng, 2.0 * seconds, name)
     _crash(context, rng, seconds, list(context.cluster.names), power=rng.random() < 0.7)
 
 
@@ -86,11 +75,8 @@ def _pause(context: FaultContext, rng: random.Random, seconds: float) -> None:
         context.after(seconds, partial(process.resume, timers_last=rng.random() < 0.5))
 
 
-def _slow(context: FaultContext, rng: random.Random, seconds: float) -> None:
-    _slow_down(context, rng, seconds, context.victim(rng))
-
-
-def _slow_down(context: FaultContext, rng: random.Random, seconds: float, victim: str) -> None:
+def _slow(context: FaultContext, rng: random.Random, seconds: float, victim: str = "") -> None:
+    victim = victim or context.victim(rng)
     cost, tick_cost = rng.choice((0.0001, 0.0005, 0.002)), rng.choice((0.0, 0.005, 0.03))
     context.log(
         f"slow {victim}: {cost} s per callback, plus {tick_cost} s per event-loop iteration that"
@@ -122,8 +108,8 @@ def _drift(context: FaultContext, rng: random.Random, seconds: float) -> None:
 
 
 ACTIONS: Final[dict[str, FaultAction]] = {
-    "crash-kill": _kill,
-    "crash-power": _power_off,
+    "crash-kill": partial(_crash_some, power=False),
+    "crash-power": partial(_crash_some, power=True),
     "crash-all": _crash_all,
     "crash-loop": _crash_loop,
     "stop": _stop,

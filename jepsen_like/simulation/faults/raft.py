@@ -99,19 +99,25 @@ def _duplicate(context: FaultContext, rng: random.Random, seconds: float) -> Non
 def _snapshot(context: FaultContext, rng: random.Random, seconds: float) -> None:
     """Isolate or wipe a node so that it needs a snapshot, and then interrupt the transfer."""
     cluster, victim = context.cluster, rng.choice(context.cluster.names)
+    remaining = MAX_INTERRUPTIONS
+
+    def on_chunk(receiver: SimNode, sender: str) -> None:
+        nonlocal remaining
+        if context.ended or remaining == 0 or rng.random() < 0.4:
+            return
+        remaining -= 1
+        cluster.counts["snapshots interrupted"] += 1
+        if rng.random() < 0.15:
+            transfer(context, rng, 1.0)
+        else:
+            inject_fault(context, rng, receiver.name, sender)
+
     if rng.random() < 0.5 and context.lose_data(victim):
-        cluster.on_snapshot_chunk = SnapshotFault(context, rng).on_chunk
+        cluster.on_snapshot_chunk = on_chunk
         context.after(0.1 * seconds, lambda: cluster.start(victim))
-        return
-    pairs = bidirectional_links([victim], context.others(victim))
-    context.log(f"{victim} is isolated so that it falls behind")
-    cluster.network.block_all(pairs)
-
-    def heal() -> None:
-        cluster.network.unblock(*pairs)
-        cluster.on_snapshot_chunk = SnapshotFault(context, rng).on_chunk
-
-    context.after(seconds * 0.7, heal)
+    else:
+        context.isolate([victim], 0.7 * seconds)
+        context.after(0.7 * seconds, lambda: setattr(cluster, "on_snapshot_chunk", on_chunk))
 
 
 def _amnesia(context: FaultContext, rng: random.Random, seconds: float) -> None:
@@ -150,26 +156,6 @@ def _amnesia(context: FaultContext, rng: random.Random, seconds: float) -> None:
         context.after(rng.choice((0.0, 0.05)), lambda: cluster.start(victim))
 
     poll()
-
-
-class SnapshotFault:
-    """Interrupts snapshot transfers at random chunks, for example with a crash or a partition."""
-
-    def __init__(self, context: FaultContext, rng: random.Random) -> None:
-        self._context = context
-        self._draw = rng
-        self._remaining = MAX_INTERRUPTIONS
-
-    def on_chunk(self, receiver: SimNode, sender: str) -> None:
-        context, rng = self._context, self._draw
-        if context.ended or self._remaining == 0 or rng.random() < 0.4:
-            return
-        self._remaining -= 1
-        context.cluster.counts["snapshots interrupted"] += 1
-        if rng.random() < 0.15:
-            transfer(context, rng, 1.0)
-        else:
-            inject_fault(context, rng, receiver.name, sender)
 
 
 ACTIONS: Final[dict[str, FaultAction]] = {

@@ -47,6 +47,9 @@ def inject_fault(
     crash = context.crash_action(victim, rng.random() < 0.6, seconds)
     if process is None:
         return
+    if kind == "depose":
+        context.inject_writes(name, rng)
+        kind, seconds = "isolate" if rng.random() < 0.6 else "pause", rng.choice(DEPOSED_S)
     if kind in ("crash", "crash other"):
         process.crash_after(rng.randint(1, rng.choice((3, 60))), crash)
     elif kind == "reset":
@@ -55,13 +58,6 @@ def inject_fault(
         pairs = bidirectional_links([name], [other] if kind == "cut" else context.others(name))
         cluster.network.block_all(pairs)
         context.after(seconds, lambda: cluster.network.unblock(*pairs))
-    elif kind == "depose":
-        context.inject_writes(name, rng)
-        if rng.random() < 0.6:
-            context.isolate([name], rng.choice(DEPOSED_S))
-        else:
-            process.pause()
-            context.after(rng.choice(DEPOSED_S), process.resume)
     elif kind == "wipe":
         context.after(0.0, lambda: wipe(context, rng.choice((name, other, other)), seconds))
     elif kind == "pause":
