@@ -150,7 +150,7 @@ class StateChecker:
         self.groups: list[_GroupChecker] = []
         self.models: list[ReferenceModel] = []
         self.timeline = Timeline(cluster.scheduler, self.commits, self.models)
-        self._new_group = partial(_GroupChecker, cluster, self.at_most_once, budgets, self)
+        self._new_group = partial(_GroupChecker, cluster, budgets, self)
         self.handoffs: dict[int, ReferenceModel] = {}
         self.grow(cluster.groups)
         self.entry_listeners.append(self.timeline.on_entry)
@@ -321,12 +321,7 @@ class _GroupChecker:
     """The reference model of one group, and the history needed to check replies."""
 
     def __init__(
-        self,
-        cluster: Cluster,
-        at_most_once: AtMostOnceChecker,
-        budgets: BudgetChecker,
-        checker: StateChecker,
-        group: int,
+        self, cluster: Cluster, budgets: BudgetChecker, checker: StateChecker, group: int
     ) -> None:
         self._checker, self._evaluations = checker, checker.evaluations
         self._replayed = ""
@@ -334,7 +329,7 @@ class _GroupChecker:
         self._budgets = budgets
         self._cluster = cluster
         self._scheduler = cluster.scheduler
-        self._at_most_once = at_most_once
+        self._at_most_once = checker.at_most_once
         self._commits = checker.commits
         self._group = group
         self._model = ReferenceModel()
