@@ -165,6 +165,13 @@ def _recent_samples(_: SimNode, window: Any) -> int:
     return sum(at >= times[-1] - RECENT_S for at in times)
 
 
+def _outdated_deadlines(_: SimNode, keys: table.Table) -> int:
+    """Purge the heap of expiration times as the next log entry would, and count what it drops."""
+    before = len(keys._deadlines)
+    keys.next_deadline()
+    return before - len(keys._deadlines)
+
+
 ALLOWED: Final[dict[str, Bound]] = {
     # The log, retained in memory up to a limit and on disk until the next snapshot.
     "Log.entries|Log.skips|GroupLog.entries|GroupLog.skips": lambda _, log: (
@@ -215,7 +222,15 @@ ALLOWED: Final[dict[str, Bound]] = {
     "Access._user_reply_at": lambda _, access: len(access.users),
     "_Source.count": _unbounded,
     # The next log entry purges outdated items, which the reference model verifies.
-    "Participant.outcomes|Table._deadlines|SoonestToExpire._deadlines|Ghosts.hashes": _unbounded,
+    "Participant.outcomes": _unbounded,
+    "Table._deadlines": _outdated_deadlines,
+    # Only a write compacts this heap, to two items for each key that exists at that time.
+    "SoonestToExpire._deadlines": lambda _, order: (
+        2 * len({key for _, key in order._deadlines}) + eviction._SLACK + 1
+    ),
+    "Ghosts.hashes": lambda node, _: max(
+        eviction.MIN_GHOSTS, node.topology.me.memory_bytes // eviction.BUDGET_PER_GHOST
+    ),
     "Table._sorted": lambda *_: 2,
     # One per member or group.
     "Topology.placement|Topology.configurations|Topology.leaders|Topology._terms": _groups,

@@ -29,7 +29,17 @@ from raftcache.cache.engine import fiber
 from raftcache.cache.engine.cost import ENTRY_WORK, WorkEstimator
 from raftcache.cache.keyspace.eviction import Ghosts
 from raftcache.cache.keyspace.table import Entry, Table
-from raftcache.cache.ops import Atomic, Clear, Get, LogCommand, Result, Set, Status
+from raftcache.cache.ops import (
+    Atomic,
+    Clear,
+    Configure,
+    Delete,
+    Get,
+    LogCommand,
+    Result,
+    Set,
+    Status,
+)
 from raftcache.cache.types.allowance import Allowance, Claim
 from raftcache.cluster.replica import proposer, reserve
 from raftcache.cluster.routing.router import Router
@@ -84,6 +94,31 @@ def test_leak_check_reports_new_container(monkeypatch: pytest.MonkeyPatch) -> No
 
     patch_after(monkeypatch, Router, "on_forward", remember)
     assert "router.forwarder.recent[] = " in violation_details("resource leak")
+
+
+@pytest.mark.parametrize("compacts", [True, False])
+def test_leak_check_bounds_deadline_heaps(compacts: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    machine = Machine(table_type=Table)
+    machine.apply(LogCommand(0, (), (Configure(100_000, "volatile-ttl", 1000, 10),)))
+    table: Any = machine.cache.table
+    with monkeypatch.context() as patch:
+        if not compacts:
+            patch.setattr("raftcache.cache.keyspace.eviction._SLACK", 10_000)
+            monkeypatch.setattr(Table, "next_deadline", lambda _: 0)
+        for ttl_ms in range(1000, 2000):
+            machine.apply(LogCommand(0, (), (Set(b"key", b"", ttl_ms),)))
+    machine.apply(LogCommand(0, (), (Delete(b"key"),)))
+    for owner in (table, table.order):
+        amount, bound = len(owner._deadlines), leaks._bound(f"{type(owner).__name__}._deadlines")
+        assert (0 < amount <= bound(Mock(), owner)) == compacts
+
+
+def test_leak_check_bounds_ghosts() -> None:
+    node, ghosts = Mock(), Ghosts()
+    node.topology.me.memory_bytes = budget = 2 * 1024 * 1024
+    for key_hash in range(2000):
+        ghosts.add(key_hash, 2000, budget)
+    assert len(ghosts.hashes) == leaks._bound("Ghosts.hashes")(node, ghosts)
 
 
 @pytest.mark.integration
