@@ -30,7 +30,7 @@ WAIVERS: Final = {
     # Keys
     "group clock behind": "concepts/eviction.md#expiration",
     "approximate eviction in a sweep": "concepts/sharding.md#splitting-a-group",
-    "key removed during an evaluation": "concepts/consistency.md#operations-on-several-keys",
+    "key removed during an evaluation": "concepts/transactions.md#scripts",
     "WATCH of a missing key aborted": "reference/redis-compatibility.md#transactions",
     # Clients' observations
     "message of a script lost": _WEAKER,
