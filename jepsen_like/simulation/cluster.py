@@ -692,6 +692,8 @@ class Cluster:
         """Whether a majority has lost its data and the forced recovery has not finished."""
         self.leaders: dict[tuple[int, int], tuple[Settings, float]] = {}
         """Node settings and election time of every leader so far, by (group, term)."""
+        self.faulty_until = 0.0
+        """When the faults that have been injected so far end."""
         self.lost_proposal_at = dict.fromkeys(machines, -1.0)
         """When a snapshot or a stopped replica last left the outcome of a node's entry unknown."""
         self.settings_history: dict[str, list[Settings]] = {}
@@ -706,6 +708,10 @@ class Cluster:
         The batch's timeout is suspended for that long. The key is the sender and the batch's
         ``extensible_until``, which is the same for all attempts.
         """
+
+    def note_fault(self, seconds: float = 0.0) -> None:
+        """Record that a fault is in effect for at least another ``seconds``."""
+        self.faulty_until = max(self.faulty_until, self.scheduler.now + seconds)
 
     def slow_hardware(self, factor: float) -> None:
         """Multiply network and fsync latencies by ``factor``, but let some disks stay faster."""

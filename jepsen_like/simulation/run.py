@@ -63,7 +63,7 @@ from jepsen_like.simulation.invariants.placement import check_plans
 from jepsen_like.simulation.invariants.raft import InvariantChecker
 from jepsen_like.simulation.invariants.replica_fuzzer import fuzz_replica
 from jepsen_like.simulation.invariants.splits import unfinished_splits
-from jepsen_like.simulation.knobs import randomized_knobs, restore_throughput
+from jepsen_like.simulation.knobs import is_throughput_reduced, randomized_knobs, restore_throughput
 from jepsen_like.simulation.marks import Marks
 from jepsen_like.simulation.options import SLOWNESS, Options
 from jepsen_like.simulation.workloads.backlog import Backlog
@@ -312,7 +312,10 @@ class SimRun:
             # transfers. Retry without it.
             self.marks.suspended = True
             if not scheduler.run_until(self._all_ready, scheduler.now + START_TIMEOUT_S):
-                self._report_not_ready("cluster failed to start")
+                for name in cluster.names:
+                    node = cluster.nodes.get(name)
+                    if reason := "down" if node is None else node.not_ready_reason():
+                        scheduler.violation("cluster failed to start", f"{name}: {reason}")
             self.marks.suspended = False
         for participant in self.participants:
             participant.start()
@@ -341,6 +344,7 @@ class SimRun:
         if cluster.membership_changed:
             self._settle()
         elif (excluded := self._maybe_isolate_node()) is not None:
+            cluster.note_fault(RECOVERY_TIMEOUT_S)
             self._check_recovery([name for name in cluster.names if name != excluded])
             cluster.network.heal()
             cluster.start(excluded)
@@ -464,7 +468,8 @@ class SimRun:
 
     def _check(self) -> None:
         self.target.update_health()
-        self.outcomes.sample_leaders()
+        buggified = self.options.buggify > 0 and not self.marks.suspended
+        self.outcomes.sample(stressed=buggified or is_throughput_reduced())
         self.invariants.check()
         if not self._ready.issuperset(self.cluster.initial_members):
             nodes = self.cluster.nodes.items()
@@ -473,13 +478,6 @@ class SimRun:
 
     def _all_ready(self) -> bool:
         return self.cluster.membership_changed or self.cluster.all_ready()
-
-    def _report_not_ready(self, kind: str) -> None:
-        for name in self.cluster.names:
-            node = self.cluster.nodes.get(name)
-            reason = "down" if node is None else node.not_ready_reason()
-            if reason is not None:
-                self.scheduler.violation(kind, f"{name}: {reason}")
 
     def _probe(self, names: Sequence[str]) -> None:
         """Check that every group serves a write and a read through each node, with retries.

@@ -65,7 +65,8 @@ def fail_over(run: SimRun, number: int) -> bool:
         cluster.crash(victim, power=kind == "power")
     else:
         cluster.network.block_all(isolated(victim, cluster.names).pairs, CutMode[kind.upper()])
-    scheduler.run(scheduler.now + rng.choice(FAULT_S))
+    cluster.note_fault(seconds := rng.choice(FAULT_S))
+    scheduler.run(scheduler.now + seconds)
     cluster.network.heal()
     process.resume()
     cluster.start(victim)

@@ -58,6 +58,7 @@ def _stall(context: FaultContext, rng: random.Random, seconds: float) -> None:
     if followers := [(node, each.raft) for node, each in replicas if not each.raft.is_leader]:
         node, group = rng.choice(followers)
         context.log(f"group {group.id} stalls on {node.name}")
+        context.cluster.note_fault(seconds)
         apply, until = group._apply, context.scheduler.now + seconds
 
         def stalled() -> None:

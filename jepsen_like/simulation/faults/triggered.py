@@ -42,6 +42,7 @@ def inject_fault(
     cluster, kind = context.cluster, rng.choice(kinds)
     seconds = rng.choice((0.0, 0.05, 0.3, 1.0))
     context.log(f"triggered fault on {name} (peer {other}): {kind}")
+    cluster.note_fault(seconds)
     victim = other if kind == "crash other" else name
     process = cluster.process(victim)
     crash = context.crash_action(victim, rng.random() < 0.6, seconds)
@@ -96,7 +97,7 @@ def arm_trigger(
             inject_fault(context, rng, node.name, other, kinds)
 
     context.marks.on_mark.append(on_mark)
-    context.after(seconds, lambda: context.marks.on_mark.remove(on_mark))
+    context.scheduler.call_later(seconds, context.marks.on_mark.remove, on_mark)
 
 
 def _arm_focus(context: FaultContext, rng: random.Random, seconds: float) -> None:

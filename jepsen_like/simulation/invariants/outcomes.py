@@ -27,6 +27,8 @@ from raftcache.cluster.batches import EXPIRY_MARGIN_S
 OVERSIZED: Final = "oversized reply"
 DISCARDED: Final = "discarded receipts"
 _FORGOTTEN: Final = "discarded idempotency record"
+_NO_MAJORITY: Final = "client's node has no majority"
+_PARTIAL: Final = "partly applied command"
 _RECEIPTS: Final = "cluster.replica.receipts"
 _VOTES: Final = "cache.engine.vote_receipts"
 MARKED: Final = {
@@ -44,14 +46,21 @@ MARKED_DURING_FAULTS: Final = {
     "receipts discarded before resolution": DISCARDED,  # after a restart or a forced recovery
     "transaction receipts discarded": DISCARDED,
     "retry finds its record in only some groups": _FORGOTTEN,
-    "write in doubt on a node without a majority": "client's node has no majority",
+    "write in doubt on a node without a majority": _NO_MAJORITY,
     "message not acknowledged by a majority": "message without a majority",
-    "command rejected after some of its steps": "partly applied command",
+    "command rejected after some of its steps": _PARTIAL,
 }
 """The same during the scheduled faults. Only discarded data may concern another node."""
 _NOT_ATOMIC: Final = (b"DELETE /v1/keys?", b"POST /v1/flush", b"POST /v1/restore")
+_MULTI_STEP: Final = re.compile(rb"(?i)flush|config|\b(gats?|mg) |\x80[\x08\x18]")
+"""The Redis and memcached commands that are not atomic. The bytes begin a binary flush."""
 RESOLUTION_S: Final = 0.25
 """Time for which all groups need a leader before a timeout."""
+AFTERMATH_S: Final = 2.0
+"""Time for which a fault or an election can affect new requests.
+
+A stalled connection resumes within ``Links.rto_max``, and its backlog expires within one timeout.
+"""
 EARLY_S: Final = 0.04
 """Time by which a request may expire early, because clocks drift and a batch has one deadline."""
 _TIMEOUT_MS: Final = re.compile(rb"[?&]timeout=(\d+)ms")
@@ -95,7 +104,7 @@ class OutcomeChecker:
         self._requests: WeakKeyDictionary[PipelinedConnection, _Request] = WeakKeyDictionary()
         self._since: dict[str, float] = {}
         """The time from which the requests to each node are checked."""
-        self._leaderless_at = -math.inf
+        self._leaderless_at = self._recovering_at = -math.inf
         self._reached_at: dict[tuple[str, str], float] = {}
         """When each of ``MARKED_DURING_FAULTS`` was last reached, by mark and node."""
         marks.on_mark.append(self._on_mark)
@@ -106,11 +115,20 @@ class OutcomeChecker:
         """Check only the clients of ``nodes`` from now on."""
         self._since = {name: self._since.get(name, self._scheduler.now) for name in nodes}
 
-    def sample_leaders(self) -> None:
-        """Record whether a group has no working leader. Call this at short intervals."""
-        leaders = map(self._cluster.leader, range(self._cluster.groups))
-        if self._since and any(leader in (None, self.failed) for leader in leaders):
+    def sample(self, *, stressed: bool = False) -> None:
+        """Call this at short intervals, with ``stressed`` if buggify or knobs delay requests."""
+        cluster = self._cluster
+        if any(cluster.leader(x) in (None, self.failed) for x in range(cluster.groups)):
             self._leaderless_at = self._scheduler.now
+        failing_disk = any(disk.errors.total() for disk in cluster.disks.values())
+        if cluster.absent or cluster.lost_nodes or failing_disk:
+            cluster.note_fault()
+        if stressed or cluster.newest_list().child or not cluster.all_ready():
+            self._recovering_at = self._scheduler.now
+
+    def _met_fault(self, request: _Request) -> bool:
+        """Return whether the simulator itself saw a fault or an election affect ``request``."""
+        return request.sent_at < max(self._cluster.faulty_until, self._leaderless_at) + AFTERMATH_S
 
     def _on_mark(self, name: str) -> None:
         if name in MARKED_DURING_FAULTS and (process := self._scheduler.current) is not None:
@@ -159,8 +177,11 @@ class OutcomeChecker:
         expired = request.timed_out(now + EXPIRY_MARGIN_S)  # a sequencer's timeouts end earlier
         if expired and self._leaderless_at > deadline - RESOLUTION_S:
             return "no leader before timeout"
-        if expired and (self._slow or not covered):
-            return "timeout at the highest latency" if covered else "timeout during faults"
+        recovering = request.sent_at < self._recovering_at + AFTERMATH_S
+        if expired and not covered and (recovering or self._met_fault(request)):
+            return "timeout during faults"
+        if expired and self._slow:
+            return "timeout at the highest latency"
         reached = {x for x, at in self._marks.last_reached_at.items() if at >= request.sent_at}
         revocable = request.deletes_prefix and b"Authorization: " in request.data
         if revocable and "prefix deletion revoked" in reached:
@@ -182,12 +203,15 @@ class OutcomeChecker:
         """Return why the outcome may be unknown before the timeout."""
         if self._cluster.lost_proposal_at[node] >= request.sent_at:
             return "client's node or connection failed"
+        plausible = {
+            _NO_MAJORITY: self._met_fault(request) or node not in self._cluster.member_list(),
+            _PARTIAL: _MULTI_STEP.search(request.data),
+        }
         for (name, reached_by), at in self._reached_at.items():
             exception = MARKED_DURING_FAULTS[name]
-            if at >= request.sent_at and (
-                reached_by == node or exception in (DISCARDED, _FORGOTTEN)
-            ):
+            relevant = reached_by == node or exception in (DISCARDED, _FORGOTTEN)
+            if at >= request.sent_at and relevant and plausible.get(exception, True):
                 return exception
         if "too large to retain" in reply or "result_discarded" in reply:
             return _FORGOTTEN  # the reference model checks the retention
-        return "partly applied command" if request.data.startswith(_NOT_ATOMIC) else None
+        return _PARTIAL if request.data.startswith(_NOT_ATOMIC) else None

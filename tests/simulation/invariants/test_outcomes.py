@@ -53,7 +53,7 @@ def test_unknown_outcome_needs_an_exception(
         permitted &= reduced
         scheduler.call_at(event_at, marks.mark, event)
     else:
-        scheduler.call_at(event_at, checker.sample_leaders)
+        scheduler.call_at(event_at, checker.sample)
     scheduler.run(reply_at)
     with checker.observing():
         connection.data_received(b"-UNCERTAIN outcome\r\n")
@@ -78,10 +78,52 @@ def test_unknown_outcome_during_faults_needs_a_cause(
     marks = Marks(0, 0.0, lambda: scheduler.now)
     checker, connection = OutcomeChecker(cluster, marks), PipelinedConnection("n1", RespReader())
     Process(scheduler, node).schedule(mark_at, marks.mark, (mark,), None)
-    scheduler.call_at(1.0, checker.on_write, connection, b"PING\r\nINCR a\r\n", False)
+    cluster.note_fault(1.0)
+    scheduler.call_at(1.0, checker.on_write, connection, b"PING\r\nFLUSHDB\r\n", False)
     scheduler.call_at(1.2, checker.on_replies, connection, [b"PONG"])
     scheduler.call_at(1.3, checker.on_write, connection, b"INCR b\r\n", True)
     scheduler.run(reply_at)
+    checker.on_replies(connection, [Error(b"UNCERTAIN outcome")])
+    assert len(scheduler.violations) == (waiver is None)
+    assert [x for x in WAIVERS if cluster.counts[f"waived: {x}"]] == [waiver] * bool(waiver)
+
+
+NO_MAJORITY = "write in doubt on a node without a majority"
+REJECTED_STEP = "command rejected after some of its steps"
+
+
+@pytest.mark.parametrize(
+    ("event", "event_at", "mark", "data", "waiver"),
+    [
+        ("fault", 5.1, None, b"INCR a", "timeout during faults"),
+        ("fault", 3.5, None, b"INCR a", "timeout during faults"),
+        ("fault", 2.5, None, b"INCR a", None),
+        ("stress", 5.1, None, b"INCR a", "timeout during faults"),
+        ("crash", 5.1, None, b"INCR a", "timeout during faults"),
+        ("fault", 5.1, NO_MAJORITY, b"INCR a", "client's node has no majority"),
+        ("fault", 2.5, NO_MAJORITY, b"INCR a", None),
+        ("stress", 5.1, NO_MAJORITY, b"INCR a", None),
+        ("fault", 5.1, REJECTED_STEP, b"gat 10 a b", "partly applied command"),
+        ("fault", 5.1, REJECTED_STEP, b"mg a T10 R30", "partly applied command"),
+        ("fault", 5.1, REJECTED_STEP, b"MSET a 1 b 2", None),
+    ],
+)
+def test_waiver_needs_the_agreement_of_the_simulator(
+    event: str, event_at: float, mark: str | None, data: bytes, waiver: str | None
+) -> None:
+    cluster = Cluster(scheduler := Scheduler("outcomes"), 3, 1, durable_mode=False)
+    marks = Marks(0, 0.0, lambda: scheduler.now)
+    checker, connection = OutcomeChecker(cluster, marks), PipelinedConnection("n1", RespReader())
+    cluster.start_all()
+    scheduler.call_at(5.0, checker.on_write, connection, data, False)
+    if event == "fault":
+        scheduler.call_at(event_at, cluster.note_fault)
+    elif event == "crash":
+        scheduler.call_at(event_at, lambda: cluster.crash("n3", power=False))
+    scheduler.call_at(5.2, lambda: checker.sample(stressed=event == "stress"))
+    if mark is not None:
+        Process(scheduler, "n1").schedule(5.3, marks.mark, (mark,), None)
+    scheduler.run(6.0 if mark is None else 5.5)
     checker.on_replies(connection, [Error(b"UNCERTAIN outcome")])
     assert len(scheduler.violations) == (waiver is None)
     assert [x for x in WAIVERS if cluster.counts[f"waived: {x}"]] == [waiver] * bool(waiver)
