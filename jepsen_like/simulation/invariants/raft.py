@@ -296,14 +296,13 @@ class InvariantChecker(Observer):
         lacking = {}
         for name, log in self._voting_replicas(group):
             last = min(log.last_index, max(log.durable_index, self._loaded_index[group, name]))
-            ends[name] = (log.term_at(last) or 0, last)
+            # Until a snapshot is durable, the term of the last durable entry has only bounds.
+            ends[name] = (log.term_at(max(last, log.first_index)) or 0, last)
             lacks = last < index or (index > log.first_index and log.term_at(index) != term)
             if lacks and (last == log.last_index or log.configurations.settled):
-                lacking[name] = log.configurations.latest
-        for name, configuration in lacking.items():
-            votes = sum(
-                end <= ends[name] for voter, end in ends.items() if voter in configuration.voters
-            )
+                lacking[name] = log.configurations.latest, (log.term_at(last) or 0, last)
+        for name, (configuration, own) in lacking.items():
+            votes = sum(x == name or ends[x] <= own for x in ends if x in configuration.voters)
             if votes >= configuration.majority and name in configuration.voters:
                 self._scheduler.violation(
                     "applied entry can be overwritten",
