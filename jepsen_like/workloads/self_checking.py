@@ -29,6 +29,8 @@ TIMEOUT_S: Final = REQUEST_TIMEOUT_S + 0.3
 THINK_RANGE_S: Final = (0.02, 0.3)
 MAX_PAGES_PER_SIZE: Final = 16
 """Pages after which a scan doubles its ``COUNT``, so that it finishes in a large keyspace."""
+LARGE_PAGE: Final = 1000
+"""A ``COUNT`` with which one call crosses several groups."""
 TTL_MS: Final = (1_000, 20_000)
 MAX_TTL_READS: Final = 6
 DRIFT: Final = 0.05
@@ -110,12 +112,8 @@ class ScanClient(SelfCheckingClient):
         self._known: set[str] = set()
 
     async def _step(self) -> None:
-        name = next(self._names)
-        with suppress(Rejected, OutcomeUnknown):
-            await self._execute("SET", name, "v")
-            self._known.add(name)
         known, found, cursor = set(self._known), set[str](), "0"
-        size = 1 + len(known) // self._random.randint(1, 6)
+        size = self._random.choice((1 + len(known) // self._random.randint(1, 6), LARGE_PAGE))
         pages, pages_per_size = 0, min(max(1, len(known)), MAX_PAGES_PER_SIZE)
         while not self._stopped:
             try:
@@ -128,7 +126,10 @@ class ScanClient(SelfCheckingClient):
                 size *= 2
             if cursor == "0":
                 self._check_scan(known, known - found)
-                return
+                break
+        with suppress(Rejected, OutcomeUnknown):
+            await self._execute("SET", name := next(self._names), "v")
+            self._known.add(name)
 
     def _check_scan(self, known: set[str], missing: set[str]) -> None:
         self._host.counts["scans"] += 1

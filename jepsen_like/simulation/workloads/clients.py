@@ -95,7 +95,8 @@ class WorkerPool:
         self._scheduler.call_later(seconds, self.stop_workers)
 
     def add_burst(self, seconds: float) -> None:
-        """Add workers that send without delays for ``seconds``."""
+        """Add workers that send without delays for ``seconds``, and wake the testers."""
+        self._target.wake(seconds / 2)
         first, pace = len(self._workers), replace(self._shared.pace, rate=0.0)
         self._start_workers(replace(self._shared, pace=pace), BURST_WORKERS)
         for worker in self._workers[first:]:
@@ -110,8 +111,13 @@ class WorkerPool:
         faults = [x for x in faults if self._concurrency and rng.random() < PIPELINE_SHARE]
         times = [x.start + x.seconds * (rng.random() < 0.3) for x in faults]
         shared = replace(self._shared, keys=self._pipeline_keys, measurements=Measurements())
+        lead_s = LEAD_LATENCIES * latency_s
+        for at in times:
+            self._scheduler.call_at(
+                max(at - lead_s, self._scheduler.now), self._target.wake, lead_s
+            )
         for protocol in rng.sample(PIPELINE_PROTOCOLS, 3):
-            starts = sorted(at - rng.uniform(0.0, LEAD_LATENCIES * latency_s) for at in times)
+            starts = sorted(at - rng.uniform(0.0, lead_s) for at in times)
             self._target.spawn(self._pipeline(*self._add_worker(shared, protocol), starts))
 
     async def _pipeline(self, worker: Worker, workload: Workload, starts: list[float]) -> None:

@@ -26,6 +26,7 @@ from raftcache.client.options import DEFAULT_MAX_CONNECTIONS, Options
 from raftcache.cluster.batches import Batch
 from raftcache.cluster.replica.evaluator import BUSY_S
 from raftcache.cluster.slots import SlotMap
+from raftcache.runtime.callbacks import set_result_if_pending
 
 CRASH_GRACE_S: Final = 0.5
 """Seconds after a node restarts during which a client timeout is not reported as a hang.
@@ -58,6 +59,8 @@ class SimTarget(ClientHost):
         self._versions = VersionCache()
         self._python_clients: dict[str, AsyncClient] = {}
         self._last_ns = 0
+        self._idle: dict[asyncio.Future[None], asyncio.TimerHandle] = {}
+        self._wake_rng = cluster.scheduler.make_rng("wakeups")
         self.running = 0
         """Number of running client tasks that issue requests."""
         self.paused_until = 0.0
@@ -104,9 +107,25 @@ class SimTarget(ClientHost):
         loop = (process or self.process).loop
         loop.call_soon(lambda: loop.create_task(coroutine).add_done_callback(on_done))
 
+    async def idle(self, seconds: float) -> None:
+        """Sleep for ``seconds``, or until ``wake``."""
+        loop = asyncio.get_running_loop()
+        woken = loop.create_future()
+        self._idle[woken] = loop.call_later(seconds, set_result_if_pending, woken, None)
+        try:
+            await woken
+        finally:
+            self._idle.pop(woken).cancel()
+
+    def wake(self, within_s: float) -> None:
+        """Make all idle testers continue, so that their requests meet a fault or a handoff."""
+        for woken in self._idle:
+            delay_s = self._wake_rng.uniform(0.0, within_s)
+            woken.get_loop().call_later(delay_s, set_result_if_pending, woken, None)
+
     async def think(self, seconds: float) -> None:
-        """Sleep for ``seconds``, and at least until ``paused_until``."""
-        await asyncio.sleep(seconds)
+        """Stay ``idle`` for ``seconds``, and then wait until ``paused_until``."""
+        await self.idle(seconds)
         if (remaining_s := self.paused_until - self._scheduler.now) > 0.0:
             await asyncio.sleep(remaining_s)
 

@@ -7,6 +7,7 @@ client's own write must precede its next reply.
 
 from __future__ import annotations
 
+import asyncio
 from collections import deque
 from dataclasses import dataclass, field
 from functools import partial
@@ -219,7 +220,8 @@ class SimTrackingWorkload(PushClient):
         await cache.receiver.execute(_PING)
         # The node was running when it replied. By its next reply, it has checked its clock.
         heartbeat_s = self._host.duration_setting(cache.reader.node, "heartbeat_interval")
-        await self._host.think(POLL_INTERVAL_S + heartbeat_s)
+        await asyncio.sleep(POLL_INTERVAL_S + heartbeat_s)
+        await self._host.think(0.0)
         await cache.receiver.execute(_PING)
         if cache.receiver is not cache.reader:
             await cache.reader.execute(_PING)  # tracking ends with this connection

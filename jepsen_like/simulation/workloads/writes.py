@@ -8,7 +8,6 @@ It checks the guarantees that hold for all writes. The reference model checks th
 
 from __future__ import annotations
 
-import asyncio
 import re
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Iterator
@@ -146,7 +145,7 @@ class Writers:
 
     async def think(self, mean_s: float) -> None:
         """Wait between two requests. Only a calm client pauses during the recovery."""
-        await asyncio.sleep(self._rng.uniform(0.0, 2 * mean_s))
+        await self._target.idle(self._rng.uniform(0.0, 2 * mean_s))
         if self.calm:
             await self._target.think(self._rng.uniform(0.0, 2 * CALM_THINK_S))
 
