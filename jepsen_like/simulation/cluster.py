@@ -33,7 +33,7 @@ from jepsen_like.simulation.faults.atlas import CLUSTER_ID, FaultAtlas
 from raftcache.cache import Machine
 from raftcache.cache.command_batch import CommandBatch, Results
 from raftcache.cache.keyspace.ring import arc_of, parent_of
-from raftcache.cache.ops import Decide, QueryVote, Result, Status
+from raftcache.cache.ops import Attempt, Decide, Fence, QueryVote, Result, Status
 from raftcache.cluster.batches import Batch
 from raftcache.cluster.messages import BatchKind, Demand, Forward, ForwardReply, Resolve
 from raftcache.cluster.placement import place_groups
@@ -54,6 +54,7 @@ from raftcache.raft.member_list import MemberEntry, MemberList
 from raftcache.raft.proposals import ProposalCallback, ProposalOutcome
 from raftcache.raft.transport import link as peer_link
 from raftcache.raft.transport.identity import MembershipState
+from raftcache.runtime.buggify import mark
 from raftcache.server.frontends import FrontEnds
 from raftcache.storage import group_log as durable
 from raftcache.storage import segments
@@ -89,6 +90,8 @@ RECOVERY_GRACE_S: Final = 3600.0
 """Longer than any run, so a diskless node never completes a shutdown that would lose data."""
 SPARE_MACHINES: Final = 4
 """Number of extra machines, and so the maximum number of nodes that can join after bootstrap."""
+LATE_STEPS: Final[dict[type | None, float]] = {Decide: 0.05, QueryVote: 0.05, Fence: 0.2}
+"""Fraction of the steps of two-phase commits that time out under buggify."""
 COMMIT_STEP_DELAY_S: Final = 0.1
 DUPLICATE_DELAYS_S: Final = (0.0, 0.001, 0.02, 0.3, 2.0)
 """Possible delivery delays of a duplicated message."""
@@ -443,6 +446,12 @@ class SimNode(Node):
                 self._sim.observer.on_transfer(self, group)
             transfer(target)
 
+        def traced_install(installed: Callable[[int], None], index: int) -> None:
+            installed(index)
+            if self.hosted[group].receipts._has_all_receipts(Attempt(0, 0, 0, 2**62, index - 1)):
+                details = f"group {group} on {self.name}, at index {index}"
+                self.process.scheduler.violation("receipts trusted across a snapshot", details)
+
         def traced_on_applied() -> None:
             applied()
             self._sim.observer.on_configured(self, group)
@@ -470,6 +479,8 @@ class SimNode(Node):
         journal.append = traced_append  # type: ignore[method-assign]
         journal.configurations.on_applied = traced_on_applied  # type: ignore[method-assign]
         raft.transfers.begin = traced_transfer  # type: ignore[method-assign]
+        raft.on_installed = partial(traced_install, raft.on_installed)  # type: ignore[method-assign]
+        raft.on_repaired = partial(traced_install, raft.on_repaired)  # type: ignore[method-assign]
         raft.commit = traced_commit  # type: ignore[method-assign]
         raft.propose = traced_propose  # type: ignore[method-assign]
         raft.replication.reconfigure = traced_reconfigure  # type: ignore[method-assign]
@@ -502,6 +513,7 @@ class SimNode(Node):
             log_lag_bytes=0,
             log_recent_bytes=self._retention_bytes // 4,
             max_append_bytes=self._sim.append_bytes,
+            snapshot_window_bytes=self._sim.append_bytes,
         )
         return options._replace(raft=raft)
 
@@ -531,15 +543,31 @@ class SimNode(Node):
 
     # -- message faults
 
+    def stall(self, raft: RaftGroup, seconds: float, ended: Callable[[], bool] = bool) -> None:
+        """Keep a replica from applying entries, as a large entry would."""
+        scheduler = self.process.scheduler
+        apply, until = raft._apply, scheduler.now + seconds
+
+        def stalled() -> None:
+            if ended() or scheduler.now >= until:
+                apply()
+
+        self._sim.note_fault(seconds)
+        raft._apply = stalled  # type: ignore[method-assign]
+        scheduler.call_at(until, self.process.call_soon, raft.schedule)
+
     def _submit_with_faults(
         self, submit: Callable[..., None], ops: Any, *args: Any, **options: Any
     ) -> None:
         """Submit ``ops``, but sometimes let a two-phase commit step time out and arrive late."""
-        is_step = type(ops) is tuple and ops and type(ops[0]) in (Decide, QueryVote)
+        kind = type(ops[0]) if type(ops) is tuple and ops else None
         # A query for a result has the deadline of a client, so it cannot time out early.
-        is_step = is_step and not getattr(ops[0], "with_result", False)
-        if is_step and self._sim.delays_commit_step():
+        is_step = kind in LATE_STEPS and not getattr(ops[0], "with_result", False)
+        if is_step and self._sim.delays_commit_step(LATE_STEPS[kind]):
             deadline, finish = args
+            if kind is Fence:  # as if the router expected no leader of the group
+                self._sim.note_fault()
+                mark("write in doubt on a node without a majority")
             late = partial(submit, ops, deadline, lambda results: None, **options)
             self.runtime.call_later(COMMIT_STEP_DELAY_S, late)
             self.runtime.call_soon(finish, (Result(Status.UNKNOWN),))
@@ -632,8 +660,8 @@ class Cluster:
         self.rng = scheduler.make_rng("duplicates")
         self.duplication = 0.0
         """Probability that a Raft message is delivered twice."""
-        self.delays_commit_step: Callable[[], bool] = lambda: False
-        """Returns whether the next decision or vote query of a two-phase commit times out."""
+        self.delays_commit_step: Callable[[float], bool] = lambda probability: False
+        """Returns whether the next of the ``LATE_STEPS`` times out."""
         self.on_snapshot_chunk: Callable[[SimNode, str], None] | None = None
         """Callback invoked with the receiver and the sender of each snapshot chunk."""
         self.on_replicated: list[Callable[[str], None]] = []

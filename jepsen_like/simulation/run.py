@@ -116,8 +116,6 @@ WINDOWS: Final = (4 * 1024, WINDOW, WINDOW)
 """Possible TCP window sizes, in bytes. A small window causes frequent backpressure."""
 DELIVERY_QUANTA_S: Final = (0.0, 0.0, 0.003)
 """Possible values of ``Links.quantum``. A positive one makes clients' requests share batches."""
-LATE_STEP_PROBABILITY: Final = 0.05
-"""Fraction of the decisions and vote queries of two-phase commits that time out under buggify."""
 BACKGROUND_SHARES: Final = (0.0, 0.25, 0.5, 1.0)
 """Possible fractions of a random schedule to inject in addition to the focus faults.
 
@@ -238,9 +236,7 @@ class SimRun:
             self.cluster.network.recorded_port = PEER_PORT
         if options.buggify:
             draw = scheduler.make_rng("commit steps").random
-            self.cluster.delays_commit_step = lambda: (
-                not self.marks.suspended and draw() < LATE_STEP_PROBABILITY
-            )
+            self.cluster.delays_commit_step = lambda p: not self.marks.suspended and draw() < p
         self.invariants = InvariantChecker(self.cluster)
         slow = options.slowness >= max(SLOWNESS)
         self.outcomes = OutcomeChecker(self.cluster, self.marks, slow=slow)

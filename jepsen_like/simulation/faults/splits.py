@@ -52,21 +52,13 @@ def _interrupt(context: FaultContext, rng: random.Random, name: str, seconds: fl
 
 
 def _stall(context: FaultContext, rng: random.Random, seconds: float) -> None:
-    """Keep a follower of the parent or the child from applying entries, as a large entry would."""
+    """Stall a follower of the parent or the child."""
     child = context.cluster.groups - 1
     replicas = context.cluster.replicas(rng.choice((parent_of(child), parent_of(child), child)))
     if followers := [(node, each.raft) for node, each in replicas if not each.raft.is_leader]:
         node, group = rng.choice(followers)
         context.log(f"group {group.id} stalls on {node.name}")
-        context.cluster.note_fault(seconds)
-        apply, until = group._apply, context.scheduler.now + seconds
-
-        def stalled() -> None:
-            if context.ended or context.scheduler.now >= until:
-                apply()
-
-        group._apply = stalled  # type: ignore[method-assign]
-        context.scheduler.call_at(until, node.process.call_soon, group.schedule)
+        node.stall(group, seconds, ended=lambda: context.ended)
 
 
 def _arm(context: FaultContext, rng: random.Random, seconds: float) -> None:
