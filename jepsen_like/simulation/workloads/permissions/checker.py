@@ -22,7 +22,7 @@ from typing import Final, NamedTuple
 from jepsen_like.reference import ReferenceModel
 from jepsen_like.simulation.cluster import Cluster, SimNode
 from jepsen_like.simulation.invariants.state_checker import StateChecker
-from jepsen_like.simulation.workloads.permissions.rules import MARKER, PREFIX, USER, Need, Rules
+from jepsen_like.simulation.workloads.permissions.rules import PREFIX, USER, Need, Rules
 from jepsen_like.workloads.users import CLOCK_MARGIN, LEASE_S
 from raftcache.cluster.metadata.users import ACK_TIMEOUT_S, GROUP, NO_USERS, UserTable
 from raftcache.server.acl.rules import unpack_all
@@ -66,8 +66,7 @@ class PermissionChecker:
         now, user = self._scheduler.now, unpack_all(table.value).get(USER.encode())
         if user is None:
             return _Table(now, table.version, Rules())
-        number = int(user.selectors[0].keys[0][0].removeprefix(MARKER.encode()))
-        return _Table(now, table.version, self.rules[number], user.identity)
+        return _Table(now, table.version, self.rules[int(user.passwords[-1])], user.identity)
 
     # -- replication
 

@@ -69,7 +69,7 @@ _HTTP: Final = (
     ("POST /v1/keys/<W>s/expire?ttl=60s", "expire"),
     (f"GET /v1/keys?prefix={PREFIX}", "scan"),
     (f"GET /v1/keys?prefix={PREFIX}&values=true", "scan get"),
-    ("DELETE /v1/keys?prefix=<W>t", "scan del"),
+    *2 * (("DELETE /v1/keys?prefix=<W>t", "scan del"),),
     ("POST /v1/flush", "flushall"),
 )
 """Templates of HTTP requests, each with the Redis commands whose permissions it needs."""
@@ -148,11 +148,13 @@ class PermissionWorkload(SelfCheckingClient):
             number, roll = len(self._checker.rules), rng.random()
             password = f"password{number}" if roll < 0.15 else password
             selectors = [ModelSelector.random(rng, _DENIABLE) for _ in range(rng.choice((1, 1, 2)))]
+            if (queues := self._rules.enabled and rng.random() < 0.4) and rng.random() < 0.7:
+                selectors = [each.narrowed(rng) for each in self._rules.selectors]
             rules = Rules(number, roll < 0.93, password, selectors)
             self._checker.rules.append(rules)
             if self._rules.number and rng.random() < 0.1:
                 rules = Rules()
-            if self._rules.enabled and rng.random() < 0.4:
+            if queues:
                 self._host.spawn(self._use_once(self._queue_writes))
                 await self._host.think(STALL_S / 8)
             node = rng.choice(self._host.nodes)
@@ -205,15 +207,15 @@ class PermissionWorkload(SelfCheckingClient):
 
         def fill(match: re.Match[str]) -> str:
             nonlocal channel
-            mode, areas = match[1], self._random.sample(AREAS, len(AREAS))
+            mode, names = match[1], [x + match[2] for x in self._random.sample(AREAS, len(AREAS))]
             if mode == "C":
-                return (channel := areas[0])
+                return (channel := names[0])
             if self._random.random() < 0.7:
-                areas.sort(key=lambda area: not self._rules.grants(Need(keys=[(mode, area)])))
-            keys.append((mode, areas[0]))
-            return areas[0]
+                names.sort(key=lambda name: not self._rules.grants(Need(keys=[(mode, name)])))
+            keys.append((mode, names[0] + "*" * ("prefix=<" in template)))
+            return names[0]
 
-        text = re.sub(r"<(\w*)>", fill, template).replace("$", f"token{next(self._tokens)}x")
+        text = re.sub(r"<(\w*)>(\w+)", fill, template).replace("$", f"token{next(self._tokens)}x")
         keys += [("", "*")] * (commands in _ON_ALL_KEYS)
         databases = () if channel else (database, 1) if commands == "move" else (database,)
         needs = [Need(commands, keys, databases, channel)]
@@ -296,11 +298,14 @@ class PermissionWorkload(SelfCheckingClient):
                     database = 1 - database if request.args[0] == b"SELECT" else database
 
     async def _queue_writes(self, node: str, opened: list[Any]) -> None:
-        """Send a pipeline while the leaders pause, as for a backup. ACL changes continue."""
+        """Send a pipeline that waits to be proposed or to be applied. ACL changes continue."""
         connection, since = await self._log_in(node, opened, lambda _: None), self._host.time_s
+        logged = self._random.random() < 0.4
         for server in self._cluster.nodes.values():
             for group, replica in server.replicas.items():
-                if group != GROUP and replica.raft.is_leader:
+                if group != GROUP and logged:
+                    server.stall(replica.raft, STALL_S)
+                elif group != GROUP and replica.raft.is_leader:
                     replica.proposer.pause()
                     server.runtime.call_later(STALL_S, replica.proposer.resume)
         templates = ("SET <W>s $", "SET <W>t $", "SET <RW>q $ GET", "SETRANGE <W>r 0 $")

@@ -14,8 +14,8 @@ AREAS: Final = tuple(f"{PREFIX}{letter}:" for letter in "abcd")
 """The prefixes of the keys and channels. The rules treat each prefix differently."""
 NAME: Final = re.compile(rf"{PREFIX}[a-d]:\w+")
 KEYSPACE_PATTERN: Final = f"__keyspace@0__:{PREFIX}*"
-MARKER: Final = "rules"
-"""Prefix of a pattern that matches no key, and ends with the number of the set of rules."""
+EXACT: Final = "t"
+"""The only key of an area that an exact pattern grants."""
 
 
 class Need(NamedTuple):
@@ -40,6 +40,8 @@ class ModelSelector(NamedTuple):
     databases: Sequence[int]
     wildcard: str
     """The wildcard with which each key pattern ends. The C fast path supports only ``*``."""
+    exact: str
+    """The area whose pattern ends with ``EXACT`` instead."""
 
     @classmethod
     def random(cls, rng: random.Random, commands: Sequence[str]) -> ModelSelector:
@@ -51,12 +53,28 @@ class ModelSelector(NamedTuple):
             rng.sample(AREAS, 2),
             rng.choice(((0, 1), (0, 1), (0,), (0,), (1,))),
             rng.choice(("*", "*", "?*")),
+            rng.choice(AREAS),
+        )
+
+    def narrowed(self, rng: random.Random) -> ModelSelector:
+        """Return a selector with one permission less, which a comparison could overlook."""
+        area = rng.choice([*self.modes])
+        return rng.choice(
+            (
+                self._replace(modes=self.modes | {area: "R"}),
+                self._replace(modes=dict.fromkeys(self.modes, "R") | {area: self.modes[area]}),
+                self._replace(denied=[*self.denied, "set"]),
+                self._replace(databases=(1,)),
+            )
         )
 
     def encode(self) -> list[str]:
         return [
             *("+@all", "-@admin", *(f"-{name}" for name in self.denied)),
-            *(f"%{mode}~{area}{self.wildcard}" for area, mode in self.modes.items()),
+            *(
+                f"%{mode}~{area}{EXACT if area == self.exact else self.wildcard}"
+                for area, mode in self.modes.items()
+            ),
             *(f"&{area}*" for area in self.channels),
             f"&{KEYSPACE_PATTERN}",
             f"db={','.join(map(str, self.databases))}",
@@ -67,6 +85,7 @@ class ModelSelector(NamedTuple):
         return (
             need.command not in self.denied
             and all(granted is not None and mode in granted for mode, granted in modes)
+            and all(x == self.exact + EXACT for _, x in need.keys if x.startswith(self.exact))
             and all(database in self.databases for database in need.databases)
             and (not need.channel or need.channel.startswith((*self.channels,)))
         )
@@ -88,7 +107,7 @@ class Rules(NamedTuple):
         return (
             *("ACL", "SETUSER", USER, "reset", "on" if self.enabled else "off"),
             "#" + hashlib.sha256(self.password.encode()).hexdigest(),
-            f"~{MARKER}{self.number}",
+            f"#{self.number:064}",  # identifies the rules without changing any permission
             *root,
             *(f"({' '.join(rules)})" for rules in others),
         )
