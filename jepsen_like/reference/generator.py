@@ -114,6 +114,7 @@ class EntryGenerator:
         self._model = model
         self._collections = CommandGenerator(rng, lambda: f"v{rng.randrange(100)}")
         self._kind = rng.choice(COLLECTIONS)
+        self._bytes: Sequence[bytes] = BYTES
         self.series_keys = [f"series-{name}" for name in KEYS]
         """Keys of the collections reserved for the command series of ``_series``."""
         self._scenario: Iterator[Sequence[Op]] = iter(())
@@ -287,6 +288,9 @@ class EntryGenerator:
         leased = Condition(Match.REFRESH_LEASE, (token,))
         overwrite = Set(key, b"1", 5, condition=rng.choice((None, held, Condition(Match.EXISTS))))
         events = rng.choices((Delete(key), Expire(key, 500), Expire(key, 5), overwrite), k=2)
+        if rng.random() < 0.6:
+            self._bytes = (key, key, b"1")
+            events[0], self._bytes = self._value(Simple), BYTES
         guarded = Atomic((Check(key, held), Incr(b"1")))
         lock = Set(key, b"1", 500), *events, guarded, Delete(key, held), guarded
         rate_limit = Incr(key, ttl_ms=5), Incr(key, ttl_ms=500)
@@ -298,7 +302,7 @@ class EntryGenerator:
         change = rng.choice((b"SET", b"INCRBY")), *field, b"%d" % rng.randint(-20, 20)
         bitfield = Execute("bitfield", key, (*overflow, *change, b"GET", *field))
         edits = (Atomic((Set(key, b"abcdef", 5), edit, bitfield, Get(key))),)
-        recipes: tuple[Sequence[Op], ...] = lock, rate_limit, refresh, edits
+        recipes: tuple[Sequence[Op], ...] = lock, rate_limit, refresh, refresh, edits
         return rng.choice(recipes)
 
     def _one_of(self, kinds: Any) -> Any:
@@ -326,7 +330,7 @@ class EntryGenerator:
             return kind(*map(self._field, _fields(kind)))
         now = model.epoch_ms + model.time_ms
         values: dict[Any, Any] = {
-            bytes: BYTES,
+            bytes: self._bytes,
             str: RULES,
             bool: (False, True),
             int: (

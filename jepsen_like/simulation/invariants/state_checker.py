@@ -19,8 +19,9 @@ made the change.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
+from heapq import nsmallest
 from typing import Any, Final, NamedTuple
 
 import msgspec
@@ -45,7 +46,7 @@ from raftcache.cache.engine.participant import all_keys
 from raftcache.cache.engine.sessions import CLIENT_PREFIX
 from raftcache.cache.errors import RedisError
 from raftcache.cache.keyspace.ring import NO_ARC, Arc, owner_of, parent_of
-from raftcache.cache.keyspace.table import DEFAULT_TABLE, Table
+from raftcache.cache.keyspace.table import DEFAULT_TABLE, Table, index_item
 from raftcache.cache.ops import (
     POSTPONED,
     AcquireLease,
@@ -99,6 +100,7 @@ MAX_KEYS: Final = 1000
 A larger one would spread work such as expiration over several entries, unlike the model.
 """
 UNLIMITED: Final = 2**40
+INDEX_PAGE: Final = 8
 MAX_RETAINED_STATES: Final = 20
 """Number of past states retained per group for checking lagging replicas."""
 
@@ -413,6 +415,8 @@ class _GroupChecker:
         problem = effects_difference(found, expected) or model_difference(machine, model)
         if problem := problem or undetected_write(machine, model, version):
             return problem
+        if len(machine.cache.tables) > 1 and (problem := index_difference(machine, model.entries)):
+            return problem  # a sweep is too short for the periodic comparison
         if command.ops and isinstance(step := command.ops[0], Detach | Adopt):
             self._restored, self._restoring, self._compare_at = None, None, index
             if type(step) is Adopt and self._group >= self._cluster.initial_groups:
@@ -884,6 +888,15 @@ def undetected_write(machine: Machine, model: ReferenceModel, version: int) -> s
     return ""
 
 
+def index_difference(machine: Machine, keys: Iterable[bytes]) -> str:
+    """Describe how a page of the ordered index differs from the first ``keys`` in either order."""
+    for hashed in (False, True):
+        expected = nsmallest(INDEX_PAGE, (index_item(key, hashed) for key in keys))
+        if (found := machine.cache.table.walk(hashed, 0, b"", INDEX_PAGE)) != expected:
+            return f"the index starts with {found}, expected {expected}"
+    return ""
+
+
 def eviction_order(machine: Machine) -> Any:
     """Return the keys in eviction order, with the policy's metadata."""
     order = []
@@ -917,8 +930,6 @@ def state_difference(machine: Machine, state: GroupState) -> str:
         return f"the next expiration is scheduled at {deadline}, expected {state.next_deadline_ms}"
     if machine.settings != state.settings:
         return f"settings are {machine.settings}, expected {state.settings}"
-    return (
-        ""
-        if eviction_order(machine) == state.order
-        else "the eviction order differs from that of the replica that applied the entry first"
-    )
+    if eviction_order(machine) != state.order:
+        return "the eviction order differs from that of the replica that applied the entry first"
+    return index_difference(machine, state.entries)
