@@ -13,7 +13,7 @@ import random
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from functools import partial
-from itertools import accumulate, count
+from itertools import accumulate, count, product
 from typing import Any, Final
 
 from jepsen_like.clients.connection import PipelinedConnection
@@ -168,6 +168,10 @@ class _ContendingClient:
             await self._call(keys, [self._command()])
         else:
             sessions = await self._watch(keys) if roll < 0.9 else [ModelSession()]
+            if roll < 0.78:  # the first ``WATCH`` of a key counts
+                await self._target.think(rng.choice(ROUND_S))
+                both = product(sessions, await self._watch(keys))
+                sessions = [ModelSession(watched=b.watched | a.watched) for a, b in both]
             commands = [self._command() for _ in range(rng.randint(0, 3))]
             await self._call(keys, [(b"multi",), *commands, (b"exec",)], sessions)
 

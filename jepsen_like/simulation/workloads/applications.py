@@ -32,6 +32,7 @@ if TYPE_CHECKING:
 COUNTERS: Final = f"{PREFIX}-counter"
 TTL_S: Final = 1.0
 """Duration of locks, refresh leases and cached values."""
+CLOCK_RATES: Final = (0.98, 1.02)
 CLOCK_ERRORS_S: Final = (0.0, 1.5, -1.5, 3600.0, -3600.0)
 CANCEL_AFTER_S: Final = (0.002, 0.02, 0.2, *[None] * 7)
 DISRUPTION_PROBABILITY: Final = 0.2
@@ -40,8 +41,9 @@ DISRUPTIONS: Final = (
     (CutMode.REFUSE, 1.2),
     (CutMode.STALL, 0.3),
     (None, 1.2),
+    ("busy", 0.7),
 )
-"""How an application is cut off (None pauses it), and for how many seconds."""
+"""How an application is cut off, and for how long. None pauses it, and "busy" pauses the group."""
 POLL_INTERVAL_S: Final = 0.05
 SETTLE_S: Final = 8.0
 """Time after the end of the workload by which the lock must be free and the watches up to date."""
@@ -68,7 +70,7 @@ class ApplicationWorkload:
     def start(self) -> None:
         target, rng = self._target, self._rng
         for number, holder in enumerate(self._near.holders):
-            process = Process(self._run.scheduler, f"{CLIENTS}{number}", rng.uniform(0.98, 1.02))
+            process = Process(self._run.scheduler, f"{CLIENTS}{number}", rng.uniform(*CLOCK_RATES))
             process.clock.jump(rng.choice(CLOCK_ERRORS_S))
             self._run.cluster.network.attach(process)
             target.process.closers.append(process.crash)
@@ -96,14 +98,19 @@ class ApplicationWorkload:
                 if is_counter := key in self._allowed:
                     self._increments[key] = max(self._increments[key] + 1, int(entry.value))
                 if self._rng.random() < DISRUPTION_PROBABILITY / (1 if is_counter else 4):
-                    self._disrupt(self._senders[key])
+                    self._disrupt(self._senders[key], key)
 
-    def _disrupt(self, process: Any) -> None:
+    def _disrupt(self, process: Any, key: bytes) -> None:
         if self._writers.calm:
             return
         network, (cut, seconds) = self._run.cluster.network, self._rng.choice(DISRUPTIONS)
         self._target.log(f"{process.name}: {cut or 'pause'} for {seconds} s")
-        if cut is None:
+        if cut == "busy":
+            self._run.cluster.note_fault(seconds)
+            for node, replica in self._run.cluster.replicas(self._target.slots.group_of(key)):
+                node.process.call_soon(replica.proposer.pause)
+                node.runtime.call_later(seconds, replica.proposer.resume)
+        elif cut is None:
             process.pause()
             process.scheduler.call_later(seconds, process.resume)
         else:
@@ -157,6 +164,13 @@ class ApplicationWorkload:
             entry = self._timeline.current(key.encode())
             return entry is not None and (entry.token or entry.version) == lock.token
 
+        def renewed() -> bool:
+            """Return whether the key was written since the client's last confirmed request."""
+            hold, state = lock._own_hold(), self._timeline.states[key.encode()][-1]
+            assert hold is not None
+            age_s = (lock._now() - hold.renewed_at) / min(CLOCK_RATES) + 1e-6
+            return state.installed_at >= self._target.time_s - age_s
+
         async def write(tx: raftcache.AsyncTransaction[bytes]) -> None:
             value = self._writers.new_value()
             value.forbidden = "" if owned() else "write with a lost lock applied"
@@ -168,10 +182,11 @@ class ApplicationWorkload:
             self._expect(lock.token > earlier, "fencing token did not increase", lock.token)
             self._tokens[name] = max(self._tokens[name], lock.token)
             if (is_long := self._rng.random() < 0.3) and exclusive:
-                self._disrupt(process)
+                self._disrupt(process, key.encode())
             until = self._target.time_s + (1.4 * TTL_S if is_long else POLL_INTERVAL_S / 2)
             while lock.held and self._target.time_s < until:
                 self._expect(owned() or not exclusive, "lock held without its key", lock.token)
+                self._expect(not exclusive or renewed(), "lock held without a renewal", lock.token)
                 await asyncio.sleep(POLL_INTERVAL_S)
             if not self._writers.calm:
                 await client.transaction(write)()

@@ -33,7 +33,7 @@ from jepsen_like.simulation.cluster import Cluster, SimNode
 from jepsen_like.simulation.workloads.writes import NEAR_PREFIX
 from raftcache.cache.command_batch import Results
 from raftcache.cache.engine.written_keys import ALL_KEYS
-from raftcache.cache.keyspace.ring import Arc
+from raftcache.cache.keyspace.ring import NO_ARC, Arc
 from raftcache.cache.ops import (
     AcquireLease,
     Append,
@@ -138,6 +138,7 @@ class NearWorkload:
         ]
         self._late = rng.choice((0.1, 0.3))
         """Probability that a near cache client processes a response or a revocation late."""
+        self._adopted_at: dict[int, float] = {}
         self._grantors: dict[int, tuple[str, int, Arc]] = {}
         """The node and the term of the leader that created each lease session, by ID."""
         self._checker.entry_listeners.append(self._on_entry)
@@ -296,15 +297,19 @@ class NearWorkload:
 
     # -- invariants
 
-    def _on_entry(self, group: int, _index: int, _model: ReferenceModel) -> None:
+    def _on_entry(self, group: int, _index: int, model: ReferenceModel) -> None:
         for holder in self.holders:
             self._check_copies(holder)
+        if model.arc != NO_ARC:
+            self._adopted_at.setdefault(group, self._scheduler.now)
+        is_child = group >= self._cluster.initial_groups and group in self._adopted_at
+        adopted = is_child and self._scheduler.now < self._adopted_at[group] + self._lease_s / 3
         for node, replica in self._cluster.replicas(group):
             leases = replica.leases
             if not isinstance(leases.on_propose, partial):
                 leases.on_propose = partial(self._on_propose, node, replica, leases.on_propose)  # type: ignore[method-assign]
             is_new = node.now() < leases._elected_at + self._lease_s / 2  # the shortest lease
-            if is_new and any(ALL_KEYS not in keys for _, keys in leases._in_flight):
+            if (is_new or adopted) and any(ALL_KEYS not in keys for _, keys in leases._in_flight):
                 self._scheduler.violation("new leader ignores near cache leases", node.name)
 
     def _on_propose(
