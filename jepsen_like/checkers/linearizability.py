@@ -66,7 +66,6 @@ class KeyReport:
     verdict: Verdict
     operations: int
     configurations: int
-    """Number of configurations visited."""
     prefix: tuple[Operation, ...] = ()
     """A valid linearization of the history before ``culprit`` returned."""
     culprit: Operation | None = None

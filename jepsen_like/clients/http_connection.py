@@ -16,8 +16,6 @@ class Response(NamedTuple):
 
 
 class HttpConnection:
-    """HTTP/1.1 connection to one server."""
-
     def __init__(self, address: tuple[str, int]) -> None:
         self._connection = RequestConnection(address, ResponseParser)
         self._host = f"Host: {address[0]}:{address[1]}\r\n".encode()

@@ -47,7 +47,6 @@ class Measurements:
     seconds: list[SecondStats] = field(default_factory=list)
     slices: list[SliceStats] = field(default_factory=list)
     by_op: Counter[str] = field(default_factory=Counter)
-    """Number of operations by name."""
     reasons: Counter[str] = field(default_factory=Counter)
     """Number of failed attempts, by outcome and error."""
     full_attempts: int = 0
@@ -78,7 +77,6 @@ class Measurements:
             start_slice.last_bad_s = max(start_slice.last_bad_s, end_s)
 
     def attempt_failed(self, error: Rejected | OutcomeUnknown) -> None:
-        """Count an attempt that was rejected or has an unknown outcome."""
         outcome = "rejected" if isinstance(error, Rejected) else "unknown"
         self.reasons[f"{outcome}: {str(error)[:70]}"] += 1
         self.full_attempts += isinstance(error, StorageFull)
@@ -124,8 +122,7 @@ class Measurements:
     def recovery_time(self, healed_s: float, until_s: float) -> float:
         """Return the seconds from ``healed_s`` to the end of the last failed or slow operation.
 
-        Only operations that began before the next fault (``until_s``) count. See
-        ``FAULT_MARGIN_S``.
+        Only operations that began before the next fault (``until_s``) count.
         """
         first, last = math.ceil(healed_s / SLICE_S), int(until_s / SLICE_S)
         undisturbed = last - int(FAULT_MARGIN_S / SLICE_S)

@@ -20,7 +20,6 @@ class ProgramError(Exception):
 
 
 def command(name: str, package: str = "postgresql") -> list[str]:
-    """Return the command that runs the program ``name`` of ``package``."""
     if installed := _find(name, Path("/")) or shutil.which(name):
         return [installed]
     # The servers do not run as root, so they cannot read its home directory.

@@ -32,7 +32,6 @@ TTL_S: Final = 300
 WRITE_INTERVAL_S: Final = 0.2
 READ_INTERVAL_S: Final = 0.002
 PRICES_PER_PAGE: Final = 20
-"""Number of prices that a reader reads for each page."""
 STALL_S: Final = 0.05
 STALL_RATE: Final = 0.05
 ROLLBACK_RATE: Final = 0.2

@@ -18,8 +18,6 @@ Pair = tuple[str, str]
 
 
 class CutMode(enum.Enum):
-    """Behavior of a link that is cut."""
-
     STALL = "stall"
     """Packets are dropped silently."""
     REFUSE = "refuse"

@@ -136,8 +136,7 @@ class FaultContext:
     # -- nodes
 
     def reserve_for_data_loss(self, candidates: Sequence[str]) -> list[str]:
-        """Reserve the ``candidates`` whose data can be destroyed without losing acknowledged
-        writes.
+        """Reserve the ``candidates`` that can lose their data without losing acknowledged writes.
 
         Call this before wiping a disk, or killing a node in in-memory mode. A reservation ends when
         the node is ready again.
@@ -248,7 +247,6 @@ class FaultContext:
             self._update_quorum_state()
 
     async def fill_disks(self, nodes: Sequence[str], seconds: float) -> None:
-        """Keep the disks of ``nodes`` full for ``seconds``."""
         deadline = self._clock() + seconds
         for node in nodes:
             self._full[node] += 1

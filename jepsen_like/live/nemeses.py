@@ -324,7 +324,6 @@ NEMESES: Final[dict[str, Nemesis]] = {
     "members-replace": _nemesis(membership.replace_all, _K.MEMBERS),
     "upgrade": _nemesis(membership.upgrade, _K.UPGRADE, _K.RESTART),
 }
-"""The nemesis of each fault family."""
 FAMILIES: Final = tuple(NEMESES)
 
 

@@ -62,8 +62,6 @@ class _RunComplete(BaseException):
 
 
 class LiveRun:
-    """A test run in progress."""
-
     def __init__(self, system: System, plan: RunPlan, directory: Path) -> None:
         self.system = system
         self.plan = plan

@@ -169,7 +169,6 @@ class PipelineWorkload:
             client.stop()
 
     def current_keys(self) -> KeySet:
-        """Return the keys for the next pipeline."""
         if not self._key_sets or self._key_sets[-1].units >= MAX_UNITS:
             first, group_of = next(self._tags), self._host.slots.group_of
             candidates = [*islice(self._tags, 4)]

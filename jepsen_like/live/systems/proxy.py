@@ -238,7 +238,6 @@ class ProxiedConnection:
             end.abort()
 
     def on_socket_closed(self) -> None:
-        """Release the connection if both of its sockets are closed."""
         if self.near.closed and self.far.closed:
             self.abort()
 
@@ -295,7 +294,6 @@ class ProxySocket(asyncio.Protocol):
 
     @property
     def connected(self) -> bool:
-        """Whether the socket can be written to."""
         return self._transport is not None and not self.closed
 
     def write(self, data: bytes) -> None:
@@ -440,7 +438,6 @@ class Pipe:
             self._sink.write(data)
 
     def close(self) -> None:
-        """Discard all queued data and stop delivering."""
         if self._timer is not None:
             self._timer.cancel()
         self._closed = True

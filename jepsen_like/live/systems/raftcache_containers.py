@@ -178,7 +178,6 @@ def container_name(project: str, node: str) -> str:
 
 
 def peer_alias(node: str) -> str:
-    """Return the host name that peers use for ``node``."""
     return f"{node}.peers"
 
 

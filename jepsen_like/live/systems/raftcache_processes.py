@@ -57,7 +57,6 @@ from raftcache.tools.ca import CaDirectory
 from raftcache.units import parse_duration_ms
 
 STATUS_TIMEOUT_S: Final = 0.5
-"""Timeout for status and administrative requests."""
 SMALL_MEMORY: Final = {
     "max_memory": "52mb",
     "log_retention": "12mb",
@@ -338,7 +337,6 @@ class RaftcacheSystem(ProcessSystem):
 
 
 def parse_view(status: Mapping[str, Any], replication: int) -> MembershipView:
-    """Convert a ``GET /v1/cluster`` response to a ``MembershipView``."""
     move, rebalance_blocked_reason, groups = (
         status["move"],
         status["rebalance_blocked_reason"],

@@ -105,13 +105,10 @@ class HistoryChecker:
     path: Path
     tolerance: Tolerance
     keys: int = 0
-    """Number of keys checked."""
     operations: int = 0
-    """Number of operations on the checked keys."""
     seconds: float = 0.0
     """Sum of the check durations of all keys, in seconds."""
     slowest_s: float = 0.0
-    """Time spent on the slowest key."""
     invalid: list[KeyVerdict] = field(default_factory=list)
     undecided: list[str] = field(default_factory=list)
     """Keys whose check exceeded a time or memory limit, or whose process failed."""
@@ -172,7 +169,6 @@ class HistoryChecker:
 
     @property
     def pending(self) -> int:
-        """Number of keys that are waiting to be checked."""
         return len(self._pending)
 
     async def finish(self, seconds: float) -> None:
@@ -207,6 +203,5 @@ class HistoryChecker:
 def start_pool(
     processes: int, prepare: Callable[..., object], *args: object
 ) -> ProcessPoolExecutor:
-    """Start a process pool in which each process first calls ``prepare(*args)``."""
     # Use spawn, because forking a process with threads and an event loop is unsafe.
     return ProcessPoolExecutor(processes, get_context("spawn"), prepare, args)

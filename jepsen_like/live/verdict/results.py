@@ -162,7 +162,6 @@ def merge_spans(spans: list[TimeSpan]) -> list[TimeSpan]:
 
 
 def _subtract_spans(spans: list[TimeSpan], excluded: list[TimeSpan]) -> list[TimeSpan]:
-    """Return ``spans`` with the intervals in ``excluded`` removed."""
     remaining = spans
     for gap_start, gap_end in excluded:
         cut: list[TimeSpan] = []
@@ -229,7 +228,6 @@ def format_percent(ratio: float | None) -> str:
 
 
 def format_summary(run_summary: RunSummary) -> str:
-    """Format the results as a short text summary for the terminal."""
     lines = [
         f"{violation['kind'].upper()} at {violation['at_s']:.2f} s: {violation['description']}"
         for violation in run_summary["violations"]

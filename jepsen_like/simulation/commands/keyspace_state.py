@@ -264,7 +264,6 @@ class KeyspaceState:
 
     @contextmanager
     def selected(self, database: int) -> Iterator[None]:
-        """Select ``database`` for the duration of the context."""
         before, self.session.database = self.session.database, database
         yield
         self.session.database = before

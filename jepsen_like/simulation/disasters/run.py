@@ -74,8 +74,6 @@ class SafetyObserver(Observer):
 
 
 class DisasterRun:
-    """A run of the scenario ``options.disaster``."""
-
     def __init__(self, seed: int, options: Options, trace: Callable[[str], None] | None) -> None:
         self._first_disaster, self._splits = options.disaster, "splits" in options.focus
         self.scheduler = scheduler = Scheduler(f"sim/{seed}")

@@ -112,7 +112,6 @@ def _parent(path: str) -> str:
 
 
 def _error(number: int, path: str = "") -> OSError:
-    """Return the ``OSError`` that Python raises for the ``errno`` value ``number``."""
     return OSError(number, os.strerror(number), path or None)
 
 
@@ -154,7 +153,6 @@ class SimDisk:
         self.removals = 0
         """Number of times that a file was renamed or deleted."""
         self.before_change: Callable[[], None] = lambda: None
-        """Callback invoked before a system call modifies the disk."""
 
     # -- hooks for every system call
 
@@ -203,7 +201,6 @@ class SimDisk:
         self._changes.append(change)
 
     def sync_directory(self, directory: str) -> None:
-        """Make the entries of ``directory`` durable."""
         pending, self._changes = self._changes, []
         for change in pending:
             if change.directory == directory:

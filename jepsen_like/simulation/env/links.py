@@ -75,7 +75,6 @@ class Links:
     def after_transit(
         self, source: str, target: str, function: Callable[..., object], *args: object
     ) -> None:
-        """Call ``function`` after the transit time of a packet from ``source`` to ``target``."""
         self._send(self.transit_time(source, target), lambda: function(*args))
 
     def _send(self, seconds: float, arrive: Callable[[], object]) -> None:

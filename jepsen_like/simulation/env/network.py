@@ -73,7 +73,6 @@ class Network(Links):
         """Number of segments that arrived on an old connection after a newer one was opened."""
         self.connections: dict[int, Connection] = {}
         self.unresolvable: set[str] = set()
-        """Host names that fail to resolve."""
         self._listeners: dict[tuple[str, int], SimListener] = {}
         self._last_port = 40_000
         self._connection_count = 0
@@ -119,7 +118,6 @@ class Network(Links):
         return await waiter
 
     def resolve(self, host: str) -> None:
-        """Raise ``socket.gaierror`` if ``host`` does not resolve."""
         if host in self.unresolvable:
             raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
 

@@ -37,7 +37,6 @@ class Clock:
         self._wall_offset = EPOCH + scheduler.now - offset
 
     def now(self) -> float:
-        """Return the reading of the monotonic clock, in seconds."""
         return self._base + (self._scheduler.now - self._since) * self.rate
 
     def wall(self) -> float:

@@ -109,7 +109,6 @@ class SimRuntime:
         self._jobs: dict[int, tuple[int, Callable[[], Any]]] = {}
         self._last_job_id = 0
         self.on_abort: Callable[[BaseException], None] = lambda error: None
-        """Called with the error when the node aborts."""
         self.process.closers.append(self._on_crash)  # must precede the network's closer
         network.attach(self.process)
         self.call_soon = self.process.call_soon
@@ -149,7 +148,6 @@ class SimRuntime:
             self.on_abort(error)
 
     def _on_task_done(self, task: asyncio.Task[None]) -> None:
-        """Report a violation if the finished background ``task`` raised an exception."""
         if not task.cancelled() and (error := task.exception()) is not None:
             details = "".join(traceback.format_exception(error))
             self._scheduler.violation(

@@ -54,7 +54,6 @@ class CallbackOwner(Protocol):
     runnable: bool
     """Whether the process's callbacks may run now."""
     needs_after_callback: bool
-    """Whether to call ``after_callback`` after each of the process's callbacks."""
 
     @property
     def loop(self) -> asyncio.AbstractEventLoop:
@@ -134,7 +133,6 @@ class Scheduler:
         return self._incarnations[name]
 
     def log(self, source: str, message: str) -> None:
-        """Write a line to the trace, if tracing is enabled."""
         if self.trace is not None:
             self.trace(f"{self.now:12.6f} {source:>6} {message}")
 
@@ -158,7 +156,6 @@ class Scheduler:
         return handle
 
     def call_later(self, delay: float, function: Callable[..., object], *args: Any) -> Handle:
-        """Schedule a callback that belongs to no process, ``delay`` simulated seconds from now."""
         return self.call_at(self.now + delay, function, *args)
 
     def run(self, until: float) -> None:
