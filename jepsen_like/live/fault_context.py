@@ -11,7 +11,7 @@ import asyncio
 import random
 import time
 from collections import Counter
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
 from typing import Final, cast
 
@@ -20,6 +20,8 @@ from jepsen_like.faults.partitions import CutMode, Pair
 from jepsen_like.live.system import HEALTHY, Elastic, FaultKind, Link, System
 from jepsen_like.live.verdict.outcome import InjectedFault
 
+Action = Callable[["FaultContext", random.Random, float], Awaitable[None]]
+"""Injects one fault of about the given duration in seconds, and returns when it has ended."""
 READY_TIMEOUT_S: Final = 120.0
 """Time allowed for a node to become ready once no fault is active."""
 POLL_INTERVAL_S: Final = 0.05
@@ -27,18 +29,17 @@ REFILL_INTERVAL_S: Final = 0.3
 """A full disk is filled again at this interval, because the node may delete files."""
 
 
-def merge_links(links_to_merge: Iterable[Link]) -> Link:
-    """Return a link state that combines the faults of all ``links_to_merge``."""
-    found = list(links_to_merge)
-    if not found:
+def merge_links(links: Sequence[Link]) -> Link:
+    """Return a link state that combines the faults of all ``links``."""
+    if not links:
         return HEALTHY
-    rates = [link.bytes_per_s for link in found if link.bytes_per_s is not None]
-    cuts = [link.cut for link in found if link.cut is not None]
+    rates = [link.bytes_per_s for link in links if link.bytes_per_s is not None]
+    cuts = [link.cut for link in links if link.cut is not None]
     return Link(
         cut=CutMode.REFUSE if CutMode.REFUSE in cuts else (CutMode.STALL if cuts else None),
-        delay_s=sum(link.delay_s for link in found),
-        jitter_s=max(link.jitter_s for link in found),
-        loss=max(link.loss for link in found),
+        delay_s=sum(link.delay_s for link in links),
+        jitter_s=max(link.jitter_s for link in links),
+        loss=max(link.loss for link in links),
         bytes_per_s=min(rates, default=None),
     )
 
@@ -138,8 +139,7 @@ class FaultContext:
     def reserve_for_data_loss(self, candidates: Sequence[str]) -> list[str]:
         """Reserve the ``candidates`` that can lose their data without losing acknowledged writes.
 
-        Call this before wiping a disk, or killing a node in in-memory mode. A reservation ends when
-        the node is ready again.
+        A reservation ends when the node is ready again.
         """
         reserved = []
         for node in candidates:
@@ -148,6 +148,10 @@ class FaultContext:
                 self._lost.add(node)
                 reserved.append(node)
         return reserved
+
+    def reserve_for_restart(self, candidates: list[str]) -> list[str]:
+        """Return the ``candidates`` that may be stopped. In memory, that destroys their data."""
+        return candidates if self.durable else self.reserve_for_data_loss(candidates)
 
     @asynccontextmanager
     async def down(self, nodes: Sequence[str], *, graceful: bool = False) -> AsyncIterator[None]:

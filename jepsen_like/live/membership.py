@@ -16,7 +16,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from typing import Final, cast
 
-from jepsen_like.live.fault_context import FaultContext
+from jepsen_like.live.fault_context import Action, FaultContext
 from jepsen_like.live.system import Elastic, MembershipView, Upgradable
 
 Step = Callable[[FaultContext, random.Random, str], Awaitable[None]]
@@ -111,9 +111,8 @@ def _permanent_failure(*, request_removal: bool) -> Step:
     """
 
     async def step(context: FaultContext, rng: random.Random, node: str) -> None:
-        while not context.reserve_for_data_loss(
-            [node]
-        ):  # wait for the other faults of this episode to end
+        # Wait for the other faults of this episode to end.
+        while not context.reserve_for_data_loss([node]):
             if context.finished:
                 return await _remove(context, rng, node)
             await asyncio.sleep(POLL_INTERVAL_S)
@@ -141,7 +140,7 @@ async def _kill_during_moves(
         nodes = [node for node in rng.sample(busy, min(1, len(busy))) if node in context.nodes]
         if done.is_set() or context.finished:
             return
-        if nodes := (nodes if context.durable else context.reserve_for_data_loss(nodes)):
+        if nodes := context.reserve_for_restart(nodes):
             context.log(f"killing {nodes[0]} during a replica move")
             async with context.down(nodes):
                 await context.sleep(rng.choice((0.0, 1.0)))
@@ -177,33 +176,38 @@ async def _take_out(context: FaultContext, rng: random.Random, step: Step) -> st
 # -- nemeses
 
 
-async def join(context: FaultContext, rng: random.Random, seconds: float) -> None:
-    """Add one or two nodes, first removing a member if there is no spare."""
-    async with context.operator_lock:
-        if context.finished:
-            return
-        async with _membership_fault(context, rng, "members-join"):
-            for _ in range(rng.choice((1, 2))):
-                if len(context.nodes) == len(_elastic(context).machines):
-                    await _take_out(context, rng, _remove)
-                await _join_any(context, rng)
-            await context.sleep(min(seconds, 2.0))
-
-
-def _removal_nemesis(
-    family: str, *steps: Step, rejoin: bool = False
-) -> Callable[[FaultContext, random.Random, float], Awaitable[None]]:
-    """Return a nemesis that removes a node with one of ``steps``, and may add it again."""
+def _exclusive(action: Action) -> Action:
+    """Run ``action`` under the operator lock, unless the fault injection phase ends first."""
 
     async def act(context: FaultContext, rng: random.Random, seconds: float) -> None:
-        del seconds
         async with context.operator_lock:
-            if context.finished:
-                return
-            async with _membership_fault(context, rng, family):
-                node = await _take_out(context, rng, rng.choice(steps))
-                if rejoin and node in await context.spares():
-                    await _join(context, rng, node)
+            if not context.finished:
+                await action(context, rng, seconds)
+
+    return act
+
+
+@_exclusive
+async def join(context: FaultContext, rng: random.Random, seconds: float) -> None:
+    """Add one or two nodes, first removing a member if there is no spare."""
+    async with _membership_fault(context, rng, "members-join"):
+        for _ in range(rng.choice((1, 2))):
+            if len(context.nodes) == len(_elastic(context).machines):
+                await _take_out(context, rng, _remove)
+            await _join_any(context, rng)
+        await context.sleep(min(seconds, 2.0))
+
+
+def _removal_nemesis(family: str, *steps: Step, rejoin: bool = False) -> Action:
+    """Return a nemesis that removes a node with one of ``steps``, and may add it again."""
+
+    @_exclusive
+    async def act(context: FaultContext, rng: random.Random, seconds: float) -> None:
+        del seconds
+        async with _membership_fault(context, rng, family):
+            node = await _take_out(context, rng, rng.choice(steps))
+            if rejoin and node in await context.spares():
+                await _join(context, rng, node)
 
     return act
 
@@ -216,63 +220,53 @@ remove_and_rejoin: Final = _removal_nemesis(
 )
 
 
+@_exclusive
 async def replace_all(context: FaultContext, rng: random.Random, seconds: float) -> None:
     """Replace each initial member with a spare, or all members if no initial one is left."""
     del seconds
     system = _elastic(context)
-    async with context.operator_lock:
-        if context.finished:
-            return
-        outgoing = [node for node in context.nodes if node in system.initial_members] or [
-            *context.nodes
-        ]
-        async with _membership_fault(context, rng, "members-replace"):
-            for node in outgoing:
-                if len(context.nodes) <= len(system.initial_members):
-                    spares = await context.spares()
-                    fresh = [
-                        each for each in spares if each not in (*outgoing, *system.initial_members)
-                    ]
-                    fresh = fresh or [each for each in spares if each not in outgoing] or spares
-                    await _join(context, rng, rng.choice(fresh))
-                await rng.choice((_remove, _remove, _remove_dead))(context, rng, node)
-                if context.finished:
-                    return
+    outgoing = [node for node in context.nodes if node in system.initial_members] or [
+        *context.nodes
+    ]
+    async with _membership_fault(context, rng, "members-replace"):
+        for node in outgoing:
+            if len(context.nodes) <= len(system.initial_members):
+                spares = await context.spares()
+                fresh = [
+                    each for each in spares if each not in (*outgoing, *system.initial_members)
+                ]
+                fresh = fresh or [each for each in spares if each not in outgoing] or spares
+                await _join(context, rng, rng.choice(fresh))
+            await rng.choice((_remove, _remove, _remove_dead))(context, rng, node)
+            if context.finished:
+                return
 
 
+@_exclusive
 async def grow(context: FaultContext, rng: random.Random, seconds: float) -> None:
     """Add all spares, wait for the splits and moves, and shrink to the initial size."""
-    async with context.operator_lock:
-        if context.finished:
-            return
-        async with _membership_fault(context, rng, "members-grow"):
-            for node in await context.spares():
-                await _join(context, rng, node)
-            await wait_until_settled(context)
-            await context.sleep(seconds)
-            while len(context.nodes) > len(_elastic(context).initial_members):
-                await _take_out(context, rng, rng.choice((_remove, _remove, _remove_dead)))
+    async with _membership_fault(context, rng, "members-grow"):
+        for node in await context.spares():
+            await _join(context, rng, node)
+        await wait_until_settled(context)
+        await context.sleep(seconds)
+        while len(context.nodes) > len(_elastic(context).initial_members):
+            await _take_out(context, rng, rng.choice((_remove, _remove, _remove_dead)))
 
 
+@_exclusive
 async def upgrade(context: FaultContext, rng: random.Random, seconds: float) -> None:
     """Perform a rolling restart that upgrades or downgrades nodes at random."""
     del seconds
     system = cast(Upgradable, context.system)
-    async with context.operator_lock:
-        if context.finished:
-            return
-        async with context.fault("upgrade", "all"):
-            for node in rng.sample(context.nodes, len(context.nodes)):
-                if context.finished or (
-                    not context.durable and not context.reserve_for_data_loss([node])
-                ):
-                    continue
-                async with context.down([node], graceful=True):
-                    old = _should_use_old_release(system, context.nodes, node, rng)
-                    (system.old_release_nodes.add if old else system.old_release_nodes.discard)(
-                        node
-                    )
-                    context.log(f"starting {node} with the {'old' if old else 'new'} release")
+    async with context.fault("upgrade", "all"):
+        for node in rng.sample(context.nodes, len(context.nodes)):
+            if context.finished or not context.reserve_for_restart([node]):
+                continue
+            async with context.down([node], graceful=True):
+                old = _should_use_old_release(system, context.nodes, node, rng)
+                (system.old_release_nodes.add if old else system.old_release_nodes.discard)(node)
+                context.log(f"starting {node} with the {'old' if old else 'new'} release")
 
 
 def _should_use_old_release(

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Final, NamedTuple
+from typing import Final
 
 from jepsen_like.faults.partitions import (
     SHAPES,
@@ -21,11 +21,9 @@ from jepsen_like.faults.partitions import (
 )
 from jepsen_like.faults.schedule import Fault
 from jepsen_like.live import membership
-from jepsen_like.live.fault_context import FaultContext
+from jepsen_like.live.fault_context import Action, FaultContext
 from jepsen_like.live.system import FaultKind, Link, System
 
-Action = Callable[[FaultContext, random.Random, float], Awaitable[None]]
-"""Injects one fault of about the given duration in seconds, and returns when it has ended."""
 NodeSelector = Callable[[FaultContext, random.Random], Awaitable[list[str]]]
 FIRST_FAULT_DELAY_S: Final = 2.0
 MAX_EPISODE_S: Final = 8.0
@@ -38,10 +36,6 @@ def _shuffled(context: FaultContext, rng: random.Random) -> list[str]:
     names = list(context.nodes)
     rng.shuffle(names)
     return names
-
-
-def _others(context: FaultContext, node: str) -> list[str]:
-    return [other for other in context.nodes if other != node]
 
 
 async def _cut(
@@ -110,7 +104,7 @@ async def _orphan(context: FaultContext, rng: random.Random, seconds: float) -> 
 
 async def _delay(context: FaultContext, rng: random.Random, seconds: float) -> None:
     node = await context.leader(rng) if rng.random() < 0.5 else rng.choice(context.nodes)
-    pairs = [(node, other) for other in _others(context, node)]
+    pairs = [(node, other) for other in context.nodes if other != node]
     if rng.random() < 0.7:
         pairs += [(b, a) for a, b in pairs]
     link = Link(delay_s=rng.choice((0.005, 0.05, 0.2)), jitter_s=rng.choice((0.0, 0.01, 0.1)))
@@ -128,7 +122,7 @@ async def _loss(context: FaultContext, rng: random.Random, seconds: float) -> No
 
 async def _rate(context: FaultContext, rng: random.Random, seconds: float) -> None:
     node = rng.choice(context.nodes)
-    pairs = bidirectional_links([node], _others(context, node))
+    pairs = bidirectional_links([node], [other for other in context.nodes if other != node])
     link = Link(bytes_per_s=rng.choice((50_000, 300_000)))
     description = f"{node}: {(link.bytes_per_s or 0) / 1000:g} kB/s"
     async with context.fault("rate", description), context.faulty_links(pairs, link):
@@ -160,10 +154,7 @@ def _kill(family: str, choose: NodeSelector, max_s: float = MAX_EPISODE_S) -> Ac
     """Return a nemesis that kills nodes and restarts them, sometimes at once like a supervisor."""
 
     async def act(context: FaultContext, rng: random.Random, seconds: float) -> None:
-        nodes = await choose(context, rng)
-        if not context.durable:
-            nodes = context.reserve_for_data_loss(nodes)
-        if nodes:
+        if nodes := context.reserve_for_restart(await choose(context, rng)):
             async with context.fault(family, " ".join(nodes)), context.down(nodes):
                 await context.sleep(min(seconds, max_s) if rng.random() < 0.7 else 0.0)
 
@@ -198,9 +189,7 @@ async def _rolling_restart(context: FaultContext, rng: random.Random, seconds: f
     del seconds
     async with context.fault("rolling-restart", "all"):
         for node in _shuffled(context, rng):
-            if context.finished or (
-                not context.durable and not context.reserve_for_data_loss([node])
-            ):
+            if context.finished or not context.reserve_for_restart([node]):
                 continue
             async with context.down([node], graceful=True):
                 pass
@@ -268,61 +257,56 @@ async def _clock(context: FaultContext, rng: random.Random, seconds: float) -> N
             await context.system.shift_clock(node, 0.0)
 
 
-class Nemesis(NamedTuple):
+class Nemesis:
     """The action of one fault family, and what it requires of the system under test."""
 
-    action: Action
-    requires: frozenset[FaultKind]
-    needs_peers: bool = True
-
-
-def _nemesis(action: Action, *requires: FaultKind, needs_peers: bool = True) -> Nemesis:
-    return Nemesis(action, frozenset(requires), needs_peers)
+    def __init__(self, action: Action, *requires: FaultKind, needs_peers: bool = True) -> None:
+        self.action = action
+        self.requires = frozenset(requires)
+        self.needs_peers = needs_peers
 
 
 _K = FaultKind
 NEMESES: Final[dict[str, Nemesis]] = {
-    "partition-halves": _nemesis(_partition("partition-halves"), _K.CUT),
-    "partition-one": _nemesis(_partition("partition-one"), _K.CUT),
-    "partition-leader": _nemesis(_isolate_leader, _K.CUT),
-    "partition-bridge": _nemesis(_partition("partition-bridge"), _K.CUT),
-    "partition-ring": _nemesis(_partition("partition-ring"), _K.CUT),
-    "partition-one-way": _nemesis(_one_way, _K.CUT, _K.ONE_WAY),
-    "reset": _nemesis(_reset, _K.RESET),
-    "orphan": _nemesis(_orphan, _K.ORPHAN, _K.DELAY),
-    "delay": _nemesis(_delay, _K.DELAY),
-    "loss": _nemesis(_loss, _K.LOSS),
-    "rate": _nemesis(_rate, _K.RATE),
-    "kill-one": _nemesis(_kill("kill-one", _select_one), _K.KILL),
-    "kill-leader": _nemesis(_kill("kill-leader", _select_leader), _K.KILL),
-    "kill-minority": _nemesis(_kill("kill-minority", _select_minority), _K.KILL),
-    "kill-all": _nemesis(_kill("kill-all", _select_all, 2.0), _K.KILL, needs_peers=False),
-    "pause-one": _nemesis(_pause("pause-one", _select_one), _K.PAUSE),
-    "pause-leader": _nemesis(
+    "partition-halves": Nemesis(_partition("partition-halves"), _K.CUT),
+    "partition-one": Nemesis(_partition("partition-one"), _K.CUT),
+    "partition-leader": Nemesis(_isolate_leader, _K.CUT),
+    "partition-bridge": Nemesis(_partition("partition-bridge"), _K.CUT),
+    "partition-ring": Nemesis(_partition("partition-ring"), _K.CUT),
+    "partition-one-way": Nemesis(_one_way, _K.CUT, _K.ONE_WAY),
+    "reset": Nemesis(_reset, _K.RESET),
+    "orphan": Nemesis(_orphan, _K.ORPHAN, _K.DELAY),
+    "delay": Nemesis(_delay, _K.DELAY),
+    "loss": Nemesis(_loss, _K.LOSS),
+    "rate": Nemesis(_rate, _K.RATE),
+    "kill-one": Nemesis(_kill("kill-one", _select_one), _K.KILL),
+    "kill-leader": Nemesis(_kill("kill-leader", _select_leader), _K.KILL),
+    "kill-minority": Nemesis(_kill("kill-minority", _select_minority), _K.KILL),
+    "kill-all": Nemesis(_kill("kill-all", _select_all, 2.0), _K.KILL, needs_peers=False),
+    "pause-one": Nemesis(_pause("pause-one", _select_one), _K.PAUSE),
+    "pause-leader": Nemesis(
         _pause("pause-leader", _select_leader, (0.3, 0.6, 1.0, 10.0)), _K.PAUSE
     ),
-    "pause-all": _nemesis(
-        _pause("pause-all", _select_all, (0.5, 2.0)), _K.PAUSE, needs_peers=False
-    ),
-    "wipe": _nemesis(_wipe, _K.WIPE, _K.KILL),
-    "rolling-restart": _nemesis(_rolling_restart, _K.RESTART),
-    "transfer": _nemesis(_transfers("transfer", (0.3, 1.0)), _K.TRANSFER),
-    "transfer-storm": _nemesis(_transfers("transfer-storm", (0.0, 0.02)), _K.TRANSFER),
-    "pressure": _nemesis(_pressure, _K.PRESSURE, needs_peers=False),
-    "disk-slow": _nemesis(_slow_disk, _K.SLOW_DISK),
-    "disk-full-one": _nemesis(_full_disks("disk-full-one", _select_one), _K.FULL_DISK),
-    "disk-full-majority": _nemesis(
+    "pause-all": Nemesis(_pause("pause-all", _select_all, (0.5, 2.0)), _K.PAUSE, needs_peers=False),
+    "wipe": Nemesis(_wipe, _K.WIPE, _K.KILL),
+    "rolling-restart": Nemesis(_rolling_restart, _K.RESTART),
+    "transfer": Nemesis(_transfers("transfer", (0.3, 1.0)), _K.TRANSFER),
+    "transfer-storm": Nemesis(_transfers("transfer-storm", (0.0, 0.02)), _K.TRANSFER),
+    "pressure": Nemesis(_pressure, _K.PRESSURE, needs_peers=False),
+    "disk-slow": Nemesis(_slow_disk, _K.SLOW_DISK),
+    "disk-full-one": Nemesis(_full_disks("disk-full-one", _select_one), _K.FULL_DISK),
+    "disk-full-majority": Nemesis(
         _full_disks("disk-full-majority", _select_group_majority), _K.FULL_DISK, needs_peers=False
     ),
-    "clock": _nemesis(_clock, _K.CLOCK, needs_peers=False),
-    "members-join": _nemesis(membership.join, _K.MEMBERS),
-    "members-remove": _nemesis(membership.remove, _K.MEMBERS),
-    "members-dead": _nemesis(membership.remove_dead, _K.MEMBERS),
-    "members-heal": _nemesis(membership.replace_dead, _K.MEMBERS),
-    "members-return": _nemesis(membership.remove_and_rejoin, _K.MEMBERS),
-    "members-grow": _nemesis(membership.grow, _K.MEMBERS),
-    "members-replace": _nemesis(membership.replace_all, _K.MEMBERS),
-    "upgrade": _nemesis(membership.upgrade, _K.UPGRADE, _K.RESTART),
+    "clock": Nemesis(_clock, _K.CLOCK, needs_peers=False),
+    "members-join": Nemesis(membership.join, _K.MEMBERS),
+    "members-remove": Nemesis(membership.remove, _K.MEMBERS),
+    "members-dead": Nemesis(membership.remove_dead, _K.MEMBERS),
+    "members-heal": Nemesis(membership.replace_dead, _K.MEMBERS),
+    "members-return": Nemesis(membership.remove_and_rejoin, _K.MEMBERS),
+    "members-grow": Nemesis(membership.grow, _K.MEMBERS),
+    "members-replace": Nemesis(membership.replace_all, _K.MEMBERS),
+    "upgrade": Nemesis(membership.upgrade, _K.UPGRADE, _K.RESTART),
 }
 FAMILIES: Final = tuple(NEMESES)
 
