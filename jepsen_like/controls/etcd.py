@@ -232,7 +232,7 @@ class Etcd(ProcessSystem):
         if not current_leaders:
             return
         others = [node for node in self.nodes if node != current_leaders[0]]
-        status = await self._status(target if target in others else others[0])
+        status = await self._status(target if target and target in others else others[0])
         if status:
             body = {"targetID": status["header"]["member_id"]}
             path = "/v3/maintenance/transfer-leadership"
@@ -240,14 +240,9 @@ class Etcd(ProcessSystem):
                 current_leaders[0], lambda client: client.post(path, body, STATUS_TIMEOUT_S)
             )
 
-    async def _status(self, node: str | None) -> dict[str, Any] | None:
+    async def _status(self, node: str) -> Any:
         path = "/v3/maintenance/status"
-        status: dict[str, Any] | None = None
-        if node is not None:
-            status = await self._with_client(
-                node, lambda client: client.post(path, {}, STATUS_TIMEOUT_S)
-            )
-        return status
+        return await self._with_client(node, lambda client: client.post(path, {}, STATUS_TIMEOUT_S))
 
     async def _with_client(self, node: str, action: Callable[[EtcdClient], Any]) -> Any:
         """Call ``action`` with a new client, or return None if ``node`` does not respond."""

@@ -148,8 +148,8 @@ class RedisReplicated(RedisServers):
     ttl_slack_ms = 2.0
     ttl_drift = 0.05
 
-    def __init__(self, options: SystemOptions, network: Network) -> None:
-        super().__init__(options, network)
+    def __init__(self, options: SystemOptions) -> None:
+        super().__init__(options, NamespaceNetwork())
         # Wipes are not supported: Redis gives no guarantees after the loss of a disk.
         supported = (PROCESS_FAULTS - {FaultKind.WIPE}) | {FaultKind.TRANSFER}
         self.faults = supported | self.network.faults
@@ -211,7 +211,3 @@ class RedisReplicated(RedisServers):
         for node in self.nodes:
             if await self._query(node, "sentinel", ("SENTINEL", "failover", "cache")) == "OK":
                 return
-
-
-def redis_replicated(options: SystemOptions) -> RedisReplicated:
-    return RedisReplicated(options, NamespaceNetwork())

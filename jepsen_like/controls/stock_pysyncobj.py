@@ -128,7 +128,3 @@ class StockPySyncObj(ProcessSystem):
             return {}
         finally:
             await client.close()
-
-
-def pysyncobj(options: SystemOptions) -> StockPySyncObj:
-    return StockPySyncObj(options)

@@ -48,7 +48,8 @@ class UserProgram:
         """Send ``signum``, wait for the program to exit, and then kill its process group."""
         stopped = self._process.poll() is None
         if stopped:
-            self._signal(signum)
+            with contextlib.suppress(ProcessLookupError):
+                os.killpg(self._process.pid, signum)
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(STOP_TIMEOUT_S):
                     await self.wait()
@@ -61,7 +62,3 @@ class UserProgram:
             at_s=at_s,
             stopped_by=signum if stopped else None,
         )
-
-    def _signal(self, signum: signal.Signals) -> None:
-        with contextlib.suppress(ProcessLookupError):
-            os.killpg(self._process.pid, signum)

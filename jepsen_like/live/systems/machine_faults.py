@@ -102,9 +102,8 @@ class MachineFaults:
         return self._directory / f"{node}.clock"
 
     def shift(self, node: str, seconds: float) -> None:
-        with self._clock_file(node).open(
-            "r+b"
-        ) as file:  # update in place: the nodes have mapped this file
+        # Update in place: the nodes have mapped this file.
+        with self._clock_file(node).open("r+b") as file:
             file.write(_OFFSET.pack(int(seconds * 1e9)))
 
     async def slow(self, node: str, pids: Sequence[int], seconds: float) -> None:

@@ -65,13 +65,9 @@ class ProcessSystem:
         self.directory = Path()
         """Absolute path of the directory for all node files. Set before ``prepare`` is called."""
         self.machine = machine
-        self._network = network
+        self.network = network
         self._processes: dict[str, list[ServerProcess]] = {}
         self._paused: set[str] = set()
-
-    @property
-    def network(self) -> Network:
-        return self._network
 
     # -- hooks for subclasses
 
@@ -97,7 +93,7 @@ class ProcessSystem:
 
     async def start(self, directory: Path) -> None:
         self.directory = directory
-        await self._network.open(self.machines, self.services)
+        await self.network.open(self.machines, self.services)
         for node in self.machines:
             self.data_dir(node).mkdir(parents=True, exist_ok=True)
         if self.machine is not None:
@@ -111,22 +107,20 @@ class ProcessSystem:
         """Wait until every node is ready. Raise ``StartError`` if one exits or times out."""
         deadline = asyncio.get_running_loop().time() + START_TIMEOUT_S
         pending = list(self.nodes)
-        while pending:
-            pending = [node for node in pending if not await self.is_serving(node)]
+        while pending := [node for node in pending if not await self.is_serving(node)]:
             for node in pending:
                 if not self.running(node):
                     raise StartError(f"{node} failed to start:\n{log_tail(self.log_file(node))}")
-            if pending and asyncio.get_running_loop().time() > deadline:
+            if asyncio.get_running_loop().time() > deadline:
                 tail = log_tail(self.log_file(pending[0]))
                 raise StartError(f"{pending[0]} did not become ready:\n{tail}")
-            if pending:
-                await asyncio.sleep(POLL_INTERVAL_S)
+            await asyncio.sleep(POLL_INTERVAL_S)
 
     async def stop(self) -> None:
         await asyncio.gather(*(self.terminate(node) for node in self.machines))
         if self.machine is not None:
             await self.machine.close()
-        await self._network.close()
+        await self.network.close()
 
     def addresses(self) -> Mapping[str, str]:
         variables = {
@@ -136,7 +130,7 @@ class ProcessSystem:
         }
         return {
             variable: ",".join(
-                template.format(*self._network.client(x, service)) for x in self.machines
+                template.format(*self.network.client(x, service)) for x in self.machines
             )
             for service, (variable, template) in variables.items()
             if service in self.services
@@ -161,7 +155,7 @@ class ProcessSystem:
         if self.machine is not None:
             environment |= self.machine.environment(node)
         self._processes[node] = [
-            self._spawn(node, self._network.command(node, command), environment)
+            self._spawn(node, self.network.command(node, command), environment)
             for command in self.commands(node)
         ]
 

@@ -22,6 +22,7 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from typing import Final, cast
 
 from jepsen_like.faults.partitions import CutMode
@@ -43,8 +44,6 @@ SenderIdentifier = Callable[[bytes], str | None]
 class Direction:
     """A directed link between two nodes."""
 
-    source: str
-    target: str
     link: Link
     pipes: dict[Pipe, None]
     """The forwarding queue (``Pipe``) of each open connection in this direction, oldest first."""
@@ -89,30 +88,19 @@ class ProxyNetwork:
             for target in nodes:
                 if source == target:
                     continue
-                self._directions[source, target] = Direction(source, target, HEALTHY, {})
+                self._directions[source, target] = Direction(HEALTHY, {})
                 for service in services:
-                    server = await loop.create_server(
-                        self._acceptor(source, target, service), HOST, 0
-                    )
+                    accept = partial(self._accept, source, target, service)
+                    server = await loop.create_server(accept, HOST, 0)
                     self._servers.append(server)
                     address = server.sockets[0].getsockname()
                     self._proxy_addresses[source, target, service] = (HOST, address[1])
 
-    def _acceptor(
-        self, source: str, target: str, service: str
-    ) -> Callable[[], asyncio.BaseProtocol]:
-
-        def connect(source: str) -> asyncio.Protocol:
-            return ProxiedConnection(
-                self, source, target, self._listen_addresses[target, service]
-            ).near
-
-        def accept() -> asyncio.Protocol:
-            if source == ANY_NODE and self._identify_sender is not None:
-                return UnidentifiedConnection(self._identify_sender, connect)
-            return connect(source)
-
-        return accept
+    def _accept(self, source: str, target: str, service: str) -> asyncio.Protocol:
+        if source == ANY_NODE and self._identify_sender is not None:
+            connect = partial(self._accept, target=target, service=service)
+            return UnidentifiedConnection(self._identify_sender, connect)
+        return ProxiedConnection(self, source, target, self._listen_addresses[target, service]).near
 
     def listen(self, node: str, service: str) -> tuple[str, int]:
         return self._listen_addresses[node, service]
@@ -201,8 +189,8 @@ class ProxiedConnection:
         self.source = source
         self.target = target
         self._address = address
-        self.near = ProxySocket(self, outbound=False)
-        self.far = ProxySocket(self, outbound=True)
+        self.near = ProxySocket(self)
+        self.far = ProxySocket(self)
         self.near.out = Pipe(network, network.direction(source, target), self.far)
         self.far.out = Pipe(network, network.direction(target, source), self.near)
         self.near.pair, self.far.pair = self.far, self.near
@@ -237,17 +225,12 @@ class ProxiedConnection:
             end.out.close()
             end.abort()
 
-    def on_socket_closed(self) -> None:
-        if self.near.closed and self.far.closed:
-            self.abort()
-
 
 class ProxySocket(asyncio.Protocol):
     """One socket of a proxied connection. ``out`` forwards its data to the other one."""
 
-    def __init__(self, connection: ProxiedConnection, *, outbound: bool) -> None:
+    def __init__(self, connection: ProxiedConnection) -> None:
         self._connection = connection
-        self._outbound = outbound
         self._transport: asyncio.Transport | None = None
         self.out: Pipe
         self.pair: ProxySocket
@@ -264,7 +247,7 @@ class ProxySocket(asyncio.Protocol):
         sock = self._transport.get_extra_info("socket")
         with suppress(OSError):
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        if not self._outbound:
+        if self is self._connection.near:
             self._connection.on_accepted()
         self.out.wake()
         self.pair.out.wake()
@@ -289,8 +272,9 @@ class ProxySocket(asyncio.Protocol):
         self.closed = True
         if not self.discarding:
             # Forward the reset or close after any data that is still queued.
-            self.out.put_end(exc is not None)
-        self._connection.on_socket_closed()
+            self.out.enqueue(None, reset=exc is not None)
+        if self.pair.closed:
+            self._connection.abort()
 
     @property
     def connected(self) -> bool:
@@ -367,13 +351,9 @@ class Pipe:
         ):
             sink.write(data)  # fast path: bypass the queue
             return
-        self._enqueue(data, False)
+        self.enqueue(data, False)
 
-    def put_end(self, reset: bool) -> None:
-        """Queue a close of the connection, which is a reset if ``reset`` is true."""
-        self._enqueue(None, reset)
-
-    def _enqueue(self, data: bytes | None, reset: bool) -> None:
+    def enqueue(self, data: bytes | None, reset: bool) -> None:
         if self._closed:
             return
         self._queue.append((self._delivery_time(len(data or b"")), data, reset))

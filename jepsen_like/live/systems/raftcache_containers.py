@@ -20,6 +20,7 @@ import signal
 import subprocess
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 from itertools import combinations
 from pathlib import Path
 from typing import Final
@@ -131,10 +132,8 @@ class DockerNetwork:
             cut = pair in self._cut or pair[::-1] in self._cut
             if cut == (pair in self._disconnected):
                 return
-            node, network = (
-                container_name(self._project, pair[0]),
-                f"{self._project}_{pair_network(pair)}",
-            )
+            node = container_name(self._project, pair[0])
+            network = f"{self._project}_{pair_network(pair)}"
             if cut:
                 await _docker_with_retries("network", "disconnect", network, node)
                 self._disconnected.add(pair)
@@ -199,7 +198,6 @@ class DockerRaftcache(RaftcacheSystem):
         self._project = f"raftcache-run-{secrets.token_hex(4)}"
         super().__init__(options, DockerNetwork(self._project))
         self.faults -= MACHINE_FAULTS
-        self._compose_environment: dict[str, str] = {}
         self._watcher: asyncio.subprocess.Process | None = None
         self._locks = {node: asyncio.Lock() for node in self.machines}
 
@@ -211,7 +209,7 @@ class DockerRaftcache(RaftcacheSystem):
             )
         try:
             await docker("compose", "version")
-            await self._network.open(self.machines, self.services)
+            await self.network.open(self.machines, self.services)
             await self._create()
             await asyncio.gather(*(self.launch(node) for node in self.nodes))
         except (DockerError, OSError) as error:
@@ -222,7 +220,7 @@ class DockerRaftcache(RaftcacheSystem):
         override_file = self.directory / "compose.yaml"
         override_file.write_text(self.compose_override())
         files = os.pathsep.join((str(COMPOSE), str(override_file)))
-        self._compose_environment = {
+        environment = {
             "COMPOSE_FILE": files,
             "COMPOSE_PROJECT_NAME": self._project,
             "RAFTCACHE_SECRET": secrets.token_urlsafe(32),
@@ -235,12 +233,13 @@ class DockerRaftcache(RaftcacheSystem):
             "-c",
             _TEARDOWN_SCRIPT,
             stdin=subprocess.PIPE,
-            env=os.environ | self._compose_environment,
+            env=os.environ | environment,
             start_new_session=True,
         )
+        compose = partial(docker, "compose", environment=environment)
         if "RAFTCACHE_IMAGE" not in os.environ:
-            await self._compose("build", self.nodes[0], timeout_s=BUILD_TIMEOUT_S)
-        await self._compose("create", "--no-build", *self.machines)
+            await compose("build", self.nodes[0], timeout_s=BUILD_TIMEOUT_S)
+        await compose("create", "--no-build", *self.machines)
 
     def compose_override(self) -> str:
         pairs = list(combinations(self.machines, 2))
@@ -320,11 +319,6 @@ class DockerRaftcache(RaftcacheSystem):
             )
             await process.wait()
 
-    async def _compose(self, *arguments: str, timeout_s: float = COMMAND_TIMEOUT_S) -> str:
-        return await docker(
-            "compose", *arguments, environment=self._compose_environment, timeout_s=timeout_s
-        )
-
     # -- faults
 
     async def launch(self, node: str) -> None:
@@ -337,19 +331,20 @@ class DockerRaftcache(RaftcacheSystem):
             self._processes[node] = [self._spawn(node, waiter, os.environ)]
 
     async def kill(self, node: str) -> None:
-        await self.resume(node)
-        async with self._locks[node]:
-            if self.running(node):
-                await self._docker_if_running("kill", "--signal", "KILL", self._container(node))
-                await self._wait_for_exit(node)
+        await self._stop_container(node, "kill", "--signal", "KILL")
 
     async def terminate(self, node: str) -> None:
+        await self._stop_container(node, "stop", "--time", str(int(STOP_TIMEOUT_S)))
+
+    async def _stop_container(self, node: str, *command: str) -> None:
         await self.resume(node)
         async with self._locks[node]:
             if self.running(node):
-                await self._docker_if_running(
-                    "stop", "--time", str(int(STOP_TIMEOUT_S)), self._container(node)
-                )
+                try:
+                    await docker(*command, self._container(node))
+                except DockerError as error:
+                    if "is not running" not in str(error):
+                        raise
                 await self._wait_for_exit(node)
 
     async def pause(self, node: str) -> None:
@@ -396,20 +391,8 @@ class DockerRaftcache(RaftcacheSystem):
                 return None
         return Usage(*map(int, found.split())) if found else None
 
-    async def _docker_if_running(self, *arguments: str) -> None:
-        """Run a Docker command, ignoring the error if the container has already exited."""
-        try:
-            await docker(*arguments)
-        except DockerError as error:
-            if "is not running" not in str(error):
-                raise
-
     def _container(self, node: str) -> str:
         return container_name(self._project, node)
 
     def _signal(self, node: str, signum: signal.Signals) -> None:
         raise NotImplementedError("containers are signaled through Docker")
-
-
-def docker_system(options: SystemOptions) -> DockerRaftcache:
-    return DockerRaftcache(options)

@@ -117,9 +117,6 @@ class RaftcacheSystem(ProcessSystem):
             tuple(nodes) for nodes in place_groups(self.groups, self.nodes, self._replication)
         )
         self.tolerated_losses = (self._replication - 1) // 2
-        extra_faults = {FaultKind.TRANSFER} | (
-            {FaultKind.PRESSURE} if self._small_memory else set()
-        )
         self._old_release = options.old_release
         self.old_release_nodes = set() if self._old_release is None else {*self.machines}
         self.bumps_cluster_version = (
@@ -131,6 +128,8 @@ class RaftcacheSystem(ProcessSystem):
                 "membership faults cannot be combined with an upgrade that changes the cluster"
                 " version, because the version could increase while a member is absent"
             )
+        extra_faults = {FaultKind.TRANSFER}
+        extra_faults |= {FaultKind.PRESSURE} if self._small_memory else set()
         extra_faults |= {FaultKind.MEMBERS} if options.spares else set()
         extra_faults |= {FaultKind.UPGRADE} if self._old_release is not None else set()
         faults = PROCESS_FAULTS | extra_faults | network.faults | machine.faults
@@ -280,20 +279,17 @@ class RaftcacheSystem(ProcessSystem):
     async def status(self) -> dict[str, Any] | None:
         """Return ``GET /v1/cluster`` from the first node that serves it, or None."""
         for node in self.nodes:
-            response = await self._request(node, "GET", "/v1/cluster")
-            if response is not None and response[0] == 200:
-                status: dict[str, Any] = json.loads(response[1])
+            if (status := await self._status_of(node)) is not None:
                 return status
         return None
 
+    async def _status_of(self, node: str) -> dict[str, Any] | None:
+        response = await self._request(node, "GET", "/v1/cluster")
+        return json.loads(response[1]) if response and response[0] == 200 else None
+
     async def views(self) -> list[MembershipView]:
-        responses = await asyncio.gather(
-            *(self._request(x, "GET", "/v1/cluster") for x in self.nodes)
-        )
-        statuses = [
-            json.loads(response[1]) for response in responses if response and response[0] == 200
-        ]
-        ready = [status for status in statuses if status["ready"]]
+        statuses = await asyncio.gather(*map(self._status_of, self.nodes))
+        ready = [status for status in statuses if status and status["ready"]]
         if ready:
             self.replicas = tuple(tuple(group["replicas"]) for group in ready[0]["placement"])
         return [parse_view(status, self._replication) for status in ready]
@@ -337,11 +333,8 @@ class RaftcacheSystem(ProcessSystem):
 
 
 def parse_view(status: Mapping[str, Any], replication: int) -> MembershipView:
-    move, rebalance_blocked_reason, groups = (
-        status["move"],
-        status["rebalance_blocked_reason"],
-        status["placement"],
-    )
+    move, groups = status["move"], status["placement"]
+    rebalance_blocked_reason = status["rebalance_blocked_reason"]
     unfinished = [
         rebalance_blocked_reason,
         move and f"a replica of group {move['group']} is being moved",

@@ -13,12 +13,12 @@ from jepsen_like.clients.target import Target
 from jepsen_like.live.system import StartError, System, SystemFactory, SystemOptions
 
 SYSTEMS: Final = {
-    "docker": "jepsen_like.live.systems.raftcache_containers:docker_system",
+    "docker": "jepsen_like.live.systems.raftcache_containers:DockerRaftcache",
     "local": "jepsen_like.live.systems.raftcache_processes:local",
     "netns": "jepsen_like.live.systems.raftcache_processes:netns",
     "etcd": "jepsen_like.controls.etcd:etcd",
-    "redis-replicated": "jepsen_like.controls.redis_replicated:redis_replicated",
-    "pysyncobj": "jepsen_like.controls.stock_pysyncobj:pysyncobj",
+    "redis-replicated": "jepsen_like.controls.redis_replicated:RedisReplicated",
+    "pysyncobj": "jepsen_like.controls.stock_pysyncobj:StockPySyncObj",
 }
 """The ``module:function`` path of each built-in ``system.SystemFactory``."""
 RAFTCACHE_SYSTEMS: Final = ("docker", "local", "netns")
