@@ -58,21 +58,20 @@ class Measurements:
 
     def add(self, start_s: float, end_s: float, ok: bool | None, op: str) -> None:
         """Count an operation. ``ok`` is None if its outcome is unknown."""
-        self._begin_second(int(end_s))
-        current, latency_s = self._stats_for_second(int(end_s)), end_s - start_s
-        if ok is True:
-            current.ok += 1
-            self._latencies.append(latency_s)
-        elif ok is False:
-            current.rejected += 1
-        else:
-            current.unknown += 1
-        self.by_op[op] += 1
+        if int(end_s) != self._second:
+            self.flush()
+            self._second = int(end_s)
+        current, latency_s = self._stats_for_second(self._second), end_s - start_s
         start_slice = self._slice(int(start_s / SLICE_S))
         if ok is True:
+            current.ok += 1
             start_slice.ok += 1
+            self._latencies.append(latency_s)
         else:
+            current.rejected += ok is False
+            current.unknown += ok is None
             start_slice.failed += 1
+        self.by_op[op] += 1
         if ok is not True or latency_s > SLOW_S:
             start_slice.last_bad_s = max(start_slice.last_bad_s, end_s)
 
@@ -91,33 +90,24 @@ class Measurements:
             self.slices.append(SliceStats())
         return self.slices[index]
 
-    def _begin_second(self, second: int) -> None:
-        if second == self._second:
-            return
-        self.flush()
-        self._second = second
-
     def flush(self) -> None:
         """Compute the latency percentiles of the current second and discard the samples."""
         latencies = sorted(self._latencies)
         self._latencies.clear()
         if latencies:
             stats = self._stats_for_second(self._second)
-            stats.p50_s, stats.p99_s = (
-                latencies[len(latencies) // 2],
-                latencies[len(latencies) * 99 // 100],
-            )
+            stats.p50_s = latencies[len(latencies) // 2]
+            stats.p99_s = latencies[len(latencies) * 99 // 100]
             stats.max_s = latencies[-1]
 
     def availability(self, spans: list[tuple[float, float]]) -> tuple[int, int]:
         """Return how many operations began within ``spans``, and how many of them failed."""
-        ok = failed = 0
-        for start, end in spans:
-            for index in range(int(start / SLICE_S), int(end / SLICE_S)):
-                if index < len(self.slices):
-                    ok += self.slices[index].ok
-                    failed += self.slices[index].failed
-        return ok + failed, failed
+        slices = [
+            each
+            for start, end in spans
+            for each in self.slices[int(start / SLICE_S) : int(end / SLICE_S)]
+        ]
+        return sum(x.ok + x.failed for x in slices), sum(x.failed for x in slices)
 
     def recovery_time(self, healed_s: float, until_s: float) -> float:
         """Return the seconds from ``healed_s`` to the end of the last failed or slow operation.

@@ -146,7 +146,8 @@ class Worker:
             self._pipelines += 1
             for part in remaining:
                 part.ok = None
-            timeout_s = self._timeout_s(deadline)
+            left_s = deadline - shared.clock()
+            timeout_s = max(MIN_TIMEOUT_S, min(shared.pace.attempt_timeout_s, left_s))
             try:
                 if batched:
                     results = await client.invoke("batch", "", calls, timeout_s)
@@ -167,7 +168,7 @@ class Worker:
                     if shared.on_failure is not None:
                         shared.on_failure(node, result)
             if any(part.ok is not True for part in remaining):
-                self._avoid(node)
+                self._avoided_until[node] = shared.clock() + shared.pace.avoid_node_s
             remaining = [x for x in remaining if x.ok is False]
             if not remaining or shared.clock() >= deadline or self.stopped:
                 return
@@ -196,18 +197,10 @@ class Worker:
         if part.storage_full and part.ok is False:
             measurements.full_by_op[request.op] += 1
 
-    def _timeout_s(self, deadline: float) -> float:
-        return max(
-            MIN_TIMEOUT_S, min(self._shared.pace.attempt_timeout_s, deadline - self._shared.clock())
-        )
-
     def _backoff_s(self, attempts: int) -> float:
         low, high = BACKOFF_S
         limit = min(high * 2 ** (attempts - 1), MAX_BACKOFF_S)
         return self._rng.uniform(limit * low / high, limit)
-
-    def _avoid(self, node: str) -> None:
-        self._avoided_until[node] = self._shared.clock() + self._shared.pace.avoid_node_s
 
     def _select_client(self) -> tuple[str, Client]:
         now, nodes = self._shared.clock(), self._shared.target.nodes

@@ -9,6 +9,7 @@ import argparse
 import json
 from collections.abc import Iterator
 from concurrent.futures import Future, ProcessPoolExecutor
+from itertools import groupby
 from multiprocessing import get_context
 from typing import IO, Final
 
@@ -83,14 +84,8 @@ def _check_keys(
 
 def _split_by_key(history: IO[str]) -> Iterator[tuple[int, list[str]]]:
     """Yield each key's first line index and its lines, which must be contiguous in the file."""
-    key, first, lines = None, 0, list[str]()
-    for index, line in enumerate(history):
-        found = json.loads(line)["key"]
-        if found != key and lines:
-            yield first, lines
-            lines = []
-        if not lines:
-            key, first = found, index
-        lines.append(line)
-    if lines:
+    first = 0
+    for _, group in groupby(history, key=lambda line: json.loads(line)["key"]):
+        lines = list(group)
         yield first, lines
+        first += len(lines)

@@ -26,7 +26,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final, cast
 
-from jepsen_like.clients.keys import Key, KeyPool
+from jepsen_like.clients.keys import KeyPool
 from jepsen_like.clients.measurements import Measurements
 from jepsen_like.clients.worker import Pacing, Worker, WorkerContext
 from jepsen_like.clients.workloads import PYTHON, PYTHON_WORKLOAD, Workload, kinds_of
@@ -75,7 +75,9 @@ class LiveRun:
         self.faults = FaultContext(
             system, self.clock, self._log, self.violation, durable=plan.durable
         )
-        self.keys = KeyPool(kinds_of(plan.workloads), system.evicts, self._on_key_closed)
+        self.keys = KeyPool(
+            kinds_of(plan.workloads), system.evicts, lambda key: self.checker.submit(key.operations)
+        )
         features = [name for name in plan.workloads if name in FEATURES]
         self.features = FeatureRounds(self.faults, self._now, plan.seed, features, plan.duty_cycle)
         self.usage = UsageLog(plan.seconds) if plan.soak else None
@@ -116,9 +118,6 @@ class LiveRun:
             self.violation("not linearizable", str(key.report))
         for text in key.too_stale:
             self.violation("stale read too old", text)
-
-    def _on_key_closed(self, key: Key) -> None:
-        self.checker.submit(key.operations)
 
     async def execute(self) -> RunOutcome:
         """Execute the run. Raise ``StartError`` if the system fails to start."""

@@ -16,8 +16,6 @@ FAULT_CATEGORIES: Final = {
     "orphan": "network",
     "delay": "network",
     "loss": "network",
-    "duplicate": "network",
-    "reorder": "network",
     "rate": "network",
     "kill": "process",
     "pause": "process",
