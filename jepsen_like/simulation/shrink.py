@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from typing import Final
+from typing import Any, Final
 
 from jepsen_like.faults.schedule import Fault
 from jepsen_like.simulation.env.scheduler import Violation
@@ -52,23 +52,25 @@ class _Shrinker:
 
     def shrink(self) -> None:
         self._truncate_after_violation()
-        self._try_candidate(self.best.faults, replace(self.best.options, buggify=0.0))
-        self._try_candidate(self.best.faults, replace(self.best.options, failovers=0))
+        self._try_candidate(self.best.faults, buggify=0.0)
+        self._try_candidate(self.best.faults, failovers=0)
         self._remove_faults()
         self._shorten_faults()
         self._shorten_run()
         self._reduce_clients()
         self._remove_faults()
 
-    def _try_candidate(self, faults: Sequence[Fault], options: Options) -> bool:
+    def _try_candidate(self, faults: Sequence[Fault], **changes: Any) -> bool:
         """Return whether a candidate reproduces the violation, and if so, keep it as ``best``."""
+        options = replace(self.best.options, **changes)
         candidate = (tuple(faults), options)
         if candidate in self._rejected:
             return False
         if self.runs >= self._max_runs:
             raise _BudgetExhaustedError
         self.runs += 1
-        found = first_violation(run(self.best.seed, options, faults=list(faults)), self.kind)
+        outcome = run(self.best.seed, options, faults=list(faults))
+        found = first_violation(outcome, self.best.violation.kind)
         if found is None:
             self._rejected.add(candidate)
         else:
@@ -76,17 +78,12 @@ class _Shrinker:
         self._on_progress(self.best, self.runs)
         return found is not None
 
-    @property
-    def kind(self) -> str:
-        """The kind of violation that a reduced run must still reproduce."""
-        return self.best.violation.kind
-
     def _truncate_after_violation(self) -> None:
         """Try to end the run shortly after the violation, which later faults cannot have caused."""
         end = round(self.best.violation.time + MARGIN_S, 1)
         if end < self.best.options.seconds:
             faults = [fault for fault in self.best.faults if fault.start < end]
-            self._try_candidate(faults, replace(self.best.options, seconds=end))
+            self._try_candidate(faults, seconds=end)
 
     def _remove_faults(self) -> None:
         """Remove ever smaller subsets of faults until no single fault can be removed (ddmin)."""
@@ -95,9 +92,7 @@ class _Shrinker:
             faults = self.best.faults
             size = -(-len(faults) // parts)
             for offset in range(0, len(faults), size):
-                if self._try_candidate(
-                    faults[:offset] + faults[offset + size :], self.best.options
-                ):
+                if self._try_candidate(faults[:offset] + faults[offset + size :]):
                     parts = max(parts - 1, 2)
                     break
             else:
@@ -114,7 +109,7 @@ class _Shrinker:
                     break
                 faults = list(self.best.faults)
                 faults[index] = replace(fault, seconds=length)
-                if not self._try_candidate(faults, self.best.options):
+                if not self._try_candidate(faults):
                     break
 
     def _shorten_run(self) -> None:
@@ -122,14 +117,12 @@ class _Shrinker:
         last = max([fault.start for fault in self.best.faults], default=0.0)
         for step in (4.0, 1.0, 0.3, 0.1):
             while (end := round(self.best.options.seconds - step, 1)) > max(last, 1.0):
-                if not self._try_candidate(
-                    self.best.faults, replace(self.best.options, seconds=end)
-                ):
+                if not self._try_candidate(self.best.faults, seconds=end):
                     break
 
     def _reduce_clients(self) -> None:
         for clients in range(1, self.best.options.clients):
-            if self._try_candidate(self.best.faults, replace(self.best.options, clients=clients)):
+            if self._try_candidate(self.best.faults, clients=clients):
                 return
 
 

@@ -252,7 +252,7 @@ class SimDisk:
     def sync(self, file: _File) -> None:
         """Make the data of ``file`` durable, as ``fdatasync`` does."""
         covered, file.failed = self._covered(file), False
-        if file.resized and self._sync_covers(file.resized):
+        if file.resized and (self._call_mark is None or file.resized <= self._call_mark):
             file.disk.extend(file.data[len(file.disk) :])
             del file.disk[len(file.data) :]
             file.resized = 0
@@ -271,9 +271,6 @@ class SimDisk:
             before = bytearray(file.disk)
             before.extend(bytes(max(0, len(file.data) - len(before))))
             file.copy_sectors(covered, before, file.data)
-
-    def _sync_covers(self, mark: int) -> bool:
-        return self._call_mark is None or mark <= self._call_mark
 
     def _covered(self, file: _File) -> list[int]:
         """Return the unsynced sectors of ``file`` that a sync issued now would make durable."""

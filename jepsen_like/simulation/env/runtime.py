@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import importlib.util
-import random
 import traceback
 import weakref
 from collections import defaultdict
@@ -104,8 +103,8 @@ class SimRuntime:
         self._network = network
         self._sim_disk = disk
         self.system_calls = SimSystemCalls(disk, self.process)
-        self._disk = Disk(self.system_calls)
-        self._random = scheduler.make_rng(f"node/{node}/{self.process.incarnation}")
+        self.disk = Disk(self.system_calls)
+        self.random = scheduler.make_rng(f"node/{node}/{self.process.incarnation}")
         self._jobs: dict[int, tuple[int, Callable[[], Any]]] = {}
         self._last_job_id = 0
         self.on_abort: Callable[[BaseException], None] = lambda error: None
@@ -121,14 +120,6 @@ class SimRuntime:
         self.background = Background(  # time must pass even while jobs are not paced
             self.now, lambda delay, run: self.call_later(max(delay, SIMULATED_STEP_S), run)
         )
-
-    @property
-    def random(self) -> random.Random:
-        return self._random
-
-    @property
-    def disk(self) -> Disk:
-        return self._disk
 
     def cpu_time(self) -> float:
         return 0.0  # so a slowed process counts as starved
@@ -192,7 +183,7 @@ class SimRuntime:
         return SimWorker(self.process, (program, *arguments))
 
     def tls(self, credentials: Credentials, cluster: str, node: str) -> Tls:
-        return SimTls(credentials, cluster, node, self._random, self.wall)
+        return SimTls(credentials, cluster, node, self.random, self.wall)
 
     async def connect(
         self, host: str, port: int, factory: Callable[[], asyncio.Protocol]
