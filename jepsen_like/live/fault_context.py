@@ -139,7 +139,7 @@ class FaultContext:
     def reserve_for_data_loss(self, candidates: Sequence[str]) -> list[str]:
         """Reserve the ``candidates`` that can lose their data without losing acknowledged writes.
 
-        A reservation ends when the node is ready again.
+        Call this before destroying the data. A reservation ends when the node is ready again.
         """
         reserved = []
         for node in candidates:
