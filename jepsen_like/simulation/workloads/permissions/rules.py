@@ -57,16 +57,10 @@ class ModelSelector(NamedTuple):
         )
 
     def narrowed(self, rng: random.Random) -> ModelSelector:
-        """Return a selector with one permission less, which a comparison could overlook."""
-        area = rng.choice([*self.modes])
-        return rng.choice(
-            (
-                self._replace(modes=self.modes | {area: "R"}),
-                self._replace(modes=dict.fromkeys(self.modes, "R") | {area: self.modes[area]}),
-                self._replace(denied=[*self.denied, "set"]),
-                self._replace(databases=(1,)),
-            )
-        )
+        """Return a selector that grants slightly less, which a comparison could overlook."""
+        modes = {area: rng.choice(mode) for area, mode in self.modes.items()}
+        others = self._replace(denied=[*self.denied, "set"]), self._replace(databases=(1,))
+        return self._replace(modes=modes) if rng.random() < 0.6 else rng.choice(others)
 
     def encode(self) -> list[str]:
         return [
