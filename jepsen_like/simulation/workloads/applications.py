@@ -115,7 +115,7 @@ class ApplicationWorkload:
             process.scheduler.call_later(seconds, process.resume)
         else:
             links = bidirectional_links([process.name], self._target.nodes)
-            network.block_all(links, cut)
+            network.block_all(links, CutMode(cut))
             process.scheduler.call_later(seconds, network.unblock, *links)
 
     def _expect(self, condition: object, kind: str, details: object) -> None:

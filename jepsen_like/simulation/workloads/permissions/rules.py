@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import hashlib
-import random
 import re
 from collections.abc import Sequence
+from random import Random
 from typing import Final, NamedTuple
 
 USER: Final = "restricted"
@@ -44,7 +44,7 @@ class ModelSelector(NamedTuple):
     """The area whose pattern ends with ``EXACT`` instead."""
 
     @classmethod
-    def random(cls, rng: random.Random, commands: Sequence[str]) -> ModelSelector:
+    def random(cls, rng: Random, commands: Sequence[str]) -> ModelSelector:
         """Return a selector that denies some of ``commands``."""
         modes = rng.sample(("RW", "RW", "RW", "R", "W", ""), len(AREAS))
         return cls(
@@ -56,7 +56,7 @@ class ModelSelector(NamedTuple):
             rng.choice(AREAS),
         )
 
-    def narrowed(self, rng: random.Random) -> ModelSelector:
+    def narrowed(self, rng: Random) -> ModelSelector:
         """Return a selector that grants slightly less, which a comparison could overlook."""
         modes = {area: rng.choice(mode) for area, mode in self.modes.items()}
         others = self._replace(denied=[*self.denied, "set"]), self._replace(databases=(1,))
