@@ -26,7 +26,7 @@ time elapsed since that entry was created. Four rules follow:
 - A snapshot replaces the log and resets the group clock (``reset``).
 
 The child of a split inherits the parent's clock. So that no other time gets into its log, the clock
-of a replica without slots is ``stopped`` at 0. Followers ignore a reading of 0.
+of a replica without slots is ``stopped`` at 0, and followers ignore that reading.
 """
 
 from __future__ import annotations
@@ -62,14 +62,6 @@ class GroupClock:
     def at_ms(self, now: float) -> int:
         """Return the group clock's reading at the local monotonic time ``now``."""
         return 0 if self.stopped else int(self._base_ms + (now - self._base_at) * 1000.0)
-
-    def reading_ms(self, now: float) -> int:
-        """Return the reading that a leader sends. A ``stopped`` clock passes on its last ``sync``.
-
-        Otherwise, a follower could get entries with no reading, and keep a clock that is ahead.
-        """
-        unknown = self.stopped and self._term == _NO_TERM
-        return 0 if unknown else int(self._base_ms + (now - self._base_at) * 1000.0)
 
     def sync(self, term: int, reading_ms: int) -> None:
         """Adopt a reading from the leader of ``term``.

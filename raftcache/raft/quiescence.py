@@ -52,7 +52,7 @@ class Quiescence:
             return
         group.election.on_quiescent(now)
         if group.is_leader:
-            heartbeat = wire.Heartbeat(group.id, log.term, self.index, self._clock.reading_ms(now))
+            heartbeat = wire.Heartbeat(group.id, log.term, self.index, self._clock.at_ms(now))
             for follower in group.followers.values():
                 follower.sent_at = now
                 self._send(follower.node, heartbeat)

@@ -196,7 +196,7 @@ class Replication:
         if self._log.skips:
             commit = self._group.fail_stop.commit_for(sent)
         follower.sent_at, follower.commit_sent = now, commit
-        clock_ms, match_all = self._clock.reading_ms(now), self._followers.match_all
+        clock_ms, match_all = self._clock.at_ms(now), self._followers.match_all
         term, pairs = self._log.term, [(entry[0], entry[2]) for entry in entries]
         self._send(
             follower.node,

@@ -54,18 +54,6 @@ def test_fresh_reading_in_same_term_is_adopted() -> None:
     assert clock.now_ms() == 6990
 
 
-def test_stopped_leader_corrects_a_follower_that_is_ahead() -> None:
-    source = ManualClock()
-    leader, follower = GroupClock(source, DRIFT), GroupClock(source, DRIFT)
-    leader.stopped = True
-    follower.sync(1, 5000)
-    source.now += 1.0
-    assert leader.reading_ms(source.now) == 0
-    leader.sync(1, 5990)
-    follower.sync(2, leader.reading_ms(source.now))
-    assert (leader.now_ms(), follower.now_ms()) == (0, 5990)
-
-
 def test_reading_from_new_leader_may_move_clock_back() -> None:
     source = ManualClock()
     clock = GroupClock(source, DRIFT)
