@@ -286,6 +286,6 @@ def test_collection_memory_is_freed_with_machine() -> None:
     machine, generator = Machine(), OperationGenerator(1)
     before = live_blocks()
     apply(machine, 1, *(generator.operation() for _ in range(300)))
-    assert live_blocks() > before
+    filled = live_blocks()  # another test's objects may have been freed since ``before``
     del machine
-    assert live_blocks() <= before
+    assert live_blocks() <= min(before, filled - 1)
