@@ -155,7 +155,7 @@ class CommandAttempt:
         return reply
 
     def _read_streams(self) -> Waiting[bytes]:
-        """Run ``XREAD`` or ``XREADGROUP``. An ``XREAD`` that finds nothing is not logged."""
+        """Run ``XREAD`` or ``XREADGROUP``. An ``XREAD`` of idle streams is not logged."""
         read = parse_read(self._spec.name, self._arguments)
         head = self._arguments[: -2 * len(read.keys)]
         ops = [self.make_op(*head, *pair) for pair in zip(read.keys, read.ids, strict=True)]
@@ -169,12 +169,13 @@ class CommandAttempt:
         return b"%b%d\r\n" % (found[0][:1], len(found)) + b"".join(x[4:] for x in found)
 
     def _find_nothing(self, queries: list[Query]) -> Waiting[bool]:
-        """Return whether all replies are null, and no key has changed since one atomic read."""
-        before = yield from self.probe(self.keys)
-        results = yield from self.read([*queries, *map(Get, self.keys)])
-        replies = [join_chunks(render_call((x,))) for x in results[: len(queries)]]
-        after = [checked_any_type(x).version for x in results[len(queries) :]]
-        return NULL_REPLIES.issuperset(replies) and after == [x.version for x in before]
+        """Return whether all replies are null, and an atomic read finds the keys unchanged."""
+        results = yield from self.read([*map(Get, self.keys), *queries])
+        replies = [join_chunks(render_call((x,))) for x in results[len(self.keys) :]]
+        if not NULL_REPLIES.issuperset(replies):
+            return False
+        before = [checked_any_type(x).version for x in results[: len(self.keys)]]
+        return before == [x.version for x in (yield from self.probe(self.keys))]
 
     def last_ids(self, names: Sequence[bytes]) -> Waiting[list[bytes]]:
         """Return the ID of the last entry of each stream, or ``0-0`` if it has no entries."""
