@@ -543,7 +543,9 @@ class SimNode(Node):
 
     # -- message faults
 
-    def stall(self, raft: RaftGroup, seconds: float, ended: Callable[[], bool] = bool) -> None:
+    def stall(
+        self, raft: RaftGroup, seconds: float, ended: Callable[[], bool] = lambda: False
+    ) -> None:
         """Keep a replica from applying entries, as a large entry would."""
         scheduler = self.process.scheduler
         apply, until = raft._apply, scheduler.now + seconds

@@ -20,7 +20,7 @@ SYSTEMS: Final = {
     "redis-replicated": "jepsen_like.controls.redis_replicated:RedisReplicated",
     "pysyncobj": "jepsen_like.controls.stock_pysyncobj:StockPySyncObj",
 }
-"""The ``module:function`` path of each built-in ``system.SystemFactory``."""
+"""The ``module:name`` path of each built-in ``system.SystemFactory``."""
 RAFTCACHE_SYSTEMS: Final = ("docker", "local", "netns")
 REQUIRED_ATTRIBUTES: Final = frozenset(
     name

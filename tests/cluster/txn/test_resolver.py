@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from raftcache.cache.engine import vote_receipts
+from raftcache.cache.engine import participant, vote_receipts
 from raftcache.cache.ops import (
     Atomic,
     Fence,
@@ -28,6 +28,7 @@ from raftcache.cluster.routing import forwarder
 from raftcache.cluster.txn import coordinator
 from raftcache.config.limits import MAX_ATOMIC_OPERATIONS
 from raftcache.native import ENABLED
+from raftcache.raft.options import RaftOptions
 from raftcache.raft.proposals import ProposalOutcome
 from tests.support.cluster.stage import Stage
 from tests.support.cluster.transactions import (
@@ -449,6 +450,11 @@ def test_lost_vote_of_a_group_with_an_unknown_clock_is_resolved() -> None:
     router.submit = submit  # type: ignore[method-assign]
     assert numbers(run_transaction(stage, increments(stage), name)) == [1, 1]
     assert lost
+
+
+def test_outcome_outlasts_an_attempt_despite_clock_drift() -> None:
+    drift = RaftOptions().max_clock_drift
+    assert coordinator.ATTEMPT_TIMEOUT_S * 1000 * (1 + drift) < participant.MIN_OUTCOME_MS
 
 
 @pytest.mark.parametrize(("extra_s", "resent_after_s"), [(0, 0.6), (0, 3.0), (10, 13.0)])
