@@ -6,7 +6,6 @@ from __future__ import annotations
 
 import asyncio
 import random
-import secrets
 import threading
 import time
 from collections import Counter
@@ -47,7 +46,7 @@ class BackgroundLoad:
         self._cluster = cluster
         self._versions = VersionCache()
         self._invalid_responses: list[str] = []
-        self._stop = threading.Event()
+        self._stop, self._finished = threading.Event(), False
         self._thread = threading.Thread(target=lambda: asyncio.run(self._run()))
 
     def supports(self, protocol: str, op: str) -> bool:
@@ -79,10 +78,8 @@ class BackgroundLoad:
         keys = KeyPool(
             kinds_of(WORKLOADS), self.evicts, lambda key: self.history.extend(key.operations)
         )
-        token, now = secrets.token_hex(3), time.monotonic_ns
-        shared = WorkerContext(
-            self, keys, Measurements(), Pacing(RATE), now, self._invalid_responses.append, token
-        )
+        now, on_error = time.monotonic_ns, self._invalid_responses.append
+        shared = WorkerContext(self, keys, Measurements(), Pacing(RATE), now, on_error)
         workers = []
         for number in range(WORKERS):
             rng, protocol = random.Random(number), self.protocols[number % 2]
@@ -97,6 +94,7 @@ class BackgroundLoad:
             worker.stopped = True
         await running
         keys.close_all()
+        self._finished = True
 
     def __enter__(self) -> BackgroundLoad:
         self._thread.start()
@@ -105,7 +103,7 @@ class BackgroundLoad:
     def __exit__(self, *_: object) -> None:
         self._stop.set()
         self._thread.join(20.0)
-        assert not self._thread.is_alive(), "the workload did not stop: a request is hanging"
+        assert self._finished, "the workload has raised an exception, or a request is hanging"
         # The next workload reuses the same keys.
         redis.Redis(port=self._cluster.resp_port("n1")).flushall()
         assert not self._invalid_responses, self._invalid_responses
