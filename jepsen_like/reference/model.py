@@ -262,8 +262,8 @@ class ReferenceModel(SessionModel):
         """The keyspace notifications of the current operation."""
         self.used = 0
         """Total size of all entries in bytes."""
-        self._protected: dict[bytes, None] = {}
-        """Keys protected from eviction, in insertion order."""
+        self._protected: dict[bytes, bool] = {}
+        """Protected keys in insertion order, and whether each was written during a sweep."""
         self.protected_bytes = 0
         self._order: dict[bytes, bool] = {}
         """Evictable keys, least recently used first, and whether the use was during the sweep."""
@@ -587,7 +587,7 @@ class ReferenceModel(SessionModel):
             if self._is_protected(key, entry):
                 self.protected_bytes += size
                 if entry is new:
-                    self._protected[key] = None
+                    self._protected[key] = self._protected.get(key) or bool(self._divided_with)
             elif entry is new:
                 self._order[key] = self._divided_with is not None
         if new is not None and new.deadline:
@@ -1027,11 +1027,15 @@ class ReferenceModel(SessionModel):
         """Account for all entries again, in the eviction order that ``old`` has left."""
         known = self._order_known and old.policy.rpartition("-")[2] in _MODELED
         self._order_known = known or not self.entries
+        # A write during a sweep may have moved a protected entry.
+        moved = {key: entry for key, entry in self.entries.items() if self._protected.get(key)}
         # Newly evictable entries count as more recently used than the others.
         keys, self._order, self._protected = [*self._order, *self._protected], {}, {}
         self.used = self.protected_bytes = 0
         for key in filter(self.entries.__contains__, keys):
             self._account(key, None)
+        self._protected |= {key: True for key in moved if key in self._protected}
+        self._unplaced = self._unplaced | moved
 
     def _commit(self, op: Any) -> Result:
         """Apply a key operation or an ``Atomic``, rolling it back completely on failure."""
