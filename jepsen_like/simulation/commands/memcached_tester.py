@@ -278,7 +278,7 @@ class MemcachedTester(PipelinedTester):
                 for index, each in enumerate(remaining)
                 if not (noreply(each) or _is_quiet(each))
             )
-            with self._target.detect_hang(wire.node, _describe(remaining[0])):
+            with self._target.detect_hang(wire.node, _describe(remaining[0]), self._sent_at):
                 actual = await wire.reply(silent + 1)
             skipped = next(
                 index for index, each in enumerate(remaining) if _is_reply_to(actual, each)

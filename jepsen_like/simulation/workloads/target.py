@@ -7,6 +7,7 @@ import contextlib
 import random
 import traceback
 from collections.abc import Coroutine, Iterable, Iterator, Mapping
+from math import inf
 from typing import Any, Final, Unpack
 from unittest.mock import patch
 
@@ -150,8 +151,11 @@ class SimTarget(ClientHost):
         return max(self._healthy_since[node], self._loss_grace_until) < since
 
     @contextlib.contextmanager
-    def detect_hang(self, node: str, description: str) -> Iterator[None]:
-        """Report a violation if a request in this context times out on a healthy node."""
+    def detect_hang(self, node: str, description: str, sent_at: float = inf) -> Iterator[None]:
+        """Report a violation if a request in this context times out on a healthy node.
+
+        Pass ``sent_at`` if the client waited for something else after sending the request.
+        """
         try:
             yield
         except RequestTimeout as error:
@@ -166,7 +170,7 @@ class SimTarget(ClientHost):
             overdue_s = error.seconds - HANG_S * error.requests
             extended = overdue_s < max(suspended_s, default=0) or self._was_extended(node, since)
             extended |= description.lower().startswith("keys ")  # each step restarts its timeout
-            failed = not self.is_healthy(node, since)
+            failed = not self.is_healthy(node, min(since, sent_at))
             if overdue_s >= 0 and not (
                 waive(self.counts, "client's node or connection failed", failed)
                 or waive(self.counts, "timeout extended", extended)
