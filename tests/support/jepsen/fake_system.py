@@ -13,20 +13,21 @@ from jepsen_like.clients.target import OPERATIONS, Client, OutcomeUnknown, Rejec
 from jepsen_like.live.system import FaultKind, Network, SystemOptions
 from jepsen_like.live.systems.proxy import ProxyNetwork
 
-DEFECTS = (
-    "stale read",
-    "lost write",
-    "lost element",
-    "torn transaction",
-    "applied twice",
-    "rejected but applied",
-    "expires early",
-    "resurrected key",
-    "too stale",
-    "cas without compare",
-    "reordered batch",
-    "partial batch",
-)
+DEFECTS = {
+    "stale read": ("register",),
+    "lost write": ("register",),
+    "lost element": ("set",),
+    "torn transaction": ("txn",),
+    "applied twice": ("counter",),
+    "rejected but applied": ("counter", "set"),
+    "expires early": ("expiry",),
+    "resurrected key": ("expiry",),
+    "too stale": ("register", "stale"),
+    "cas without compare": ("register",),
+    "reordered batch": ("batch",),
+    "partial batch": ("batch",),
+}
+"""The workloads that expose each defect. Among all workloads, some defects trigger too rarely."""
 
 
 class FakeSystem:

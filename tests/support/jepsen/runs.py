@@ -12,7 +12,7 @@ from jepsen_like.clients import workloads
 from jepsen_like.faults.schedule import Fault
 from jepsen_like.live.run import LiveRun
 from jepsen_like.live.verdict.outcome import RunOutcome, RunPlan
-from tests.support.jepsen.fake_system import FakeSystem
+from tests.support.jepsen.fake_system import DEFECTS, FakeSystem
 
 COMMAND = [sys.executable, "-m", "jepsen_like", "run", "--system", "local"]
 
@@ -45,7 +45,7 @@ def run_fake(
         seconds=seconds if not operations else 100.0,
         seed=1,
         durable=True,
-        workloads=workloads.supported_workloads(fake),
+        workloads=DEFECTS.get(fake.defect) or workloads.supported_workloads(fake),
         faults=faults,
         rate=0.0,
         concurrency=16,
