@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import json
 import os
-import sys
 import urllib.request
 from collections.abc import Iterator
 from typing import Any
@@ -148,14 +147,15 @@ def test_forked_child_does_not_use_copies_of_its_parent(
 
 
 def test_unused_client_ends_its_thread_and_frees_its_cache(cluster: Cluster) -> None:
-    copies, earlier = cachetools.LRUCache[Any, Any](10), {*sys._current_frames()}
+    copies = cachetools.LRUCache[Any, Any](10)
     client = connect(cluster, near=copies)
     hold(client, "near:d")
     with pytest.raises(ValueError, match="another client"):
         connect(cluster, near=copies)
-    (thread,) = sys._current_frames().keys() - earlier
+    listener = client._keys._dispatcher.near
+    assert listener is not None and listener._running.locked()
     del client
-    wait_until(lambda: thread not in sys._current_frames(), "the exit")
+    wait_until(lambda: not listener._running.locked(), "the exit")
     connect(cluster, near=copies).close()
     assert not copies
 
