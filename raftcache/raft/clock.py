@@ -26,7 +26,8 @@ time elapsed since that entry was created. Four rules follow:
 - A snapshot replaces the log and resets the group clock (``reset``).
 
 The child of a split inherits the parent's clock. So that no other time gets into its log, the clock
-of a replica without slots is ``stopped`` at 0, and followers ignore that reading.
+of a replica without slots is ``stopped`` at 0, and followers ignore that reading. If it comes with
+commands, a follower's clock could be ahead of them, so it restarts at 0 until they are applied.
 """
 
 from __future__ import annotations

@@ -340,6 +340,9 @@ class Replication:
             self._reject(node, self._skip_conflicting_term(next_index))
             return
         self._acknowledge(node, term, next_index)
+        applied = group.applied_index
+        if not clock_ms and any(x[:1] == COMMAND and index > applied for x, index, _ in entries):
+            self._clock.reset(0)
         if log.last_index < next_index:
             self._clock.sync(term, clock_ms)
         else:

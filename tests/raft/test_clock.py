@@ -141,6 +141,25 @@ def test_leader_with_delayed_clock_does_not_cause_jump_in_successor() -> None:
     assert monitor.max_jump_ms() <= TICK_MS
 
 
+def test_entries_from_stopped_leader_correct_a_follower_that_is_ahead() -> None:
+    c, monitor = timestamp_cluster(durable=True)
+    a = c.elect("a")
+    c.run_for(1.0)
+    c.isolate("c")
+    c["c"].clock.advance_to(a.clock.now_ms() + 600)
+    monitor.propose_timestamp(a)
+    c.until(lambda: monitor.all_applied_on(c["b"]))
+    c["b"].clock.stopped = True
+    c.crash("a")
+    c.heal()
+    c.until(lambda: monitor.all_applied_on(c["c"]))
+    c["b"].group.transfers.begin("c")
+    c.until(lambda: c["c"].is_leader)
+    monitor.propose_timestamp(c["c"])
+    c.until(lambda: monitor.all_applied_on(c["c"]))
+    assert monitor.max_jump_ms() <= TICK_MS
+
+
 def test_reading_is_adopted_only_if_log_is_prefix_of_leaders() -> None:
     """The new leader's reading does not cover b's divergent tail.
 

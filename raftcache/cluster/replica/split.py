@@ -150,9 +150,12 @@ class Split(StateGate):
         self._waiting_since = min(self._waiting_since, self._now())
         return False
 
-    def _adopt_at(self, index: int) -> Adopt | None:
+    def _command_at(self, index: int) -> bytes:
         entry = self._replica.raft.log.entry_at(index)
-        fields = decode_entry(entry[0][1:]) if entry and entry[0][:1] == COMMAND else None
+        return entry[0][1:] if entry and entry[0][:1] == COMMAND else b""
+
+    def _adopt_at(self, index: int) -> Adopt | None:
+        fields = decode_entry(command) if (command := self._command_at(index)) else None
         return next((op for op in fields[2] if type(op) is Adopt), None) if fields else None
 
     # -- changes of the arc
@@ -175,7 +178,9 @@ class Split(StateGate):
             adopted = self.siblings[parent_of(replica.id)].split.handoffs.pop(replica.id).machine
             adopted.succeed(machine, index)
             replica.install(adopted)
-            replica.clock.advance_to(adopted.time_ms + op.elapsed_ms)
+            # A later command may be from a leader whose snapshot omitted the elapsed time.
+            if not any(map(self._command_at, range(index + 1, replica.raft.log.last_index + 1))):
+                replica.clock.advance_to(adopted.time_ms + op.elapsed_ms)
             _log.info("adopted slots", group=replica.id, index=index)
         else:
             machine.start_empty(op.arc)

@@ -11,7 +11,7 @@ from raftcache.cache.keyspace.table import rows
 from raftcache.cache.ops import Adopt, Atomic, Decide, Prepare, Set, Status
 from raftcache.cluster.messages import HandoffOffer
 from raftcache.cluster.replica.replica import Replica
-from raftcache.cluster.replica.split import HANDOFF_LOST_S
+from raftcache.cluster.replica.split import HANDOFF_LOST_S, Split
 from raftcache.cluster.slots import SlotMap
 from raftcache.raft.member_list import SplitStage
 from raftcache.raft.messages import ClusterInfo, WireError
@@ -123,6 +123,24 @@ def test_in_memory_split_survives_restart_of_leader(step: str) -> None:
     crash(stage, "n1")
     stage.cluster.start("n1")
     check_finished(stage)
+
+
+def test_late_adoption_does_not_advance_clock_beyond_later_entries() -> None:
+    stage = splitting()
+    late = replica(stage, "n3", 1)
+    with pytest.MonkeyPatch.context() as stalled:
+        stall(stalled, late)
+        with pytest.MonkeyPatch.context() as delayed:
+            delayed.setattr(Split, "_next_adopt", lambda _: None)
+            reach(stage, "detached")
+            stage.wait(2)
+        reach(stage, "adopted")
+        leader = replica(stage, "n1", 1)
+        leader.clock.reset(leader.machine.time_ms)  # as after a restart from a snapshot
+        stage.set(MOVED[0], b"new")
+        stage.wait(0.1)
+    late.raft._apply()
+    assert 0 < late.clock.now_ms() <= leader.clock.now_ms()
 
 
 def test_parent_retains_log_until_child_is_stored(monkeypatch: pytest.MonkeyPatch) -> None:
