@@ -698,9 +698,8 @@ class ReferenceModel(SessionModel):
             case Forget():
                 for txn in op.txns:
                     if txn in self.prepared and self.prepared[txn].committed:
-                        min_ms = self.time_ms + participant.MIN_OUTCOME_MS
-                        self.outcomes[txn] = max(self.prepared.pop(txn).op.until_ms, min_ms), True
-                return Result(Status.OK)
+                        self.outcomes[txn] = self.prepared.pop(txn).op.until_ms, True
+                return Result(Status.OK, number=self.time_ms)
         if any(transaction.locked & locks_of(op) for transaction in self.prepared.values()):
             return Result(Status.LOCKED)
         match op:

@@ -170,7 +170,7 @@ RARELY_REACHED_MODULES: Final = (
 )
 """Modules that few clients or faults exercise, whose limits are therefore reduced more often."""
 TRANSACTION_TIMEOUTS: Final = {
-    "cache.engine.participant": ("MAX_AHEAD_MS", "MIN_OUTCOME_MS"),
+    "cache.engine.participant": ("MAX_AHEAD_MS",),
     "cluster.replica.lock_table": ("MAX_WAIT_S",),
     "cluster.txn.coordinator": (
         "ATTEMPT_TIMEOUT_S",

@@ -854,7 +854,10 @@ class Decide(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=19):
 
 
 class Forget(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=20):
-    """Discard this group's prepare records of transactions that all participants have committed."""
+    """Discard this group's prepare records of transactions that all participants have committed.
+
+    The result's ``number`` is the state machine time.
+    """
 
     txns: tuple[bytes, ...]
 

@@ -47,12 +47,6 @@ MAX_PREPARED_BYTES: Final = 64 * 1024 * 1024
 """Memory for the writes of all prepared transactions, unless the memory budget is larger."""
 MAX_AHEAD_MS: Final = 120_000
 """The group votes no on a transaction whose voting deadline is further in the future."""
-MIN_OUTCOME_MS: Final = 9000
-"""Minimum retention of a commit's outcome, which exceeds the coordinator's ``ATTEMPT_TIMEOUT_S``.
-
-An outdated clock reading shortens the voting deadline. Without the outcome, a resent ``Prepare``
-would then get a no vote, and the coordinator would repeat a transaction that has committed.
-"""
 _UNRECORDED: Final = (Status.INVALID, Status.OUT_OF_MEMORY, Status.LIMIT_EXCEEDED)
 """Reasons for a no vote that are not stored in the session, because a retry may succeed."""
 
@@ -103,9 +97,9 @@ class Participant:
         self.prepared: dict[bytes, PreparedTransaction] = {}
         """Transactions for which the group voted yes, by transaction ID."""
         self.outcomes: dict[bytes, tuple[int, bool]] = {}
-        """When the record of each finished transaction expires, and whether it committed.
+        """The voting deadline of each finished transaction, and whether it committed.
 
-        The record lasts until the voting deadline or longer, to recognize a delayed ``Prepare``.
+        The record is kept until the deadline, to recognize a delayed ``Prepare``.
         """
         self.bytes = 0
         """Memory used by the pending writes of prepared transactions."""
@@ -267,8 +261,8 @@ class Participant:
             transaction = self.prepared.get(txn)
             if transaction is not None and transaction.committed:
                 del self.prepared[txn]
-                self.outcomes[txn] = max(transaction.until_ms, now_ms + MIN_OUTCOME_MS), True
-        return Result(Status.OK)
+                self.outcomes[txn] = transaction.until_ms, True
+        return Result(Status.OK, number=now_ms)
 
     def clear(self) -> None:
         """Discard pending writes, since prepared transactions are serialized before a ``Clear``."""

@@ -40,6 +40,8 @@ from functools import partial
 from itertools import accumulate, groupby, islice
 from typing import Any, Final, Protocol
 
+from msgspec.structs import replace
+
 from raftcache.cache.command_batch import LIGHT, CommandBatch, Results, total_value_bytes
 from raftcache.cache.engine.participant import all_keys
 from raftcache.cache.engine.registry import needs_evaluation
@@ -74,6 +76,7 @@ from raftcache.cluster.batches import (
     MAX_BATCH_REPLY_FACTOR,
     MUTATING_KINDS,
     PIPELINED_KINDS,
+    RESENT,
     Batch,
     Caller,
     Callers,
@@ -476,6 +479,10 @@ class Router:
                 return
             if results.has_memory_error:
                 results = Results(self.rejections.record_batch(batch, results))
+            if batch.maybe_applied and type(batch.ops[0]) is Prepare:
+                results = Results(
+                    [replace(x, flags=RESENT) if x.status is Status.ABORTED else x for x in results]
+                )
             if results.locked:
                 result_list = [*results]
                 if results.locked < len(result_list) and POSTPONED in result_list:

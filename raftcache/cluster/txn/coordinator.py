@@ -44,6 +44,7 @@ from raftcache.cache.ops import (
 )
 from raftcache.cluster.batches import (
     DECLINED,
+    RESENT,
     Caller,
     ExtensibleDeadline,
     FinishCallback,
@@ -293,7 +294,13 @@ class Transactions:
         committed, self._committed = self._committed, {}
         deadline = self.runtime.now() + STEP_TIMEOUT_S
         for group, votes in committed.items():
-            self.router.submit((Forget(tuple(votes)),), deadline, lambda results: None, group=group)
+            finish = partial(self._on_forgotten, group)
+            self.router.submit((Forget(tuple(votes)),), deadline, finish, group=group)
+
+    def _on_forgotten(self, group: int, results: Sequence[Result]) -> None:
+        """Renew the clock reading, whose drift would otherwise accumulate in voting deadlines."""
+        if results[0].status is Status.OK and results[0].number:
+            self._clocks[group] = results[0].number, self.runtime.now()
 
     def _recover_overdue(self, replica: Replica) -> None:
         now_ms = replica.clock.now_ms()
@@ -629,28 +636,25 @@ class Ballot:
         self._voters, self._slots = requests[0][1].groups, slots
 
     def begin(self, attempt_deadline: float, *, sequential: bool = False) -> None:
-        owner, on_votes = self._owner, partial(self._on_votes, self._owner.runtime.now())
+        owner = self._owner
         owner.coordinated.add(self._requests[0][1].txn)
         Round(
-            owner.router, self._requests, attempt_deadline, on_votes, self._slots, sequential
+            owner.router, self._requests, attempt_deadline, self._on_votes, self._slots, sequential
         ).begin()
 
-    def _on_votes(self, began: float, received: Sequence[Result]) -> None:
+    def _on_votes(self, received: Sequence[Result]) -> None:
         votes = [*received]
         if len(votes) < len(self._voters):
             self._end(votes)
             return
         if buggify("vote reply lost"):
             votes[-1] = _UNKNOWN
-        if self._owner.runtime.now() > began + ATTEMPT_TIMEOUT_S:
-            # A late group may have committed the transaction and dropped it (``MIN_OUTCOME_MS``).
-            votes = [
-                _UNKNOWN if vote.status is Status.ABORTED and vote.number > until_ms else vote
-                for vote, (_, until_ms) in zip(votes, self._voters, strict=True)
-            ]
-        for index, (_, until_ms) in enumerate(self._voters):
-            if until_ms == _PAST and votes[index].status is Status.UNKNOWN:
-                votes[index] = _PRESUMED_NO
+        for index, (vote, (_, until_ms)) in enumerate(zip(votes, self._voters, strict=True)):
+            if until_ms == _PAST:
+                votes[index] = _PRESUMED_NO if vote.status is Status.UNKNOWN else vote
+            elif vote.status is Status.ABORTED and vote.flags == RESENT and vote.number > until_ms:
+                # After its voting deadline, a group also rejects what it has already committed.
+                votes[index] = _UNKNOWN
         missing = [index for index, vote in enumerate(votes) if vote.status is Status.UNKNOWN]
         in_doubt = missing and outcome_of(self._voters, votes) is None
         # Other nodes resolve their own transactions. They may reach a group that this node cannot.

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable
-from functools import partial
 from typing import Any
 
 import pytest
 
-from raftcache.cache.engine import participant, vote_receipts
+from raftcache.cache.command_batch import Results
+from raftcache.cache.engine import vote_receipts
 from raftcache.cache.ops import (
     Atomic,
     Fence,
@@ -28,7 +28,6 @@ from raftcache.cluster.routing import forwarder
 from raftcache.cluster.txn import coordinator
 from raftcache.config.limits import MAX_ATOMIC_OPERATIONS
 from raftcache.native import ENABLED
-from raftcache.raft.options import RaftOptions
 from raftcache.raft.proposals import ProposalOutcome
 from tests.support.cluster.stage import Stage
 from tests.support.cluster.transactions import (
@@ -452,43 +451,65 @@ def test_lost_vote_of_a_group_with_an_unknown_clock_is_resolved() -> None:
     assert lost
 
 
-def test_outcome_outlasts_an_attempt_despite_clock_drift() -> None:
-    drift = RaftOptions().max_clock_drift
-    assert coordinator.ATTEMPT_TIMEOUT_S * 1000 * (1 + drift) < participant.MIN_OUTCOME_MS
-
-
-@pytest.mark.parametrize(("extra_s", "resent_after_s"), [(0, 0.6), (0, 3.0), (10, 13.0)])
-def test_vote_with_an_outdated_clock_reading_commits_once(
-    extra_s: int, resent_after_s: float, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """The voting deadline passes, and recovery may finish, before the router resends the vote.
-
-    The attempt of a large transaction has ``extra_s``, so it can outlast the retained outcome.
-    """
-    monkeypatch.setattr(coordinator, "extra_time_s", lambda *_, **__: extra_s)
-    lifetime_ms = coordinator.LIFETIME_MS + extra_s * 1000
+def with_outdated_reading(remaining_ms: int) -> tuple[Stage, str]:
+    """Return a sequencer whose voting deadlines in group 1 are only ``remaining_ms`` ahead."""
     stage = Stage(size=4, replication=3)
-    stage.wait(lifetime_ms / 1000 + 1)
+    stage.wait(coordinator.LIFETIME_MS / 1000 + 1)
     (name,) = [x for x in stage.cluster.names if 1 not in stage.node(x).replicas]
     stage.lead(0, name)
+    node, time_ms = stage.node(name), stage.node(stage.leader(1)).replicas[1].clock.now_ms()
+    node.transactions._clocks[1] = time_ms - coordinator.LIFETIME_MS + remaining_ms, node.now()
+    return stage, name
+
+
+def lose_vote(stage: Stage, name: str, resent_after_s: float) -> list[Result]:
+    """Lose the reply with group 1's next yes vote, and add it to the returned list."""
     node, lost = stage.node(name), list[Result]()
-    time_ms = stage.node(stage.leader(1)).replicas[1].clock.now_ms()
-    node.transactions._clocks[1] = time_ms - lifetime_ms + 500, node.now()
-    original = node.router.submit
+    original = node.router._attempt_ended
 
-    def submit(ops: Any, deadline: float, finish: Any, **options: Any) -> None:
-        send = partial(original, ops, deadline, **options)
-        if type(ops[0]) is Prepare and options["group"] == 1 and not lost:
-            send(lost.extend)
-            node.runtime.call_later(resent_after_s, send, finish)
+    def attempt_ended(batch: Batch, outcome: ProposalOutcome, results: Results) -> None:
+        is_vote = batch.group == 1 and type(batch.ops[0]) is Prepare
+        if is_vote and results and results[0].status is Status.OK and not lost:
+            lost.extend(results)
+            node.runtime.call_later(
+                resent_after_s, original, batch, ProposalOutcome.UNKNOWN, Results()
+            )
         else:
-            send(finish)
+            original(batch, outcome, results)
 
-    node.router.submit = submit  # type: ignore[method-assign]
-    results: list[Result] = []
-    node.atomically(increments(stage), node.now() + 5.0 + extra_s, results.extend)
-    stage.until(lambda: bool(results), 6.0 + extra_s)
-    del node.router.submit
-    assert [vote.status for vote in lost] == [Status.OK]
-    assert results[0].status is Status.UNKNOWN if extra_s else numbers(results[0]) == [1, 1]
-    assert [stage.read(stage.key_of(group)).value for group in (0, 1)] == [b"1", b"1"]
+    node.router._attempt_ended = attempt_ended  # type: ignore[method-assign]
+    return lost
+
+
+@pytest.mark.parametrize("resent_after_s", [0.6, 3.0])
+@pytest.mark.parametrize(
+    "pipeline",
+    [
+        "MULTI|INCR a|INCR b|EXEC",
+        "WATCH a|MULTI|INCR a|INCR b|EXEC",
+        f"EVAL {BOTH} 2 a b",
+        f"EVAL {UNDECLARED} 1 a b",
+    ],
+)
+def test_vote_resent_after_its_deadline_commits_once(pipeline: str, resent_after_s: float) -> None:
+    """Recovery may commit the transaction, and the group forget it, before the vote is resent."""
+    stage, name = with_outdated_reading(500)
+    keys = {"a": stage.key_of(0), "b": stage.key_of(1)}
+    lost = lose_vote(stage, name, resent_after_s)
+    commands = [tuple(keys.get(x, x) for x in command.split()) for command in pipeline.split("|")]
+    client = Client(stage, name)
+    client.send(*commands)
+    reply = client.replies(len(commands))[-1]
+    assert lost
+    assert reply.endswith(b":1\r\n") if resent_after_s < 1 else reply.startswith(b"-UNCERTAIN")
+    assert [stage.read(key).value for key in keys.values()] == [b"1", b"1"]
+
+
+@pytest.mark.parametrize("remaining_ms", [-500, 500])
+def test_transaction_renews_an_outdated_clock_reading(remaining_ms: int) -> None:
+    stage, name = with_outdated_reading(remaining_ms)
+    assert numbers(run_transaction(stage, increments(stage), name)) == [1, 1]
+    stage.wait(1)
+    lost = lose_vote(stage, name, 3.0)
+    assert numbers(run_transaction(stage, increments(stage), name)) == [2, 2]
+    assert lost
