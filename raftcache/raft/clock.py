@@ -21,13 +21,13 @@ time elapsed since that entry was created. Four rules follow:
   monotonic clock since that reading.
 - If the group clock is behind the timestamp of an applied entry, it advances to that timestamp
   (``advance_to``), which is known to be in the past. The leader's next reading may still set the
-  clock back, so that a follower that is ahead after a restart is corrected before it becomes
-  leader.
+  clock back, but no further than that timestamp, or this replica would convert Unix times wrongly
+  as leader.
 - A snapshot replaces the log and resets the group clock (``reset``).
 
 The child of a split inherits the parent's clock. So that no other time gets into its log, the clock
-of a replica without slots is ``stopped`` at 0, and followers ignore that reading. If it comes with
-commands, a follower's clock could be ahead of them, so it restarts at 0 until they are applied.
+of a replica without slots is ``stopped`` at 0. A follower that receives commands from such a leader
+could be ahead of them, so it returns to its state machine time (``rewind``).
 """
 
 from __future__ import annotations
@@ -53,9 +53,10 @@ class GroupClock:
         self._min_ms_per_s = 1000.0 * (1.0 - max_drift)
         self._base_ms, self._base_at = 0.0, now()
         self._term = _NO_TERM
+        self._applied_ms = 0
         self.stopped = False
         self._synced_ms, self._synced_at = self._base_ms, self._base_at
-        """The value that the last ``sync`` set, and its local monotonic time."""
+        """The reading that the last ``sync`` used, and its local monotonic time."""
 
     def now_ms(self) -> int:
         return self.at_ms(self._now())
@@ -75,11 +76,12 @@ class GroupClock:
         now, reading = self._now(), float(min(reading_ms, MAX_READING_MS))
         if term == self._term:
             reading = max(reading, self._synced_ms + (now - self._synced_at) * self._min_ms_per_s)
-        self._base_ms, self._base_at, self._term = reading, now, term
+        self._base_ms, self._base_at, self._term = max(reading, self._applied_ms), now, term
         self._synced_ms, self._synced_at = reading, now
 
     def advance_to(self, time_ms: int) -> None:
-        """Advance the clock to at least ``time_ms``, the timestamp of an applied entry."""
+        """Advance the clock to at least ``time_ms``, the state machine time."""
+        self._applied_ms = time_ms
         if time_ms <= self._base_ms:
             return
         now = self._now()
@@ -91,6 +93,10 @@ class GroupClock:
         if self._term == _NO_TERM:
             self.reset(max(1, time_ms))
 
-    def reset(self, time_ms: int) -> None:
-        """Reset the clock to ``time_ms``, the last entry timestamp in an installed snapshot."""
-        self._base_ms, self._base_at, self._term = float(time_ms), self._now(), _NO_TERM
+    def reset(self, time_ms: int, elapsed_ms: int = 0) -> None:
+        """Discard all readings, and run from ``elapsed_ms`` after the state machine time."""
+        self._base_ms, self._base_at = float(time_ms + elapsed_ms), self._now()
+        self._applied_ms, self._term = time_ms, _NO_TERM
+
+    def rewind(self) -> None:
+        self.reset(self._applied_ms)

@@ -342,7 +342,7 @@ class Replication:
         self._acknowledge(node, term, next_index)
         applied = group.applied_index
         if not clock_ms and any(x[:1] == COMMAND and index > applied for x, index, _ in entries):
-            self._clock.reset(0)
+            self._clock.rewind()
         if log.last_index < next_index:
             self._clock.sync(term, clock_ms)
         else:

@@ -168,7 +168,7 @@ class Split(StateGate):
             child = next_child(replica.id, machine.cache.arc)
             self._free(child)
             self.handoffs[child] = Handoff(op.handoff, machine.detach(op), self._now())
-            _log.info("detached half of the slots", group=replica.id, child=child, index=index)
+            _log.info("split: detached slots", group=replica.id, child=child, index=index)
             replica.demand.reset()
             replica.raft.log.request_snapshot()  # or a restart would load the child's keys twice
             if child in self.siblings:
@@ -180,8 +180,8 @@ class Split(StateGate):
             replica.install(adopted)
             # A later command may be from a leader whose snapshot omitted the elapsed time.
             if not any(map(self._command_at, range(index + 1, replica.raft.log.last_index + 1))):
-                replica.clock.advance_to(adopted.time_ms + op.elapsed_ms)
-            _log.info("adopted slots", group=replica.id, index=index)
+                replica.clock.reset(adopted.time_ms, op.elapsed_ms)
+            _log.info("split: adopted slots", group=replica.id, index=index)
         else:
             machine.start_empty(op.arc)
             replica.clock.start(machine.time_ms)

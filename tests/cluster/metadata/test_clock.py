@@ -136,3 +136,19 @@ def test_expiration_time_is_accurate_after_full_outage() -> None:
         written = stage.write(Set(stage.key_of(group), b"v", at_ms=int(1000 * at_s)))
         remaining_s = at_s - EPOCH - stage.scheduler.now
         assert written.ttl_ms / 1000 == pytest.approx(remaining_s, abs=TOLERANCE_S)
+
+
+def test_absolute_expiration_survives_a_leader_that_was_replaying_its_log() -> None:
+    stage = Stage(groups=1)
+    stage.wait(30)
+    stage.set(b"advances the clock", b"")
+    stage.wait(0.5)
+    leader, followers = stage.leader(0), stage.followers(0)
+    stage.cluster.crash(leader, power=True)
+    stage.wait(0.01)
+    replicas = [stage.node(name).replicas[0] for name in followers]
+    for replica in replicas:
+        replica.clock.sync(replica.raft.log.term + 1, 1)
+    at_ms = stage.node(followers[0]).clock.now_us() // 1000 + 20_000
+    stage.set(b"key", b"value", followers[0], at_ms=at_ms)
+    assert stage.read(b"key", followers[0]).value == b"value"
