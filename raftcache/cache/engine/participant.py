@@ -132,8 +132,7 @@ class Participant:
             return self.prepared[op.txn].result
         if self.outcomes.get(op.txn, (0, False))[1]:
             return self.vote_receipts.result_of(op.txn)
-        in_time = now_ms <= op.until_ms <= now_ms + MAX_AHEAD_MS
-        if not in_time or op.txn in self.outcomes:
+        if not may_vote(op.until_ms, now_ms) or op.txn in self.outcomes:
             return Result(Status.ABORTED, number=now_ms)
         if op.stamps is not None and op.stamps[0] <= self.vote_receipts.fence:
             fenced = Result(Status.ABORTED, number=now_ms, token=self.vote_receipts.fence)
@@ -283,6 +282,11 @@ class Participant:
         self.prepared[txn] = transaction
         self.locks.update(dict.fromkeys(transaction.locks, txn))
         self.bytes += 0 if transaction.committed else transaction.cost
+
+
+def may_vote(until_ms: int, now_ms: int) -> bool:
+    """Return whether a voting deadline is valid. If not, the group's rejection leaves no record."""
+    return now_ms <= until_ms <= now_ms + MAX_AHEAD_MS
 
 
 def _prepare_effects(

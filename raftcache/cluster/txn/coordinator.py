@@ -20,6 +20,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from raftcache.cache.command_batch import total_value_bytes
+from raftcache.cache.engine.participant import may_vote
 from raftcache.cache.engine.reply_limit import REPLY_TOO_LARGE, reply_limit_for
 from raftcache.cache.engine.sessions import fingerprint
 from raftcache.cache.ops import (
@@ -122,10 +123,7 @@ class Transactions:
         self.router = router
         self._replicas = replicas
         self._clocks: dict[int, tuple[int, float]] = {}
-        """The last group clock reading from each leader, with its local arrival time.
-
-        An unknown reading counts as 0. The group then votes no and reports its clock for the retry.
-        """
+        """The last group clock reading from each leader, with its local arrival time."""
         self.declined_at: dict[int, float] = {}
         """When each group last declined to vote because of a large command."""
         self._versions: dict[int, int] = {}
@@ -176,7 +174,9 @@ class Transactions:
         if not local and group not in self._clocks:
             return _PAST
         time_ms, at = self._clocks.get(group, (0, now))
-        return max(local, time_ms + int((now - at) * 1000)) + lifetime_ms
+        age_ms = int((now - at) * 1000)
+        prefer_local = local and age_ms > LIFETIME_MS  # an old reading may have drifted ahead
+        return max(local, 0 if prefer_local else time_ms + age_ms) + lifetime_ms
 
     def note_votes(self, voters: TransactionVoters, votes: Sequence[Result]) -> None:
         """Record the groups that declined, and the clock readings of those that voted no."""
@@ -299,7 +299,7 @@ class Transactions:
 
     def _on_forgotten(self, group: int, results: Sequence[Result]) -> None:
         """Renew the clock reading, whose drift would otherwise accumulate in voting deadlines."""
-        if results[0].status is Status.OK and results[0].number:
+        if results[0].status is Status.OK:
             self._clocks[group] = results[0].number, self.runtime.now()
 
     def _recover_overdue(self, replica: Replica) -> None:
@@ -650,11 +650,11 @@ class Ballot:
         if buggify("vote reply lost"):
             votes[-1] = _UNKNOWN
         for index, (vote, (_, until_ms)) in enumerate(zip(votes, self._voters, strict=True)):
+            resent = vote.status is Status.ABORTED and vote.flags == RESENT
             if until_ms == _PAST:
                 votes[index] = _PRESUMED_NO if vote.status is Status.UNKNOWN else vote
-            elif vote.status is Status.ABORTED and vote.flags == RESENT and vote.number > until_ms:
-                # After its voting deadline, a group also rejects what it has already committed.
-                votes[index] = _UNKNOWN
+            elif resent and not may_vote(until_ms, vote.number):
+                votes[index] = _UNKNOWN  # another copy of the request can have a different vote
         missing = [index for index, vote in enumerate(votes) if vote.status is Status.UNKNOWN]
         in_doubt = missing and outcome_of(self._voters, votes) is None
         # Other nodes resolve their own transactions. They may reach a group that this node cannot.

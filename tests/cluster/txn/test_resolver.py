@@ -10,6 +10,7 @@ import pytest
 
 from raftcache.cache.command_batch import Results
 from raftcache.cache.engine import vote_receipts
+from raftcache.cache.engine.participant import MAX_AHEAD_MS
 from raftcache.cache.ops import (
     Atomic,
     Fence,
@@ -513,3 +514,26 @@ def test_transaction_renews_an_outdated_clock_reading(remaining_ms: int) -> None
     lost = lose_vote(stage, name, 3.0)
     assert numbers(run_transaction(stage, increments(stage), name)) == [2, 2]
     assert lost
+
+
+def test_vote_resent_before_its_deadline_is_valid_commits_once() -> None:
+    """The resent request is rejected as too early, and the delayed original arrives in time."""
+    stage, name = with_outdated_reading(MAX_AHEAD_MS + 300)
+    node, delayed = stage.node(name), list[Prepare]()
+    original = node.router._attempt_ended
+
+    def attempt_ended(batch: Batch, outcome: ProposalOutcome, results: Results) -> None:
+        if batch.group == 1 and type(op := batch.ops[0]) is Prepare and results and not delayed:
+            delayed.append(op)
+            batch.maybe_applied = True
+            node.runtime.call_later(2.0, original, batch, outcome, results)
+        else:
+            original(batch, outcome, results)
+
+    node.router._attempt_ended = attempt_ended  # type: ignore[method-assign]
+    results = start_transaction(stage, increments(stage), name)
+    stage.wait(0.5)
+    assert stage.submit(delayed[0], 1, name).status is Status.OK
+    stage.node(stage.leader(1)).transactions.recover(delayed[0].txn, delayed[0].groups)
+    stage.until(lambda: bool(results))
+    assert numbers(results[0]) == [1, 1]
