@@ -54,7 +54,6 @@ from raftcache.raft.member_list import MemberEntry, MemberList
 from raftcache.raft.proposals import ProposalCallback, ProposalOutcome
 from raftcache.raft.transport import link as peer_link
 from raftcache.raft.transport.identity import MembershipState
-from raftcache.runtime.buggify import mark
 from raftcache.server.frontends import FrontEnds
 from raftcache.storage import group_log as durable
 from raftcache.storage import segments
@@ -569,7 +568,7 @@ class SimNode(Node):
             deadline, finish = args
             if kind is Fence:  # as if the router expected no leader of the group
                 self._sim.note_fault()
-                mark("write in doubt on a node without a majority")
+                self._sim.fence_timeout_at[self.name] = self.process.scheduler.now
             late = partial(submit, ops, deadline, lambda results: None, **options)
             self.runtime.call_later(COMMIT_STEP_DELAY_S, late)
             self.runtime.call_soon(finish, (Result(Status.UNKNOWN),))
@@ -726,6 +725,8 @@ class Cluster:
         """When the faults that have been injected so far end."""
         self.lost_proposal_at = dict.fromkeys(machines, -1.0)
         """When a snapshot or a stopped replica last left the outcome of a node's entry unknown."""
+        self.fence_timeout_at = dict.fromkeys(machines, -1.0)
+        """When the simulator last made a node's ``Fence`` time out."""
         self.settings_history: dict[str, list[Settings]] = {}
         """The settings with which each node was started, with one item per process start."""
         self._replaced_at: dict[tuple[str, int], float] = {}

@@ -212,6 +212,8 @@ class OutcomeChecker:
             relevant = reached_by == node or exception in (DISCARDED, _FORGOTTEN)
             if at >= request.sent_at and relevant and plausible.get(exception, True):
                 return exception
+        if self._cluster.fence_timeout_at[node] >= request.sent_at:
+            return "injected fence timeout"
         if "too large to retain" in reply or "result_discarded" in reply:
             return _FORGOTTEN  # the reference model checks the retention
         return _PARTIAL if request.data.startswith(_NOT_ATOMIC) else None

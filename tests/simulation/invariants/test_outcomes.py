@@ -88,6 +88,21 @@ def test_unknown_outcome_during_faults_needs_a_cause(
     assert [x for x in WAIVERS if cluster.counts[f"waived: {x}"]] == [waiver] * bool(waiver)
 
 
+@pytest.mark.parametrize(
+    ("node", "at", "waived"), [("n1", 1.1, True), ("n1", 0.9, False), ("n2", 1.1, False)]
+)
+def test_fence_timeout_waives_only_requests_in_flight(node: str, at: float, waived: bool) -> None:
+    cluster = Cluster(scheduler := Scheduler("outcomes"), 3, 1, durable_mode=False)
+    marks = Marks(0, 0.0, lambda: scheduler.now)
+    checker, connection = OutcomeChecker(cluster, marks), PipelinedConnection("n1", RespReader())
+    scheduler.call_at(1.0, checker.on_write, connection, b"MSET a 1 b 2", False)
+    scheduler.run(1.5)
+    cluster.fence_timeout_at[node] = at
+    checker.on_replies(connection, [Error(b"UNCERTAIN outcome")])
+    assert len(scheduler.violations) == (not waived)
+    assert cluster.counts["waived: injected fence timeout"] == waived
+
+
 NO_MAJORITY = "write in doubt on a node without a majority"
 REJECTED_STEP = "command rejected after some of its steps"
 
