@@ -9,6 +9,8 @@ from jepsen_like.clients.target import RequestTimeout
 from jepsen_like.simulation.cluster import Cluster
 from jepsen_like.simulation.env.scheduler import Scheduler
 from jepsen_like.simulation.workloads.target import CRASH_GRACE_S, LOSS_GRACE_S, SimTarget
+from raftcache.cache.keyspace.scan import FullScan
+from raftcache.cache.ops import ARC_SPLIT, Scan
 from raftcache.cluster.batches import Batch
 from raftcache.cluster.messages import BatchKind
 
@@ -59,5 +61,20 @@ def test_large_command_excuses_only_the_node_that_extends_a_timeout(node: str, h
         scheduler.run(2.0)
     target.last_reached_at = {"slow command is queued": 1.5}
     with pytest.raises(RequestTimeout), target.detect_hang(node, "SET"):
+        raise RequestTimeout(HANG_S, 1)
+    assert bool(scheduler.violations) is hung
+
+
+@pytest.mark.parametrize(
+    ("node", "step_at", "hung"), [("n1", 1.5, False), ("n1", 0.5, True), ("n2", 1.5, True)]
+)
+def test_keys_hangs_unless_its_node_completes_a_step(node: str, step_at: float, hung: bool) -> None:
+    cluster = Cluster(scheduler := Scheduler("hangs"), 3, 1, durable_mode=False)
+    target, scan = SimTarget(cluster), FullScan(Scan(0, 1), cluster.slots.arcs)
+    cluster.start("n1")
+    with target.observing():
+        cluster.runtimes["n1"].call_later(step_at, scan.advance, ARC_SPLIT)
+        scheduler.run(2.0)
+    with pytest.raises(RequestTimeout), target.detect_hang(node, "KEYS *"):
         raise RequestTimeout(HANG_S, 1)
     assert bool(scheduler.violations) is hung

@@ -22,6 +22,8 @@ from jepsen_like.simulation.env.client_driver import SimDriver
 from jepsen_like.simulation.env.process import Process
 from jepsen_like.waivers import waive
 from raftcache import AsyncClient
+from raftcache.cache.keyspace.scan import FullScan
+from raftcache.cache.ops import Result
 from raftcache.client.dispatcher import Dispatcher
 from raftcache.client.options import DEFAULT_MAX_CONNECTIONS, Options
 from raftcache.cluster.batches import Batch
@@ -70,6 +72,7 @@ class SimTarget(ClientHost):
         """Simulated time at which the run most recently reached each coverage mark."""
         self._healthy_since = dict.fromkeys(cluster.disks, 0.0)
         self._extended_at: dict[object, float] = {}
+        self._scanned_at: dict[object, float] = {}
         self._loss_grace_until = 0.0
         """Simulated time until which packet loss may delay replies, even of a crashed process."""
         self._processes: dict[str, Process | None] = {}
@@ -169,7 +172,8 @@ class SimTarget(ClientHost):
             # Each command of a pipeline has its own timeout.
             overdue_s = error.seconds - HANG_S * error.requests
             extended = overdue_s < max(suspended_s, default=0) or self._was_extended(node, since)
-            extended |= description.lower().startswith("keys ")  # each step restarts its timeout
+            if description.lower().startswith("keys "):  # each step restarts its timeout
+                extended |= self._scanned_at.get(self._cluster.process(node), -inf) >= since
             failed = not self.is_healthy(node, min(since, sent_at))
             if overdue_s >= 0 and not (
                 waive(self.counts, "client's node or connection failed", failed)
@@ -180,15 +184,24 @@ class SimTarget(ClientHost):
                 )
             raise
 
-    def observing(self) -> contextlib.AbstractContextManager[object]:
-        """Return a context that records when each node extends a timeout."""
-        extend = Batch.extend
+    @contextlib.contextmanager
+    def observing(self) -> Iterator[None]:
+        """Record when each node extends a timeout or completes a step of a full scan."""
+        extend, advance = Batch.extend, FullScan.advance
 
         def traced_extend(batch: Batch, deadline: float) -> None:
             self._extended_at[self._scheduler.current] = self._scheduler.now
             extend(batch, deadline)
 
-        return patch.object(Batch, "extend", traced_extend)
+        def traced_advance(scan: FullScan, result: Result) -> list[bytes]:
+            self._scanned_at[self._scheduler.current] = self._scheduler.now
+            return advance(scan, result)
+
+        with (
+            patch.object(Batch, "extend", traced_extend),
+            patch.object(FullScan, "advance", traced_advance),
+        ):
+            yield
 
     def _was_extended(self, node: str, since: float) -> bool:
         """Return whether ``node`` has extended a timeout, and a large command justifies that."""
