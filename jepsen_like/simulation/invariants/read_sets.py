@@ -56,10 +56,13 @@ class ReadSetChecker:
             return reads[key] == entry.version or (expired and reads[key] == 0)
 
         def lapsed(reads: ReadSet, key: bytes, state: KeyState) -> bool:
-            """Match an earlier state too: locks do not prevent flushes, expiration or eviction."""
-            removed = state.lapsed and state.position > first
-            states = timeline.during(key, first, state.position) if removed else [state]
-            return (removed and not reads[key]) or any(matches(reads, key, x) for x in states)
+            """Match the removed state too: locks do not prevent flushes, expiration or eviction."""
+            if matches(reads, key, state):
+                return True
+            if not state.lapsed or state.position <= first:
+                return False
+            removed = timeline.during(key, first, state.position - 1)[-1]
+            return not reads[key] or lapsed(reads, key, removed)
 
         self._cluster.counts["read sets checked"] += 1
         keys = [timeline.find_conflict(x, partial(matches, x), first, last) for x in candidates]
