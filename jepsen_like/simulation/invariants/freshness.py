@@ -29,6 +29,7 @@ from raftcache.cluster.batches import AttemptEnded, Batch
 from raftcache.cluster.messages import BatchKind
 from raftcache.config.limits import MAX_GROUPS
 from raftcache.raft import messages as wire
+from raftcache.raft.recovery import SKIPPED_TERMS
 
 SLACK_S: Final = 0.002
 """Timing tolerance, because staleness bounds are transmitted in milliseconds."""
@@ -121,7 +122,8 @@ class FreshnessChecker:
             case wire.Vote() | wire.RequestVote():
                 term, until = self._grants.get((sender, group), (0, 0.0))
                 binding = self._transferred[group] < term < message.term
-                if binding and self._scheduler.now < until and not self._is_forced():
+                early = binding and self._scheduler.now < until
+                if early and not self._is_forced(group, term, message.term):
                     self._scheduler.violation(
                         "vote during a lease",
                         f"group {group}: {sender} voted in term {message.term}, although it has"
@@ -145,15 +147,19 @@ class FreshnessChecker:
                         f" {term}, expected at least {start}",
                     )
 
-    def _is_forced(self) -> bool:
+    def _is_forced(self, group: int, term: int, new_term: int) -> bool:
+        """Return whether a forced election in ``group`` may have overridden a lease of ``term``."""
         cluster = self._cluster
-        return waive(cluster.counts, "lease during a forced recovery", cluster.force_recovering)
+        has_survivor = any(x.raft.recovery.survivor for _, x in cluster.replicas(group))
+        forced = cluster.force_recovering and (has_survivor or new_term >= term + SKIPPED_TERMS)
+        return waive(cluster.counts, "lease during a forced recovery", forced)
 
     def _check_no_lease(self, name: str, group: int, term: int) -> None:
         node = self._cluster.nodes.get(name)
         replica = None if node is None else node.replicas.get(group)
         held = replica and replica.raft.log.term == term and replica.raft.reads.lease_valid()
-        if held and (term == self._transferred[group] or not self._is_forced()):
+        latest = max(self._term_starts[group], default=term)
+        if held and (term == self._transferred[group] or not self._is_forced(group, term, latest)):
             self._scheduler.violation(
                 "lease outlives leadership",
                 f"group {group}: {name} holds a lease in term {term}, although a successor can be"
