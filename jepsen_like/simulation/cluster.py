@@ -557,6 +557,11 @@ class SimNode(Node):
         raft._apply = stalled  # type: ignore[method-assign]
         scheduler.call_at(until, self.process.call_soon, raft.schedule)
 
+    def pause_proposals(self, group: int, seconds: float) -> None:
+        proposer = self.replicas[group].proposer
+        proposer.pause()
+        self.runtime.call_later(seconds, proposer.resume)
+
     def _submit_with_faults(
         self, submit: Callable[..., None], ops: Any, *args: Any, **options: Any
     ) -> None:

@@ -108,8 +108,7 @@ class ApplicationWorkload:
         if cut == "busy":
             self._run.cluster.note_fault(seconds)
             for node, replica in self._run.cluster.replicas(self._target.slots.group_of(key)):
-                node.process.call_soon(replica.proposer.pause)
-                node.runtime.call_later(seconds, replica.proposer.resume)
+                node.pause_proposals(replica.id, seconds)
         elif cut is None:
             process.pause()
             process.scheduler.call_later(seconds, process.resume)

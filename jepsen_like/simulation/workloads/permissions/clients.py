@@ -306,8 +306,7 @@ class PermissionWorkload(SelfCheckingClient):
                 if group != GROUP and logged:
                     server.stall(replica.raft, STALL_S)
                 elif group != GROUP and replica.raft.is_leader:
-                    replica.proposer.pause()
-                    server.runtime.call_later(STALL_S, replica.proposer.resume)
+                    server.pause_proposals(group, STALL_S)
         templates = ("SET <W>s $", "SET <W>t $", "SET <RW>q $ GET", "SETRANGE <W>r 0 $")
         requests = [self._command(0, templates) for _ in range(6)]
         connection.send(*(each.args for each in requests))
