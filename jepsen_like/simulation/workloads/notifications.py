@@ -61,10 +61,10 @@ class _Subscription:
     """The state machines of the node's replicas before the subscription, by group."""
     committed: Counter[int] = field(default_factory=Counter)
     """The commit index of each group when the subscription was confirmed. Empty until then."""
-    forwarded: bool = False
-    """Whether the node receives the events of some group from another node."""
+    forwarded: set[int] = field(default_factory=set)
+    """The groups whose events no local replica supplied when the subscription was confirmed."""
     arcs: list[Arc] = field(default_factory=list)
-    """The arcs of the replicas that supplied the events when the subscription was confirmed."""
+    """The arcs of all groups at that time, according to the local replica if there was one."""
     disconnected: bool = False
     expected: dict[bytes, list[Notification]] = field(default_factory=dict)
     examined: Counter[bytes] = field(default_factory=Counter)
@@ -95,6 +95,8 @@ class NotificationWorkload(PushClient):
         """Number of Pub/Sub batches that each node has received since it last started."""
         self._excused_at: dict[str, float] = {}
         """When each node last detected missed events, which allows it to disconnect subscribers."""
+        self._feeding: int | None = None
+        """The group whose record or gap the running node is handling."""
         checker.node_listeners.append(self._on_node)
         marks.on_mark.append(self._on_mark)
 
@@ -145,9 +147,10 @@ class NotificationWorkload(PushClient):
             known = (replica.raft.commit_index for _, replica in self._cluster.replicas(group))
             subscription.committed[group] = max((reference.index, *known))
         recordings = subscription.server.watches.recorder._recordings
-        local = [each.replica for each in recordings.values() if each.replica is not None]
-        subscription.forwarded = len(local) < self._cluster.slots.groups
-        subscription.arcs = sorted(each.machine.cache.arc for each in local)
+        local = {group: x.replica.machine.cache.arc for group, x in recordings.items() if x.replica}
+        subscription.forwarded = {*range(self._cluster.slots.groups)} - local.keys()
+        arcs = dict(enumerate(subscription.server.topology.slots.arcs)) | local
+        subscription.arcs = sorted(arcs.values())
 
     # -- events
 
@@ -212,6 +215,16 @@ class NotificationWorkload(PushClient):
         self._received[server.name] = 0
         receive = partial(self._on_published, server.name, server.redis.channels.on_publish_request)
         server.redis.channels.on_publish_request = receive  # type: ignore[method-assign]
+        feeds = server.redis.feeds
+        for name in ("on_record", "on_missed"):
+            setattr(feeds, name, partial(self._on_feed, getattr(feeds, name)))
+
+    def _on_feed(self, handle: Callable[[int, Any], None], group: int, change: Any) -> None:
+        outer, self._feeding = self._feeding, group
+        try:
+            handle(group, change)
+        finally:
+            self._feeding = outer
 
     def _on_published(
         self,
@@ -240,13 +253,14 @@ class NotificationWorkload(PushClient):
     def _check_disconnection(self, subscription: _Subscription) -> None:
         """Report a violation unless the node has a documented reason to disconnect subscribers.
 
-        The reasons of a node that receives forwarded events are not modeled.
+        The reasons for a gap in the events of a forwarded group are not modeled.
         """
         server = subscription.server
         members = server.topology.listed
         reachable = members.keys() & {server.name, *server.peers.connected_nodes}
         machines = {group: replica.machine for group, replica in server.replicas.items()}
-        if waive(self._host.counts, "subscriber's node has no replica", subscription.forwarded):
+        forwarded = self._feeding in subscription.forwarded
+        if waive(self._host.counts, "subscriber's node has no replica", forwarded):
             return
         self._host.counts["subscriber disconnections checked"] += 1
         intact = (
