@@ -572,7 +572,6 @@ class SimNode(Node):
         if is_step and self._sim.delays_commit_step(LATE_STEPS[kind]):
             deadline, finish = args
             if kind is Fence:  # as if the router expected no leader of the group
-                self._sim.note_fault()
                 self._sim.fence_timeout_at[self.name] = self.process.scheduler.now
             late = partial(submit, ops, deadline, lambda results: None, **options)
             self.runtime.call_later(COMMIT_STEP_DELAY_S, late)

@@ -113,7 +113,7 @@ REJECTED_STEP = "command rejected after some of its steps"
         ("fault", 5.1, None, b"INCR a", "timeout during faults"),
         ("fault", 3.5, None, b"INCR a", "timeout during faults"),
         ("fault", 2.5, None, b"INCR a", None),
-        ("stress", 5.1, None, b"INCR a", "timeout during faults"),
+        ("stress", 5.1, None, b"INCR a", "timeout under stress"),
         ("crash", 5.1, None, b"INCR a", "timeout during faults"),
         ("fault", 5.1, NO_MAJORITY, b"INCR a", "client's node has no majority"),
         ("fault", 2.5, NO_MAJORITY, b"INCR a", None),
