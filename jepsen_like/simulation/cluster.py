@@ -727,6 +727,8 @@ class Cluster:
         """Node settings and election time of every leader so far, by (group, term)."""
         self.faulty_until = 0.0
         """When the faults that have been injected so far end."""
+        self.failover_until = 0.0
+        """Until then, requests may have met a failover, which must remain their only fault."""
         self.lost_proposal_at = dict.fromkeys(machines, -1.0)
         """When a snapshot or a stopped replica last left the outcome of a node's entry unknown."""
         self.fence_timeout_at = dict.fromkeys(machines, -1.0)

@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING, Final
 
-from jepsen_like.clients.connection import REPLY_TIMEOUT_S
+from jepsen_like.clients.connection import REPLY_TIMEOUT_S, REQUEST_TIMEOUT_S
 from jepsen_like.clients.keys import KeyKind
 from jepsen_like.clients.target import OutcomeUnknown, Rejected
 from jepsen_like.faults.partitions import CutMode, isolated
@@ -66,6 +66,7 @@ def fail_over(run: SimRun, number: int) -> bool:
     else:
         cluster.network.block_all(isolated(victim, cluster.names).pairs, CutMode[kind.upper()])
     cluster.note_fault(seconds := rng.choice(FAULT_S))
+    cluster.failover_until = scheduler.now + seconds + REQUEST_TIMEOUT_S
     scheduler.run(scheduler.now + seconds)
     cluster.network.heal()
     process.resume()
