@@ -35,12 +35,14 @@ from jepsen_like.simulation.cluster import (
     trace_logs,
 )
 from jepsen_like.simulation.env.disk import SimDisk
+from jepsen_like.simulation.env.process import Process
 from jepsen_like.simulation.invariants.census import Holding, census
 from raftcache.cache.databases import DATABASES
 from raftcache.cache.engine import vote_receipts
 from raftcache.cache.engine.fiber import Fiber
 from raftcache.cache.keyspace import eviction, refresh_leases, table
 from raftcache.cache.ops import Clear, Delete
+from raftcache.cache.types.allowance import Allowance
 from raftcache.cache.types.btree import free_dropped
 from raftcache.cluster.memory_pressure import RECENT_S
 from raftcache.cluster.replica import near_leases, receipts
@@ -507,9 +509,11 @@ class NativeMemoryTracker:
             return lambda: None
         cluster.scheduler.trace = None
         previous_logging = trace_logs(None)
-        for process in (*map(cluster.process, cluster.names), cluster.clients):
-            if process is not None:
-                process.crash()
+        for each in [x for x in gc.get_objects() if type(x) in (Process, Allowance)]:
+            if isinstance(each, Process):
+                each.crash()
+            else:
+                each.now = float  # the collector cannot see this cycle through a native ``Meter``
         # The garbage collector cannot free the stack of a suspended greenlet.
         for stack in [x for x in gc.get_objects() if type(x) in (Fiber, greenlet)]:
             if isinstance(stack, Fiber):
