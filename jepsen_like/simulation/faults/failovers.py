@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 from typing import TYPE_CHECKING, Final
+from unittest.mock import patch
 
 from jepsen_like.clients.connection import REPLY_TIMEOUT_S, REQUEST_TIMEOUT_S
 from jepsen_like.clients.keys import KeyKind
@@ -25,8 +26,11 @@ SPREAD_LATENCIES: Final = 20
 FAULT_S: Final = (0.4, 1.2, 1.2)
 """Possible durations. The old leader returns during the election, or after all timeouts."""
 REQUESTS_PER_CLIENT: Final = 3
+BUDGET_WAIT_S: Final = 0.1
+"""As in production, an election and a wait for a larger memory budget fit in one timeout."""
 
 
+@patch("raftcache.cluster.replica.demand.MAX_WAIT_S", BUDGET_WAIT_S)
 def fail_over(run: SimRun, number: int) -> bool:
     """Inject one fault and heal it. Return False if the cluster would not tolerate it."""
     cluster, scheduler, target = run.cluster, run.scheduler, run.target
