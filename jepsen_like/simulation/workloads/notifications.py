@@ -253,13 +253,15 @@ class NotificationWorkload(PushClient):
     def _check_disconnection(self, subscription: _Subscription) -> None:
         """Report a violation unless the node has a documented reason to disconnect subscribers.
 
-        The reasons for a gap in the events of a forwarded group are not modeled.
+        The reasons for a gap in the events of a forwarded group are not modeled. A group is also
+        forwarded while the node copies changes that its own replica did not record.
         """
         server = subscription.server
         members = server.topology.listed
         reachable = members.keys() & {server.name, *server.peers.connected_nodes}
         machines = {group: replica.machine for group, replica in server.replicas.items()}
-        forwarded = self._feeding in subscription.forwarded
+        copied = {group for group, x in server.watches.recorder._recordings.items() if x.source}
+        forwarded = self._feeding in subscription.forwarded | copied
         if waive(self._host.counts, "subscriber's node has no replica", forwarded):
             return
         self._host.counts["subscriber disconnections checked"] += 1
