@@ -269,6 +269,7 @@ class NotificationWorkload(PushClient):
             self._excused_at.get(server.name) != self._host.time_s
             and 2 * len(reachable) > len(members)
             and server.peers.id_stored
+            and self._feeding in (None, *machines)  # it may have gained and lost a replica
             and subscription.arcs == sorted(server.topology.slots.arcs)
             and machines == {group: ref() for group, ref in subscription.machines.items()}
         )
