@@ -25,6 +25,13 @@ _T = TypeVar("_T")
 _Mark = TypeVar("_Mark")
 
 _CHECKPOINT_ITEMS: Final = 1024
+_STACK_GAP_LEVELS: Final = 8
+"""Depth in the C stack at which a fiber starts, in nested ``sorted`` calls of about 5 KB each.
+
+greenlet runs a fiber where it started, and moves out whatever occupies that part of the stack.
+During I/O callbacks, libuv keeps 16 KB of events on the stack, and accesses them when a descriptor
+is added, removed or closed. A fiber that overlapped them would crash the process.
+"""
 
 _keep_meter: Final = Meter().run
 """Restores the active ``Meter`` after a stack switch, because each fiber has its own."""
@@ -61,7 +68,10 @@ class Fiber(greenlet):  # type: ignore[misc]  # greenlet has no type information
 
     def start(self) -> None:
         """Run the function until it returns or is first suspended."""
-        self._enter()
+        self._descend(0 if isinstance(getcurrent(), Fiber) else _STACK_GAP_LEVELS)
+
+    def _descend(self, levels: int) -> Any:
+        return sorted((levels - 1,), key=self._descend) if levels else self._enter()
 
     def cancel(self) -> None:
         """Make the pending or next ``wait`` raise ``FiberCanceledError``.

@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import asyncio
 import itertools
+import socket
 from collections.abc import Callable, Iterator
 from typing import Any
 
 import pytest
+import uvloop
+from greenlet import getcurrent
 
 from raftcache.cache.engine.fiber import Fiber, checkpoint, in_steps, wait
 from raftcache.cache.types.meter import PAUSE_WORK, Meter, charge
@@ -31,6 +35,25 @@ def test_wait_returns_immediate_and_later_results(tick: Tick, calls: list[Any]) 
     assert results == []
     calls.pop()(2)
     assert results == [1, 2]
+
+
+@pytest.mark.parametrize("nested", [False, True])
+def test_fiber_leaves_the_stack_of_an_io_callback_in_place(tick: Tick, nested: bool) -> None:
+    async def moved_bytes(readable: socket.socket) -> int:
+        loop, main = asyncio.get_running_loop(), getcurrent()
+        moved: asyncio.Future[int] = loop.create_future()
+
+        def run() -> None:
+            wait(lambda finish: loop.add_reader(readable, finish, None))
+            moved.set_result(main._stack_saved)
+
+        Fiber(tick, Fiber(tick, run).start if nested else run).start()
+        return await moved
+
+    readable, other = socket.socketpair()
+    other.close()
+    with readable:
+        assert uvloop.run(moved_bytes(readable)) == 0
 
 
 def test_checkpoint_spreads_work_over_iterations(tick: Tick, calls: list[Any]) -> None:
