@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ctypes
+import faulthandler
 import gc
 import inspect
 import os
@@ -140,6 +141,7 @@ def _serve(
     from raftcache.runtime.cluster_version import ReleaseError
     from raftcache.storage.data_directory import StorageError
 
+    faulthandler.enable(2)  # a crash in native code would otherwise leave no trace
     log.configure(settings.node, settings.log_level, settings.log_format, settings.log_rate_limit)
     if config is not None and (warning := permission_warning(config)) is not None:
         structlog.get_logger().warning(warning)
