@@ -61,6 +61,8 @@ from raftcache.compat.redis.evaluation.overlay import (
 class Evaluation(list[tuple[Any, Result]]):
     """The operations evaluated on one ``Overlay`` of a state machine, each with its result."""
 
+    for_prepare = False
+
     def __init__(
         self, evaluated: Iterable[tuple[Any, Result]], notifies: bool, reply_bytes: int = 0
     ) -> None:
@@ -199,6 +201,7 @@ class Evaluations:
                 evaluation = Evaluation(
                     self.evaluated, self.cache.notifies, self.reserved_reply_bytes
                 )
+                evaluation.for_prepare = options.get("list_reads", False)
                 pending.setdefault(_identity(effects), []).append(evaluation)
                 return effects
 
@@ -252,6 +255,8 @@ class Evaluations:
         waiting = None if effects is None else self._pending.get(_identity(effects))
         if effects is None or not waiting:
             return []
+        # A ``Prepare`` can be logged before an earlier evaluation with identical effects.
+        waiting.sort(key=lambda each: each.for_prepare != (type(op) is Prepare))
         evaluation = waiting.pop(0)
         if result.status is not Status.OK:
             return []
