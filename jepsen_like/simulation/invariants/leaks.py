@@ -184,6 +184,10 @@ ALLOWED: Final[dict[str, Bound]] = {
     "Segments.retained": _needed_segments,
     "file log/journal-N": _segment_files,
     "Segments._reusable": _reusable_segments,
+    # Replay must succeed without the last block, so these remain until 2 blocks follow them.
+    "Segments._skipped": lambda _, log: sum(
+        sum(x.blocks for x in log.retained if x.number > each.number) < 2 for each in log._skipped
+    ),
     "timer WriteAheadLog._delete_surplus": lambda *_: 1,
     "Segments.spares": lambda _, log: len({spare.size for spare in log.spares}),
     "open log/journal-N": _open_segments,
