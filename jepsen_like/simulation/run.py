@@ -92,6 +92,8 @@ CHECK_INTERVAL_S: Final = 0.05
 STOP_TIMEOUT_S: Final = 10.0
 FORCE_RECOVERY_TIMEOUT_S: Final = 5.0
 """Additional time allowed for a forced recovery."""
+SETTLE_GROUP_S: Final = 0.5
+"""Added to ``SETTLE_TIMEOUT_S`` per group, because groups split and move one at a time."""
 SETTLE_TIMEOUT_S: Final = 15.0
 """Time allowed for splits and rebalancing to finish."""
 DRIFT: Final = 1 / 0.98 - 1
@@ -404,7 +406,7 @@ class SimRun:
 
         scheduler = self.scheduler
         deadline, rest_until = scheduler.now + SETTLE_TIMEOUT_S, self.target.paused_until
-        while unsettled() and scheduler.now < deadline:
+        while unsettled() and scheduler.now < deadline + SETTLE_GROUP_S * self.cluster.groups:
             self.target.paused_until = max(rest_until, scheduler.now + BUSY_S)
             scheduler.run(scheduler.now + BUSY_S)
         for problem in unsettled():
