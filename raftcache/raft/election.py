@@ -220,7 +220,9 @@ class Election:
         self.campaigns += 1
         self.was_transfer = transfer
         if not log.term and self._network.first_term > 1:
-            self._engine.step_down(self._network.first_term - 1)
+            # A split's child inherits an epoch. Lower terms would seem to precede that recovery.
+            epoch = log.configurations.latest.epoch
+            self._engine.step_down(max(self._network.first_term, epoch) - 1)
         requests = self._engine.campaign()
         self._votes = (log.term, {})
         for node in group.other_voters:

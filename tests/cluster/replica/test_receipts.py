@@ -230,3 +230,21 @@ def test_write_that_times_out_behind_a_lock_is_not_applied(
     stage.until(lambda: bool(results), 5.5)
     assert results == [BLOCKED]
     assert count_in(stage.write(WRITES[kind](1))) == 1
+
+
+def test_inherited_epoch_does_not_make_outcome_unknown(
+    stage: Stage, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("raftcache.raft.recovery.SKIPPED_TERMS", 10**9)  # ahead of the wall clock
+    stage.isolate("n3")
+    stage.wait(3)
+    assert stage.node("n3").forced_recovery.force(["n1", "n2"]) == [0]
+    stage.wait(1)
+    stage.cluster.network.heal()
+    stage.cluster.raise_groups(2)
+    stage.until(lambda: stage.node("n3").topology.member_list.owners == 2, 30)
+    stage.wait(1)
+    via, slots = stage.followers(1)[0], stage.node("n3").topology.slots
+    key = next(x for x in (b"%d" % n for n in range(100)) if slots.group_of(x) == 1)
+    stage.isolate(stage.leader(1))
+    assert count_in(stage.write(Incr(key), via)) == 1
