@@ -28,8 +28,11 @@ FAULT_S: Final = (0.4, 1.2, 1.2)
 REQUESTS_PER_CLIENT: Final = 3
 BUDGET_WAIT_S: Final = 0.1
 """As in production, an election and a wait for a larger memory budget fit in one timeout."""
+RECOVER_MS: Final = 200
+"""As in production, a failed coordinator's keys stay locked for a fifth of the timeout."""
 
 
+@patch("raftcache.cluster.txn.coordinator.RECOVER_MS", RECOVER_MS)
 @patch("raftcache.cluster.replica.demand.MAX_WAIT_S", BUDGET_WAIT_S)
 def fail_over(run: SimRun, number: int) -> bool:
     """Inject one fault and heal it. Return False if the cluster would not tolerate it."""
