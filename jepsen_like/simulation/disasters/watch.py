@@ -10,7 +10,7 @@ from typing import Final
 from jepsen_like.clients.target import OutcomeUnknown, Rejected
 from jepsen_like.simulation.cluster import Cluster
 from jepsen_like.simulation.workloads.target import SimTarget
-from raftcache import Resync
+from raftcache import Resync, Unavailable
 
 PREFIX: Final = "watched-"
 WRITE_INTERVAL_S: Final = 0.5
@@ -52,12 +52,16 @@ class DisasterWatcher:
 
     async def _follow(self, node: str, versions: dict[bytes, int]) -> None:
         client = self._target.python_client((node, *self._cluster.names), self._target.process)
-        async for event in client.watch(prefix=PREFIX):
-            self._cluster.counts["watch resyncs" if type(event) is Resync else "watch events"] += 1
-            if isinstance(event, Resync):
-                versions.clear()
-            else:
-                versions[event.key.encode()] = getattr(event, "version", 0)
+        counts = self._cluster.counts
+        while True:
+            with suppress(Unavailable):  # only before the first event
+                async for event in client.watch(prefix=PREFIX):
+                    counts["watch resyncs" if type(event) is Resync else "watch events"] += 1
+                    if isinstance(event, Resync):
+                        versions.clear()
+                    else:
+                        versions[event.key.encode()] = getattr(event, "version", 0)
+            await asyncio.sleep(WRITE_INTERVAL_S)
 
     def differences(self) -> dict[bytes, tuple[int, int]]:
         """Return the reported and the stored version of each key for which they differ."""
