@@ -68,10 +68,7 @@ class Fiber(greenlet):  # type: ignore[misc]  # greenlet has no type information
 
     def start(self) -> None:
         """Run the function until it returns or is first suspended."""
-        self._descend(0 if isinstance(getcurrent(), Fiber) else _STACK_GAP_LEVELS)
-
-    def _descend(self, levels: int) -> Any:
-        return sorted((levels - 1,), key=self._descend) if levels else self._enter()
+        _below_gap(self._enter)
 
     def cancel(self) -> None:
         """Make the pending or next ``wait`` raise ``FiberCanceledError``.
@@ -90,6 +87,12 @@ class Fiber(greenlet):  # type: ignore[misc]  # greenlet has no type information
     def _enter(self) -> None:
         self.parent, self.suspended = getcurrent(), False
         _keep_meter(self.switch)
+
+
+def _below_gap(start: Callable[[], object], levels: int = _STACK_GAP_LEVELS) -> Any:
+    if levels and not isinstance(getcurrent(), Fiber):
+        return sorted((levels - 1,), key=partial(_below_gap, start))
+    return start()
 
 
 def wait(begin: Callable[[Callable[[_T], None]], object], *, idle: bool = False) -> _T:
@@ -126,15 +129,16 @@ def in_steps(
     called before each further step, and may abort the function by raising an exception.
     """
     meter = Meter(_switch_to_parent)
-    stack = greenlet(partial(meter.run, function, meter))
+    results: list[_T] = []
+    stack = greenlet(lambda: results.append(meter.run(function, meter)))
     try:
-        while True:
-            stack.parent = getcurrent()
-            result: _T = _keep_meter(stack.switch)
-            if stack.dead:
-                return result
+        _below_gap(partial(_keep_meter, stack.switch))
+        while not stack.dead:
             yield mark
             check()
+            stack.parent = getcurrent()
+            _keep_meter(stack.switch)
+        return results.pop()
     finally:
         if stack:
             stack.parent = getcurrent()

@@ -56,6 +56,25 @@ def test_fiber_leaves_the_stack_of_an_io_callback_in_place(tick: Tick, nested: b
         assert uvloop.run(moved_bytes(readable)) == 0
 
 
+def test_in_steps_leaves_the_stack_of_an_io_callback_in_place() -> None:
+    async def moved_bytes(readable: socket.socket) -> int:
+        loop, main = asyncio.get_running_loop(), getcurrent()
+        moved: asyncio.Future[int] = loop.create_future()
+
+        def run(meter: Meter) -> None:
+            charge(PAUSE_WORK, 0)
+            moved.set_result(main._stack_saved)
+
+        next(steps := in_steps(run, None))
+        loop.add_reader(readable, next, steps, None)
+        return await moved
+
+    readable, other = socket.socketpair()
+    other.close()
+    with readable:
+        assert uvloop.run(moved_bytes(readable)) == 0
+
+
 def test_checkpoint_spreads_work_over_iterations(tick: Tick, calls: list[Any]) -> None:
     done: list[int] = []
 
