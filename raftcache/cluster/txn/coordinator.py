@@ -86,6 +86,8 @@ RECOVER_MS: Final = 1000
 """Age of a prepared transaction at which a leader presumes its coordinator failed."""
 RECOVER_SLICE_MS: Final = 100
 """The recovery age per slice of a large transaction. ``RECOVER_MS`` remains the minimum."""
+MAX_RECOVER_GROUPS: Final = 25
+"""Groups whose first slice adds to the recovery age, which must stay below a request's timeout."""
 SLICE_S: Final = 0.1
 """Extra timeout for each slice beyond a group's first."""
 STAGED_BYTES_PER_S: Final = 1024 * 1024
@@ -306,7 +308,8 @@ class Transactions:
         now_ms = replica.clock.now_ms()
         for vote_id, transaction in replica.machine.participant.prepared.items():
             txn, voters = vote_id[:TXN_BYTES], transaction.groups
-            overdue_ms = transaction.since_ms + max(RECOVER_MS, RECOVER_SLICE_MS * len(voters))
+            slices = len(voters) - max(0, len(dict(voters)) - MAX_RECOVER_GROUPS)
+            overdue_ms = transaction.since_ms + max(RECOVER_MS, RECOVER_SLICE_MS * slices)
             # In a large transaction, other groups may vote until the extra time has passed.
             extended_ms = transaction.until_ms - LIFETIME_MS
             overdue_ms = min(max(overdue_ms, extended_ms), transaction.until_ms + RECOVER_MS)

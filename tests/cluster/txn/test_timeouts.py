@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from raftcache.cache.engine import export
-from raftcache.cache.ops import Atomic, Get, Result, Set, Status
+from raftcache.cache.ops import Atomic, Get, Incr, Result, Set, Status
 from raftcache.cluster.batches import ExtensibleDeadline
 from raftcache.cluster.txn import coordinator
 from raftcache.compat.redis.evaluation.cross_group_overlay import KeyReader
@@ -15,6 +15,7 @@ from raftcache.compat.redis.evaluation.large_replies import ReplyBuilder
 from raftcache.compat.redis.server.plans import CHUNK_KEYS
 from tests.support.cache.overlay import call
 from tests.support.cluster.stage import Stage
+from tests.support.cluster.transactions import start_transaction
 from tests.support.resp.simulated_client import Client, front_end
 
 TIMEOUT_S = 2.0
@@ -160,3 +161,19 @@ def test_validation_of_many_keys_does_not_use_up_the_timeout(
     client.send(("EXISTS", *[b"k"] * 8 * CHUNK_KEYS))
     assert stage.until(lambda: bool(client.unread), 2 * SLOW_S) >= 8
     assert client.unread == b":0\r\n"
+
+
+def test_wide_transaction_of_a_failed_coordinator_is_recovered_within_the_timeout(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    stage = Stage(groups=64)
+    stage.wait(0.5)
+    failed, survivor, decided = stage.leader(0), stage.followers(0)[0], list[object]()
+    monkeypatch.setattr(
+        stage.node(failed).transactions, "decide", lambda *x, **_: decided.append(x)
+    )
+    start_transaction(stage, Atomic(tuple(Incr(stage.key_of(x)) for x in range(64))), failed)
+    stage.until(lambda: bool(decided))
+    stage.cluster.crash(failed, power=False)
+    result = stage.write(Incr(stage.key_of(1)), survivor, 5.0)
+    assert (result.status, result.number) == (Status.OK, 2)
