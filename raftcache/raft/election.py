@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Final
 from raftcache.config.tuning import MAX_LEASE_S
 from raftcache.raft import messages as wire
 from raftcache.raft.progress import LIVENESS_HEARTBEATS
+from raftcache.raft.recovery import SKIPPED_TERMS
 from raftcache.runtime.buggify import buggify, mark
 from raftcache.runtime.fatal import aborts_on_error
 
@@ -219,10 +220,12 @@ class Election:
         self._deadline = self._now() + self._random_timeout_s() * 0.5
         self.campaigns += 1
         self.was_transfer = transfer
-        if not log.term and self._network.first_term > 1:
-            # A split's child inherits an epoch. Lower terms would seem to precede that recovery.
-            epoch = log.configurations.latest.epoch
-            self._engine.step_down(max(self._network.first_term, epoch) - 1)
+        if not log.term and (term := self._network.first_term) > 1:
+            # A term below an inherited epoch would seem to precede that recovery. The random
+            # offset keeps a recreated group from reusing a term.
+            if term <= (epoch := log.configurations.latest.epoch):
+                term = epoch + self._runtime.random.randrange(SKIPPED_TERMS // 2)
+            self._engine.step_down(term - 1)
         requests = self._engine.campaign()
         self._votes = (log.term, {})
         for node in group.other_voters:

@@ -232,9 +232,7 @@ def test_write_that_times_out_behind_a_lock_is_not_applied(
     assert count_in(stage.write(WRITES[kind](1))) == 1
 
 
-def test_inherited_epoch_does_not_make_outcome_unknown(
-    stage: Stage, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def split_after_forced_recovery(stage: Stage, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("raftcache.raft.recovery.SKIPPED_TERMS", 10**9)  # ahead of the wall clock
     stage.isolate("n3")
     stage.wait(3)
@@ -244,7 +242,24 @@ def test_inherited_epoch_does_not_make_outcome_unknown(
     stage.cluster.raise_groups(2)
     stage.until(lambda: stage.node("n3").topology.member_list.owners == 2, 30)
     stage.wait(1)
+
+
+def test_inherited_epoch_does_not_make_outcome_unknown(
+    stage: Stage, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    split_after_forced_recovery(stage, monkeypatch)
     via, slots = stage.followers(1)[0], stage.node("n3").topology.slots
     key = next(x for x in (b"%d" % n for n in range(100)) if slots.group_of(x) == 1)
     stage.isolate(stage.leader(1))
     assert count_in(stage.write(Incr(key), via)) == 1
+
+
+def test_recreated_group_does_not_reuse_a_term_of_its_inherited_epoch(
+    stage: Stage, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    split_after_forced_recovery(stage, monkeypatch)
+    term = stage.node("n3").replicas[1].raft.log.term
+    for node in stage.cluster.nodes.values():
+        node.replica_manager._delete(node.replicas[1])
+    stage.scheduler.run(stage.scheduler.now + 8)
+    assert stage.node("n3").replicas[1].raft.log.term not in (0, term)
