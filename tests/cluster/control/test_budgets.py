@@ -190,6 +190,14 @@ def test_budget_grows_while_a_node_is_down() -> None:
     assert not errors(push(Client(stage, "n1"), FULL * 8 // 10))
 
 
+def test_writes_wait_for_the_budget_of_a_new_controller() -> None:
+    stage = start(durable=True)
+    for group in range(6):
+        stage.lead(group, "n1" if group else "n3")
+    stage.node("n3").process.pause()
+    assert not errors(push(Client(stage, "n1"), FULL // 2, stage.key_of(1).decode()))
+
+
 def test_memory_of_a_lagging_replica_is_not_given_away() -> None:
     stage = start(groups=2)
     lagging = stage.node(stage.followers(1)[0])
