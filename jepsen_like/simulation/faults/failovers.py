@@ -14,6 +14,7 @@ from jepsen_like.clients.keys import KeyKind
 from jepsen_like.clients.target import OutcomeUnknown, Rejected
 from jepsen_like.faults.partitions import CutMode, isolated
 from jepsen_like.workloads.counters import REQUESTS, CounterClient, WrongReplyError
+from raftcache.cluster.txn import coordinator
 
 if TYPE_CHECKING:
     from jepsen_like.simulation.run import SimRun
@@ -32,7 +33,7 @@ RECOVER_MS: Final = 200
 """As in production, a failed coordinator's keys stay locked for a fifth of the timeout."""
 
 
-@patch("raftcache.cluster.txn.coordinator.RECOVER_MS", RECOVER_MS)
+@patch.multiple(coordinator, RECOVER_MS=RECOVER_MS, RECOVER_SLICE_MS=RECOVER_MS // 10)
 @patch("raftcache.cluster.replica.demand.MAX_WAIT_S", BUDGET_WAIT_S)
 def fail_over(run: SimRun, number: int) -> bool:
     """Inject one fault and heal it. Return False if the cluster would not tolerate it."""
