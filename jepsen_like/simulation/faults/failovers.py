@@ -30,7 +30,7 @@ REQUESTS_PER_CLIENT: Final = 3
 BUDGET_WAIT_S: Final = 0.1
 """As in production, an election and a wait for a larger memory budget fit in one timeout."""
 RECOVER_MS: Final = 200
-"""As in production, a failed coordinator's keys stay locked for a fifth of the timeout."""
+"""As in production, a failed coordinator's keys stay locked for 20% of the timeout."""
 
 
 @patch.multiple(coordinator, RECOVER_MS=RECOVER_MS, RECOVER_SLICE_MS=RECOVER_MS // 10)
