@@ -92,8 +92,8 @@ CHECK_INTERVAL_S: Final = 0.05
 STOP_TIMEOUT_S: Final = 10.0
 FORCE_RECOVERY_TIMEOUT_S: Final = 5.0
 """Additional time allowed for a forced recovery."""
-SETTLE_GROUP_S: Final = 0.5
-"""Added to ``SETTLE_TIMEOUT_S`` per group, because groups split and move one at a time."""
+SETTLE_GROUP_S: Final = 3.0
+"""Added to ``SETTLE_TIMEOUT_S`` per group. Replicas move one at a time, in about 1 s each."""
 SETTLE_TIMEOUT_S: Final = 15.0
 """Time allowed for splits and rebalancing to finish."""
 DRIFT: Final = 1 / 0.98 - 1
