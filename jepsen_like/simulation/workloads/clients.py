@@ -134,6 +134,7 @@ class WorkerPool:
     def expect_success(self) -> None:
         """Require success, and replace the workers, whose connections may be silently broken."""
         self.stop_workers()
+        self._target.python_clients.clear()
         self.must_succeed_from = self._target.now()
         relaxed_pace = replace(self._shared.pace, attempt_timeout_s=ATTEMPT_TIMEOUT_S)
         strict = _ExpectSuccess(self._scheduler)

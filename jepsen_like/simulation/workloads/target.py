@@ -60,7 +60,7 @@ class SimTarget(ClientHost):
         self._scheduler = cluster.scheduler
         self.counts = cluster.counts
         self._versions = VersionCache()
-        self._python_clients: dict[str, AsyncClient] = {}
+        self.python_clients: dict[str, AsyncClient] = {}
         self._last_ns = 0
         self._idle: dict[asyncio.Future[None], asyncio.TimerHandle] = {}
         self._wake_rng = cluster.scheduler.make_rng("wakeups")
@@ -254,11 +254,11 @@ class SimTarget(ClientHost):
     def connect(self, node: str, protocol: str) -> Client:
         """Return a client for ``node`` whose requests are traced and checked for hangs."""
         if protocol == PYTHON:
-            if node not in self._python_clients:
-                self._python_clients[node] = self.python_client(
+            if node not in self.python_clients:
+                self.python_clients[node] = self.python_client(
                     [node], self.process, timeout=TIMEOUT_S
                 )
-            return _MonitoredClient(PythonClient(self._python_clients[node]), self, node)
+            return _MonitoredClient(PythonClient(self.python_clients[node]), self, node)
         client = PROTOCOLS[protocol].client(self.address(node, protocol), self._versions)
         return _MonitoredClient(client, self, node)
 
