@@ -258,10 +258,6 @@ def is_reduced(module: str, limit: str) -> bool:
     return bool(getattr(import_module(f"raftcache.{module}"), limit) == KNOBS[module][limit])
 
 
-def is_throughput_reduced() -> bool:
-    return any(getattr(*knob) != value for knob, value in THROUGHPUT_KNOBS.items())
-
-
 def restore_throughput() -> None:
     """Restore the production values of ``THROUGHPUT_KNOBS`` for the rest of the run."""
     for (module, limit), value in THROUGHPUT_KNOBS.items():

@@ -63,7 +63,7 @@ from jepsen_like.simulation.invariants.placement import check_plans
 from jepsen_like.simulation.invariants.raft import InvariantChecker
 from jepsen_like.simulation.invariants.replica_fuzzer import fuzz_replica
 from jepsen_like.simulation.invariants.splits import unfinished_splits
-from jepsen_like.simulation.knobs import is_throughput_reduced, randomized_knobs, restore_throughput
+from jepsen_like.simulation.knobs import randomized_knobs, restore_throughput
 from jepsen_like.simulation.marks import Marks
 from jepsen_like.simulation.options import SLOWNESS, Options
 from jepsen_like.simulation.workloads.backlog import Backlog
@@ -466,8 +466,7 @@ class SimRun:
 
     def _check(self) -> None:
         self.target.update_health()
-        buggified = self.options.buggify > 0 and not self.marks.suspended
-        self.outcomes.sample(stressed=buggified or is_throughput_reduced())
+        self.outcomes.sample()
         self.invariants.check()
         if not self._ready.issuperset(self.cluster.initial_members):
             nodes = self.cluster.nodes.items()

@@ -104,7 +104,7 @@ class OutcomeChecker:
         self._requests: WeakKeyDictionary[PipelinedConnection, _Request] = WeakKeyDictionary()
         self._since: dict[str, float] = {}
         """The time from which the requests to each node are checked."""
-        self._leaderless_at = self._recovering_at = self._stressed_at = -math.inf
+        self._leaderless_at = self._recovering_at = -math.inf
         self._reached_at: dict[tuple[str, str], float] = {}
         """When each of ``MARKED_DURING_FAULTS`` was last reached, by mark and node."""
         marks.on_mark.append(self._on_mark)
@@ -115,16 +115,14 @@ class OutcomeChecker:
         """Check only the clients of ``nodes`` from now on."""
         self._since = {name: self._since.get(name, self._scheduler.now) for name in nodes}
 
-    def sample(self, *, stressed: bool = False) -> None:
-        """Call this at short intervals, with ``stressed`` if buggify or knobs delay requests."""
+    def sample(self) -> None:
+        """Call this at short intervals."""
         cluster = self._cluster
         if any(cluster.leader(x) in (None, self.failed) for x in range(cluster.groups)):
             self._leaderless_at = self._scheduler.now
         failing_disk = any(disk.errors.total() for disk in cluster.disks.values())
         if cluster.absent or cluster.lost_nodes or failing_disk:
             cluster.note_fault()
-        if stressed:
-            self._stressed_at = self._scheduler.now
         if cluster.newest_list().child or not cluster.all_ready():
             self._recovering_at = self._scheduler.now
 
@@ -184,8 +182,6 @@ class OutcomeChecker:
             return "timeout during faults"
         if expired and self._slow:
             return "timeout at the highest latency"
-        if expired and not covered and request.sent_at < self._stressed_at + AFTERMATH_S:
-            return "timeout under stress"
         reached = {x for x, at in self._marks.last_reached_at.items() if at >= request.sent_at}
         revocable = request.deletes_prefix and b"Authorization: " in request.data
         if revocable and "prefix deletion revoked" in reached:

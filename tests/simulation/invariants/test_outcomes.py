@@ -113,11 +113,9 @@ REJECTED_STEP = "command rejected after some of its steps"
         ("fault", 5.1, None, b"INCR a", "timeout during faults"),
         ("fault", 3.5, None, b"INCR a", "timeout during faults"),
         ("fault", 2.5, None, b"INCR a", None),
-        ("stress", 5.1, None, b"INCR a", "timeout under stress"),
         ("crash", 5.1, None, b"INCR a", "timeout during faults"),
         ("fault", 5.1, NO_MAJORITY, b"INCR a", "client's node has no majority"),
         ("fault", 2.5, NO_MAJORITY, b"INCR a", None),
-        ("stress", 5.1, NO_MAJORITY, b"INCR a", None),
         ("fault", 5.1, REJECTED_STEP, b"gat 10 a b", "partly applied command"),
         ("fault", 5.1, REJECTED_STEP, b"mg a T10 R30", "partly applied command"),
         ("fault", 5.1, REJECTED_STEP, b"MSET a 1 b 2", None),
@@ -135,7 +133,7 @@ def test_waiver_needs_the_agreement_of_the_simulator(
         scheduler.call_at(event_at, cluster.note_fault)
     elif event == "crash":
         scheduler.call_at(event_at, lambda: cluster.crash("n3", power=False))
-    scheduler.call_at(5.2, lambda: checker.sample(stressed=event == "stress"))
+    scheduler.call_at(5.2, checker.sample)
     if mark is not None:
         Process(scheduler, "n1").schedule(5.3, marks.mark, (mark,), None)
     scheduler.run(6.0 if mark is None else 5.5)
