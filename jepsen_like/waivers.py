@@ -17,6 +17,7 @@ WAIVERS: Final = {
     "client's timeout too short": _UNKNOWN,
     "timeout at the highest latency": _UNKNOWN,
     "timeout during faults": _UNKNOWN,
+    "voting deadline passed": _UNKNOWN,
     "injected fence timeout": _UNKNOWN,
     "client's node or connection failed": _UNKNOWN,
     "client's node has no majority": "concepts/failure-modes.md#loss-of-quorum",

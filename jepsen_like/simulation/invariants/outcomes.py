@@ -23,11 +23,13 @@ from jepsen_like.simulation.marks import Marks
 from jepsen_like.waivers import waive
 from jepsen_like.workloads.counters import reports_unknown
 from raftcache.cluster.batches import EXPIRY_MARGIN_S
+from raftcache.cluster.txn import coordinator
 
 OVERSIZED: Final = "oversized reply"
 DISCARDED: Final = "discarded receipts"
 _FORGOTTEN: Final = "discarded idempotency record"
 _NO_MAJORITY: Final = "client's node has no majority"
+_LATE_VOTE: Final = "voting deadline passed"
 _PARTIAL: Final = "partly applied command"
 _RECEIPTS: Final = "cluster.replica.receipts"
 _VOTES: Final = "cache.engine.vote_receipts"
@@ -49,6 +51,7 @@ MARKED_DURING_FAULTS: Final = {
     "write in doubt on a node without a majority": _NO_MAJORITY,
     "message not acknowledged by a majority": "message without a majority",
     "command rejected after some of its steps": _PARTIAL,
+    "lost vote queried after its deadline": _LATE_VOTE,
 }
 """The same during the scheduled faults. Only discarded data may concern another node."""
 _NOT_ATOMIC: Final = (b"DELETE /v1/keys?", b"POST /v1/flush", b"POST /v1/restore")
@@ -205,6 +208,7 @@ class OutcomeChecker:
             return "client's node or connection failed"
         plausible = {
             _NO_MAJORITY: self._met_fault(request) or node not in self._cluster.member_list(),
+            _LATE_VOTE: self._met_fault(request) and coordinator.LIFETIME_MS <= 1000,
             _PARTIAL: _MULTI_STEP.search(request.data),
         }
         for (name, reached_by), at in self._reached_at.items():

@@ -675,6 +675,8 @@ class Ballot:
         for index, vote in zip(missing, found, strict=True):
             if vote.status in (Status.OK, Status.ABORTED):
                 votes[index] = vote
+            elif vote.status is Status.NOT_FOUND:
+                mark("lost vote queried after its deadline")
         self._end(votes)
 
     def _end(self, votes: Sequence[Result]) -> None:

@@ -71,9 +71,15 @@ def test_unknown_outcome_needs_an_exception(
     ],
 )
 def test_unknown_outcome_during_faults_needs_a_cause(
-    mark: str, node: str, mark_at: float, reply_at: float, waiver: str | None
+    mark: str,
+    node: str,
+    mark_at: float,
+    reply_at: float,
+    waiver: str | None,
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     assert mark in all_marks()
+    monkeypatch.setattr("raftcache.cluster.txn.coordinator.LIFETIME_MS", 1000)
     cluster = Cluster(scheduler := Scheduler("outcomes"), 3, 1, durable_mode=False)
     marks = Marks(0, 0.0, lambda: scheduler.now)
     checker, connection = OutcomeChecker(cluster, marks), PipelinedConnection("n1", RespReader())
@@ -115,6 +121,7 @@ REJECTED_STEP = "command rejected after some of its steps"
         ("fault", 2.5, None, b"INCR a", None),
         ("crash", 5.1, None, b"INCR a", "timeout during faults"),
         ("fault", 5.1, NO_MAJORITY, b"INCR a", "client's node has no majority"),
+        ("fault", 5.1, "lost vote queried after its deadline", b"EXEC", None),  # not reduced
         ("fault", 2.5, NO_MAJORITY, b"INCR a", None),
         ("fault", 5.1, REJECTED_STEP, b"gat 10 a b", "partly applied command"),
         ("fault", 5.1, REJECTED_STEP, b"mg a T10 R30", "partly applied command"),
