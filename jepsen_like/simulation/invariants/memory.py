@@ -41,8 +41,9 @@ class MemoryChecker:
         plan, reports = node.budgets._plan, node.reports
 
         def traced_plan(group_zero: Replica) -> None:
-            for name, other in self._cluster.nodes.items():
+            for name in self._cluster.names:
                 self._capacities[name] = max(self._capacities[name], node.budgets.capacity(name))
+            for name, other in self._cluster.nodes.items():
                 report = reports.nodes.get(name)
                 if (
                     report is None
