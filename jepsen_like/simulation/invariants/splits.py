@@ -78,7 +78,7 @@ class SplitChecker:
 
     def on_replica(self, node: SimNode, group: int) -> None:
         log, finished = node.journals[group], group < self._cluster.newest_list().owners
-        erased = (node.name, group) in self._opened and not log.term
+        erased = (node.name, group) in self._opened and log.may_have_lost_state
         founds = node.name in self._founders.get(group, ()) and not erased
         self._opened.add((node.name, group))
         if finished and group in self._adopted_at and log.last_index <= 1 and not founds:
