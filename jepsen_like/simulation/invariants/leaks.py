@@ -338,7 +338,7 @@ class LeakChecker:
 
     def on_replica(self, node: SimNode) -> None:
         """Add the first replica of each implementation to the baseline. A blank node has none."""
-        if node.hosted and node.native not in self._replica_variants:
+        if node.process.alive and node.hosted and node.native not in self._replica_variants:
             self._replica_variants.add(node.native)
             for location, path, amount, _ in self._holdings(node):
                 if "replicas[]" in path:
