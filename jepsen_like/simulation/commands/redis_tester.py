@@ -338,6 +338,8 @@ class RedisTester(PipelinedTester):
             if actual.code in NOT_APPLIED_CODES:
                 self._on_rejected(connection_id, args)
                 return
+        if args[0].lower() == b"exec" and "CLUSTERDOWN Some groups have no leader" in str(actual):
+            raise OutcomeUnknown("CONFIG SET failed after the commit")
         if args[0].lower().decode() not in redis_model.COMMANDS:
             raise UndecidedError  # the command is not modeled, so its effect is unknown
         expected: list[Any] = []
@@ -357,9 +359,7 @@ class RedisTester(PipelinedTester):
             raise OutcomeUnknown("WATCH failed, but may have taken effect for some keys")
         if args[0].lower() == b"exec":
             for state in self._states:
-                if (
-                    connection_id in state.sessions
-                ):  # absent if this was the connection's first command
+                if connection_id in state.sessions:  # absent if this was its first command
                     state.sessions[connection_id].end_transaction()
 
 
