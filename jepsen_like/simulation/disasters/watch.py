@@ -52,10 +52,10 @@ class DisasterWatcher:
 
     async def _follow(self, node: str, versions: dict[bytes, int]) -> None:
         client = self._target.python_client((node, *self._cluster.names), self._target.process)
-        counts = self._cluster.counts
+        watch, counts = client.watch(prefix=PREFIX), self._cluster.counts
         while True:
             with suppress(Unavailable):  # only before the first event
-                async for event in client.watch(prefix=PREFIX):
+                async for event in watch:
                     counts["watch resyncs" if type(event) is Resync else "watch events"] += 1
                     if isinstance(event, Resync):
                         versions.clear()
