@@ -11,29 +11,32 @@ its public name once, at import time, according to ``ENABLED``.
 
 The extension is one translation unit: ``module.c`` defines the module and includes these headers.
 
-- ``protocol/``: the fast path. ``http.h`` parses common requests; ``dispatch.h`` turns them into
-  batches and results into replies; ``client.h`` is one connection and ``fastpath.h`` the batches of
-  one listener.
-- ``engine/``: ``command_batch.h`` and ``results.h`` encode operations and results; ``apply.h``,
-  ``collections.h``, ``transaction.h`` and ``sessions.h`` apply them; ``effects.h`` installs
-  effects; ``packed.h`` stores collections in entries; ``participant.h`` and ``locks.h`` serve
-  two-phase commit; ``prefixes.h`` finds writes to near cache keys; ``defragment.h`` moves entries
-  out of sparse slabs; ``table_type.h`` exposes the table to Python. See ``cache.engine``.
-- ``keyspace/``: ``table.h``, built from ``entry.h``, ``hashtable.h``, ``sorted.h``, ``eviction.h``,
-  ``expiry.h`` and ``snapshots.h``; ``edit.h`` changes a value in place; ``objects.h`` converts
-  entries to Python objects; ``slots.h`` and ``databases.h`` locate a key; ``glob.h``
-  matches patterns. See
-  ``cache.keyspace``.
-- ``types/``: ``elements.h`` and ``btree.h`` store collections (see ``cache.types.btree``);
-  ``journal.h`` records their changes for replication; ``meter.h`` measures their CPU cost.
-- ``base/``: memory allocation, hash functions, MessagePack, and limits that the simulator tunes.
-- ``wal_writer.h``: the thread that writes the WAL (``runtime.threads``).
+- ``dispatch.h``: the fast path, which turns requests into batches and results into replies.
 - ``compat/``: the counterparts of ``raftcache.compat``, which the extension never imports.
   ``resp.h``, ``memcached.h`` and ``script_calls.h`` parse commands; ``fallback.h`` interleaves
   those that Python translates; ``commands.h``, ``bitops.h`` and ``overlay.h`` evaluate them;
   ``snapshot_read.h`` reads keys of several groups atomically; ``replies.h`` encodes replies;
   ``lua_watchdog.h`` limits scripts in the node's process, and ``lua_bridge.h`` implements their
   most common calls.
+- ``shortcuts/``: the rules that C repeats for speed (see ``cache.engine``). ``http.h`` parses
+  common requests; ``apply.h``, ``transaction.h`` and ``sessions.h`` apply operations; ``effects.h``
+  installs effects; ``participant.h`` serves two-phase commit.
+- ``batches/``: ``command_batch.h`` and ``results.h`` encode operations and results; ``client.h`` is
+  one connection and ``fastpath.h`` the batches of one listener; ``locks.h`` finds operations on
+  locked keys, and ``prefixes.h`` writes to near cache keys.
+- ``storage/``:
+
+  - Keys (see ``cache.keyspace``): ``table.h``, built from ``entry.h``, ``hashtable.h``,
+    ``sorted.h``, ``eviction.h``, ``expiry.h`` and ``snapshots.h``; ``table_type.h`` and
+    ``objects.h`` expose it to Python; ``edit.h`` changes a value in place; ``defragment.h`` moves
+    entries out of sparse slabs; ``slots.h`` and ``databases.h`` locate a key; ``glob.h`` matches
+    patterns.
+  - Collections (see ``cache.types``): ``collections.h``, built from ``elements.h`` and ``btree.h``;
+    ``packed.h`` stores them in entries; ``journal.h`` records their changes for replication;
+    ``meter.h`` measures their CPU cost.
+  - ``wal_writer.h``: the thread that writes the WAL (``runtime.threads``).
+
+- ``base/``: memory allocation, hash functions, MessagePack, and limits that the simulator tunes.
 """
 
 from __future__ import annotations

@@ -2,17 +2,17 @@
 
 #define _GNU_SOURCE 1 /* for memmem */
 
-#include "types/elements.h"
-#include "protocol/dispatch.h"
+#include "storage/elements.h"
+#include "dispatch.h"
 #include "compat/overlay.h"
 #include "compat/script_calls.h"
-#include "engine/prefixes.h"
-#include "engine/table_type.h"
-#include "keyspace/glob.h"
+#include "batches/prefixes.h"
+#include "storage/table_type.h"
+#include "storage/glob.h"
 #include "compat/bitops.h"
 #include "compat/replies.h"
 #include "compat/lua_bridge.h"
-#include "wal_writer.h"
+#include "storage/wal_writer.h"
 
 /* Defined by ``setup.py``, so that ``raftcache.native`` can detect a stale build. */
 #ifndef SOURCE_CHECKSUM

@@ -7,7 +7,7 @@ to an eviction algorithm and the set of entries that it may evict.
 The eviction order is replicated state: every replica evicts the same entry at the same log
 position, and snapshots include the order.
 
-These classes are the reference implementation for ``native/keyspace/table.h``.
+These classes are the reference implementation for ``native/storage/table.h``.
 """
 
 from __future__ import annotations

@@ -73,7 +73,7 @@ ByFirstByte = tuple[tuple[bytes, ...], ...]
 
 
 class ProtectedKeys:
-    """Protected prefixes and names in every database. ``native/engine/apply.h`` reads them too."""
+    """Protected prefixes and names in every database. ``native/shortcuts/apply.h`` reads them."""
 
     def __init__(self, prefixes: Sequence[bytes], names: Sequence[bytes]) -> None:
         self.prefixes = _by_first_byte(prefixes)

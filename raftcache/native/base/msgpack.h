@@ -3,7 +3,7 @@
 
 #pragma once
 
-#include "../keyspace/entry.h"
+#include "../storage/entry.h"
 
 typedef struct {
     char *bytes;

@@ -1,7 +1,7 @@
 /* The slab allocator for cache entries and tree nodes. Callers must hold the GIL.
  *
  * A general-purpose allocator cannot reuse the memory of small values for large ones, or the reverse, as long as a few
- * of the old values remain. This one can, because its users move the blocks out of sparse slabs (``engine/defragment.h``).
+ * of the old values remain. This one can, because its users move the blocks out of sparse slabs (``storage/defragment.h``).
  *
  * An arena is an aligned mapping that is divided into slabs. Its first slab holds the descriptors of the others. Each
  * slab in use holds blocks of one size class. Blocks are aligned to 8 bytes. Larger blocks come from ``malloc``, as do

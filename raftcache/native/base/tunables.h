@@ -21,18 +21,18 @@
 
 /* X macro of the knobs: name, default, minimum, and whether the value must be a power of two. */
 #define KNOBS(KNOB) \
-    /* Slots per chunk of an eviction queue (``keyspace/eviction.h``). */ \
+    /* Slots per chunk of an eviction queue (``storage/eviction.h``). */ \
     KNOB(chunk_slots, CHUNK_SLOTS, 2, 0) \
-    /* Longer values are stored as Python objects (``keyspace/entry.h``). */ \
+    /* Longer values are stored as Python objects (``storage/entry.h``). */ \
     KNOB(inline_bytes, INLINE_BYTES, 0, 0) \
-    /* Larger parts of a collection are stored as trees (``engine/packed.h``). */ \
+    /* Larger parts of a collection are stored as trees (``storage/packed.h``). */ \
     KNOB(inline_part_bytes, INLINE_PART_BYTES, 0, 0) \
     /* Larger sorted sets have an index by name, as in ``sorted_sets.py``. */ \
     KNOB(max_unindexed_members, 128, 0, 0) \
-    /* Minimum index size, and slots rehashed per insertion (``keyspace/hashtable.h``). */ \
+    /* Minimum index size, and slots rehashed per insertion (``storage/hashtable.h``). */ \
     KNOB(min_index_slots, 64, 4, 1) \
     KNOB(rehash_step, 16, 4, 0) \
-    /* Items per page of the ordered index (``keyspace/sorted.h``). */ \
+    /* Items per page of the ordered index (``storage/sorted.h``). */ \
     KNOB(page_items, 512, 2, 0) \
     /* If 0, all indexes use the same hash seed, which makes runs reproducible. */ \
     KNOB(random_hash_seed, 1, 0, 0) \
@@ -42,7 +42,7 @@
     KNOB(snapshot_free_step, 16, 1, 0) \
     /* Bytes of a large allocation to release per step. Releasing 64 MB takes 30 ms. */ \
     KNOB(release_step_bytes, 1024 * 1024, 1, 0) \
-    /* B+ tree leaf size, children per branch, and bytes freed right away with a tree (``types/btree.h``). */ \
+    /* B+ tree leaf size, children per branch, and bytes freed right away with a tree (``storage/btree.h``). */ \
     KNOB(leaf_bytes, 1024, 16, 0) \
     KNOB(fanout, FANOUT, 4, 0) \
     KNOB(tree_free_bytes, 8 * 1024, 0, 0) \

@@ -3,7 +3,7 @@
  *
  * A collection consists of several B+ trees, its "parts". ``compat.redis.commands`` defines the
  * commands' behavior and what each tree holds. The functions here modify the trees of a private copy, which
- * ``engine/collections.h`` provides.
+ * ``storage/collections.h`` provides.
  *
  * Each function adds to ``Call.cost`` about the CPU cost that ``Elements`` counts when Python runs the same command. */
 
@@ -11,7 +11,7 @@
 
 #include "../base/hashing.h"
 #include "../base/msgpack.h"
-#include "../types/elements.h"
+#include "../storage/elements.h"
 
 /* Maximum number of arguments after the key. Longer calls fall back to Python. */
 #define MAX_ARGS 256

@@ -5,7 +5,7 @@
 
 #pragma once
 
-#include "../protocol/fastpath.h"
+#include "../batches/fastpath.h"
 
 /* 30 days in seconds. memcached interprets larger expiration times as absolute Unix times. */
 #define MONTH_S (30 * 24 * 3600)

@@ -6,8 +6,8 @@
 
 #pragma once
 
-#include "../engine/effects.h"
-#include "../keyspace/slots.h"
+#include "../shortcuts/effects.h"
+#include "../storage/slots.h"
 
 /* Maximum length of an ``Atomic`` that C evaluates as a whole. Beyond it, Python calls C once per operation. */
 #define MAX_STEP_OPERATIONS 64

@@ -4,7 +4,7 @@
 #pragma once
 
 #include "../base/msgpack.h"
-#include "../types/meter.h"
+#include "../storage/meter.h"
 
 #include <math.h>
 

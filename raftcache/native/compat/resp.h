@@ -5,7 +5,7 @@
 
 #pragma once
 
-#include "../protocol/fastpath.h"
+#include "../batches/fastpath.h"
 
 /* Formats in which a command's results are rendered as a RESP reply. */
 enum {

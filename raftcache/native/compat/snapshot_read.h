@@ -12,7 +12,7 @@
 
 #pragma once
 
-#include "../protocol/fastpath.h"
+#include "../batches/fastpath.h"
 
 /* Number of attempts before the read falls back to Python. */
 #define MAX_FASTPATH_ATTEMPTS 3

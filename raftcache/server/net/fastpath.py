@@ -32,7 +32,7 @@ from raftcache.server.net.output_buffer import LazyReply
 REDIS, HTTP, MEMCACHED = range(3)
 """Values of ``Client.protocol``."""
 _BATCH_KINDS: Final = (BatchKind.READ, BatchKind.WRITE, BatchKind.EVALUATE, BatchKind.SEQUENCE)
-"""The kinds of batches per group, in the order of ``native/protocol/fastpath.h``."""
+"""The kinds of batches per group, in the order of ``native/batches/fastpath.h``."""
 RETRY_WITHIN_S: Final = 0.05
 """The fast path retries a cross-group read that fails within this time, with a full timeout. Python
 retries later failures (see ``native/compat/snapshot_read.h``).

@@ -299,7 +299,7 @@ def _fields() -> list[str]:
     """Return the headers that endpoints declare, that the C parser knows, or that have fooled other
     servers.
     """
-    source = (Path(raftcache.__file__).parent / "native" / "protocol/http.h").read_text()
+    source = (Path(raftcache.__file__).parent / "native" / "shortcuts/http.h").read_text()
     lists = "".join(re.findall(r"(?:MEANINGFUL|ONCE)\[\] = \{(.*?)\}", source, re.DOTALL))
     names = {*re.findall(r'"([\w-]+)"', lists), *re.findall(r'\(name, "([\w-]+)"', source)}
     names |= {field["name"].lower() for each in ENDPOINTS for field in each.request_headers}

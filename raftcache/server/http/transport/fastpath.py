@@ -1,4 +1,4 @@
-"""The C fast path for ``GET``, ``PUT``, ``DELETE`` and ``incr`` (see ``native/protocol/http.h``).
+"""The C fast path for ``GET``, ``PUT``, ``DELETE`` and ``incr`` (see ``native/shortcuts/http.h``).
 
 A request qualifies if it has at most one condition, with ``*`` or one strong entity tag, and no
 query parameters other than ``ttl`` and ``by``. A write may have an idempotency key and a sequence

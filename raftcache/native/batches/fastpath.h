@@ -3,7 +3,7 @@
 #pragma once
 
 #include "client.h"
-#include "../keyspace/slots.h"
+#include "../storage/slots.h"
 
 #define MAX_GROUPS 256
 

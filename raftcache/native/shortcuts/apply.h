@@ -3,9 +3,9 @@
 
 #pragma once
 
-#include "command_batch.h"
-#include "locks.h"
-#include "packed.h"
+#include "../batches/command_batch.h"
+#include "../batches/locks.h"
+#include "../storage/packed.h"
 
 /* Must match ``state_machine.py``. */
 #define EVICTIONS_PER_OPERATION 16
@@ -316,10 +316,10 @@ static int may_end_refresh_lease(const ApplyContext *ctx, const CommandBatch *ba
         && may_have_refresh_lease(ctx->refresh_leases, span_in(batch, record->key_offset, record->key_bytes));
 }
 
-/* Defined in ``engine/transaction.h``. */
+/* Defined in ``shortcuts/transaction.h``. */
 static int apply_multi_key(Table *table, const CommandBatch *batch, const Record *op, const ApplyContext *ctx);
 
-/* Defined in ``engine/sessions.h``. */
+/* Defined in ``shortcuts/sessions.h``. */
 static int apply_idempotent(Table *table, const CommandBatch *batch, const Record *record, const ApplyContext *ctx);
 
 /* ``Table.run``: see ``Cache.run``. */

@@ -2,7 +2,7 @@
 
 #pragma once
 
-#include "../keyspace/objects.h"
+#include "objects.h"
 
 #define STEP_WORK 256
 #define PAUSE_WORK (1024 * STEP_WORK)

@@ -4,7 +4,7 @@
 #pragma once
 
 #include "../base/msgpack.h"
-#include "../keyspace/objects.h"
+#include "../storage/objects.h"
 
 /* Values of ``ops.Status``. */
 enum {

@@ -4,8 +4,8 @@
 
 #pragma once
 
-#include "../engine/apply.h"
-#include "fastpath.h"
+#include "apply.h"
+#include "../batches/fastpath.h"
 
 #define MAX_HEADER_FIELDS 64
 

@@ -1,14 +1,14 @@
 /* Python bindings of ``Table``. ``cache/keyspace/table.py`` specifies its methods and is the pure-Python fallback. */
 
 #pragma once
-#include "apply.h"
-#include "../keyspace/edit.h"
-#include "../keyspace/snapshots.h"
+#include "../shortcuts/apply.h"
+#include "edit.h"
+#include "snapshots.h"
 #include "defragment.h"
-#include "effects.h"
-#include "participant.h"
-#include "sessions.h"
-#include "transaction.h"
+#include "../shortcuts/effects.h"
+#include "../shortcuts/participant.h"
+#include "../shortcuts/sessions.h"
+#include "../shortcuts/transaction.h"
 
 /* Convert a policy name to its number. Returns -1 on a Python error. */
 static int as_policy(PyObject *name)

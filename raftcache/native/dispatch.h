@@ -3,10 +3,10 @@
 
 #pragma once
 
-#include "http.h"
-#include "../compat/memcached.h"
-#include "../compat/snapshot_read.h"
-#include "../compat/fallback.h"
+#include "shortcuts/http.h"
+#include "compat/memcached.h"
+#include "compat/snapshot_read.h"
+#include "compat/fallback.h"
 
 /* Number of statistics counters, enough for every protocol. */
 #define MAX_COUNTERS 280

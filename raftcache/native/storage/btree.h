@@ -9,7 +9,7 @@
 
 #pragma once
 
-#include "../keyspace/entry.h"
+#include "entry.h"
 
 typedef struct {
     uint32_t references;

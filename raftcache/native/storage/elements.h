@@ -2,7 +2,7 @@
 
 #pragma once
 
-#include "../keyspace/objects.h"
+#include "objects.h"
 #include "btree.h"
 #include "journal.h"
 #include "meter.h"

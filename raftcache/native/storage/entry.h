@@ -36,7 +36,7 @@ typedef struct {
     uint32_t hash;
     /* Position in the deadline heap, or NOT_IN_HEAP. */
     uint32_t heap_index;
-    /* Position in an eviction queue (``keyspace/eviction.h``). */
+    /* Position in an eviction queue (``storage/eviction.h``). */
     uint32_t chunk;
     uint16_t slot;
     uint16_t key_bytes;
@@ -55,9 +55,9 @@ typedef struct {
      * ``knobs.inline_bytes`` are stored like this, so that they are never copied. */
     uint8_t is_object : 1;
     /* Whether the value is a ``cache.types.collection.Collection``. If so, ``value_bytes`` is its ``size``. It is
-     * packed into ``data`` (``engine/packed.h``), unless it has pure Python parts and is therefore an object. */
+     * packed into ``data`` (``storage/packed.h``), unless it has pure Python parts and is therefore an object. */
     uint8_t is_collection : 1;
-    /* Eviction policy epoch that the entry belongs to (``keyspace/table.h``). */
+    /* Eviction policy epoch that the entry belongs to (``storage/table.h``). */
     uint8_t policy_epoch : 1;
     /* The generation of the last touch (see ``mark_accessed``), or 0 for none. */
     uint8_t access_generation;
@@ -69,7 +69,7 @@ typedef struct {
     size_t length;
 } Span;
 
-/* The following four functions are defined in ``engine/packed.h``. */
+/* The following four functions are defined in ``storage/packed.h``. */
 
 /* Return the number of bytes needed to store a collection inside an entry, or 0 if it cannot be stored that way. */
 static size_t packed_bytes(PyObject *collection);

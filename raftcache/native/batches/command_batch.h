@@ -14,7 +14,7 @@
  * - ``ReadUnchanged`` of a single key.
  * - ``Query`` (a "call") of a collection command in ``compat/commands.h``.
  *
- * Python applies all other operations, in batch order (see ``engine/apply.h``). */
+ * Python applies all other operations, in batch order (see ``shortcuts/apply.h``). */
 
 #pragma once
 

@@ -3,7 +3,7 @@
 
 #pragma once
 
-#include "../engine/command_batch.h"
+#include "command_batch.h"
 
 /* Client protocols. */
 enum { REDIS, HTTP, MEMCACHED };
