@@ -131,7 +131,7 @@ dist: wheel ## Build and smoke-test the wheels, then write an SBOM and checksums
 	@ls dist/*.json dist/SHA256SUMS
 
 docs: $(VENV)/installed-dev ## Regenerate the reference pages and build the documentation site in build/site
-	@$(BIN)/python -m tests.support.docs.reference
+	@$(BIN)/python -m docs.generate
 	@$(build_site)
 	@echo 'Built build/site. Run `make docs-serve` to browse it.'
 

@@ -1,6 +1,7 @@
 site_name: raftcache
 site_description: A strongly consistent distributed cache, built on Raft
 site_dir: build/site
+exclude_docs: /generate/
 theme:
   name: material
   font: false  # load nothing from other hosts

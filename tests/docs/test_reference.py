@@ -6,9 +6,9 @@ import re
 
 import pytest
 
+from docs.generate.errors import RESP_CODES
+from docs.generate.pages import GENERATORS, render_page
 from tests.support.docs.pages import read
-from tests.support.docs.reference.errors import RESP_CODES
-from tests.support.docs.reference.pages import GENERATORS, render_page
 from tests.support.paths import ROOT
 
 

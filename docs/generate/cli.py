@@ -7,8 +7,8 @@ from typing import Any, Final
 
 import typer
 
+from docs.generate.markdown import codes, join, paragraphs, prose, table
 from raftcache.cli import build
-from tests.support.docs.reference.markdown import codes, join, paragraphs, prose, table
 
 _INTRODUCTION: Final = """
 # Command line

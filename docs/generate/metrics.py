@@ -9,10 +9,10 @@ import msgspec
 import yaml
 from prometheus_client.core import Metric
 
+from docs.generate import ROOT
+from docs.generate.markdown import codes, join, paragraphs, prose, table
 from raftcache.cluster.status_schema import ClusterStatus, GroupStatus
 from raftcache.server.metrics import Metrics
-from tests.support.docs.pages import read
-from tests.support.docs.reference.markdown import codes, join, paragraphs, prose, table
 
 _INTRODUCTION: Final = """
 # Metrics
@@ -50,7 +50,7 @@ def render() -> str:
     for family in _families():
         (section,) = (x for x in rows if re.match(f"raftcache_({_SECTIONS[x]})", family.name))
         rows[section].append(_row(family))
-    (group,) = yaml.safe_load(read("docker/prometheus/rules.yml"))["groups"]
+    (group,) = yaml.safe_load((ROOT / "docker/prometheus/rules.yml").read_text())["groups"]
     return join(
         _INTRODUCTION,
         *(join(f"## {x}", table(("Metric", "Type", "Description"), rows[x])) for x in rows),

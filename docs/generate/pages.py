@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
-from tests.support.docs.reference import (
+from docs.generate import (
     cli,
     configuration,
     errors,

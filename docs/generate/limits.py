@@ -5,11 +5,11 @@ from __future__ import annotations
 import pkgutil
 from typing import Final
 
+from docs.generate.configuration import default_of
+from docs.generate.markdown import join, prose, table
 from raftcache.config.reference import rows
 from raftcache.config.tuning import Tuning
 from raftcache.config.types import format_value, syntax_of
-from tests.support.docs.reference.configuration import default_of
-from tests.support.docs.reference.markdown import join, prose, table
 
 _INTRODUCTION: Final = """
 # Limits

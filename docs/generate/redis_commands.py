@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections import defaultdict
 from typing import Final
 
+from docs.generate.markdown import codes, join, table, wrap
 from raftcache.compat.redis.commands.spec import CommandSpec
 from raftcache.compat.redis.server.commands.admin.unsupported import UNSUPPORTED_REASONS
 from raftcache.compat.redis.server.dispatch import TABLE
 from raftcache.server.acl.categories import CATEGORIES
-from tests.support.docs.reference.markdown import codes, join, table, wrap
 
 _INTRODUCTION: Final = (
     "This page lists the {count} Redis commands that raftcache implements, with their subcommands,"

@@ -11,6 +11,7 @@ from typing import Final
 
 import msgspec
 
+from docs.generate.markdown import join, table
 from raftcache.cache.ops import Result, Status
 from raftcache.compat.memcached import operations as memcached
 from raftcache.compat.redis.migrate.session import EXIT_INTERRUPTED
@@ -23,7 +24,6 @@ from raftcache.server.http.problems import (
     problem_for_result,
 )
 from raftcache.tools.errors import EXIT_FAILURE, EXIT_UNAVAILABLE, EXIT_UNKNOWN, EXIT_USAGE
-from tests.support.docs.reference.markdown import join, table
 
 _INTRODUCTION: Final = """
 # Error codes

@@ -8,8 +8,8 @@ from collections.abc import Iterator
 from typing import Any, Final
 
 import raftcache
+from docs.generate.markdown import join, wrap
 from raftcache import postgres
-from tests.support.docs.reference.markdown import join, wrap
 
 INTRODUCTION: Final = """
 # Python client API

@@ -6,9 +6,9 @@ import re
 from itertools import groupby
 from typing import Final
 
+from docs.generate.markdown import codes, join, prose, table, wrap
 from raftcache.config.load import describe_expected
 from raftcache.config.reference import SettingDoc, rows
-from tests.support.docs.reference.markdown import codes, join, prose, table, wrap
 
 _INTRODUCTION: Final = """
 # Configuration

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from tests.support.docs.reference.pages import GENERATORS, render_page
-from tests.support.paths import ROOT
+from docs.generate import ROOT
+from docs.generate.pages import GENERATORS, render_page
 
 for page in GENERATORS:
     (ROOT / page).write_text(render_page(page))
