@@ -411,7 +411,7 @@ def start_deployments(stack: contextlib.ExitStack, path: str | None) -> dict[str
     environment = {} if path is None else checkout_environment(path)
     deployments = {}
     for name, spec, nodes in (
-        (labels.DEFAULT, DEMO, 3),
+        (labels.DEMO, DEMO, 3),
         (labels.IN_MEMORY, dataclasses.replace(ONE_GROUP, memory=True), 1),
     ):
         cluster = stack.enter_context(

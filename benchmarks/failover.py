@@ -113,7 +113,7 @@ def run_trial(fault: signal.Signals, memory: bool) -> RunResult:
 
 def measure(trials: int, memory: bool = False) -> Runs:
     """Run ``trials`` trials of each fault, alternating between the faults."""
-    label = f"{labels.DEFAULT}, in memory" if memory else labels.DEFAULT
+    label = f"{labels.DEMO}, in memory" if memory else labels.DEMO
     plan = {name: {label: partial(run_trial, fault, memory)} for name, fault in FAULTS.items()}
     return interleave(plan, trials)
 

@@ -1,7 +1,7 @@
 """Compare conditional and idempotent HTTP requests with plain ones, and with etcd's JSON gateway.
 
-All clusters have three nodes that sync writes to disk. raftcache is measured in its default
-configuration with clients on all nodes, and with one group and clients on its leader. etcd is
+All clusters have three nodes that sync writes to disk. raftcache is measured with the demo's
+settings and clients on all nodes, and with one group and clients on its leader. etcd is
 measured with both client placements. wrk generates the load, and every response is verified.
 The exit status is 1 if any response was unexpected.
 
@@ -307,7 +307,7 @@ def measure(args: argparse.Namespace) -> Runs:
             return stack.enter_context(system.start(SystemSetup(Path(directory), True, groups)))
 
         own = {
-            labels.DEFAULT: RaftcacheTarget(start(ShortRetention(), 0), TargetNodes.ALL),
+            labels.DEMO: RaftcacheTarget(start(ShortRetention(), 0), TargetNodes.ALL),
             labels.ONE_GROUP + suffix: RaftcacheTarget(start(ShortRetention(), 1), one_node),
         }
         others = {}

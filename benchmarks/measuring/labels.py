@@ -1,6 +1,6 @@
 """Deployment names, shared by the benchmark scripts and the benchmark page."""
 
-DEFAULT = "raftcache, default"
+DEMO = "raftcache, demo"
 """The configuration of ``make demo``, with clients connected to all nodes."""
 ONE_GROUP = "raftcache, one group"
 """One group on disk, with all clients connected to its leader."""

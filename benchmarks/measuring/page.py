@@ -39,7 +39,7 @@ MAX_BUSY_SHARE = 0.05
 The same limit applies to steal time.
 """
 PERCENTILES = {"p50_ms": "p50", "p99_ms": "p99", "p999_ms": "p99.9"}
-HTTP_TITLE = "HTTP requests per second, three nodes, synced to disk (higher is better)"
+HTTP_TITLE = "Requests per second against etcd's HTTP gateway, three nodes, synced to disk"
 _WIDTH = 120
 
 Json = dict[str, Any]
@@ -141,9 +141,9 @@ def _load(parameters: Json) -> str:
 
 
 _REDIS_PAIRS = (
-    (labels.DEFAULT, labels.WAIT_ON_DISK),
+    (labels.DEMO, labels.WAIT_ON_DISK),
     (labels.IN_MEMORY, labels.WAIT_IN_MEMORY),
-    (labels.DEFAULT, labels.REDIS),
+    (labels.DEMO, labels.REDIS),
     (labels.IN_MEMORY, labels.REDIS),
 )
 
@@ -200,8 +200,8 @@ class Page:
             blocks += ['!!! warning "Unreliable results"', _bullets(*found, indent="    ")]
         rows = [
             (
-                labels.DEFAULT,
-                "`make demo`: three nodes, four groups",
+                labels.DEMO,
+                "`make demo`: three nodes, four groups with one leader",
                 "Synced to disk",
                 "All nodes",
             ),
@@ -228,7 +228,7 @@ class Page:
         ]
 
     def _http(self, runs: Runs, parameters: Json) -> list[str]:
-        pairs = (labels.DEFAULT, labels.ETCD_ALL), (labels.ONE_GROUP, labels.ETCD_LEADER)
+        pairs = (labels.DEMO, labels.ETCD_ALL), (labels.ONE_GROUP, labels.ETCD_LEADER)
         tabs = _throughput_tabs(runs, "request", *pairs)
         tabs["Load generator"] = metric_table(runs, "client_cpu", "Cores used by wrk")
         return [
@@ -246,7 +246,7 @@ class Page:
         reads = _panels(_select(runs, "Read", "Read, asyncio"), "us")
         return [
             _wrap(f"""One Python process makes one call at a time, in {parameters["rounds"]} rounds.
-                raftcache has the default configuration. A hit in the
+                raftcache has the demo's settings. A hit in the
                 [near cache](../develop/near-cache.md) is linearizable and sends no request. In
                 return, a write must revoke the copies, which is one of the
                 [slow cases](#slow-cases)."""),
@@ -275,7 +275,7 @@ class Page:
 
     def _queues(self, runs: Runs, parameters: Json) -> list[str]:
         pairs = (
-            (labels.DEFAULT, labels.REPLICAS_ON_DISK),
+            (labels.DEMO, labels.REPLICAS_ON_DISK),
             (labels.IN_MEMORY, labels.REPLICAS_IN_MEMORY),
         )
         jobs = parameters["jobs"]
@@ -319,13 +319,13 @@ class Page:
 
     def _failover(self, runs: Runs, parameters: Json) -> list[str]:
         gaps, failed = (
-            {name: metric_values(each[labels.DEFAULT], metric) for name, each in runs.items()}
+            {name: metric_values(each[labels.DEMO], metric) for name, each in runs.items()}
             for metric in ("gap_ms", "failed_requests")
         )
         rows = [(name, format_spread(gaps[name]), f"{sum(failed[name]):,}") for name in runs]
         title = "Milliseconds without writes after the leader fails (lower is better)"
         return [
-            _wrap(f"""In the default configuration, one node leads all groups. It receives a signal
+            _wrap(f"""With the demo's settings, one node leads all groups. It receives a signal
                 while clients write to every group through the other two nodes, with a timeout of
                 250 ms. The result is the longest time for which any group acknowledged no write.
                 There are {parameters["rounds"]} trials of each
@@ -404,7 +404,7 @@ class Page:
             "These workloads need extra copying or coordination:",
             _bullets(
                 "`MSET` of 10 random keys is a [transaction](../concepts/transactions.md) across"
-                " groups in the default configuration.",
+                " groups with the demo's settings.",
                 "A 50 KB value is copied to the log of each replica, and again in each snapshot.",
                 "Without pipelining, a client waits for one round of replication per script.",
                 "RQ sends several writes per job, and waits for one reply after another.",
@@ -461,14 +461,14 @@ def render_readme(results: Json, readme: str) -> str:
         return format_rate(statistics.median(values)) if values else "n/a"
 
     def versus(section: str, workload: str, other: str = labels.WAIT_ON_DISK) -> str:
-        own, theirs = (median(section, workload, name) for name in (labels.DEFAULT, other))
+        own, theirs = (median(section, workload, name) for name in (labels.DEMO, other))
         return f"{own} against {theirs}"
 
     hit_us = median("near-cache", "Read", labels.NEAR_HIT, "us")
-    gap_ms = median("failover", "Crash (SIGKILL)", labels.DEFAULT, "gap_ms")
-    text = f"""Servers and clients share {results["machine"]["cores"]} cores. In the default
-        configuration, a near cache hit takes {hit_us} µs, and writes resume {gap_ms} ms after the
-        leader crashes. `SET` reaches {median("commands", "SET", labels.DEFAULT)} per second,
+    gap_ms = median("failover", "Crash (SIGKILL)", labels.DEMO, "gap_ms")
+    text = f"""Servers and clients share {results["machine"]["cores"]} cores. With the demo's
+        settings, a near cache hit takes {hit_us} µs, and writes resume {gap_ms} ms after the
+        leader crashes. `SET` reaches {median("commands", "SET", labels.DEMO)} per second,
         against {median("commands", "SET", labels.WAIT_ON_DISK)} for Redis on disk with two
         replicas and `WAIT 1`. The slow cases include unpipelined scripts
         ({versus("commands", "Rate-limit script")}), cross-group `MSET`
@@ -477,7 +477,9 @@ def render_readme(results: Json, readme: str) -> str:
         [Benchmarks]({PAGE}) for all results of commit `{results["commit"][:8]}`."""
     if warnings(results):
         text += " **That page marks some as unreliable.**"
-    image = f"![Bar chart: {HTTP_TITLE}]({IMAGES}/http.svg)\n\n"
+    caption = """*The chart shows etcd's HTTP gateway, which is slower than its native gRPC, and the
+        demo's settings, which are faster than raftcache's defaults. Both favor raftcache.*"""
+    image = f"![Bar chart: {HTTP_TITLE}]({IMAGES}/http.svg)\n{_wrap(caption)}\n\n"
     if "runs" not in results["sections"].get("http", ()):
         image = ""
     start, end = readme.index(README_BEGIN) + len(README_BEGIN), readme.index(README_END)

@@ -92,7 +92,7 @@ def measure_latency(quick: bool) -> Measured:
     common = f"--durable --pipeline 1 --clients 1,{CLIENTS} --keys {keys} --seconds {seconds}"
     systems, comparisons = load_systems(), {}
     for label, system, options in (
-        (labels.DEFAULT, "raftcache-http", "--groups 0 --through all"),
+        (labels.DEMO, "raftcache-http", "--groups 0 --through all"),
         (labels.ONE_GROUP, "raftcache-http", "--groups 1 --through leader"),
         (labels.ETCD_ALL, "etcd", "--through all"),
         (labels.WAIT_ON_DISK, "redis-wait", "--through all"),

@@ -34,7 +34,7 @@ def results_with_failover(**changes: Any) -> dict[str, Any]:
         "other_cpu": 0.01,
         "steal": 0.01,
         "parameters": {"rounds": 3},
-        "runs": {"Crash (SIGKILL)": {labels.DEFAULT: trials}},
+        "runs": {"Crash (SIGKILL)": {labels.DEMO: trials}},
     }
     host = {"cores": 2, "cpu": "test", "memory_gib": 1, "kernel": "6", "python": "3"}
     sections = {"failover": section | changes}
@@ -65,7 +65,7 @@ def test_page_shows_median_and_range_and_marks_missing_sections() -> None:
         ({"c_extension": False}, "the C extension was disabled"),
         ({"failure": "timeout", "runs": {}}, "the measurement failed"),
         (
-            {"runs": {"Crash": {labels.DEFAULT: [{"errors": 1, "first_error": "refused"}]}}},
+            {"runs": {"Crash": {labels.DEMO: [{"errors": 1, "first_error": "refused"}]}}},
             "some requests or runs failed",
         ),
     ],
