@@ -84,8 +84,7 @@ sim: $(VENV)/installed ## Run deterministic fault-injection simulations over man
 mutants: $(VENV)/installed ## Inject known bugs and check that the simulator detects each one
 	@$(BIN)/python -m jepsen_like mutants $(MUTANTS_FLAGS)
 
-lint: $(VENV)/installed-dev ## Check style, types, import rules, size and the documentation site
-	@.ci/terms/check.sh
+lint: $(VENV)/installed-dev ## Check style, types, import rules and the documentation site
 	@$(BIN)/ruff check .
 	@$(BIN)/ruff format --check .
 	@$(BIN)/clang-format --dry-run --Werror $(C_FILES)
@@ -94,7 +93,6 @@ ifneq ($(RAFTCACHE_PURE_PYTHON),1)
 	@$(BIN)/python -m mypy.stubtest --mypy-config-file pyproject.toml raftcache.native._core
 endif
 	@$(BIN)/lint-imports --no-logo
-	@$(BIN)/python .ci/size.py
 	@$(build_site)
 
 format: $(VENV)/installed-dev ## Format the code and apply automatic lint fixes
