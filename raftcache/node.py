@@ -79,8 +79,8 @@ from raftcache.config import Settings, split_address
 from raftcache.config.memory import capacity_bytes, reserve_bytes
 from raftcache.config.types import LOCK_PREFIX
 from raftcache.native import ENABLED
-from raftcache.raft.log import Log
-from raftcache.raft.log_entries import CORRUPTION_REMEDY, CorruptDataError
+from raftcache.raft.log.log import Log
+from raftcache.raft.log.log_entries import CORRUPTION_REMEDY, CorruptDataError
 from raftcache.raft.member_list import BootstrapConfig, NodeProfile
 from raftcache.raft.messages import GroupMessage, Payload
 from raftcache.raft.options import RaftOptions

@@ -6,9 +6,9 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 from jepsen_like.guards.catalog import Guard
-from raftcache.raft.configuration import Configuration
 from raftcache.raft.group import RaftGroup
-from raftcache.raft.log import Log
+from raftcache.raft.log.configuration import Configuration
+from raftcache.raft.log.log import Log
 from raftcache.raft.options import RaftOptions
 from raftcache.storage import format as disk_format
 from raftcache.storage import group_log, replay, segments

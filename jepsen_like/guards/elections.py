@@ -6,9 +6,9 @@ from typing import Final
 
 from jepsen_like.guards.catalog import Guard, noop
 from raftcache.raft import messages as wire
-from raftcache.raft.election import Election
-from raftcache.raft.recovery import Recovery
-from raftcache.raft.replication import Replication
+from raftcache.raft.leadership.election import Election
+from raftcache.raft.repair.recovery import Recovery
+from raftcache.raft.replication.replication import Replication
 
 PYSYNCOBJ_FALLBACK_TIMEOUT_S: Final = 30.0
 

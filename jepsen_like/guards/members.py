@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from jepsen_like.guards.catalog import Guard
-from raftcache.raft.log import Log
+from raftcache.raft.log.log import Log
 from raftcache.raft.reconfiguration import Reconfiguration
 
 GUARDS: Final = (

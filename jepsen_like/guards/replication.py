@@ -6,9 +6,9 @@ from typing import Final
 
 from jepsen_like.guards.catalog import Guard, noop
 from raftcache.raft import messages as wire
-from raftcache.raft.election import Election
-from raftcache.raft.replication import Replication
-from raftcache.raft.snapshot_transfer import SnapshotTransfer, _Incoming
+from raftcache.raft.compaction.snapshot_transfer import SnapshotTransfer, _Incoming
+from raftcache.raft.leadership.election import Election
+from raftcache.raft.replication.replication import Replication
 
 _on_chunk = SnapshotTransfer.on_chunk
 

@@ -17,11 +17,11 @@ from raftcache.cluster.replica.proposer import Proposer
 from raftcache.compat.redis.server.connection import Connection
 from raftcache.raft import messages as wire
 from raftcache.raft.clock import GroupClock
-from raftcache.raft.election import Election
-from raftcache.raft.follower_reads import FollowerReads
 from raftcache.raft.group import RaftGroup
-from raftcache.raft.proposals import Proposal, ProposalOutcome, Proposals
-from raftcache.raft.read_index import LeaderReads, ReadCallback
+from raftcache.raft.leadership.election import Election
+from raftcache.raft.log.proposals import Proposal, ProposalOutcome, Proposals
+from raftcache.raft.reads.follower_reads import FollowerReads
+from raftcache.raft.reads.read_index import LeaderReads, ReadCallback
 
 _notify_leadership = RaftGroup._notify_leadership
 _read = Machine.read

@@ -5,7 +5,7 @@ A patch consists of two header lines followed by a unified diff::
     Harm: an acknowledged write is lost when the power fails
     Breaks: linearizability
 
-    --- raftcache/raft/log.py
+    --- raftcache/raft/log/log.py
     @@
              self._entries.append((command, idx, term))
     -        self.bytes += len(command)

@@ -46,12 +46,12 @@ from raftcache.config import Member, Settings
 from raftcache.node import Node
 from raftcache.raft import group as raft_group
 from raftcache.raft import messages as wire
-from raftcache.raft.configuration import Configuration, decode_configuration
 from raftcache.raft.group import RaftGroup
-from raftcache.raft.log import Log
-from raftcache.raft.log_entries import COMMAND, CONFIGURATION, CorruptDataError
+from raftcache.raft.log.configuration import Configuration, decode_configuration
+from raftcache.raft.log.log import Log
+from raftcache.raft.log.log_entries import COMMAND, CONFIGURATION, CorruptDataError
+from raftcache.raft.log.proposals import ProposalCallback, ProposalOutcome
 from raftcache.raft.member_list import MemberEntry, MemberList
-from raftcache.raft.proposals import ProposalCallback, ProposalOutcome
 from raftcache.raft.transport import link as peer_link
 from raftcache.raft.transport.identity import MembershipState
 from raftcache.server.frontends import FrontEnds

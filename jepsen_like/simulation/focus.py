@@ -207,7 +207,12 @@ TESTERS: Final[Mapping[str, Focus]] = {
 
 TOPICS: Final[Mapping[str, Focus]] = {
     "elections": Focus(
-        code=("raft.election", "raft.replication", "raft.proposals", "raft.pysyncobj"),
+        code=(
+            "raft.leadership.election",
+            "raft.replication.replication",
+            "raft.log.proposals",
+            "raft.pysyncobj",
+        ),
         faults=("partition-leaders", "amnesia", "duplicate", "crash-power", "transfer"),
         options=_REPLICATED,
     ),
@@ -223,14 +228,13 @@ TOPICS: Final[Mapping[str, Focus]] = {
         min_seconds=3.5,
     ),
     "reads": Focus(
-        code=("raft.read_index", "raft.follower_reads", "raft.leadership_transfer"),
+        code=("raft.reads", "raft.leadership.leadership_transfer"),
         faults=("partition", "crash-loop", "clock-drift", "delay", "slow"),
         options=_REPLICATED,
     ),
     "snapshots": Focus(
         code=(
-            "raft.snapshot_transfer",
-            "raft.log_trimming",
+            "raft.compaction",
             "cache.engine.snapshot",
             "cluster.replica.reserve",
         ),
@@ -251,18 +255,18 @@ TOPICS: Final[Mapping[str, Focus]] = {
         options={"nodes": (5,), "replication": (3,)},
     ),
     "moves-recovery": Focus(
-        code=(*_MOVES, "raft.recovery"),
+        code=(*_MOVES, "raft.repair.recovery"),
         faults=("move-recovery", "heal", "join"),
         options=_REPLICATED,
         min_seconds=3.5,
     ),
     "repair": Focus(
-        code=("raft.fail_stop", "raft.state_check", "raft.group"),
+        code=("raft.repair.fail_stop", "raft.repair.state_check", "raft.group"),
         faults=("state-failure", "state-corruption", "state-poison"),
         options=_REPLICATED,
     ),
     "operations": Focus(
-        code=("cluster.control", "raft.recovery", "raft.transport.identity"),
+        code=("cluster.control", "raft.repair.recovery", "raft.transport.identity"),
         faults=(
             "reconfigure",
             "misconfigure",

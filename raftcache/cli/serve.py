@@ -136,7 +136,7 @@ def _serve(
 
     from raftcache.cli.process import run
     from raftcache.compat.install import install
-    from raftcache.raft.log_entries import CorruptDataError
+    from raftcache.raft.log.log_entries import CorruptDataError
     from raftcache.runtime import logs as log
     from raftcache.runtime.cluster_version import ReleaseError
     from raftcache.storage.data_directory import StorageError

@@ -40,7 +40,7 @@ from raftcache.cache.ops import (
     WriteReceipt,
 )
 from raftcache.cluster.messages import BatchKind, Ticket
-from raftcache.raft.proposals import ProposalOutcome
+from raftcache.raft.log.proposals import ProposalOutcome
 from raftcache.runtime.callbacks import for_each
 
 MAX_BATCH_OPERATIONS: Final = 1024

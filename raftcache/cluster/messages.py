@@ -16,7 +16,7 @@ from raftcache.cache.ops import Attempt, Configure, Query, Result
 from raftcache.cache.types.collection import WaitCondition
 from raftcache.config import split_address
 from raftcache.raft import messages as wire
-from raftcache.raft.configuration import Configuration
+from raftcache.raft.log.configuration import Configuration
 from raftcache.raft.member_list import ALL_INCARNATIONS, NodeProfile
 from raftcache.raft.transport.peers import Peers
 

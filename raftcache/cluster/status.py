@@ -36,7 +36,7 @@ from raftcache.cluster.status_schema import (
     StoppedReplica,
 )
 from raftcache.config import Settings
-from raftcache.raft.fail_stop import describe_stop
+from raftcache.raft.repair.fail_stop import describe_stop
 
 
 class StatusSources(ReplicaOwner, Protocol):

@@ -19,7 +19,7 @@ from raftcache.cluster.messages import ClientAddresses
 from raftcache.cluster.placement import place_groups
 from raftcache.cluster.slots import SlotMap
 from raftcache.config import Member, split_address
-from raftcache.raft.configuration import Configuration
+from raftcache.raft.log.configuration import Configuration
 from raftcache.raft.member_list import BootstrapConfig, MemberEntry, MemberList, NodeProfile
 from raftcache.runtime.checksums import crc32
 from raftcache.runtime.cluster_version import MIN_CLUSTER_VERSION

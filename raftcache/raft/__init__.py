@@ -10,34 +10,18 @@ Write path, in order:
 
 - ``group``: one replica of a Raft group, with proposals, reads and leadership transfer. It owns the
   components below, which access each other through it.
-- ``batching``: scheduling of log entries and ReadIndex rounds.
 - ``pysyncobj``: the engine. It counts votes, and appends, replicates, commits and applies entries.
-- ``log``: in-memory term, vote and entries. ``storage.group_log`` adds persistence.
-- ``log_entries``: log entry and snapshot types.
-- ``replication``: sending and validating the engine's AppendEntries messages and their replies.
-- ``thrifty``: selection of the followers that receive new entries first.
-- ``progress``: per-follower flow control and health.
-- ``proposals``: pending proposals and their outcomes.
-
-Reads that bypass the log:
-
-- ``read_index``: linearizable reads on the leader, using ReadIndex or a lease.
-- ``follower_reads``: linearizable and bounded-staleness reads on followers.
+- ``log``: the term, the vote, the entries and pending proposals.
+- ``replication``: batching, AppendEntries, flow control and heartbeats.
 
 Other components of a group:
 
-- ``election``: election timeouts, PreVote, RequestVote and withholding votes during a lease.
-- ``quiescence``: heartbeats of groups that have nothing to replicate.
-- ``leadership_transfer``: planned changes of leader, using ``TimeoutNow``.
-- ``configuration``: the set of voters.
+- ``leadership``: elections and leadership transfer.
+- ``reads``: reads that bypass the log.
+- ``compaction``: log retention and snapshot transfer.
+- ``repair``: replicas whose state is lost, has diverged or cannot apply an entry.
 - ``reconfiguration``: membership changes.
 - ``clock``: the group clock, by which keys expire. It is preserved across leader changes.
-- ``log_trimming``: retention of in-memory log entries.
-- ``snapshot_transfer``: InstallSnapshot, for followers that need compacted entries.
-- ``recovery``: recovery of a replica that has lost its persistent state.
-- ``fail_stop``: stopping and repairing a replica whose state machine has failed.
-- ``apply_record``: a record of the entry being applied, for crash diagnosis.
-- ``state_check``: periodic comparison of state digests between replicas.
 - ``interfaces``: the network and state machine interfaces.
 - ``options``: timeouts and size limits.
 

@@ -14,26 +14,31 @@ from collections.abc import Callable, Collection
 from typing import Any, Final
 
 from raftcache.raft import messages as wire
-from raftcache.raft.configuration import Configuration
-from raftcache.raft.election import Election
-from raftcache.raft.fail_stop import FailStop
-from raftcache.raft.follower_reads import FollowerReads
+from raftcache.raft.compaction.log_trimming import trim
+from raftcache.raft.compaction.snapshot_transfer import SnapshotTransfer
 from raftcache.raft.interfaces import Network, StateGate, StateMachine
-from raftcache.raft.leadership_transfer import LeadershipTransfer
-from raftcache.raft.log import Log
-from raftcache.raft.log_entries import COMMAND, CONFIGURATION, CORRUPTION_REMEDY, CorruptDataError
-from raftcache.raft.log_trimming import trim
+from raftcache.raft.leadership.election import Election
+from raftcache.raft.leadership.leadership_transfer import LeadershipTransfer
+from raftcache.raft.log.configuration import Configuration
+from raftcache.raft.log.log import Log
+from raftcache.raft.log.log_entries import (
+    COMMAND,
+    CONFIGURATION,
+    CORRUPTION_REMEDY,
+    CorruptDataError,
+)
+from raftcache.raft.log.proposals import Proposal, ProposalCallback, ProposalOutcome, Proposals
 from raftcache.raft.options import RaftOptions
-from raftcache.raft.progress import Followers
-from raftcache.raft.proposals import Proposal, ProposalCallback, ProposalOutcome, Proposals
 from raftcache.raft.pysyncobj.engine import Engine
-from raftcache.raft.quiescence import Quiescence
-from raftcache.raft.read_index import LeaderReads, ReadCallback
+from raftcache.raft.reads.follower_reads import FollowerReads
+from raftcache.raft.reads.read_index import LeaderReads, ReadCallback
 from raftcache.raft.reconfiguration import Reconfiguration
-from raftcache.raft.recovery import Recovery
-from raftcache.raft.replication import Replication
-from raftcache.raft.snapshot_transfer import SnapshotTransfer
-from raftcache.raft.state_check import StateCheck
+from raftcache.raft.repair.fail_stop import FailStop
+from raftcache.raft.repair.recovery import Recovery
+from raftcache.raft.repair.state_check import StateCheck
+from raftcache.raft.replication.progress import Followers
+from raftcache.raft.replication.quiescence import Quiescence
+from raftcache.raft.replication.replication import Replication
 from raftcache.runtime.buggify import buggify, mark
 from raftcache.runtime.fatal import aborts_on_error
 from raftcache.runtime.tick import APPLY

@@ -6,8 +6,8 @@ from collections.abc import Collection, Iterator
 from typing import Any, Protocol
 
 from raftcache.raft import messages as wire
-from raftcache.raft.batching import Batching
 from raftcache.raft.clock import GroupClock
+from raftcache.raft.replication.batching import Batching
 from raftcache.runtime.effects import Runtime
 
 

@@ -14,7 +14,7 @@ from typing import Final
 import msgspec
 
 from raftcache.config import split_address
-from raftcache.raft.configuration import Configuration
+from raftcache.raft.log.configuration import Configuration
 
 MAX_LIST_BYTES: Final = 24 * 1024
 """Keeps the list within the ``members`` file: 200 IP addresses or 60 long DNS names."""

@@ -20,7 +20,7 @@ from typing import Final, final
 import msgspec
 from msgspec.structs import replace
 
-from raftcache.raft.configuration import Configuration
+from raftcache.raft.log.configuration import Configuration
 from raftcache.raft.member_list import MemberList
 
 PROTOCOL_VERSION: Final = 1

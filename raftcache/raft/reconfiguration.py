@@ -23,9 +23,9 @@ from typing import TYPE_CHECKING
 
 import structlog
 
-from raftcache.raft.configuration import Configuration
-from raftcache.raft.log_entries import NO_OP
-from raftcache.raft.progress import NEVER
+from raftcache.raft.log.configuration import Configuration
+from raftcache.raft.log.log_entries import NO_OP
+from raftcache.raft.replication.progress import NEVER
 from raftcache.runtime.buggify import mark
 from raftcache.runtime.fatal import aborts_on_error
 

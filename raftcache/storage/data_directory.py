@@ -7,7 +7,7 @@
 - ``scripts``: scripts loaded by Redis clients.
 - ``users``: the last known ACL users.
 - ``placement``: the last known replica placement of each group.
-- ``applying``: the entry that each replica is applying (see ``raft.apply_record``).
+- ``applying``: the entry that each replica is applying (see ``raft.log.apply_record``).
 - ``log/journal-NUMBER``: segments of the WAL shared by all groups.
 - ``group-NUMBER/``: a group's snapshots, and a ``state`` file that records whether its log is
   complete. Only that file remains after the replica has moved to another node.
@@ -22,8 +22,8 @@ import msgspec
 import structlog
 
 from raftcache.config.limits import MAX_GROUPS
-from raftcache.raft.apply_record import RECORD_BYTES, ApplyRecord
-from raftcache.raft.log_entries import CORRUPTION_REMEDY, CorruptDataError
+from raftcache.raft.log.apply_record import RECORD_BYTES, ApplyRecord
+from raftcache.raft.log.log_entries import CORRUPTION_REMEDY, CorruptDataError
 from raftcache.raft.member_list import BootstrapConfig
 from raftcache.runtime.buggify import mark
 from raftcache.runtime.effects import Runtime

@@ -23,7 +23,7 @@ from typing import Final
 import msgspec
 import structlog
 
-from raftcache.raft.log_entries import CorruptDataError, Entry
+from raftcache.raft.log.log_entries import CorruptDataError, Entry
 from raftcache.runtime.buggify import mark
 from raftcache.runtime.checksums import crc32
 

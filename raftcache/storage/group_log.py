@@ -21,8 +21,8 @@ from typing import Final
 
 import structlog
 
-from raftcache.raft.log import Log
-from raftcache.raft.log_entries import (
+from raftcache.raft.log.log import Log
+from raftcache.raft.log.log_entries import (
     CONFIGURATION,
     CORRUPTION_REMEDY,
     PAGED_OUT,

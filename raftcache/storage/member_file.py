@@ -15,7 +15,7 @@ from typing import Final
 import msgspec
 import structlog
 
-from raftcache.raft.log_entries import CORRUPTION_REMEDY, CorruptDataError
+from raftcache.raft.log.log_entries import CORRUPTION_REMEDY, CorruptDataError
 from raftcache.raft.transport.identity import MembershipState
 from raftcache.runtime.buggify import buggify
 from raftcache.runtime.callbacks import for_each

@@ -10,7 +10,7 @@ from __future__ import annotations
 from array import array
 from bisect import bisect_left, bisect_right
 
-from raftcache.raft.log_entries import (
+from raftcache.raft.log.log_entries import (
     COMMAND,
     CORRUPTION_REMEDY,
     PAGED_OUT,

@@ -13,7 +13,7 @@ from typing import Final
 
 import structlog
 
-from raftcache.raft.configuration import Configuration
+from raftcache.raft.log.configuration import Configuration
 from raftcache.runtime.effects import Runtime
 from raftcache.storage.format import SNAPSHOTS, LogRecord
 from raftcache.storage.group_log import GroupLog

@@ -19,7 +19,7 @@ from dataclasses import dataclass, field
 
 import structlog
 
-from raftcache.raft.log_entries import CORRUPTION_REMEDY, CorruptDataError, Entry
+from raftcache.raft.log.log_entries import CORRUPTION_REMEDY, CorruptDataError, Entry
 from raftcache.runtime.buggify import mark
 from raftcache.runtime.disk import Disk
 from raftcache.storage import paging

@@ -14,7 +14,7 @@ from typing import Final
 
 import msgspec
 
-from raftcache.raft.log_entries import CorruptDataError, SnapshotHeader, StoredSnapshot
+from raftcache.raft.log.log_entries import CorruptDataError, SnapshotHeader, StoredSnapshot
 from raftcache.runtime.effects import Runtime
 from raftcache.storage.format import HEADER_BYTES, SNAPSHOTS, block_bytes, encode_block, read_blocks
 

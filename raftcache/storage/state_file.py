@@ -10,8 +10,8 @@ import enum
 
 import msgspec
 
-from raftcache.raft.configuration import Configuration
-from raftcache.raft.log_entries import CORRUPTION_REMEDY, CorruptDataError
+from raftcache.raft.log.configuration import Configuration
+from raftcache.raft.log.log_entries import CORRUPTION_REMEDY, CorruptDataError
 from raftcache.runtime.disk import Disk
 from raftcache.storage.format import encode_block, read_block
 

@@ -25,7 +25,7 @@ from typing import Final, Protocol
 
 import structlog
 
-from raftcache.raft.log_entries import Entry
+from raftcache.raft.log.log_entries import Entry
 from raftcache.runtime.buggify import buggify
 from raftcache.runtime.callbacks import for_each
 from raftcache.runtime.effects import Runtime

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from raftcache.raft import messages as wire
-from raftcache.raft.proposals import ProposalOutcome
+from raftcache.raft.log.proposals import ProposalOutcome
 from tests.support.raft.harness import outcomes
 from tests.support.raft.scenario import (
     cluster,

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raftcache.raft import messages as wire
-from raftcache.raft.proposals import ProposalOutcome
+from raftcache.raft.log.proposals import ProposalOutcome
 from tests.support.raft.harness import GROUP, command, outcomes
 from tests.support.raft.replication import make_divergent
 from tests.support.raft.scenario import (

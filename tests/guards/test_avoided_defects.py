@@ -17,8 +17,8 @@ from pysyncobj.journal import FileJournal, MemoryJournal
 from pysyncobj.serializer import Serializer
 
 from raftcache.raft import messages as wire
-from raftcache.raft import replication as transport
 from raftcache.raft.options import RaftOptions
+from raftcache.raft.replication import replication as transport
 from raftcache.storage import group_log as durable
 from tests.support.raft.harness import GROUP, RaftCluster
 from tests.support.raft.peers import Net, PickleBomb, Relay

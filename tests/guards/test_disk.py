@@ -9,10 +9,10 @@ from __future__ import annotations
 import pytest
 
 from jepsen_like.simulation.env.runtime import SimRuntime
-from raftcache.raft.configuration import Configuration
-from raftcache.raft.log_entries import COMMAND, CorruptDataError, SnapshotHeader
+from raftcache.raft.log.configuration import Configuration
+from raftcache.raft.log.log_entries import COMMAND, CorruptDataError, SnapshotHeader
+from raftcache.raft.log.proposals import ProposalOutcome
 from raftcache.raft.member_list import BootstrapConfig
-from raftcache.raft.proposals import ProposalOutcome
 from raftcache.storage import group_log as durable
 from raftcache.storage import segments
 from raftcache.storage.data_directory import DataDirectory, DirectoryIdentity, StorageError

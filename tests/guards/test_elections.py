@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftcache.raft.proposals import ProposalOutcome
+from raftcache.raft.log.proposals import ProposalOutcome
 from tests.support.raft.harness import RaftCluster, outcomes
 from tests.support.raft.scenario import cluster, scenario
 

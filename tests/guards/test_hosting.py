@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from raftcache.cache.ops import Set, Status
 from raftcache.cluster.messages import GroupReport, RemoveRequest
 from raftcache.raft import messages as wire
-from raftcache.raft.configuration import Configuration
+from raftcache.raft.log.configuration import Configuration
 from tests.support.cluster.stage import Stage
 from tests.support.raft.scenario import scenario
 

@@ -9,9 +9,9 @@ from __future__ import annotations
 import pytest
 
 from raftcache.raft import messages as wire
-from raftcache.raft.configuration import Configuration, decode_configuration
-from raftcache.raft.log_entries import CONFIGURATION
-from raftcache.raft.proposals import ProposalOutcome
+from raftcache.raft.log.configuration import Configuration, decode_configuration
+from raftcache.raft.log.log_entries import CONFIGURATION
+from raftcache.raft.log.proposals import ProposalOutcome
 from raftcache.storage import group_log
 from tests.support.raft.harness import GROUP, Member, RaftCluster
 from tests.support.raft.scenario import (

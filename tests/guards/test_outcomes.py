@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from raftcache.cache.ops import Set, Status
-from raftcache.raft.proposals import ProposalOutcome
+from raftcache.raft.log.proposals import ProposalOutcome
 from tests.support.cluster.stage import Stage
 from tests.support.cluster.transactions import leave_prepared, transactions_settled
 from tests.support.raft.harness import ListMachine, RaftCluster, outcomes

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from raftcache.raft import messages as wire
+from raftcache.raft.log.proposals import ProposalOutcome
 from raftcache.raft.options import RaftOptions
-from raftcache.raft.proposals import ProposalOutcome
 from tests.support.raft.harness import Member, RaftCluster, Read
 from tests.support.raft.scenario import campaign, cluster, scenario
 

@@ -1,7 +1,7 @@
 """Scenarios for restarts without a disk or with a wiped disk (guarantee 6).
 
 See "Viewstamped Replication Revisited", section 4.3, the crash vector of Michael et al. (DISC
-2017), and ``raftcache.raft.recovery``. Clusters are in-memory unless stated otherwise.
+2017), and ``raftcache.raft.repair.recovery``. Clusters are in-memory unless stated otherwise.
 """
 
 from __future__ import annotations
@@ -11,9 +11,9 @@ from unittest.mock import patch
 import pytest
 
 from raftcache.raft import messages as wire
-from raftcache.raft.configuration import Configuration
+from raftcache.raft.log.configuration import Configuration
+from raftcache.raft.log.proposals import ProposalOutcome
 from raftcache.raft.options import RaftOptions
-from raftcache.raft.proposals import ProposalOutcome
 from tests.support.raft.harness import GROUP, Proposal, RaftCluster, outcomes
 from tests.support.raft.scenario import (
     TINY_LOG,

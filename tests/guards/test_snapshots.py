@@ -7,9 +7,9 @@ from typing import Any
 import pytest
 
 from raftcache.raft import messages as wire
-from raftcache.raft.log_trimming import abandon_followers
+from raftcache.raft.compaction.log_trimming import abandon_followers
+from raftcache.raft.log.proposals import ProposalOutcome
 from raftcache.raft.options import RaftOptions
-from raftcache.raft.proposals import ProposalOutcome
 from tests.support.raft.harness import Proposal, RaftCluster, outcomes
 from tests.support.raft.scenario import (
     TINY_LOG,

@@ -25,8 +25,8 @@ from msgspec import inspect
 from raftcache.cache.ops import Result, Status
 from raftcache.cluster import messages as payloads
 from raftcache.raft import messages as wire
-from raftcache.raft.log import Log
-from raftcache.raft.log_entries import COMMAND
+from raftcache.raft.log.log import Log
+from raftcache.raft.log.log_entries import COMMAND
 from raftcache.runtime.cluster_version import CLUSTER_VERSION
 from raftcache.runtime.effects import AsyncioRuntime
 from raftcache.storage.data_directory import DataDirectory, DirectoryIdentity

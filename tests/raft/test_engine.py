@@ -28,9 +28,9 @@ from pysyncobj.node import Node
 from pysyncobj.transport import Transport
 
 from jepsen_like.guards.catalog import DEFECTS
-from raftcache.raft.log import Log
-from raftcache.raft.log_entries import COMMAND, NO_OP, Entry
-from raftcache.raft.proposals import Proposal, ProposalOutcome, Proposals
+from raftcache.raft.log.log import Log
+from raftcache.raft.log.log_entries import COMMAND, NO_OP, Entry
+from raftcache.raft.log.proposals import Proposal, ProposalOutcome, Proposals
 from raftcache.raft.pysyncobj import engine as engine_module
 from raftcache.raft.pysyncobj.engine import Engine
 from raftcache.raft.pysyncobj.journal import Journal

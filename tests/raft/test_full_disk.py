@@ -10,8 +10,8 @@ from collections.abc import Iterator
 import pytest
 
 from raftcache.raft import messages as wire
-from raftcache.raft import replication as transport
-from raftcache.raft.proposals import ProposalOutcome
+from raftcache.raft.log.proposals import ProposalOutcome
+from raftcache.raft.replication import replication as transport
 from raftcache.storage import segments
 from tests.support.raft.harness import Member, Proposal, RaftCluster, outcomes
 

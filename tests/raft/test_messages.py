@@ -14,10 +14,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from raftcache.raft import messages as wire
-from raftcache.raft.configuration import Configuration
+from raftcache.raft.log.configuration import Configuration
 from raftcache.raft.member_list import MemberEntry, MemberList, NodeProfile
 from raftcache.raft.messages import WireError
-from raftcache.raft.replication import check_commands
+from raftcache.raft.replication.replication import check_commands
 from tests.support.raft.harness import GROUP, RaftCluster
 from tests.support.raft.peers import PickleBomb
 

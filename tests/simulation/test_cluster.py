@@ -20,8 +20,8 @@ from jepsen_like.simulation.run import RunResult, run
 from jepsen_like.simulation.workloads.load import ClientLoad
 from raftcache import node
 from raftcache.cache.ops import Atomic, Idempotent, Read, Write
-from raftcache.raft.follower_reads import FollowerReads
 from raftcache.raft.group import RaftGroup
+from raftcache.raft.reads.follower_reads import FollowerReads
 from tests.support.jepsen.simulator import trace
 from tests.support.repetitions import nightly
 

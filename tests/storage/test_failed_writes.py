@@ -7,7 +7,7 @@ from unittest.mock import patch
 
 import pytest
 
-from raftcache.raft.log_entries import SnapshotHeader
+from raftcache.raft.log.log_entries import SnapshotHeader
 from raftcache.storage.data_directory import DataDirectory
 from raftcache.storage.group_log import STORE_RETRY_S, GroupLog
 from tests.support.storage import (

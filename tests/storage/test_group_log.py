@@ -25,8 +25,8 @@ from hypothesis import strategies as st
 from structlog.testing import capture_logs
 
 from jepsen_like.simulation.env.runtime import SimRuntime
-from raftcache.raft.configuration import Configuration
-from raftcache.raft.log_entries import CorruptDataError, SnapshotHeader
+from raftcache.raft.log.configuration import Configuration
+from raftcache.raft.log.log_entries import CorruptDataError, SnapshotHeader
 from raftcache.raft.member_list import BootstrapConfig
 from raftcache.runtime import disk
 from raftcache.runtime.effects import AsyncioRuntime

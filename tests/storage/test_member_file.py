@@ -11,7 +11,7 @@ from jepsen_like.simulation.env.disk import SimDisk
 from jepsen_like.simulation.env.network import Network
 from jepsen_like.simulation.env.runtime import SimRuntime
 from jepsen_like.simulation.env.scheduler import Scheduler
-from raftcache.raft.log_entries import CorruptDataError
+from raftcache.raft.log.log_entries import CorruptDataError
 from raftcache.raft.transport.identity import MembershipState
 from raftcache.storage.member_file import HALF_BYTES, MemberFile
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftcache.raft.log_entries import COMMAND, PAGED_OUT
+from raftcache.raft.log.log_entries import COMMAND, PAGED_OUT
 from raftcache.storage import paging
 from raftcache.storage.group_log import GroupLog
 from tests.support.raft.harness import RaftCluster

@@ -8,8 +8,8 @@ from typing import Final
 
 import pytest
 
-from raftcache.raft.configuration import Configuration
-from raftcache.raft.log_entries import CorruptDataError
+from raftcache.raft.log.configuration import Configuration
+from raftcache.raft.log.log_entries import CorruptDataError
 from raftcache.storage.data_directory import DataDirectory
 from raftcache.storage.group_log import GroupLog
 from raftcache.storage.state_file import LogState, read_state, write_state

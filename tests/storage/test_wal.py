@@ -11,9 +11,9 @@ from structlog.testing import capture_logs
 
 from jepsen_like.simulation.env.disk import SECTOR
 from jepsen_like.simulation.env.runtime import SimRuntime
-from raftcache.raft.configuration import Configuration
-from raftcache.raft.log import Log
-from raftcache.raft.log_entries import CorruptDataError, SnapshotHeader
+from raftcache.raft.log.configuration import Configuration
+from raftcache.raft.log.log import Log
+from raftcache.raft.log.log_entries import CorruptDataError, SnapshotHeader
 from raftcache.storage import group_log, segments
 from raftcache.storage.format import (
     HEADER_BYTES,

@@ -10,8 +10,8 @@ from jepsen_like.simulation.env.disk import SimDisk
 from jepsen_like.simulation.env.network import Network
 from jepsen_like.simulation.env.runtime import SimRuntime
 from jepsen_like.simulation.env.scheduler import Scheduler
-from raftcache.raft.configuration import Configuration
-from raftcache.raft.log_entries import SnapshotHeader
+from raftcache.raft.log.configuration import Configuration
+from raftcache.raft.log.log_entries import SnapshotHeader
 from raftcache.raft.member_list import BootstrapConfig
 from raftcache.runtime.disk import Disk
 from raftcache.storage.data_directory import DataDirectory, DirectoryIdentity

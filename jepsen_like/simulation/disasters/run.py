@@ -22,7 +22,7 @@ from jepsen_like.simulation.workloads.target import SimTarget
 from jepsen_like.workloads.users import LEASE_S, PROBE_TIMEOUT_S, AclWorkload
 from raftcache.cache.ops import Result
 from raftcache.cluster.replica.replica import Replica
-from raftcache.raft.configuration import Configuration
+from raftcache.raft.log.configuration import Configuration
 
 MAX_RUN_S: Final = 300.0
 SECOND_DISASTER_PROBABILITY: Final = 0.4

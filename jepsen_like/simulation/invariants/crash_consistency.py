@@ -21,8 +21,8 @@ from jepsen_like.simulation.env.runtime import SimRuntime
 from jepsen_like.simulation.env.scheduler import Scheduler
 from jepsen_like.simulation.marks import Marks
 from raftcache.node import directory_identity
-from raftcache.raft.log import Log
-from raftcache.raft.log_entries import CorruptDataError
+from raftcache.raft.log.log import Log
+from raftcache.raft.log.log_entries import CorruptDataError
 from raftcache.raft.transport.identity import MembershipState
 from raftcache.runtime.buggify import simulated
 from raftcache.storage.data_directory import DataDirectory, StorageError

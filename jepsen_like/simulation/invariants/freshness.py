@@ -29,7 +29,7 @@ from raftcache.cluster.batches import AttemptEnded, Batch
 from raftcache.cluster.messages import BatchKind
 from raftcache.config.limits import MAX_GROUPS
 from raftcache.raft import messages as wire
-from raftcache.raft.recovery import SKIPPED_TERMS
+from raftcache.raft.repair.recovery import SKIPPED_TERMS
 
 SLACK_S: Final = 0.002
 """Timing tolerance, because staleness bounds are transmitted in milliseconds."""

@@ -52,7 +52,8 @@ from raftcache.compat.redis import sentinel_names
 from raftcache.compat.redis.scripting import lua, runner, script_cache
 from raftcache.compat.redis.server.commands.admin import config, slowlog
 from raftcache.native import core
-from raftcache.raft import batching, log_trimming
+from raftcache.raft.compaction import log_trimming
+from raftcache.raft.replication import batching
 from raftcache.raft.transport import identity
 from raftcache.runtime import counters
 from raftcache.server.http import origins

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from jepsen_like.simulation.cluster import Cluster, SimNode
 from raftcache.raft import messages as wire
 from raftcache.raft.group import RaftGroup
-from raftcache.raft.recovery import RecoveryPhase
+from raftcache.raft.repair.recovery import RecoveryPhase
 
 
 class LogAckChecker:

@@ -29,7 +29,7 @@ from jepsen_like.waivers import waive
 from raftcache.cache.keyspace import ring
 from raftcache.config import Settings
 from raftcache.config.memory import capacity_bytes
-from raftcache.raft.configuration import Configuration
+from raftcache.raft.log.configuration import Configuration
 from raftcache.raft.member_list import ALL_INCARNATIONS, MemberEntry, MemberList
 
 

@@ -47,9 +47,9 @@ from raftcache.cluster.messages import BatchKind, Forward, ForwardReply, Resolve
 from raftcache.cluster.replica.replica import Replica
 from raftcache.config.limits import MAX_GROUPS
 from raftcache.raft import messages as wire
-from raftcache.raft.configuration import Configuration
-from raftcache.raft.log import Log
-from raftcache.raft.log_entries import COMMAND
+from raftcache.raft.log.configuration import Configuration
+from raftcache.raft.log.log import Log
+from raftcache.raft.log.log_entries import COMMAND
 from raftcache.raft.member_list import MemberEntry
 
 IDEMPOTENT_OPS: Final = frozenset(TwoPhaseCommit.__args__)

@@ -25,14 +25,14 @@ from jepsen_like.simulation.env.scheduler import Scheduler
 from jepsen_like.simulation.faults.disk import FAILING_CALLS
 from jepsen_like.simulation.marks import Marks
 from raftcache.raft import messages as wire
-from raftcache.raft.batching import Batching
 from raftcache.raft.clock import GroupClock
-from raftcache.raft.configuration import Configuration, decode_configuration
 from raftcache.raft.group import RaftGroup
-from raftcache.raft.log_entries import COMMAND, CONFIGURATION, NO_OP
+from raftcache.raft.log.configuration import Configuration, decode_configuration
+from raftcache.raft.log.log_entries import COMMAND, CONFIGURATION, NO_OP
+from raftcache.raft.log.proposals import ProposalOutcome
 from raftcache.raft.options import RaftOptions
-from raftcache.raft.proposals import ProposalOutcome
-from raftcache.raft.recovery import RecoveryPhase
+from raftcache.raft.repair.recovery import RecoveryPhase
+from raftcache.raft.replication.batching import Batching
 from raftcache.runtime.buggify import simulated
 from raftcache.storage.format import LogRecord
 from raftcache.storage.group_log import GroupLog

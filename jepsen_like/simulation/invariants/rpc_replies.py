@@ -19,7 +19,7 @@ from raftcache.cache.command_batch import Results
 from raftcache.cluster.batches import Batch
 from raftcache.cluster.messages import BatchKind, Forward, ForwardReply, Resolve
 from raftcache.raft import messages as wire
-from raftcache.raft.proposals import ProposalOutcome
+from raftcache.raft.log.proposals import ProposalOutcome
 
 _LINEARIZABLE: Final = (BatchKind.READ, BatchKind.LEASE_READ, BatchKind.SCAN, BatchKind.ACQUIRE)
 

@@ -26,8 +26,8 @@ from raftcache.cache import Machine
 from raftcache.cache.engine.participant import all_keys
 from raftcache.cache.keyspace.ring import NO_ARC, Arc, next_child, parent_of
 from raftcache.cluster.replica.replica import Replica
-from raftcache.raft.configuration import Configuration
-from raftcache.raft.log import Log
+from raftcache.raft.log.configuration import Configuration
+from raftcache.raft.log.log import Log
 
 
 class SplitChecker:

@@ -2,8 +2,8 @@
 
 Each log entry is an ``ops.LogCommand``. Replicas that apply the same log have byte-identical state
 and results. An invalid operation gets an error result. Any exception may leave the state partly
-modified, and stops the replica (see ``raft.fail_stop``). Redis commands and scripts are never
-logged, only their ``Effects``.
+modified, and stops the replica (see ``raft.repair.fail_stop``). Redis commands and scripts are
+never logged, only their ``Effects``.
 
 So that the event loop is never blocked for long, each log entry and read batch has a budget of
 work. The operations beyond it get the result ``POSTPONED``, and the router resubmits them.

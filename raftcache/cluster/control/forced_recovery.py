@@ -1,7 +1,7 @@
 """Forced recovery of groups that have lost their quorum, at an operator's request.
 
 The groups continue from this node's data, so writes that only the lost nodes stored are lost.
-``raft.recovery`` describes the protocol.
+``raft.repair.recovery`` describes the protocol.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from raftcache.cluster.control.reports import Reports
 from raftcache.cluster.dispatch import NodeEvent, handles
 from raftcache.cluster.replica.manager import ReplicaManager
 from raftcache.cluster.topology import Topology
-from raftcache.raft.configuration import Configuration
+from raftcache.raft.log.configuration import Configuration
 from raftcache.raft.member_list import MemberList, SplitStage
 from raftcache.raft.messages import WireError
 from raftcache.raft.transport.peers import Peers

@@ -32,7 +32,7 @@ from raftcache.cluster.messages import Lifecycle
 from raftcache.cluster.status_schema import SplitStatus
 from raftcache.cluster.topology import Topology
 from raftcache.config.limits import MAX_GROUPS
-from raftcache.raft.configuration import Configuration
+from raftcache.raft.log.configuration import Configuration
 from raftcache.raft.member_list import MemberList, SplitStage
 from raftcache.raft.transport.peers import Peers
 from raftcache.runtime.buggify import mark

@@ -49,7 +49,7 @@ from raftcache.cluster.replica.replica import Replica
 from raftcache.cluster.routing.router import Router
 from raftcache.cluster.topology import Topology
 from raftcache.config import Settings
-from raftcache.raft.recovery import SKIPPED_TERMS
+from raftcache.raft.repair.recovery import SKIPPED_TERMS
 from raftcache.raft.transport.peers import Peers
 from raftcache.runtime.buggify import buggify, mark
 from raftcache.runtime.callbacks import for_each, set_result_if_pending

@@ -12,7 +12,7 @@ from typing import Any, Final
 from raftcache.cache.command_batch import Results
 from raftcache.cache.ops import Result, Status
 from raftcache.cluster.batches import Batch
-from raftcache.raft.proposals import ProposalOutcome
+from raftcache.raft.log.proposals import ProposalOutcome
 
 BUSY_S: Final = 0.25
 """Time on one command after which the leader counts as busy, which extends request timeouts."""

@@ -22,7 +22,7 @@ from raftcache.cache.command_batch import find_locked
 from raftcache.cache.engine.participant import Lockable, locks_of
 from raftcache.cache.ops import Count, Get, Prepare, RandomKey, Scan, TwoPhaseCommit
 from raftcache.cluster.batches import Batch, expiry_margin_s, sub_batch
-from raftcache.raft.proposals import ProposalOutcome
+from raftcache.raft.log.proposals import ProposalOutcome
 from raftcache.runtime.effects import Runtime
 
 MAX_WAIT_S: Final = 2.5

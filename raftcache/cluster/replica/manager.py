@@ -1,9 +1,9 @@
 """Creation and deletion of the replicas on this node.
 
 A node creates a replica when a leader sends it a group's log, or when it learns that it is a voter.
-In either case, the new replica votes only after it has recovered (see ``raft.recovery``). The
-replica receives client requests once it is a voter. Until then the requests are forwarded, as for
-groups without a local replica.
+In either case, the new replica votes only after it has recovered (see ``raft.repair.recovery``).
+The replica receives client requests once it is a voter. Until then the requests are forwarded, as
+for groups without a local replica.
 
 The child of a split needs no recovery, which would wait for every member. A voter that first learns
 of the child while its replica of the parent is intact cannot have voted or acknowledged entries in
@@ -14,7 +14,7 @@ A node deletes a replica only when the group's leader reports that no membership
 progress and that the node is neither a voter nor a learner. A lack of messages from the group never
 causes deletion, because a configuration that the node has not seen yet may need its vote. The only
 other reason for deletion is a forced recovery that has superseded the replica (see
-``raft.recovery``).
+``raft.repair.recovery``).
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from raftcache.cluster.replica.evaluator import Evaluator
 from raftcache.cluster.replica.interfaces import ReplicaHost
 from raftcache.cluster.replica.replica import Replica
 from raftcache.raft import messages as wire
-from raftcache.raft.recovery import reply_without_replica
+from raftcache.raft.repair.recovery import reply_without_replica
 from raftcache.runtime.buggify import mark
 
 _FROM_LEADER: Final = (wire.Append, wire.SnapshotChunk)

@@ -34,7 +34,7 @@ from raftcache.cluster.messages import RevocationAck, RevokeCopies
 from raftcache.cluster.replica.evaluator import Evaluator
 from raftcache.cluster.replica.near_holders import NearHolders
 from raftcache.raft.group import RaftGroup
-from raftcache.raft.proposals import ProposalOutcome
+from raftcache.raft.log.proposals import ProposalOutcome
 from raftcache.runtime.buggify import buggify, mark
 from raftcache.runtime.callbacks import for_each
 from raftcache.runtime.tick import DISPATCH

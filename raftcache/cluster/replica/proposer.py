@@ -37,8 +37,8 @@ from raftcache.cluster.replica.demand import entry_overhead
 from raftcache.cluster.replica.interfaces import ReplicaHost, ReplicaState
 from raftcache.cluster.replica.settings_writer import SettingsWriter
 from raftcache.cluster.replica.touches import Recency
-from raftcache.raft.batching import LARGE_OPERATIONS, BatchLimits, InFlight
-from raftcache.raft.proposals import ProposalOutcome
+from raftcache.raft.log.proposals import ProposalOutcome
+from raftcache.raft.replication.batching import LARGE_OPERATIONS, BatchLimits, InFlight
 from raftcache.runtime.buggify import buggify, mark
 from raftcache.runtime.callbacks import for_each
 from raftcache.runtime.tick import PROPOSE

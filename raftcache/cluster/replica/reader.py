@@ -19,7 +19,7 @@ from raftcache.cluster.replica.interfaces import ReplicaHost, ReplicaState
 from raftcache.cluster.replica.proposer import Proposer
 from raftcache.cluster.replica.scans import Scans
 from raftcache.cluster.replica.touches import Recency
-from raftcache.raft.proposals import ProposalOutcome
+from raftcache.raft.log.proposals import ProposalOutcome
 from raftcache.runtime.buggify import buggify, mark
 
 MAX_TICK_READ_WORK: Final = 4 * 1024 * 1024

@@ -32,8 +32,8 @@ from raftcache.cluster.replica.split import Split
 from raftcache.cluster.replica.touches import Recency
 from raftcache.raft.clock import GroupClock
 from raftcache.raft.group import RaftGroup
-from raftcache.raft.log import Log
-from raftcache.raft.proposals import ProposalOutcome
+from raftcache.raft.log.log import Log
+from raftcache.raft.log.proposals import ProposalOutcome
 from raftcache.runtime.buggify import buggify, mark
 from raftcache.runtime.callbacks import for_each, reraise
 from raftcache.runtime.cluster_version import (

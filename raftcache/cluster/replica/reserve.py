@@ -25,7 +25,7 @@ from raftcache.cluster.dispatch import NodeEvent, handles
 from raftcache.cluster.replica.replica import Replica
 from raftcache.config import Settings
 from raftcache.config.memory import capacity_bytes, reserve_bytes
-from raftcache.raft import log_trimming
+from raftcache.raft.compaction import log_trimming
 from raftcache.runtime.buggify import buggify, mark
 from raftcache.runtime.effects import Runtime
 

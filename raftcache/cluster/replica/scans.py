@@ -14,7 +14,7 @@ from raftcache.cache.ops import Result, Scan, Status, encode_keys
 from raftcache.cluster.batches import Batch
 from raftcache.cluster.replica.interfaces import ReplicaHost, ReplicaState
 from raftcache.cluster.slots import SlotMap
-from raftcache.raft.proposals import ProposalOutcome
+from raftcache.raft.log.proposals import ProposalOutcome
 from raftcache.runtime.buggify import buggify
 
 MAX_COUNT: Final = 10_000

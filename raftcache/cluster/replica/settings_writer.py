@@ -13,7 +13,7 @@ from raftcache.cluster.batches import Batch
 from raftcache.cluster.messages import BatchKind
 from raftcache.cluster.replica.demand import granted_budget, usage
 from raftcache.cluster.replica.interfaces import ReplicaHost, ReplicaState
-from raftcache.raft.proposals import ProposalOutcome
+from raftcache.raft.log.proposals import ProposalOutcome
 from raftcache.runtime.buggify import buggify
 
 

@@ -45,7 +45,7 @@ from raftcache.cluster.messages import HandoffOffer, payload
 from raftcache.cluster.replica.interfaces import ReplicaHost, ReplicaState
 from raftcache.cluster.replica.proposer import Proposer
 from raftcache.raft.interfaces import StateGate
-from raftcache.raft.log_entries import COMMAND
+from raftcache.raft.log.log_entries import COMMAND
 from raftcache.raft.member_list import SplitStage
 from raftcache.runtime.buggify import buggify, mark
 

@@ -45,8 +45,8 @@ from raftcache.cluster.routing.client_memory import ClientMemory
 from raftcache.cluster.routing.leader_hints import LeaderHints
 from raftcache.cluster.topology import Topology
 from raftcache.config.limits import Limits
+from raftcache.raft.log.proposals import ProposalOutcome
 from raftcache.raft.messages import WireError
-from raftcache.raft.proposals import ProposalOutcome
 from raftcache.raft.transport.peers import MAX_FRAME_BYTES, Peers
 from raftcache.runtime.buggify import buggify, mark
 from raftcache.runtime.effects import Runtime

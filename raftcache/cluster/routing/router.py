@@ -101,8 +101,8 @@ from raftcache.cluster.routing.revocation import Revocations
 from raftcache.cluster.slots import UNSPLIT, SlotMap
 from raftcache.cluster.topology import Topology
 from raftcache.config.limits import Limits
-from raftcache.raft.batching import Linger
-from raftcache.raft.proposals import ProposalOutcome
+from raftcache.raft.log.proposals import ProposalOutcome
+from raftcache.raft.replication.batching import Linger
 from raftcache.raft.transport.peers import Peers
 from raftcache.runtime.buggify import buggify, mark
 from raftcache.runtime.callbacks import for_each, reraise

@@ -47,7 +47,7 @@ from raftcache.cluster.txn.epochs import Member
 from raftcache.cluster.txn.evaluator import final_result, possible_groups
 from raftcache.cluster.txn.manifests import Manifest, decode_manifest
 from raftcache.cluster.txn.slices import merge_results
-from raftcache.raft.proposals import ProposalOutcome
+from raftcache.raft.log.proposals import ProposalOutcome
 from raftcache.runtime.buggify import mark
 from raftcache.runtime.effects import Cancellable
 

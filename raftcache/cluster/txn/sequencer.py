@@ -40,7 +40,7 @@ from raftcache.cluster.txn.epochs import Epoch, Member
 from raftcache.cluster.txn.evaluator import CrossGroupEvaluator, needs_all_groups
 from raftcache.cluster.txn.manifests import ForwardedRuns, Run
 from raftcache.cluster.txn.slices import SLICE_BYTES, has_more_keys, is_long
-from raftcache.raft.proposals import ProposalOutcome
+from raftcache.raft.log.proposals import ProposalOutcome
 from raftcache.runtime.buggify import buggify, mark
 from raftcache.runtime.counters import SequencerCounters
 from raftcache.runtime.effects import Cancellable

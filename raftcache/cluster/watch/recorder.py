@@ -53,8 +53,8 @@ from raftcache.cluster.watch.history import (
     encode,
 )
 from raftcache.config import Settings
-from raftcache.raft.log_entries import CONFIGURATION, NO_OP
-from raftcache.raft.recovery import SKIPPED_TERMS
+from raftcache.raft.log.log_entries import CONFIGURATION, NO_OP
+from raftcache.raft.repair.recovery import SKIPPED_TERMS
 from raftcache.runtime.buggify import buggify, mark
 from raftcache.runtime.tick import DISPATCH
 

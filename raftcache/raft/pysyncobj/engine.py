@@ -22,9 +22,9 @@ import pysyncobj
 import pysyncobj.node
 import pysyncobj.syncobj as base_module
 
-from raftcache.raft.log import Log
-from raftcache.raft.log_entries import PAGED_OUT, Entry
-from raftcache.raft.proposals import Proposal, Proposals
+from raftcache.raft.log.log import Log
+from raftcache.raft.log.log_entries import PAGED_OUT, Entry
+from raftcache.raft.log.proposals import Proposal, Proposals
 from raftcache.raft.pysyncobj.journal import Journal
 from raftcache.raft.pysyncobj.outbox import Message, Outbox
 

@@ -7,8 +7,8 @@ from collections.abc import Callable
 
 import pysyncobj.journal
 
-from raftcache.raft.log import Log
-from raftcache.raft.log_entries import Entry
+from raftcache.raft.log.log import Log
+from raftcache.raft.log.log_entries import Entry
 from raftcache.runtime.buggify import mark
 
 

@@ -20,9 +20,9 @@ import structlog
 
 from raftcache.network_errors import describe_address_error
 from raftcache.raft import messages as wire
-from raftcache.raft.batching import Batching
 from raftcache.raft.member_list import MemberList
 from raftcache.raft.messages import GroupMessage, Message, WireError
+from raftcache.raft.replication.batching import Batching
 from raftcache.raft.transport.addresses import AddressBook
 from raftcache.raft.transport.handshake import Handshake
 from raftcache.raft.transport.identity import Membership, MembershipState

@@ -30,7 +30,7 @@ from raftcache.cluster.messages import BatchKind
 from raftcache.cluster.replica import proposer, receipts
 from raftcache.cluster.txn import coordinator
 from raftcache.compat.redis.evaluation import evaluator
-from raftcache.raft.proposals import ProposalOutcome
+from raftcache.raft.log.proposals import ProposalOutcome
 from tests.support.cluster.stage import Stage
 
 KEY = b"key"
@@ -233,7 +233,8 @@ def test_write_that_times_out_behind_a_lock_is_not_applied(
 
 
 def split_after_forced_recovery(stage: Stage, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("raftcache.raft.recovery.SKIPPED_TERMS", 10**9)  # ahead of the wall clock
+    # Skip to a term that is ahead of the wall clock.
+    monkeypatch.setattr("raftcache.raft.repair.recovery.SKIPPED_TERMS", 10**9)
     stage.isolate("n3")
     stage.wait(3)
     assert stage.node("n3").forced_recovery.force(["n1", "n2"]) == [0]

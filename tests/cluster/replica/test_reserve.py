@@ -14,7 +14,7 @@ from raftcache.cluster.messages import BackupReply, BackupRequest, BackupStep
 from raftcache.cluster.replica import reserve
 from raftcache.config import memory
 from raftcache.native import ENABLED
-from raftcache.raft.snapshot_transfer import RETRY_S
+from raftcache.raft.compaction.snapshot_transfer import RETRY_S
 from tests.support.cluster.stage import Stage
 
 MB = 1024**2

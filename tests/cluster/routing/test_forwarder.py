@@ -18,7 +18,7 @@ from raftcache.cluster.routing.client_memory import ClientMemory
 from raftcache.cluster.routing.forwarder import REPLY_TIMEOUT_S, Forwarder
 from raftcache.config.limits import Limits
 from raftcache.raft import messages as wire
-from raftcache.raft.proposals import ProposalOutcome
+from raftcache.raft.log.proposals import ProposalOutcome
 from tests.support.cluster.stage import topology_of
 
 

@@ -9,7 +9,7 @@ from raftcache.cluster.batches import Batch
 from raftcache.compat.memcached import binary, operations
 from raftcache.compat.memcached.parser import Frame
 from raftcache.native import ENABLED
-from raftcache.raft.proposals import ProposalOutcome
+from raftcache.raft.log.proposals import ProposalOutcome
 from raftcache.server.http.problems import problem_for_result
 from tests.support.cluster.full_group import VALUE, fill, node_without_replica, small_stage
 from tests.support.cluster.stage import Stage

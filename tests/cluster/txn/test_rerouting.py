@@ -36,7 +36,7 @@ from raftcache.cluster.slots import UNSPLIT, SlotMap
 from raftcache.compat.redis.evaluation import cross_group_overlay
 from raftcache.config.limits import MAX_ATOMIC_OPERATIONS
 from raftcache.native import ENABLED
-from raftcache.raft.proposals import ProposalOutcome
+from raftcache.raft.log.proposals import ProposalOutcome
 from tests.support.cluster.stage import Stage
 from tests.support.cluster.transactions import run_transaction, start_transaction
 from tests.support.resp.simulated_client import Client, front_end

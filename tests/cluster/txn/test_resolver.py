@@ -29,7 +29,7 @@ from raftcache.cluster.routing import forwarder
 from raftcache.cluster.txn import coordinator
 from raftcache.config.limits import MAX_ATOMIC_OPERATIONS
 from raftcache.native import ENABLED
-from raftcache.raft.proposals import ProposalOutcome
+from raftcache.raft.log.proposals import ProposalOutcome
 from tests.support.cluster.stage import Stage
 from tests.support.cluster.transactions import (
     run_transaction,

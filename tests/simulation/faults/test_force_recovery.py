@@ -9,7 +9,7 @@ import pytest
 
 from raftcache.cache.ops import Status
 from raftcache.raft import messages as wire
-from raftcache.raft.recovery import SKIPPED_TERMS
+from raftcache.raft.repair.recovery import SKIPPED_TERMS
 from tests.support.cluster.stage import Stage
 
 SURVIVOR = "n3"

@@ -18,8 +18,8 @@ from jepsen_like.simulation.options import Options
 from jepsen_like.simulation.run import run
 from raftcache.cache.ops import Set
 from raftcache.cluster.routing.forwarder import Forwarder
-from raftcache.raft.election import Election
-from raftcache.raft.read_index import LeaderReads
+from raftcache.raft.leadership.election import Election
+from raftcache.raft.reads.read_index import LeaderReads
 from raftcache.runtime.disk import DataFile
 
 NO_FAULTS = Options(seconds=1.0, groups=1, families=(), testers=())

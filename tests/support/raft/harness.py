@@ -23,15 +23,15 @@ from jepsen_like.simulation.env.network import Network as SimNetwork
 from jepsen_like.simulation.env.runtime import SimRuntime
 from jepsen_like.simulation.env.scheduler import Scheduler
 from raftcache.raft import messages as wire
-from raftcache.raft.batching import Batching
 from raftcache.raft.clock import GroupClock
-from raftcache.raft.configuration import Configuration
 from raftcache.raft.group import RaftGroup
-from raftcache.raft.log import Log
-from raftcache.raft.log_entries import COMMAND
+from raftcache.raft.log.configuration import Configuration
+from raftcache.raft.log.log import Log
+from raftcache.raft.log.log_entries import COMMAND
+from raftcache.raft.log.proposals import ProposalOutcome
 from raftcache.raft.options import RaftOptions
-from raftcache.raft.proposals import ProposalOutcome
-from raftcache.raft.recovery import reply_without_replica
+from raftcache.raft.repair.recovery import reply_without_replica
+from raftcache.raft.replication.batching import Batching
 from raftcache.storage.group_log import GroupLog
 from raftcache.storage.wal import WriteAheadLog
 

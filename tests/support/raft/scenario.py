@@ -15,8 +15,8 @@ import pytest
 
 from jepsen_like.simulation.cluster import Cluster as WholeNodes
 from raftcache.raft import messages as wire
+from raftcache.raft.log.proposals import ProposalOutcome
 from raftcache.raft.options import RaftOptions
-from raftcache.raft.proposals import ProposalOutcome
 from tests.support.raft.harness import Proposal, RaftCluster
 
 Test = TypeVar("Test", bound=Callable[..., Any])

@@ -36,7 +36,7 @@ from raftcache.cluster.replica.replica import Replica
 from raftcache.compat.redis.commands.blocking import available, has_wrong_type
 from raftcache.compat.redis.evaluation.evaluator import CommandEvaluator, ReservedError
 from raftcache.compat.redis.evaluation.overlay import Overlay
-from raftcache.raft.proposals import ProposalOutcome
+from raftcache.raft.log.proposals import ProposalOutcome
 from raftcache.runtime.buggify import mark
 from raftcache.runtime.callbacks import for_each
 from raftcache.runtime.effects import Runtime

@@ -77,7 +77,7 @@ from raftcache.compat.redis.evaluation.overlay import (
     evaluate_prepare,
     overlay_on,
 )
-from raftcache.raft.proposals import ProposalOutcome
+from raftcache.raft.log.proposals import ProposalOutcome
 from raftcache.runtime.buggify import buggify, mark
 from raftcache.runtime.callbacks import for_each, reraise
 from raftcache.runtime.tick import Tick

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raftcache.cluster.watch import recorder
-from raftcache.raft.log_trimming import abandon_followers
+from raftcache.raft.compaction.log_trimming import abandon_followers
 from tests.support.cluster.stage import Stage
 from tests.support.resp.comparison import transcript
 from tests.support.resp.server import Served

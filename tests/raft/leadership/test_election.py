@@ -8,9 +8,9 @@ mechanisms.
 from __future__ import annotations
 
 from raftcache.raft import messages as wire
-from raftcache.raft.election import CRASH_STAGGER_S
+from raftcache.raft.leadership.election import CRASH_STAGGER_S
+from raftcache.raft.log.proposals import ProposalOutcome
 from raftcache.raft.options import RaftOptions
-from raftcache.raft.proposals import ProposalOutcome
 from tests.support.raft.harness import GROUP, RaftCluster, outcomes
 
 

@@ -17,10 +17,10 @@ from typing import TYPE_CHECKING, Final
 from msgspec.structs import astuple
 
 from raftcache.raft import messages as wire
-from raftcache.raft.configuration import decode_configuration
-from raftcache.raft.log_entries import COMMAND, CONFIGURATION, NO_OP, SKIP, Entry, decode_skip
-from raftcache.raft.progress import NEVER, PROBE, REPLICATE, SNAPSHOT, Progress
-from raftcache.raft.thrifty import Thrifty
+from raftcache.raft.log.configuration import decode_configuration
+from raftcache.raft.log.log_entries import COMMAND, CONFIGURATION, NO_OP, SKIP, Entry, decode_skip
+from raftcache.raft.replication.progress import NEVER, PROBE, REPLICATE, SNAPSHOT, Progress
+from raftcache.raft.replication.thrifty import Thrifty
 from raftcache.runtime.buggify import buggify, mark
 
 if TYPE_CHECKING:

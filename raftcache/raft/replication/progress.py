@@ -6,7 +6,7 @@ import enum
 from collections.abc import Sequence
 from typing import Final
 
-from raftcache.raft.log import Log
+from raftcache.raft.log.log import Log
 from raftcache.raft.messages import ReplicaStop
 from raftcache.raft.pysyncobj.engine import Engine
 

@@ -28,10 +28,10 @@ from typing import TYPE_CHECKING, Any, Final
 
 import structlog
 
-from raftcache.raft.apply_record import APPLYING, DIVERGED
-from raftcache.raft.log_entries import NO_OP, Skip
+from raftcache.raft.log.apply_record import APPLYING, DIVERGED
+from raftcache.raft.log.log_entries import NO_OP, Skip
 from raftcache.raft.messages import ReplicaStop, StopCause
-from raftcache.raft.progress import REPLICATE, SNAPSHOT, Progress
+from raftcache.raft.replication.progress import REPLICATE, SNAPSHOT, Progress
 from raftcache.runtime.buggify import buggify, mark
 
 if TYPE_CHECKING:

@@ -7,8 +7,8 @@ and without its guard.
 from __future__ import annotations
 
 from raftcache.raft import messages as wire
+from raftcache.raft.log.proposals import ProposalOutcome
 from raftcache.raft.options import RaftOptions
-from raftcache.raft.proposals import ProposalOutcome
 from tests.support.raft.harness import GROUP, RaftCluster
 from tests.support.raft.scenario import slow_disk
 

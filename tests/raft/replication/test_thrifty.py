@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from raftcache.raft import messages as wire
+from raftcache.raft.log.proposals import ProposalOutcome
 from raftcache.raft.options import RaftOptions
-from raftcache.raft.proposals import ProposalOutcome
-from raftcache.raft.thrifty import (
+from raftcache.raft.replication.thrifty import (
     LARGE_BYTES,
     MAX_REPLY_TIMEOUT_S,
     MIN_REPLY_TIMEOUT_S,

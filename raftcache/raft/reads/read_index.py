@@ -22,7 +22,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
 from raftcache.raft import messages as wire
-from raftcache.raft.batching import BatchLimits, InFlight
+from raftcache.raft.replication.batching import BatchLimits, InFlight
 from raftcache.runtime.buggify import buggify, mark
 from raftcache.runtime.callbacks import for_each
 

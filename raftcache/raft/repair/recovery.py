@@ -44,7 +44,7 @@ import structlog
 from msgspec.structs import replace
 
 from raftcache.raft import messages as wire
-from raftcache.raft.configuration import Configuration
+from raftcache.raft.log.configuration import Configuration
 from raftcache.runtime.buggify import buggify, mark
 from raftcache.runtime.fatal import aborts_on_error
 

@@ -17,8 +17,8 @@ from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
 
 from raftcache.raft import messages as wire
-from raftcache.raft.batching import BatchLimits, InFlight
-from raftcache.raft.read_index import ReadCallback
+from raftcache.raft.reads.read_index import ReadCallback
+from raftcache.raft.replication.batching import BatchLimits, InFlight
 from raftcache.runtime.buggify import buggify, mark
 from raftcache.runtime.callbacks import for_each
 

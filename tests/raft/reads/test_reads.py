@@ -9,10 +9,10 @@ from __future__ import annotations
 import pytest
 
 from raftcache.raft import messages as wire
-from raftcache.raft.batching import SMALL_BATCH_WAIT_S
 from raftcache.raft.options import RaftOptions
-from raftcache.raft.read_index import HEDGE_DELAY_S
-from raftcache.raft.thrifty import RACE_INTERVAL_S
+from raftcache.raft.reads.read_index import HEDGE_DELAY_S
+from raftcache.raft.replication.batching import SMALL_BATCH_WAIT_S
+from raftcache.raft.replication.thrifty import RACE_INTERVAL_S
 from tests.support.raft.harness import GROUP, Member, RaftCluster, Read
 
 LEASE = RaftOptions(lease_s=0.2, max_clock_drift=0.05)

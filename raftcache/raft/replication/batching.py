@@ -24,7 +24,7 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple
 
-from raftcache.raft.thrifty import PeerRanking
+from raftcache.raft.replication.thrifty import PeerRanking
 from raftcache.runtime.buggify import buggify
 from raftcache.runtime.callbacks import for_each
 from raftcache.runtime.effects import Runtime

@@ -18,7 +18,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from raftcache.raft import messages as wire
-from raftcache.raft.progress import REPLICATE
+from raftcache.raft.replication.progress import REPLICATE
 from raftcache.runtime.buggify import mark
 
 if TYPE_CHECKING:

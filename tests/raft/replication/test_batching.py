@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from raftcache.raft.batching import (
+from raftcache.raft.replication.batching import (
     LARGE_OPERATIONS,
     LINGER_TICKS,
     SMALL_BATCH_WAIT_S,

@@ -18,8 +18,8 @@ from typing import TYPE_CHECKING, Final
 
 from raftcache.config.tuning import MAX_LEASE_S
 from raftcache.raft import messages as wire
-from raftcache.raft.progress import LIVENESS_HEARTBEATS
-from raftcache.raft.recovery import SKIPPED_TERMS
+from raftcache.raft.repair.recovery import SKIPPED_TERMS
+from raftcache.raft.replication.progress import LIVENESS_HEARTBEATS
 from raftcache.runtime.buggify import buggify, mark
 from raftcache.runtime.fatal import aborts_on_error
 

@@ -15,7 +15,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Sequence
 from typing import Final
 
-from raftcache.raft.progress import Followers, Progress
+from raftcache.raft.replication.progress import Followers, Progress
 from raftcache.runtime.buggify import buggify
 from raftcache.runtime.effects import Runtime
 

@@ -12,8 +12,8 @@ from collections.abc import Iterator
 import pytest
 
 from raftcache.raft import messages as wire
+from raftcache.raft.log.proposals import ProposalOutcome
 from raftcache.raft.options import RaftOptions
-from raftcache.raft.proposals import ProposalOutcome
 from tests.support.raft.harness import GROUP, ListSnapshotReader, Member, RaftCluster, outcomes
 from tests.support.raft.snapshots import hold_snapshot, reject_snapshots
 

@@ -28,8 +28,8 @@ from msgspec.structs import astuple
 
 from raftcache.raft import messages as wire
 from raftcache.raft.interfaces import SnapshotReader
-from raftcache.raft.log_entries import SnapshotHeader
-from raftcache.raft.replication import check_commands, check_configuration
+from raftcache.raft.log.log_entries import SnapshotHeader
+from raftcache.raft.replication.replication import check_commands, check_configuration
 from raftcache.runtime.buggify import buggify, mark
 from raftcache.runtime.fatal import aborts_on_error
 

@@ -9,9 +9,9 @@ from __future__ import annotations
 from collections.abc import AsyncIterable, Callable, Iterable
 from typing import Final
 
-from raftcache.raft.apply_record import ApplyRecord
-from raftcache.raft.configuration import ConfigurationTracker, decode_configuration
-from raftcache.raft.log_entries import (
+from raftcache.raft.log.apply_record import ApplyRecord
+from raftcache.raft.log.configuration import ConfigurationTracker, decode_configuration
+from raftcache.raft.log.log_entries import (
     CONFIGURATION,
     PAGED_OUT,
     SKIP,

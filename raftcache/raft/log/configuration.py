@@ -12,7 +12,7 @@ from collections.abc import Callable
 
 import msgspec
 
-from raftcache.raft.log_entries import CONFIGURATION
+from raftcache.raft.log.log_entries import CONFIGURATION
 
 
 class Configuration(msgspec.Struct, array_like=True, frozen=True):

@@ -1,0 +1,6 @@
+"""Detection and repair of lost or damaged state, which Raft's failure model excludes.
+
+- ``recovery``: recovery of a replica that has lost its persistent state.
+- ``fail_stop``: stopping and repairing a replica whose state machine has failed.
+- ``state_check``: periodic comparison of state digests between replicas.
+"""
