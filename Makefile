@@ -91,6 +91,7 @@ lint: $(VENV)/installed-dev ## Check style, types, import rules and the document
 	@$(BIN)/mypy
 ifneq ($(RAFTCACHE_PURE_PYTHON),1)
 	@$(BIN)/python -m mypy.stubtest --mypy-config-file pyproject.toml raftcache.native._core
+	@$(BIN)/python .ci/check_layers.py
 endif
 	@$(BIN)/lint-imports --no-logo
 	@$(build_site)

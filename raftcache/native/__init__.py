@@ -10,17 +10,19 @@ its public name once, at import time, according to ``ENABLED``.
 ``installation`` provides the pure-Python opt-in and the source checksum, shared with ``setup.py``.
 
 The extension is one translation unit: ``module.c`` defines the module and includes these headers.
+Each layer uses only those listed after it, which ``make lint`` checks.
 
 - ``dispatch.h``: the fast path, which turns requests into batches and results into replies.
 - ``compat/``: the counterparts of ``raftcache.compat``, which the extension never imports.
   ``resp.h``, ``memcached.h`` and ``script_calls.h`` parse commands; ``fallback.h`` interleaves
   those that Python translates; ``commands.h``, ``bitops.h`` and ``overlay.h`` evaluate them;
+  ``queries.h`` serves the reads of collections in a batch;
   ``snapshot_read.h`` reads keys of several groups atomically; ``replies.h`` encodes replies;
   ``lua_watchdog.h`` limits scripts in the node's process, and ``lua_bridge.h`` implements their
   most common calls.
 - ``shortcuts/``: the rules that C repeats for speed (see ``cache.engine``). ``http.h`` parses
-  common requests; ``apply.h``, ``transaction.h`` and ``sessions.h`` apply operations; ``effects.h``
-  installs effects; ``participant.h`` serves two-phase commit.
+  common requests; ``machine.h`` runs a batch, whose operations ``apply.h``, ``transaction.h`` and
+  ``sessions.h`` apply; ``effects.h`` installs effects; ``participant.h`` serves two-phase commit.
 - ``batches/``: ``command_batch.h`` and ``results.h`` encode operations and results; ``client.h`` is
   one connection and ``fastpath.h`` the batches of one listener; ``locks.h`` finds operations on
   locked keys, and ``prefixes.h`` writes to near cache keys.
@@ -36,7 +38,7 @@ The extension is one translation unit: ``module.c`` defines the module and inclu
     ``meter.h`` measures their CPU cost.
   - ``wal_writer.h``: the thread that writes the WAL (``runtime.threads``).
 
-- ``base/``: memory allocation, hash functions, MessagePack, and limits that the simulator tunes.
+- ``base/``: allocation, spans, hash functions, MessagePack, and limits that the simulator tunes.
 """
 
 from __future__ import annotations

@@ -303,60 +303,48 @@ class Table:
         self, key: bytes, entry: table.Entry, pinned: bool, queue: int, mark: int, /
     ) -> None: ...
     def freeze(self) -> Frozen: ...
-    def run(
-        self,
-        commands: CommandBatch,
-        start: int,
-        stop: int,
-        results: Results | None,
-        epoch_ms: int,
-        changes: array[int],
-        scope: int,
-        protected_prefixes: tuple[tuple[bytes, ...], ...],
-        protected_names: tuple[tuple[bytes, ...], ...],
-        refresh_leases: dict[int, Any],  # only its keys are used
-        meter: Meter,
-        max_work: int,
-        sessions: tuple[tuple[table.AnyTable, int, int, int, int], ...],
-        locks: Mapping[bytes | str, bytes],
-        /,
-    ) -> int: ...
-    def prepare(
-        self,
-        ops: Sequence[Op],
-        independent: bool,
-        max_reply_bytes: int,
-        epoch_ms: int,
-        refresh_leases: dict[int, Any],
-        entry_type: type[table.Entry],
-        /,
-    ) -> tuple[tuple[Result, ...], tuple[tuple[bytes, table.Entry | None], ...], int] | None: ...
-    def build(
-        self, changes: tuple[Change, ...], reads: tuple[tuple[bytes, int], ...], steps: int, /
-    ) -> tuple[tuple[tuple[bytes, Any], ...], int] | None: ...
-    def commit(
-        self,
-        entries: tuple[tuple[bytes, Any], ...],
-        changes: array[int],
-        scope: int,
-        protected_prefixes: tuple[tuple[bytes, ...], ...],
-        protected_names: tuple[tuple[bytes, ...], ...],
-        /,
-    ) -> bool: ...
-    def read(
-        self,
-        commands: CommandBatch,
-        start: int,
-        results: Results,
-        now_ms: int,
-        epoch_ms: int,
-        changes: array[int],
-        known_from: int,
-        generation: int,
-        limit: int,
-        accessed: list[bytes],
-        /,
-    ) -> tuple[int, bool]: ...
+
+# -- shortcuts of the state machine
+
+_ByFirstByte: TypeAlias = tuple[tuple[bytes, ...], ...]
+_Cache: TypeAlias = tuple[  # `Cache.native`
+    Table, int, array[int], int, int, _ByFirstByte, _ByFirstByte, dict[int, Any], Meter
+]
+
+def apply_commands(
+    cache: _Cache,
+    commands: CommandBatch,
+    start: int,
+    stop: int,
+    results: Results | None,
+    max_work: int,
+    sessions: tuple[tuple[table.AnyTable, int, int, int, int], ...],
+    locks: Mapping[bytes | str, bytes],
+    /,
+) -> int: ...
+def serve_reads(
+    cache: _Cache,
+    commands: CommandBatch,
+    start: int,
+    results: Results,
+    now_ms: int,
+    generation: int,
+    limit: int,
+    accessed: list[bytes],
+    /,
+) -> tuple[int, bool]: ...
+def prepare_slice(
+    cache: _Cache,
+    ops: Sequence[Op],
+    independent: bool,
+    max_reply_bytes: int,
+    entry_type: type[table.Entry],
+    /,
+) -> tuple[tuple[Result, ...], tuple[tuple[bytes, table.Entry | None], ...], int] | None: ...
+def build_entries(
+    table: Table, changes: tuple[Change, ...], reads: tuple[tuple[bytes, int], ...], steps: int, /
+) -> tuple[tuple[tuple[bytes, Any], ...], int] | None: ...
+def commit_entries(cache: _Cache, entries: tuple[tuple[bytes, Any], ...], /) -> bool: ...
 
 # -- the fast path
 

@@ -31,7 +31,7 @@ from raftcache.cache.ops import (
 )
 from raftcache.cache.types.collection import TYPES
 from raftcache.cache.types.runs import paced
-from raftcache.native import core
+from raftcache.native import ENABLED, core
 
 MAX_STEPS: Final = 2**32
 """Upper bound for the version, hit and miss counts in a valid ``Effects`` operation."""
@@ -92,14 +92,15 @@ def _install_in_c(cache: Cache, sessions: Sessions, op: Effects) -> bool:
         or cache.changing_policy
         or not _has_valid_counters(op)
         or not is_current(cache, sessions, replace(op, changes=(), reads=()))
-        or (built := table.build(op.changes, op.reads, op.steps)) is None
+        or not (ENABLED and isinstance(table, core.Table))
+        or (built := core.build_entries(table, op.changes, op.reads, op.steps)) is None
     ):
         return False
     entries, splice_bytes = built
     cache.add_work(_key_work(op) + SPLICE_WORK * splice_bytes)
     reserve(cache, op)
     committed = not entries or cache.commit(entries)
-    assert committed, "``build`` returns only entries that ``commit`` supports"
+    assert committed, "``build_entries`` returns only entries that ``commit`` supports"
     return True
 
 

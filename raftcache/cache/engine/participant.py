@@ -40,6 +40,7 @@ from raftcache.cache.ops import (
     Result,
     Status,
 )
+from raftcache.native import core
 
 MAX_PREPARED: Final = 4096
 """Maximum number of prepared transactions in a group."""
@@ -319,8 +320,9 @@ def _reserve_in_table(cache: Cache, op: Prepare) -> _Reservation | None:
     limit = part.max_reply_bytes and part.max_reply_bytes - op.reply_bytes
     if part.max_reply_bytes and not 0 < limit <= part.max_reply_bytes:
         return None
-    context = cache.epoch_ms, cache.refresh_leases.table, Entry
-    reserved = cache.table.prepare(part.ops, part.independent, limit, *context)
+    if (native := cache.native) is None:
+        return None
+    reserved = core.prepare_slice(native, part.ops, part.independent, limit, Entry)
     return reserved and (Result(Status.OK, parts=reserved[0]), reserved[1], reserved[2], ())
 
 

@@ -251,7 +251,7 @@ class Sessions:
         self.clients.configure(CLIENT_TTL_MS, max_count, 4, unit_bytes)
         self.restores.configure(RESTORE_TTL_MS, INT64_MAX, 1, MIN_UNIT_BYTES)
         self.native = self.plain.native, self.clients.native
-        """The tables and limits that the C extension uses (``Table.run``)."""
+        """The tables and limits that the C extension uses (``core.apply_commands``)."""
 
     def copy(self) -> Sessions:
         """Return the sessions of a child. It needs all records, because they name no key."""

@@ -92,6 +92,7 @@ from raftcache.cache.ops import (
     decode_receipts,
 )
 from raftcache.cache.types.meter import UNLIMITED, Meter
+from raftcache.native import core
 
 MAX_TIME_MS: Final = 2**62
 """Bounds the state machine time, so that every expiration time fits in 64 bits."""
@@ -325,9 +326,15 @@ class Machine:
                     _postpone(results, stop - index)
                 return
             # The fast path does not emit keyspace notifications.
-            if not cache.changing_policy and cache.table.events is None:
+            if (
+                not cache.changing_policy
+                and cache.table.events is None
+                and (native := cache.native)
+            ):
                 start, sessions, locks = index, self.sessions.native, self.participant.locks
-                index = cache.run(commands, index, stop, results, MAX_APPLIED_WORK, sessions, locks)
+                index = core.apply_commands(
+                    native, commands, index, stop, results, MAX_APPLIED_WORK, sessions, locks
+                )
                 while self._edited and start < index:
                     self._charge_edit(commands[start])
                     start += 1
@@ -691,19 +698,11 @@ class Machine:
         generation, limit = (0, 0) if accesses is None else (accesses.generation, accesses.capacity)
         cache, recorded = self.cache, list[bytes]()
         while index < count:
-            index, pending = cache.table.read(
-                ops,
-                index,
-                results,
-                now_ms,
-                cache.epoch_ms,
-                cache.changes,
-                cache.changes_known_from,
-                generation,
-                limit,
-                recorded,
-            )
-            expiry_pending = expiry_pending or pending
+            if native := cache.native:
+                index, pending = core.serve_reads(
+                    native, ops, index, results, now_ms, generation, limit, recorded
+                )
+                expiry_pending = expiry_pending or pending
             if index == count:
                 break
             op = ops[index]

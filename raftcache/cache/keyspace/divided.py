@@ -12,7 +12,7 @@ from operator import attrgetter
 from typing import Any, Final
 
 from raftcache.cache.keyspace.eviction import ORDERS
-from raftcache.cache.keyspace.table import OLDER, AnyTable, Columns, Edit, Entry, Table, size_of
+from raftcache.cache.keyspace.table import OLDER, AnyTable, Columns, Edit, Entry, size_of
 
 SWEEP_KEYS: Final = 256
 SWEEP_BYTES: Final = 1024 * 1024
@@ -48,8 +48,6 @@ def _summed(name: str) -> Any:
 class DividedTable:
     """Two tables with the interface of one. ``leaves`` selects the keys of ``outgoing``."""
 
-    run, read, build = Table.run, Table.read, Table.build
-    prepare, commit = Table.prepare, Table.commit
     version, cleared, budget, policy = map(_kept, ("version", "cleared", "budget", "policy"))
     entry_bytes, hits, misses = map(_kept, ("entry_bytes", "hits", "misses"))
     unclassified, unclassified_bytes = map(_kept, ("unclassified", "unclassified_bytes"))

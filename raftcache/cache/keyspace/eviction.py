@@ -343,7 +343,7 @@ class SoonestToExpire(Lru):
         return key
 
 
-class EvictionScope(enum.Enum):
+class EvictionScope(enum.IntEnum):
     """The set of entries that a policy may evict."""
 
     ALL = enum.auto()

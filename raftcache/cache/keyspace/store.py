@@ -17,7 +17,6 @@ from collections import deque
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Final, Protocol, cast
 
-from raftcache.cache.command_batch import CommandBatch, Results
 from raftcache.cache.keyspace.divided import SWEEP_BYTES, SWEEP_KEYS, DividedTable
 from raftcache.cache.keyspace.eviction import DEFAULT_POLICY, ORDERS, RULES, EvictionScope, Ghosts
 from raftcache.cache.keyspace.hash_slots import ColocationRules
@@ -40,6 +39,7 @@ from raftcache.cache.types.hashing import hash_of
 from raftcache.cache.types.meter import UNLIMITED, Meter, charge
 from raftcache.cache.types.runs import paced
 from raftcache.config.limits import WorkLimits
+from raftcache.native import ENABLED, core
 
 EvictionRule = tuple[str, tuple[bytes, ...]]
 """A policy name from ``eviction.RULES``, and the protected prefixes."""
@@ -236,41 +236,28 @@ class Cache:
         for key, new in paced(written.items()):
             self.store(key, new, space_reserved=True)
 
-    def run(
-        self,
-        commands: CommandBatch,
-        start: int,
-        stop: int,
-        results: Results | None,
-        max_work: int,
-        sessions: tuple[tuple[AnyTable, int, int, int, int], ...],
-        locks: Mapping[bytes | str, bytes],
-    ) -> int:
-        """Apply ``commands[start:stop]`` in C, and return the index of the first one not applied.
-
-        It stops at an operation that is unsupported, needs one of ``locks``, or is not ``LIGHT``
-        and comes after ``max_work``. ``sessions`` is ``Sessions.native``.
-        """
-        context = (
+    @property
+    def native(self) -> core._Cache | None:
+        """The state that ``native/shortcuts/`` uses, or None unless ``table`` is one C table."""
+        if not (ENABLED and isinstance(self.table, core.Table)):
+            return None
+        return (
+            self.table,
             self.epoch_ms,
             self.changes,
-            self.scope.value,
+            self.changes_known_from,
+            self.scope,
             self.protected.prefixes,
             self.protected.names,
             self.refresh_leases.table,
             self.meter,
-            max_work,
-            sessions,
-            locks,
         )
-        return self.table.run(commands, start, stop, results, *context)
 
     def commit(self, entries: tuple[tuple[bytes, Entry | None], ...]) -> bool:
         """Store the entries in C, or change nothing and return False if that is unsupported."""
-        protected = self.protected
-        return not self.changing_policy and self.table.commit(
-            entries, self.changes, self.scope.value, protected.prefixes, protected.names
-        )
+        if self.changing_policy or (native := self.native) is None:
+            return False
+        return core.commit_entries(native, entries)
 
     def emit_events(self, events: Iterable[Event]) -> None:
         """Emit keyspace notifications, if there are subscribers."""

@@ -343,28 +343,6 @@ class Table:
         if self.changed is not None:
             self.changed.append(key)
 
-    # -- fast path
-
-    def run(self, commands: Any, start: int, *_context: object) -> int:
-        """Return the index of the first operation not applied. Only the C table applies any."""
-        return start
-
-    def prepare(self, ops: Any, *_context: object) -> Any:
-        """Return None, so that ``participant`` evaluates the slice in Python."""
-        return None
-
-    def commit(self, entries: Any, *_context: object) -> bool:
-        """Return False, so that the caller stores the entries in Python."""
-        return False
-
-    def build(self, changes: Any, reads: Any, steps: int, /) -> Any:
-        """Return None, so that ``engine.effects`` validates and builds the entries in Python."""
-        return None
-
-    def read(self, commands: Any, start: int, *_context: object) -> tuple[int, bool]:
-        """Return the index of the first read left to Python, and whether an expiry is pending."""
-        return start, False
-
     # -- mutation
 
     def store(self, key: bytes, entry: Entry, pinned: bool, space_reserved: bool) -> bool:

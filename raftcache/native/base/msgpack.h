@@ -3,12 +3,18 @@
 
 #pragma once
 
-#include "../storage/entry.h"
+#include "alloc.h"
+#include "span.h"
 
 typedef struct {
     char *bytes;
     size_t used, capacity;
 } Buffer;
+
+static inline Span span_of(const Buffer *buffer)
+{
+    return (Span){(const uint8_t *)buffer->bytes, buffer->used};
+}
 
 /* Reserve ``extra`` bytes at the end of a buffer. Returns a pointer to them, or NULL if out of memory. */
 static inline char *buffer_reserve(Buffer *buffer, size_t extra)

@@ -12,13 +12,12 @@
  * - ``Atomic`` and ``SetMany``, if they consist of the operations above.
  * - ``Idempotent``, if it wraps one of the single-key writes above.
  * - ``ReadUnchanged`` of a single key.
- * - ``Query`` (a "call") of a collection command in ``compat/commands.h``.
+ * - ``Query`` (a "call") that the ``QueryShortcut`` recognizes.
  *
- * Python applies all other operations, in batch order (see ``shortcuts/apply.h``). */
+ * Python applies all other operations, in batch order (see ``shortcuts/machine.h``). */
 
 #pragma once
 
-#include "../compat/commands.h"
 #include "results.h"
 
 /* Tags of the types in ``cache.ops``. ``OTHER`` is any operation that only Python can apply. */
@@ -57,7 +56,7 @@ typedef struct {
     uint8_t independent;
     /* Whether this ``GET`` within an ``Atomic`` is an ``Inspect``. */
     uint8_t is_inspect;
-    /* For a collection command: its index in ``CALLS``, and the reply format. The value holds the arguments. */
+    /* For a ``Query``: its number from ``QueryShortcut``, and the reply format. The value holds the arguments. */
     uint8_t call, resp2;
     /* TTL in milliseconds, or the increment. */
     int64_t number;
@@ -88,6 +87,18 @@ static PyTypeObject CommandBatchType;
 
 /* Registered by ``set_operations``. ``decode_request`` rejects operations that only a leader may propose. */
 static PyObject *get_type, *read_unchanged_type, *query_type, *light_types, *decode_op, *decode_request;
+
+/* The commands of a ``Query`` that C serves. ``module.c`` registers them. */
+typedef struct {
+    /* Consume the encoded arguments and set their ``count``. Returns the value for ``Record.call``, or -1 to fall back
+     * to Python. */
+    int (*recognize)(Span name, Input *args, size_t *count);
+    /* Append the result for ``entry``, which may be NULL. Returns 1 on success, 0 on a Python error or if out of
+     * memory, and -1 to fall back to Python. */
+    int (*serve)(const CommandBatch *batch, const Record *record, Entry *entry, Results *results);
+} QueryShortcut;
+
+static QueryShortcut query_shortcut;
 
 static inline int reads_keys(uint64_t code)
 {
@@ -610,25 +621,23 @@ static int unpack_call(Input *input, Record *record, const uint8_t *begin)
     Input rest = *input;
     uint64_t fields, code;
     Span name, key;
-    Call call;
+    size_t count;
     if (!unpack_array(&rest, &fields) || fields < 4 || fields > 7 || !unpack_uint(&rest, &code) || code != QUERY
         || !unpack_short_str(&rest, &name) || !unpack_bin(&rest, &key))
         return 0;
-    const CallSpec *spec = CALLS;
-    while (spec < CALLS + CALL_COUNT && !same_spans(name, (Span){(const uint8_t *)spec->name, strlen(spec->name)}))
-        spec++;
     Span encoded_args = {rest.pos, 0};
-    if (spec == CALLS + CALL_COUNT || spec->effect != READS || !unpack_args(&rest, &call) || !spec->is_supported(&call))
+    int call = query_shortcut.recognize(name, &rest, &count);
+    if (call < 0)
         return 0;
     encoded_args.length = (size_t)(rest.pos - encoded_args.data);
     int resp2 = fields > 4 && !consume_byte(&rest, FALSE_);
     if ((resp2 && !consume_byte(&rest, FALSE_ + 1)) || (fields > 5 && !consume_byte(&rest, 0))
         || (fields > 6 && !consume_byte(&rest, 0)))
         return 0;
-    record->code = (uint8_t)code, record->call = (uint8_t)(spec - CALLS), record->resp2 = (uint8_t)resp2;
+    record->code = (uint8_t)code, record->call = (uint8_t)call, record->resp2 = (uint8_t)resp2;
     record->key_offset = (uint32_t)(key.data - begin), record->key_bytes = (uint32_t)key.length;
     record->value_offset = (uint32_t)(encoded_args.data - begin), record->value_bytes = (uint32_t)encoded_args.length;
-    record->number = (int64_t)call.count;
+    record->number = (int64_t)count;
     *input = rest;
     return 1;
 }

@@ -12,8 +12,6 @@
  * Must match ``_BATCH_KINDS`` in ``server.net.fastpath``. */
 enum { READ_BATCH, WRITE_BATCH, EVALUATED_BATCH, SEQUENCED_BATCH, BATCH_KINDS };
 
-static PyTypeObject FastPathType, CallersType;
-
 /* A client that awaits one result. It is outside the ``CommandBatch``, which is sent to other nodes. */
 typedef struct {
     Client *client;
@@ -137,7 +135,7 @@ static PyObject *callers_pipeline_lengths(Callers *callers, PyObject *unused)
 static PyObject *callers_select(Callers *callers, PyObject *iterable)
 {
     PyObject *indexes = PySequence_Fast(iterable, "indexes must be a sequence");
-    Callers *selected = indexes == NULL ? NULL : (Callers *)CallersType.tp_alloc(&CallersType, 0);
+    Callers *selected = indexes == NULL ? NULL : (Callers *)Py_TYPE(callers)->tp_alloc(Py_TYPE(callers), 0);
     for (Py_ssize_t i = 0; selected != NULL && i < PySequence_Fast_GET_SIZE(indexes); i++) {
         size_t index = PyLong_AsSize_t(PySequence_Fast_GET_ITEM(indexes, i));
         if (index >= callers->count)

@@ -5,6 +5,7 @@
 
 #include "../base/msgpack.h"
 #include "../storage/objects.h"
+#include "../storage/packed.h"
 
 /* Values of ``ops.Status``. */
 enum {

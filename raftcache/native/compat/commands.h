@@ -11,15 +11,13 @@
 
 #include "../base/hashing.h"
 #include "../base/msgpack.h"
-#include "../storage/elements.h"
+#include "../storage/collections.h"
 
 /* Maximum number of arguments after the key. Longer calls fall back to Python. */
 #define MAX_ARGS 256
 /* Steps to charge for elements and arguments. Must match ``context.py`` and ``execute.py``. */
 #define ELEMENT_STEPS 5
 #define ARGUMENTS_PER_STEP 4
-/* Maximum number of B+ trees that make up one collection. */
-#define MAX_SLOTS 8
 
 /* Limits on a range that C returns. Python encodes longer replies, over several ticks if necessary. */
 #define MAX_RANGE_ELEMENTS knobs.max_range_elements
@@ -27,9 +25,6 @@
 #define MAX_HMGET_FIELDS 8
 /* Length of the longest list that C searches for an element. */
 #define MAX_SEARCHED_ELEMENTS knobs.max_searched_elements
-
-/* Values of ``Collection.number``. */
-enum { HASH_TYPE = 1, LIST_TYPE, SET_TYPE, ZSET_TYPE, STREAM_TYPE, TYPE_COUNT };
 
 typedef struct {
     /* Command arguments after the key. */
@@ -51,11 +46,6 @@ typedef struct {
 static const Span NO_BYTES = {(const uint8_t *)"", 0};
 
 /* -- helpers for all types */
-
-static inline Span span_of(const Buffer *buffer)
-{
-    return (Span){(const uint8_t *)buffer->bytes, buffer->used};
-}
 
 static inline uint64_t read_big_endian(const uint8_t *bytes)
 {
@@ -160,7 +150,6 @@ static int reply_sum(Call *call, size_t step, int (*each)(Call *, const Span *))
 
 /* -- hashes and sets (``MemberMap``) */
 
-enum { SMALL_PART, LARGE_PART, NUMBERS_PART };
 #define SMALL_BYTES knobs.small_bytes
 #define MAX_SMALL_FIELDS knobs.max_small_fields
 #define MAX_SMALL_MEMBERS knobs.max_small_members
@@ -864,11 +853,6 @@ typedef struct {
     int approximate;
 } XaddOptions;
 
-static inline int is_char(Span arg, uint8_t character)
-{
-    return arg.length == 1 && arg.data[0] == character;
-}
-
 /* Parse the ``XADD`` option ``MAXLEN [~] number`` if the arguments start with it. */
 static XaddOptions parse_maxlen(const Call *call)
 {
@@ -1056,14 +1040,26 @@ static const CallSpec CALLS[] = {
 };
 #define CALL_COUNT (sizeof CALLS / sizeof *CALLS)
 
-/* Decode a MessagePack array of arguments. Returns false if it is invalid or exceeds ``MAX_ARGS``. */
-static int unpack_args(Input *input, Call *call)
+/* Return the collection command with the lowercase ``name``, or NULL if C does not implement it. */
+static const CallSpec *find_call(Span name)
 {
-    uint64_t count;
-    if (!unpack_array(input, &count) || count > MAX_ARGS)
-        return 0;
-    for (call->count = 0; call->count < count; call->count++)
-        if (!unpack_bin(input, &call->args[call->count]))
-            return 0;
-    return 1;
+    for (const CallSpec *spec = CALLS; name.length > 0 && spec < CALLS + CALL_COUNT; spec++)
+        if (spec->name[0] == name.data[0] && same_spans(text_span(spec->name), name))
+            return spec;
+    return NULL;
+}
+
+/* Prepare a ``call`` whose arguments and parts are set. Returns false if the collection requires Python. */
+static int begin_call(Call *call, const CallSpec *spec)
+{
+    call->cost = (Cost){call->count / ARGUMENTS_PER_STEP, 0};
+    call->reply = call->scratch = (Buffer){0};
+    call->declined = 0;
+    return is_supported_value(call, spec->type) && (spec->is_short == NULL || spec->is_short(call));
+}
+
+static void end_call(Call *call)
+{
+    free_buffer(&call->reply);
+    free_buffer(&call->scratch);
 }

@@ -8,6 +8,7 @@
 
 #include "../shortcuts/effects.h"
 #include "../storage/slots.h"
+#include "commands.h"
 
 /* Maximum length of an ``Atomic`` that C evaluates as a whole. Beyond it, Python calls C once per operation. */
 #define MAX_STEP_OPERATIONS 64
@@ -34,15 +35,6 @@ static int bind_parts(Call *call, const CollectionType *kind, PyObject *collecti
     return 1;
 }
 
-/* Return the collection command with the lowercase ``name``, or NULL if C does not implement it. */
-static const CallSpec *find_call(const char *name)
-{
-    for (const CallSpec *spec = CALLS; spec < CALLS + CALL_COUNT; spec++)
-        if (spec->name[0] == name[0] && strcmp(spec->name, name) == 0)
-            return spec;
-    return NULL;
-}
-
 /* Return the text of a command's ``name``, or an empty string if it is not a valid name. */
 static const char *command_name(PyObject *name)
 {
@@ -66,19 +58,19 @@ static PyObject *run_command(Call *call, const CallSpec *spec, PyObject *args, P
     const CollectionType *kind = &collection_types[spec->type];
     if (kind->type == NULL || !spec->is_supported(call) || (old != NULL && kind_of(old) != kind))
         return NULL;
-    call->cost = (Cost){call->count / ARGUMENTS_PER_STEP, 0}, call->reply = call->scratch = (Buffer){0};
     PyObject *value = old != NULL && spec->effect == READS ? Py_NewRef(old) : copy_parts(kind, old, NULL);
     if (value == NULL)
         return NULL;
-    call->declined = !bind_parts(call, kind, value) || !is_supported_value(call, spec->type)
-        || (spec->is_short != NULL && !spec->is_short(call));
-    if (!call->declined && !spec->execute(call) && !PyErr_Occurred())
+    if (!bind_parts(call, kind, value) || !begin_call(call, spec)) {
+        Py_DECREF(value);
+        return NULL;
+    }
+    if (!spec->execute(call) && !PyErr_Occurred())
         PyErr_NoMemory();
     if (PyErr_Occurred() || call->declined || (*reply = as_bytes(span_of(&call->reply))) == NULL)
         Py_CLEAR(value);
     call->cost.bytes += call->reply.used;
-    free_buffer(&call->reply);
-    free_buffer(&call->scratch);
+    end_call(call);
     return value;
 }
 
@@ -176,7 +168,6 @@ static OpLayout op_layouts[] = {{.code = EXECUTE}, {.code = QUERY},       {.code
 static PyObject *overlay_type, *pending_type, *python_entry_type, *denyoom_commands;
 static PyObject *attribute_names[ATTRIBUTE_COUNT];
 static Py_ssize_t overlay_offsets[OVERLAY_SLOT_COUNT], pending_offsets[PENDING_FIELDS];
-static PyTypeObject TableType;
 
 /* ``set_overlay_types(overlay, pending, entry, denyoom, operations)``: register the classes ``Overlay``, ``_Pending``
  * and ``Entry``, the names of the commands that need memory, and the operation types in the order of ``op_layouts``. */
@@ -538,7 +529,7 @@ static PyObject *step_list_command(Step *step, const char *name, PyObject *args,
 {
     Call call;
     call.now_ms = 0, call.resp2 = 0;
-    PyObject *reply = NULL, *value = run_command(&call, find_call(name), args, entry->value, &reply);
+    PyObject *reply = NULL, *value = run_command(&call, find_call(text_span(name)), args, entry->value, &reply);
     if (value == NULL)
         return NULL;
     add_cost(&step->cost, call.cost.steps + KEY_STEPS, call.cost.bytes);
@@ -692,7 +683,8 @@ static PyObject *step_single(Step *step, PyObject *op)
     Fields fields;
     if (!PyBytes_CheckExact(key) || !as_key(key, &name))
         return NULL;
-    const CallSpec *spec = is_call(layout->code) ? find_call(command_name(op_field(layout, op, OP_NAME))) : NULL;
+    const CallSpec *spec = is_call(layout->code) ? find_call(text_span(command_name(op_field(layout, op, OP_NAME))))
+                                                 : NULL;
     if ((is_call(layout->code) && (spec == NULL || (spec->effect == WRITES) != (layout->code == EXECUTE)))
         || may_have_refresh_lease(native_item(step, NATIVE_LEASES), name)
         || (entry = live_entry(step, key, name)) == NULL)

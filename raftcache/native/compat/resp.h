@@ -6,6 +6,7 @@
 #pragma once
 
 #include "../batches/fastpath.h"
+#include "commands.h"
 
 /* Formats in which a command's results are rendered as a RESP reply. */
 enum {
@@ -105,7 +106,7 @@ static void index_commands(void)
 {
     while (resp_command_count < MAX_RESP_COMMANDS && RESP_COMMANDS[resp_command_count].name[0]) {
         const char *name = RESP_COMMANDS[resp_command_count].name;
-        *command_slot((Span){(const uint8_t *)name, strlen(name)}) = (uint8_t)++resp_command_count;
+        *command_slot(text_span(name)) = (uint8_t)++resp_command_count;
     }
 }
 

@@ -1,14 +1,10 @@
-/* Execution of the natively supported commands of a batch against a table. ``cache.engine.apply``,
- * ``compat.redis.evaluation.execute`` and ``cache.engine.state_machine`` define the behavior. */
+/* Execution of the natively supported commands of a batch against a table. ``cache.engine.apply`` and
+ * ``cache.engine.state_machine`` define the behavior. */
 
 #pragma once
 
 #include "../batches/command_batch.h"
-#include "../batches/locks.h"
-#include "../storage/packed.h"
-
-/* Must match ``state_machine.py``. */
-#define EVICTIONS_PER_OPERATION 16
+#include "../storage/table_type.h"
 
 /* Values of ``eviction.EvictionScope``. */
 enum { SCOPE_ALL = 1, SCOPE_VOLATILE, SCOPE_NOTHING, SCOPE_CACHE };
@@ -19,28 +15,46 @@ typedef struct {
     long long ttl_ms, max_count, max_bytes, ahead_us;
 } Sessions;
 
+/* ``Cache.native``, followed by the state of one call. */
 typedef struct {
-    /* Output for the results, or NULL if they are not needed. */
-    Results *results;
-    int64_t epoch_ms;
-    /* Version of the last change per key hash bucket (``Cache.record_change``). */
-    uint64_t *changes, change_mask;
+    Table *table;
+    long long epoch_ms;
+    /* ``Cache.changes``, and the version from which it is complete. */
+    Py_buffer changes;
+    unsigned long long changes_known_from;
     /* An ``eviction.EvictionScope``. */
     int scope;
     /* Key prefixes and exact names that are protected from eviction (``ProtectedKeys``). */
     PyObject *prefixes, *names;
     /* ``RefreshLeases.table``: a dict whose keys are the hashes of the keys that have a refresh lease. */
     PyObject *refresh_leases;
-    /* ``Cache.meter``, and the work limit per log entry. */
     Meter *meter;
-    unsigned long long max_work;
+    /* Output for the results, or NULL if they are not needed. */
+    Results *results;
     Sessions plain, dated;
 } ApplyContext;
 
-/* Return whether further reads of collections must go to Python, which limits their work and reply size. */
-static inline int exceeds_copy_limit(const Results *results)
+static void close_context(ApplyContext *ctx)
 {
-    return results != NULL && results->size > 32 << 20;
+    PyBuffer_Release(&ctx->changes);
+}
+
+/* Borrow the items of ``cache``, a ``Cache.native``, until ``close_context``. Returns false on a Python error. */
+static int open_context(ApplyContext *ctx, PyObject *cache)
+{
+    if (!PyArg_ParseTuple(cache, "O!Lw*KiO!O!O!O!", &TableType, &ctx->table, &ctx->epoch_ms, &ctx->changes,
+                          &ctx->changes_known_from, &ctx->scope, &PyTuple_Type, &ctx->prefixes, &PyTuple_Type,
+                          &ctx->names, &PyDict_Type, &ctx->refresh_leases, &MeterType, &ctx->meter))
+        return 0;
+    size_t buckets = (size_t)ctx->changes.len / sizeof(uint64_t);
+    if (buckets == 0 || (buckets & (buckets - 1)))
+        PyErr_SetString(PyExc_ValueError, "the size of changes must be a power of two");
+    else if (PyTuple_GET_SIZE(ctx->prefixes) != 256 || PyTuple_GET_SIZE(ctx->names) != 256)
+        PyErr_SetString(PyExc_ValueError, "protected keys must be indexed by their first byte");
+    else
+        return 1;
+    close_context(ctx);
+    return 0;
 }
 
 /* -- applying log entries */
@@ -116,9 +130,16 @@ static int store_entry(Table *table, const ApplyContext *ctx, Span key, Content 
     return 1;
 }
 
+/* Return the item of ``Cache.changes`` for ``key``. */
+static inline uint64_t *last_change(const ApplyContext *ctx, Span key)
+{
+    uint64_t *buckets = ctx->changes.buf;
+    return &buckets[murmur_hash(key.data, key.length) & ((size_t)ctx->changes.len / sizeof *buckets - 1)];
+}
+
 static void record_change(const Table *table, const ApplyContext *ctx, Span key)
 {
-    ctx->changes[murmur_hash(key.data, key.length) & ctx->change_mask] = table->version;
+    *last_change(ctx, key) = table->version;
 }
 
 /* Append the result of a ``Get`` that found ``entry`` at ``now_ms`` to ``array``. Returns false if out of memory. */
@@ -240,37 +261,6 @@ static int apply_command(Table *table, const CommandBatch *batch, const Record *
     }
 }
 
-/* -- read-only collection commands (see ``execute.query``) */
-
-/* Initialize ``call`` for ``entry``, which may be NULL. ``view`` must outlive it. Returns false to fall back. */
-static int begin_call(Call *call, const CommandBatch *batch, const Record *record, Entry *entry, PartsView *view)
-{
-    int type = CALLS[record->call].type;
-    const CollectionType *kind = &collection_types[type];
-    Span encoded_args = span_in(batch, record->value_offset, record->value_bytes);
-    unpack_args(&(Input){encoded_args.data, encoded_args.data + encoded_args.length}, call);
-    call->cost = (Cost){call->count / ARGUMENTS_PER_STEP, 0};
-    call->resp2 = record->resp2, call->reply = call->scratch = (Buffer){0};
-    if (kind->type == NULL || (entry != NULL && !has_packed(entry, kind)))
-        return 0;
-    view_parts(call, kind, entry, view);
-    return is_supported_value(call, type)
-        && (CALLS[record->call].is_short == NULL || CALLS[record->call].is_short(call));
-}
-
-/* Append the reply to ``results`` if ``ok``, and free the buffers of ``call``. */
-static int end_call(Call *call, int ok, Results *results, uint64_t version)
-{
-    if (ok && results != NULL) {
-        OpResult *res = append_top_level(results, OK);
-        if ((ok = res != NULL && attach_value(results, res, span_of(&call->reply), NULL)))
-            res->version = version;
-    }
-    free_buffer(&call->reply);
-    free_buffer(&call->scratch);
-    return ok;
-}
-
 /* Return whether a string command must fall back to Python because its key holds a collection.
  *
  * C can overwrite or delete a collection. C can also set a collection's TTL, provided that the
@@ -314,172 +304,4 @@ static int may_end_refresh_lease(const ApplyContext *ctx, const CommandBatch *ba
     }
     return !reads_keys(record->code) && record->code != EXPIRE
         && may_have_refresh_lease(ctx->refresh_leases, span_in(batch, record->key_offset, record->key_bytes));
-}
-
-/* Defined in ``shortcuts/transaction.h``. */
-static int apply_multi_key(Table *table, const CommandBatch *batch, const Record *op, const ApplyContext *ctx);
-
-/* Defined in ``shortcuts/sessions.h``. */
-static int apply_idempotent(Table *table, const CommandBatch *batch, const Record *record, const ApplyContext *ctx);
-
-/* ``Table.run``: see ``Cache.run``. */
-static PyObject *table_run(Table *table, PyObject *args)
-{
-    PyObject *commands, *results, *changes, *locks;
-    Py_ssize_t index, stop;
-    ApplyContext ctx = {0};
-    Sessions *plain = &ctx.plain, *dated = &ctx.dated;
-    if (!PyArg_ParseTuple(args, "O!nnOLOiO!O!O!O!K((O!LLLL)(O!LLLL))O!", &CommandBatchType, &commands, &index, &stop,
-                          &results, &ctx.epoch_ms, &changes, &ctx.scope, &PyTuple_Type, &ctx.prefixes, &PyTuple_Type,
-                          &ctx.names, &PyDict_Type, &ctx.refresh_leases, &MeterType, &ctx.meter, &ctx.max_work,
-                          Py_TYPE(table), &plain->table, &plain->ttl_ms, &plain->max_count, &plain->max_bytes,
-                          &plain->ahead_us, Py_TYPE(table), &dated->table, &dated->ttl_ms, &dated->max_count,
-                          &dated->max_bytes, &dated->ahead_us, &PyDict_Type, &locks))
-        return NULL;
-    if (PyTuple_GET_SIZE(ctx.prefixes) != 256 || PyTuple_GET_SIZE(ctx.names) != 256)
-        return PyErr_Format(PyExc_ValueError, "protected keys must be indexed by their first byte");
-    const CommandBatch *batch = (CommandBatch *)commands;
-    if (index < 0 || stop > (Py_ssize_t)batch->count || (results != Py_None && Py_TYPE(results) != &ResultsType))
-        return PyErr_Format(PyExc_ValueError, "invalid command range or results object");
-    ctx.results = results == Py_None ? NULL : (Results *)results;
-    Py_buffer view;
-    if (PyObject_GetBuffer(changes, &view, PyBUF_WRITABLE) < 0)
-        return NULL;
-    size_t cells = (size_t)view.len / sizeof *ctx.changes;
-    ctx.change_mask = cells - 1;
-    int ok = cells > 0 && (cells & ctx.change_mask) == 0;
-    if (!ok)
-        PyErr_SetString(PyExc_ValueError, "the size of changes must be a power of two");
-    ctx.changes = view.buf;
-    for (; ok && index < stop; index++) {
-        const Record *record = &batch->records[index];
-        if (record->code == OTHER || record->code == READ_UNCHANGED || record->code == QUERY || record->bytes == 0
-            || ((record->code > EXPIRE || record->idempotent) && work_of(ctx.meter) >= ctx.max_work)
-            || (PyDict_GET_SIZE(locks) && may_be_locked(locks, batch, record))
-            || (PyDict_GET_SIZE(ctx.refresh_leases) && may_end_refresh_lease(&ctx, batch, record))
-            || (table->collections && needs_collection_value(table, batch, record, 1)))
-            break;
-        int outcome = record->idempotent ? apply_idempotent(table, batch, record, &ctx)
-            : record->code <= EXPIRE     ? apply_command(table, batch, record, &ctx)
-                                         : apply_multi_key(table, batch, record, &ctx);
-        if (outcome < 0)
-            break;
-        ok = outcome
-            && (table->used <= table->budget || !table->budget
-                || evict(table, table->budget, EVICTIONS_PER_OPERATION, 0));
-    }
-    PyBuffer_Release(&view);
-    if (!ok)
-        return PyErr_Occurred() ? NULL : PyErr_NoMemory();
-    return PyLong_FromSsize_t(index);
-}
-
-/* -- reads of the current state */
-
-/* Return the key of a read, valid for the lifetime of the batch. ``data`` is NULL on a Python error. */
-static Span key_of_read(const CommandBatch *batch, const Record *record)
-{
-    Span key = {NULL, 0};
-    if (record->bytes)
-        return span_in(batch, record->key_offset, record->key_bytes);
-    PyObject *name = PyObject_GetAttrString(record->op, "key");
-    if (name != NULL)
-        as_key(name, &key);
-    Py_XDECREF(name); /* the operation holds a reference */
-    return key;
-}
-
-/* Like ``Cache.changed_since``. ``entry`` is the key's entry, even if it has expired, or NULL. */
-static int changed_since(uint64_t version, Span key, const Entry *entry, const Py_buffer *changes, uint64_t known_from)
-{
-    const uint64_t *cells = changes->buf;
-    size_t mask = (size_t)changes->len / sizeof *cells - 1;
-    return version < known_from || (entry != NULL && entry->version > version)
-        || cells[murmur_hash(key.data, key.length) & mask] > version;
-}
-
-/* Append the result of a ``ReadUnchanged``, whose part the caller must append. Returns false if out of memory. */
-static int add_unchanged(const Table *table, Results *results, int changed)
-{
-    OpResult *res = append_top_level(results, changed ? PRECONDITION_FAILED : OK);
-    if (res == NULL)
-        return 0;
-    res->version = table->version;
-    res->has_parts = 1, res->parts_start = results->parts.count, res->part_count = 1;
-    return 1;
-}
-
-/* Append the key to ``accessed`` if it needs a touch, up to ``limit`` keys. Returns false on a Python error. */
-static inline int record_access(Entry *entry, long generation, Py_ssize_t limit, PyObject *accessed)
-{
-    return !generation || PyList_GET_SIZE(accessed) >= limit || !mark_accessed(entry, generation)
-        || append(accessed, key_as_bytes(entry));
-}
-
-/* ``Table.read``: serve reads for ``Machine.query`` until one requires Python. Returns that index, and whether a
- * key's expiration is not committed yet. Up to ``limit`` touches are appended to ``accessed``, or none if
- * ``generation`` is 0. */
-static PyObject *table_read(Table *table, PyObject *args)
-{
-    PyObject *commands, *results_object, *accessed;
-    Py_ssize_t index, limit;
-    long long now_ms, epoch_ms;
-    unsigned long long known_from;
-    long generation;
-    Py_buffer changes;
-    if (!PyArg_ParseTuple(args, "O!nO!LLy*KlnO!", &CommandBatchType, &commands, &index, &ResultsType, &results_object,
-                          &now_ms, &epoch_ms, &changes, &known_from, &generation, &limit, &PyList_Type, &accessed))
-        return NULL;
-    const CommandBatch *batch = (CommandBatch *)commands;
-    Results *results = (Results *)results_object;
-    int any_expired = 0, ok = index >= 0 && changes.len >= (Py_ssize_t)sizeof(uint64_t);
-    if (!ok)
-        PyErr_SetString(PyExc_ValueError, "start must not be negative and changes must not be empty");
-    if (now_ms < table->time_ms)
-        now_ms = table->time_ms;
-    for (; ok && index < (Py_ssize_t)batch->count && reads_keys(batch->records[index].code); index++) {
-        const Record *record = &batch->records[index];
-        Span key = key_of_read(batch, record);
-        if (!(ok = key.data != NULL))
-            break;
-        Entry *entry = find_entry(table, key);
-        if (record->code == QUERY) {
-            Call call;
-            PartsView view;
-            if ((entry != NULL && entry->deadline != 0 && entry->deadline <= now_ms) || exceeds_copy_limit(results)
-                || !begin_call(&call, batch, record, entry, &view))
-                break;
-            table->hits += entry != NULL, table->misses += entry == NULL;
-            ok = end_call(&call, CALLS[record->call].execute(&call), results, entry == NULL ? 0 : entry->version)
-                && (entry == NULL || record_access(entry, generation, limit, accessed));
-            continue;
-        }
-        if (entry != NULL && entry->is_collection)
-            break;
-        OpResultArray *target = &results->all;
-        if (record->code == READ_UNCHANGED) {
-            int changed = record->version > table->version
-                || changed_since(record->version, key, entry, &changes, known_from);
-            if (!(ok = add_unchanged(table, results, changed)))
-                break;
-            target = &results->parts;
-        }
-        if (entry != NULL && has_expired(table, entry))
-            entry = NULL;
-        int expired = entry != NULL && entry->deadline != 0 && entry->deadline <= now_ms;
-        if (entry == NULL || expired) {
-            OpResult *res = append_result(target, NOT_FOUND);
-            ok = res != NULL;
-            if (ok && !expired)
-                res->number = (int64_t)removed_version(table, key);
-            any_expired |= expired, table->misses++;
-            continue;
-        }
-        table->hits++;
-        ok = add_entry(results, target, entry, now_ms, epoch_ms) && record_access(entry, generation, limit, accessed);
-    }
-    PyBuffer_Release(&changes);
-    if (!ok)
-        return PyErr_Occurred() ? NULL : PyErr_NoMemory();
-    return Py_BuildValue("nO", index, any_expired ? Py_True : Py_False);
 }

@@ -125,16 +125,17 @@ static PyObject *build_entry(Table *table, PyObject *change, int64_t steps, size
                         (long long)numbers[CHANGE_AT], (long long)numbers[CHANGE_TOKEN]);
 }
 
-/* ``Table.build(changes, reads, steps)``: validate the keys of an ``Effects`` that was evaluated at the table's current
- * time and version, and build its new entries without modifying the table.
+/* Validate the keys of an ``Effects`` that was evaluated at the table's current time and version, and build its new
+ * entries without modifying the table.
  *
- * Returns the entries in the format of ``Table.commit``, and the total size of the logged collection changes in bytes.
+ * Returns the entries in the format of ``commit_entries``, and the total size of the logged collection changes in bytes.
  * Returns None if validation fails or the effects require Python. */
-static PyObject *table_build(Table *table, PyObject *args)
+static PyObject *build_entries(PyObject *module, PyObject *args)
 {
+    Table *table;
     PyObject *changes, *reads;
     long long steps;
-    if (!PyArg_ParseTuple(args, "O!O!L", &PyTuple_Type, &changes, &PyTuple_Type, &reads, &steps))
+    if (!PyArg_ParseTuple(args, "O!O!O!L", &TableType, &table, &PyTuple_Type, &changes, &PyTuple_Type, &reads, &steps))
         return NULL;
     Py_ssize_t count = PyTuple_GET_SIZE(changes);
     if (count > MAX_EFFECTS_KEYS || PyTuple_GET_SIZE(reads) > MAX_EFFECTS_KEYS)

@@ -71,24 +71,25 @@ static PyObject *new_entries(const Transaction *transaction, PyTypeObject *entry
     return changes;
 }
 
-/* ``Table.prepare``: evaluate a slice and reserve its versions. Returns the results, the changes and their cost in
- * bytes. Returns None and changes nothing if the slice fails or requires Python. */
-static PyObject *table_prepare(Table *table, PyObject *args)
+/* Evaluate a slice and reserve its versions. Returns the results, the changes and their cost in bytes.
+ * Returns None and changes nothing if the slice fails or requires Python. */
+static PyObject *prepare_slice(PyObject *module, PyObject *args)
 {
-    PyObject *ops, *vote = NULL;
+    PyObject *cache, *ops, *vote = NULL;
     PyTypeObject *entry_type;
     int independent;
     unsigned long long max_reply_bytes;
-    long long epoch_ms;
     ApplyContext ctx = {0};
-    if (!PyArg_ParseTuple(args, "OpKLO!O!", &ops, &independent, &max_reply_bytes, &epoch_ms, &PyDict_Type,
-                          &ctx.refresh_leases, &PyType_Type, &entry_type))
+    if (!PyArg_ParseTuple(args, "OOpKO!", &cache, &ops, &independent, &max_reply_bytes, &PyType_Type, &entry_type))
         return NULL;
     if (!PyType_IsSubtype(entry_type, &PyTuple_Type))
         return PyErr_Format(PyExc_TypeError, "entry_type must be a subclass of tuple");
+    if (!open_context(&ctx, cache))
+        return NULL;
+    Table *table = ctx.table;
     Transaction transaction = {.table = table, .ctx = &ctx, .version = table->version};
     CommandBatch *batch = new_batch();
-    ctx.results = new_results(), ctx.epoch_ms = epoch_ms;
+    ctx.results = new_results();
     if (batch == NULL || ctx.results == NULL || !pack_py_object(&batch->data, ops))
         goto end;
     int supported = unpack_parts(batch), status = ABORTED;
@@ -115,6 +116,7 @@ end:
     raw_free(transaction.changes);
     Py_XDECREF(ctx.results);
     Py_XDECREF(batch);
+    close_context(&ctx);
     return vote != NULL || PyErr_Occurred() ? vote : PyErr_NoMemory();
 }
 
@@ -142,29 +144,22 @@ static int stage_prepared(Transaction *transaction, PyObject *pair)
     return 1;
 }
 
-/* ``Table.commit``: see ``Cache.commit``. */
-static PyObject *table_commit(Table *table, PyObject *args)
+/* See ``Cache.commit``. */
+static PyObject *commit_entries(PyObject *module, PyObject *args)
 {
-    PyObject *changes;
-    Py_buffer cells;
+    PyObject *cache, *changes;
     ApplyContext ctx = {0};
-    if (!PyArg_ParseTuple(args, "O!w*iO!O!", &PyTuple_Type, &changes, &cells, &ctx.scope, &PyTuple_Type, &ctx.prefixes,
-                          &PyTuple_Type, &ctx.names))
+    if (!PyArg_ParseTuple(args, "OO!", &cache, &PyTuple_Type, &changes) || !open_context(&ctx, cache))
         return NULL;
-    Transaction transaction = {.table = table, .ctx = &ctx};
-    size_t cell_count = (size_t)cells.len / sizeof *ctx.changes;
-    ctx.changes = cells.buf, ctx.change_mask = cell_count - 1;
-    int ok = 0;
-    if (cell_count == 0 || (cell_count & ctx.change_mask) || PyTuple_GET_SIZE(ctx.prefixes) != 256
-        || PyTuple_GET_SIZE(ctx.names) != 256)
-        PyErr_SetString(PyExc_ValueError, "invalid change buckets or protected keys");
-    else if (!(ok = allocate_transaction(&transaction, (size_t)PyTuple_GET_SIZE(changes))))
+    Transaction transaction = {.table = ctx.table, .ctx = &ctx};
+    int ok = allocate_transaction(&transaction, (size_t)PyTuple_GET_SIZE(changes));
+    if (!ok)
         PyErr_NoMemory();
     for (Py_ssize_t i = 0; ok && i < PyTuple_GET_SIZE(changes); i++)
         ok = stage_prepared(&transaction, PyTuple_GET_ITEM(changes, i));
     if (ok && !apply_changes(&transaction) && !PyErr_Occurred())
         PyErr_NoMemory();
     raw_free(transaction.changes);
-    PyBuffer_Release(&cells);
+    close_context(&ctx);
     return PyErr_Occurred() ? NULL : PyBool_FromLong(ok);
 }

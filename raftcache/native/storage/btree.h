@@ -145,11 +145,6 @@ static inline int compare_spans(Span one, Span other)
     return order != 0 ? order : (one.length > other.length) - (one.length < other.length);
 }
 
-static inline int same_spans(Span one, Span other)
-{
-    return one.length == other.length && memcmp(one.data, other.data, one.length) == 0;
-}
-
 /* Return the first 8 bytes of a key as a big-endian integer. Different prefixes sort like their keys. */
 static inline uint64_t prefix_of(Span key)
 {

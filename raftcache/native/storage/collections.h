@@ -1,10 +1,18 @@
-/* Access to the hashes, lists, sets, sorted sets and streams that ``compat/commands.h`` operates on. Each is an
- * instance of ``cache.types.collection.Collection`` whose attributes are B+ trees (``Elements``). Stored collections
- * are immutable, so a command modifies a copy. */
+/* Hashes, lists, sets, sorted sets and streams. Each is an instance of ``cache.types.collection.Collection`` whose
+ * attributes are B+ trees (``Elements``). Stored collections are immutable, so a command modifies a copy. */
 
 #pragma once
 
-#include "../compat/commands.h"
+#include "elements.h"
+
+/* Maximum number of B+ trees that make up one collection. */
+#define MAX_SLOTS 8
+
+/* Values of ``Collection.number``. */
+enum { HASH_TYPE = 1, LIST_TYPE, SET_TYPE, ZSET_TYPE, STREAM_TYPE, TYPE_COUNT };
+
+/* The parts of a hash or set. */
+enum { SMALL_PART, LARGE_PART, NUMBERS_PART };
 
 typedef struct {
     /* NULL until Python declares the type. */

@@ -3,6 +3,7 @@
 #pragma once
 
 #include "../base/slabs.h"
+#include "../base/span.h"
 #include <stddef.h>
 #include <stdint.h>
 #include <string.h>
@@ -63,11 +64,6 @@ typedef struct {
     uint8_t access_generation;
     uint8_t data[];
 } Entry;
-
-typedef struct {
-    const uint8_t *data;
-    size_t length;
-} Span;
 
 /* The following four functions are defined in ``storage/packed.h``. */
 

@@ -154,13 +154,13 @@ static inline int has_packed(Entry *entry, const CollectionType *kind)
     return is_packed(entry) && value_storage(entry)[PACKED_TYPE] == kind - collection_types;
 }
 
-/* Point ``call->parts`` at the parts of ``entry`` (empty if NULL), valid as long as ``entry`` and ``view`` are. */
-static void view_parts(Call *call, const CollectionType *kind, Entry *entry, PartsView *view)
+/* Point ``parts`` at the parts of ``entry`` (empty if NULL), valid as long as ``entry`` and ``view`` are. */
+static void view_parts(Tree **parts, const CollectionType *kind, Entry *entry, PartsView *view)
 {
     for (size_t i = 0; i < kind->slots; i++)
-        view->trees[i] = (Tree){0}, call->parts[i] = &view->trees[i];
+        view->trees[i] = (Tree){0}, parts[i] = &view->trees[i];
     if (entry != NULL)
-        unpack_parts_to(value_storage(entry), call->parts, view);
+        unpack_parts_to(value_storage(entry), parts, view);
 }
 
 /* -- snapshots */

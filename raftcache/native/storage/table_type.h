@@ -1,14 +1,10 @@
 /* Python bindings of ``Table``. ``cache/keyspace/table.py`` specifies its methods and is the pure-Python fallback. */
 
 #pragma once
-#include "../shortcuts/apply.h"
+
 #include "edit.h"
 #include "snapshots.h"
 #include "defragment.h"
-#include "../shortcuts/effects.h"
-#include "../shortcuts/participant.h"
-#include "../shortcuts/sessions.h"
-#include "../shortcuts/transaction.h"
 
 /* Convert a policy name to its number. Returns -1 on a Python error. */
 static int as_policy(PyObject *name)
@@ -613,11 +609,6 @@ static PyMethodDef table_methods[] = {
     {"next_deadline", (PyCFunction)table_next_deadline, METH_NOARGS, NULL},
     {"add", FAST(table_add), NULL},
     {"freeze", (PyCFunction)table_freeze, METH_NOARGS, NULL},
-    {"run", (PyCFunction)table_run, METH_VARARGS, NULL},
-    {"prepare", (PyCFunction)table_prepare, METH_VARARGS, NULL},
-    {"build", (PyCFunction)table_build, METH_VARARGS, NULL},
-    {"commit", (PyCFunction)table_commit, METH_VARARGS, NULL},
-    {"read", (PyCFunction)table_read, METH_VARARGS, NULL},
     {NULL, NULL, 0, NULL},
 };
 

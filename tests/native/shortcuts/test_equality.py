@@ -107,7 +107,9 @@ def test_c_table_applies_idempotent_writes_and_retries_without_python() -> None:
     machine, write = Machine(), Set(b"k", b"v")
     ops = [Idempotent(b"s", seq, op) for seq, op in [(1, write), (1, write), (0, write)]]
     batch, results = decode_commands(CommandBatch(ops).encode()), Results()
-    assert machine.cache.run(batch, 0, 3, results, 1, machine.sessions.native, {}) == 3
+    cache = machine.cache.native
+    assert cache is not None
+    assert core.apply_commands(cache, batch, 0, 3, results, 1, machine.sessions.native, {}) == 3
     assert [each.status.name for each in results] == ["CREATED", "CREATED", "STALE_SEQUENCE"]
     assert (batch.heavy, batch.changes) == (0, 3)
 

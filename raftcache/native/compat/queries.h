@@ -1,0 +1,51 @@
+/* The ``QueryShortcut`` for the read-only commands of ``commands.h``. ``execute.query`` defines the behavior. */
+
+#pragma once
+
+#include "../batches/command_batch.h"
+#include "../storage/packed.h"
+#include "commands.h"
+
+/* Decode a MessagePack array of arguments. Returns false if it is invalid or exceeds ``MAX_ARGS``. */
+static int unpack_args(Input *input, Call *call)
+{
+    uint64_t count;
+    if (!unpack_array(input, &count) || count > MAX_ARGS)
+        return 0;
+    for (call->count = 0; call->count < count; call->count++)
+        if (!unpack_bin(input, &call->args[call->count]))
+            return 0;
+    return 1;
+}
+
+static int recognize_query(Span name, Input *args, size_t *count)
+{
+    Call call;
+    const CallSpec *spec = find_call(name);
+    if (spec == NULL || spec->effect != READS || !unpack_args(args, &call) || !spec->is_supported(&call))
+        return -1;
+    *count = call.count;
+    return (int)(spec - CALLS);
+}
+
+static int serve_query(const CommandBatch *batch, const Record *record, Entry *entry, Results *results)
+{
+    const CallSpec *spec = &CALLS[record->call];
+    const CollectionType *kind = &collection_types[spec->type];
+    if (kind->type == NULL || (entry != NULL && !has_packed(entry, kind)))
+        return -1;
+    Call call;
+    PartsView view;
+    Span args = span_in(batch, record->value_offset, record->value_bytes);
+    unpack_args(&(Input){args.data, args.data + args.length}, &call);
+    view_parts(call.parts, kind, entry, &view);
+    call.resp2 = record->resp2;
+    if (!begin_call(&call, spec))
+        return -1;
+    OpResult *res = spec->execute(&call) ? append_top_level(results, OK) : NULL;
+    int ok = res != NULL && attach_value(results, res, span_of(&call.reply), NULL);
+    if (ok && entry != NULL)
+        res->version = entry->version;
+    end_call(&call);
+    return ok;
+}

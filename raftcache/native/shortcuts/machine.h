@@ -1,0 +1,174 @@
+/* The loops that apply and read the commands of a batch. ``cache.engine.state_machine`` defines the behavior. */
+
+#pragma once
+
+#include "../batches/locks.h"
+#include "sessions.h"
+#include "transaction.h"
+
+/* Must match ``state_machine.py``. */
+#define EVICTIONS_PER_OPERATION 16
+
+/* An ``O&`` converter for ``SessionTable.native``. */
+static int as_sessions(PyObject *native, void *out)
+{
+    Sessions *sessions = out;
+    return PyArg_ParseTuple(native, "O!LLLL", &TableType, &sessions->table, &sessions->ttl_ms, &sessions->max_count,
+                            &sessions->max_bytes, &sessions->ahead_us);
+}
+
+/* Apply the commands in [start, stop), and return the index of the first one that is unsupported, needs one of
+ * ``locks``, or is not ``LIGHT`` and comes after ``max_work``. */
+static PyObject *apply_commands(PyObject *module, PyObject *args)
+{
+    PyObject *cache, *results, *locks;
+    const CommandBatch *batch;
+    Py_ssize_t index, stop;
+    unsigned long long max_work;
+    ApplyContext ctx = {0};
+    if (!PyArg_ParseTuple(args, "OO!nnOK(O&O&)O!", &cache, &CommandBatchType, &batch, &index, &stop, &results,
+                          &max_work, as_sessions, &ctx.plain, as_sessions, &ctx.dated, &PyDict_Type, &locks))
+        return NULL;
+    if (index < 0 || stop > (Py_ssize_t)batch->count || (results != Py_None && Py_TYPE(results) != &ResultsType))
+        return PyErr_Format(PyExc_ValueError, "invalid command range or results object");
+    if (!open_context(&ctx, cache))
+        return NULL;
+    ctx.results = results == Py_None ? NULL : (Results *)results;
+    Table *table = ctx.table;
+    int ok = 1;
+    for (; ok && index < stop; index++) {
+        const Record *record = &batch->records[index];
+        if (record->code == OTHER || record->code == READ_UNCHANGED || record->code == QUERY || record->bytes == 0
+            || ((record->code > EXPIRE || record->idempotent) && work_of(ctx.meter) >= max_work)
+            || (PyDict_GET_SIZE(locks) && may_be_locked(locks, batch, record))
+            || (PyDict_GET_SIZE(ctx.refresh_leases) && may_end_refresh_lease(&ctx, batch, record))
+            || (table->collections && needs_collection_value(table, batch, record, 1)))
+            break;
+        int outcome = record->idempotent ? apply_idempotent(table, batch, record, &ctx)
+            : record->code <= EXPIRE     ? apply_command(table, batch, record, &ctx)
+                                         : apply_multi_key(table, batch, record, &ctx);
+        if (outcome < 0)
+            break;
+        ok = outcome
+            && (table->used <= table->budget || !table->budget
+                || evict(table, table->budget, EVICTIONS_PER_OPERATION, 0));
+    }
+    close_context(&ctx);
+    if (!ok)
+        return PyErr_Occurred() ? NULL : PyErr_NoMemory();
+    return PyLong_FromSsize_t(index);
+}
+
+/* -- reads of the current state */
+
+/* Return whether further reads of collections must go to Python, which limits their work and reply size. */
+static inline int exceeds_copy_limit(const Results *results)
+{
+    return results != NULL && results->size > 32 << 20;
+}
+
+/* Return the key of a read, valid for the lifetime of the batch. ``data`` is NULL on a Python error. */
+static Span key_of_read(const CommandBatch *batch, const Record *record)
+{
+    Span key = {NULL, 0};
+    if (record->bytes)
+        return span_in(batch, record->key_offset, record->key_bytes);
+    PyObject *name = PyObject_GetAttrString(record->op, "key");
+    if (name != NULL)
+        as_key(name, &key);
+    Py_XDECREF(name); /* the operation holds a reference */
+    return key;
+}
+
+/* Like ``Cache.changed_since``. ``entry`` is the key's entry, even if it has expired, or NULL. */
+static int changed_since(const ApplyContext *ctx, uint64_t version, Span key, const Entry *entry)
+{
+    return version < ctx->changes_known_from || (entry != NULL && entry->version > version)
+        || *last_change(ctx, key) > version;
+}
+
+/* Append the result of a ``ReadUnchanged``, whose part the caller must append. Returns false if out of memory. */
+static int add_unchanged(const Table *table, Results *results, int changed)
+{
+    OpResult *res = append_top_level(results, changed ? PRECONDITION_FAILED : OK);
+    if (res == NULL)
+        return 0;
+    res->version = table->version;
+    res->has_parts = 1, res->parts_start = results->parts.count, res->part_count = 1;
+    return 1;
+}
+
+/* Append the key to ``accessed`` if it needs a touch, up to ``limit`` keys. Returns false on a Python error. */
+static inline int record_access(Entry *entry, long generation, Py_ssize_t limit, PyObject *accessed)
+{
+    return !generation || PyList_GET_SIZE(accessed) >= limit || !mark_accessed(entry, generation)
+        || append(accessed, key_as_bytes(entry));
+}
+
+/* Serve reads for ``Machine.query`` until one requires Python. Returns that index, and whether a key's expiration is
+ * not committed yet. Up to ``limit`` touches are appended to ``accessed``, or none if ``generation`` is 0. */
+static PyObject *serve_reads(PyObject *module, PyObject *args)
+{
+    PyObject *cache, *accessed;
+    const CommandBatch *batch;
+    Results *results;
+    Py_ssize_t index, limit;
+    long long now_ms;
+    long generation;
+    ApplyContext ctx = {0};
+    if (!PyArg_ParseTuple(args, "OO!nO!LlnO!", &cache, &CommandBatchType, &batch, &index, &ResultsType, &results,
+                          &now_ms, &generation, &limit, &PyList_Type, &accessed))
+        return NULL;
+    if (index < 0)
+        return PyErr_Format(PyExc_ValueError, "start must not be negative");
+    if (!open_context(&ctx, cache))
+        return NULL;
+    Table *table = ctx.table;
+    int any_expired = 0, ok = 1;
+    if (now_ms < table->time_ms)
+        now_ms = table->time_ms;
+    for (; ok && index < (Py_ssize_t)batch->count && reads_keys(batch->records[index].code); index++) {
+        const Record *record = &batch->records[index];
+        Span key = key_of_read(batch, record);
+        if (!(ok = key.data != NULL))
+            break;
+        Entry *entry = find_entry(table, key);
+        if (record->code == QUERY) {
+            if ((entry != NULL && entry->deadline != 0 && entry->deadline <= now_ms) || exceeds_copy_limit(results))
+                break;
+            int served = query_shortcut.serve(batch, record, entry, results);
+            if (served < 0)
+                break;
+            table->hits += entry != NULL, table->misses += entry == NULL;
+            ok = served && (entry == NULL || record_access(entry, generation, limit, accessed));
+            continue;
+        }
+        if (entry != NULL && entry->is_collection)
+            break;
+        OpResultArray *target = &results->all;
+        if (record->code == READ_UNCHANGED) {
+            int changed = record->version > table->version || changed_since(&ctx, record->version, key, entry);
+            if (!(ok = add_unchanged(table, results, changed)))
+                break;
+            target = &results->parts;
+        }
+        if (entry != NULL && has_expired(table, entry))
+            entry = NULL;
+        int expired = entry != NULL && entry->deadline != 0 && entry->deadline <= now_ms;
+        if (entry == NULL || expired) {
+            OpResult *res = append_result(target, NOT_FOUND);
+            ok = res != NULL;
+            if (ok && !expired)
+                res->number = (int64_t)removed_version(table, key);
+            any_expired |= expired, table->misses++;
+            continue;
+        }
+        table->hits++;
+        ok = add_entry(results, target, entry, now_ms, ctx.epoch_ms)
+            && record_access(entry, generation, limit, accessed);
+    }
+    close_context(&ctx);
+    if (!ok)
+        return PyErr_Occurred() ? NULL : PyErr_NoMemory();
+    return Py_BuildValue("nO", index, any_expired ? Py_True : Py_False);
+}
