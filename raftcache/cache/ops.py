@@ -89,7 +89,11 @@ class Status(enum.IntEnum):
     and size, for example ``listpack 230``.
     """
     LIMIT_EXCEEDED = 18
-    """A limit on work or size was exceeded; nothing changed. ``value`` is the error message."""
+    """A limit on work or size was exceeded; nothing changed.
+
+    ``number`` is the ``Cause``. If a Redis command or script raised ``LimitError``, there is no
+    cause, and ``value`` is the error message.
+    """
     CROSS_GROUP = 19
     """The operation was not applied, because it or an earlier operation of its pipeline used a key
     of another group. The router resubmits it for evaluation over several groups. A client sees this
@@ -115,6 +119,41 @@ NOT_APPLIED: Final = frozenset(
 """Statuses of an attempt that was not executed. They reveal nothing about earlier attempts."""
 LIMITS: Final = frozenset((Status.TOO_LARGE, Status.LIMIT_EXCEEDED))
 """Statuses that abort a whole transaction, even with ``Atomic.independent``."""
+
+
+class Cause(enum.IntEnum):
+    """The ``Result.number`` that distinguishes outcomes with the same status.
+
+    Values are unique only within a status, and a decoded result has a plain ``int``. Check the
+    status too, or compare the whole result with the constant of the same name.
+    """
+
+    # UNAVAILABLE
+    REVOKED = 1
+    BLOCKED = 2
+    ARC_SPLIT = 3
+
+    # LOCKED
+    POSTPONED = 1
+
+    # ABORTED, whose other numbers are readings of the group clock
+    DECLINED = -1
+
+    # LIMIT_EXCEEDED
+    VALUE_TOO_LONG = 4
+    PIPELINE_FULL = 5
+    REPLY_TOO_LARGE = 6
+    ENTRY_REPLIES_TOO_LARGE = 7
+    EDITS_TOO_LARGE = 8
+    ENCODED_TOO_LARGE = 9
+
+    # OUT_OF_MEMORY and TOO_LARGE
+    COUNTED = 1
+    """A node has counted the rejection (see ``cluster.routing.rejections``)."""
+
+    # OK
+    MISPREDICTED = 1
+    """``Eval.crosses_groups`` was wrong for this call."""
 
 
 class Match(enum.IntEnum):
@@ -429,9 +468,8 @@ class Query(Call, frozen=True, tag=34):
 class Eval(msgspec.Struct, array_like=True, frozen=True, gc=False, omit_defaults=True, tag=43):
     """An invocation of a Lua script (``EVAL``, ``EVALSHA``).
 
-    The result's ``value`` is the encoded reply. Its ``number`` is 1 if ``crosses_groups`` did not
-    predict this call correctly, and otherwise 0. Its ``parts`` hold any Pub/Sub messages and ACL
-    denials (see ``compat.redis.scripting.outcomes``).
+    The result's ``value`` is the encoded reply. Its ``number`` is ``Cause.MISPREDICTED`` or 0. Its
+    ``parts`` hold any Pub/Sub messages and ACL denials (``compat.redis.scripting.outcomes``).
     """
 
     key: bytes
@@ -945,7 +983,7 @@ class Result(msgspec.Struct, array_like=True, gc=False):
     For ``Incr``, it is the new value. For a ``Get`` of an existing key, it is the expiration as a
     Unix time in milliseconds, or 0 for none. For a ``Get`` of a missing key, it is a past value of
     the group's version counter: the key has been missing ever since the counter had that value.
-    Other operations document their own use.
+    Other operations document their own use. For some outcomes, it is a ``Cause``.
     """
     parts: tuple[Result, ...] = ()
     """Results of the operations of an ``Atomic``, in order."""
@@ -958,24 +996,18 @@ class Result(msgspec.Struct, array_like=True, gc=False):
         return self.token or self.version
 
 
-POSTPONED: Final = Result(Status.LOCKED, number=1)
+POSTPONED: Final = Result(Status.LOCKED, number=Cause.POSTPONED)
 """Result of all operations beyond the work budget of their batch. The router resubmits them."""
-VALUE_TOO_LONG: Final = Result(
-    Status.LIMIT_EXCEEDED, value=b"ERR string exceeds maximum allowed size (proto-max-bulk-len)"
-)
+VALUE_TOO_LONG: Final = Result(Status.LIMIT_EXCEEDED, number=Cause.VALUE_TOO_LONG)
 """Result of an ``Append`` that would make a value longer than its ``max_bytes``."""
-REVOKED: Final = Result(Status.UNAVAILABLE, number=1)
+REVOKED: Final = Result(Status.UNAVAILABLE, number=Cause.REVOKED)
 """Result of an operation whose authorization ended before it started."""
 REVOKED_REASON: Final = "The user's permissions have changed or cannot be confirmed"
-BLOCKED: Final = Result(Status.UNAVAILABLE, number=2)
+BLOCKED: Final = Result(Status.UNAVAILABLE, number=Cause.BLOCKED)
 """Result of an operation that timed out behind a locked key or a near cache lease."""
-ARC_SPLIT: Final = Result(Status.UNAVAILABLE, number=3)
+ARC_SPLIT: Final = Result(Status.UNAVAILABLE, number=Cause.ARC_SPLIT)
 """Result of an operation that was submitted to an arc that has split. The slot map has advanced."""
-PIPELINE_FULL: Final = Result(
-    Status.LIMIT_EXCEEDED,
-    value=b"ERR the earlier replies to the pipeline are too large (max_response_bytes); this"
-    b" command was not applied. Send fewer commands at a time",
-)
+PIPELINE_FULL: Final = Result(Status.LIMIT_EXCEEDED, number=Cause.PIPELINE_FULL)
 """Replaces ``POSTPONED`` if the earlier replies of the pipeline use too much memory.
 
 The caller may resubmit the operation after it has sent those replies.

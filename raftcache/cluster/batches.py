@@ -21,6 +21,7 @@ from raftcache.cache.ops import (
     Atomic,
     Attempt,
     Call,
+    Cause,
     Delete,
     DeleteMany,
     Effects,
@@ -63,13 +64,10 @@ PIPELINED_KINDS: Final = (BatchKind.EVALUATE, BatchKind.SEQUENCE)
 _FOLLOWER_KINDS: Final = (BatchKind.READ, BatchKind.STALE_READ)
 """Kinds of batches that a follower may serve."""
 
-ENCODED_TOO_LARGE: Final = Result(
-    Status.LIMIT_EXCEEDED,
-    value=b"ERR the encoded request is larger than max_frame; nothing was changed",
-)
+ENCODED_TOO_LARGE: Final = Result(Status.LIMIT_EXCEEDED, number=Cause.ENCODED_TOO_LARGE)
 """Error result for an operation that is too large for a message between nodes."""
 
-DECLINED: Final = Result(Status.ABORTED, number=-1)
+DECLINED: Final = Result(Status.ABORTED, number=Cause.DECLINED)
 """Result of a ``Prepare`` that a busy leader rejected without logging it. It is a no vote."""
 RESENT: Final = 1
 """``Result.flags`` of a no vote on a ``Prepare`` that may have been logged before."""

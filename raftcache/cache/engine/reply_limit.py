@@ -17,7 +17,7 @@ from raftcache.cache.engine.long_replies import (
 )
 from raftcache.cache.engine.registry import keys_used, spec_of
 from raftcache.cache.keyspace.store import Cache
-from raftcache.cache.ops import LIMITS, Result, Status
+from raftcache.cache.ops import LIMITS, Cause, Result, Status
 from raftcache.cache.types.meter import charge
 
 MAX_ENTRY_REPLY_BYTES: Final = 128 * 1024 * 1024
@@ -32,15 +32,8 @@ RESERVE_FACTOR: Final = 2
 It exceeds 1 because the estimates include the memory overhead of the collections.
 """
 
-REPLY_TOO_LARGE: Final = Result(
-    Status.LIMIT_EXCEEDED,
-    value=b"ERR the total size of the replies exceeds max_response_bytes; nothing was changed",
-)
-ENTRY_REPLIES_TOO_LARGE: Final = Result(
-    Status.LIMIT_EXCEEDED,
-    value=b"TRYAGAIN Replies of concurrent writes exceed %d bytes in total; nothing was changed"
-    % MAX_ENTRY_REPLY_BYTES,
-)
+REPLY_TOO_LARGE: Final = Result(Status.LIMIT_EXCEEDED, number=Cause.REPLY_TOO_LARGE)
+ENTRY_REPLIES_TOO_LARGE: Final = Result(Status.LIMIT_EXCEEDED, number=Cause.ENTRY_REPLIES_TOO_LARGE)
 
 
 def reply_limit_for(ops: Sequence[Any], max_response_bytes: int) -> int:

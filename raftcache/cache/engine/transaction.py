@@ -24,6 +24,7 @@ from raftcache.cache.keyspace.table import Edit, Entry, overwrite, size_of
 from raftcache.cache.ops import (
     LIMITS,
     Atomic,
+    Cause,
     DeleteMany,
     Expire,
     Move,
@@ -38,11 +39,7 @@ from raftcache.cache.types.runs import paced
 MAX_EDITED_BYTES: Final = 64 * 1024 * 1024
 """Bytes that a transaction may copy to edit strings (``WorkEstimator.copied``)."""
 _PARTS_PER_CHECKPOINT: Final = 64
-_COPY_LIMIT_EXCEEDED: Final = Result(
-    Status.LIMIT_EXCEEDED,
-    value=b"ERR commands such as APPEND in this transaction operate on values that"
-    b" total more than %d bytes; nothing was changed. Split the transaction" % MAX_EDITED_BYTES,
-)
+_EDITS_TOO_LARGE: Final = Result(Status.LIMIT_EXCEEDED, number=Cause.EDITS_TOO_LARGE)
 
 _MAX_NATIVE_PARTS: Final = 1024
 """Maximum number of keys in a ``SetMany`` that the C extension applies (``MAX_PARTS``)."""
@@ -361,7 +358,7 @@ def evaluate(
     for part in op.ops:
         spec = spec_of(part)
         if work.copied > MAX_EDITED_BYTES and (spec.edits or copies(part)):
-            result = _COPY_LIMIT_EXCEEDED
+            result = _EDITS_TOO_LARGE
         else:
             work.estimate(part)
             if replies is None:

@@ -1,8 +1,8 @@
 """Attribution and counting of the writes that groups reject for lack of memory.
 
 A rejection can pass through several routers, and a transaction can be rejected by several groups or
-in several attempts. Only a client's final result is counted. Its ``number`` is then set to 1, which
-marks it as counted. Each rejected command or transaction is therefore counted by exactly one node.
+in several attempts. Only a client's final result is counted. It is then marked with
+``Cause.COUNTED``. Each rejected command or transaction is therefore counted by exactly one node.
 
 A state machine returns ``TOO_LARGE`` for a write that exceeds the group's present budget. If the
 write would fit once the other groups are empty, the client receives ``OUT_OF_MEMORY`` instead.
@@ -21,7 +21,7 @@ from raftcache.cache.memory_errors import (
     rejecting_group,
     with_group,
 )
-from raftcache.cache.ops import Idempotent, Op, Result, Set, Status, TwoPhaseCommit
+from raftcache.cache.ops import Cause, Idempotent, Op, Result, Set, Status, TwoPhaseCommit
 from raftcache.cluster.batches import Batch, FinishCallback
 from raftcache.cluster.messages import BatchKind
 from raftcache.runtime.counters import GroupMetrics
@@ -56,7 +56,7 @@ class MemoryRejections:
 
         ``group`` is needed unless the result already names it.
         """
-        if result.status not in MEMORY_ERRORS or result.number:
+        if result.status not in MEMORY_ERRORS or result.number == Cause.COUNTED:
             return result
         if group is not None:
             result = with_group(result, group)
@@ -64,7 +64,7 @@ class MemoryRejections:
             self._metrics[group].rejected_writes += 1
             if result.status is Status.TOO_LARGE and self.would_fit(group, _needed_bytes(op)):
                 result = as_out_of_memory(result)
-        return replace(result, number=1)
+        return replace(result, number=Cause.COUNTED)
 
     def deliver(self, finish: FinishCallback, results: Sequence[Result]) -> None:
         """Record a coordinated transaction's result, and pass it to ``finish``."""

@@ -565,7 +565,7 @@ class Coordinator:
         elif commit or statuses == {Status.CREATED}:
             self._finish((Result(Status.OK, parts=self._results(votes)),))
         # A slice has exceeded its share of the reply limit, but the whole may still fit.
-        elif not sequential and any(cause_of(vote) == REPLY_TOO_LARGE for vote in votes):
+        elif not sequential and any(failed_part(vote) == REPLY_TOO_LARGE for vote in votes):
             mark("transaction retried sequentially after oversized reply")
             self._prepare(sequential=True)
         # A later transaction of the session has replaced this one's result in at least one group.
@@ -815,7 +815,7 @@ def split_result(result: Result, count: int) -> Sequence[Result]:
     return result.parts if len(result.parts) == count else [result] * count
 
 
-def cause_of(result: Result) -> Result:
+def failed_part(result: Result) -> Result:
     """Return the result of the operation that made an ``Atomic`` fail, or else ``result``."""
     failed = (part for part in result.parts if part.status is result.status)
     return result if result.status is Status.OK else next(failed, result)

@@ -27,6 +27,9 @@ enum {
     MAX_STATUS = 22,
 };
 
+/* Values of ``ops.Cause``. */
+enum { MISPREDICTED = 1 };
+
 typedef struct {
     /* The Python ``Result``, created lazily, or NULL. */
     PyObject *py_result;

@@ -83,7 +83,7 @@ static int has_plain_reply(const Client *client, const Command *command)
         return 0;
     const ResultRef *ref = &client->result_refs[command->first];
     const OpResult *res = deref_result(ref);
-    if (res->status != OK || res->number || res->part_count || !res->has_value)
+    if (res->status != OK || res->number == MISPREDICTED || res->part_count || !res->has_value)
         return 0;
     Span reply = result_value(ref->results, res);
     return reply.length > 0 && reply.data[0] != '-';

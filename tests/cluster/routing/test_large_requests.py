@@ -8,6 +8,7 @@ import pytest
 
 from raftcache.cache.ops import (
     Atomic,
+    Cause,
     Condition,
     Delete,
     Get,
@@ -62,7 +63,7 @@ def test_oversized_operation_is_rejected_with_one_node_down(
         for via in (leader, follower):
             result = stage.submit(op, 0, via)
             assert result.status is Status.LIMIT_EXCEEDED, type(op)
-            assert b"max_frame" in (result.value or b"")
+            assert result.number == Cause.ENCODED_TOO_LARGE
     assert log_sizes(stage) == sizes
     assert stage.set(b"k", b"v", follower).status is Status.CREATED
     assert (stage.leader(0), lost) == (leader, [])

@@ -8,7 +8,7 @@ from raftcache.cache.engine.fiber import wait
 from raftcache.cache.engine.reply_limit import REPLY_TOO_LARGE
 from raftcache.cache.ops import Atomic, Condition, Eval, Get, Incr, Match, Result, Set, Status
 from raftcache.cluster.batches import ExtensibleDeadline
-from raftcache.cluster.txn.coordinator import cause_of
+from raftcache.cluster.txn.coordinator import failed_part
 from raftcache.compat.redis.commands import COMMANDS_BY_NAME, operation_for
 from raftcache.compat.redis.evaluation.overlay import Overlay
 from raftcache.native import ENABLED
@@ -108,7 +108,7 @@ def test_epoch_applies_reply_limit_to_each_transaction(stage: Stage) -> None:
     fits = Atomic((Incr(one), Get(large), Get(large)), True, (), 1000)
     exceeds = Atomic((Incr(one), Incr(two), *[Get(large)] * 3), True, (), 1000)
     first, rejected, last = results_of(stage, fits, exceeds, fits)
-    assert (first.status, cause_of(rejected), last.status) == (
+    assert (first.status, failed_part(rejected), last.status) == (
         Status.OK,
         REPLY_TOO_LARGE,
         Status.OK,

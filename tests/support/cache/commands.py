@@ -11,6 +11,7 @@ from raftcache.cache.errors import RedisError
 from raftcache.cache.ops import LogCommand, Op, Result, Status
 from raftcache.compat.redis.commands import COMMANDS_BY_NAME, CommandSpec, operation_for
 from raftcache.compat.redis.commands.plans import OpsPlan
+from raftcache.compat.redis.commands.rendering import checked
 from tests.support.cache.overlay import apply
 
 EPOCH_MS = 1_800_000_000_000
@@ -38,9 +39,11 @@ class Server:
             if declaration.kind in (None, bytes) and not declaration.writes:
                 return self._plan_and_apply(declaration, [name, *args])
             result = self.apply(operation_for(declaration, args, 0, self.resp3, next(self._seeds)))
+            if result.status is Status.LIMIT_EXCEEDED:
+                checked(result)
         except RedisError as error:
             return b"-%b\r\n" % str(error).encode()
-        if result.status in (Status.PRECONDITION_FAILED, Status.LIMIT_EXCEEDED):
+        if result.status is Status.PRECONDITION_FAILED:
             return b"-%b\r\n" % (result.value or b"").replace(b"\r", b" ").replace(b"\n", b" ")
         assert result.value is not None, f"{result.status.name}: {argv}"
         return result.value

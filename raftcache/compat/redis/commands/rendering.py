@@ -5,17 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
+from raftcache.cache.engine.reply_limit import MAX_ENTRY_REPLY_BYTES
+from raftcache.cache.engine.transaction import MAX_EDITED_BYTES
 from raftcache.cache.errors import LimitError, RedisError, TooLargeError
 from raftcache.cache.memory_errors import describe_memory_error
-from raftcache.cache.ops import (
-    BLOCKED,
-    LIMITS,
-    REVOKED,
-    REVOKED_REASON,
-    VALUE_TOO_LONG,
-    Result,
-    Status,
-)
+from raftcache.cache.ops import BLOCKED, LIMITS, REVOKED, REVOKED_REASON, Cause, Result, Status
 from raftcache.compat.redis.commands.context import WRONG_TYPE
 from raftcache.server.net.output_buffer import ZERO_COPY_BYTES
 
@@ -81,7 +75,7 @@ def array_of(parts: Iterable[Rendered]) -> Rendered:
 
 # -- error results
 
-TOO_LONG: Final = (VALUE_TOO_LONG.value or b"").decode()
+TOO_LONG: Final = "ERR string exceeds maximum allowed size (proto-max-bulk-len)"
 OUT_OF_MEMORY: Final = "OOM command not allowed when used memory > 'maxmemory'."
 """Redis's exact out-of-memory error, which clients match. raftcache appends an explanation."""
 
@@ -111,6 +105,19 @@ ERRORS: Final = {
     Status.RESPONSE_TOO_LARGE: VALUES_TOO_LARGE,
     Status.LIMIT_EXCEEDED: "ERR the command exceeds a limit; nothing was changed",
 }
+LIMIT_ERRORS: Final[dict[int, str]] = {
+    Cause.VALUE_TOO_LONG: TOO_LONG,
+    Cause.PIPELINE_FULL: "ERR the earlier replies to the pipeline are too large"
+    " (max_response_bytes); this command was not applied. Send fewer commands at a time",
+    Cause.REPLY_TOO_LARGE: "ERR the total size of the replies exceeds max_response_bytes; nothing"
+    " was changed",
+    Cause.ENTRY_REPLIES_TOO_LARGE: "TRYAGAIN Replies of concurrent writes exceed"
+    f" {MAX_ENTRY_REPLY_BYTES} bytes in total; nothing was changed",
+    Cause.EDITS_TOO_LARGE: "ERR commands such as APPEND in this transaction operate on values that"
+    f" total more than {MAX_EDITED_BYTES} bytes; nothing was changed. Split the transaction",
+    Cause.ENCODED_TOO_LARGE: "ERR the encoded request is larger than max_frame; nothing was"
+    " changed",
+}
 
 
 def checked_any_type(result: Result) -> Result:
@@ -123,8 +130,8 @@ def checked(result: Result, **texts: str) -> Result:
     status = result.status
     if status in ERRORS:
         text = texts.get(status.name, ERRORS[status])
-        if status is Status.LIMIT_EXCEEDED and result.value:
-            text = result.value.decode()
+        if status is Status.LIMIT_EXCEEDED:
+            text = result.value.decode() if result.value else LIMIT_ERRORS.get(result.number, text)
         elif result == BLOCKED:
             text = BLOCKED_ERROR
         elif result == REVOKED:

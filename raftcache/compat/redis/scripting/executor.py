@@ -13,12 +13,11 @@ from functools import partial
 from typing import Any, Final
 
 from raftcache.cache.engine.fiber import checkpoint, wait
-from raftcache.cache.engine.reply_limit import REPLY_TOO_LARGE
 from raftcache.cache.errors import CrossGroupError, LimitError, RedisError, TooLargeError
-from raftcache.cache.ops import Eval, Read, Result, Status
+from raftcache.cache.ops import Cause, Eval, Read, Result, Status
 from raftcache.cache.types.meter import PAUSE_WORK, charge
 from raftcache.cluster.messages import Publication
-from raftcache.compat.redis.commands.rendering import join_chunks
+from raftcache.compat.redis.commands.rendering import LIMIT_ERRORS, join_chunks
 from raftcache.compat.redis.commands.spec import TABLE, CommandSpec
 from raftcache.compat.redis.evaluation.overlay import Overlay
 from raftcache.compat.redis.pubsub.subscriptions import MESSAGE_BYTES
@@ -164,11 +163,11 @@ class ScriptCommands:
     def result(self, reply: bytes) -> Result:
         """Return the result, or raise ``LimitError`` if the effects or reply are too large."""
         if len(reply) > self._executor.max_payload_bytes:
-            raise LimitError((REPLY_TOO_LARGE.value or b"").decode())
+            raise LimitError(LIMIT_ERRORS[Cause.REPLY_TOO_LARGE])
         self._check_limits()
-        learned = 0 if self._crosses == self._op.crosses_groups else 1
+        cause = 0 if self._crosses == self._op.crosses_groups else Cause.MISPREDICTED
         parts = () if self._outcome is None else self._outcome.to_parts()
-        return Result(_OK, 0, reply, -1, 0, learned, parts)
+        return Result(_OK, 0, reply, -1, 0, cause, parts)
 
     def run_alone(self) -> bytes:
         """Run an ``Eval`` without a script, such as ``KEYS`` inside ``MULTI``."""

@@ -14,7 +14,7 @@ from typing import Any, Final
 
 import msgspec
 
-from raftcache.cache.ops import Atomic, Eval, Result, RevokeRefreshLeases, Status
+from raftcache.cache.ops import Atomic, Cause, Eval, Result, RevokeRefreshLeases, Status
 from raftcache.cluster.messages import Publication
 from raftcache.compat.redis.server import permissions
 from raftcache.compat.redis.server.commands.pubsub import publish_messages
@@ -58,7 +58,8 @@ def record_outcomes(session: Session, ops: Sequence[Any], results: Sequence[Resu
 
 
 def _record(session: Session, op: Eval, result: Result) -> None:
-    if result.number and (source := session.backend.redis.scripts.available(op.sha)) is not None:
+    mispredicted = result.number == Cause.MISPREDICTED
+    if mispredicted and (source := session.backend.redis.scripts.available(op.sha)) is not None:
         source.crossing = not op.crosses_groups
     if not result.parts:
         return

@@ -19,9 +19,10 @@ import msgspec
 import structlog
 
 from raftcache.cache.engine.fiber import checkpoint, wait
-from raftcache.cache.engine.reply_limit import REPLY_TOO_LARGE
 from raftcache.cache.errors import LimitError, RedisError
+from raftcache.cache.ops import Cause
 from raftcache.cache.types.allowance import Allowance, Claim
+from raftcache.compat.redis.commands.rendering import LIMIT_ERRORS
 from raftcache.compat.redis.scripting import lua
 from raftcache.compat.redis.server.backend import Backend
 from raftcache.compat.redis.server.replies import OK, REDIS_VERSION, error
@@ -252,7 +253,7 @@ class LuaRunner:
         if kind == lua.COMPILE_ERROR:
             raise lua.ScriptCompileError(result)
         if kind == lua.TOO_LARGE:
-            raise LimitError((REPLY_TOO_LARGE.value or b"").decode())
+            raise LimitError(LIMIT_ERRORS[Cause.REPLY_TOO_LARGE])
         if kind != lua.REPLY:
             if worker is not self._workers.main and result.startswith(b"max_script_memory"):
                 host.restart()

@@ -37,7 +37,7 @@ from raftcache.cache.ops import (
 from raftcache.cache.result_size import trim_results
 from raftcache.cluster import packing
 from raftcache.cluster.batches import keys_and_size
-from raftcache.cluster.txn.coordinator import cause_of, split_result
+from raftcache.cluster.txn.coordinator import failed_part, split_result
 from raftcache.cluster.txn.evaluator import needs_all_groups
 from raftcache.cluster.txn.sequencer import suits_sequencer
 from raftcache.cluster.txn.slices import SINGLE_KEY, can_be_split
@@ -342,7 +342,7 @@ def run_large_command(session: Session, command: CommandSpec, args: list[bytes])
     yield from transaction.add(command, args)
     result = yield from transaction.execute(())
     if result.status is not Status.OK:
-        transaction.results = [cause_of(result)] * transaction.count
+        transaction.results = [failed_part(result)] * transaction.count
     return (yield from transaction.replies())[0]
 
 

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from raftcache.cache.engine.registry import keys_used
 from raftcache.cache.ops import Atomic, ExecuteMany, Get, Query, Result, Simple, Status
 from raftcache.cluster.batches import Caller, FinishCallback, extended, final_deadline
-from raftcache.cluster.txn.coordinator import cause_of, split_result
+from raftcache.cluster.txn.coordinator import failed_part, split_result
 from raftcache.compat.redis.commands import COMMANDS_BY_NAME, CommandSpec, operation_for
 from raftcache.compat.redis.commands.plans import render_call, stored_key
 from raftcache.compat.redis.commands.streams.reading import parse_read
@@ -122,7 +122,7 @@ class CommandAttempt:
 
     def _run_transaction(self, *ops: Simple) -> Waiting[list[bytes]]:
         (result,) = yield from self._send(partial(self._backend.service.atomically, Atomic(ops)))
-        parts = result.parts if result.status is Status.OK else (cause_of(result),)
+        parts = result.parts if result.status is Status.OK else (failed_part(result),)
         return [join_chunks(render_call((part,))) for part in parts]
 
     def probe(self, keys: Sequence[bytes]) -> Waiting[list[Result]]:
