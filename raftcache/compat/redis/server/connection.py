@@ -237,6 +237,50 @@ class PendingReply:
 _SendReplies = Callable[[list[bytes | PendingReply]], None]
 
 
+def _joins_epoch(plan: OpsPlan, backend: Backend) -> bool:
+    """Return whether a command can go to the sequencer with the preceding write.
+
+    A deletion or a command on a collection cannot, because epochs overtake blocked clients.
+    """
+    if len(plan.ops) != 1 or type(plan.ops[0]) is Delete or needs_evaluation(plan.ops[0]):
+        return False
+    return Member(plan.ops[0], backend.topology.slots).parts is not None
+
+
+class _Batch:
+    """A batch being assembled. It has either operations, messages or one exclusive command."""
+
+    def __init__(self, read_only: bool) -> None:
+        self.read_only = read_only
+        self.ops: list[Read | Write] = []
+        self.messages: list[tuple[Publication, bool]] = []
+        self.exclusive: Plan | None = None
+        self.count = self.edits = 0
+        self.last_command = ""
+        self.sequenced = False
+        """Whether the batch has a cross-group write."""
+        self.evaluates = False
+        """Whether such a write has a command on a collection."""
+        self._groups: set[int] = set()
+        """The groups of ``ops``, tracked only once a confined command has joined the batch."""
+
+    def admit(self, plan: Plan, backend: Backend) -> bool:
+        """Return whether ``plan`` can join. The caller must then add it, or else end the batch."""
+        if self.messages:
+            return isinstance(plan, Publication)
+        if isinstance(plan, OpsPlan):
+            if self.sequenced:
+                return not self.evaluates and _joins_epoch(plan, backend)
+            if self._groups or plan.confined:
+                untracked = plan.ops if self._groups else [*self.ops, *plan.ops]
+                self._groups |= backend.groups_of(untracked)
+                return len(self._groups) <= 1 or not self.ops
+            return True
+        if type(plan) is SequencedPlan:
+            return self.sequenced or not self.ops
+        return isinstance(plan, bytes) or not self.count
+
+
 class Connection(ClientConnection):
     def __init__(self, server: Server[Connection], backend: Backend) -> None:
         super().__init__(server)
@@ -483,122 +527,99 @@ class Connection(ClientConnection):
         """Dispatch as many commands as fit in one batch, and submit their operations."""
         backend, session = self._backend, self.session
         self.busy, self._started_at = True, self.now()
-        self._deadline = self.session.deadline(self.arrival.begin(self._started_at))
+        self._deadline = session.deadline(self.arrival.begin(self._started_at))
+        self._expired = self._started_at >= self._deadline
         self._replies, self._counts, self._maybe_applied = [], {}, False
         if self._first_plan is None:
             self._slots = backend.topology.slots
-        ops: list[Read | Write] = []
-        exclusive: Plan | None = None
-        messages: list[tuple[Publication, bool]] = []
-        count = edits = 0
-        groups: set[int] = set()
-        """The groups of ``ops``, tracked only once a confined command has joined the batch."""
-        read_only = session.read_only
-        sequenced = False  # whether the batch has a cross-group write
-        evaluates = False  # whether such a write has a command on a collection
         self.has_sent_request = self.has_sent_request or not self.reserved
-        tick = self._tick
-        self._expired = self._started_at >= self._deadline
-        pause = None if self._expired else backend.pause  # expired commands fail without waiting
-        for args in commands:
-            if pause is not None and pause.delays(session, args):
-                if not count:
-                    self._wait_for_unpause(pause, commands)
-                    return
-                break
-            if messages and not _publishes(args):
-                break
-            if self._first_plan is not None:
-                (command, plan), self._first_plan = self._first_plan, None
-            else:
-                if not self.access.current and count:
-                    break
-                if not self.access.current and self._defer_for_acls(args):
-                    self._commands = commands
-                    return
-                if (
-                    self.allowance is not None
-                    and self.allowance.remaining < 0
-                    and args[0] != b"QUIT"
-                ):
-                    command, plan = TABLE.get(args[0].upper()), _OVER_REPLY_LIMIT
-                else:
-                    command, plan = plan_of(session, args)
-            if isinstance(plan, SequencedPlan) and (sequenced or not (ops or messages)):
-                plan, sequenced = plan.plan, True
-                evaluates = evaluates or any(map(needs_evaluation, plan.ops))
-            elif (
-                sequenced
-                and isinstance(plan, OpsPlan)
-                and (evaluates or not self._joins_epoch(plan))
-            ):
-                self._first_plan = command, plan
-                break
-            elif isinstance(plan, OpsPlan) and not sequenced and (groups or plan.confined):
-                groups |= backend.groups_of(plan.ops if groups else [*ops, *plan.ops])
-                if len(groups) > 1 and ops:
-                    self._first_plan = command, plan
-                    break
-            if type(plan) is PendingPlan and not count:
-                self._commands = commands
-                self._wait_for(plan.steps, partial(self._on_planned, command))
-                return
-            publishes = isinstance(plan, Publication)
-            if not isinstance(plan, bytes | OpsPlan) or messages:
-                if count > (len(messages) if publishes else 0):
-                    self._first_plan = command, plan  # run it after the current batch
-                    break
-                exclusive = None if publishes else plan
-            count += 1
-            name = "unknown" if command is None else command.name
-            self._counts[name] = self._counts.get(name, 0) + 1
-            self._muted = session.suppresses_reply(plan)
-            if session.tracker is not None:
-                session.tracker.before_command(command, args, plan, len(self._replies))
-            if isinstance(plan, OpsPlan):
-                self._replies.append(OpsPlan(plan.ops, _render_nothing) if self._muted else plan)
-                ops.extend(plan.ops)
-                edits += command is not None and command.edits
-            elif isinstance(plan, bytes):
-                self._replies.append(b"" if self._muted else plan)
-            elif isinstance(plan, Publication):
-                messages.append((plan, self._muted))
-            if command is None and args[0].upper() in _HTTP_MARKERS:
-                self._report_protocol_error("the client sent an HTTP request")
-                session.closing = True
-                self.abort()
-            if (
-                session.closing
-                or exclusive is not None
-                or session.read_only != read_only  # the new mode applies to the next batch
-                or edits >= MAX_BATCH_EDITS
-                or len(ops) >= MAX_BATCH_OPERATIONS
-                or tick.exhausted
-            ):
-                break
-        self._batch, session.last_command, self.received_commands = commands[:count], name, False
+        batch = _Batch(session.read_only)
+        self._fill(batch, commands)
+        count, ops = batch.count, batch.ops
+        if not count:
+            return
+        self._batch, self.received_commands = commands[:count], False
         self._commands = [] if session.closing else commands[count:]  # drop everything after QUIT
-        if messages:
+        session.last_command = batch.last_command
+        if batch.messages:
             self._muted = False
-            self._run_exclusive(session, _publish_steps(session, messages))
-        elif exclusive is not None:
-            self._run_exclusive(session, exclusive)
-        elif sequenced:
+            self._run_exclusive(session, _publish_steps(session, batch.messages))
+        elif batch.exclusive is not None:
+            self._run_exclusive(session, batch.exclusive)
+        elif batch.sequenced:
             backend.service.sequence(ops, self._deadline, self._finish, self)
         elif ops:
             self.pending_finish = self._finish
-            backend.submit(ops, self._deadline, self._finish, read_only, self, self._slots)
+            backend.submit(ops, self._deadline, self._finish, batch.read_only, self, self._slots)
         else:
             self._finish(())
 
-    def _joins_epoch(self, plan: OpsPlan) -> bool:
-        """Return whether a command can go to the sequencer with the preceding write.
+    def _fill(self, batch: _Batch, commands: list[list[bytes]]) -> None:
+        """Plan commands until the batch ends. If the first one must wait, arrange to resume."""
+        backend, session, tick = self._backend, self.session, self._tick
+        pause = None if self._expired else backend.pause  # expired commands fail without waiting
+        for args in commands:
+            if pause is not None and pause.delays(session, args):
+                if not batch.count:
+                    self._wait_for_unpause(pause, commands)
+                return
+            if batch.messages and not _publishes(args):
+                return
+            if self._first_plan is not None:
+                (command, plan), self._first_plan = self._first_plan, None
+            elif not self.access.current and (batch.count or self._defer_for_acls(args)):
+                self._commands = commands
+                return
+            elif self.allowance is not None and self.allowance.remaining < 0 and args[0] != b"QUIT":
+                command, plan = TABLE.get(args[0].upper()), _OVER_REPLY_LIMIT
+            else:
+                command, plan = plan_of(session, args)
+            if not batch.admit(plan, backend):
+                self._first_plan = command, plan  # run it after the current batch
+                return
+            if type(plan) is PendingPlan:
+                self._commands = commands
+                self._wait_for(plan.steps, partial(self._on_planned, command))
+                return
+            self._add(batch, command, args, plan)
+            if (
+                session.closing
+                or batch.exclusive is not None
+                or session.read_only != batch.read_only  # the new mode applies to the next batch
+                or batch.edits >= MAX_BATCH_EDITS
+                or len(batch.ops) >= MAX_BATCH_OPERATIONS
+                or tick.exhausted
+            ):
+                return
 
-        A deletion or a command on a collection cannot, because epochs overtake blocked clients.
-        """
-        if len(plan.ops) != 1 or type(plan.ops[0]) is Delete or needs_evaluation(plan.ops[0]):
-            return False
-        return Member(plan.ops[0], self._backend.topology.slots).parts is not None
+    def _add(
+        self, batch: _Batch, command: CommandSpec | None, args: list[bytes], plan: Plan
+    ) -> None:
+        """Add an admitted command to the batch, and queue its reply."""
+        session = self.session
+        if type(plan) is SequencedPlan:
+            plan, batch.sequenced = plan.plan, True
+            batch.evaluates = batch.evaluates or any(map(needs_evaluation, plan.ops))
+        batch.count += 1
+        batch.last_command = name = "unknown" if command is None else command.name
+        self._counts[name] = self._counts.get(name, 0) + 1
+        self._muted = session.suppresses_reply(plan)
+        if session.tracker is not None:
+            session.tracker.before_command(command, args, plan, len(self._replies))
+        if isinstance(plan, OpsPlan):
+            self._replies.append(OpsPlan(plan.ops, _render_nothing) if self._muted else plan)
+            batch.ops.extend(plan.ops)
+            batch.edits += command is not None and command.edits
+        elif isinstance(plan, bytes):
+            self._replies.append(b"" if self._muted else plan)
+        elif isinstance(plan, Publication):
+            batch.messages.append((plan, self._muted))
+        else:
+            batch.exclusive = plan
+        if command is None and args[0].upper() in _HTTP_MARKERS:
+            self._report_protocol_error("the client sent an HTTP request")
+            session.closing = True
+            self.abort()
 
     def _wait_for(
         self,
