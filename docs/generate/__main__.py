@@ -3,7 +3,11 @@
 from __future__ import annotations
 
 from docs.generate import ROOT
+from docs.generate.missing import UndocumentedError
 from docs.generate.pages import GENERATORS, render_page
 
 for page in GENERATORS:
-    (ROOT / page).write_text(render_page(page))
+    try:
+        (ROOT / page).write_text(render_page(page))
+    except UndocumentedError as error:
+        raise SystemExit(f"Cannot generate {page}: {error}") from None

@@ -8,6 +8,7 @@ from typing import Any, Final
 import typer
 
 from docs.generate.markdown import codes, join, paragraphs, prose, table
+from docs.generate.missing import require
 from raftcache.cli import build
 
 _INTRODUCTION: Final = """
@@ -55,6 +56,11 @@ def _commands(group: Any, prefix: str) -> Iterator[tuple[str, Any]]:
         if hasattr(command, "commands"):
             yield from _commands(command, f"{prefix} {name}")
         else:
+            require(
+                command.help,
+                f"the command {prefix} {name} has no description",
+                "Add a docstring to its function",
+            )
             yield f"{prefix} {name}", command
 
 
@@ -104,7 +110,11 @@ def _argument_name(argument: Any) -> str:
 
 def _parameter(parameter: Any) -> tuple[str, str]:
     """Return the table row of an argument or option."""
-    assert parameter.help, f"{parameter.opts} has no help text"
+    require(
+        parameter.help,
+        f"the parameter {parameter.opts[0]} has no description",
+        "Declare it with help=",
+    )
     text, metavar = prose(parameter.help), parameter.metavar or "N"
     if metavar.islower():
         text += f" One of {codes(metavar.split('|'))}."

@@ -7,6 +7,7 @@ from itertools import groupby
 from typing import Final
 
 from docs.generate.markdown import codes, join, prose, table, wrap
+from docs.generate.missing import require
 from raftcache.config.load import describe_expected
 from raftcache.config.reference import SettingDoc, rows
 
@@ -138,6 +139,7 @@ def _setting(row: SettingDoc) -> str:
         "Set with": codes(filter(None, (row.flag, row.env)), " or "),
     }
     description, _, alias = row.description.partition(" Redis alias in the configuration file: ")
+    require(description, f"the setting {row.name} has no description", "Pass one to setting()")
     if alias:
         facts["Redis alias in the configuration file"] = f"`{alias.rstrip('.')}`"
     items = (wrap(f"- **{name}:** {text}").replace("\n", "\n  ") for name, text in facts.items())

@@ -12,6 +12,7 @@ from typing import Final
 import msgspec
 
 from docs.generate.markdown import join, table
+from docs.generate.missing import require
 from raftcache.cache.ops import Result, Status
 from raftcache.compat.memcached import operations as memcached
 from raftcache.compat.redis.migrate.session import EXIT_INTERRUPTED
@@ -258,7 +259,11 @@ def _problem(kind: ProblemType) -> tuple[str, str, str, str]:
         f'<a id="{name}"></a>`{name}`',
         str(kind.status),
         _APPLIED.get(name, _NO),
-        _PROBLEMS[name],
+        require(
+            _PROBLEMS.get(name),
+            f"the problem type {name} has no description",
+            "Add it to _PROBLEMS in docs/generate/errors.py",
+        ),
     )
 
 

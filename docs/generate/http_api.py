@@ -13,6 +13,7 @@ from typing import Final
 
 import raftcache.compat.install  # noqa: F401  (declares /v1/commands)
 from docs.generate.markdown import codes, join, paragraphs, prose, table, wrap
+from docs.generate.missing import require
 from raftcache.config.limits import Limits
 from raftcache.server.http.endpoint import ENDPOINTS, Json
 from raftcache.server.http.openapi import TAGS, build_document
@@ -115,7 +116,12 @@ def render() -> str:
     importlib.import_module("raftcache.server.http.server")  # registers the endpoints
     document = build_document(Limits())
     order = [*_EXAMPLES, *(each.operation_id for each in ENDPOINTS)]
-    assert {*order} == {each.operation_id for each in ENDPOINTS}
+    for name in _EXAMPLES:
+        require(
+            any(each.operation_id == name for each in ENDPOINTS),
+            f"the example {name} has no endpoint",
+            "Update _EXAMPLES in docs/generate/http_api.py",
+        )
     sections: dict[str, list[str]] = {tag: [] for tag in _SECTIONS}
     index: dict[str, list[tuple[str, str]]] = {tag: [] for tag in _SECTIONS}
     for endpoint in sorted(ENDPOINTS, key=lambda each: order.index(each.operation_id)):
@@ -123,6 +129,7 @@ def render() -> str:
             continue
         operation = path[endpoint.method.lower()]
         route, (tag,) = f"{endpoint.method} {endpoint.path}", operation["tags"]
+        _check_documented(route, tag, operation)
         anchor = re.sub(r"[^\w -]", "", operation["summary"]).lower().replace(" ", "-")
         index[tag].append((f"[`{route}`](#{anchor})", operation["summary"]))
         sections[tag].append(_operation(route, endpoint.acl_command, operation))
@@ -142,6 +149,22 @@ def render() -> str:
         *(_schema(name, schemas[name], docstrings) for name in sorted(schemas)),
     )
     return re.sub(r"\b(\d{7,})\sbytes", lambda size: f"{int(size[1]) / 1024**2:g} MB", page)
+
+
+def _check_documented(route: str, tag: str, operation: Json) -> None:
+    require(
+        tag in _SECTIONS and tag in TAGS,
+        f"{route} has no section",
+        f"Add {tag} to _SECTIONS in docs/generate/http_api.py and to TAGS in"
+        " raftcache/server/http/openapi.py",
+    )
+    require(operation["summary"], f"{route} has no description", "Add a docstring to its handler")
+    for parameter in operation["parameters"]:
+        require(
+            parameter.get("description"),
+            f"the parameter {parameter['name']} of {route} has no description",
+            "Add one to its declaration",
+        )
 
 
 def _operation(route: str, acl: str | None, operation: Json) -> str:
@@ -247,13 +270,19 @@ def _describe(described: Json, schema: Json, required: bool | None = False) -> s
 
 
 def _schema(name: str, schema: Json, docstrings: dict[tuple[str, str], str]) -> str:
+    require(schema.get("description"), f"the class {name} has no description", "Add a docstring")
     is_request = name.endswith(("Operation", "Request")) or name in ("Binary", "SavedUser")
     fields = []
     for field, declared in schema["properties"].items():
         if field == "op":
             declared["description"] = f"`{declared['enum'][0]}`."
         elif "description" not in declared:
-            declared["description"] = docstrings[name, "data" if field == "$base64" else field]
+            declared["description"] = require(
+                docstrings.get((name, "data" if field == "$base64" else field)),
+                f"the field {name}.{field} has no description",
+                "Add an attribute docstring, and list the module in _SCHEMA_MODULES in"
+                " docs/generate/http_api.py",
+            )
         required = is_request and field in schema["required"]
         fields.append((f"`{field}`", _type(declared), _describe(declared, declared, required)))
     exclusive = (

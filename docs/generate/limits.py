@@ -7,6 +7,7 @@ from typing import Final
 
 from docs.generate.configuration import default_of
 from docs.generate.markdown import join, prose, table
+from docs.generate.missing import require
 from raftcache.config.reference import rows
 from raftcache.config.tuning import Tuning
 from raftcache.config.types import format_value, syntax_of
@@ -194,7 +195,7 @@ def render() -> str:
     )
     blocks = [_INTRODUCTION, table(("Setting", "Default", "Description"), settings), _FIXED]
     named = (
-        (f"`{name}`", f"`{format_value(syntax_of(field), field.default)}`", _TUNING[name])
+        (f"`{name}`", f"`{format_value(syntax_of(field), field.default)}`", _description(name))
         for name, field in Tuning.model_fields.items()
         if field.annotation is not bool
     )
@@ -203,6 +204,14 @@ def render() -> str:
         limits = ((text, _value(name)) for name, text in constants.items())
         blocks += f"### {section}", table(("Limit", "Maximum"), limits)
     return join(*blocks)
+
+
+def _description(name: str) -> str:
+    return require(
+        _TUNING.get(name),
+        f"the limit {name} has no description",
+        "Add it to _TUNING in docs/generate/limits.py",
+    )
 
 
 def _value(name: str) -> str:

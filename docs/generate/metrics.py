@@ -11,6 +11,7 @@ from prometheus_client.core import Metric
 
 from docs.generate import ROOT
 from docs.generate.markdown import codes, join, paragraphs, prose, table
+from docs.generate.missing import require
 from raftcache.cluster.status_schema import ClusterStatus, GroupStatus
 from raftcache.server.metrics import Metrics
 
@@ -48,8 +49,13 @@ _SUFFIXES: Final = {"counter": "_total", "info": "_info"}
 def render() -> str:
     rows: dict[str, list[tuple[str, str, str]]] = {section: [] for section in _SECTIONS}
     for family in _families():
-        (section,) = (x for x in rows if re.match(f"raftcache_({_SECTIONS[x]})", family.name))
-        rows[section].append(_row(family))
+        matching = [x for x in rows if re.match(f"raftcache_({_SECTIONS[x]})", family.name)]
+        require(
+            len(matching) == 1,
+            f"the metric {family.name} is in {len(matching)} sections",
+            "Make exactly one pattern of _SECTIONS in docs/generate/metrics.py match it",
+        )
+        rows[matching[0]].append(_row(family))
     (group,) = yaml.safe_load((ROOT / "docker/prometheus/rules.yml").read_text())["groups"]
     return join(
         _INTRODUCTION,
@@ -67,6 +73,11 @@ def _families() -> list[Metric]:
 
 
 def _row(family: Metric) -> tuple[str, str, str]:
+    require(
+        family.documentation,
+        f"the metric {family.name} has no description",
+        "Add one in raftcache/server/metrics.py",
+    )
     # A family without samples has its labels only in a private attribute.
     labels = [*vars(family)["_labelnames"], *(x for each in family.samples for x in each.labels)]
     text = prose(family.documentation)

@@ -9,6 +9,7 @@ from typing import Any, Final
 
 import raftcache
 from docs.generate.markdown import join, wrap
+from docs.generate.missing import require
 from raftcache import postgres
 
 INTRODUCTION: Final = """
@@ -74,6 +75,7 @@ def _class(name: str, module: Any = raftcache) -> Iterator[str]:
         yield _signature(name, cls.__init__).replace(" -> None", "")
     if bases := [x.__name__ for x in cls.__bases__ if x.__name__ in raftcache.__all__]:
         yield f"A subclass of [`{bases[0]}`](#{bases[0].lower()})."
+    require(cls.__doc__, f"the class {name} has no description", "Add a docstring")
     yield from _docstring(cls.__doc__)
     for member_name, member in () if name.startswith("Async") else _members(cls):
         yield f"#### {name}.{member_name}"
@@ -84,7 +86,13 @@ def _class(name: str, module: Any = raftcache) -> Iterator[str]:
 
 def render() -> str:
     """Return the page."""
-    assert sorted(" ".join(SECTIONS.values()).split()) == sorted(raftcache.__all__)
+    listed = " ".join(SECTIONS.values()).split()
+    for name in (*raftcache.__all__, *listed):
+        require(
+            listed.count(name) == raftcache.__all__.count(name),
+            f"{name} is in {listed.count(name)} sections",
+            "Make SECTIONS in docs/generate/python_client.py match raftcache.__all__",
+        )
     blocks = [INTRODUCTION]
     for title, names in SECTIONS.items():
         blocks += [f"## {title}", *(block for name in names.split() for block in _class(name))]

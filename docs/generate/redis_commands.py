@@ -6,6 +6,7 @@ from collections import defaultdict
 from typing import Final
 
 from docs.generate.markdown import codes, join, table, wrap
+from docs.generate.missing import require
 from raftcache.compat.redis.commands.spec import CommandSpec
 from raftcache.compat.redis.server.commands.admin.unsupported import UNSUPPORTED_REASONS
 from raftcache.compat.redis.server.dispatch import TABLE
@@ -48,6 +49,16 @@ def render() -> str:
     rows: dict[str, list[tuple[str, str, str, str]]] = {group: [] for group in _GROUPS}
     commands = [x for x in TABLE.values() if x.name not in _REJECTED_COMMANDS]
     for command in sorted(commands, key=lambda command: command.name):
+        require(
+            command.group in rows,
+            f"the command {command.name} has no section",
+            f"Add its group, {command.group}, to _GROUPS in docs/generate/redis_commands.py",
+        )
+        require(
+            command.summary,
+            f"the command {command.name} has no description",
+            "Add a summary to its declaration",
+        )
         rows[command.group].append(_row(command))
     sections = (
         join(

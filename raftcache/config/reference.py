@@ -45,6 +45,12 @@ def rows() -> Iterator[SettingDoc]:
         for name, field in Settings.model_fields.items()
         if name not in Tuning.model_fields
     ]
+    for name, _, extra in declared:
+        if not extra or extra["section"] not in SECTIONS:
+            raise ValueError(
+                f"the setting {name} has no known section. Declare it with setting() and one of"
+                " SECTIONS in raftcache/config/reference.py."
+            )
     for name, field, extra in sorted(declared, key=lambda each: SECTIONS.index(each[2]["section"])):
         kind = syntax_of(field)
         redis = extra["redis"]

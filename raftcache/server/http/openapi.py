@@ -259,7 +259,7 @@ def _query_parameters(endpoint: Endpoint) -> list[Json]:
             "name": name,
             "in": "query",
             "required": name in schema["required"],
-            "description": parameter.pop("description"),
+            "description": parameter.pop("description", ""),
             "schema": parameter,
         }
         for name, parameter in schema["properties"].items()
