@@ -100,6 +100,17 @@ typedef struct {
 
 static QueryShortcut query_shortcut;
 
+/* Return whether ``code`` is one of the single-key operations that C applies. */
+static inline int is_basic(uint64_t code)
+{
+    return code == GET || code == SET || code == DELETE || code == INCR || code == EXPIRE;
+}
+
+static inline int is_multi_key(uint64_t code)
+{
+    return code == ATOMIC || code == SET_MANY;
+}
+
 static inline int reads_keys(uint64_t code)
 {
     return code == GET || code == READ_UNCHANGED || code == QUERY;
@@ -204,6 +215,11 @@ static Operation operation_of(const CommandBatch *batch, const Record *record)
                        .condition = record->condition};
 }
 
+static inline int tests_existence(uint64_t condition)
+{
+    return condition == IF_EXISTS || condition == IF_ABSENT;
+}
+
 static inline int compares_version(uint64_t condition)
 {
     return condition == IF_VERSION || condition == IF_NOT_VERSION;
@@ -274,7 +290,7 @@ static int batch_add_operation(CommandBatch *batch, const Operation *op)
                        .version = op->version,
                        .offset = (uint32_t)out->used};
     int ok;
-    if (op->code <= EXPIRE)
+    if (is_basic(op->code))
         ok = pack_single(out, op, record);
     else if (is_call(op->code))
         ok = pack_call(out, op);
@@ -493,9 +509,10 @@ static int unpack_condition(Input *input, Record *record)
     uint64_t fields, match, versions;
     if (consume_byte(input, NIL))
         return 1;
-    if (!unpack_array(input, &fields) || fields != 3 || !unpack_uint(input, &match) || match >= IF_NOT_VERSION
-        || !unpack_array(input, &versions) || versions != (uint64_t)compares_version(match + 1)
-        || (versions && !unpack_uint(input, &record->version)) || !consume_byte(input, 0xc4) || !consume_byte(input, 0))
+    if (!unpack_array(input, &fields) || fields != 3 || !unpack_uint(input, &match)
+        || !(tests_existence(match + 1) || compares_version(match + 1)) || !unpack_array(input, &versions)
+        || versions != (uint64_t)compares_version(match + 1) || (versions && !unpack_uint(input, &record->version))
+        || !consume_byte(input, 0xc4) || !consume_byte(input, 0))
         return 0;
     record->condition = (uint8_t)(match + 1);
     return 1;
@@ -554,7 +571,7 @@ static int unpack_single(Input *input, Record *record, const uint8_t *begin)
 {
     uint64_t fields, code;
     Span key;
-    if (!unpack_array(input, &fields) || fields < 2 || !unpack_uint(input, &code) || code > EXPIRE
+    if (!unpack_array(input, &fields) || fields < 2 || !unpack_uint(input, &code) || !is_basic(code)
         || !unpack_bin(input, &key))
         return 0;
     record->code = (uint8_t)code;
@@ -664,8 +681,8 @@ static int unpack_multi_key(CommandBatch *batch, Input *input, Record *record, c
     uint64_t fields, code, count, pair;
     Span key, value;
     record->parts_start = batch->part_count;
-    if (!unpack_array(input, &fields) || fields < 2 || !unpack_uint(input, &code)
-        || (code != ATOMIC && code != SET_MANY) || !unpack_array(input, &count) || count > MAX_PARTS)
+    if (!unpack_array(input, &fields) || fields < 2 || !unpack_uint(input, &code) || !is_multi_key(code)
+        || !unpack_array(input, &count) || count > MAX_PARTS)
         return 0;
     record->code = (uint8_t)code, record->part_count = (uint32_t)count;
     for (; count > 0; count--) {
@@ -722,7 +739,7 @@ static int unpack_record(CommandBatch *batch, Input *input, PyObject *op, PyObje
     batch->writes += !reads_keys(record->code) && !reads_keys(code);
     if (is_call(record->code))
         batch->changes += changes_of_call((size_t)record->number);
-    else if (record->code != OTHER || code <= EXPIRE)
+    else if (record->code != OTHER || is_basic(code))
         batch->changes += record->part_count ? record->part_count : 1;
     else
         batch->heavy++;

@@ -222,7 +222,7 @@ static int add_command(Pipeline *pipeline, uint8_t kind, const uint8_t *begin, u
         .nested = ops[first].parts > 0,
         .first = (uint16_t)first,
         /* An operation with parts has a single result. */
-        .count = ops[first].code <= EXPIRE ? (uint16_t)(pipeline->operation_count - first) : 1,
+        .count = is_basic(ops[first].code) ? (uint16_t)(pipeline->operation_count - first) : 1,
         .offset = (uint32_t)(begin - pipeline->begin),
     };
     return PARSED;

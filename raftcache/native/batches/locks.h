@@ -25,7 +25,7 @@ static int may_be_locked(PyObject *locks, const CommandBatch *batch, const Recor
     if (record->bytes == 0)
         return PySet_Contains(light_types, (PyObject *)Py_TYPE(record->op)) != 1
             || has_lock(locks, PyObject_GetAttrString(record->op, "key"));
-    if (record->code == ATOMIC || record->code == SET_MANY) {
+    if (is_multi_key(record->code)) {
         for (uint32_t i = 0; i < record->part_count; i++)
             if (is_key_locked(locks, batch, &batch->parts[record->parts_start + i]))
                 return 1;
@@ -39,7 +39,7 @@ static int may_be_locked(PyObject *locks, const CommandBatch *batch, const Recor
             || has_lock(locks, PyUnicode_DecodeLatin1((const char *)name.data, (Py_ssize_t)name.length, NULL)))
             return 1;
     }
-    return (record->code > EXPIRE && record->code != READ_UNCHANGED && !is_call(record->code))
+    return (!is_basic(record->code) && record->code != READ_UNCHANGED && !is_call(record->code))
         || is_key_locked(locks, batch, record);
 }
 

@@ -25,10 +25,10 @@ static int may_write_prefix(PyObject *prefixes, const CommandBatch *batch, const
         return 0;
     if (record->bytes == 0)
         return 1;
-    if (record->code <= EXPIRE)
+    if (is_basic(record->code))
         return matches_prefix(span_in(batch, record->key_offset, record->key_bytes), prefixes, 0);
     /* The encoding of these operations contains each key unchanged. */
-    if (record->code == ATOMIC || record->code == SET_MANY)
+    if (is_multi_key(record->code))
         return matches_prefix(span_in(batch, record->offset, record->bytes), prefixes, 1);
     return 1;
 }

@@ -30,6 +30,22 @@ enum {
 /* Values of ``ops.Cause``. */
 enum { MISPREDICTED = 1 };
 
+static inline int is_success(int status)
+{
+    return status == OK || status == CREATED;
+}
+
+/* A missing key is neither a success nor a failure. */
+static inline int is_failure(int status)
+{
+    return !is_success(status) && status != NOT_FOUND;
+}
+
+static inline int is_final(int status)
+{
+    return status != LOCKED && status != CROSS_GROUP;
+}
+
 typedef struct {
     /* The Python ``Result``, created lazily, or NULL. */
     PyObject *py_result;
@@ -55,7 +71,7 @@ typedef struct {
     PyObject_HEAD
     /* One result per operation, and the results of the operations within each ``Atomic``. */
     OpResultArray all, parts;
-    /* Number of results with the status ``LOCKED`` or ``CROSS_GROUP``, which are not final. */
+    /* Number of results that are not final (``is_final``). */
     uint32_t locked;
     /* Total size of all values in bytes. */
     size_t size;
@@ -116,7 +132,7 @@ static void drop_parts(Results *results, uint32_t first)
 
 static OpResult *append_top_level(Results *results, int status)
 {
-    results->locked += status == LOCKED;
+    results->locked += !is_final(status);
     return append_result(&results->all, status);
 }
 
@@ -246,7 +262,7 @@ static int append_py_result(Results *results, PyObject *result)
     if (!copy_py_result(&results->all, result))
         return 0;
     OpResult *res = &results->all.items[results->all.count - 1];
-    results->locked += res->status == LOCKED || res->status == CROSS_GROUP, results->size += total_value_bytes(result);
+    results->locked += !is_final(res->status), results->size += total_value_bytes(result);
     PyObject *parts = result_field(result, PARTS_FIELD);
     res->parts_start = results->parts.count;
     for (; PyTuple_Check(parts) && res->part_count < PyTuple_GET_SIZE(parts); res->part_count++)
@@ -400,7 +416,7 @@ static int unpack_result(Results *results, OpResultArray *array, Input *input)
         return PyErr_NoMemory() != NULL;
     res->version = version, res->ttl_ms = ttl_ms, res->flags = (uint32_t)flags, res->number = number;
     res->token = token, res->has_parts = parts > 0, res->parts_start = parts_start, res->part_count = (uint32_t)parts;
-    results->locked += !nested && (status == LOCKED || status == CROSS_GROUP);
+    results->locked += !nested && !is_final((int)status);
     return 1;
 }
 

@@ -149,6 +149,11 @@ static int parse_memcached(const FastPath *fastpath, Input *input, Pipeline *pip
 
 /* -- replies */
 
+static inline int has_native_reply(int status)
+{
+    return !is_failure(status) || status == PRECONDITION_FAILED;
+}
+
 /* Append the entries that a ``get`` found, followed by ``END``. */
 static int put_entries(const Client *client, const Command *command, const ResultRef *refs, Output *out)
 {
@@ -178,7 +183,7 @@ static const char *status_line(uint8_t kind, int status)
 {
     static const char *const SUCCESS_LINES[] = {
         [SET] = "STORED\r\n", [DELETE] = "DELETED\r\n", [EXPIRE] = "TOUCHED\r\n"};
-    if (status <= CREATED)
+    if (is_success(status))
         return SUCCESS_LINES[VERBS[kind].code];
     if (status == NOT_FOUND)
         return "NOT_FOUND\r\n";
@@ -196,7 +201,7 @@ static int put_memcached_reply(const FastPath *fastpath, const Client *client, c
     for (uint16_t i = 0; i < command->count; i++) {
         const OpResult *each = deref_result(&refs[i]);
         size_t length = each->has_value ? result_value(refs[i].results, each).length : 0;
-        if (each->status >= NATIVE_STATUSES || (size && size + length > fastpath->max_response_bytes))
+        if (!has_native_reply(each->status) || (size && size + length > fastpath->max_response_bytes))
             return 0;
         size += length;
     }

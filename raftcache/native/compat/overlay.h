@@ -650,7 +650,7 @@ static PyObject *step_typed_write(Step *step, const OpLayout *layout, PyObject *
         return NULL;
     if (condition != Py_None) {
         PyObject *member = layout->code == SET ? PyObject_GetAttr(condition, attribute_names[NAME_MATCH]) : NULL;
-        int supported = member != NULL && as_natural(member, &match) && match < IF_ABSENT;
+        int supported = member != NULL && as_natural(member, &match) && tests_existence((uint64_t)match + 1);
         Py_XDECREF(member);
         if (!supported)
             return NULL;
@@ -711,7 +711,7 @@ static PyObject *step_atomic(Step *step, const OpLayout *layout, PyObject *op)
     for (Py_ssize_t i = 0; parts != NULL && i < PyTuple_GET_SIZE(ops); i++) {
         PyObject *part = step_single(step, PyTuple_GET_ITEM(ops, i));
         PyTuple_SET_ITEM(parts, i, part);
-        if (part == NULL || (!independent && integer_field(part, STATUS_FIELD) > NOT_FOUND)
+        if (part == NULL || (!independent && is_failure((int)integer_field(part, STATUS_FIELD)))
             || step->reply_bytes > SMALL_REPLY_BYTES || (limit && step->reply_bytes > (uint64_t)limit))
             Py_CLEAR(parts);
     }

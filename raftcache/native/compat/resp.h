@@ -429,10 +429,10 @@ static int can_render(const FastPath *fastpath, const Command *command, const Re
         const OpResult *each = deref_result(&refs[i]);
         int is_collection = each->status == WRONG_TYPE && RESP_COMMANDS[command->kind].code == GET
             && (reply == REPLY_COUNT || reply == REPLY_TTL_S || reply == REPLY_TTL_MS);
-        if (each->status > NOT_FOUND && !is_collection
+        if (is_failure(each->status) && !is_collection
             && (each->status != PRECONDITION_FAILED || (reply != REPLY_OK && reply != REPLY_CREATED)))
             return 0;
-        *found += each->status <= CREATED || is_collection;
+        *found += is_success(each->status) || is_collection;
         *size += each->has_value ? result_value(refs[i].results, each).length : 0;
     }
     return reply != REPLY_BULK_ARRAY || *size <= fastpath->max_response_bytes;
@@ -456,7 +456,7 @@ static int put_reply(const Client *client, const Command *command, const ResultR
         return ok;
     }
     case REPLY_OK:
-        return put_text(text, res->status <= CREATED ? "+OK\r\n" : client->resp3 ? "_\r\n" : "$-1\r\n");
+        return put_text(text, is_success(res->status) ? "+OK\r\n" : client->resp3 ? "_\r\n" : "$-1\r\n");
     case REPLY_CREATED:
         return put_integer_reply(text, res->status == CREATED);
     case REPLY_NUMBER:

@@ -118,7 +118,7 @@ static PyObject *call_command(PyObject *module, PyObject *const *argv, Py_ssize_
     op.condition = RESP_COMMANDS[kind].reply == REPLY_CREATED ? IF_ABSENT : ALWAYS, op.resp2 = argv[2] != Py_True;
     int multi_key = RESP_COMMANDS[kind].arguments == ARGS_KEYS;
     size_t keys = multi_key ? count - 1 : 1;
-    int ok = (op.code <= EXPIRE || is_call(op.code)) && keys <= knobs.max_called_keys
+    int ok = (is_basic(op.code) || is_call(op.code)) && keys <= knobs.max_called_keys
         && (argv[4] == Py_False || reads_keys(op.code));
     for (size_t i = 1; ok && i <= keys; i++)
         ok = args[i].length <= max_key_bytes && (database || !database_of(args[i].data, args[i].length));

@@ -159,7 +159,7 @@ static int add_entry(Results *results, OpResultArray *array, Entry *entry, int64
 /* Report a read to the eviction policy. Returns false on a Python error or if out of memory. */
 static int record_read(Table *table, Entry *entry)
 {
-    if (table->policy >= RANDOM)
+    if (!tracks_accesses(table->policy))
         return 1;
     int tracked = track_entry(table, entry);
     return tracked == 0 || (tracked > 0 && touch_entry(table, entry));
@@ -267,7 +267,7 @@ static int apply_command(Table *table, const CommandBatch *batch, const Record *
  * command is outside a transaction (``standalone``). */
 static int needs_collection_value(Table *table, const CommandBatch *batch, const Record *record, int standalone)
 {
-    if (record->code > EXPIRE) {
+    if (is_multi_key(record->code)) {
         for (uint32_t i = 0; i < record->part_count; i++)
             if (needs_collection_value(table, batch, &batch->parts[record->parts_start + i], 0))
                 return 1;
@@ -296,7 +296,7 @@ static int may_have_refresh_lease(PyObject *leases, Span key)
 /* Return whether a command writes a key that may have a refresh lease, which only Python can end. */
 static int may_end_refresh_lease(const ApplyContext *ctx, const CommandBatch *batch, const Record *record)
 {
-    if (record->code == ATOMIC || record->code == SET_MANY) {
+    if (is_multi_key(record->code)) {
         for (uint32_t i = 0; i < record->part_count; i++)
             if (may_end_refresh_lease(ctx, batch, &batch->parts[record->parts_start + i]))
                 return 1;

@@ -11,10 +11,11 @@
 
 /* Methods by opcode, which for HTTP is also the command kind. */
 static const char *const METHODS[] = {[GET] = "GET", [SET] = "PUT", [DELETE] = "DELETE", [INCR] = "POST"};
+enum { METHOD_COUNT = sizeof METHODS / sizeof *METHODS };
 /* The HTTP status codes of the responses that C renders, in the order of ``fastpath._STATUSES``. */
 enum { HTTP_200, HTTP_201, HTTP_204, HTTP_304, HTTP_404, HTTP_412, HTTP_STATUSES };
 /* Number of HTTP request counters: one per combination of command kind and response status. */
-#define HTTP_COUNTERS ((INCR + 1) * HTTP_STATUSES)
+#define HTTP_COUNTERS (METHOD_COUNT * HTTP_STATUSES)
 
 static const char PREFIX[] = " /v1/keys/", INCR_SUFFIX[] = "/incr", VERSION[] = " HTTP/1.1\r\n";
 
@@ -299,9 +300,10 @@ static int parse_query(Input *input, Operation *op)
 /* Parse the request line into ``op``. Returns false if Python must handle the request. */
 static int parse_request_line(const FastPath *fastpath, Input *input, Buffer *keys, Operation *op)
 {
-    while (op->code <= INCR && !consume_text(input, METHODS[op->code], strlen(METHODS[op->code])))
+    while (op->code < METHOD_COUNT && !consume_text(input, METHODS[op->code], strlen(METHODS[op->code])))
         op->code++;
-    if (op->code > INCR || !consume_text(input, PREFIX, sizeof PREFIX - 1) || !parse_target_key(input, keys, &op->key))
+    if (op->code == METHOD_COUNT || !consume_text(input, PREFIX, sizeof PREFIX - 1)
+        || !parse_target_key(input, keys, &op->key))
         return 0;
     if (op->code == INCR) {
         size_t suffix = sizeof INCR_SUFFIX - 1; /* it must not be percent-encoded */
@@ -359,12 +361,17 @@ static int http_status(const Command *command, const OpResult *res)
     /* Conditions are ignored if the response would otherwise be 404 (RFC 9110, section 13.2.1). */
     if (res->status == PRECONDITION_FAILED)
         return command->kind == DELETE && res->version == 0 ? HTTP_404 : HTTP_412;
-    if (res->status > CREATED)
+    if (!is_success(res->status))
         return -1;
     if (command->kind == GET && command->condition != ALWAYS
         && !condition_holds(&(Record){.condition = command->condition, .version = command->version}, 1, res->version))
         return command->condition == IF_VERSION ? HTTP_412 : HTTP_304;
     return command->kind == DELETE ? HTTP_204 : command->kind == SET && res->status == CREATED ? HTTP_201 : HTTP_200;
+}
+
+static inline int is_problem(int status)
+{
+    return status == HTTP_404 || status == HTTP_412;
 }
 
 static int put_field(Buffer *out, const char *name, uint64_t number, const char *end)
@@ -440,9 +447,10 @@ static int put_http_reply(const FastPath *fastpath, const Command *command, cons
     };
     const OpResult *res = deref_result(ref);
     int status = http_status(command, res);
-    PyObject *problem = status < HTTP_404 ? NULL
-                                          : error_text(fastpath, status == HTTP_404 ? NOT_FOUND : PRECONDITION_FAILED);
-    if (status < 0 || (status >= HTTP_404 && problem == NULL))
+    PyObject *problem = !is_problem(status)
+        ? NULL
+        : error_text(fastpath, status == HTTP_404 ? NOT_FOUND : PRECONDITION_FAILED);
+    if (status < 0 || (is_problem(status) && problem == NULL))
         return 0;
     counters[command->kind * HTTP_STATUSES + status]++;
     Buffer *text = &out->text;

@@ -39,13 +39,13 @@ static PyObject *apply_commands(PyObject *module, PyObject *args)
     for (; ok && index < stop; index++) {
         const Record *record = &batch->records[index];
         if (record->code == OTHER || record->code == READ_UNCHANGED || record->code == QUERY || record->bytes == 0
-            || ((record->code > EXPIRE || record->idempotent) && work_of(ctx.meter) >= max_work)
+            || ((is_multi_key(record->code) || record->idempotent) && work_of(ctx.meter) >= max_work)
             || (PyDict_GET_SIZE(locks) && may_be_locked(locks, batch, record))
             || (PyDict_GET_SIZE(ctx.refresh_leases) && may_end_refresh_lease(&ctx, batch, record))
             || (table->collections && needs_collection_value(table, batch, record, 1)))
             break;
         int outcome = record->idempotent ? apply_idempotent(table, batch, record, &ctx)
-            : record->code <= EXPIRE     ? apply_command(table, batch, record, &ctx)
+            : is_basic(record->code)     ? apply_command(table, batch, record, &ctx)
                                          : apply_multi_key(table, batch, record, &ctx);
         if (outcome < 0)
             break;

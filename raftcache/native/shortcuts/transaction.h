@@ -344,7 +344,7 @@ static int evaluate_atomic(Transaction *transaction, Results *results, const Com
             return LIMIT_EXCEEDED;
         }
         int missed = res->status == NOT_FOUND && (part->code == GET || part->code == DELETE || part->code == EXPIRE);
-        if (res->status <= CREATED || missed || (op->independent && res->status != TOO_LARGE))
+        if (is_success(res->status) || missed || (op->independent && res->status != TOO_LARGE))
             continue;
         /* Abort the transaction: nothing is applied, and all other parts report ``ABORTED``. */
         OpResult failed = *res;

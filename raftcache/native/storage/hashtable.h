@@ -58,6 +58,11 @@ static void index_free(Index *index)
     raw_free(index->old.slots);
 }
 
+static inline int holds_entry(Slot slot)
+{
+    return slot != EMPTY && slot != REMOVED;
+}
+
 static inline uint64_t index_hash(const Index *index, Span key)
 {
     return sip_hash(&index->seed, key.data, key.length);
@@ -86,7 +91,7 @@ static inline Slot *index_find(const Index *index, uint64_t hash, Span key)
 static inline void insert_slot(Slots *slots, Slot slot, uint32_t low)
 {
     size_t i = low & slots->mask;
-    while (slots->slots[i] > REMOVED)
+    while (holds_entry(slots->slots[i]))
         i = (i + 1) & slots->mask;
     slots->occupied += slots->slots[i] == EMPTY;
     slots->slots[i] = slot;

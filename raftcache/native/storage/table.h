@@ -9,8 +9,13 @@
 #include "eviction.h"
 #include "sorted.h"
 
-/* Eviction policies. ``RANDOM`` and ``TTL`` do not track accesses. */
-enum { LRU, LFU, S3FIFO, RANDOM, TTL };
+/* Eviction policies. */
+enum { LRU, LFU, S3FIFO, RANDOM, TTL, POLICY_COUNT };
+
+static inline int tracks_accesses(int policy)
+{
+    return policy != RANDOM && policy != TTL;
+}
 
 /* Must match ``eviction.py``. */
 #define LFU_MAX_COUNT 16
@@ -593,9 +598,9 @@ static Entry *new_entry_block(Table *table, Span key, const Content *content)
 static int reclassify(Table *table, Entry *entry, int pinned, int accessed)
 {
     Span key = key_span(entry);
-    Queue *queue = pinned                     ? &table->queues[PINNED]
-        : accessed || table->policy >= RANDOM ? queue_for_new(table, key)
-                                              : &table->queues[OLDER];
+    Queue *queue = pinned                             ? &table->queues[PINNED]
+        : accessed || !tracks_accesses(table->policy) ? queue_for_new(table, key)
+                                                      : &table->queues[OLDER];
     if (queue == NULL)
         return 0;
     if (!heap_reserve(&table->deadlines[table->policy_epoch][pinned]) || !reserve_push(&table->order, queue))

@@ -9,7 +9,7 @@
 /* Convert a policy name to its number. Returns -1 on a Python error. */
 static int as_policy(PyObject *name)
 {
-    for (int policy = 0; policy <= TTL; policy++)
+    for (int policy = 0; policy < POLICY_COUNT; policy++)
         if (PyUnicode_Check(name) && PyUnicode_CompareWithASCIIString(name, policies[policy]) == 0)
             return policy;
     PyErr_Format(PyExc_ValueError, "unknown eviction policy %S", name);
@@ -150,7 +150,7 @@ static PyObject *table_random_key(Table *table, PyObject *argument)
         const Slots *slots = all[i];
         for (size_t step = 0; slots->slots != NULL && step <= slots->mask && step < RANDOM_PROBES; step++) {
             Slot slot = slots->slots[(draw + step) & slots->mask];
-            if (slot != EMPTY && slot != REMOVED && !has_expired(table, entry_in(slot)))
+            if (holds_entry(slot) && !has_expired(table, entry_in(slot)))
                 return key_as_bytes(entry_in(slot));
         }
     }
@@ -520,7 +520,7 @@ static PyObject *table_add(Table *table, PyObject *const *args, Py_ssize_t count
         return NULL;
     int queue_id = number < 0 || number > 3 ? 0 : QUEUE_OF[number], unclassified = queue_id == UNCLASSIFIED;
     Queue *queue = &table->queues[unclassified ? UNCLASSIFIED + pinned : pinned ? PINNED : queue_id];
-    if (pinned || queue_id >= OLDER)
+    if (pinned || unclassified || queue_id == OLDER)
         max_mark = 0;
     else if (table->policy == LFU) {
         if (mark < table->age || mark < 1 || mark > table->age + LFU_MAX_COUNT)
