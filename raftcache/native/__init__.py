@@ -21,8 +21,9 @@ Each layer uses only those listed after it, which ``make lint`` checks.
   ``lua_watchdog.h`` limits scripts in the node's process, and ``lua_bridge.h`` implements their
   most common calls.
 - ``shortcuts/``: the rules that C repeats for speed (see ``cache.engine``). ``http.h`` parses
-  common requests; ``machine.h`` runs a batch, whose operations ``apply.h``, ``transaction.h`` and
-  ``sessions.h`` apply; ``effects.h`` installs effects; ``participant.h`` serves two-phase commit.
+  common requests; ``machine.h`` runs a batch; ``rules.h`` decides the result of a single-key
+  operation on every path; ``apply.h``, ``transaction.h`` and ``sessions.h`` apply operations;
+  ``effects.h`` installs effects; ``participant.h`` serves two-phase commit.
 - ``batches/``: ``command_batch.h`` and ``results.h`` encode operations and results; ``client.h`` is
   one connection and ``fastpath.h`` the batches of one listener; ``locks.h`` finds operations on
   locked keys, and ``prefixes.h`` writes to near cache keys.

@@ -267,3 +267,12 @@ static int parse_decimal(Span text, int64_t *number)
     }
     return 1;
 }
+
+/* Parse a positive TTL in units of ``unit_ms``. Returns false if it is invalid or too long. */
+static int parse_ttl(Span text, int64_t unit_ms, int64_t *ttl_ms)
+{
+    if (!parse_decimal(text, ttl_ms) || *ttl_ms == 0 || *ttl_ms > MAX_TTL_MS / unit_ms)
+        return 0;
+    *ttl_ms *= unit_ms;
+    return 1;
+}

@@ -203,7 +203,7 @@ typedef struct {
 } SessionId;
 
 /* Return the single-key operation that ``record`` describes. */
-static Operation operation_of(const CommandBatch *batch, const Record *record)
+static inline Operation operation_of(const CommandBatch *batch, const Record *record)
 {
     return (Operation){.key = span_in(batch, record->key_offset, record->key_bytes),
                        .value = span_in(batch, record->value_offset, record->value_bytes),
@@ -212,7 +212,8 @@ static Operation operation_of(const CommandBatch *batch, const Record *record)
                        .version = record->version,
                        .flags = record->flags,
                        .code = record->code,
-                       .condition = record->condition};
+                       .condition = record->condition,
+                       .is_inspect = record->is_inspect};
 }
 
 static inline int tests_existence(uint64_t condition)

@@ -102,14 +102,19 @@ static void results_dealloc(Results *results)
     Py_TYPE(results)->tp_free((PyObject *)results);
 }
 
-/* Append a result without a version, value or TTL. Returns NULL if out of memory. */
-static OpResult *append_result(OpResultArray *array, int status)
+/* Return a result without a version, value or TTL. */
+static inline OpResult bare_result(int status)
+{
+    return (OpResult){.status = (uint8_t)status, .ttl_ms = -1};
+}
+
+/* Append a ``bare_result``. Returns NULL if out of memory. */
+static inline OpResult *append_result(OpResultArray *array, int status)
 {
     if (!ENSURE_CAPACITY(array->items, array->count, array->capacity))
         return NULL;
     OpResult *res = &array->items[array->count++];
-    memset(res, 0, sizeof *res);
-    res->status = (uint8_t)status, res->ttl_ms = -1;
+    *res = bare_result(status);
     return res;
 }
 

@@ -11,6 +11,7 @@
 
 #include "../base/hashing.h"
 #include "../base/msgpack.h"
+#include "../shortcuts/rules.h"
 #include "../storage/collections.h"
 
 /* Maximum number of arguments after the key. Longer calls fall back to Python. */
@@ -264,14 +265,13 @@ static int call_hmset(Call *call)
 static int call_hincrby(Call *call)
 {
     Span old;
-    int64_t by, total = 0;
-    char text[24];
+    int64_t by, total;
+    char text[COUNTER_BYTES];
     if (!find_member(call, call->args[0], &old))
         return 0;
-    if (!parse_int64(call->args[1], &by) || (old.data != NULL && !parse_int64(old, &total))
-        || __builtin_add_overflow(total, by, &total))
+    if (!parse_int64(call->args[1], &by) || add_to_counter(old.data == NULL ? NULL : &old, by, &total) != OK)
         return call->declined = 1;
-    Span new = {(uint8_t *)text, (size_t)sprintf(text, "%lld", (long long)total)};
+    Span new = counter_text(total, text);
     return put_member(call, call->args[0], new, MAX_SMALL_FIELDS) != FAILED && put_text(&call->reply, ":")
         && put_bytes(&call->reply, new.data, new.length) && put_text(&call->reply, "\r\n");
 }

@@ -397,7 +397,7 @@ static PyObject *fetch_entry(Step *step, PyObject *key, Span name)
         || (stored != NULL && stored->version > (uint64_t)base))
         return NULL;
     Fields fields = {0};
-    if (stored != NULL && !(stored->deadline > 0 && stored->deadline <= step->time_ms)) {
+    if (stored != NULL && !is_due(stored->deadline, step->time_ms)) {
         fields = (Fields){NULL,          (int64_t)stored->version, stored->deadline,
                           stored->flags, date_of(stored),          (int64_t)token_of(stored)};
         if (is_packed(stored))
@@ -439,24 +439,26 @@ static PyObject *live_entry(Step *step, PyObject *key, Span name)
     return PyObject_CallMethodOneArg(overlay, attribute_names[NAME_LIVE], key);
 }
 
-/* Return a new ``Result``. ``value`` may be NULL. Without ``entry``, only the first three fields are set. */
-static PyObject *new_result(Step *step, int status, int64_t version, PyObject *value, const Fields *entry,
-                            int64_t flags, int64_t number)
+/* Return ``res`` as a new ``Result``. ``value`` may be NULL. */
+static PyObject *new_result(Step *step, const OpResult *res, PyObject *value)
 {
-    PyObject *args[RESULT_FIELDS] = {Py_NewRef(PyTuple_GET_ITEM(statuses, status)), PyLong_FromLongLong(version),
+    PyObject *args[RESULT_FIELDS] = {Py_NewRef(PyTuple_GET_ITEM(statuses, res->status)),
+                                     PyLong_FromUnsignedLongLong(res->version),
                                      Py_NewRef(value == NULL ? Py_None : value)};
     step->reply_bytes += value == NULL ? 0 : (size_t)PyBytes_GET_SIZE(value);
-    if (entry == NULL)
+    if (res->ttl_ms == -1 && !res->flags && !res->number && !res->token)
         return construct(result_type, args, TTL_FIELD);
-    args[TTL_FIELD] = PyLong_FromLongLong(entry->deadline ? entry->deadline - step->time_ms : -1);
-    args[FLAGS_FIELD] = PyLong_FromLongLong(flags), args[NUMBER_FIELD] = PyLong_FromLongLong(number);
-    args[PARTS_FIELD] = PyTuple_New(0), args[TOKEN_FIELD] = PyLong_FromLongLong(entry->token);
+    args[TTL_FIELD] = PyLong_FromLongLong(res->ttl_ms);
+    args[FLAGS_FIELD] = PyLong_FromLongLong(res->flags), args[NUMBER_FIELD] = PyLong_FromLongLong(res->number);
+    args[PARTS_FIELD] = PyTuple_New(0), args[TOKEN_FIELD] = PyLong_FromUnsignedLongLong(res->token);
     return construct(result_type, args, RESULT_FIELDS);
 }
 
-static inline PyObject *short_result(Step *step, int status, int64_t version, PyObject *value)
+static inline PyObject *command_result(Step *step, int64_t version, PyObject *reply)
 {
-    return new_result(step, status, version, value, NULL, 0, 0);
+    OpResult res = bare_result(OK);
+    res.version = (uint64_t)version;
+    return new_result(step, &res, reply);
 }
 
 /* Buffer ``new`` as the entry of ``key``, with the next version. */
@@ -482,9 +484,9 @@ static int stage_entry(Step *step, PyObject *key, Fields *new, PyObject *source,
             return 0;
         own_cost = old.version > counters[OVERLAY_OPERATION_BASE] ? old_cost : 0;
     }
-    counters[OVERLAY_COST] += cost - own_cost, counters[OVERLAY_TOTAL_COST] += cost - old_cost;
-    if (cost > own_cost && step->table->budget && counters[OVERLAY_COST] > step->table->budget)
+    if (!transaction_fits(step->table, counters[OVERLAY_COST], counters[OVERLAY_COST] + cost - own_cost))
         return 0;
+    counters[OVERLAY_COST] += cost - own_cost, counters[OVERLAY_TOTAL_COST] += cost - old_cost;
     new->version = ++counters[OVERLAY_VERSION];
     PyObject *args[] = {new_python_entry(new), PyLong_FromLongLong(cost), Py_NewRef(source), Py_NewRef(Py_None),
                         PyBool_FromLong(keeps_lease)};
@@ -518,7 +520,7 @@ static PyObject *step_command(Step *step, const OpLayout *layout, const CallSpec
         entry.version = entry.value == NULL ? 0 : entry.version;
     }
     if (ok)
-        result = short_result(step, OK, entry.version, reply);
+        result = command_result(step, entry.version, reply);
     Py_DECREF(value);
     Py_DECREF(reply);
     return result;
@@ -579,99 +581,105 @@ static PyObject *step_move(Step *step, const OpLayout *layout, PyObject *op, PyO
     }
     step->needs_memory = 1;
     if (pushed != NULL)
-        result = short_result(step, OK, source.value == NULL ? 0 : source.version, reply);
+        result = command_result(step, source.value == NULL ? 0 : source.version, reply);
     Py_XDECREF(none), Py_XDECREF(reply), Py_XDECREF(element), Py_XDECREF(pushed);
     return result;
 }
 
-/* Evaluate a ``Get`` or an ``Inspect``. */
-static PyObject *step_read(Step *step, const Fields *entry, int is_inspect)
+/* Read the fields of a basic write into ``op``. Only a ``Set`` may have a condition, on the key's existence. */
+static int unpack_write(const OpLayout *layout, PyObject *object, Operation *op)
 {
-    PyObject *value = entry->value;
-    if (value != NULL && !PyBytes_Check(value))
-        return NULL;
-    step->counters[value != NULL ? OVERLAY_HITS : OVERLAY_MISSES]++;
-    if (value == NULL)
-        return short_result(step, NOT_FOUND, 0, NULL);
-    int64_t expires_ms = !entry->deadline ? 0 : entry->date ? entry->date : entry->deadline + step->epoch_ms;
-    return new_result(step, OK, entry->version, is_inspect ? NULL : value, entry,
-                      is_inspect ? PyBytes_GET_SIZE(value) : entry->flags, expires_ms);
-}
-
-/* Buffer the entry ``new`` that a ``Set``, ``Incr`` or ``Expire`` writes, and return the operation's result. */
-static PyObject *step_write(Step *step, PyObject *key, const Fields *old, Fields *new, int64_t number, PyObject *source,
-                            int keeps_lease)
-{
-    if (!stage_entry(step, key, new, source, keeps_lease))
-        return NULL;
-    return new_result(step, old->value != NULL ? OK : CREATED, new->version, NULL, new, 0, number);
-}
-
-static PyObject *step_incr(Step *step, PyObject *key, const Fields *old, PyObject *increment, int64_t deadline)
-{
-    int overflow = !PyLong_Check(increment);
-    int64_t number = 0, by = overflow ? 0 : PyLong_AsLongLongAndOverflow(increment, &overflow);
-    Span text;
-    if (overflow
-        || (old->value != NULL
-            && !(PyBytes_Check(old->value) && as_key(old->value, &text) && parse_int64(text, &number)))
-        || __builtin_add_overflow(number, by, &number))
-        return NULL;
-    Fields new = old->value != NULL ? *old : (Fields){.deadline = deadline};
-    char digits[24];
-    new.value = PyBytes_FromStringAndSize(digits, sprintf(digits, "%lld", (long long)number)), new.token = 0;
-    PyObject *result = new.value == NULL ? NULL : step_write(step, key, old, &new, number, Py_None, 0);
-    Py_XDECREF(new.value);
-    return result;
-}
-
-static PyObject *step_expire(Step *step, PyObject *key, const Fields *old, int64_t deadline)
-{
-    if (old->value == NULL)
-        return short_result(step, NOT_FOUND, 0, NULL);
-    PyObject *before = current_state(step, key), *source = Py_None;
-    if (before != NULL && pending_field(before, PENDING_EDITS) != Py_None)
-        return NULL;
-    if (PyBytes_Check(old->value) && PyBytes_GET_SIZE(old->value) >= MIN_SHARED_BYTES)
-        source = before == NULL ? key : pending_field(before, PENDING_SOURCE);
-    Fields new = {old->value, 0, deadline, old->flags, 0, old->token ? old->token : old->version};
-    return step_write(step, key, old, &new, 0, source,
-                      before == NULL || pending_field(before, PENDING_KEEPS_LEASE) == Py_True);
-}
-
-/* Evaluate a ``Set``, ``Delete``, ``Incr`` or ``Expire``. A condition may test only whether the key exists. */
-static PyObject *step_typed_write(Step *step, const OpLayout *layout, PyObject *op, PyObject *key, const Fields *old)
-{
-    PyObject *condition = op_field(layout, op, OP_CONDITION), *value = op_field(layout, op, OP_VALUE);
-    int64_t ttl_ms, flags, at_ms, match;
-    if (!op_number(layout, op, OP_TTL, MAX_TTL_MS, &ttl_ms) || !op_number(layout, op, OP_FLAGS, UINT32_MAX, &flags)
-        || !op_number(layout, op, OP_AT, 0, &at_ms) || op_field(layout, op, OP_KEEP_TTL) == Py_True
-        || op_field(layout, op, OP_GET) == Py_True)
-        return NULL;
+    PyObject *condition = op_field(layout, object, OP_CONDITION), *value = op_field(layout, object, OP_VALUE);
+    int64_t flags, at_ms, match;
+    if (!op_number(layout, object, OP_TTL, MAX_TTL_MS, op->code == INCR ? &op->initial_ttl_ms : &op->number)
+        || !op_number(layout, object, OP_FLAGS, UINT32_MAX, &flags) || !op_number(layout, object, OP_AT, 0, &at_ms)
+        || op_field(layout, object, OP_KEEP_TTL) == Py_True || op_field(layout, object, OP_GET) == Py_True)
+        return 0;
+    op->flags = (uint32_t)flags;
     if (condition != Py_None) {
-        PyObject *member = layout->code == SET ? PyObject_GetAttr(condition, attribute_names[NAME_MATCH]) : NULL;
+        PyObject *member = op->code == SET ? PyObject_GetAttr(condition, attribute_names[NAME_MATCH]) : NULL;
         int supported = member != NULL && as_natural(member, &match) && tests_existence((uint64_t)match + 1);
         Py_XDECREF(member);
         if (!supported)
-            return NULL;
-        if ((match + 1 == IF_EXISTS) != (old->value != NULL))
-            return short_result(step, PRECONDITION_FAILED, old->version, NULL);
+            return 0;
+        op->condition = (uint8_t)(match + 1);
     }
-    Fields new = {.deadline = ttl_ms ? step->time_ms + ttl_ms : 0, .flags = flags};
-    step->needs_memory |= layout->code == SET || layout->code == INCR;
-    switch (layout->code) {
-    case SET:
-        return PyBytes_Check(new.value = value) ? step_write(step, key, old, &new, 0, Py_None, 0) : NULL;
-    case INCR:
-        return step_incr(step, key, old, op_field(layout, op, OP_BY), new.deadline);
-    case EXPIRE:
-        return step_expire(step, key, old, new.deadline);
-    default:
-        if (old->value != NULL)
-            return stage_entry(step, key, &new, Py_None, 0) ? short_result(step, OK, 0, NULL) : NULL;
+    if (op->code == INCR) {
+        PyObject *by = op_field(layout, object, OP_BY);
+        int overflow = !PyLong_Check(by);
+        op->number = overflow ? 0 : PyLong_AsLongLongAndOverflow(by, &overflow);
+        return !overflow;
+    }
+    return op->code != SET || (PyBytes_Check(value) && as_key(value, &op->value));
+}
+
+/* Like ``view_content``. A collection gets no size, which ``stage_entry`` checks. */
+static const Content *view_fields(const Fields *fields, Content *content)
+{
+    if (fields->value == NULL)
+        return NULL;
+    *content = (Content){
+        .object = fields->value,
+        .version = (uint64_t)fields->version,
+        .deadline = fields->deadline,
+        .date = fields->date,
+        .flags = (uint32_t)fields->flags,
+        .is_collection = !PyBytes_Check(fields->value),
+        .token = (uint64_t)fields->token,
+    };
+    if (!content->is_collection)
+        as_key(fields->value, &content->value);
+    return content;
+}
+
+/* Like ``stage_entry``, if the value is unchanged. The log then refers to a long string instead of repeating it. */
+static int stage_same_value(Step *step, PyObject *key, Fields *new)
+{
+    PyObject *before = current_state(step, key), *source = Py_None;
+    if (before != NULL && pending_field(before, PENDING_EDITS) != Py_None)
+        return 0;
+    if (PyBytes_Check(new->value) && PyBytes_GET_SIZE(new->value) >= MIN_SHARED_BYTES)
+        source = before == NULL ? key : pending_field(before, PENDING_SOURCE);
+    return stage_entry(step, key, new, source, before == NULL || pending_field(before, PENDING_KEEPS_LEASE) == Py_True);
+}
+
+/* Buffer the ``entry`` that the operation ``object`` writes. */
+static int stage_write(Step *step, const OpLayout *layout, PyObject *object, PyObject *key, const Content *entry)
+{
+    Fields new = {entry->object, 0, entry->deadline, entry->flags, entry->date, (int64_t)entry->token};
+    step->needs_memory |= needs_memory(layout->code);
+    if (layout->code == EXPIRE)
+        return stage_same_value(step, key, &new);
+    new.value = layout->code == SET ? Py_NewRef(op_field(layout, object, OP_VALUE)) : as_bytes(entry->value);
+    int ok = new.value != NULL &&stage_entry(step, key, &new, Py_None, 0);
+    Py_XDECREF(new.value);
+    return ok;
+}
+
+/* Evaluate a basic operation or an ``Inspect``. Python reports all failures except that of a precondition. */
+static PyObject *step_basic(Step *step, const OpLayout *layout, PyObject *object, PyObject *key, Span name,
+                            const Fields *fields)
+{
+    int is_inspect = layout->code == INSPECT;
+    Operation op = {.key = name, .code = is_inspect ? GET : layout->code, .is_inspect = (uint8_t)is_inspect};
+    Content view;
+    const Content *old = view_fields(fields, &view);
+    if ((op.code != GET && !unpack_write(layout, object, &op))
+        || (old != NULL && old->is_collection && needs_string(op.code)))
+        return NULL;
+    RuleContext ctx = {step->table, step->time_ms, step->epoch_ms, (uint64_t)step->counters[OVERLAY_VERSION] + 1};
+    Evaluated out;
+    Effect effect = apply_rule(&ctx, &op, old, &out);
+    int ok = !is_failure(out.result.status) || out.result.status == PRECONDITION_FAILED;
+    if (op.code == GET)
+        step->counters[old != NULL ? OVERLAY_HITS : OVERLAY_MISSES]++;
+    else if (effect == EFFECT_STORE)
+        ok = stage_write(step, layout, object, key, &out.entry);
+    else if (effect == EFFECT_REMOVE)
+        ok = stage_entry(step, key, &(Fields){0}, Py_None, 0);
+    else if (effect == EFFECT_MISS)
         step->keys[step->count] = key, step->states[step->count++] = NULL;
-        return short_result(step, NOT_FOUND, 0, NULL);
-    }
+    return ok ? new_result(step, &out.result, out.result.has_value ? fields->value : NULL) : NULL;
 }
 
 /* Evaluate an operation other than an ``Atomic``, and return its result. */
@@ -690,10 +698,9 @@ static PyObject *step_single(Step *step, PyObject *op)
         || (entry = live_entry(step, key, name)) == NULL)
         return NULL;
     if (read_fields(entry, &fields))
-        result = is_call(layout->code)                       ? step_command(step, layout, spec, op, key, fields)
-            : layout->code == EXECUTE_MANY                   ? step_move(step, layout, op, key, name, fields)
-            : layout->code == GET || layout->code == INSPECT ? step_read(step, &fields, layout->code == INSPECT)
-                                                             : step_typed_write(step, layout, op, key, &fields);
+        result = is_call(layout->code)     ? step_command(step, layout, spec, op, key, fields)
+            : layout->code == EXECUTE_MANY ? step_move(step, layout, op, key, name, fields)
+                                           : step_basic(step, layout, op, key, name, &fields);
     Py_DECREF(entry);
     return result;
 }
@@ -711,8 +718,8 @@ static PyObject *step_atomic(Step *step, const OpLayout *layout, PyObject *op)
     for (Py_ssize_t i = 0; parts != NULL && i < PyTuple_GET_SIZE(ops); i++) {
         PyObject *part = step_single(step, PyTuple_GET_ITEM(ops, i));
         PyTuple_SET_ITEM(parts, i, part);
-        if (part == NULL || (!independent && is_failure((int)integer_field(part, STATUS_FIELD)))
-            || step->reply_bytes > SMALL_REPLY_BYTES || (limit && step->reply_bytes > (uint64_t)limit))
+        if (part == NULL || aborts_transaction((int)integer_field(part, STATUS_FIELD), independent)
+            || is_large_reply(step->reply_bytes, limit ? (uint64_t)limit : SMALL_REPLY_BYTES))
             Py_CLEAR(parts);
     }
     if (parts == NULL)
@@ -731,11 +738,10 @@ static PyObject *step_atomic(Step *step, const OpLayout *layout, PyObject *op)
 static int is_memory_ample(const Step *step)
 {
     const Table *table = step->table;
-    int64_t pinned = cost_of_queue(table, PINNED) + cost_of_queue(table, UNCLASSIFIED)
-        + cost_of_queue(table, UNCLASSIFIED_PINNED);
+    int64_t unclassified = cost_of_queue(table, UNCLASSIFIED) + cost_of_queue(table, UNCLASSIFIED_PINNED);
     return !table->budget
         || (overlay_slot(step->overlay, OVERLAY_PINNED_BYTES) == Py_None
-            && pinned + step->counters[OVERLAY_TOTAL_COST] <= table->budget);
+            && fits_beside_pinned(table, unclassified + step->counters[OVERLAY_TOTAL_COST]));
 }
 
 /* Charge the work of ``step``, which may suspend it. Returns false if the limit would be exceeded. */

@@ -178,13 +178,6 @@ static inline int is_option(Span arg, const char *uppercase)
     return arg.length == 2 && (arg.data[0] & 0xdf) == uppercase[0] && (arg.data[1] & 0xdf) == uppercase[1];
 }
 
-/* Parse a TTL in units of ``factor`` milliseconds. */
-static int parse_ttl(Span arg, int64_t factor, Operation *op)
-{
-    return parse_decimal(arg, &op->number) && op->number > 0 && op->number <= MAX_TTL_MS / factor
-        && (op->number *= factor);
-}
-
 /* Parse the TTL and condition options of ``SET``. */
 static int parse_set_options(Input *input, size_t left, Operation *op)
 {
@@ -204,7 +197,7 @@ static int parse_set_options(Input *input, size_t left, Operation *op)
             return FALLBACK;
         if ((outcome = parse_bulk(input, 18, &arg)) != PARSED)
             return outcome;
-        if (!parse_ttl(arg, seconds ? 1000 : 1, op))
+        if (!parse_ttl(arg, seconds ? 1000 : 1, &op->number))
             return FALLBACK;
     }
     return PARSED;
@@ -229,7 +222,7 @@ static int parse_arguments(const FastPath *fastpath, Input *input, uint8_t form,
             return FALLBACK;
         if ((outcome = parse_bulk(input, 18, &arg)) != PARSED)
             return outcome;
-        if (!parse_ttl(arg, form == ARGS_SETEX ? 1000 : 1, op))
+        if (!parse_ttl(arg, form == ARGS_SETEX ? 1000 : 1, &op->number))
             return FALLBACK;
         return parse_bulk(input, fastpath->max_value_bytes, &op->value);
     default:
@@ -238,7 +231,7 @@ static int parse_arguments(const FastPath *fastpath, Input *input, uint8_t form,
         if ((outcome = parse_bulk(input, 18, &arg)) != PARSED)
             return outcome;
         if (form == ARGS_EXPIRE || form == ARGS_PEXPIRE)
-            return parse_ttl(arg, form == ARGS_EXPIRE ? 1000 : 1, op) ? PARSED : FALLBACK;
+            return parse_ttl(arg, form == ARGS_EXPIRE ? 1000 : 1, &op->number) ? PARSED : FALLBACK;
         if (!parse_decimal(arg, &op->number))
             return FALLBACK;
         op->number = form == ARGS_DECRBY ? -op->number : op->number;

@@ -1,10 +1,9 @@
-/* Execution of the natively supported commands of a batch against a table. ``cache.engine.apply`` and
- * ``cache.engine.state_machine`` define the behavior. */
+/* Application of one basic operation to a table. ``Machine._execute`` defines the behavior. */
 
 #pragma once
 
-#include "../batches/command_batch.h"
 #include "../storage/table_type.h"
+#include "rules.h"
 
 /* Values of ``eviction.EvictionScope``. */
 enum { SCOPE_ALL = 1, SCOPE_VOLATILE, SCOPE_NOTHING, SCOPE_CACHE };
@@ -57,20 +56,20 @@ static int open_context(ApplyContext *ctx, PyObject *cache)
     return 0;
 }
 
-/* -- applying log entries */
-
 /* Append the result of a command. Returns false if out of memory. */
-static int add_result(const ApplyContext *ctx, int status, uint64_t version, int64_t ttl_ms, int64_t number)
-{
-    OpResult *res = ctx->results == NULL ? NULL : append_top_level(ctx->results, status);
-    if (res != NULL)
-        res->version = version, res->ttl_ms = ttl_ms, res->number = number;
-    return res != NULL || ctx->results == NULL;
-}
-
 static inline int add_status(const ApplyContext *ctx, int status)
 {
-    return add_result(ctx, status, 0, -1, 0);
+    return ctx->results == NULL || append_top_level(ctx->results, status) != NULL;
+}
+
+/* Append a rule's result to ``array``, which is part of ``results``. Returns NULL if out of memory. */
+static inline OpResult *add_result(Results *results, OpResultArray *array, const OpResult *result, const Content *old)
+{
+    OpResult *res = append_result(array, result->status);
+    if (res == NULL)
+        return NULL;
+    *res = *result;
+    return !res->has_value || attach_value(results, res, old->value, old->object) ? res : NULL;
 }
 
 /* Return whether ``name`` starts with (or, if ``exact``, equals) a string in a ``protection.ByFirstByte``. */
@@ -90,9 +89,11 @@ static inline int matches_any(PyObject *index, Span name, int exact)
     return 0;
 }
 
-/* Like ``Cache.is_pinned``, but ignores the value type. */
-static int is_pinned(const ApplyContext *ctx, Span key, int64_t deadline)
+/* Like ``Cache.is_pinned``. ``is_queue`` is the ``CollectionType.queue`` of the value. */
+static int is_pinned(const ApplyContext *ctx, Span key, int64_t deadline, int is_queue)
 {
+    if (ctx->scope == SCOPE_CACHE && is_queue && deadline == 0)
+        return 1;
     if (ctx->scope == SCOPE_NOTHING || (ctx->scope == SCOPE_VOLATILE && deadline == 0))
         return 1;
     if (database_of(key.data, key.length))
@@ -100,34 +101,26 @@ static int is_pinned(const ApplyContext *ctx, Span key, int64_t deadline)
     return matches_any(ctx->prefixes, key, 0) || matches_any(ctx->names, key, 1);
 }
 
-/* Like ``Cache.has_capacity``, for one entry of ``cost`` bytes. */
-static int has_capacity(Table *table, const ApplyContext *ctx, Span key, int64_t cost)
+/* Return whether ``cost`` more bytes fit once everything evictable is evicted. */
+static inline int fits_beside_pinned(const Table *table, int64_t cost)
 {
-    int64_t pinned_bytes = cost_of_queue(table, PINNED);
-    if (!table->budget || pinned_bytes + cost <= table->budget)
-        return 1;
-    Entry *old = find_entry(table, key);
-    int64_t old_cost = old == NULL ? 0 : cost_of(table, old);
-    if (old != NULL && old->pinned)
-        pinned_bytes -= old_cost;
-    return cost <= old_cost || pinned_bytes + cost <= table->budget;
+    return fits_budget(table, cost_of_queue(table, PINNED) + cost);
 }
 
-/* Store an entry and append a result with ``number``. The capacity is checked only if the entry ``may_grow``. */
-static int store_entry(Table *table, const ApplyContext *ctx, Span key, Content *content, int may_grow, int64_t number)
+/* Like ``Cache.has_capacity``, for new entries of ``cost`` bytes in total that replace the distinct ``keys``. */
+static inline int has_capacity(Table *table, const Span *keys, size_t count, int64_t cost)
 {
-    if (!entry_fits(table, key, content->value.length))
-        return add_status(ctx, TOO_LARGE);
-    if (may_grow && !has_capacity(table, ctx, key, cost_for(table, key, content->value.length)))
-        return add_status(ctx, OUT_OF_MEMORY);
-    content->version = ++table->version;
-    int64_t ttl_ms = content->deadline ? content->deadline - table->time_ms : -1;
-    int stored = store_content(table, key, content, is_pinned(ctx, key, content->deadline), 0);
-    if (stored < 0 || !add_result(ctx, stored == STORED_NEW ? CREATED : OK, content->version, ttl_ms, number))
-        return 0;
-    if (content->token && ctx->results != NULL)
-        ctx->results->all.items[ctx->results->all.count - 1].token = content->token;
-    return 1;
+    if (fits_beside_pinned(table, cost))
+        return 1;
+    int64_t old_cost = 0, old_pinned = 0;
+    for (size_t i = 0; i < count; i++) {
+        const Entry *old = find_entry(table, keys[i]);
+        if (old == NULL)
+            continue;
+        old_cost += cost_of(table, old);
+        old_pinned += old->pinned ? cost_of(table, old) : 0;
+    }
+    return cost <= old_cost || fits_beside_pinned(table, cost - old_pinned);
 }
 
 /* Return the item of ``Cache.changes`` for ``key``. */
@@ -142,20 +135,6 @@ static void record_change(const Table *table, const ApplyContext *ctx, Span key)
     *last_change(ctx, key) = table->version;
 }
 
-/* Append the result of a ``Get`` that found ``entry`` at ``now_ms`` to ``array``. Returns false if out of memory. */
-static int add_entry(Results *results, OpResultArray *array, Entry *entry, int64_t now_ms, int64_t epoch_ms)
-{
-    OpResult *res = append_result(array, OK);
-    if (res == NULL)
-        return 0;
-    res->version = entry->version, res->token = token_of(entry), res->flags = entry->flags;
-    if (entry->deadline != 0) {
-        res->ttl_ms = entry->deadline - now_ms;
-        res->number = entry->has_date ? date_of(entry) : entry->deadline + epoch_ms;
-    }
-    return attach_value(results, res, bytes_of(entry), entry->is_object ? object_of(entry) : NULL);
-}
-
 /* Report a read to the eviction policy. Returns false on a Python error or if out of memory. */
 static int record_read(Table *table, Entry *entry)
 {
@@ -165,100 +144,65 @@ static int record_read(Table *table, Entry *entry)
     return tracked == 0 || (tracked > 0 && touch_entry(table, entry));
 }
 
-static int apply_get(Table *table, const ApplyContext *ctx, Entry *entry)
-{
-    if (entry == NULL) {
-        table->misses++;
-        return add_status(ctx, NOT_FOUND);
-    }
-    table->hits++;
-    return (ctx->results == NULL || add_entry(ctx->results, &ctx->results->all, entry, table->time_ms, ctx->epoch_ms))
-        && record_read(table, entry);
-}
-
-/* Set or clear the expiration time of an entry. */
-static int apply_expire(Table *table, const ApplyContext *ctx, Span key, Entry *entry, int64_t deadline)
+/* Store ``content`` in place of ``entry``, whose value it borrows and which may be freed first. */
+static int store_same_value(Table *table, Span key, Entry *entry, Content content, int pinned)
 {
     uint8_t copy[INLINE_BYTES];
-    Content content = {.value = {copy, entry->value_bytes}, .flags = entry->flags, .deadline = deadline};
-    content.token = token_of(entry) ? token_of(entry) : entry->version;
-    if (entry->is_object || entry->is_collection) {
-        if ((content.object = value_of(entry)) == NULL)
-            return 0;
-        content.is_collection = entry->is_collection;
-        content.value.data = entry->is_collection ? NULL : (const uint8_t *)PyBytes_AS_STRING(content.object);
-    } else /* copy, since the old entry may be freed before the new one is stored */
-        memcpy(copy, value_storage(entry), entry->value_bytes);
-    int ok = store_entry(table, ctx, key, &content, 0, 0);
+    if (!entry->is_object && !entry->is_collection)
+        content.value.data = memcpy(copy, content.value.data, content.value.length);
+    else if ((content.object = value_of(entry)) == NULL)
+        return -1;
+    int stored = store_content(table, key, &content, pinned, 0);
     Py_XDECREF(content.object);
-    return ok;
+    return stored;
 }
 
-static int apply_incr(Table *table, const ApplyContext *ctx, Span key, Entry *entry, const Record *record)
+/* Store the ``content`` that ``record`` writes over ``entry``. Returns the same as ``store_content``. */
+static int store_write(Table *table, const ApplyContext *ctx, const Record *record, Span key, Entry *entry,
+                       Content *content)
 {
-    char text[24];
-    int64_t number = 0;
-    if (entry != NULL && !parse_int64(bytes_of(entry), &number))
-        return add_status(ctx, NOT_AN_INTEGER);
-    if (__builtin_add_overflow(number, record->number, &number))
-        return add_status(ctx, OVERFLOWS);
-    Content content = {.value = {(uint8_t *)text, (size_t)sprintf(text, "%lld", (long long)number)}};
-    if (entry != NULL)
-        content.deadline = entry->deadline, content.date = date_of(entry), content.flags = entry->flags;
-    else if (record->initial_ttl_ms)
-        content.deadline = table->time_ms + record->initial_ttl_ms;
-    return store_entry(table, ctx, key, &content, 1, number);
+    int pinned = is_pinned(ctx, key, content->deadline, 0); /* a queue has a TTL here (``needs_collection_value``) */
+    if (record->code == EXPIRE)
+        return store_same_value(table, key, entry, *content, pinned);
+    if (record->code == SET && record->op != NULL && !record->idempotent && content->value.length > knobs.inline_bytes
+        && (content->object = PyObject_GetAttrString(record->op, "value")) == NULL)
+        return -1;
+    int stored = store_content(table, key, content, pinned, 0);
+    Py_XDECREF(content->object);
+    return stored;
 }
 
-/* Like ``apply.condition_holds``. */
-static inline int condition_holds(const Record *record, int exists, uint64_t version)
-{
-    if (!exists)
-        return record->condition == ALWAYS || record->condition == IF_ABSENT || record->condition == IF_NOT_VERSION;
-    if (record->condition == IF_NOT_VERSION)
-        return version != record->version;
-    return record->condition != IF_ABSENT && (record->condition != IF_VERSION || version == record->version);
-}
-
-/* Apply a single-key command. Returns false on a Python error or if out of memory. */
+/* Apply a basic operation. Returns false on a Python error or if out of memory. */
 static int apply_command(Table *table, const CommandBatch *batch, const Record *record, const ApplyContext *ctx)
 {
-    Span key = span_in(batch, record->key_offset, record->key_bytes);
+    Operation op = operation_of(batch, record);
+    Span key = op.key;
     /* An unconditional SET needs no lookup here, because ``store_content`` finds the old entry. */
     int unconditional = record->code == SET && !record->condition;
     Entry *entry = unconditional ? NULL : find_live(table, key);
-    if (!unconditional && !condition_holds(record, entry != NULL, entry == NULL ? 0 : entry->version))
-        return add_result(ctx, PRECONDITION_FAILED, entry == NULL ? 0 : entry->version, -1, 0);
-    int64_t ttl_ms = record->code == SET || record->code == EXPIRE ? record->number : 0;
-    int64_t deadline = ttl_ms ? table->time_ms + ttl_ms : 0;
-    switch (record->code) {
-    case GET:
-        return apply_get(table, ctx, entry);
-    case SET: {
-        Content content = {
-            .value = span_in(batch, record->value_offset, record->value_bytes),
-            .deadline = deadline,
-            .flags = record->flags,
-        };
-        if (record->op != NULL && !record->idempotent && content.value.length > knobs.inline_bytes
-            && (content.object = PyObject_GetAttrString(record->op, "value")) == NULL)
+    Content view;
+    const Content *old = view_content(entry, &view);
+    Evaluated out;
+    Effect effect = apply_rule(&(RuleContext){table, table->time_ms, ctx->epoch_ms, table->version + 1}, &op, old,
+                               &out);
+    if (op.code == GET)
+        table->hits += entry != NULL, table->misses += entry == NULL;
+    if (effect == EFFECT_STORE) {
+        if (needs_memory(op.code) && !has_capacity(table, &key, 1, cost_for(table, key, out.entry.value.length)))
+            return add_status(ctx, OUT_OF_MEMORY);
+        table->version++;
+        int stored = store_write(table, ctx, record, key, entry, &out.entry);
+        if (stored < 0)
             return 0;
-        int ok = store_entry(table, ctx, key, &content, 1, 0);
-        Py_XDECREF(content.object);
-        return ok;
-    }
-    case INCR:
-        return apply_incr(table, ctx, key, entry, record);
-    case EXPIRE:
-        return entry == NULL ? add_status(ctx, NOT_FOUND) : apply_expire(table, ctx, key, entry, deadline);
-    default:
-        if (entry == NULL)
-            return add_status(ctx, NOT_FOUND);
+        if (unconditional && stored != STORED_NEW)
+            out.result.status = OK;
+    } else if (effect == EFFECT_REMOVE) {
         table->version++;
         remove_entry(table, entry);
         record_change(table, ctx, key);
-        return add_status(ctx, OK);
-    }
+    } else if (effect == EFFECT_READ && !record_read(table, entry))
+        return 0;
+    return ctx->results == NULL || add_result(ctx->results, &ctx->results->all, &out.result, old) != NULL;
 }
 
 /* Return whether a string command must fall back to Python because its key holds a collection.
@@ -273,7 +217,7 @@ static int needs_collection_value(Table *table, const CommandBatch *batch, const
                 return 1;
         return 0;
     }
-    if (record->code == SET || record->code == DELETE)
+    if (!needs_string(record->code) && record->code != EXPIRE)
         return 0;
     Entry *entry = find_live(table, span_in(batch, record->key_offset, record->key_bytes));
     return entry != NULL && entry->is_collection
@@ -304,4 +248,11 @@ static int may_end_refresh_lease(const ApplyContext *ctx, const CommandBatch *ba
     }
     return !reads_keys(record->code) && record->code != EXPIRE
         && may_have_refresh_lease(ctx->refresh_leases, span_in(batch, record->key_offset, record->key_bytes));
+}
+
+/* Return whether the state of a command's keys requires Python. */
+static inline int needs_python(const ApplyContext *ctx, const CommandBatch *batch, const Record *record)
+{
+    return (PyDict_GET_SIZE(ctx->refresh_leases) && may_end_refresh_lease(ctx, batch, record))
+        || (ctx->table->collections && needs_collection_value(ctx->table, batch, record, 1));
 }

@@ -52,10 +52,7 @@ static inline int as_natural(PyObject *object, int64_t *number)
 static int has_version(Table *table, PyObject *key, int64_t expected)
 {
     Span name;
-    if (!PyBytes_Check(key) || !as_key(key, &name))
-        return 0;
-    const Entry *entry = find_live(table, name);
-    return (entry == NULL ? 0 : entry->version) == (uint64_t)expected;
+    return PyBytes_Check(key) && as_key(key, &name) && live_version(table, name) == (uint64_t)expected;
 }
 
 /* Return ``old`` (empty if NULL) with ``splices`` applied, and add their size to ``bytes``. Returns NULL to fall
@@ -121,7 +118,7 @@ static PyObject *build_entry(Table *table, PyObject *change, int64_t steps, size
     return value == NULL
         ? NULL
         : Py_BuildValue("NKLLLL", value, (unsigned long long)table->version + (uint64_t)numbers[CHANGE_STEP],
-                        (long long)(ttl_ms ? table->time_ms + ttl_ms : 0), (long long)numbers[CHANGE_FLAGS],
+                        (long long)deadline_after(table->time_ms, ttl_ms), (long long)numbers[CHANGE_FLAGS],
                         (long long)numbers[CHANGE_AT], (long long)numbers[CHANGE_TOKEN]);
 }
 

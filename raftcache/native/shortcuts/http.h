@@ -4,8 +4,8 @@
 
 #pragma once
 
-#include "apply.h"
 #include "../batches/fastpath.h"
+#include "rules.h"
 
 #define MAX_HEADER_FIELDS 64
 
@@ -263,8 +263,7 @@ static int parse_duration(Span text, int64_t *ttl_ms)
     Span unit = {text.data + digits.length, text.length - digits.length};
     for (size_t i = 0; i < sizeof UNITS / sizeof *UNITS; i++)
         if (unit.length == strlen(UNITS[i].name) && memcmp(unit.data, UNITS[i].name, unit.length) == 0)
-            return parse_decimal(digits, ttl_ms) && *ttl_ms > 0 && *ttl_ms <= MAX_TTL_MS / UNITS[i].ms
-                && (*ttl_ms *= UNITS[i].ms);
+            return parse_ttl(digits, UNITS[i].ms, ttl_ms);
     return 0;
 }
 
@@ -364,7 +363,7 @@ static int http_status(const Command *command, const OpResult *res)
     if (!is_success(res->status))
         return -1;
     if (command->kind == GET && command->condition != ALWAYS
-        && !condition_holds(&(Record){.condition = command->condition, .version = command->version}, 1, res->version))
+        && !condition_holds(command->condition, command->version, 1, res->version))
         return command->condition == IF_VERSION ? HTTP_412 : HTTP_304;
     return command->kind == DELETE ? HTTP_204 : command->kind == SET && res->status == CREATED ? HTTP_201 : HTTP_200;
 }
@@ -388,7 +387,7 @@ static int put_etag(Buffer *out, const OpResult *res)
 static int put_versions(Buffer *out, const OpResult *res)
 {
     return put_etag(out, res)
-        && put_field(out, "\r\nRaftcache-Fencing-Token: ", res->token ? res->token : res->version, "");
+        && put_field(out, "\r\nRaftcache-Fencing-Token: ", fencing_token(res->token, res->version), "");
 }
 
 /* Append the last header field of a response whose body has ``length`` bytes, and the empty line. */

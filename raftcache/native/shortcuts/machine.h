@@ -40,18 +40,14 @@ static PyObject *apply_commands(PyObject *module, PyObject *args)
         const Record *record = &batch->records[index];
         if (record->code == OTHER || record->code == READ_UNCHANGED || record->code == QUERY || record->bytes == 0
             || ((is_multi_key(record->code) || record->idempotent) && work_of(ctx.meter) >= max_work)
-            || (PyDict_GET_SIZE(locks) && may_be_locked(locks, batch, record))
-            || (PyDict_GET_SIZE(ctx.refresh_leases) && may_end_refresh_lease(&ctx, batch, record))
-            || (table->collections && needs_collection_value(table, batch, record, 1)))
+            || (PyDict_GET_SIZE(locks) && may_be_locked(locks, batch, record)) || needs_python(&ctx, batch, record))
             break;
         int outcome = record->idempotent ? apply_idempotent(table, batch, record, &ctx)
             : is_basic(record->code)     ? apply_command(table, batch, record, &ctx)
                                          : apply_multi_key(table, batch, record, &ctx);
         if (outcome < 0)
             break;
-        ok = outcome
-            && (table->used <= table->budget || !table->budget
-                || evict(table, table->budget, EVICTIONS_PER_OPERATION, 0));
+        ok = outcome && (fits_budget(table, table->used) || evict(table, table->budget, EVICTIONS_PER_OPERATION, 0));
     }
     close_context(&ctx);
     if (!ok)
@@ -85,6 +81,17 @@ static int changed_since(const ApplyContext *ctx, uint64_t version, Span key, co
 {
     return version < ctx->changes_known_from || (entry != NULL && entry->version > version)
         || *last_change(ctx, key) > version;
+}
+
+/* Append the result of a ``Get`` that found ``entry`` at ``now_ms`` to ``array``. Returns false if out of memory. */
+static int add_entry(Results *results, OpResultArray *array, Entry *entry, int64_t now_ms, int64_t epoch_ms)
+{
+    Content view;
+    OpResult *res = append_result(array, OK);
+    if (res == NULL)
+        return 0;
+    read_entry(view_content(entry, &view), now_ms, epoch_ms, res);
+    return attach_value(results, res, view.value, view.object);
 }
 
 /* Append the result of a ``ReadUnchanged``, whose part the caller must append. Returns false if out of memory. */
@@ -134,7 +141,7 @@ static PyObject *serve_reads(PyObject *module, PyObject *args)
             break;
         Entry *entry = find_entry(table, key);
         if (record->code == QUERY) {
-            if ((entry != NULL && entry->deadline != 0 && entry->deadline <= now_ms) || exceeds_copy_limit(results))
+            if ((entry != NULL && is_due(entry->deadline, now_ms)) || exceeds_copy_limit(results))
                 break;
             int served = query_shortcut.serve(batch, record, entry, results);
             if (served < 0)
@@ -154,7 +161,7 @@ static PyObject *serve_reads(PyObject *module, PyObject *args)
         }
         if (entry != NULL && has_expired(table, entry))
             entry = NULL;
-        int expired = entry != NULL && entry->deadline != 0 && entry->deadline <= now_ms;
+        int expired = entry != NULL && is_due(entry->deadline, now_ms);
         if (entry == NULL || expired) {
             OpResult *res = append_result(target, NOT_FOUND);
             ok = res != NULL;

@@ -98,8 +98,7 @@ static PyObject *prepare_slice(PyObject *module, PyObject *args)
                  .part_count = batch->part_count,
                  .independent = (uint8_t)independent,
                  .max_reply_bytes = max_reply_bytes};
-    if (supported && !(PyDict_GET_SIZE(ctx.refresh_leases) && may_end_refresh_lease(&ctx, batch, &op))
-        && !(table->collections && needs_collection_value(table, batch, &op, 0)))
+    if (supported && !needs_python(&ctx, batch, &op))
         status = allocate_transaction(&transaction, op.part_count)
             ? evaluate_atomic(&transaction, ctx.results, batch, &op, &version)
             : -1;
@@ -139,8 +138,7 @@ static int stage_prepared(Transaction *transaction, PyObject *pair)
             return 0;
         change->queue = kind != NULL && kind->queue;
     }
-    int64_t deadline = change->content.deadline;
-    change->removed = entry == Py_None || (deadline > 0 && deadline <= transaction->table->time_ms);
+    change->removed = entry == Py_None || is_due(change->content.deadline, transaction->table->time_ms);
     return 1;
 }
 

@@ -22,7 +22,7 @@ typedef struct {
     /* Whether the value is a collection with ``CollectionType.queue``. */
     uint8_t queue;
     /* Decimal text of a counter value. */
-    char number[24];
+    char number[COUNTER_BYTES];
     /* Reference to a value that would otherwise be freed with its old entry, or NULL. */
     PyObject *value_ref;
 } Change;
@@ -33,6 +33,8 @@ typedef struct {
     /* ``changed`` has one item per change, in order. Earlier changes to the same key are marked ``replaced``. */
     KeyList changed, read;
     Change *changes;
+    /* Space for one key per change. */
+    Span *scratch;
     uint64_t version;
     /* Total cost of the new entries in bytes. */
     int64_t cost;
@@ -40,47 +42,42 @@ typedef struct {
     uint64_t reply_bytes;
 } Transaction;
 
-/* A key as a transaction sees it, including its own writes. */
-typedef struct {
-    int exists;
-    Content content;
-} KeyState;
-
 /* Return the slot for a key, which holds 0 if the key is absent. */
 static uint16_t *key_slot(const KeyList *keys, const Table *table, Span key)
 {
     for (size_t i = index_hash(&table->index, key);; i++) {
         uint16_t *slot = &keys->slots[i & keys->mask];
         const Span *other = &keys->keys[*slot ? *slot - 1 : 0];
-        if (*slot == 0 || (other->length == key.length && memcmp(other->data, key.data, key.length) == 0))
+        if (*slot == 0 || same_spans(*other, key))
             return slot;
     }
 }
 
-static KeyState lookup_key(Transaction *transaction, Span key)
+/* Append ``key`` unless the list has it. Returns whether it was new. */
+static int add_distinct(KeyList *keys, const Table *table, Span key)
+{
+    uint16_t *slot = key_slot(keys, table, key);
+    if (*slot)
+        return 0;
+    keys->keys[keys->count++] = key;
+    *slot = (uint16_t)keys->count;
+    return 1;
+}
+
+/* Return the entry of a key after the transaction's own writes, or NULL. The result may point to ``view``. */
+static const Content *lookup_key(Transaction *transaction, Span key, Content *view)
 {
     uint16_t position = *key_slot(&transaction->changed, transaction->table, key);
-    if (position) {
-        const Change *staged = &transaction->changes[position - 1];
-        return (KeyState){!staged->removed, staged->content};
-    }
-    Entry *entry = find_live(transaction->table, key);
-    if (entry == NULL)
-        return (KeyState){0};
-    if (entry->is_collection) /* can only be overwritten or deleted (``needs_collection_value``) */
-        return (KeyState){1, {.version = entry->version}};
-    PyObject *object = entry->is_object ? object_of(entry) : NULL;
-    return (KeyState){1,
-                      {
-                          .value = {object != NULL ? (const uint8_t *)PyBytes_AS_STRING(object) : value_storage(entry),
-                                    entry->value_bytes},
-                          .object = object,
-                          .version = entry->version,
-                          .deadline = entry->deadline,
-                          .date = date_of(entry),
-                          .flags = entry->flags,
-                          .token = token_of(entry),
-                      }};
+    if (position == 0)
+        return view_content(find_live(transaction->table, key), view);
+    const Change *staged = &transaction->changes[position - 1];
+    return staged->removed ? NULL : &staged->content;
+}
+
+/* Return whether the cost of a transaction's new entries may go from ``before`` to ``after`` bytes. */
+static inline int transaction_fits(const Table *table, int64_t before, int64_t after)
+{
+    return after <= before || fits_budget(table, after);
 }
 
 /* Buffer a write, or a deletion for NULL, with the next version. Returns NULL beyond the memory budget. */
@@ -91,7 +88,7 @@ static Change *stage_change(Transaction *transaction, Span key, const Content *c
     int64_t cost = transaction->cost + (content == NULL ? 0 : cost_for(table, key, content->value.length));
     if (*slot && !transaction->changes[*slot - 1].removed)
         cost -= cost_for(table, key, transaction->changes[*slot - 1].content.value.length);
-    if (cost > transaction->cost && table->budget && cost > table->budget)
+    if (!transaction_fits(table, transaction->cost, cost))
         return NULL;
     if (*slot)
         transaction->changes[*slot - 1].replaced = 1;
@@ -105,112 +102,47 @@ static Change *stage_change(Transaction *transaction, Span key, const Content *c
     return new;
 }
 
-/* Buffer a write of ``content`` in the transaction, and append the write's result to ``array``. */
-static OpResult *stage_write(Transaction *transaction, OpResultArray *array, Span key, const Content *content,
-                             int existed, int64_t number)
+/* Make the value that an operation with ``code`` has staged outlive its source. Returns false if out of memory. */
+static int retain_value(Change *staged, int code)
 {
-    Table *table = transaction->table;
-    Change *staged = entry_fits(table, key, content->value.length) ? stage_change(transaction, key, content) : NULL;
-    OpResult *res = append_result(array, staged == NULL ? TOO_LARGE : existed ? OK : CREATED);
-    if (res != NULL && staged != NULL) {
-        res->version = staged->content.version, res->token = content->token, res->number = number;
-        res->ttl_ms = content->deadline ? content->deadline - table->time_ms : -1;
+    Content *content = &staged->content;
+    if (code == INCR)
+        content->value.data = memcpy(staged->number, content->value.data, content->value.length);
+    else if (code == EXPIRE) {
+        /* The entry may change its eviction protection, in which case the old one is removed first. */
+        staged->value_ref = content->object != NULL ? Py_NewRef(content->object) : as_bytes(content->value);
+        if (staged->value_ref == NULL)
+            return 0;
+        content->value.data = (const uint8_t *)PyBytes_AS_STRING(staged->value_ref);
     }
-    return res;
-}
-
-/* Evaluate a ``Get`` within a transaction, and append its result to ``results->parts``. */
-static OpResult *evaluate_get(Transaction *transaction, Results *results, Span key, const KeyState *found,
-                              int is_inspect)
-{
-    const Content *content = &found->content;
-    OpResult *res = append_result(&results->parts, found->exists ? OK : NOT_FOUND);
-    if (!found->exists || res == NULL)
-        return res;
-    uint16_t *slot = key_slot(&transaction->read, transaction->table, key);
-    if (*slot == 0) {
-        transaction->read.keys[transaction->read.count++] = key;
-        *slot = (uint16_t)transaction->read.count;
-    }
-    res->version = content->version, res->token = content->token, res->flags = content->flags;
-    if (content->deadline != 0) {
-        res->ttl_ms = content->deadline - transaction->table->time_ms;
-        res->number = content->date ? content->date : content->deadline + transaction->ctx->epoch_ms;
-    }
-    if (is_inspect) {
-        res->flags = (uint32_t)content->value.length;
-        return res;
-    }
-    transaction->reply_bytes += content->value.length;
-    /* Followers discard their results, so they skip copying the value. */
-    return transaction->ctx->results == NULL || attach_value(results, res, content->value, content->object) ? res
-                                                                                                            : NULL;
+    return 1;
 }
 
 /* Evaluate one operation, and append its result to ``results->parts``. Returns NULL if out of memory. */
-static OpResult *evaluate(Transaction *transaction, Results *results, const CommandBatch *batch, const Record *op)
+static OpResult *evaluate(Transaction *transaction, Results *results, const CommandBatch *batch, const Record *record)
 {
     Table *table = transaction->table;
-    OpResultArray *array = &results->parts;
-    Span key = span_in(batch, op->key_offset, op->key_bytes);
-    KeyState found = lookup_key(transaction, key);
-    Content content = found.content;
-    if (!condition_holds(op, found.exists, content.version)) {
-        OpResult *res = append_result(array, PRECONDITION_FAILED);
-        if (res != NULL && found.exists)
-            res->version = content.version;
-        return res;
+    Operation op = operation_of(batch, record);
+    Content view;
+    const Content *old = lookup_key(transaction, op.key, &view);
+    RuleContext ctx = {table, table->time_ms, transaction->ctx->epoch_ms, transaction->version + 1};
+    Evaluated out;
+    Effect effect = apply_rule(&ctx, &op, old, &out);
+    if (effect == EFFECT_STORE) {
+        Change *staged = stage_change(transaction, op.key, &out.entry);
+        if (staged == NULL)
+            return append_result(&results->parts, TOO_LARGE);
+        if (!retain_value(staged, op.code))
+            return NULL;
+    } else if (effect == EFFECT_REMOVE) {
+        stage_change(transaction, op.key, NULL);
+    } else if (effect == EFFECT_READ) {
+        add_distinct(&transaction->read, table, op.key);
+        transaction->reply_bytes += out.result.has_value ? old->value.length : 0;
+        if (transaction->ctx->results == NULL)
+            out.result.has_value = 0; /* followers discard their results, so they skip copying the value */
     }
-    int64_t deadline = op->number ? table->time_ms + op->number : 0;
-    switch (op->code) {
-    case GET:
-        return evaluate_get(transaction, results, key, &found, op->is_inspect);
-    case SET:
-        content = (Content){
-            .value = span_in(batch, op->value_offset, op->value_bytes), .deadline = deadline, .flags = op->flags};
-        return stage_write(transaction, array, key, &content, found.exists, 0);
-    case EXPIRE: {
-        if (!found.exists)
-            return append_result(array, NOT_FOUND);
-        content.deadline = deadline, content.date = 0;
-        content.token = content.token ? content.token : content.version;
-        uint32_t change_count = transaction->changed.count;
-        OpResult *res = stage_write(transaction, array, key, &content, 1, 0);
-        if (transaction->changed.count > change_count) {
-            /* The entry may change its eviction protection, in which case the old one is removed first. */
-            Change *staged = &transaction->changes[change_count];
-            staged->value_ref = content.object != NULL ? Py_NewRef(content.object) : as_bytes(content.value);
-            if (staged->value_ref == NULL)
-                return NULL;
-            staged->content.value.data = (const uint8_t *)PyBytes_AS_STRING(staged->value_ref);
-        }
-        return res;
-    }
-    case INCR: {
-        int64_t number = 0;
-        char text[24];
-        if (found.exists && !parse_int64(content.value, &number))
-            return append_result(array, NOT_AN_INTEGER);
-        if (__builtin_add_overflow(number, op->number, &number))
-            return append_result(array, OVERFLOWS);
-        if (!found.exists)
-            content = (Content){.deadline = op->initial_ttl_ms ? table->time_ms + op->initial_ttl_ms : 0};
-        content.value = (Span){(uint8_t *)text, (size_t)sprintf(text, "%lld", (long long)number)},
-        content.object = NULL, content.token = 0;
-        uint32_t change_count = transaction->changed.count;
-        OpResult *res = stage_write(transaction, array, key, &content, found.exists, number);
-        if (transaction->changed.count > change_count) {
-            Change *staged = &transaction->changes[change_count];
-            staged->content.value.data = memcpy(staged->number, text, sizeof text);
-        }
-        return res;
-    }
-    default:
-        if (!found.exists)
-            return append_result(array, NOT_FOUND);
-        stage_change(transaction, key, NULL);
-        return append_result(array, OK);
-    }
+    return add_result(results, &results->parts, &out.result, old);
 }
 
 /* Return whether all watched keys are unchanged, like ``Transaction.validate``. */
@@ -225,8 +157,7 @@ static int validate(Transaction *transaction, const CommandBatch *batch, const R
         Span key = {NULL, 0};
         if (!unpack_array(&input, &fields) || !unpack_bin(&input, &key) || !unpack_int(&input, &mark))
             return 0; /* unreachable: already validated during decoding */
-        const Entry *entry = find_live(transaction->table, key);
-        uint64_t version = entry == NULL ? 0 : entry->version;
+        uint64_t version = live_version(transaction->table, key);
         if (mark >= 0 ? version != (uint64_t)mark
                       : version || removed_version(transaction->table, key) > (uint64_t)~mark)
             return 0;
@@ -234,28 +165,13 @@ static int validate(Transaction *transaction, const CommandBatch *batch, const R
     return 1;
 }
 
-/* Like ``Cache.has_capacity``. */
 static int has_capacity_for_all(const Transaction *transaction)
 {
-    Table *table = transaction->table;
-    int64_t old_cost = 0, new_cost = 0, pinned_bytes = cost_of_queue(table, PINNED);
-    if (!table->budget)
-        return 1;
-    for (uint32_t i = 0; i < transaction->changed.count; i++) {
-        const Change *each = &transaction->changes[i];
-        Span key = transaction->changed.keys[i];
-        if (each->replaced)
-            continue;
-        if (!each->removed)
-            new_cost += cost_for(table, key, each->content.value.length);
-        Entry *old = find_entry(table, key);
-        if (old == NULL)
-            continue;
-        old_cost += cost_of(table, old);
-        if (old->pinned)
-            pinned_bytes -= cost_of(table, old);
-    }
-    return new_cost <= old_cost || pinned_bytes + new_cost <= table->budget;
+    size_t count = 0;
+    for (uint32_t i = 0; i < transaction->changed.count; i++)
+        if (!transaction->changes[i].replaced)
+            transaction->scratch[count++] = transaction->changed.keys[i];
+    return has_capacity(transaction->table, transaction->scratch, count, transaction->cost);
 }
 
 /* Advance the version counter and record the reads. Returns false on a Python error or if out of memory. */
@@ -291,7 +207,7 @@ static int apply_changes(Transaction *transaction)
             record_removal(table, changed->keys[i], table->version);
     }
     int64_t needed = 0;
-    Span *written = transaction->read.keys; /* reuse the array, which is large enough */
+    Span *written = transaction->scratch;
     size_t count = 0;
     for (uint32_t i = 0; i < changed->count; i++) {
         const Change *each = &transaction->changes[i];
@@ -312,8 +228,7 @@ static int apply_changes(Transaction *transaction)
         const Change *each = &transaction->changes[i];
         if (each->replaced || each->removed)
             continue;
-        int pinned = (each->queue && transaction->ctx->scope == SCOPE_CACHE && !each->content.deadline)
-            || is_pinned(transaction->ctx, changed->keys[i], each->content.deadline);
+        int pinned = is_pinned(transaction->ctx, changed->keys[i], each->content.deadline, each->queue);
         if (store_content(table, changed->keys[i], &each->content, pinned, 1) < 0)
             return 0;
     }
@@ -325,6 +240,17 @@ static int apply_changes(Transaction *transaction)
 /* A transaction with ``max_reply_bytes`` falls back to Python if its reply is larger than this. Must match
  * ``reply_limit.SMALL_REPLY_BYTES``. */
 #define SMALL_REPLY_BYTES ((uint64_t)64 * 1024)
+
+/* Return whether Python must enforce ``max_reply_bytes``, which is 0 for no limit. */
+static inline int is_large_reply(uint64_t reply_bytes, uint64_t max_reply_bytes)
+{
+    return max_reply_bytes && reply_bytes > Py_MIN(max_reply_bytes, SMALL_REPLY_BYTES);
+}
+
+static inline int aborts_transaction(int status, int independent)
+{
+    return independent ? status == TOO_LARGE : is_failure(status);
+}
 
 /* Buffer the writes of an ``Atomic``, and return its status, or -1 if out of memory. ``LIMIT_EXCEEDED`` appends no
  * results, and means that Python must enforce ``max_reply_bytes``. */
@@ -339,12 +265,11 @@ static int evaluate_atomic(Transaction *transaction, Results *results, const Com
         const OpResult *res = evaluate(transaction, results, batch, part);
         if (res == NULL)
             return -1;
-        if (op->max_reply_bytes && transaction->reply_bytes > Py_MIN(op->max_reply_bytes, SMALL_REPLY_BYTES)) {
+        if (is_large_reply(transaction->reply_bytes, op->max_reply_bytes)) {
             drop_parts(results, first);
             return LIMIT_EXCEEDED;
         }
-        int missed = res->status == NOT_FOUND && (part->code == GET || part->code == DELETE || part->code == EXPIRE);
-        if (is_success(res->status) || missed || (op->independent && res->status != TOO_LARGE))
+        if (!aborts_transaction(res->status, op->independent))
             continue;
         /* Abort the transaction: nothing is applied, and all other parts report ``ABORTED``. */
         OpResult failed = *res;
@@ -370,7 +295,8 @@ static int evaluate_set_many(Transaction *transaction, const CommandBatch *batch
         const Record *pair = &batch->parts[op->parts_start + i];
         Content content = {.value = span_in(batch, pair->value_offset, pair->value_bytes)};
         Span key = span_in(batch, pair->key_offset, pair->key_bytes);
-        if (key.length > UINT16_MAX || stage_change(transaction, key, &content) == NULL) {
+        if (!entry_fits(transaction->table, key, content.value.length)
+            || stage_change(transaction, key, &content) == NULL) {
             transaction->changed.count = 0, transaction->version = before;
             return TOO_LARGE;
         }
@@ -387,11 +313,8 @@ static int has_duplicate_keys(const CommandBatch *batch, const Record *op, const
     for (uint32_t i = 0; i < op->part_count; i++) {
         const Record *pair = &batch->parts[op->parts_start + i];
         Span key = span_in(batch, pair->key_offset, pair->key_bytes);
-        uint16_t *slot = key_slot(keys, table, key);
-        if (*slot)
+        if (!add_distinct(keys, table, key))
             return 1;
-        keys->keys[keys->count++] = key;
-        *slot = (uint16_t)keys->count;
     }
     keys->count = 0;
     return 0;
@@ -403,13 +326,14 @@ static int allocate_transaction(Transaction *transaction, size_t count)
     size_t slot_count = 8;
     while (slot_count < 2 * count)
         slot_count *= 2;
-    Change *changes = raw_calloc(1, count * (sizeof(Change) + 2 * sizeof(Span)) + 2 * slot_count * sizeof(uint16_t));
+    Change *changes = raw_calloc(1, count * (sizeof(Change) + 3 * sizeof(Span)) + 2 * slot_count * sizeof(uint16_t));
     if (changes == NULL)
         return 0;
     transaction->changes = changes;
     transaction->changed.keys = (Span *)(changes + count);
     transaction->read.keys = transaction->changed.keys + count;
-    transaction->changed.slots = (uint16_t *)(transaction->read.keys + count);
+    transaction->scratch = transaction->read.keys + count;
+    transaction->changed.slots = (uint16_t *)(transaction->scratch + count);
     transaction->read.slots = transaction->changed.slots + slot_count;
     transaction->changed.mask = transaction->read.mask = slot_count - 1;
     return 1;

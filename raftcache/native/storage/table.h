@@ -108,15 +108,31 @@ static inline int64_t cost_of_queue(const Table *table, int number)
     return table->entry_bytes * (int64_t)queue->live + queue->bytes;
 }
 
+static inline int fits_budget(const Table *table, int64_t bytes)
+{
+    return table->budget == 0 || bytes <= table->budget;
+}
+
 /* Return whether an entry is small enough to be stored, like ``Cache.fits``. */
 static inline int entry_fits(const Table *table, Span key, size_t value_bytes)
 {
-    return key.length <= UINT16_MAX && (table->budget == 0 || cost_for(table, key, value_bytes) <= table->budget);
+    return key.length <= UINT16_MAX && fits_budget(table, cost_for(table, key, value_bytes));
+}
+
+/* Return the expiration time for a TTL. In both, 0 means none. */
+static inline int64_t deadline_after(int64_t now_ms, int64_t ttl_ms)
+{
+    return ttl_ms ? now_ms + ttl_ms : 0;
+}
+
+static inline int is_due(int64_t deadline, int64_t now_ms)
+{
+    return deadline > 0 && deadline <= now_ms;
 }
 
 static inline int has_expired(const Table *table, const Entry *entry)
 {
-    return entry->deadline != 0 && entry->deadline <= table->time_ms;
+    return is_due(entry->deadline, table->time_ms);
 }
 
 /* Return the entry of a key, even if it has expired, or NULL. */
@@ -130,6 +146,13 @@ static inline Entry *find_live(Table *table, Span key)
 {
     Entry *entry = find_entry(table, key);
     return entry == NULL || has_expired(table, entry) ? NULL : entry;
+}
+
+/* Return the version of a key, or 0 if it is missing. */
+static inline uint64_t live_version(Table *table, Span key)
+{
+    const Entry *entry = find_live(table, key);
+    return entry == NULL ? 0 : entry->version;
 }
 
 static inline size_t unclassified_count(const Table *table)
@@ -530,7 +553,7 @@ static int evict(Table *table, int64_t limit, int64_t max_count, size_t spared)
 /* Like ``Table.evict_for``. */
 static int evict_to_fit(Table *table, int64_t needed, size_t spared)
 {
-    if (needed <= 0 || table->budget == 0 || table->used + needed <= table->budget)
+    if (needed <= 0 || fits_budget(table, table->used + needed))
         return 1;
     int64_t ceiling = table->budget > table->used ? table->budget : table->used;
     return evict(table, ceiling - needed, INT64_MAX, spared);
@@ -561,6 +584,25 @@ typedef struct {
     /* The fencing token if it differs from ``version``, otherwise 0. */
     uint64_t token;
 } Content;
+
+/* Fill and return ``content``, which borrows from ``entry``, or return NULL for NULL. A packed collection gets no
+ * ``object``. */
+static inline const Content *view_content(Entry *entry, Content *content)
+{
+    if (entry == NULL)
+        return NULL;
+    *content = (Content){
+        .value = entry->is_collection ? (Span){NULL, entry->value_bytes} : bytes_of(entry),
+        .object = entry->is_object ? object_of(entry) : NULL,
+        .version = entry->version,
+        .deadline = entry->deadline,
+        .date = date_of(entry),
+        .flags = entry->flags,
+        .is_collection = entry->is_collection,
+        .token = token_of(entry),
+    };
+    return content;
+}
 
 static Entry *new_entry_block(Table *table, Span key, const Content *content)
 {
@@ -629,7 +671,7 @@ static int evict_to_fit_sparing(Table *table, int64_t needed, const Span *keys, 
 {
     size_t spared = 0;
     int ok = 1;
-    if (needed <= 0 || table->budget == 0 || table->used + needed <= table->budget)
+    if (needed <= 0 || fits_budget(table, table->used + needed))
         return 1;
     for (int marking = 1; marking >= 0; marking--) {
         for (size_t i = 0; ok && i < count; i++) {
