@@ -77,7 +77,7 @@ static PyObject *table_defragment(Table *table, PyObject *argument)
         Slot *slot = cursor->slot < size ? &current->slots[cursor->slot] : &old->slots[cursor->slot - size];
         if (cursor->slot + 32 < size && (table->collections > 0 || should_move(entry_in(slot[32]))))
             __builtin_prefetch(entry_in(slot[32]));
-        if (*slot == EMPTY || *slot == REMOVED)
+        if (!holds_entry(*slot))
             continue;
         if (should_move(entry_in(*slot)) && snapshot_needing(table->snapshots, entry_in(*slot)) == NULL)
             move_entry(table, slot), work -= 12 * BLOCK_WORK;

@@ -108,7 +108,7 @@ static void rehash_some(Index *index)
         __builtin_prefetch(entry_in(old->slots[i]));
     for (; index->moved < end; index->moved++) {
         Slot slot = old->slots[index->moved];
-        if (slot != EMPTY && slot != REMOVED) {
+        if (holds_entry(slot)) {
             insert_slot(&index->current, slot, entry_in(slot)->hash);
             old->slots[index->moved] = REMOVED;
         }
