@@ -183,7 +183,7 @@ typedef struct {
     uint8_t evaluated;
     /* Whether the operations that it contains belong to several groups. */
     uint8_t cross_group;
-    /* The name of a collection command. */
+    /* The name of the command, for a call. */
     const char *name;
     /* An operation that Python created, or NULL. If set, ``value`` is the raw command. */
     PyObject *object;

@@ -178,65 +178,87 @@ static inline int is_option(Span arg, const char *uppercase)
     return arg.length == 2 && (arg.data[0] & 0xdf) == uppercase[0] && (arg.data[1] & 0xdf) == uppercase[1];
 }
 
-/* Parse the TTL and condition options of ``SET``. */
-static int parse_set_options(Input *input, size_t left, Operation *op)
+/* Return the operation of the command ``kind``, without its key and arguments. */
+static inline Operation operation_for(size_t kind)
 {
-    Span arg;
-    int outcome;
-    for (; left > 0; left--) {
-        if ((outcome = parse_bulk(input, 2, &arg)) != PARSED)
-            return outcome;
-        int nx = is_option(arg, "NX"), seconds = is_option(arg, "EX");
-        if (nx || is_option(arg, "XX")) {
-            if (op->condition)
-                return FALLBACK;
-            op->condition = nx ? IF_ABSENT : IF_EXISTS;
-            continue;
-        }
-        if ((!seconds && !is_option(arg, "PX")) || op->number || --left == 0)
-            return FALLBACK;
-        if ((outcome = parse_bulk(input, 18, &arg)) != PARSED)
-            return outcome;
-        if (!parse_ttl(arg, seconds ? 1000 : 1, &op->number))
-            return FALLBACK;
-    }
-    return PARSED;
+    return (Operation){.code = RESP_COMMANDS[kind].code,
+                       .number = RESP_COMMANDS[kind].number,
+                       .condition = RESP_COMMANDS[kind].reply == REPLY_CREATED ? IF_ABSENT : ALWAYS,
+                       .name = RESP_COMMANDS[kind].name};
 }
 
-/* Parse the ``left`` arguments after the key into ``op``. ``form`` is an ``ARGS_*`` value. */
-static int parse_arguments(const FastPath *fastpath, Input *input, uint8_t form, size_t left, Operation *op)
+/* Return whether the collection command ``kind`` takes ``count`` arguments after the key. */
+static inline int has_arity(size_t kind, size_t count)
 {
-    Span arg;
-    int outcome = PARSED;
+    int arity = RESP_COMMANDS[kind].number;
+    return arity > 0 ? count + 2 == (size_t)arity : count + 2 >= (size_t)-arity;
+}
+
+/* Parse the TTL and condition options of ``SET``. Returns false to fall back to Python. */
+static int parse_set_options(const Span *args, size_t count, Operation *op)
+{
+    for (size_t i = 0; i < count; i++) {
+        int nx = is_option(args[i], "NX"), seconds = is_option(args[i], "EX");
+        if (nx || is_option(args[i], "XX")) {
+            if (op->condition)
+                return 0;
+            op->condition = nx ? IF_ABSENT : IF_EXISTS;
+        } else if (seconds || is_option(args[i], "PX")) {
+            if (op->number || ++i == count || !parse_ttl(args[i], seconds ? 1000 : 1, &op->number))
+                return 0;
+        } else
+            return 0;
+    }
+    return 1;
+}
+
+/* Parse the arguments after the key into ``op``, or only check their number for a collection command. Returns false to
+ * fall back to Python. */
+static inline int parse_arguments(size_t kind, const Span *args, size_t count, Operation *op)
+{
+    int form = RESP_COMMANDS[kind].arguments;
     switch (form) {
     case ARGS_NONE:
-        return left == 0 ? PARSED : FALLBACK;
+        return count == 0;
     case ARGS_SET:
-        if (left == 0 || (op->condition && left > 1))
-            return FALLBACK;
-        outcome = parse_bulk(input, fastpath->max_value_bytes, &op->value);
-        return outcome == PARSED ? parse_set_options(input, left - 1, op) : outcome;
+        if (count == 0 || (op->condition && count > 1))
+            return 0;
+        op->value = args[0];
+        return parse_set_options(args + 1, count - 1, op);
     case ARGS_SETEX:
     case ARGS_PSETEX:
-        if (left != 2)
-            return FALLBACK;
-        if ((outcome = parse_bulk(input, 18, &arg)) != PARSED)
-            return outcome;
-        if (!parse_ttl(arg, form == ARGS_SETEX ? 1000 : 1, &op->number))
-            return FALLBACK;
-        return parse_bulk(input, fastpath->max_value_bytes, &op->value);
-    default:
-        if (left != 1)
-            return FALLBACK;
-        if ((outcome = parse_bulk(input, 18, &arg)) != PARSED)
-            return outcome;
-        if (form == ARGS_EXPIRE || form == ARGS_PEXPIRE)
-            return parse_ttl(arg, form == ARGS_EXPIRE ? 1000 : 1, &op->number) ? PARSED : FALLBACK;
-        if (!parse_decimal(arg, &op->number))
-            return FALLBACK;
+        if (count != 2)
+            return 0;
+        op->value = args[1];
+        return parse_ttl(args[0], form == ARGS_SETEX ? 1000 : 1, &op->number);
+    case ARGS_EXPIRE:
+    case ARGS_PEXPIRE:
+        return count == 1 && parse_ttl(args[0], form == ARGS_EXPIRE ? 1000 : 1, &op->number);
+    case ARGS_INCRBY:
+    case ARGS_DECRBY:
+        if (count != 1 || !parse_decimal(args[0], &op->number))
+            return 0;
         op->number = form == ARGS_DECRBY ? -op->number : op->number;
-        return PARSED;
+        return 1;
+    case ARGS_CALL:
+        return has_arity(kind, count);
+    default:
+        return 0;
     }
+}
+
+/* Parse the ``count`` bulk strings after the key of a basic operation into ``op``. */
+static int parse_basic_args(const FastPath *fastpath, Input *input, size_t kind, size_t count, Operation *op)
+{
+    Span args[4]; /* the longest form is ``value NX EX seconds`` */
+    if (count > Py_ARRAY_LENGTH(args))
+        return FALLBACK;
+    for (size_t i = 0; i < count; i++) {
+        int outcome = parse_bulk(input, fastpath->max_value_bytes, &args[i]);
+        if (outcome != PARSED)
+            return outcome;
+    }
+    return parse_arguments(kind, args, count, op) ? PARSED : FALLBACK;
 }
 
 /* Parse the ``count`` arguments after the key of a collection command into a MessagePack array. */
@@ -244,9 +266,7 @@ static int parse_call_args(const FastPath *fastpath, Input *input, Pipeline *pip
                            Operation *op)
 {
     Buffer *out = &pipeline->keys;
-    int arity = RESP_COMMANDS[kind].number;
-    if (count > MAX_ARGS || (arity > 0 ? count + 2 != (size_t)arity : count + 2 < (size_t)-arity)
-        || !reserve_keys(pipeline, (size_t)(input->end - pipeline->begin)))
+    if (count > MAX_ARGS || !has_arity(kind, count) || !reserve_keys(pipeline, (size_t)(input->end - pipeline->begin)))
         return FALLBACK;
     size_t start = out->used;
     pack_array(out, count);
@@ -258,7 +278,7 @@ static int parse_call_args(const FastPath *fastpath, Input *input, Pipeline *pip
         pack_bin(out, arg);
     }
     op->value = (Span){(const uint8_t *)out->bytes + start, out->used - start}, op->number = (int64_t)count;
-    op->name = RESP_COMMANDS[kind].name, op->resp2 = !pipeline->client->resp3, op->evaluated = 1;
+    op->resp2 = !pipeline->client->resp3, op->evaluated = 1;
     return PARSED;
 }
 
@@ -344,14 +364,12 @@ static int parse_redis(const FastPath *fastpath, Input *input, Pipeline *pipelin
     if (nests)
         pipeline->operations[pipeline->operation_count++] = (Operation){.code = ATOMIC};
     for (; keys > 0; keys--) {
-        Operation op = {.code = RESP_COMMANDS[kind].code, .number = RESP_COMMANDS[kind].number};
-        if (RESP_COMMANDS[kind].reply == REPLY_CREATED)
-            op.condition = IF_ABSENT;
+        Operation op = operation_for(kind);
         op.is_inspect = pipeline->transaction && op.code == GET && RESP_COMMANDS[kind].reply != REPLY_BULK
             && RESP_COMMANDS[kind].reply != REPLY_BULK_ARRAY;
         if ((outcome = parse_bulk(input, fastpath->max_key_bytes, &op.key)) == PARSED && !multi_key)
             outcome = is_call(op.code) ? parse_call_args(fastpath, input, pipeline, kind, argc - 2, &op)
-                                       : parse_arguments(fastpath, input, RESP_COMMANDS[kind].arguments, argc - 2, &op);
+                                       : parse_basic_args(fastpath, input, kind, argc - 2, &op);
         if (outcome != PARSED || (outcome = add_operation(fastpath, pipeline, &op)) != PARSED)
             return outcome;
         cross_group |= op.code == GET && !pipeline->transaction && op.group != pipeline->operations[first].group;

@@ -9,28 +9,6 @@
 /* Maximum total size of the arguments, which are copied several times without yielding to the event loop. */
 #define MAX_CALLED_BYTES (256 * 1024)
 
-/* Parse the arguments after the key into ``op``, which may point into ``scratch``. Returns false to fall back. */
-static int parse_called_args(size_t kind, const Span *args, size_t count, size_t max_value_bytes, Buffer *scratch,
-                             Operation *op)
-{
-    int ok = 1, arity = RESP_COMMANDS[kind].number;
-    if (is_call(op->code)) {
-        ok = (arity > 0 ? count + 2 == (size_t)arity : count + 2 >= (size_t)-arity);
-        for (size_t i = 0; ok && i < count; i++)
-            ok = args[i].length <= max_value_bytes;
-        op->name = RESP_COMMANDS[kind].name;
-        return ok;
-    }
-    for (size_t i = 0; ok && i < count; i++)
-        ok = put_text(scratch, "$") && put_decimal(scratch, args[i].length) && put_text(scratch, "\r\n")
-            && put_bytes(scratch, args[i].data, args[i].length) && put_text(scratch, "\r\n");
-    const uint8_t *begin = count == 0 ? NO_BYTES.data : (const uint8_t *)scratch->bytes;
-    const FastPath limits = {.max_value_bytes = max_value_bytes};
-    return ok
-        && parse_arguments(&limits, &(Input){begin, begin + scratch->used}, RESP_COMMANDS[kind].arguments, count, op)
-        == PARSED;
-}
-
 /* Return the key under which ``database`` stores ``name``, or NULL on a Python error. */
 static PyObject *called_key(PyObject *name, int database)
 {
@@ -46,8 +24,8 @@ static PyObject *called_key(PyObject *name, int database)
 /* Return ``op`` on ``key`` as a Python object, or NULL on a Python error. ``command`` is the list of all arguments. */
 static PyObject *called_operation(Operation op, PyObject *key, PyObject *command)
 {
-    if (op.code == DELETE)
-        return PyObject_CallOneArg(operation_type(DELETE), key);
+    if (op.code == GET || op.code == DELETE)
+        return PyObject_CallOneArg(operation_type(op.code), key);
     if (is_call(op.code)) {
         PyObject *args = PyTuple_New(PyList_GET_SIZE(command) - 2);
         for (Py_ssize_t i = 0; args != NULL && i < PyTuple_GET_SIZE(args); i++)
@@ -114,28 +92,27 @@ static PyObject *call_command(PyObject *module, PyObject *const *argv, Py_ssize_
     size_t kind = args[0].length > MAX_NAME_BYTES ? 0 : *command_slot(args[0]);
     if (kind-- == 0)
         Py_RETURN_NONE;
-    Operation op = {.code = RESP_COMMANDS[kind].code, .number = RESP_COMMANDS[kind].number};
-    op.condition = RESP_COMMANDS[kind].reply == REPLY_CREATED ? IF_ABSENT : ALWAYS, op.resp2 = argv[2] != Py_True;
+    Operation op = operation_for(kind);
+    op.resp2 = argv[2] != Py_True;
     int multi_key = RESP_COMMANDS[kind].arguments == ARGS_KEYS;
     size_t keys = multi_key ? count - 1 : 1;
     int ok = (is_basic(op.code) || is_call(op.code)) && keys <= knobs.max_called_keys
         && (argv[4] == Py_False || reads_keys(op.code));
     for (size_t i = 1; ok && i <= keys; i++)
         ok = args[i].length <= max_key_bytes && (database || !database_of(args[i].data, args[i].length));
-    Buffer scratch = {0};
-    PyObject *reply = NULL;
-    Results *results = NULL;
-    if (!ok || !(multi_key || parse_called_args(kind, args + 2, count - 2, max_value_bytes, &scratch, &op)))
-        reply = Py_NewRef(Py_None);
-    else if ((results = new_results()) != NULL) {
-        for (size_t i = 1; ok && i <= keys; i++) {
-            PyObject *result = evaluate_called(argv[0], op, argv[1], i, (int)database);
-            ok = result != NULL && append_py_result(results, result);
-            Py_XDECREF(result);
-        }
-        reply = ok ? render_called(kind, results, !op.resp2) : NULL;
+    for (size_t i = keys + 1; ok && i < count; i++)
+        ok = args[i].length <= max_value_bytes;
+    if (!ok || !(multi_key || parse_arguments(kind, args + 2, count - 2, &op)))
+        Py_RETURN_NONE;
+    Results *results = new_results();
+    if (results == NULL)
+        return NULL;
+    for (size_t i = 1; ok && i <= keys; i++) {
+        PyObject *result = evaluate_called(argv[0], op, argv[1], i, (int)database);
+        ok = result != NULL && append_py_result(results, result);
+        Py_XDECREF(result);
     }
-    Py_XDECREF(results);
-    free_buffer(&scratch);
+    PyObject *reply = ok ? render_called(kind, results, !op.resp2) : NULL;
+    Py_DECREF(results);
     return reply;
 }
