@@ -308,7 +308,7 @@ class Table:
 
 _ByFirstByte: TypeAlias = tuple[tuple[bytes, ...], ...]
 _Cache: TypeAlias = tuple[  # `Cache.native`
-    Table, int, array[int], int, int, _ByFirstByte, _ByFirstByte, dict[int, Any], Meter
+    Table, int, array[int], int, _ByFirstByte, _ByFirstByte, dict[int, Any], Meter
 ]
 
 def apply_commands(
@@ -323,11 +323,14 @@ def apply_commands(
     /,
 ) -> int: ...
 def serve_reads(
-    cache: _Cache,
+    table: Table,
     commands: CommandBatch,
     start: int,
     results: Results,
     now_ms: int,
+    epoch_ms: int,
+    changes: array[int],
+    known_from: int,
     generation: int,
     limit: int,
     accessed: list[bytes],

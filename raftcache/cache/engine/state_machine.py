@@ -92,7 +92,7 @@ from raftcache.cache.ops import (
     decode_receipts,
 )
 from raftcache.cache.types.meter import UNLIMITED, Meter
-from raftcache.native import core
+from raftcache.native import ENABLED, core
 
 MAX_TIME_MS: Final = 2**62
 """Bounds the state machine time, so that every expiration time fits in 64 bits."""
@@ -698,9 +698,19 @@ class Machine:
         generation, limit = (0, 0) if accesses is None else (accesses.generation, accesses.capacity)
         cache, recorded = self.cache, list[bytes]()
         while index < count:
-            if native := cache.native:
+            if ENABLED and type(cache.table) is core.Table:
                 index, pending = core.serve_reads(
-                    native, ops, index, results, now_ms, generation, limit, recorded
+                    cache.table,
+                    ops,
+                    index,
+                    results,
+                    now_ms,
+                    cache.epoch_ms,
+                    cache.changes,
+                    cache.changes_known_from,
+                    generation,
+                    limit,
+                    recorded,
                 )
                 expiry_pending = expiry_pending or pending
             if index == count:

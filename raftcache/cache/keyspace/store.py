@@ -238,14 +238,13 @@ class Cache:
 
     @property
     def native(self) -> core._Cache | None:
-        """The state that ``native/shortcuts/`` uses, or None unless ``table`` is one C table."""
+        """The state that writes in C use, or None unless ``table`` is one C table."""
         if not (ENABLED and isinstance(self.table, core.Table)):
             return None
         return (
             self.table,
             self.epoch_ms,
             self.changes,
-            self.changes_known_from,
             self.scope,
             self.protected.prefixes,
             self.protected.names,

@@ -18,9 +18,8 @@ typedef struct {
 typedef struct {
     Table *table;
     long long epoch_ms;
-    /* ``Cache.changes``, and the version from which it is complete. */
+    /* Version of the last change per key hash bucket (``Cache.record_change``). */
     Py_buffer changes;
-    unsigned long long changes_known_from;
     /* An ``eviction.EvictionScope``. */
     int scope;
     /* Key prefixes and exact names that are protected from eviction (``ProtectedKeys``). */
@@ -41,9 +40,9 @@ static void close_context(ApplyContext *ctx)
 /* Borrow the items of ``cache``, a ``Cache.native``, until ``close_context``. Returns false on a Python error. */
 static int open_context(ApplyContext *ctx, PyObject *cache)
 {
-    if (!PyArg_ParseTuple(cache, "O!Lw*KiO!O!O!O!", &TableType, &ctx->table, &ctx->epoch_ms, &ctx->changes,
-                          &ctx->changes_known_from, &ctx->scope, &PyTuple_Type, &ctx->prefixes, &PyTuple_Type,
-                          &ctx->names, &PyDict_Type, &ctx->refresh_leases, &MeterType, &ctx->meter))
+    if (!PyArg_ParseTuple(cache, "O!Lw*iO!O!O!O!", &TableType, &ctx->table, &ctx->epoch_ms, &ctx->changes, &ctx->scope,
+                          &PyTuple_Type, &ctx->prefixes, &PyTuple_Type, &ctx->names, &PyDict_Type, &ctx->refresh_leases,
+                          &MeterType, &ctx->meter))
         return 0;
     size_t buckets = (size_t)ctx->changes.len / sizeof(uint64_t);
     if (buckets == 0 || (buckets & (buckets - 1)))
@@ -124,15 +123,15 @@ static inline int has_capacity(Table *table, const Span *keys, size_t count, int
 }
 
 /* Return the item of ``Cache.changes`` for ``key``. */
-static inline uint64_t *last_change(const ApplyContext *ctx, Span key)
+static inline uint64_t *last_change(const Py_buffer *changes, Span key)
 {
-    uint64_t *buckets = ctx->changes.buf;
-    return &buckets[murmur_hash(key.data, key.length) & ((size_t)ctx->changes.len / sizeof *buckets - 1)];
+    uint64_t *buckets = changes->buf;
+    return &buckets[murmur_hash(key.data, key.length) & ((size_t)changes->len / sizeof *buckets - 1)];
 }
 
 static void record_change(const Table *table, const ApplyContext *ctx, Span key)
 {
-    *last_change(ctx, key) = table->version;
+    *last_change(&ctx->changes, key) = table->version;
 }
 
 /* Report a read to the eviction policy. Returns false on a Python error or if out of memory. */

@@ -77,10 +77,9 @@ static Span key_of_read(const CommandBatch *batch, const Record *record)
 }
 
 /* Like ``Cache.changed_since``. ``entry`` is the key's entry, even if it has expired, or NULL. */
-static int changed_since(const ApplyContext *ctx, uint64_t version, Span key, const Entry *entry)
+static int changed_since(uint64_t version, Span key, const Entry *entry, const Py_buffer *changes, uint64_t known_from)
 {
-    return version < ctx->changes_known_from || (entry != NULL && entry->version > version)
-        || *last_change(ctx, key) > version;
+    return version < known_from || (entry != NULL && entry->version > version) || *last_change(changes, key) > version;
 }
 
 /* Append the result of a ``Get`` that found ``entry`` at ``now_ms`` to ``array``. Returns false if out of memory. */
@@ -113,25 +112,26 @@ static inline int record_access(Entry *entry, long generation, Py_ssize_t limit,
 }
 
 /* Serve reads for ``Machine.query`` until one requires Python. Returns that index, and whether a key's expiration is
- * not committed yet. Up to ``limit`` touches are appended to ``accessed``, or none if ``generation`` is 0. */
+ * not committed yet. Up to ``limit`` touches are appended to ``accessed``, or none if ``generation`` is 0.
+ * Taking ``Cache.native`` instead of its items would add 30% to the query of a single read. */
 static PyObject *serve_reads(PyObject *module, PyObject *args)
 {
-    PyObject *cache, *accessed;
+    Table *table;
     const CommandBatch *batch;
     Results *results;
+    PyObject *accessed;
     Py_ssize_t index, limit;
-    long long now_ms;
+    long long now_ms, epoch_ms;
+    unsigned long long known_from;
     long generation;
-    ApplyContext ctx = {0};
-    if (!PyArg_ParseTuple(args, "OO!nO!LlnO!", &cache, &CommandBatchType, &batch, &index, &ResultsType, &results,
-                          &now_ms, &generation, &limit, &PyList_Type, &accessed))
+    Py_buffer changes;
+    if (!PyArg_ParseTuple(args, "O!O!nO!LLy*KlnO!", &TableType, &table, &CommandBatchType, &batch, &index, &ResultsType,
+                          &results, &now_ms, &epoch_ms, &changes, &known_from, &generation, &limit, &PyList_Type,
+                          &accessed))
         return NULL;
-    if (index < 0)
-        return PyErr_Format(PyExc_ValueError, "start must not be negative");
-    if (!open_context(&ctx, cache))
-        return NULL;
-    Table *table = ctx.table;
-    int any_expired = 0, ok = 1;
+    int any_expired = 0, ok = index >= 0 && changes.len >= (Py_ssize_t)sizeof(uint64_t);
+    if (!ok)
+        PyErr_SetString(PyExc_ValueError, "start must not be negative and changes must not be empty");
     if (now_ms < table->time_ms)
         now_ms = table->time_ms;
     for (; ok && index < (Py_ssize_t)batch->count && reads_keys(batch->records[index].code); index++) {
@@ -154,7 +154,8 @@ static PyObject *serve_reads(PyObject *module, PyObject *args)
             break;
         OpResultArray *target = &results->all;
         if (record->code == READ_UNCHANGED) {
-            int changed = record->version > table->version || changed_since(&ctx, record->version, key, entry);
+            int changed = record->version > table->version
+                || changed_since(record->version, key, entry, &changes, known_from);
             if (!(ok = add_unchanged(table, results, changed)))
                 break;
             target = &results->parts;
@@ -171,10 +172,9 @@ static PyObject *serve_reads(PyObject *module, PyObject *args)
             continue;
         }
         table->hits++;
-        ok = add_entry(results, target, entry, now_ms, ctx.epoch_ms)
-            && record_access(entry, generation, limit, accessed);
+        ok = add_entry(results, target, entry, now_ms, epoch_ms) && record_access(entry, generation, limit, accessed);
     }
-    close_context(&ctx);
+    PyBuffer_Release(&changes);
     if (!ok)
         return PyErr_Occurred() ? NULL : PyErr_NoMemory();
     return Py_BuildValue("nO", index, any_expired ? Py_True : Py_False);
