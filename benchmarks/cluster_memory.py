@@ -31,7 +31,7 @@ from typing import Final, NamedTuple
 
 from raftcache.config import split_address
 from raftcache.config.memory import capacity_bytes, resident_bound
-from raftcache.testing.local_cluster import ClusterSpec, LocalCluster, cluster_status
+from raftcache.testing.local_cluster import PYTHON, ClusterSpec, LocalCluster, cluster_status
 from raftcache.units import format_size, parse_size
 
 MB: Final = 1024**2
@@ -302,7 +302,7 @@ class Run:
         self._command("remove-node", "n3", "--wait", str(TIMEOUT_S))
 
     def _command(self, *arguments: str) -> None:
-        command = [sys.executable, "-m", "raftcache", *arguments, "--url", self._cluster.urls[0]]
+        command = [*PYTHON, "-m", "raftcache", *arguments, "--url", self._cluster.urls[0]]
         result = subprocess.run(command, capture_output=True, text=True, check=False)
         if result.returncode:
             raise RuntimeError(f"raftcache {arguments[0]} failed: {result.stderr}")

@@ -43,7 +43,7 @@ class SystemSetup:
     groups: int = 1
     """Number of Raft groups or shards, for systems that support sharding.
 
-    0 selects the number that ``make demo`` uses.
+    0 selects the system's default, or for raftcache the demo's.
     """
 
 

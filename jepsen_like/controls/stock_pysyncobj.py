@@ -105,7 +105,7 @@ class StockPySyncObj(ProcessSystem):
             compaction_entries=self._compaction_entries,
         )
         module = "jepsen_like.controls.stock_node"
-        return [[sys.executable, "-m", module, json.dumps(asdict(config))]]
+        return [[sys.executable, "-P", "-m", module, json.dumps(asdict(config))]]
 
     def connect(self, node: str, protocol: str) -> StockClient:
         del protocol

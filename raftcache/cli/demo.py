@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from raftcache.native import ENABLED
 from raftcache.tools.http_client import configured_password
 
 if TYPE_CHECKING:
@@ -35,100 +36,113 @@ class StopSignal(BaseException):
         self.signum = signum
 
 
+NodesOption = Annotated[
+    int | None,
+    typer.Option(metavar="N", min=1, max=99, help="Number of nodes.", show_default="3"),
+]
+GroupsOption = Annotated[
+    int | None,
+    typer.Option(
+        metavar="G", min=1, max=256, help="Minimum number of Raft groups.", show_default="4"
+    ),
+]
+PortOption = Annotated[
+    int,
+    typer.Option(
+        metavar="P",
+        min=0,
+        max=65_000,
+        help="HTTP port of the first node. Other nodes use the following ports. 0 selects"
+        " free ports.",
+    ),
+]
+RespPortOption = Annotated[
+    int | None,
+    typer.Option(
+        metavar="P",
+        min=0,
+        max=65_000,
+        help="Redis port of the first node. Other nodes use the following ports. 0 selects"
+        " free ports.",
+        show_default="6379, or free ports if it is in use",
+    ),
+]
+DataDirOption = Annotated[
+    Path | None,
+    typer.Option(
+        metavar="DIR",
+        help="Directory for data and logs. If it contains an earlier demo cluster, that"
+        " cluster is restarted, including any nodes that joined it.",
+        show_default="a temporary directory, removed on exit",
+    ),
+]
+MemoryOption = Annotated[bool, typer.Option("--memory", help="Keep data in memory only.")]
+TlsOption = Annotated[
+    bool,
+    typer.Option(
+        "--tls",
+        help="Enable TLS for clients. Certificates are generated in certs/ in the data directory.",
+    ),
+]
+MaxMemoryOption = Annotated[
+    str | None,
+    typer.Option(
+        metavar="SIZE",
+        help="Memory per node for cache entries and the log.",
+        show_default="256mb",
+    ),
+]
+PolicyOption = Annotated[
+    str | None,
+    typer.Option(
+        metavar="NAME",
+        help="Eviction policy, such as cache-lru, allkeys-lru or noeviction.",
+        show_default="cache-lru",
+    ),
+]
+NoEvictPrefixesOption = Annotated[
+    str | None,
+    typer.Option(
+        metavar="PREFIXES",
+        help="Additional key prefixes to exempt from eviction, for example rate:,flag:",
+        show_default=False,
+    ),
+]
+NearCachePrefixesOption = Annotated[
+    str,
+    typer.Option(
+        metavar="PREFIXES",
+        help="Prefixes of the keys that Python clients may keep in a near cache.",
+    ),
+]
+RunOption = Annotated[
+    str | None,
+    typer.Option(
+        metavar="CMD",
+        help="Run a shell command against the cluster, then stop the cluster and exit with"
+        " the command's status. The command's environment contains RAFTCACHE_URLS (base"
+        " URLs), RAFTCACHE_RESP and RAFTCACHE_MEMCACHED (HOST:PORT), and RAFTCACHE_PIDS"
+        " (process IDs), as comma-separated lists in the same node order. With --tls, it"
+        " also contains RAFTCACHE_TLS_CA_FILE, RAFTCACHE_TLS_CERT_FILE and"
+        " RAFTCACHE_TLS_KEY_FILE.",
+        show_default=False,
+    ),
+]
+
+
 def demo(
-    nodes: Annotated[
-        int | None,
-        typer.Option(metavar="N", min=1, max=99, help="Number of nodes.", show_default="3"),
-    ] = None,
-    groups: Annotated[
-        int | None,
-        typer.Option(
-            metavar="G", min=1, max=256, help="Minimum number of Raft groups.", show_default="4"
-        ),
-    ] = None,
-    port: Annotated[
-        int,
-        typer.Option(
-            metavar="P",
-            min=0,
-            max=65_000,
-            help="HTTP port of the first node. Other nodes use the following ports. 0 selects"
-            " free ports.",
-        ),
-    ] = 8001,
-    resp_port: Annotated[
-        int | None,
-        typer.Option(
-            metavar="P",
-            min=0,
-            max=65_000,
-            help="Redis port of the first node. Other nodes use the following ports. 0 selects"
-            " free ports.",
-            show_default="6379, or free ports if it is in use",
-        ),
-    ] = None,
-    data_dir: Annotated[
-        Path | None,
-        typer.Option(
-            metavar="DIR",
-            help="Directory for data and logs. If it contains an earlier demo cluster, that"
-            " cluster is restarted, including any nodes that joined it.",
-            show_default="a temporary directory, removed on exit",
-        ),
-    ] = None,
-    memory: Annotated[bool, typer.Option("--memory", help="Keep data in memory only.")] = False,
-    tls: Annotated[
-        bool,
-        typer.Option(
-            "--tls",
-            help="Enable TLS for clients. Certificates are generated in certs/ in the data"
-            " directory.",
-        ),
-    ] = False,
-    max_memory: Annotated[
-        str | None,
-        typer.Option(
-            metavar="SIZE",
-            help="Memory per node for cache entries and the log.",
-            show_default="256mb",
-        ),
-    ] = None,
-    policy: Annotated[
-        str | None,
-        typer.Option(
-            metavar="NAME",
-            help="Eviction policy, such as cache-lru, allkeys-lru or noeviction.",
-            show_default="cache-lru",
-        ),
-    ] = None,
-    no_evict_prefixes: Annotated[
-        str | None,
-        typer.Option(
-            metavar="PREFIXES",
-            help="Additional key prefixes to exempt from eviction, for example rate:,flag:",
-            show_default=False,
-        ),
-    ] = None,
-    near_cache_prefixes: Annotated[
-        str,
-        typer.Option(
-            metavar="PREFIXES",
-            help="Prefixes of the keys that Python clients may keep in a near cache.",
-        ),
-    ] = NEAR_CACHE_PREFIX,
-    run: Annotated[
-        str | None,
-        typer.Option(
-            metavar="CMD",
-            help="Run a shell command against the cluster, then stop the cluster and exit with"
-            " the command's status. The command's environment contains RAFTCACHE_URLS (base"
-            " URLs), RAFTCACHE_RESP and RAFTCACHE_MEMCACHED (HOST:PORT), and RAFTCACHE_PIDS"
-            " (process IDs), as comma-separated lists in the same node order. With --tls, it"
-            " also contains RAFTCACHE_TLS_CA_FILE, RAFTCACHE_TLS_CERT_FILE and"
-            " RAFTCACHE_TLS_KEY_FILE.",
-            show_default=False,
-        ),
-    ] = None,
+    nodes: NodesOption = None,
+    groups: GroupsOption = None,
+    port: PortOption = 8001,
+    resp_port: RespPortOption = None,
+    data_dir: DataDirOption = None,
+    memory: MemoryOption = False,
+    tls: TlsOption = False,
+    max_memory: MaxMemoryOption = None,
+    policy: PolicyOption = None,
+    no_evict_prefixes: NoEvictPrefixesOption = None,
+    near_cache_prefixes: NearCachePrefixesOption = NEAR_CACHE_PREFIX,
+    run: RunOption = None,
 ) -> None:
     """Run a local cluster with one process per node. Press Ctrl-C to stop it."""
     if memory and data_dir is not None:
@@ -216,7 +230,7 @@ class ExitMonitor:
             self._cluster.keep_directory = True
             self._console.print(
                 f"\n[bold red]{node.id} stopped: {node.exit_reason}[/]. Log file: {node.log}\nTo"
-                f" restart it, run in another terminal: {shlex.join(serve_command(node.config))}",
+                f" restart it, run in another terminal: {_shell_line(serve_command(node.config))}",
                 soft_wrap=True,
             )
         return len(self._reported) < len(self._cluster.nodes)
@@ -291,7 +305,7 @@ def _print_banner(
     console.print(
         "\n[bold]Add a node[/] (run in another terminal; the cluster rebalances automatically)\n"
     )
-    join_command = shlex.join([*_program(), *cluster.join_arguments()])
+    join_command = _shell_line([*_program(), *cluster.join_arguments()])
     console.print(f"  {join_command}", markup=False, emoji=False, soft_wrap=True)
     console.print(f"\n[bold]Dashboard:[/] {cluster.urls[0]}/ui", soft_wrap=True)
     console.print(f"[bold]API reference:[/] {cluster.urls[0]}/docs", soft_wrap=True)
@@ -300,16 +314,26 @@ def _print_banner(
     console.print("Press Ctrl-C to stop the cluster.")
 
 
+def _shell_line(command: list[str]) -> str:
+    """Quote a command for another terminal, which does not share the demo's environment."""
+    return ("" if ENABLED else "RAFTCACHE_PURE_PYTHON=1 ") + shlex.join(command)
+
+
 def _cli_command() -> str:
+    """Return ``_program``, or only its name if ``PATH`` leads to this installation."""
     import shutil
 
-    return "raftcache" if shutil.which("raftcache") else shlex.join(_program())
+    found = shutil.which("raftcache")
+    is_own = found and Path(found).resolve().parent.samefile(Path(sys.executable).parent)
+    return _shell_line(["raftcache"] if is_own else _program())
 
 
 def _program() -> list[str]:
     """Return a command line that runs this program from any directory and with any ``PATH``."""
+    from raftcache.testing.local_cluster import PYTHON
+
     if sys.argv[0].endswith("__main__.py"):
-        return [sys.executable, "-m", "raftcache"]
+        return [*PYTHON, "-m", "raftcache"]
     return [str(Path(sys.argv[0]).absolute())]
 
 
@@ -326,9 +350,11 @@ def _tls_flags(cluster: LocalCluster) -> str:
 
 def near_cache_example(url: str, key: str) -> str:
     """Return a command that measures reads of ``key`` from a near cache."""
+    from raftcache.testing.local_cluster import PYTHON
+
     client = f"raftcache.Client({json.dumps(url)}, near=cachetools.LRUCache(100))"
     setup = f"import cachetools, raftcache; c = {client}; c.get({json.dumps(key)})"
-    timeit = [sys.executable, "-m", "timeit", "-n", "100000", "-r", "1"]
+    timeit = [*PYTHON, "-m", "timeit", "-n", "100000", "-r", "1"]
     return shlex.join([*timeit, "-s", setup, f"c.get({json.dumps(key)})"])
 
 

@@ -32,6 +32,8 @@ from raftcache.tools.ca import CaDirectory
 from raftcache.tools.errors import CommandError
 from raftcache.tools.http_client import configured_password
 
+PYTHON: Final = (sys.executable, "-P")
+"""Without ``-P``, a checkout in the working directory would hide the installed package."""
 REDIS_PORT: Final = 6379
 MEMCACHED_PORT: Final = 11211
 START_TIMEOUT_S: Final = 60.0
@@ -457,7 +459,7 @@ class LocalCluster:
 
 def serve_command(config: Path, *extra_args: str) -> list[str]:
     """Return the command line that runs a node with the configuration file ``config``."""
-    return [sys.executable, "-m", "raftcache", "serve", "--config", str(config), *extra_args]
+    return [*PYTHON, "-m", "raftcache", "serve", "--config", str(config), *extra_args]
 
 
 def cluster_status(url: str, context: ssl.SSLContext | None = None) -> dict[str, Any] | None:
