@@ -7,28 +7,38 @@ BIN := $(VENV)/bin
 IS_USABLE := import ensurepip, os, sys, sysconfig; \
     sys.exit(sys.version_info < (3, 11) or not os.path.exists(sysconfig.get_path("include") + "/Python.h"))
 PYTHON ?= $(shell /usr/bin/python3 -c '$(IS_USABLE)' 2>/dev/null && echo /usr/bin/python3 || echo python3)
-LOG := $(VENV)/install.log
+LOG := $(VENV)/make.log
 NATIVE := $(shell find raftcache/native -name '*.[ch]')
-BUILD_INPUTS := pyproject.toml setup.py raftcache/client/pyproject.toml build/editable $(NATIVE)
 C_FILES := $(shell find raftcache jepsen_like -name '*.[ch]')
-PURE_MARKER := raftcache/native/PURE_PYTHON
-RELEASE := $(VENV)/release
+CONSTRAINTS := constraints.txt
+PINNED := --constraint $(CONSTRAINTS) --build-constraint $(CONSTRAINTS)
 SMOKE_VENV := $(VENV)/smoke
-VERSION = $(shell sed -n 's/^__version__ = "\(.*\)"/\1/p' raftcache/__init__.py)
+VERSION = $(shell sed -n 's/^version = "\(.*\)"/\1/p' pyproject.toml)
 # PySyncObj has no wheel, but it is pure Python and needs no compiler.
 NO_COMPILER := --only-binary :all: --no-binary pysyncobj
-quietly = $(1) >$(LOG) 2>&1 || { cat $(LOG); exit 1; }
-install = $(call quietly,$(BIN)/python -m pip --disable-pip-version-check install --editable $(1))
-pytest = $(BIN)/python -m pytest --numprocesses $(TEST_JOBS) -m '$(1)' $(PYTEST_FLAGS)
+# Print a label and a dot every 2 s. Show the command's output only if it fails.
+step = printf '%s ' '$(1)'; (while kill -0 $$$$ 2>/dev/null; do printf .; sleep 2 >&- 2>&-; done) & \
+    $(2) >$(LOG) 2>&1; status=$$?; kill $$!; echo; [ $$status = 0 ] || { cat $(LOG); exit 1; }
+INSTALL := $(BIN)/python -m pip --disable-pip-version-check install --no-compile
+PYTEST = $(BIN)/python -m pytest --numprocesses $(TEST_JOBS)
 MKDOCS := NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs
 # --quiet would hide the warnings from --strict as well.
-build_site = $(call quietly,$(MKDOCS) build --strict)
+build_site = $(call step,Building the documentation,$(MKDOCS) build --strict)
 TEST_JOBS ?= 2
 PYTEST_FLAGS ?=
 DEMO_FLAGS ?=
 BENCH_FLAGS ?=
 SIM_FLAGS ?= --seeds 1000 --jobs 2
 MUTANTS_FLAGS ?= --jobs 2
+CONSTRAINTS_FLAGS ?=
+
+ifeq ($(RAFTCACHE_PURE_PYTHON),1)
+PACKAGE := $(VENV)/package-pure
+else
+PACKAGE := $(VENV)/package
+endif
+# The prerequisites of a target that needs raftcache with the given extra.
+with = $(VENV)/extra-$(1) $(PACKAGE)
 
 # The tests start hundreds of processes. Without cached bytecode, each would recompile its imports.
 unexport PYTHONDONTWRITEBYTECODE
@@ -44,7 +54,8 @@ endif
 endif
 
 .DEFAULT_GOAL := help
-.PHONY: help demo demo-database test test-compat test-integration test-e2e test-nightly sim mutants lint format bench wheel dist docs docs-serve clean
+.NOTPARALLEL:
+.PHONY: help demo demo-database test test-compat test-integration test-e2e test-nightly sim mutants lint format bench constraints wheel dist docs docs-serve clean
 
 help: ## List the available targets
 	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / { printf "  make %-17s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -52,39 +63,39 @@ help: ## List the available targets
 	@echo '  Pass options through variables, for example DEMO_FLAGS="--nodes 5 --port 0",'
 	@echo '  PYTEST_FLAGS="-k partition" or SIM_FLAGS="--seeds 200 --nodes 5 --faults disk,crash".'
 
-demo: $(VENV)/installed ## Start a local three-node cluster (Ctrl-C to stop)
+demo: $(call with,server) ## Start a local three-node cluster (Ctrl-C to stop)
 	@# With job control, Ctrl-C goes only to the demo, so make sees a normal exit.
 	@if [ -t 0 ]; then set -m; fi; $(BIN)/raftcache demo $(DEMO_FLAGS) || { status=$$?; \
 	    [ $$status -gt 2 ] || echo 'To pass options through make, use DEMO_FLAGS, as in: make demo DEMO_FLAGS="--port 0"'; \
 	    exit $$status; }
 
-demo-database: $(VENV)/installed $(VENV)/psycopg ## Cache PostgreSQL under crashes, and count the stale reads (1 minute)
+demo-database: $(call with,server) $(VENV)/extra-postgres ## Cache PostgreSQL under crashes, and count the stale reads (1 minute)
 	@$(BIN)/python -m jepsen_like.database $(DEMO_FLAGS)
 
-test: $(VENV)/installed-dev ## Run the default tests (about 4 minutes)
-	@$(call pytest,not (compat or slow or integration or e2e or nightly))
+test: $(call with,test) ## Run the default tests (about 4 minutes)
+	@$(PYTEST) $(PYTEST_FLAGS)
 
-test-compat: $(VENV)/installed-dev ## Run the tests of the Redis and memcached protocols
-	@$(call pytest,compat and not slow)
+test-compat: $(call with,dev) ## Run the tests of the Redis and memcached protocols
+	@$(PYTEST) -m 'compat and not slow' $(PYTEST_FLAGS)
 
 # Many of these tests wait for processes, so use an extra worker.
 test-integration: TEST_JOBS = 3
-test-integration: $(VENV)/installed-dev ## Run the slow tests, those with real processes and the C sanitizers
-	@$(call pytest,integration or (slow and not (e2e or nightly)))
+test-integration: $(call with,dev) ## Run the slow tests, those with real processes and the C sanitizers
+	@$(PYTEST) -m 'integration or (slow and not (e2e or nightly))' $(PYTEST_FLAGS)
 
-test-e2e: $(VENV)/installed-dev ## Run the tests that need containers, root or third-party clients
-	@$(call pytest,e2e)
+test-e2e: $(call with,dev) ## Run the tests that need containers, root or third-party clients
+	@$(PYTEST) -m 'e2e' $(PYTEST_FLAGS)
 
-test-nightly: $(VENV)/installed-dev ## Run the exhaustive tests
-	@$(call pytest,nightly)
+test-nightly: $(call with,dev) ## Run the exhaustive tests
+	@$(PYTEST) -m 'nightly' $(PYTEST_FLAGS)
 
-sim: $(VENV)/installed ## Run deterministic fault-injection simulations over many seeds
+sim: $(call with,server) ## Run deterministic fault-injection simulations over many seeds
 	@$(BIN)/python -m jepsen_like sim $(SIM_FLAGS)
 
-mutants: $(VENV)/installed ## Inject known bugs and check that the simulator detects each one
+mutants: $(call with,server) ## Inject known bugs and check that the simulator detects each one
 	@$(BIN)/python -m jepsen_like mutants $(MUTANTS_FLAGS)
 
-lint: $(VENV)/installed-dev ## Check style, types, import rules and the documentation site
+lint: $(call with,dev) ## Check style, types, import rules and the documentation site
 	@$(BIN)/ruff check .
 	@$(BIN)/ruff format --check .
 	@$(BIN)/clang-format --dry-run --Werror $(C_FILES)
@@ -96,49 +107,49 @@ endif
 	@$(BIN)/lint-imports --no-logo
 	@$(build_site)
 
-format: $(VENV)/installed-dev ## Format the code and apply automatic lint fixes
+format: $(call with,dev) ## Format the code and apply automatic lint fixes
 	@$(BIN)/ruff check --fix .
 	@$(BIN)/ruff format .
 	@$(BIN)/clang-format -i $(C_FILES)
 
-bench: $(VENV)/installed-dev ## Run the benchmarks and write docs/reference/benchmarks.md (about 20 minutes)
+bench: $(call with,dev) ## Run the benchmarks and write docs/reference/benchmarks.md (about 20 minutes)
 	@$(BIN)/python benchmarks/publish.py $(BENCH_FLAGS)
 
+# uv is installed directly, because the old constraints may conflict with a changed requirement.
+constraints: | $(VENV)/bin/python ## Update constraints.txt (CONSTRAINTS_FLAGS=--upgrade for the newest versions)
+	@$(call step,Installing uv,$(INSTALL) --constraint $(CONSTRAINTS) uv)
+	@$(BIN)/uv pip compile --quiet pyproject.toml --all-extras --universal --python-version 3.11 --no-annotate \
+	    --custom-compile-command 'make constraints' --output-file $(CONSTRAINTS) $(CONSTRAINTS_FLAGS)
+
 # Building the wheel from the sdist verifies that the sdist is complete. auditwheel selects the oldest
-# compatible manylinux tag, and fails if the C extension is missing.
-wheel: $(RELEASE)/installed | $(VENV)/compiler ## Build the wheels and sdists of the client and the server in dist/
+# compatible manylinux tag.
+wheel: $(VENV)/extra-release ## Build the wheel and the sdist in dist/
 	@rm -rf dist
-	@echo 'Building ...'
-	@$(call quietly,LDFLAGS="$$LDFLAGS -s" $(RELEASE)/bin/python -m build --outdir dist .)
-	@$(call quietly,PATH="$(abspath $(RELEASE))/bin:$$PATH" auditwheel repair --wheel-dir dist dist/*.whl)
+	@$(call step,Building the wheel,LDFLAGS="$$LDFLAGS -s" $(BIN)/pyproject-build --dependency-constraints-txt $(CONSTRAINTS))
+	@$(call step,Tagging the wheel,PATH="$(abspath $(BIN)):$$PATH" auditwheel repair --wheel-dir dist dist/*.whl)
 	@rm dist/*-linux_*.whl
-	@$(call quietly,$(RELEASE)/bin/python -m build --outdir dist raftcache/client)
+	@cp $(CONSTRAINTS) dist
 	@ls dist/*
 
-dist: wheel ## Build and smoke-test the wheels, then write an SBOM and checksums
+dist: wheel ## Build and smoke-test the wheel, then write an SBOM and checksums
 	@$(BIN)/python -m venv --clear --without-pip $(SMOKE_VENV)
-	@$(call quietly,$(RELEASE)/bin/pip --python $(SMOKE_VENV) install $(NO_COMPILER) dist/*.whl)
+	@$(call step,Installing the wheel,$(BIN)/pip --python $(SMOKE_VENV) install $(PINNED) $(NO_COMPILER) "$$(ls dist/*.whl)[server]")
 	@$(SMOKE_VENV)/bin/python .ci/try_installed.py
-	@# cyclonedx-py reads only static metadata, and would record the local path of the client's wheel.
-	@sed -e 's/^dynamic = .*/version = "$(VERSION)"/' \
-	    -e '/^\[project.optional/,/^server = /c dependencies = ["raftcache-client",' \
-	    pyproject.toml >$(SMOKE_VENV)/pyproject.toml
-	@rm $(SMOKE_VENV)/lib/*/site-packages/raftcache_client-*/direct_url.json
-	@cd $(SMOKE_VENV) && $(abspath $(RELEASE))/bin/cyclonedx-py environment -E --output-reproducible \
-	    --pyproject pyproject.toml --output-file $(CURDIR)/dist/raftcache-$(VERSION).cdx.json .
-	@cd dist && sha256sum raftcache* >SHA256SUMS
+	@cd $(SMOKE_VENV) && $(abspath $(BIN))/cyclonedx-py environment -E --output-reproducible \
+	    --pyproject $(CURDIR)/pyproject.toml --output-file $(CURDIR)/dist/raftcache-$(VERSION).cdx.json .
+	@cd dist && sha256sum raftcache* $(CONSTRAINTS) >SHA256SUMS
 	@ls dist/*.json dist/SHA256SUMS
 
-docs: $(VENV)/installed-dev ## Regenerate the reference pages and build the documentation site in build/site
+docs: $(call with,dev) ## Regenerate the reference pages and build the documentation site in build/site
 	@$(BIN)/python -m docs.generate
 	@$(build_site)
 	@echo 'Built build/site. Run `make docs-serve` to browse it.'
 
-docs-serve: $(VENV)/installed-dev ## Serve the documentation at http://127.0.0.1:8000
+docs-serve: $(call with,dev) ## Serve the documentation at http://127.0.0.1:8000
 	@$(MKDOCS) serve
 
 clean: ## Remove the virtual environment, build output and caches
-	@rm -rf $(VENV) build dist *.egg-info raftcache/native/*.so $(PURE_MARKER) .pytest_cache .mypy_cache .ruff_cache .import_linter_cache .hypothesis
+	@rm -rf $(VENV) build dist *.egg-info raftcache/native/*.so .pytest_cache .mypy_cache .ruff_cache .import_linter_cache .hypothesis
 	@find . -name __pycache__ -type d -prune -exec rm -rf {} +
 
 # Debian ships venv as a separate package. Without it, `python3 -m venv` leaves a partial directory.
@@ -173,35 +184,19 @@ $(VENV)/compiler: | $(VENV)/bin/python
 	fi
 	@touch $@
 
-ifneq ($(RAFTCACHE_PURE_PYTHON),1)
-$(VENV)/installed $(VENV)/installed-dev: | $(VENV)/compiler
-# Without the opt-in, replace a pure-Python installation: its tests would skip the extension.
-ifneq ($(wildcard $(PURE_MARKER)),)
-.PHONY: $(VENV)/installed $(VENV)/installed-dev
-endif
-endif
-
-# The installation creates this directory and imports through it. If it is missing, reinstall.
-build/editable:
-
-$(VENV)/installed: $(BUILD_INPUTS) | $(VENV)/bin/python
-	@echo 'Installing raftcache into $(VENV) ...'
-	@$(call install,.)
+# The bundled pip may lack --only-deps and --build-constraint.
+$(VENV)/pip: $(CONSTRAINTS) | $(VENV)/bin/python
+	@$(call step,Installing pip,$(INSTALL) --constraint $(CONSTRAINTS) --upgrade pip)
 	@touch $@
 
-$(VENV)/installed-dev: $(BUILD_INPUTS) | $(VENV)/bin/python
-	@echo 'Installing raftcache and its development dependencies into $(VENV) ...'
-	@$(call install,'.[dev]')
-	@touch $(VENV)/installed $@
-
-$(VENV)/psycopg: | $(VENV)/installed
-	@echo 'Installing psycopg into $(VENV) ...'
-	@$(call quietly,$(BIN)/python -m pip install 'psycopg[binary]>=3.2')
+$(VENV)/extra-%: pyproject.toml $(VENV)/pip
+	@$(call step,Installing the $* dependencies,$(INSTALL) $(PINNED) --only-deps '.[$*]')
 	@touch $@
 
-$(RELEASE)/installed: pyproject.toml | $(VENV)/bin/python
-	@echo 'Installing the packaging tools into $(RELEASE) ...'
-	@$(BIN)/python -m venv $(RELEASE)
-	@$(call quietly,$(RELEASE)/bin/python -m pip install 'pip>=25.1')
-	@$(call quietly,$(RELEASE)/bin/python -m pip install --group release)
+# In the default editable mode, a checkout named raftcache hides the package from its parent directory.
+$(VENV)/package $(VENV)/package-pure: pyproject.toml setup.py $(NATIVE) $(VENV)/pip
+	@$(call step,Building raftcache,$(INSTALL) $(PINNED) --no-deps -C editable_mode=compat --editable .)
 	@touch $@
+
+$(VENV)/package wheel: export RAFTCACHE_REQUIRE_EXTENSION = 1
+$(VENV)/package wheel: | $(VENV)/compiler

@@ -5,9 +5,7 @@ requests. Depends only on raftcache.
 """
 
 import json
-import os
 import sys
-import tempfile
 import urllib.request
 from importlib import resources
 
@@ -22,7 +20,6 @@ if not ENABLED:
 assert resources.files("raftcache.native").joinpath("_core.pyi").is_file()
 assert resources.files("raftcache").joinpath("py.typed").is_file()
 assert resources.files("raftcache.cli").joinpath("raftcache.service").is_file()
-os.chdir(tempfile.gettempdir())  # otherwise the nodes would import from the checkout
 with LocalCluster(
     ClusterSpec(port=0, memory=True, settings={"near_cache_prefixes": "g"})
 ) as cluster:

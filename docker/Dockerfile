@@ -8,19 +8,18 @@ FROM ${BASE} AS build
 ARG PIP_INDEX_URL
 ARG PIP_EXTRA_INDEX_URL
 ARG PIP_TRUSTED_HOST
-ENV PIP_NO_CACHE_DIR=1 PIP_DISABLE_PIP_VERSION_CHECK=1
+ENV PIP_NO_CACHE_DIR=1 PIP_DISABLE_PIP_VERSION_CHECK=1 \
+    PIP_CONSTRAINT=/src/constraints.txt PIP_BUILD_CONSTRAINT=/src/constraints.txt
 WORKDIR /src
 RUN python3 -m venv /opt/raftcache
 # Install dependencies in a separate layer, so that code changes do not download them again.
 # EXTRAS is a comma-separated list of optional dependency groups.
 ARG EXTRAS
-COPY pyproject.toml ./
-COPY raftcache/client/pyproject.toml client.toml
+COPY pyproject.toml constraints.txt ./
 RUN python3 -c 'import sys, tomllib; \
-server, client = (tomllib.load(open(name, "rb")) for name in ("pyproject.toml", "client.toml")); \
-required = server["dependency-groups"]["server"] + client["project"]["dependencies"]; \
-extras = [server["project"]["optional-dependencies"][name] for name in sys.argv[1].split(",") if name]; \
-print("\n".join(sum(extras, required)))' "$EXTRAS" > requirements.txt \
+project = tomllib.load(open("pyproject.toml", "rb"))["project"]; \
+extras = [project["optional-dependencies"][name] for name in sys.argv[1].split(",") if name]; \
+print("\n".join(sum(extras, project["dependencies"])))' "server,$EXTRAS" > requirements.txt \
     && /opt/raftcache/bin/pip install -r requirements.txt
 # Install a compiler and Python headers for the C extension, unless the base image has them. They
 # are not copied to the final stage.
@@ -33,7 +32,7 @@ COPY README.md LICENSE setup.py ./
 COPY raftcache raftcache
 # To reduce the image size, remove lupa's runtimes other than Lua 5.1 and strip debug symbols from
 # the largest wheels.
-RUN LDFLAGS=-s /opt/raftcache/bin/pip install --no-deps . ./raftcache/client \
+RUN LDFLAGS=-s RAFTCACHE_REQUIRE_EXTENSION=1 /opt/raftcache/bin/pip install --no-deps . \
     && /opt/raftcache/bin/python -Ic 'import raftcache.native' \
     && rm /opt/raftcache/lib/python3*/site-packages/lupa/lua5[2-9]*.so \
         /opt/raftcache/lib/python3*/site-packages/lupa/luajit*.so \

@@ -16,6 +16,7 @@ from jepsen_like.checkers.history import HistoryError, Operation, load
 from jepsen_like.checkers.linearizability import LinearizabilityReport, Verdict, check
 from jepsen_like.checkers.models import CacheModel, Tolerance
 from jepsen_like.report.timeline import render_page
+from raftcache.installation import server_problem
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -30,6 +31,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
         "mutants", help="inject bugs and verify that the tests detect them"
     )
     argv = sys.argv[1:] if arguments is None else arguments
+    if {"sim", "run", "failover", "mutants"} & {*argv[:1]} and (problem := server_problem()):
+        parser.exit(2, f"jepsen_like: {problem}\n")
     # Import lazily, so that checking a history file does not require the system under test.
     if "sim" in argv[:1]:
         from jepsen_like.simulation.command import add_arguments

@@ -10,6 +10,7 @@ import fcntl
 import gc
 import os
 from collections.abc import Generator
+from importlib.util import find_spec
 from typing import Any, Final
 
 import pytest
@@ -54,6 +55,9 @@ LONG_FILES: Final = (
     "tests/simulation/test_seeds.py",
 )
 """Files with a few long tests. pytest-xdist would start them last, leaving other workers idle."""
+
+# These e2e tests import packages that only the extra ``dev`` installs.
+collect_ignore = [] if find_spec("psycopg") and find_spec("sqlalchemy") else ["postgres"]
 
 settings.register_profile(
     "raftcache",

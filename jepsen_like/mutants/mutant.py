@@ -30,8 +30,8 @@ PATCHES: Final = Path(__file__).parent / "patches"
 _HEADER: Final = re.compile(r"Harm: (.+)\nBreaks: (.+)\n(?:Survives: (.+)\n)?\n")
 
 
-class PatchError(Exception):
-    """A patch is malformed or does not apply."""
+class PatchError(ValueError):
+    """A patch is missing, is malformed or does not apply."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,6 +80,8 @@ class Mutant:
 
 def load_mutants() -> dict[str, Mutant]:
     """Load all mutants, by name. Raise ``PatchError`` for a malformed or duplicate patch."""
+    if not PATCHES.is_dir():
+        raise PatchError("the mutant patches are not installed; run this command in a checkout")
     mutants: dict[str, Mutant] = {}
     for file in sorted(PATCHES.rglob("*.patch")):
         if file.stem in mutants:

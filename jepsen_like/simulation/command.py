@@ -178,7 +178,8 @@ def explicit_options(arguments: argparse.Namespace) -> dict[str, Any]:
             explicit[name] = parse_names(f"--{name}", explicit[name], known)
     explicit["settings"] = tuple(map(parse_setting, arguments.setting))
     without = tuple(name for name in arguments.without.split(",") if name)
-    guards.get_guards(*without)
+    for name in without:
+        guards.patches_of(name)  # fail before the first seed
     if without:
         explicit["without"] = without
     if arguments.disaster == "none" or arguments.schedule is not None:

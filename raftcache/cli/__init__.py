@@ -24,6 +24,8 @@ import sys
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
+from raftcache.installation import server_problem
+
 if TYPE_CHECKING:
     import typer
 
@@ -115,6 +117,8 @@ def main() -> None:
 
         ready.check(alive="--alive" in sys.argv)
     gc.set_threshold(100_000)  # imports create many objects but little garbage
+    if problem := server_problem():
+        sys.exit(f"raftcache: {problem}")
     args = (arg for arg in sys.argv[1:] if not arg.startswith("-"))
     app = build(next(args, None))
     gc.freeze()  # shortens the final collection at exit

@@ -29,9 +29,6 @@ from raftcache.runtime.process import cgroup_limit_bytes, resident_bytes
 from raftcache.server.frontends import FrontEnds
 
 DNS_TIMEOUT_S: Final = 60.0
-ENABLE_EXTENSION_HINT: Final = (
-    "unset RAFTCACHE_PURE_PYTHON; reinstall if it was set during installation"
-)
 
 _log = structlog.get_logger()
 
@@ -130,7 +127,7 @@ async def _run(settings: Settings, install: Callable[[Node, FrontEnds], object])
         if not node.native:
             _log.warning(
                 "C extension disabled: pure Python is several times slower",
-                remedy=ENABLE_EXTENSION_HINT,
+                remedy="unset RAFTCACHE_PURE_PYTHON",
             )
         gc.freeze()
         if node.native:

@@ -460,7 +460,7 @@ class SettingsSchema(BaseSettings, Limits):
     traces_endpoint: Url = setting(
         "Logging",
         "URL of an OpenTelemetry collector (OTLP over HTTP) that receives spans for sampled HTTP"
-        " requests and slow Redis commands. Requires the raftcache[traces] extra.",
+        " requests and slow Redis commands. Requires the traces extra.",
         default=None,
     )
     audit_log: File = setting(

@@ -178,7 +178,10 @@ def _value_problems(s: Settings) -> Iterator[str]:
             f" ({_seconds(s.election_timeout)})"
         )
     if s.traces_endpoint is not None and not _installed("opentelemetry.exporter.otlp.proto.http"):
-        yield "traces_endpoint: OpenTelemetry is not installed; install raftcache[traces]"
+        yield (
+            "traces_endpoint: OpenTelemetry is not installed; in a checkout of raftcache, run"
+            " pip install '.[server,traces]'"
+        )
     if s.default_timeout > s.max_timeout:
         yield (
             f"default_timeout: {_seconds(s.default_timeout)} must be at most max_timeout"

@@ -1,13 +1,13 @@
 """The C extension ``_core``, which implements the performance-critical paths of a node.
 
 Only this module chooses between C and Python. The extension is required unless
-``RAFTCACHE_PURE_PYTHON=1`` is set, or was set during installation. ``ENABLED`` reports the choice.
+``RAFTCACHE_PURE_PYTHON=1`` is set. ``ENABLED`` reports the choice.
 ``core`` is the extension, typed by ``_core.pyi``, or ``_disabled`` in pure Python.
 
 The Python implementations define the behavior. They live in higher layers, where each module binds
 its public name once, at import time, according to ``ENABLED``.
 
-``installation`` provides the pure-Python opt-in and the source checksum, shared with ``setup.py``.
+``checksum`` detects an extension that is older than the C sources of its checkout.
 
 The extension is one translation unit: ``module.c`` defines the module and includes these headers.
 Each layer uses only those listed after it, which ``make lint`` checks.
@@ -44,36 +44,39 @@ Each layer uses only those listed after it, which ``make lint`` checks.
 
 from __future__ import annotations
 
+import os
 from importlib import import_module
+from pathlib import Path
 from types import ModuleType
 from typing import TYPE_CHECKING, Final
 
-from raftcache.native import installation
+from raftcache.native.checksum import source_checksum
 
 __all__ = ["ENABLED", "core"]
 
-ENABLED: Final = not (
-    installation.pure_python_requested() or (installation.DIRECTORY / installation.MARKER).exists()
-)
+ENABLED: Final = os.environ.get("RAFTCACHE_PURE_PYTHON") != "1"
 """Whether this process uses the C extension."""
 
 
 def _load_extension() -> ModuleType:
     """Import the extension. Raise ``ImportError`` if it is missing, broken or out of date."""
-    remedy = (
-        "Reinstall raftcache (in a checkout: pip install --editable .), or set"
-        f" {installation.OPT_IN}=1 to run in pure Python, which is several times slower."
-    )
+    directory = Path(__file__).parent
+    in_checkout = (directory.parents[1] / "setup.py").exists()
     try:
         extension = import_module("raftcache.native._core")
+        if in_checkout and source_checksum() != extension.SOURCE_CHECKSUM:
+            raise ImportError("the C sources have changed since it was built")
     except ImportError as error:
-        raise ImportError(f"cannot load the C extension of raftcache: {error}. {remedy}") from error
-    in_checkout = (installation.DIRECTORY.parents[1] / "setup.py").exists()
-    if in_checkout and getattr(extension, "SOURCE_CHECKSUM", 0) != installation.source_checksum():
+        # pip may have cached a wheel without the extension.
+        options = "--editable" if in_checkout else "--no-cache-dir --force-reinstall"
         raise ImportError(
-            "cannot load the C extension of raftcache: the C sources have changed since"
-            f" {extension.__file__} was built. {remedy}"
-        )
+            f"cannot load the C extension from {directory}: {error}.\n"
+            "Building it needs a C compiler and the Python headers"
+            " (Debian, Ubuntu: gcc libc6-dev python3-dev).\n"
+            "raftcache is not on PyPI. To reinstall it, run this command in its checkout:\n"
+            f"    RAFTCACHE_REQUIRE_EXTENSION=1 pip install {options} '.[server]'\n"
+            "Or set RAFTCACHE_PURE_PYTHON=1 to run in pure Python, which is several times slower."
+        ) from error
     return extension
 
 

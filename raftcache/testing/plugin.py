@@ -7,6 +7,8 @@ from typing import TYPE_CHECKING
 
 import pytest
 
+from raftcache.installation import server_problem
+
 if TYPE_CHECKING:
     from raftcache.client import Client
     from raftcache.testing.cluster import Cluster
@@ -32,6 +34,8 @@ def raftcache_cluster(
     cluster with a marker, for example ``@pytest.mark.raftcache(nodes=5, max_memory="64mb")``. The
     nodes are killed after the test, and their data and logs remain in ``directory``.
     """
+    if problem := server_problem():
+        pytest.fail(f"cannot start raftcache_cluster: {problem}", pytrace=False)
     from raftcache.testing.cluster import Cluster
 
     # The closest marker comes last and overrides class and module markers.

@@ -3,11 +3,11 @@
 import ast
 
 from raftcache.native import core
-from raftcache.native.installation import DIRECTORY
+from tests.support.paths import ROOT
 
 
 def test_stub_attributes_exist_in_the_extension() -> None:
-    stub = ast.parse((DIRECTORY / "_core.pyi").read_text())
+    stub = ast.parse((ROOT / "raftcache/native/_core.pyi").read_text())
     declared = [
         (kind.name, ast.unparse(member.target))
         for kind in stub.body

@@ -13,11 +13,11 @@ from pathlib import Path
 import pytest
 
 from raftcache.native import ENABLED
-from raftcache.native.installation import DIRECTORY, MARKER, OPT_IN
+from tests.support.paths import ROOT
 
 pytestmark = pytest.mark.integration
 
-ROOT = DIRECTORY.parents[1]
+OPT_IN = "RAFTCACHE_PURE_PYTHON"
 NATIVE = "raftcache/native"
 EXTENSION = f"{NATIVE}/_core{sysconfig.get_config_var('EXT_SUFFIX')}"
 PURE = {OPT_IN: "1"}
@@ -27,9 +27,8 @@ PURE = {OPT_IN: "1"}
 def checkout(tmp_path: Path) -> Path:
     """Copy the build files and ``raftcache.native``, without any build output."""
     root = tmp_path / "checkout"
-    ignore_build_output = shutil.ignore_patterns("*.so", "__pycache__", MARKER)
-    shutil.copytree(DIRECTORY, root / NATIVE, ignore=ignore_build_output)
-    shutil.copytree(ROOT / "raftcache/client", root / "raftcache/client")
+    ignore_build_output = shutil.ignore_patterns("*.so", "__pycache__")
+    shutil.copytree(ROOT / NATIVE, root / NATIVE, ignore=ignore_build_output)
     for name in "setup.py", "pyproject.toml", "README.md", "LICENSE", "raftcache/__init__.py":
         shutil.copy(ROOT / name, root / name)
     return root
@@ -53,79 +52,30 @@ def build(checkout: Path, kind: str, **variables: str) -> subprocess.CompletedPr
 
 
 def load(directory: Path, **variables: str) -> str:
-    """Return the name of the selected implementation, or the last line of the error."""
+    """Return the name of the selected implementation, or the error."""
     result = python(
         directory, "from raftcache.native import core; print(core.__name__)", **variables
     )
-    return (result.stdout + result.stderr).splitlines()[-1].removeprefix("raftcache.native.")
+    return result.stdout.strip().removeprefix("raftcache.native.") or result.stderr
 
 
-@pytest.mark.parametrize(
-    ("kind", "compiler", "cause"),
-    [
-        ("wheel", "false", "the C compiler false failed"),
-        ("editable", "no-such-cc", "the C compiler no-such-cc was not found"),
-    ],
-)
-def test_build_failure_names_the_cause_and_the_opt_in(
-    checkout: Path, kind: str, compiler: str, cause: str
-) -> None:
+@pytest.mark.parametrize("kind", ["wheel", "editable"])
+@pytest.mark.parametrize("compiler", ["false", "no-such-cc"])
+def test_build_needs_a_compiler_only_on_request(checkout: Path, kind: str, compiler: str) -> None:
+    result = build(checkout, kind, CC=compiler, RAFTCACHE_REQUIRE_EXTENSION="1")
+    assert result.returncode != 0 and compiler in result.stderr
     result = build(checkout, kind, CC=compiler)
-    assert result.returncode != 0
-    assert cause in result.stderr and f"{OPT_IN}=1" in result.stderr
-
-
-def test_pure_python_wheel_needs_no_compiler_and_no_variable(
-    checkout: Path, tmp_path: Path
-) -> None:
-    result = build(checkout, "wheel", CC="false", **PURE)
     assert result.returncode == 0, result.stderr
-    (wheel,) = checkout.glob("dist/*-py3-none-any.whl")
-    installed = Path(tmp_path, "installed")
-    with zipfile.ZipFile(wheel) as archive:
-        archive.extractall(installed)
-    (installed / "raftcache/__init__.py").touch(exist_ok=False)  # belongs to the client
-    assert load(installed) == "_disabled"
-    assert (installed / NATIVE / "_core.pyi").exists()
-    assert not (checkout / NATIVE / MARKER).exists()
-
-
-def test_pure_python_editable_install_removes_a_stale_extension(checkout: Path) -> None:
-    (checkout / EXTENSION).write_bytes(b"stale")
-    result = build(checkout, "editable", CC="false", **PURE)
-    assert result.returncode == 0, result.stderr
-    assert not (checkout / EXTENSION).exists()
-    assert load(checkout) == "_disabled"
-
-
-def test_editable_install_exposes_only_the_packages_and_is_not_shadowed(
-    checkout: Path, tmp_path: Path
-) -> None:
-    """The working directory and site-packages both contain a directory named raftcache."""
-    checkout = checkout.rename(tmp_path / "raftcache")
-    (checkout / "docs").mkdir()
-    shutil.copytree(checkout / "raftcache", tmp_path / "installed/raftcache")
-    result = build(checkout, "editable", CC="false", **PURE)
-    assert result.returncode == 0, result.stderr
-    with zipfile.ZipFile(next(checkout.glob("dist/*.whl"))) as archive:
-        archive.extractall(tmp_path / "installed")
-    code = """if True:
-        import importlib.util, site
-        site.addsitedir("installed")
-        assert importlib.util.find_spec("docs") is None
-        print(importlib.util.find_spec("raftcache").origin)"""
-    output = subprocess.check_output([sys.executable, "-ES", "-c", code], cwd=tmp_path, text=True)
-    assert Path(output.strip()).samefile(checkout / "raftcache/__init__.py")
 
 
 @pytest.mark.skipif(not ENABLED, reason="needs a C compiler")
-def test_editable_build_replaces_a_pure_python_install(checkout: Path) -> None:
-    """``module.c`` is emptied so that it compiles quickly."""
-    (checkout / NATIVE / MARKER).touch()
-    (checkout / NATIVE / "module.c").write_text("")
-    result = build(checkout, "editable")
-    assert result.returncode == 0, result.stderr
-    assert (checkout / EXTENSION).exists() and not (checkout / NATIVE / MARKER).exists()
+def test_wheel_omits_the_extension_of_an_earlier_build(checkout: Path) -> None:
+    for source, compiles in ("", True), ("#error", False):
+        (checkout / NATIVE / "module.c").write_text(source)
+        assert build(checkout, "wheel").returncode == 0
+        (wheel,) = checkout.glob("dist/*.whl")
+        with zipfile.ZipFile(wheel) as archive:
+            assert (EXTENSION in archive.namelist()) == compiles
 
 
 @pytest.mark.parametrize("content", [None, b"not a shared library"], ids=["missing", "broken"])
@@ -135,7 +85,7 @@ def test_unusable_extension_is_an_error_without_the_opt_in(
     if content is not None:
         (checkout / EXTENSION).write_bytes(content)
     error = load(checkout)
-    assert error.startswith("ImportError: cannot load the C extension") and f"{OPT_IN}=1" in error
+    assert "ImportError: cannot load the C extension" in error and f"{OPT_IN}=1" in error
     assert load(checkout, **PURE) == "_disabled"
 
 
@@ -146,6 +96,11 @@ def test_extension_older_than_its_sources_is_an_error(checkout: Path) -> None:
     with next((checkout / NATIVE).rglob("*.h")).open("a") as header:
         header.write("\n")
     assert "the C sources have changed" in load(checkout)
+
+
+def test_demo_ignores_a_checkout_in_the_working_directory(checkout: Path) -> None:
+    command = [sys.executable, "-P", "-m", "raftcache", "demo", "--nodes=1", "--port=0"]
+    subprocess.run([*command, "--run=true"], cwd=checkout, check=True, timeout=120)
 
 
 def test_pure_python_simulation_passes_without_loading_the_extension() -> None:

@@ -22,7 +22,15 @@ from tests.support.docs.pages import read
 from tests.support.paths import ROOT
 from tests.support.programs import from_conda_forge
 
-CLIENT_PROJECT = "raftcache/client/pyproject.toml"
+
+def runtime_files(checkout: Path) -> set[Path]:
+    """Return the files that the wheel needs, other than the extension."""
+    return {
+        path
+        for package in ("raftcache", "jepsen_like")
+        for path in (checkout / package).rglob("[!.]*.*")
+        if path.suffix not in (".h", ".md", ".patch", ".so") and "__pycache__" not in path.parts
+    } - {checkout / "raftcache/native/module.c"}
 
 
 def test_changelog_cluster_version_and_chart_match_version() -> None:
@@ -31,6 +39,7 @@ def test_changelog_cluster_version_and_chart_match_version() -> None:
     assert {*RELEASES.values()} <= {each.rpartition(".")[0] for each in (__version__, *versions)}
     cluster_versions = re.findall(r"^Cluster version: (\d+)", read("CHANGELOG.md"), re.MULTILINE)
     assert cluster_versions[0] == str(CLUSTER_VERSION)
+    assert tomllib.loads(read("pyproject.toml"))["project"]["version"] == __version__
     chart = yaml.safe_load(read("docker/chart/Chart.yaml"))
     assert chart["version"] == chart["appVersion"] == __version__
     assert {*re.findall(r"/raftcache:(\S+)", read("docs/operate/kubernetes.md"))} == {__version__}
@@ -53,18 +62,13 @@ def test_package_data_covers_all_data_files() -> None:
         for each in globs
         for path in ROOT.joinpath(*package.split(".")).glob(each)
     }
-    data_files = {
-        path
-        for package in ("raftcache", "jepsen_like")
-        for path in (ROOT / package).rglob("[!.]*.*")
-        if path.suffix not in (".py", ".md", ".so") and "__pycache__" not in path.parts
-    }
-    assert data_files - included == {ROOT / "raftcache/py.typed", ROOT / CLIENT_PROJECT}
+    assert {path for path in runtime_files(ROOT) if path.suffix != ".py"} <= included
+    assert not [path for path in included if path.suffix == ".patch"]
 
 
 def plan_make(checkout: Path, *arguments: str) -> subprocess.CompletedProcess[str]:
     """Dry-run ``make`` in a checkout whose ``.venv`` exists."""
-    for name in ("Makefile", "pyproject.toml", "setup.py", "raftcache", "jepsen_like"):
+    for name in ("Makefile", "constraints.txt", "pyproject.toml", "setup.py", "raftcache"):
         (checkout / name).symlink_to(ROOT / name)
     (checkout / ".venv/bin").mkdir(parents=True)
     (checkout / ".venv/bin/python").symlink_to(sys.executable)
@@ -74,7 +78,7 @@ def plan_make(checkout: Path, *arguments: str) -> subprocess.CompletedProcess[st
 
 def test_wheel_is_built_and_tried_with_python_of_venv(tmp_path: Path) -> None:
     plan = plan_make(tmp_path, "dist").stdout
-    assert re.findall(r"(\S+) -m venv", plan) == [".venv/bin/python"] * 2
+    assert re.findall(r"(\S+) -m venv", plan) == [".venv/bin/python"]
 
 
 @pytest.mark.parametrize(
@@ -92,10 +96,8 @@ def test_make_refuses_python_that_differs_from_venv(
 
 
 @pytest.mark.e2e
-def test_release_workflow_passes_actionlint() -> None:
-    subprocess.run(
-        [from_conda_forge("actionlint", "actionlint"), ROOT / ".ci/release.yml"], check=True
-    )
+def test_workflows_pass_actionlint() -> None:
+    subprocess.run([from_conda_forge("actionlint", "actionlint")], cwd=ROOT, check=True)
 
 
 @pytest.mark.nightly
@@ -103,24 +105,17 @@ def test_distribution_is_complete_and_has_sbom(dist: Path) -> None:
     """``make dist`` has already installed and smoke-tested the wheel."""
     subprocess.run(["sha256sum", "--check", "SHA256SUMS"], cwd=dist, check=True)
     assert (dist / f"raftcache-{__version__}.tar.gz").exists()
-    assert (dist / f"raftcache_client-{__version__}.tar.gz").exists()
-    (server,) = map(zipfile.ZipFile, dist.glob("raftcache-*manylinux*.whl"))
-    client = zipfile.ZipFile(dist / f"raftcache_client-{__version__}-py3-none-any.whl")
-    metadata = server.read(f"raftcache-{__version__}.dist-info/METADATA").decode()
-    assert f"Requires-Dist: raftcache-client=={__version__}\n" in metadata
     checkout = dist.parent
-    files = [path for name in ("raftcache", "jepsen_like") for path in (checkout / name).rglob("*")]
-    required = {str(x.relative_to(checkout)) for x in files if x.is_file() and x.suffix != ".md"}
-    required -= {CLIENT_PROJECT, "raftcache/client/packaging/hook.py"}
-    required = {name for name in required if "__pycache__" not in name}
-    assert required <= {*server.namelist()} ^ {*client.namelist()}
+    (wheel,) = dist.glob("raftcache-*manylinux*.whl")
+    with zipfile.ZipFile(wheel) as archive:
+        assert runtime_files(checkout) <= {checkout / name for name in archive.namelist()}
     text = (dist / f"raftcache-{__version__}.cdx.json").read_text()
     sbom = json.loads(text)
     assert sbom["metadata"]["component"]["version"] == __version__
     names = {each["name"].lower() for each in sbom["components"]}
-    assert {"aiohttp", "multidict", "pysyncobj", "raftcache-client"} <= names
+    assert {"aiohttp", "multidict", "pysyncobj", "wsproto"} <= names
     graph = {each["ref"]: each.get("dependsOn") for each in sbom["dependencies"]}
-    assert f"raftcache-client=={__version__}" in graph["root-component"]
+    assert {"aiohttp", "wsproto"} <= {x.partition("==")[0] for x in graph["root-component"]}
     assert not {"pip", "pytest", "auditwheel"} & names
     assert str(checkout) not in text
 

@@ -127,7 +127,7 @@ def test_wheel_runs_as_service_on_three_hosts(dist: Path, tmp_path: Path) -> Non
     program("curl", "curl")
     program("redis-cli", "redis-tools")
     *install_commands, link_command = shell_lines(
-        "docs/getting-started/installation.md", "Install the wheels"
+        "docs/getting-started/installation.md", "Install the wheel"
     )
     for line in install_commands:
         line = line.replace("/opt/", f"{tmp_path}/opt/").replace("python3", "/usr/bin/python3")
@@ -175,5 +175,5 @@ def test_wheel_runs_as_service_on_three_hosts(dist: Path, tmp_path: Path) -> Non
 
 
 def test_systemd_guide_repeats_tested_install_commands() -> None:
-    tested = shell_lines("docs/getting-started/installation.md", "Install the wheels")
+    tested = shell_lines("docs/getting-started/installation.md", "Install the wheel")
     assert shell_lines(GUIDE, "Install raftcache") == tested
