@@ -1,5 +1,5 @@
-# GitHub Actions release workflow; copy it to .github/workflows/ to enable it. For a tag such as
-# v0.1.0, it builds Linux wheels for x86-64 and ARM64 and attaches them to a draft release.
+# For a tag such as v0.1.0, builds Linux wheels for x86-64 and ARM64 and attaches them to a draft
+# release.
 name: release
 
 on:
@@ -45,7 +45,7 @@ jobs:
         with:
           name: sources
           path: |
-            dist/raftcache_client-*.whl
+            dist/constraints.txt
             dist/*.tar.gz
             dist/*.tgz
             dist/*.cdx.json
@@ -59,7 +59,7 @@ jobs:
     steps:
       - uses: actions/download-artifact@v5
         with: { merge-multiple: true }
-      - run: sha256sum raftcache* >SHA256SUMS
+      - run: sha256sum raftcache* constraints.txt >SHA256SUMS
       - run: gh release create "$GITHUB_REF_NAME" --draft --notes 'See CHANGELOG.md.' ./*
         env:
           GH_TOKEN: ${{ github.token }}

@@ -1,0 +1,36 @@
+# Each week, tests the newest releases of the dependencies, and checks the pinned ones for advisories.
+name: newest
+
+on:
+  schedule:
+    - cron: "17 4 * * 1"
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+jobs:
+  test:
+    strategy:
+      fail-fast: false
+      matrix:
+        upper-bounds: [kept, removed]
+    runs-on: ubuntu-24.04
+    timeout-minutes: 90
+    steps:
+      - uses: actions/checkout@v5
+        with: { persist-credentials: false }
+      - uses: actions/setup-python@v6
+        with: { python-version: "3.14" }
+      - if: matrix.upper-bounds == 'removed'
+        run: sed -i -E 's/,<[0-9.]+"/"/' pyproject.toml
+      - run: make constraints CONSTRAINTS_FLAGS=--upgrade PYTHON=python3 && git diff
+      # As root, the tests install the programs that they need.
+      - run: sudo env CI=true make --keep-going test test-compat test-integration
+
+  advisories:
+    runs-on: ubuntu-24.04
+    steps:
+      - uses: actions/checkout@v5
+        with: { persist-credentials: false }
+      - run: pipx run pip-audit --disable-pip --no-deps --requirement constraints.txt
