@@ -24,6 +24,10 @@ EXTENSION = Extension(
     ],
 )
 
-# In build/, setuptools would find an earlier extension, and package it if compilation fails.
+# Build outside the checkout, which may be read-only. In build/, setuptools would also find an
+# earlier extension, and package it if compilation fails.
 with TemporaryDirectory() as directory:
-    setup(ext_modules=[EXTENSION], options={"build": {"build_base": directory}})
+    setup(
+        ext_modules=[EXTENSION],
+        options={"build": {"build_base": directory}, "egg_info": {"egg_base": directory}},
+    )

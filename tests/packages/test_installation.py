@@ -90,7 +90,7 @@ def user() -> Iterator[User]:
 
 
 def test_client_works_without_compiler(user: User, monkeypatch: pytest.MonkeyPatch) -> None:
-    user.run("pip install .", CC="no-such-cc")
+    user.run("chmod -R a-w . && pip install .", CC="no-such-cc")
     packages = [*map(str, user.home.glob("venv/lib/*/site-packages"))]
     installed = {each.name for each in metadata.distributions(path=packages)}
     assert len(installed - {"pip", "setuptools", "raftcache"}) == 4
