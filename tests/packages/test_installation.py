@@ -22,7 +22,7 @@ pytestmark = pytest.mark.e2e
 
 NOBODY = 65534
 INSTALLERS = ["pip", "uv pip"]
-DEMO = "raftcache demo --nodes 1 --port 0 --run 'raftcache set key stored && raftcache get key'"
+DEMO = "raftcache demo --nodes 1 --port 0 --run 'raftcache set key hello && raftcache get key'"
 USER_TESTS = """
 def test_unrelated(): pass
 def test_with_cluster(raftcache_client): raftcache_client.set("key", "value")
@@ -74,7 +74,7 @@ class User:
         assert problem in message and "Traceback" not in message
         (command,) = re.findall(r"^ +(.*pip install .*)$", message, re.MULTILINE)
         self.run(command.replace("pip", installer))
-        assert "stored\n" in self.run(DEMO)
+        assert "hello" in self.run(DEMO)
 
     def run_tests(self, *, fails: bool) -> str:
         """Run ``USER_TESTS`` in a process that has already imported raftcache."""
@@ -118,11 +118,11 @@ def test_client_from_checkout_explains_how_to_add_server(user: User, installer: 
 
 @pytest.mark.parametrize("installer", INSTALLERS)
 def test_cached_wheel_from_git_explains_how_to_add_extension(user: User, installer: str) -> None:
-    url = f"git+{user.checkout.as_uri()}@{user.run('git rev-parse HEAD').strip()}"
+    url = f"git+file://localhost{user.checkout}@{user.run('git rev-parse HEAD').strip()}"
     user.run(f"{installer} install 'raftcache @ {url}'", CC="false")
     user.run("pip uninstall --yes raftcache")
     user.run(f"{installer} install 'raftcache[server] @ {url}'")
-    assert "stored\n" in user.run(DEMO, RAFTCACHE_PURE_PYTHON="1")
+    assert "hello" in user.run(DEMO, RAFTCACHE_PURE_PYTHON="1")
     user.follow_advice(installer, "cannot load the C extension")
 
 
