@@ -300,7 +300,8 @@ def _fields() -> list[str]:
     servers.
     """
     source = (Path(raftcache.__file__).parent / "native" / "shortcuts/http.h").read_text()
-    lists = "".join(re.findall(r"(?:MEANINGFUL|ONCE)\[\] = \{(.*?)\}", source, re.DOTALL))
+    lists = "".join(re.findall(r"_FIELDS\[\] = \{(.*?)\}", source, re.DOTALL))
+    assert lists, "cannot find the lists of header fields in http.h"
     names = {*re.findall(r'"([\w-]+)"', lists), *re.findall(r'\(name, "([\w-]+)"', source)}
     names |= {field["name"].lower() for each in ENDPOINTS for field in each.request_headers}
     credentials = AS_ADMIN.partition(" ")[2]
