@@ -119,6 +119,7 @@ nav:
       - Code layout: development/code-layout.md
       - Write and read paths: development/request-paths.md
       - Redis command paths: development/redis-paths.md
+      - C shortcuts: development/shortcuts.md
       - PySyncObj integration: development/pysyncobj.md
       - Style guide: development/style.md
       - Lua in the node's process: development/lua.md

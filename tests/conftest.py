@@ -101,6 +101,9 @@ def pytest_itemcollected(item: pytest.Item) -> None:
     if len(tiers := _tiers(item)) > 1:
         raise pytest.UsageError(f"{item.nodeid} is in several tiers: {', '.join(sorted(tiers))}")
     matches = (marker for path, marker in MARKERS_BY_PATH.items() if item.nodeid.startswith(path))
+    seed = item.callspec.params.get("seed", 0) if hasattr(item, "callspec") else 0
+    if item.name.startswith("test_shortcut_") and seed == 0:  # see docs/development/shortcuts.md
+        return
     if not tiers and (marker := next(matches, None)):
         item.add_marker(marker)
 

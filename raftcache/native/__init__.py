@@ -7,6 +7,9 @@ Only this module chooses between C and Python. The extension is required unless
 The Python implementations define the behavior. They live in higher layers, where each module binds
 its public name once, at import time, according to ``ENABLED``.
 
+A *shortcut* is a C function that replaces a Python rule only in common cases. The rule names its
+shortcuts, separated by spaces, in a ``native`` argument or comment (docs/development/shortcuts.md).
+
 ``checksum`` detects an extension that is older than the C sources of its checkout.
 
 The extension is one translation unit: ``module.c`` defines the module and includes these headers.

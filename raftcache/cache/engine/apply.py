@@ -65,7 +65,7 @@ It reads only the time, the memory budget and the refresh leases from the cache.
 """
 
 
-@operation(Get, reads=True, may_miss=True)
+@operation(Get, reads=True, may_miss=True, native="apply_get")
 def _get(cache: Cache, op: Get, entry: Entry | None, version: int) -> Evaluated:
     if entry is None:
         return Result(Status.NOT_FOUND), Effect.NONE
@@ -79,7 +79,7 @@ def _frequency(cache: Cache, op: Frequency, entry: Entry | None, version: int) -
     return Result(Status.OK, entry.version, number=cache.table.frequency(op.key)), Effect.NONE
 
 
-@operation(Inspect, reads=True, may_miss=True)
+@operation(Inspect, reads=True, may_miss=True, native="apply_inspect")
 def _inspect(cache: Cache, op: Inspect, entry: Entry | None, version: int) -> Evaluated:
     if entry is None:
         return Result(Status.NOT_FOUND), Effect.NONE
@@ -95,6 +95,7 @@ def _check(cache: Cache, op: Check, entry: Entry | None, version: int) -> Evalua
     return Result(_OK, entry.version, token=entry.token), Effect.READ
 
 
+# native="read_entry"
 def read_entry(cache: Cache, entry: Entry, now_ms: int) -> Result:
     """Return the result of a ``Get`` that finds ``entry`` at ``now_ms`` on the group clock."""
     value, version, deadline, flags, date, token = entry
@@ -118,7 +119,7 @@ def _is_wrong_type(op: Set | Delete | Expire, entry: Entry | None) -> bool:
     return (op.get or compares) and _is_collection(entry)
 
 
-@operation(Set, needs_memory=True)
+@operation(Set, needs_memory=True, native="apply_set")
 def _set(cache: Cache, op: Set, entry: Entry | None, version: int) -> Evaluated:
     deadline, date = deadline_of(cache, op.ttl_ms, op.at_ms), op.at_ms
     if deadline is None or not 0 <= op.flags <= MAX_FLAGS:
@@ -138,7 +139,7 @@ def _set(cache: Cache, op: Set, entry: Entry | None, version: int) -> Evaluated:
     return _store_entry(cache, op.key, entry, changed, value=before)
 
 
-@operation(Delete, may_miss=True)
+@operation(Delete, may_miss=True, native="apply_delete")
 def _delete(cache: Cache, op: Delete, entry: Entry | None, version: int) -> Evaluated:
     if _is_wrong_type(op, entry):
         return failed(Status.WRONG_TYPE)
@@ -149,7 +150,7 @@ def _delete(cache: Cache, op: Delete, entry: Entry | None, version: int) -> Eval
     return Result(Status.OK, value=entry.value if op.get else None), Effect.REMOVE
 
 
-@operation(Expire, may_miss=True)
+@operation(Expire, may_miss=True, native="apply_expire")
 def _expire(cache: Cache, op: Expire, entry: Entry | None, version: int) -> Evaluated:
     if _is_wrong_type(op, entry):
         return failed(Status.WRONG_TYPE)
@@ -169,7 +170,7 @@ def _expire(cache: Cache, op: Expire, entry: Entry | None, version: int) -> Eval
     return _store_entry(cache, op.key, entry, changed, value=returned_value)
 
 
-@operation(Incr, needs_memory=True)
+@operation(Incr, needs_memory=True, native="apply_incr")
 def _incr(cache: Cache, op: Incr, entry: Entry | None, version: int) -> Evaluated:
     if _is_collection(entry):
         return failed(Status.WRONG_TYPE)
@@ -259,6 +260,7 @@ def _expire_now(entry: Entry | None, value: bytes | None) -> Evaluated:
     return Result(Status.OK, value=value), Effect.MISS if entry is None else Effect.REMOVE
 
 
+# native="store_entry"
 def _store_entry(
     cache: Cache,
     key: bytes,
@@ -304,6 +306,7 @@ def deadline_of(cache: Cache, ttl_ms: int, at_ms: int) -> int | None:
     return cache.time_ms + ttl_ms if ttl_ms else 0
 
 
+# native="condition_holds"
 def condition_holds(
     cache: Cache,
     op: Set | Delete | Incr | Expire | Check | Append | Rewrite,

@@ -112,6 +112,7 @@ def _key_work(op: Effects) -> int:
     return ENTRY_WORK * len(op.changes) + READ_WORK * len(op.reads)
 
 
+# native="build_entries"
 def is_current(cache: Cache, sessions: Sessions, op: Effects) -> bool:
     """Return whether the state that the effects depend on is unchanged."""
     table, get = cache.table, cache.table.get
@@ -139,6 +140,7 @@ def is_current(cache: Cache, sessions: Sessions, op: Effects) -> bool:
     return True
 
 
+# native="build_entries"
 def build_changes(cache: Cache, op: Effects) -> Changes | None:
     """Return the entries that ``op`` describes without storing them, or None if it is malformed."""
     if not _has_valid_counters(op):

@@ -108,6 +108,7 @@ class Participant:
         """Maps each locked key or idempotency session to the transaction that holds the lock."""
         self.vote_receipts = VoteReceipts()
 
+    # native="may_be_locked"
     def blocks(self, op: Any) -> bool:
         """Return whether a key or the session of ``op`` is locked."""
         return bool(self.locks) and not self.locks.keys().isdisjoint(locks_of(op))
@@ -171,6 +172,7 @@ class Participant:
             self.vote_receipts.add(VoteReceipt(op.txn, now_ms, parts, op.stamps, op.manifest))
         return result
 
+    # native="prepare_slice"
     def _reserve(self, cache: Cache, sessions: Sessions, op: Prepare) -> _Reservation:
         """Evaluate a slice and, if it succeeds, reserve versions for its writes."""
         writes = Transaction(cache)

@@ -43,6 +43,8 @@ class OperationSpec(NamedTuple):
 
     function: Callable[..., Any]
     """An ``apply.Evaluate`` or, if ``multi_key`` is set, a function of (transaction, operation)."""
+    native: str = ""
+    """The shortcuts that usually run instead of the handler (see ``raftcache.native``)."""
     reads: bool = False
     """Whether the operation is read-only. Only writes can be wrapped in ``Idempotent``."""
     may_miss: bool = False
@@ -101,6 +103,7 @@ def spec_of(op: Any) -> OperationSpec:
     return OPERATIONS.get(type(op), _UNREGISTERED)
 
 
+# native="needs_memory"
 def needs_memory(op: Any) -> bool:
     needs = spec_of(op).needs_memory
     return needs if isinstance(needs, bool) else needs(op)

@@ -92,6 +92,7 @@ def _significant_fields(value: msgspec.Struct, min_count: int = 0) -> tuple[Any,
     return fields[:count]
 
 
+# native="fingerprint"
 def fingerprint(op: msgspec.Struct) -> bytes:
     """Return a 128-bit hash of an operation, used to verify that a retry repeats the original.
 
@@ -153,6 +154,7 @@ class SessionTable:
             len(self.records) >= self.max_count or self.records.used >= self.max_bytes
         )
 
+    # native="admits"
     def rejection(self, cache: Cache, seq: int, *, has_record: bool) -> Result | None:
         """Return why a write that is not a known retry must not be executed, or None."""
         if not self.is_dated:
@@ -210,6 +212,7 @@ class SessionTable:
         oldest = table.oldest()
         return None if oldest is None else -1 if is_over_limit else oldest[1]
 
+    # native="drop_dated"
     def drop_some(self, table: AnyTable, now_ms: int = -1) -> None:
         """Drop a bounded number of entries that exceed a limit or have expired by ``now_ms``."""
         for _ in range(_MAX_DROPS):
@@ -274,6 +277,7 @@ class Sessions:
     def used(self) -> int:
         return sum(table.used for table in self.tables)
 
+    # native="apply_idempotent"
     def check_retry(self, cache: Cache, session: bytes, seq: int, digest: bytes) -> Result | None:
         """Return None if the operation must be executed. ``digest`` is its ``fingerprint``.
 
@@ -311,6 +315,7 @@ class Sessions:
         """Return what ``remember`` would keep of ``result``."""
         return _DISCARDED if self._table_of(session).is_oversized(encode_result(result)) else result
 
+    # native="apply_and_remember"
     def remember(
         self, cache: Cache, session: bytes, seq: int, digest: bytes, result: Result
     ) -> None:

@@ -465,6 +465,7 @@ class Machine:
         result: Result = spec_of(op).function(cache, op, entry, 0)[0] if needed else Result(_OK)
         return result
 
+    # native="apply_commands"
     def _execute(self, op: Any) -> Result:
         spec = OPERATIONS.get(type(op))
         if spec is None:
@@ -639,6 +640,7 @@ class Machine:
                     self._count_read(part_result)
         return result
 
+    # native="apply_idempotent"
     def _execute_idempotent(self, op: Idempotent) -> Result:
         if not is_repeatable(op.op):
             return Result(Status.INVALID)
@@ -726,6 +728,7 @@ class Machine:
             accesses.add(recorded)
         return results, expiry_pending
 
+    # native="serve_reads"
     def _query_one(
         self, op: Any, now_ms: int, accesses: AccessRecorder | None
     ) -> tuple[Result, bool]:

@@ -101,6 +101,7 @@ class Transaction:
         """Record the deletion of a missing key, so that the commit ends its refresh lease."""
         self._missed[key] = None
 
+    # native="validate"
     def validate(self, watched: Sequence[tuple[bytes, int]]) -> bool:
         """Return whether all keys in ``watched`` are unchanged (see ``Atomic.watched``)."""
         for key, token in watched:
@@ -126,6 +127,7 @@ class Transaction:
     def pause(self) -> None:
         """Let the event loop run between operations. Only an overlay does."""
 
+    # native="evaluate"
     def _evaluate(self, op: Any) -> Result:
         spec = spec_of(op)
         self._needs_memory = self._needs_memory or needs_memory(op)
@@ -182,6 +184,7 @@ class Transaction:
 
     @operation(
         SetMany,
+        native="evaluate_set_many",
         multi_key=True,
         keys=lambda op: [key for key, _ in op.items],
         needs_memory=True,
@@ -286,6 +289,7 @@ class Transaction:
         self.cache.emit_events(self.events)
         return True
 
+    # native="reserve"
     def reserve(self) -> bool:
         """Reserve versions for the changes, or return False if memory is full of pinned entries."""
         cache = self.cache
@@ -316,6 +320,7 @@ def sizes_of(changed: Mapping[bytes, Entry | Edit | None]) -> dict[bytes, int | 
     return {key: None if new is None else size_of(new) for key, new in paced(changed.items())}
 
 
+# native="apply_changes commit_entries"
 def apply_changes(cache: Cache, changed: Mapping[bytes, Entry | Edit | None]) -> None:
     """Apply the changes of a transaction: deletions first, then writes."""
     for key, entry in paced(changed.items()):
@@ -327,6 +332,7 @@ def apply_changes(cache: Cache, changed: Mapping[bytes, Entry | Edit | None]) ->
     cache.store_all({key: entry for key, entry in paced(changed.items()) if entry is not None})
 
 
+# native="apply_multi_key"
 def run_atomic(cache: Cache, op: Atomic) -> Result:
     """Evaluate an ``Atomic`` and commit it to the group's cache."""
     transaction = Transaction(cache)
@@ -337,6 +343,7 @@ def run_atomic(cache: Cache, op: Atomic) -> Result:
     return result
 
 
+# native="evaluate_atomic step_atomic"
 def evaluate(
     transaction: Transaction,
     op: Atomic,

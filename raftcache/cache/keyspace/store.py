@@ -162,6 +162,7 @@ class Cache:
         """The timestamp of the last applied log entry in milliseconds, which never decreases."""
         return self.table.time_ms
 
+    # native="cost_for"
     def cost(self, key: bytes, size: int) -> int:
         """Return the memory in bytes that an entry for ``key`` with a ``size``-byte value uses."""
         return self.table.entry_bytes + len(key) + size
@@ -171,10 +172,12 @@ class Cache:
         entry = self.table.get(key)
         return 0 if entry is None else length_of(entry.value)
 
+    # native="entry_fits"
     def fits(self, key: bytes, cost: int) -> bool:
         """Return whether an entry for ``key`` that uses ``cost`` bytes could ever be stored."""
         return len(key) <= MAX_KEY_BYTES and (not self.table.budget or cost <= self.table.budget)
 
+    # native="is_pinned"
     def is_pinned(self, key: bytes, entry: Entry) -> bool:
         scope = self.scope
         if scope is _CACHE:
@@ -185,6 +188,7 @@ class Cache:
             )
         return by_scope or key in self.protected
 
+    # native="has_capacity has_capacity_for_all"
     def has_capacity(self, changed: Mapping[bytes, int | None], renames: bool = False) -> bool:
         """Return whether values of these sizes (None for a deletion) would fit after evictions.
 
@@ -284,10 +288,12 @@ class Cache:
         """Raise the version counter to ``version``, but at most to ``MAX_RAISED_VERSION``."""
         self.table.version = max(self.table.version, min(version, MAX_RAISED_VERSION))
 
+    # native="record_change"
     def record_change(self, key: bytes) -> None:
         """Record a change that no entry's version reveals, such as a deletion."""
         self.changes[hash_of(key) % _CHANGE_BUCKETS] = self.table.version
 
+    # native="changed_since"
     def changed_since(self, version: int, keys: Iterable[bytes]) -> bool:
         """Return whether any key may have changed since ``version``, ignoring eviction and TTLs.
 

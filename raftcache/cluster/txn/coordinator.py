@@ -428,6 +428,7 @@ class Coordinator:
 
     # -- lock-free reads
 
+    # native="convert_to_read_unchanged"
     def _read(self, attempt: int = 1) -> None:
         """Read the keys from all groups in parallel, without locks.
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any, Final
+from typing import Any, ClassVar, Final
 
 from raftcache.cache.ops import Delete, Expire, Get, Incr, Result, Set, Status
 from raftcache.compat.memcached.backend import MemcachedBackend
@@ -26,6 +26,15 @@ _RESULTS: Final = (
 
 class MemcachedFastPath(FastPath):
     """The fast path shared by all memcached connections of a node."""
+
+    HANDLED: ClassVar = {
+        "max_response_bytes": "_get",
+        "max_value_bytes": "_store",
+        "get_hits": "MemcachedCounters.count_keys",
+        "get_misses": "MemcachedCounters.count_keys",
+        "lookups": "MemcachedCounters.count_keys",
+        "stored": "MemcachedCounters.count_keys",
+    }
 
     def __init__(self, context: ServerContext, backend: MemcachedBackend) -> None:
         super().__init__(context, MAX_KEY_BYTES)

@@ -175,18 +175,25 @@ class MemcachedCommandSpec(NamedTuple):
     """The equivalent Redis commands, separated by spaces, or a function that derives them."""
     min_args: int = 1
     max_args: int | None = None
+    native: str = ""
+    """The shortcuts that usually run instead of the handler (see ``raftcache.native``)."""
 
 
 COMMANDS: Final = {
-    **dict.fromkeys((b"get", b"gets"), MemcachedCommandSpec(_get, "get", 2)),
+    **dict.fromkeys(
+        (b"get", b"gets"), MemcachedCommandSpec(_get, "get", 2, native="parse_memcached")
+    ),
     **dict.fromkeys((b"gat", b"gats"), MemcachedCommandSpec(_get, "getex", 2)),
-    **dict.fromkeys((b"set", b"add", b"replace"), MemcachedCommandSpec(_store, "set", 5, 6)),
+    **dict.fromkeys(
+        (b"set", b"add", b"replace"),
+        MemcachedCommandSpec(_store, "set", 5, 6, native="parse_memcached"),
+    ),
     **dict.fromkeys((b"append", b"prepend"), MemcachedCommandSpec(_store, "append", 5, 6)),
-    b"cas": MemcachedCommandSpec(_store, "set", 6, 7),
-    b"incr": MemcachedCommandSpec(_incr_decr, "incrby", 3, 4),
+    b"cas": MemcachedCommandSpec(_store, "set", 6, 7, native="parse_memcached"),
+    b"incr": MemcachedCommandSpec(_incr_decr, "incrby", 3, 4, native="parse_memcached"),
     b"decr": MemcachedCommandSpec(_incr_decr, "decrby", 3, 4),
-    b"touch": MemcachedCommandSpec(_touch, "expire", 3, 4),
-    b"delete": MemcachedCommandSpec(_delete, "del", 2, 4),
+    b"touch": MemcachedCommandSpec(_touch, "expire", 3, 4, native="parse_memcached"),
+    b"delete": MemcachedCommandSpec(_delete, "del", 2, 4, native="parse_memcached"),
     b"flush_all": MemcachedCommandSpec(_flush_all, "flushall", 1, 3),
     b"verbosity": MemcachedCommandSpec(_static_reply, "", 2, 3),
     **dict.fromkeys((b"version", b"mn"), MemcachedCommandSpec(_static_reply, "")),

@@ -80,6 +80,8 @@ class Endpoint:
     """
     audited: bool = False
     """Whether requests are written to the audit log, and so are never canceled."""
+    native: str = ""
+    """The shortcuts that usually run instead of the handler (see ``raftcache.native``)."""
     query: type[Query] = field(init=False)
 
     def __post_init__(self) -> None:
@@ -87,6 +89,7 @@ class Endpoint:
             raise ValueError(f"{self.operation_id}: acl_command is not a registered command")
         self.query = get_type_hints(self.handler)["query"]
 
+    # native="parse_query"
     async def handle(self, request: web.Request) -> web.StreamResponse:
         """Validate the query string and call ``handler``. This is the handler of the route."""
         query = parse_query(split_target(request.raw_path)[1], self.query)

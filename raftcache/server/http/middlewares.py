@@ -1,4 +1,7 @@
-"""The aiohttp middlewares, which process every request in the order of ``MIDDLEWARES``."""
+"""The aiohttp middlewares, which run in the order of ``MIDDLEWARES``.
+
+A request that takes the fast path (see ``transport.fastpath``) skips all of them.
+"""
 
 from __future__ import annotations
 
@@ -48,6 +51,7 @@ _METHOD_ORDER: Final = ("GET", "HEAD", "PUT", "DELETE", "POST", "PATCH", "OPTION
 _log: Any = structlog.get_logger("raftcache.server.http")
 
 
+# native="put_http_reply"
 @web.middleware
 async def observe(request: web.Request, handler: Handler) -> web.StreamResponse:
     """Record the request in the metrics, and as a trace span if it has a ``traceparent``."""
@@ -72,6 +76,7 @@ def _record(request: web.Request, status: int, started: float) -> None:
         traces.request(parent, request.method, endpoint.path, status, seconds)
 
 
+# native="put_problem"
 @web.middleware
 async def render_problems(request: web.Request, handler: Handler) -> web.StreamResponse:
     """Turn exceptions into problem documents, or disconnect if the response has begun."""
@@ -109,6 +114,7 @@ def _problem_for(error: web.HTTPClientError) -> ProblemError:
     return bad_request(f"The request is invalid: {reason.strip(' .:')}.")
 
 
+# native="parse_request_line"
 @web.middleware
 async def identify_endpoint(request: web.Request, handler: Handler) -> web.StreamResponse:
     split_target(request.raw_path)  # rejects a fragment, which the router ignores
@@ -120,6 +126,7 @@ async def identify_endpoint(request: web.Request, handler: Handler) -> web.Strea
     return await handler(request)
 
 
+# native="parse_fields"
 @web.middleware
 async def check_origin(request: web.Request, handler: Handler) -> web.StreamResponse:
     """Reject requests that a page of another site may have sent."""
@@ -130,6 +137,7 @@ async def check_origin(request: web.Request, handler: Handler) -> web.StreamResp
     return await handler(request)
 
 
+# native="has_same_credentials is_denied"
 @web.middleware
 async def control_access(request: web.Request, handler: Handler) -> web.StreamResponse:
     """Reject unauthenticated and unauthorized requests, and requests beyond ``max_clients``."""
@@ -172,6 +180,7 @@ def _deadline(request: web.Request) -> float:
     return deadline_of(request, TimeoutQuery())
 
 
+# native="parse_fields"
 @web.middleware
 async def reject_undeclared(request: web.Request, handler: Handler) -> web.StreamResponse:
     """Reject a body, or a header of a write, that the endpoint would ignore."""

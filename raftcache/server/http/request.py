@@ -96,6 +96,7 @@ def key_of(request: web.Request) -> bytes:
     return parse_key(request.match_info["key"], server_of(request).limits)
 
 
+# native="parse_idempotency_key"
 def session_of(request: web.Request) -> bytes | None:
     """Return the request's idempotency key, scoped to its user, or None.
 

@@ -17,7 +17,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, ClassVar, Final
 
 from raftcache.cache.command_batch import CommandBatch
 from raftcache.cache.ops import Result
@@ -125,6 +125,14 @@ class FastPath:
     It submits the batches that the C extension builds. Each protocol has a subclass that records
     metrics and renders uncommon replies.
     """
+
+    HANDLED: ClassVar[dict[str, str]] = {}
+    """Settings and counters that the fast path applies, with the skipped functions that use them.
+
+    A test fails for a use that is neither here nor in ``IRRELEVANT``.
+    """
+    IRRELEVANT: ClassVar[dict[str, str]] = {}
+    """Like ``HANDLED``, for uses that affect only requests that fall back to Python."""
 
     def __init__(self, context: ServerContext, max_key_bytes: int | None = None) -> None:
         """``max_key_bytes`` is the protocol's own limit, if it has one."""

@@ -9,6 +9,8 @@ import pytest
 
 from raftcache.cache import Machine
 from raftcache.cache.command_batch import CommandBatch, decode_commands, find_locked
+from raftcache.cache.engine.participant import Participant
+from raftcache.cache.engine.transaction import apply_changes
 from raftcache.cache.keyspace.table import Table
 from raftcache.cache.ops import (
     Atomic,
@@ -32,6 +34,7 @@ from raftcache.cache.ops import (
 )
 from tests.support.cache.snapshots import restore_machine
 from tests.support.cache.strategies import snapshot_of
+from tests.support.native.shortcuts import comparing
 
 
 def apply_op(machine: Machine, op: Any) -> Result:
@@ -90,9 +93,11 @@ def random_entry(rng: random.Random, number: int) -> tuple[Any, ...]:
     return tuple(ops)
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("policy", ["allkeys-lru", "noeviction"])
-@pytest.mark.parametrize("budget_bytes", [0, 12_000])
+@pytest.mark.parametrize(
+    "policy", ["allkeys-lru", pytest.param("noeviction", marks=pytest.mark.slow)]
+)
+@pytest.mark.parametrize("budget_bytes", [pytest.param(0, marks=pytest.mark.slow), 12_000])
+@comparing(Participant._reserve, apply_changes)
 def test_two_phase_commit_is_identical_in_c_and_python(policy: str, budget_bytes: int) -> None:
     rng, machines = random.Random(budget_bytes), (Machine(), Machine(table_type=Table))
     for machine in machines:

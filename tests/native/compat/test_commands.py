@@ -12,6 +12,7 @@ import pytest
 
 from raftcache.cache import Machine, SnapshotRestorer
 from raftcache.cache.command_batch import CommandBatch, decode_commands
+from raftcache.cache.engine.effects import build_changes
 from raftcache.cache.engine.long_replies import resolve_placeholders
 from raftcache.cache.keyspace.eviction import RULES
 from raftcache.cache.keyspace.table import Table
@@ -30,9 +31,12 @@ from raftcache.cache.ops import (
 from raftcache.cache.types.btree import PythonElements
 from raftcache.cache.types.collection import pack
 from raftcache.compat.redis.commands import COMMANDS_BY_NAME, operation_for
+from raftcache.compat.redis.commands.context import Keys
 from raftcache.config.limits import WorkLimits
 from tests.support.cache import overlay
+from tests.support.cache.strategies import snapshot_of
 from tests.support.native.memory import live_blocks
+from tests.support.native.shortcuts import comparing
 from tests.support.repetitions import seeds
 
 EPOCH_MS = 1_800_000_000_000
@@ -71,6 +75,13 @@ NATIVE_COMMANDS = {
     "zremrangebyscore": "0 +inf",
 }
 """Commands implemented in C, each with arguments in a supported form."""
+SMALL_COLLECTIONS = {
+    "h": "hset f v 1 2 -1 text -2 9223372036854775807",
+    "l": "rpush a 1 -1",
+    "s": "sadd a 1 -1",
+    "z": "zadd 0 a 1 1 2.5 -1 1 -2",
+    "x": "xadd * f v",
+}
 SCORES = b"0 -0 1 -1 2.5 .5 5. 007 1700000000.123456789 -99999999999999999999999 1e3 inf . - 1.2.3"
 IDS = [b"*"] * 20 + [b"5-*", b"%d-%d" % (EPOCH_MS + 9_000, 2**64 - 3)]
 RANKS = b"0 0 1 5 127 128 300 -1 -1 -2 -130 01 x -9223372036854775808 9223372036854775807".split()
@@ -89,10 +100,10 @@ class OperationGenerator:
     encodings.
     """
 
-    def __init__(self, seed: int) -> None:
+    def __init__(self, seed: int, small: bool = False) -> None:
         self.random = random = Random(seed)
-        self._members = random.choice((5, 200, 2000))
-        self._max_args = random.choice((1, 3, 140))
+        self._members = 5 if small else random.choice((5, 200, 2000))
+        self._max_args = 3 if small else random.choice((1, 3, 140))
         self._string_share, self._long_share = (
             random.choice((0, 0.001, 0.5)),
             random.choice((0, 0.001, 0.1)),
@@ -205,6 +216,32 @@ def compare(seed: int, entries: int) -> None:
             assert b"".join(chunks) == expected, (seed, number)
     assert all(pack(value) == expected for value, expected in held)
     assert len({b"".join(machine.snapshot()) for machine in machines}) == 1, seed
+
+
+@pytest.mark.parametrize(
+    "name",
+    [name for name, x in COMMANDS_BY_NAME.items() if x.native and x.kind not in (None, Keys)],
+)
+def test_shortcut_command_matches_python(name: str) -> None:
+    """Each call meets a missing key and a small collection, which one machine builds for both."""
+    native, python = Machine(), Machine(table_type=Table)
+    generator = OperationGenerator(0, small=True)
+    fill, *elements = SMALL_COLLECTIONS[name[0].replace("r", "l")].split()
+    filling = call(fill, b"k", *map(str.encode, elements))
+    samples = [
+        NATIVE_COMMANDS[name].encode().split(),
+        *(generator.args_for(name) for _ in range(30)),
+    ]
+    for number, args in enumerate(samples):
+        with comparing(build_changes):
+            apply(native, 1, Delete(b"k"), Delete(b"new"), *[filling] * 4, followers=[python])
+            assert snapshot_of(native) == snapshot_of(python)
+        ops = [call(name, key, *args, resp3=number % 2 == 0) for key in (b"k", b"new")]
+        reads = [op for op in ops if type(op) is Query]
+        with comparing(COMMANDS_BY_NAME[name]):
+            assert apply(native, 1, *ops) == apply(python, 1, *ops), args
+            assert read(native, 1, reads) == read(python, 1, reads), args
+            assert snapshot_of(native) == snapshot_of(python), args
 
 
 @pytest.mark.parametrize("seed", seeds(8, 16))

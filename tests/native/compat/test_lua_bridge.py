@@ -10,8 +10,9 @@ import msgspec
 import pytest
 
 from raftcache.cache.errors import RedisError
-from raftcache.compat.redis.scripting import lua
+from raftcache.compat.redis.scripting import lua, lua_libraries
 from raftcache.native import core
+from tests.support.native.shortcuts import comparing
 from tests.support.repetitions import seeds
 
 DESCRIBE = b"""
@@ -119,7 +120,8 @@ def random_expression(random: Random, depth: int = 0) -> str:
 
 
 @pytest.mark.parametrize("seed", seeds(2, 20))
-def test_command_replies_match_python(pair: Pair, seed: int) -> None:
+@comparing(lua.Interpreter._to_lua)
+def test_shortcut_command_replies_match_python(pair: Pair, seed: int) -> None:
     random = Random(seed)
     for _ in range(100):
         call = random.choice((b"call", b"pcall"))
@@ -128,7 +130,8 @@ def test_command_replies_match_python(pair: Pair, seed: int) -> None:
 
 
 @pytest.mark.parametrize("prelude", [b"", b"redis.setresp(3) ", b"redis.setresp(2) "])
-def test_command_arguments_match_python(pair: Pair, prelude: bytes) -> None:
+@comparing(lua.Interpreter._call_command)
+def test_shortcut_command_arguments_match_python(pair: Pair, prelude: bytes) -> None:
     for arguments in "", "'FAIL'", *SCALARS, "{}", *(f"unpack(ARGV, 1, {n})" for n in (64, 65)):
         for call in (
             "redis.call(%s)",
@@ -154,7 +157,8 @@ def test_command_exception_cannot_be_caught(pair: Pair) -> None:
 
 
 @pytest.mark.parametrize("seed", seeds(2, 20))
-def test_unpacked_values_match_python(pair: Pair, seed: int) -> None:
+@comparing(lua_libraries._unpack)
+def test_shortcut_unpacked_values_match_python(pair: Pair, seed: int) -> None:
     random = Random(seed)
     for _ in range(150):
         data = msgspec.msgpack.encode(random_value(random))[:20_000]
@@ -167,7 +171,8 @@ def test_unpacked_values_match_python(pair: Pair, seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", seeds(2, 20))
-def test_script_replies_match_python(pair: Pair, seed: int) -> None:
+@comparing(lua.Interpreter._encode_tokens)
+def test_shortcut_script_replies_match_python(pair: Pair, seed: int) -> None:
     random = Random(seed)
     for _ in range(150):
         prelude = random.choice(("", "", "", "redis.setresp(3) "))

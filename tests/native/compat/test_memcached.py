@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from itertools import pairwise
+from itertools import pairwise, product
 
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from raftcache.cache.ops import PLACEHOLDER, STALE, Set
+from raftcache.compat.memcached.text import COMMANDS
 from tests.support.native.memcached import CAS, Client, replies
+from tests.support.native.shortcuts import comparing
 from tests.support.repetitions import EXAMPLES
 
 UNUSUAL_KEYS = ["k" * 251, "\0db1:a", "", "HTTP/1.1"]
@@ -77,6 +79,28 @@ client_inputs = st.lists(
     max_size=8,
 )
 """Client input: a pipeline, the offset at which to split it, and whether to wait for replies."""
+
+
+FORMS = {
+    **dict.fromkeys((b"get", b"gets"), (b"", b" b")),
+    **dict.fromkeys(
+        (b"set", b"add", b"replace"),
+        (b" 0 0 1\r\nv", b" 9 2592000 0\r\n", b" 0 900 1 noreply\r\nv"),
+    ),
+    b"cas": (b" 0 0 1 1\r\nv", b" 9 900 1 %b\r\nv" % CAS),
+    **dict.fromkeys((b"incr", b"touch"), (b" 0", b" 900", b" 70 noreply")),
+    b"delete": (b"", b" noreply"),
+}
+"""The text after the key."""
+
+
+@pytest.mark.parametrize("name", [name for name, spec in COMMANDS.items() if spec.native])
+def test_shortcut_memcached_command_matches_python(name: bytes) -> None:
+    for key, form in product((b"a", b"missing"), FORMS[name]):
+        lines = b"%b %b%b\r\n" % (name, key, form), b"mg %b v f t\r\n" % key
+        chunks = [(each, 0, True) for each in lines]
+        with comparing(COMMANDS[name]):
+            assert replies(True, chunks) == replies(False, chunks), lines
 
 
 @settings(deadline=None, max_examples=2 * EXAMPLES)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 import sys
+from itertools import product
 from random import Random
 from typing import Any
 from unittest.mock import Mock
@@ -42,9 +43,11 @@ from raftcache.cache.ops import (
 from raftcache.cache.types.allowance import Allowance, Claim
 from raftcache.cache.types.collection import pack
 from raftcache.cluster.slots import SlotMap
+from raftcache.compat.redis.commands import COMMANDS_BY_NAME
 from raftcache.compat.redis.evaluation.cross_group_overlay import ClusterOverlay, KeyReader
 from raftcache.compat.redis.evaluation.overlay import Overlay, overlay_on
 from raftcache.native import core
+from tests.support.native.shortcuts import comparing
 from tests.support.repetitions import seeds
 
 EPOCH_MS = 1_800_000_000_000
@@ -127,7 +130,8 @@ def changes_of(machine: Machine, effects: Effects) -> set[Change]:
 
 
 @pytest.mark.parametrize("seed", seeds(6, 16))
-def test_overlay_results_and_effects_match_python(seed: int) -> None:
+@comparing(Overlay._evaluate, Overlay._change_of)
+def test_shortcut_overlay_results_and_effects_match_python(seed: int) -> None:
     random, machine = Random(seed), Machine()
     machine.participant.locks[b"locked"] = b"txn"
     for now_ms in range(1, 400, 3):
@@ -150,6 +154,17 @@ def test_overlay_results_and_effects_match_python(seed: int) -> None:
         assert changes_of(machine, effects) == changes_of(machine, expected)
         assert effects == replace(expected, changes=effects.changes)
         assert machine.apply(LogCommand(now_ms + 2, (), (effects,))) == [Result(Status.OK)]
+
+
+@pytest.mark.parametrize("ends", [(), *product((b"LEFT", b"RIGHT"), repeat=2)])
+def test_shortcut_list_move_matches_python(ends: tuple[bytes, ...]) -> None:
+    name = "lmove" if ends else "rpoplpush"
+    native, python = (overlay_on(Machine(), 1) for _ in range(2))
+    python._native = None
+    move, read = ExecuteMany(name, b"a", (b"a", b"b", *ends)), Query("lrange", b"b", (b"0", b"-1"))
+    with comparing(COMMANDS_BY_NAME[name]):
+        for op in Execute("rpush", b"a", (b"1", b"2")), move, move, move, read:
+            assert outcome(native, op) == outcome(python, op), op
 
 
 def test_membership_test_matches_python() -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import gc
 import tracemalloc
 from collections.abc import Callable, Sequence
-from itertools import pairwise
+from itertools import pairwise, product
 from typing import Any, cast
 
 import pytest
@@ -23,6 +23,7 @@ from raftcache.native import core
 from raftcache.runtime.tick import Tick
 from tests.support.cluster.stage import Stage
 from tests.support.native.resp import GROUPS, replies, shared_server
+from tests.support.native.shortcuts import comparing
 from tests.support.repetitions import EXAMPLES
 from tests.support.resp.simulated_client import front_end
 from tests.support.resp.wire import command
@@ -130,6 +131,30 @@ sent = st.lists(
     max_size=8,
 )
 """Client input: a pipeline, the offset at which to split it, and whether to wait for replies."""
+
+
+FORMS = (
+    "GET k|SET k v|SET k |SET k v NX|SET k v XX|SET k v EX 900|SET k v PX 900000|SETNX k v"
+    "|SETEX k 9000000 v|PSETEX k 900000 v|INCR k|DECR k|INCRBY k 7|INCRBY k 0|DECRBY k 7|STRLEN k"
+    "|DEL k|DEL k k x|UNLINK k|UNLINK k x|EXISTS k k x|TOUCH k x|MGET k x|MSET k v x w|TTL k|PTTL k"
+    "|EXPIRE k 9000000|PEXPIRE k 900000"
+)
+SETUPS = "DEL k", "SET k 5 PX 500700", "SET k text", "HSET k f v"
+
+
+@pytest.mark.parametrize(
+    "name", [name for name, spec in TABLE.items() if spec.native and spec.queued and not spec.kind]
+)
+def test_shortcut_string_command_matches_python(name: bytes) -> None:
+    forms = [each for each in FORMS.split("|") if each.encode().split()[0] == name]
+    assert forms
+    for template, rule in ("{}", TABLE[name]), ("MULTI|{}|EXEC", TABLE[b"EXEC"]):
+        chunks = []
+        for setup, form in product(SETUPS, forms):
+            lines = f"DEL k|{setup}|{template.format(form)}|GET k|TTL k".split("|")
+            chunks.append((b"".join(command(*each.split(" ")) for each in lines), 0, True))
+        with comparing(TABLE[name], rule):
+            assert replies(True, chunks, 1) == replies(False, chunks, 1)
 
 
 @settings(deadline=None, max_examples=2 * EXAMPLES)

@@ -16,9 +16,11 @@ from raftcache.compat.redis.commands.spec import CommandSpec
 from raftcache.compat.redis.evaluation.overlay import overlay_on
 from raftcache.compat.redis.scripting import executor
 from raftcache.compat.redis.server import connection
+from raftcache.compat.redis.server.fastpath import RedisFastPath
 from raftcache.config.limits import Limits
 from raftcache.runtime.tick import Tick
 from tests.support.cluster.stage import Stage
+from tests.support.native.shortcuts import comparing
 from tests.support.resp.simulated_client import GROUPS, Client, front_end
 
 RUN_ALL = """
@@ -53,7 +55,10 @@ def random_call(random: Random) -> tuple[str, ...]:
 
 
 @pytest.mark.parametrize("database", ["0", "3"])
-def test_script_commands_match_python(database: str, monkeypatch: pytest.MonkeyPatch) -> None:
+@comparing(executor.ScriptCommands._call_in_python)
+def test_shortcut_script_commands_match_python(
+    database: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     stage, random = Stage(durable=False, groups=1), Random(database)
     name = stage.leader(0)
     client = Client(stage, name)
@@ -113,7 +118,8 @@ def test_first_call_of_script_respects_time_budget(monkeypatch: pytest.MonkeyPat
         assert (client._connection.plan([args]) is not None) == planned
 
 
-def test_evalsha_matches_python() -> None:
+@comparing(RedisFastPath._render)
+def test_shortcut_evalsha_matches_python() -> None:
     stage = Stage(durable=False, groups=GROUPS)
     sources = "return {KEYS, ARGV}", "return redis.call('GET')", "return redis.call('GET', KEYS[2])"
     keys = stage.key_of(0), stage.key_of(1), b"", b"\0db1:a", b"k" * 101

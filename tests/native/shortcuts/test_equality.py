@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import random
 from collections.abc import Iterator
+from itertools import product
+from typing import Any
 
 import pytest
 from hypothesis import given, settings
@@ -11,14 +13,28 @@ from hypothesis import strategies as st
 
 from raftcache.cache import Machine
 from raftcache.cache.command_batch import CommandBatch, Results, decode_commands, decode_results
+from raftcache.cache.engine.registry import EVALUATED, OPERATIONS
+from raftcache.cache.engine.transaction import run_atomic
 from raftcache.cache.keyspace.eviction import RULES
 from raftcache.cache.keyspace.table import Table
 from raftcache.cache.ops import (
+    INT64_MAX,
+    INT64_MIN,
+    MAX_TTL_MS,
+    Atomic,
+    Condition,
     Configure,
+    Delete,
+    Expire,
+    Get,
     Idempotent,
+    Incr,
+    Inspect,
     LogCommand,
+    Match,
     ReadUnchanged,
     Set,
+    SetMany,
     encode_command,
 )
 from raftcache.native import core
@@ -38,9 +54,50 @@ from tests.support.cache.strategies import (
     values,
 )
 from tests.support.native.log_entries import assert_applied_identically
+from tests.support.native.shortcuts import comparing
 from tests.support.repetitions import EXAMPLES, seeds
 
 only_sets = logs(st.builds(Set, keys, values, ttls), max_ops=30)
+
+CONDITIONS = [
+    None,
+    *map(Condition, (Match.EXISTS, Match.ABSENT)),
+    *(Condition(x, (n,)) for x in (Match.VERSION_IN, Match.VERSION_NOT_IN) for n in (1, 9)),
+]
+TTLS = 0, 1, 70_000, MAX_TTL_MS
+SAMPLES: list[Any] = [
+    Get(b"k"),
+    Inspect(b"k"),
+    *(Set(b"k", value, ttl, len(value)) for value in (b"", b"v", bytes(5000)) for ttl in TTLS),
+    *(Set(b"k", b"v", condition=each) for each in CONDITIONS),
+    *(Delete(b"k", each) for each in CONDITIONS),
+    *(Incr(b"k", by, None, ttl) for by in (0, 1, -7, INT64_MIN, INT64_MAX) for ttl in (0, 70)),
+    *(Incr(b"k", 1, each) for each in CONDITIONS),
+    *(Expire(b"k", ttl) for ttl in TTLS),
+    SetMany(((b"k", b"v"), (b"other", b""))),
+]
+SETUPS: list[tuple[Any, ...]] = [
+    (),
+    (Set(b"k", b"5"),),
+    (Set(b"k", b"text"),),
+    (Set(b"k", b"-5", 0, 3), Expire(b"k", 900)),
+]
+
+
+@pytest.mark.parametrize(
+    "kind", [kind for kind, spec in OPERATIONS.items() if spec.native and kind not in EVALUATED]
+)
+def test_shortcut_operation_matches_python(kind: type) -> None:
+    samples = [op for op in SAMPLES if type(op) is kind]
+    assert samples
+    for setup, sample in product(SETUPS, samples):
+        for op, rule in (
+            (sample, OPERATIONS[kind]),
+            (Atomic((sample, Get(b"k"))), run_atomic),
+        ):
+            with comparing(OPERATIONS[kind], rule):
+                log = [LogCommand(1, (), (*setup, op, op))]
+                compare("cache-lru", 0, (), [log], always_leads=True)
 
 
 @settings(deadline=None, max_examples=EXAMPLES)
@@ -55,11 +112,10 @@ def test_tables_have_same_entries_and_eviction_order(
     policy: str, budget: int, keep: tuple[bytes, ...], parts: list[list[LogCommand]], pace: int
 ) -> None:
     """The Python table applies decoded operations, and the C table applies the encoded entry."""
-    with at_pace(pace):
+    with at_pace(pace), comparing(Machine._execute):
         compare(policy, budget, keep, parts)
 
 
-@pytest.mark.slow
 @settings(deadline=None, max_examples=2 * EXAMPLES)
 @given(
     policies,
@@ -71,7 +127,7 @@ def test_tables_have_same_entries_and_eviction_order(
 def test_tables_apply_fast_path_transactions_identically(
     policy: str, budget: int, keep: tuple[bytes, ...], log: list[LogCommand], pace: int
 ) -> None:
-    with at_pace(pace):
+    with at_pace(pace), comparing(run_atomic):
         compare(policy, budget, keep, [log])
 
 
@@ -98,7 +154,8 @@ def retried_writes(draw: st.DrawFn) -> list[LogCommand]:
 def test_tables_apply_idempotent_writes_identically(log: list[LogCommand], inline: int) -> None:
     previous = core.set_knob("inline_bytes", inline)
     try:
-        compare("cache-lru", 0, (), [log])
+        with comparing(Machine._execute_idempotent):
+            compare("cache-lru", 0, (), [log])
     finally:
         core.set_knob("inline_bytes", previous)
 
@@ -115,14 +172,18 @@ def test_c_table_applies_idempotent_writes_and_retries_without_python() -> None:
 
 
 def compare(
-    policy: str, budget: int, keep: tuple[bytes, ...], parts: list[list[LogCommand]]
+    policy: str,
+    budget: int,
+    keep: tuple[bytes, ...],
+    parts: list[list[LogCommand]],
+    always_leads: bool = False,
 ) -> None:
     python, native = Machine(table_type=Table), Machine(table_type=core.Table)
     first = LogCommand(0, (), (Configure(budget, policy, 10_000, 100, no_evict_prefixes=keep),))
     for command in [first, *(each for part in parts for each in part)]:
         payload = encode_command(command)
         proposed = None  # follower
-        if len(payload) % 2:  # leader
+        if always_leads or len(payload) % 2:
             split = len(command.ops) // 2
             proposed = [CommandBatch(command.ops[:split]), CommandBatch(command.ops[split:])]
         results, expected = native.apply_payload(payload, proposed), python.apply(command)
@@ -157,7 +218,8 @@ def test_tables_agree_on_read_unchanged(
     )
     expected, expired = python.query(ops, now_ms)
     results, native_expired = native.query(decode_commands(ops.encode()), now_ms)
-    assert ([*decode_results(results.encode())], native_expired) == ([*expected], expired)
+    with comparing(Machine._query_one):
+        assert ([*decode_results(results.encode())], native_expired) == ([*expected], expired)
 
 
 @settings(deadline=None, max_examples=EXAMPLES)

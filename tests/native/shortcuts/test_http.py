@@ -7,14 +7,18 @@ import re
 from collections import Counter
 from collections.abc import Callable
 from functools import partial
-from itertools import count
-from typing import NamedTuple, cast
+from itertools import count, product
+from typing import Any, NamedTuple, cast
 
 import pytest
+from aiohttp import web
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from multidict import CIMultiDict
 
 from raftcache.cache.ops import PLACEHOLDER, STALE, Set
+from raftcache.server.http.endpoint import Endpoint
+from raftcache.server.http.transport.fastpath import ENDPOINTS
 from tests.support.cluster.stage import Stage
 from tests.support.native.http import (
     HttpClient,
@@ -23,6 +27,7 @@ from tests.support.native.http import (
     send_chunks,
     shared_server,
 )
+from tests.support.native.shortcuts import c_functions, c_sources, comparing
 from tests.support.repetitions import EXAMPLES
 from tests.support.server.transport import SlowReader, Transport
 
@@ -134,7 +139,8 @@ client_inputs = st.lists(
 @settings(deadline=None, max_examples=EXAMPLES)
 @given(client_inputs)
 def test_http_fast_path_responses_match_python(chunks: list[tuple[bytes, int, bool]]) -> None:
-    assert responses(True, chunks) == responses(False, chunks)
+    with comparing(*ENDPOINTS):
+        assert responses(True, chunks) == responses(False, chunks)
 
 
 class KeyRequest(NamedTuple):
@@ -148,17 +154,16 @@ class KeyRequest(NamedTuple):
     """Header lines, in which ``{}`` stands for a name that is unique to the example."""
 
 
+KEY_LINES = [
+    *["GET {}", "PUT {}", "DELETE {}", "POST {}/incr"] * 2,
+    "PUT {}?ttl=2h",
+    "POST {}/incr?ttl=1h",
+    "POST {}/incr?ttl=1h&by=-7",
+    "POST {}/incr?by=9223372036854775807",
+]
 key_requests = st.builds(
     KeyRequest,
-    st.sampled_from(
-        [
-            *["GET {}", "PUT {}", "DELETE {}", "POST {}/incr"] * 2,
-            "PUT {}?ttl=2h",
-            "POST {}/incr?ttl=1h",
-            "POST {}/incr?ttl=1h&by=-7",
-            "POST {}/incr?by=9223372036854775807",
-        ]
-    ),
+    st.sampled_from(KEY_LINES),
     st.sampled_from(["5", "", "text", "x" * 5000]),
     st.none()
     | st.tuples(st.sampled_from(["If-Match", "If-None-Match"]), st.just("*") | st.integers(0, 2)),
@@ -224,7 +229,50 @@ def test_http_key_requests_match_python_on_either_path(data: st.DataObject) -> N
     in_python = st.sampled_from([False, False, True])
     steps = data.draw(st.lists(st.tuples(st.sampled_from(pool), in_python), min_size=3, max_size=8))
     name = f"key-{next(_examples)}"
-    assert observe(True, name, steps) == observe(False, name, steps)
+    with comparing(*ENDPOINTS):
+        assert observe(True, name, steps) == observe(False, name, steps)
+
+
+@pytest.mark.parametrize("endpoint", ENDPOINTS, ids=lambda each: each.name)
+def test_shortcut_endpoint_matches_python(endpoint: Endpoint) -> None:
+    """Every form of the request meets a missing key, a number with a TTL, and a text."""
+    lines = [each for each in dict.fromkeys(KEY_LINES) if each.startswith(endpoint.method)]
+    conditions = [None, *product(("If-Match", "If-None-Match"), list[str | int](("*", 0)))]
+    setups = ("DELETE {}", ""), ("PUT {}?ttl=5h", "5"), ("PUT {}", "text")
+    for line, condition, setup in product(lines, conditions, setups):
+        request = KeyRequest(line, setup[1] * 2, condition, ())
+        steps = [(KeyRequest(*setup, None, ()), True), (request, False)]
+        name = f"key-{next(_examples)}"
+        with comparing(endpoint):
+            assert observe(True, name, steps) == observe(False, name, steps), steps
+
+
+@pytest.mark.parametrize("endpoint", ENDPOINTS, ids=lambda each: each.name)
+def test_shortcut_endpoint_knows_the_request_headers(
+    endpoint: Endpoint, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """C ignores an unknown header, unless it starts with ``Raftcache-``."""
+    client, used = HttpClient(*shared_server(False)), list[str]()
+
+    def recording(method: str) -> Callable[..., Any]:
+        def look_up(headers: Any, name: str, *default: Any) -> Any:
+            used.append(name)
+            return getattr(CIMultiDict, method)(headers, name, *default)
+
+        return look_up
+
+    methods = "get", "getone", "getall", "__getitem__", "__contains__"
+    spy = type("Spy", (CIMultiDict,), {each: recording(each) for each in methods})
+    monkeypatch.setattr(web.BaseRequest, "headers", property(lambda request: spy(request._headers)))
+    client.stage.write(Set(b"headers", b"1"))
+    client.send(endpoint.method, endpoint.path.format(key="headers"), body="")
+    assert client.receive().startswith(b"HTTP/1.1 20") and "If-Match" in used
+    client.close()
+    names = [name.lower() for name in (*used, *(x["name"] for x in endpoint.request_headers))]
+    source = c_sources()[c_functions()["parse_fields"]]
+    unknown = {x for x in names if f'"{x}"' not in source and not x.startswith("raftcache-")}
+    with comparing(endpoint):
+        assert not unknown, "add these headers to FALLBACK_FIELDS"
 
 
 def test_http_fast_path_retries_all_writes_after_leader_failure() -> None:

@@ -31,13 +31,19 @@ _read_command = partial(command, flags="readonly fast", kind=Hash)
 
 
 @_write_command(
-    "hset", -4, parse=Args.pairs, key_flags="RW update", summary="Sets fields of a hash."
+    "hset",
+    -4,
+    parse=Args.pairs,
+    key_flags="RW update",
+    native="call_hset",
+    summary="Sets fields of a hash.",
 )
 @_write_command(
     "hmset",
     -4,
     parse=Args.pairs,
     key_flags="RW update",
+    native="call_hmset",
     summary="Sets fields of a hash and returns OK.",
 )
 def hset(fields: Hash, args: Args, pairs: Iterator[Element]) -> Reply:
@@ -62,7 +68,12 @@ def hsetnx(fields: Hash, args: Args) -> int:
 
 
 @_write_command(
-    "hdel", -3, flags="write fast", key_flags="RW delete", summary="Deletes fields from a hash."
+    "hdel",
+    -3,
+    flags="write fast",
+    key_flags="RW delete",
+    native="call_hdel",
+    summary="Deletes fields from a hash.",
 )
 def hdel(fields: Hash, args: Args) -> int:
     removed = sum(fields.discard(field) for field in args)
@@ -104,6 +115,7 @@ def hgetdel(fields: Hash, args: Args, names: list[bytes]) -> Reply:
     "hincrby",
     4,
     parse=lambda args: integer_argument(args[1]),
+    native="call_hincrby",
     summary="Increments the integer in a hash field.",
 )
 def hincrby(fields: Hash, args: Args, by: int) -> int:
@@ -144,17 +156,25 @@ def hincrbyfloat(fields: Hash, args: Args, by: bytes) -> bytes:
     return total
 
 
-@_read_command("hget", 3, summary="Returns the value of a hash field.")
+@_read_command("hget", 3, native="call_hget", summary="Returns the value of a hash field.")
 def hget(fields: Hash, args: Args) -> Reply:
     return fields.get(args[0])
 
 
-@_read_command("hmget", -3, summary="Returns the values of several hash fields.")
+@_read_command(
+    "hmget", -3, native="call_hmget", summary="Returns the values of several hash fields."
+)
 def hmget(fields: Hash, args: Args) -> Reply:
     return Array(len(args), map(fields.get, args))
 
 
-@_read_command("hexists", 3, key_flags="RO", summary="Checks whether a hash field exists.")
+@_read_command(
+    "hexists",
+    3,
+    key_flags="RO",
+    native="call_hexists",
+    summary="Checks whether a hash field exists.",
+)
 def hexists(fields: Hash, args: Args) -> int:
     return int(fields.has(args[0]))
 
@@ -169,7 +189,14 @@ def hlen(fields: Hash, args: Args) -> int:
     return len(fields)
 
 
-@command("hgetall", 2, "readonly", Hash, summary="Returns all fields and values of a hash.")
+@command(
+    "hgetall",
+    2,
+    "readonly",
+    Hash,
+    native="call_hgetall",
+    summary="Returns all fields and values of a hash.",
+)
 def hgetall(fields: Hash, args: Args) -> Reply:
     return Map(len(fields), fields.items())
 

@@ -71,6 +71,7 @@ def sum_replies(replies: Sequence[bytes]) -> bytes:
     max_args=MAX_KEYS,
     join=sum_replies,
     key_flags="RO",
+    native="parse_redis",
     summary="Counts the given keys that exist.",
 )
 @command(
@@ -81,6 +82,7 @@ def sum_replies(replies: Sequence[bytes]) -> bytes:
     max_args=MAX_KEYS,
     join=sum_replies,
     key_flags="RO",
+    native="parse_redis",
     summary="Records an access to keys and counts those that exist.",
 )
 def exists(caller: Caller, args: list[bytes]) -> OpsPlan:
@@ -115,12 +117,22 @@ def _ttl_handler(time_of: Callable[[Result], int]) -> Callable[[Caller, list[byt
     return lambda caller, args: OpsPlan((inspect(caller, args[1]),), render)
 
 
-command("ttl", 2, READ, keys_at=ONE_KEY, summary="Returns the TTL of a key in seconds.")(
-    _ttl_handler(lambda found: (found.ttl_ms + 500) // 1000)
-)
-command("pttl", 2, READ, keys_at=ONE_KEY, summary="Returns the TTL of a key in milliseconds.")(
-    _ttl_handler(lambda found: found.ttl_ms)
-)
+command(
+    "ttl",
+    2,
+    READ,
+    keys_at=ONE_KEY,
+    native="parse_redis",
+    summary="Returns the TTL of a key in seconds.",
+)(_ttl_handler(lambda found: (found.ttl_ms + 500) // 1000))
+command(
+    "pttl",
+    2,
+    READ,
+    keys_at=ONE_KEY,
+    native="parse_redis",
+    summary="Returns the TTL of a key in milliseconds.",
+)(_ttl_handler(lambda found: found.ttl_ms))
 command(
     "expiretime",
     2,
@@ -177,10 +189,10 @@ _expire_command = partial(
     options="NX XX GT LT",
     key_flags="RW update",
 )
-_expire_command("expire", summary="Sets the TTL of a key in seconds.")(
+_expire_command("expire", native="parse_redis", summary="Sets the TTL of a key in seconds.")(
     _expire_handler(1000, False, "expire")
 )
-_expire_command("pexpire", summary="Sets the TTL of a key in milliseconds.")(
+_expire_command("pexpire", native="parse_redis", summary="Sets the TTL of a key in milliseconds.")(
     _expire_handler(1, False, "pexpire")
 )
 _expire_command("expireat", summary="Sets the expiration of a key to a Unix time in seconds.")(

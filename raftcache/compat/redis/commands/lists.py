@@ -67,8 +67,22 @@ def is_left(arg: bytes) -> bool:
 _push_command = partial(command, key_flags="RW insert")
 
 
-@_push_command("lpush", -3, "write denyoom fast", List, summary="Prepends elements to a list.")
-@_push_command("rpush", -3, "write denyoom fast", List, summary="Appends elements to a list.")
+@_push_command(
+    "lpush",
+    -3,
+    "write denyoom fast",
+    List,
+    native="call_lpush",
+    summary="Prepends elements to a list.",
+)
+@_push_command(
+    "rpush",
+    -3,
+    "write denyoom fast",
+    List,
+    native="call_rpush",
+    summary="Appends elements to a list.",
+)
 @_push_command(
     "lpushx",
     -3,
@@ -106,10 +120,20 @@ _pop_command = partial(command, parse=_parse_pop, options="count", key_flags="RW
 
 
 @_pop_command(
-    "lpop", -2, "write fast", List, summary="Removes and returns the first elements of a list."
+    "lpop",
+    -2,
+    "write fast",
+    List,
+    native="call_lpop",
+    summary="Removes and returns the first elements of a list.",
 )
 @_pop_command(
-    "rpop", -2, "write fast", List, summary="Removes and returns the last elements of a list."
+    "rpop",
+    -2,
+    "write fast",
+    List,
+    native="call_rpop",
+    summary="Removes and returns the last elements of a list.",
 )
 def pop(elements: List, args: Args, count: int | None) -> Reply:
     if not args.found:
@@ -175,6 +199,7 @@ _move_command = partial(command, keys_at=(1, 2, 1), key_flags="RW access delete,
     Keys,
     options="LEFT RIGHT",
     cross_group="move",
+    native="step_move",
     summary="Moves an element from one list to another.",
 )
 @_move_command(
@@ -183,6 +208,7 @@ _move_command = partial(command, keys_at=(1, 2, 1), key_flags="RW access delete,
     "write denyoom",
     Keys,
     cross_group="move",
+    native="step_move",
     summary="Moves the last element of a list to the start of another.",
 )
 def lmove(keys: Keys, args: Args) -> Reply:
@@ -200,12 +226,27 @@ def lmove(keys: Keys, args: Args) -> Reply:
 # -- access by index
 
 
-@command("llen", 2, "readonly fast", List, key_flags="RO", summary="Returns the length of a list.")
+@command(
+    "llen",
+    2,
+    "readonly fast",
+    List,
+    key_flags="RO",
+    native="call_length",
+    summary="Returns the length of a list.",
+)
 def llen(elements: List, args: Args) -> int:
     return len(elements)
 
 
-@command("lindex", 3, "readonly", List, summary="Returns the list element at an index.")
+@command(
+    "lindex",
+    3,
+    "readonly",
+    List,
+    native="call_lindex",
+    summary="Returns the list element at an index.",
+)
 def lindex(elements: List, args: Args) -> Reply:
     rank = elements.rank(integer_argument(args[0])) if args.found else None
     return None if rank is None else elements.items.at(rank)[0]
@@ -217,6 +258,7 @@ def lindex(elements: List, args: Args) -> Reply:
     "write denyoom",
     List,
     key_flags="RW update",
+    native="call_lset",
     summary="Replaces the list element at an index.",
 )
 def lset(elements: List, args: Args) -> Reply:
@@ -235,7 +277,13 @@ def _parse_indexes(args: Args) -> list[int]:
 
 
 @command(
-    "lrange", 4, "readonly", List, parse=_parse_indexes, summary="Returns a range of list elements."
+    "lrange",
+    4,
+    "readonly",
+    List,
+    parse=_parse_indexes,
+    native="call_lrange",
+    summary="Returns a range of list elements.",
 )
 def lrange(elements: List, args: Args, indexes: list[int]) -> Reply:
     span = elements.span(*indexes)
@@ -251,6 +299,7 @@ def lrange(elements: List, args: Args, indexes: list[int]) -> Reply:
     List,
     parse=_parse_indexes,
     key_flags="RW delete",
+    native="call_ltrim",
     summary="Removes the list elements outside a range.",
 )
 def ltrim(elements: List, args: Args, indexes: list[int]) -> Reply:
@@ -300,6 +349,7 @@ def linsert(elements: List, args: Args, after: bool) -> int:
     List,
     parse=lambda args: _parse_signed(args[0]),
     key_flags="RW delete",
+    native="call_lrem",
     summary="Removes occurrences of an element from a list.",
 )
 def lrem(elements: List, args: Args, count: int) -> int:

@@ -28,7 +28,13 @@ command = partial(CommandSpec, "set")
 
 
 @command(
-    "sadd", -3, "write denyoom fast", Set, key_flags="RW insert", summary="Adds members to a set."
+    "sadd",
+    -3,
+    "write denyoom fast",
+    Set,
+    key_flags="RW insert",
+    native="call_sadd",
+    summary="Adds members to a set.",
 )
 def sadd(members: Set, args: Args) -> int:
     added = sum(map(members.put, args))
@@ -38,7 +44,13 @@ def sadd(members: Set, args: Args) -> int:
 
 
 @command(
-    "srem", -3, "write fast", Set, key_flags="RW delete", summary="Removes members from a set."
+    "srem",
+    -3,
+    "write fast",
+    Set,
+    key_flags="RW delete",
+    native="call_srem",
+    summary="Removes members from a set.",
 )
 def srem(members: Set, args: Args) -> int:
     removed = sum(map(members.discard, paced(args)))
@@ -53,6 +65,7 @@ def srem(members: Set, args: Args) -> int:
     "readonly fast",
     Set,
     key_flags="RO",
+    native="call_scard",
     summary="Returns the number of members in a set.",
 )
 def scard(members: Set, args: Args) -> int:
@@ -65,6 +78,7 @@ def scard(members: Set, args: Args) -> int:
     "readonly fast",
     Set,
     key_flags="RO",
+    native="call_sismember",
     summary="Checks whether a set contains a member.",
 )
 def sismember(members: Set, args: Args) -> int:

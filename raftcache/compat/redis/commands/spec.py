@@ -100,6 +100,8 @@ class CommandSpec:
     summary: str
     """A one-sentence description for ``COMMAND DOCS`` and the command reference."""
     handler: Callable[..., Any] = _no_handler
+    native: str = ""
+    """The shortcuts that usually run instead of the handler (see ``raftcache.native``)."""
     keys_at: tuple[int, int, int] = NO_KEYS
     """The first key, last key and step, as in ``COMMAND INFO``."""
     numkeys_at: int = 0
@@ -326,6 +328,7 @@ class CommandSpec:
                     args[index] = stored_key(caller.database, args[index])
         return self.handler(caller, args)
 
+    # native="parse_call_args"
     def operation(self, caller: Caller, args: list[bytes]) -> Execute | ExecuteMany | Query:
         """Validate a call and return the operation that runs it. ``kind`` must be set."""
         arguments = args[1:]

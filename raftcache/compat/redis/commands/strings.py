@@ -78,7 +78,14 @@ _RENDER_VALUE: Final = (_value_renderer(False), _value_renderer(True))
 """Renderers that reply with the value of a single result, indexed by ``Caller.resp3``."""
 
 
-@command("get", 2, READ, keys_at=ONE_KEY, summary="Returns the string value of a key.")
+@command(
+    "get",
+    2,
+    READ,
+    keys_at=ONE_KEY,
+    native="parse_redis",
+    summary="Returns the string value of a key.",
+)
 def get(caller: Caller, args: list[bytes]) -> OpsPlan:
     return OpsPlan((Get(args[1]),), _RENDER_VALUE[caller.resp3])
 
@@ -96,6 +103,7 @@ def _concat_arrays(replies: Sequence[bytes]) -> bytes:
     keys_at=ALL_KEYS,
     max_args=MAX_KEYS,
     join=_concat_arrays,
+    native="parse_redis",
     summary="Returns the string values of several keys.",
 )
 def mget(caller: Caller, args: list[bytes]) -> OpsPlan:
@@ -156,7 +164,13 @@ def _null_or_error(message: str, resp3: bool) -> Render:
 
 
 @command(
-    "strlen", 2, READ, keys_at=ONE_KEY, key_flags="RO", summary="Returns the length of a string."
+    "strlen",
+    2,
+    READ,
+    keys_at=ONE_KEY,
+    key_flags="RO",
+    native="parse_redis",
+    summary="Returns the length of a string.",
 )
 def strlen(caller: Caller, args: list[bytes]) -> OpsPlan:
     return OpsPlan((inspect(caller, args[1]),), _render_length)
@@ -195,6 +209,7 @@ def _set_key_flags(args: Sequence[bytes]) -> str | None:
     options="NX XX IFEQ GET EX PX EXAT PXAT KEEPTTL",
     key_flags="OW update",
     key_flags_for=_set_key_flags,
+    native="parse_redis",
     summary="Sets the string value of a key.",
 )
 def set_(caller: Caller, args: list[bytes]) -> OpsPlan:
@@ -253,6 +268,7 @@ def _render_ok(results: Sequence[Result]) -> bytes:
     keys_at=ONE_KEY,
     values=2,
     key_flags="OW insert",
+    native="parse_redis",
     summary="Sets the string value of a key if the key does not exist.",
 )
 def setnx(caller: Caller, args: list[bytes]) -> OpsPlan:
@@ -267,6 +283,7 @@ def setnx(caller: Caller, args: list[bytes]) -> OpsPlan:
     keys_at=ONE_KEY,
     values=3,
     key_flags="OW update",
+    native="parse_redis",
     summary="Sets the string value of a key and its TTL in seconds.",
 )
 @command(
@@ -276,6 +293,7 @@ def setnx(caller: Caller, args: list[bytes]) -> OpsPlan:
     keys_at=ONE_KEY,
     values=3,
     key_flags="OW update",
+    native="parse_redis",
     summary="Sets the string value of a key and its TTL in milliseconds.",
 )
 def setex(caller: Caller, args: list[bytes]) -> OpsPlan:
@@ -324,6 +342,7 @@ def _parse_pairs(caller: Caller, args: list[bytes], name: str) -> tuple[tuple[by
     max_args=2 * MAX_KEYS,
     values=2,
     key_flags="OW update",
+    native="parse_pairs",
     summary="Sets the string values of several keys atomically.",
 )
 def mset(caller: Caller, args: list[bytes]) -> OpsPlan:
@@ -436,22 +455,50 @@ def _render_number(results: Sequence[Result]) -> bytes:
     return integer(checked(results[0]).number)
 
 
-@command("incr", 2, FAST_WRITE, keys_at=ONE_KEY, summary="Increments an integer by 1.")
+@command(
+    "incr",
+    2,
+    FAST_WRITE,
+    keys_at=ONE_KEY,
+    native="parse_redis",
+    summary="Increments an integer by 1.",
+)
 def incr(caller: Caller, args: list[bytes]) -> OpsPlan:
     return OpsPlan((Incr(args[1]),), _render_number)
 
 
-@command("decr", 2, FAST_WRITE, keys_at=ONE_KEY, summary="Decrements an integer by 1.")
+@command(
+    "decr",
+    2,
+    FAST_WRITE,
+    keys_at=ONE_KEY,
+    native="parse_redis",
+    summary="Decrements an integer by 1.",
+)
 def decr(caller: Caller, args: list[bytes]) -> OpsPlan:
     return OpsPlan((Incr(args[1], -1),), _render_number)
 
 
-@command("incrby", 3, FAST_WRITE, keys_at=ONE_KEY, summary="Increments an integer by a number.")
+@command(
+    "incrby",
+    3,
+    FAST_WRITE,
+    keys_at=ONE_KEY,
+    native="parse_redis",
+    summary="Increments an integer by a number.",
+)
 def incrby(caller: Caller, args: list[bytes]) -> OpsPlan:
     return OpsPlan((Incr(args[1], integer_argument(args[2])),), _render_number)
 
 
-@command("decrby", 3, FAST_WRITE, keys_at=ONE_KEY, summary="Decrements an integer by a number.")
+@command(
+    "decrby",
+    3,
+    FAST_WRITE,
+    keys_at=ONE_KEY,
+    native="parse_redis",
+    summary="Decrements an integer by a number.",
+)
 def decrby(caller: Caller, args: list[bytes]) -> OpsPlan:
     decrement = integer_argument(args[2])
     if decrement == -(2**63):

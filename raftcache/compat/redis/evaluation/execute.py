@@ -173,7 +173,7 @@ def _fits(cache: Cache, key: bytes, value: Value) -> bool:
 # -- operation handlers
 
 
-@operation(Execute, needs_memory=_needs_memory, copies=_copies)
+@operation(Execute, needs_memory=_needs_memory, copies=_copies, native="step_command")
 def _execute(cache: Cache, op: Execute, entry: Entry | None, version: int) -> Evaluated:
     old, unix_ms = None if entry is None else entry[0], cache.time_ms + cache.epoch_ms
     try:
@@ -233,6 +233,7 @@ def _change_string(
 
 @operation(
     ExecuteMany,
+    native="step_move",
     multi_key=True,
     keys=_keys,
     reads_other_keys=_reads_other_keys,
@@ -346,6 +347,7 @@ def _stored_bytes(op: Query, live: EntryLookup) -> int:
 
 @operation(
     Query,
+    native="step_command serve_query",
     multi_key=True,
     reads=True,
     keys=_keys,

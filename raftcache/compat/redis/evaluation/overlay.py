@@ -369,6 +369,7 @@ class Overlay(Transaction):
         self.claim.begin(self._temporary_bytes)
         self._operation_base, self.cost, self._needs_memory = self._version, 0, False
 
+    # native="evaluate_on_overlay"
     def _evaluate(self, op: Any) -> Result:
         cache, spec = self.cache, OPERATIONS.get(type(op))
         try:
@@ -811,6 +812,7 @@ class Overlay(Transaction):
         self._stored, self._entries, self._pending, self._savepoint = {}, {}, {}, None
         return effects
 
+    # native="change_of"
     def _change_of(self, key: bytes, pending: _Pending) -> Change:
         stored, entry = self._stored[key], pending.entry
         before = 0 if stored is None else stored[1]

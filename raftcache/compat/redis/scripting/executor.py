@@ -203,6 +203,7 @@ class ScriptCommands:
             self._check_limits()
         return reply
 
+    # native="call_command"
     def _call_in_python(
         self, version: int, args: list[bytes], results: Sequence[Result] | None
     ) -> bytes:

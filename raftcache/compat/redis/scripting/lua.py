@@ -508,11 +508,9 @@ class Interpreter:
 
     # -- the ``redis`` table
 
+    # native="bridge_call bridge_pcall"
     def _call_command(self, raises: bool, version: int | None, *args: Any) -> Any:
-        """Implement ``redis.call``, ``redis.pcall`` and ``redis.acl_check_cmd``.
-
-        In the node's process, ``native/compat/lua_bridge.h`` handles most calls of the first two.
-        """
+        """Implement ``redis.call``, ``redis.pcall`` and ``redis.acl_check_cmd``."""
         assert self._call_node is not None
         command = [*args]
         reply = _format_arguments(command) if args else _NO_ARGUMENTS
@@ -535,6 +533,7 @@ class Interpreter:
             self._abort, self._needs_reset = self._abort or error, True
         return reply
 
+    # native="bridge_push_reply"
     def _to_lua(self, reply: bytes, offset: int) -> tuple[Any, int]:
         """Convert the RESP value at ``offset`` to Lua, and return it with the next offset."""
         end = reply.index(b"\r\n", offset)
@@ -660,6 +659,7 @@ class Interpreter:
         self._retain(len(data))
         self._reply.append(data)
 
+    # native="bridge_encode_reply"
     def _encode_tokens(self, tokens: Sequence[Any]) -> bytes:
         """Encode a part of a reply. ``sandbox.lua`` describes the tokens."""
         parts, resp3, remaining = [], self._resp3, iter(tokens)

@@ -446,6 +446,7 @@ def _pack_shortest(number: float, formats: dict[int, str]) -> bytes:
     return packed
 
 
+# native="bridge_unpack"
 def _unpack(context: Context, data: bytes, limit: int, offset: int) -> tuple[Any, ...]:
     """Implement ``cmsgpack.unpack`` and its variants.
 

@@ -72,6 +72,7 @@ MAX_DECODED_COMMANDS: Final = MAX_ATOMIC_OPERATIONS
 _log: Any = structlog.get_logger("raftcache.compat.redis.server")
 
 
+# native="parse_redis"
 def plan(
     session: Session, args: list[bytes], allowed: bool = False
 ) -> tuple[CommandSpec | None, Plan]:

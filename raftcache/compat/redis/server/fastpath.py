@@ -6,7 +6,7 @@ batch, it calls back into Python to obtain their operations and to encode their 
 
 from __future__ import annotations
 
-from typing import Any, Final
+from typing import Any, ClassVar, Final
 
 from raftcache.cache.engine.registry import needs_evaluation
 from raftcache.cache.memory_errors import MEMORY_ERRORS
@@ -51,6 +51,23 @@ def _defer_if_needed(pending: PendingReply) -> Deferred | None:
 class RedisFastPath(FastPath):
     """The fast path shared by all Redis clients of a node."""
 
+    HANDLED: ClassVar = {
+        "default_timeout": "Backend.deadline Session.__init__",
+        "max_key_bytes": "CommandSpec.check_lengths",
+        "max_response_bytes": "mget _combine_plans",
+        "max_value_bytes": "check_value",
+        "routed": "Session.admit",
+    }
+    IRRELEVANT: ClassVar = {
+        "addresses": "Backend.addresses Backend.check_route",  # only for redirections
+        "monitors": "plan",  # disables the fast path
+        "rejected": "_check_connection_slot",  # only beyond max_clients
+        # Only for transactions that Python queues, and commands that run in chunks:
+        "max_command_bytes": "_enqueue _plan_queue _LargeTransaction.add describe_size_limit",
+        "max_memory_clients": "Limits.max_command_bytes",
+        "max_response_bytes": "_LargeTransaction.execute _run_in_chunks",
+    }
+
     def __init__(self, backend: Backend) -> None:
         super().__init__(backend.context)
         self._backend = backend
@@ -93,6 +110,7 @@ class RedisFastPath(FastPath):
         pending.wait_for_returned()
         return _defer_if_needed(pending) or join_chunks(pending.render())
 
+    # native="has_plain_reply"
     def _render(self, planned: PlannedCommand, results: list[Result]) -> Rendered | Deferred:
         """Encode the reply to a command that ``Connection.plan`` added to a fast-path batch."""
         counters, (names, ops_plan, client) = self._backend.counters, planned

@@ -309,6 +309,7 @@ class ReleaseQuery(TimeoutQuery, frozen=True):
 @endpoint(
     "getKey",
     "GET /v1/keys/{key}",
+    native="parse_http put_http_reply",
     acl_command="get",
     request_headers=CONDITION_HEADERS,
     examples={"key": EXAMPLE_KEY},
@@ -398,6 +399,7 @@ async def get(request: web.Request, query: ReadQuery) -> web.Response:
 @endpoint(
     "putKey",
     "PUT /v1/keys/{key}",
+    native="parse_http put_http_reply",
     acl_command="set",
     request_headers=(*CONDITION_HEADERS, *IDEMPOTENCY_HEADERS),
     body=Content(
@@ -435,6 +437,7 @@ async def put(request: web.Request, query: PutQuery) -> web.Response:
 @endpoint(
     "deleteKey",
     "DELETE /v1/keys/{key}",
+    native="parse_http put_http_reply",
     acl_command="del",
     request_headers=(*CONDITION_HEADERS, *IDEMPOTENCY_HEADERS),
     examples={"key": EXAMPLE_KEY},
@@ -450,6 +453,7 @@ async def delete(request: web.Request, query: WriteQuery) -> web.Response:
 @endpoint(
     "incrementKey",
     "POST /v1/keys/{key}/incr",
+    native="parse_http put_http_reply",
     acl_command="incrby",
     request_headers=(*CONDITION_HEADERS, *IDEMPOTENCY_HEADERS),
     examples={"key": f"{EXAMPLE_KEY}-visits"},

@@ -9,7 +9,7 @@ the connection.
 
 from __future__ import annotations
 
-from typing import Any, Final
+from typing import Any, ClassVar, Final
 
 from raftcache.cache.ops import Result, Status
 from raftcache.native import core
@@ -39,6 +39,23 @@ def _problem_document(status: Status) -> bytes | None:
 
 class HttpFastPath(FastPath):
     """The fast path shared by all HTTP connections of a node."""
+
+    HANDLED: ClassVar = {
+        "default_timeout": "timeout_of SingleRequestHandler.reset",
+        "max_idempotency_key_bytes": "session_of",
+        "max_key_bytes": "check_key SingleRequestHandler.__init__",
+        "max_value_bytes": "put",
+        "requests": "FrontEndCounters.observe",
+        "seconds": "FrontEndCounters.observe",
+    }
+    IRRELEVANT: ClassVar = {
+        "draining": "long_lived HttpConnection.keeps_alive",  # disables the fast path
+        "keepalive_timeout": "SingleRequestHandler.__init__",  # aiohttp's own timer
+        "max_timeout": "timeout_of",  # only with ?timeout
+        "max_wait": "get read_blocking",  # only with ?recache or ?wait
+        "recaches": "get _write",  # only with ?recache or ?recache_token
+        "traces": "_record",  # only with a sampled traceparent
+    }
 
     def __init__(
         self, context: ServerContext, hosts: AllowedHosts, counters: FrontEndCounters

@@ -98,6 +98,7 @@ def handler_of(request: web.BaseRequest) -> SingleRequestHandler:
     return request.protocol  # type: ignore[return-value]  # ``cast`` would add a call
 
 
+# native="put_http_reply"
 async def on_response_prepare(request: web.Request, response: web.StreamResponse) -> None:
     """Set ``Date`` from the node's clock, and order the headers as on the fast path."""
     handler, headers = handler_of(request), response.headers

@@ -61,6 +61,7 @@ def _has_incr_option(args: Sequence[bytes]) -> bool:
     options="NX XX GT LT CH INCR",
     key_flags="RW update",
     reveals=_has_incr_option,
+    native="call_zadd",
     summary="Adds members to a sorted set or updates their scores.",
 )
 @command(
@@ -108,6 +109,7 @@ def _new_score(old: float | None, operand: float, options: frozenset[bytes]) -> 
     "write fast",
     SortedSet,
     key_flags="RW delete",
+    native="call_zrem",
     summary="Removes members from a sorted set.",
 )
 def zrem(zset: SortedSet, args: Args) -> int:
@@ -123,6 +125,7 @@ def zrem(zset: SortedSet, args: Args) -> int:
     "readonly fast",
     SortedSet,
     key_flags="RO",
+    native="call_length",
     summary="Returns the number of members in a sorted set.",
 )
 def zcard(zset: SortedSet, args: Args) -> int:

@@ -171,15 +171,26 @@ def _read_command(
     kind: RangeParser | None = None,
     reverse: bool | None = None,
     *,
+    native: str = "",
     summary: str,
 ) -> CommandSpec:
     parse = partial(_parse_query, kind=kind, reverse=reverse)
-    return command(name, -4, "readonly", SortedSet, summary=summary, parse=parse, options=options)
+    return command(
+        name,
+        -4,
+        "readonly",
+        SortedSet,
+        summary=summary,
+        parse=parse,
+        options=options,
+        native=native,
+    )
 
 
 @_read_command(
     "zrange",
     "BYSCORE BYLEX REV LIMIT WITHSCORES",
+    native="call_zrange",
     summary="Returns a range of members of a sorted set.",
 )
 @_read_command(
@@ -187,6 +198,7 @@ def _read_command(
     "WITHSCORES",
     kind=by_rank,
     reverse=True,
+    native="call_zrevrange",
     summary="Returns the members in a range of ranks, in reverse order.",
 )
 @_read_command(
@@ -194,6 +206,7 @@ def _read_command(
     "LIMIT WITHSCORES",
     kind=by_score,
     reverse=False,
+    native="call_zrangebyscore",
     summary="Returns the members in a range of scores.",
 )
 @_read_command(
@@ -275,6 +288,7 @@ _remove_command = partial(command, key_flags="RW delete")
     "write",
     SortedSet,
     parse=_bounds_parser(by_rank),
+    native="call_zremrangebyrank",
     summary="Removes the members in a range of ranks.",
 )
 @_remove_command(
@@ -283,6 +297,7 @@ _remove_command = partial(command, key_flags="RW delete")
     "write",
     SortedSet,
     parse=_bounds_parser(by_score),
+    native="call_zremrangebyscore",
     summary="Removes the members in a range of scores.",
 )
 @_remove_command(

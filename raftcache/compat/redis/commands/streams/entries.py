@@ -132,6 +132,7 @@ def _next_id(last: int, parsed: _Options, now_ms: int) -> int:
     parse=_parse_options,
     options="NOMKSTREAM MAXLEN MINID LIMIT",
     key_flags="RW update",
+    native="call_xadd",
     summary="Appends an entry to a stream.",
 )
 def xadd(stream: Stream, args: Args, parsed: _Options) -> Reply:
@@ -153,6 +154,7 @@ def xadd(stream: Stream, args: Args, parsed: _Options) -> Reply:
     parse=_parse_options,
     options="MAXLEN MINID LIMIT",
     key_flags="RW delete",
+    native="call_xtrim",
     summary="Removes the oldest entries of a stream.",
 )
 def xtrim(stream: Stream, args: Args, parsed: _Options) -> int:

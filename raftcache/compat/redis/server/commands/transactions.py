@@ -118,7 +118,14 @@ _DENIED_COMMAND: Final = CommandSpec(
 """Replaces a queued command that is denied at ``EXEC``. Its argument is the error."""
 
 
-@_command("multi", 1, f"{CONNECTION} allow_busy", queued=False, summary="Starts a transaction.")
+@_command(
+    "multi",
+    1,
+    f"{CONNECTION} allow_busy",
+    queued=False,
+    native="parse_multi_or_exec",
+    summary="Starts a transaction.",
+)
 def multi(session: Session, args: list[bytes]) -> Plan:
     if session.queue is not None:
         raise RedisError("ERR MULTI calls can not be nested")
@@ -181,6 +188,7 @@ def unwatch(session: Session, args: list[bytes]) -> Plan:
     "noscript loading stale skip_slowlog",
     queued=False,
     current_acls=True,
+    native="parse_multi_or_exec",
     summary="Executes the commands of a transaction.",
 )
 def exec_(session: Session, args: list[bytes]) -> Plan:

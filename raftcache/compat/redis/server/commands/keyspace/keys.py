@@ -55,6 +55,7 @@ _command = partial(CommandSpec, "generic")
     max_args=MAX_KEYS,
     join=sum_replies,
     key_flags="RM delete",
+    native="parse_redis",
     summary="Deletes keys.",
 )
 @_command(
@@ -65,6 +66,7 @@ _command = partial(CommandSpec, "generic")
     max_args=MAX_KEYS,
     join=sum_replies,
     key_flags="RM delete",
+    native="parse_redis",
     summary="Deletes keys, like DEL.",
 )
 def delete(session: Session, args: list[bytes]) -> Plan:
