@@ -91,8 +91,7 @@ class Status(enum.IntEnum):
     LIMIT_EXCEEDED = 18
     """A limit on work or size was exceeded; nothing changed.
 
-    ``number`` is the ``Cause``. If a Redis command or script raised ``LimitError``, there is no
-    cause, and ``value`` is the error message.
+    ``number`` is the ``Cause``. A Redis command or script may put its error in ``value`` instead.
     """
     CROSS_GROUP = 19
     """The operation was not applied, because it or an earlier operation of its pipeline used a key
@@ -121,23 +120,20 @@ LIMITS: Final = frozenset((Status.TOO_LARGE, Status.LIMIT_EXCEEDED))
 """Statuses that abort a whole transaction, even with ``Atomic.independent``."""
 
 
+@enum.unique
 class Cause(enum.IntEnum):
     """The ``Result.number`` that distinguishes outcomes with the same status.
 
-    Values are unique only within a status, and a decoded result has a plain ``int``. Check the
-    status too, or compare the whole result with the constant of the same name.
+    A decoded result has a plain ``int``. ``number`` has other uses, so check the status too.
     """
+
+    # ABORTED, whose other numbers are readings of the group clock
+    DECLINED = -1
 
     # UNAVAILABLE
     REVOKED = 1
     BLOCKED = 2
     ARC_SPLIT = 3
-
-    # LOCKED
-    POSTPONED = 1
-
-    # ABORTED, whose other numbers are readings of the group clock
-    DECLINED = -1
 
     # LIMIT_EXCEEDED
     VALUE_TOO_LONG = 4
@@ -147,12 +143,15 @@ class Cause(enum.IntEnum):
     EDITS_TOO_LARGE = 8
     ENCODED_TOO_LARGE = 9
 
+    # LOCKED
+    POSTPONED = 10
+
     # OUT_OF_MEMORY and TOO_LARGE
-    COUNTED = 1
+    COUNTED = 11
     """A node has counted the rejection (see ``cluster.routing.rejections``)."""
 
     # OK
-    MISPREDICTED = 1
+    MISPREDICTED = 12
     """``Eval.crosses_groups`` was wrong for this call."""
 
 

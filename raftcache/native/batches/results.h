@@ -28,7 +28,7 @@ enum {
 };
 
 /* Values of ``ops.Cause``. */
-enum { MISPREDICTED = 1 };
+enum { MISPREDICTED = 12 };
 
 static inline int is_success(int status)
 {

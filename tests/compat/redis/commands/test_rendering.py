@@ -11,7 +11,7 @@ from raftcache.compat.redis.commands.rendering import checked
 
 
 def test_each_limit_cause_has_its_own_error_after_forwarding() -> None:
-    numbers = [0, *(cause for cause in Cause if cause >= Cause.VALUE_TOO_LONG)]
+    numbers = [0, *range(Cause.VALUE_TOO_LONG, Cause.POSTPONED)]
     texts = set()
     for number in numbers:
         encoded = msgspec.msgpack.encode(Result(Status.LIMIT_EXCEEDED, number=number))
