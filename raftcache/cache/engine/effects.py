@@ -88,11 +88,11 @@ def _install_in_c(cache: Cache, sessions: Sessions, op: Effects) -> bool:
     """Install ``op``, or change nothing and return False if it is outdated or unsupported."""
     table = cache.table
     if (
-        (op.time_ms, op.unix_ms) != (table.time_ms, table.time_ms + cache.epoch_ms)
+        not (ENABLED and isinstance(table, core.Table))
+        or (op.time_ms, op.unix_ms) != (table.time_ms, table.time_ms + cache.epoch_ms)
         or cache.changing_policy
         or not _has_valid_counters(op)
         or not is_current(cache, sessions, replace(op, changes=(), reads=()))
-        or not (ENABLED and isinstance(table, core.Table))
         or (built := core.build_entries(table, op.changes, op.reads, op.steps)) is None
     ):
         return False

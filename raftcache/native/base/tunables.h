@@ -70,7 +70,7 @@
     KNOB(node_bytes, 4096, 1, 0) \
     /* As ``MIN_SHARED_BYTES`` in ``overlay.py``. */ \
     KNOB(min_shared_bytes, 128, 1, 0) \
-    /* Sizes above which Python executes a command (``compat/commands.h`` and ``protocol/``). */ \
+    /* Sizes above which Python executes a command (``compat/commands.h`` and the parsers). */ \
     KNOB(max_range_elements, 128, 0, 0) \
     KNOB(max_range_bytes, 16384, 0, 0) \
     KNOB(max_searched_elements, 1024, 0, 0) \

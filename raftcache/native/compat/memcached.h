@@ -151,7 +151,7 @@ static int parse_memcached(const FastPath *fastpath, Input *input, Pipeline *pip
 
 static inline int has_native_reply(int status)
 {
-    return !is_failure(status) || status == PRECONDITION_FAILED;
+    return status < NATIVE_STATUSES;
 }
 
 /* Append the entries that a ``get`` found, followed by ``END``. */

@@ -646,13 +646,13 @@ static int stage_same_value(Step *step, PyObject *key, Fields *new)
 /* Buffer the ``entry`` that the operation ``object`` writes. */
 static int stage_write(Step *step, const OpLayout *layout, PyObject *object, PyObject *key, const Content *entry)
 {
-    Fields new = {entry->object, 0, entry->deadline, entry->flags, entry->date, (int64_t)entry->token};
+    Fields fields = {entry->object, 0, entry->deadline, entry->flags, entry->date, (int64_t)entry->token};
     step->needs_memory |= needs_memory(layout->code);
     if (layout->code == EXPIRE)
-        return stage_same_value(step, key, &new);
-    new.value = layout->code == SET ? Py_NewRef(op_field(layout, object, OP_VALUE)) : as_bytes(entry->value);
-    int ok = new.value != NULL &&stage_entry(step, key, &new, Py_None, 0);
-    Py_XDECREF(new.value);
+        return stage_same_value(step, key, &fields);
+    fields.value = layout->code == SET ? Py_NewRef(op_field(layout, object, OP_VALUE)) : as_bytes(entry->value);
+    int ok = fields.value != NULL && stage_entry(step, key, &fields, Py_None, 0);
+    Py_XDECREF(fields.value);
     return ok;
 }
 
