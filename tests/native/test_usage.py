@@ -48,18 +48,25 @@ COMPONENTS = {
 """Attributes that only lead to other objects."""
 SETTINGS = Settings.model_fields.keys() - AMBIGUOUS
 
-STATE_KNOWN_TO_C = {
+STATE = {
     # C applies these.
-    *("changes", "epoch_ms", "found", "key", "meter", "now_ms", "policy", "resp3", "size", "table"),
+    *("changes", "epoch_ms", "found", "key", "meter", "now_ms", "resp3", "size", "table"),
     *("protected", "scope"),
     # These affect only operations that fall back to Python.
-    *("command_events", "events", "notifies", "reply_bytes", "seed", "stored_key"),
-    *("long_replies", "max_value_bytes", "refresh_leases", "value_bytes"),
+    *("command_events", "events", "notifies", "seed", "stored_key"),
+    *("long_replies", "refresh_leases"),
     # These belong to splits, policy changes and ``Clear``, which have no shortcut.
-    *("arc", "changes_known_from", "colocate_prefixes", "discarded"),
-    *("next_rule", "outgoing", "rule"),
+    *("arc", "changes_known_from", "discarded", "next_rule", "outgoing", "rule"),
 }
-"""The state that operations and commands on collections may use."""
+"""The state that any operation or command on a collection may use."""
+KNOWN_TO_C = {
+    "colocate_prefixes": "Cache.divide",
+    "max_value_bytes": "_execute _execute_many",
+    "policy": "Cache.clear Cache.uses_recency",
+    "reply_bytes": "charge_entry entry_has_capacity",
+    "value_bytes": "_execute _execute_many",
+}
+"""The settings of the state machine, and the functions whose use of them C applies or avoids."""
 
 Use = tuple[str, str]
 Rules = Sequence[tuple[Any, object]]
@@ -150,7 +157,7 @@ def test_state_machine_shortcuts_know_the_settings_and_counters() -> None:
     names |= {*Configure.__struct_fields__, *WorkLimits._fields}
     unknown = {
         (name, function): users
-        for (name, function), users in find_uses(rules, names, [Cache, Args]).items()
-        if name not in STATE_KNOWN_TO_C and not function.endswith(".__init__")
+        for (name, function), users in find_uses(rules, names - STATE, [Cache, Args]).items()
+        if function not in KNOWN_TO_C.get(name, "").split() and not function.endswith(".__init__")
     }
-    reject(unknown, "STATE_KNOWN_TO_C")
+    reject(unknown, "KNOWN_TO_C")
