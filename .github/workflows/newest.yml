@@ -23,7 +23,7 @@ jobs:
       - uses: actions/setup-python@v6
         with: { python-version: "3.14" }
       - if: matrix.upper-bounds == 'removed'
-        run: sed -i -E 's/,<[0-9.]+"/"/' pyproject.toml
+        run: sed -i -E 's/,<[0-9.]+"/"/; s/pysyncobj==/pysyncobj>=/' pyproject.toml
       - run: make constraints CONSTRAINTS_FLAGS=--upgrade PYTHON=python3 && git diff
       # As root, the tests install the programs that they need.
       - run: sudo env CI=true make --keep-going test test-compat test-integration

@@ -8,6 +8,6 @@ all of which are run first.
     python -m tests.fuzz resp --seconds 600     # search for new failures
     python -m tests.fuzz resp FILE              # replay one input
 
-``pytest tests/fuzz`` does the same for about a minute. The targets also work with Atheris:
-``atheris.PeerSetup(sys.argv, run)``.
+``pytest -m nightly tests/fuzz`` does the same for about a minute. The targets also work with
+Atheris: ``atheris.Setup(sys.argv, run)``.
 """
