@@ -1,5 +1,6 @@
 """Allocation of free TCP ports for local processes that may be restarted."""
 
+import atexit
 import random
 import socket
 from collections import deque
@@ -21,6 +22,12 @@ _reserved: Final[deque[socket.socket]] = deque()
 
 class PortsError(CommandError):
     """Not enough free ports are available."""
+
+
+@atexit.register
+def _release(keep: int = 0) -> None:
+    while len(_reserved) > keep:
+        _reserved.popleft().close()
 
 
 def free_ports(count: int) -> list[int]:
@@ -55,8 +62,7 @@ def free_ports(count: int) -> list[int]:
         else:
             found[port] = reservation
     _reserved.extend(found.values())
-    while len(_reserved) > MAX_RESERVED:
-        _reserved.popleft().close()
+    _release(keep=MAX_RESERVED)
     if len(found) < count:
         raise PortsError(f"cannot find {count} free ports on {HOST}")
     return list(found)

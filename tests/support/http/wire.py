@@ -64,6 +64,8 @@ class Wire:
                 return await self.reader.read() == b""
             except ConnectionResetError:
                 return True
+            finally:
+                self.close()
 
     def close(self) -> None:
         self.writer.close()

@@ -130,6 +130,8 @@ class NodeConnection(Transport):
         server.run_in_node(self._connect, server.ports[port])
 
     def _connect(self, factory: Callable[[], Any]) -> None:
+        # The garbage collector may end an unfinished request, and call ``close`` outside the node.
+        self._loop = asyncio.get_running_loop()
         self._connection = factory()
         self._connection.connection_made(self)
 
@@ -137,7 +139,7 @@ class NodeConnection(Transport):
         super().write(data)
         if not self.reads:
             if self._unread <= HIGH_WATER_BYTES < self._unread + len(data):
-                asyncio.get_running_loop().call_soon(self._connection.pause_writing)
+                self._loop.call_soon(self._connection.pause_writing)
             self._unread += len(data)
 
     def get_write_buffer_size(self) -> int:
@@ -159,7 +161,7 @@ class NodeConnection(Transport):
         """Close the connection from the node's side."""
         if not self.closed:
             self.closed = True
-            asyncio.get_running_loop().call_soon(self._connection.connection_lost, None)
+            self._loop.call_soon(self._connection.connection_lost, None)
 
     abort = write_eof = close
 

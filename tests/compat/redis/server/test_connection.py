@@ -236,6 +236,7 @@ async def test_idle_timeout_disconnects_client(served: Served) -> None:
     assert await wire.call("PING") == b"+PONG\r\n"
     async with asyncio.timeout(10):
         assert await wire.read_until_closed() == b""
+    wire.close()
     server.close()
 
 
