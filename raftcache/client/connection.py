@@ -32,6 +32,10 @@ if TYPE_CHECKING:
 
 _RECEIVE_BYTES: Final = 65_536
 _PROBLEM_PREFIX: Final = "urn:raftcache:problem:"
+_open_sockets: Final[dict[int, object]] = {}
+"""Real sockets by the ``id`` of their connection. Without this reference, the garbage collector
+could finalize a socket before its connection, which emits a ``ResourceWarning``.
+"""
 
 
 class AttemptError(Exception):
@@ -176,6 +180,8 @@ class Connection:
     def __init__(self, node: Node, sock: socket.socket) -> None:
         self.node = node
         self.socket: socket.socket | TlsSocket = sock
+        if isinstance(sock, socket.SocketType):
+            _open_sockets[id(self)] = sock
         self.used_at = 0.0
         """Time of the last response, on the monotonic clock."""
         self.reusable = False
@@ -336,6 +342,7 @@ class Connection:
     def close(self) -> None:
         """Close the socket without a shutdown, which would affect a parent or child process."""
         self.socket.close()
+        _open_sockets.pop(id(self), None)
 
     def __del__(self) -> None:
         if hasattr(self, "socket"):  # the constructor may have been interrupted
