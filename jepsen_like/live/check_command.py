@@ -29,8 +29,8 @@ def command(arguments: argparse.Namespace) -> int:
     """Check a run and return its ``Verdict``, which is undecided if the run cannot be read."""
     try:
         run_summary = json.loads((arguments.path / "verdict.json").read_text("utf-8"))
-        history = (arguments.path / "history.jsonl").open(encoding="utf-8")
         tolerance = tolerance_of(create_system(run_summary["system"], SystemOptions()))
+        history = (arguments.path / "history.jsonl").open(encoding="utf-8")
     except (OSError, ValueError, KeyError, TypeError, StartError) as error:
         return report_error("check", f"{arguments.path}: {error}")
     counts = dict.fromkeys(Verdict, 0)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 from collections.abc import Iterator
 from pathlib import Path
@@ -72,11 +73,14 @@ def fill(cluster: LocalCluster) -> None:
     keys.xgroup_create("stream", "workers", "0")
     keys.xreadgroup("workers", "ann", {"stream": ">"})
     resp(cluster, 15).zadd("key-1", {"member": 0.1})
-    Memcached(cluster.memcached[0]).set("flagged", b"1", flags=77, noreply=False)
+    with contextlib.closing(Memcached(cluster.memcached[0])) as memcached:
+        memcached.set("flagged", b"1", flags=77, noreply=False)
 
 
 def contents(cluster: LocalCluster) -> list[Any]:
     keys = resp(cluster)
+    with contextlib.closing(Memcached(cluster.memcached[0])) as memcached:
+        flagged = memcached.raw_command("get flagged", "END\r\n")
     return [
         keys.dbsize(),
         keys.mget([f"key-{number}" for number in range(3000)]),
@@ -86,7 +90,7 @@ def contents(cluster: LocalCluster) -> list[Any]:
         keys.hgetall("hash"),
         keys.xinfo_stream("stream", full=True),
         resp(cluster, 15).zrange("key-1", 0, -1, withscores=True),
-        Memcached(cluster.memcached[0]).raw_command("get flagged", "END\r\n"),
+        flagged,
     ]
 
 

@@ -53,6 +53,7 @@ def test_sampled_requests_and_slow_commands_have_spans_without_keys(
             connection.request("PUT", "/v1/keys/private", "personal", {"traceparent": parent})
             with connection.getresponse() as response:
                 assert response.status in (200, 201)
+        connection.close()
         client = redis.Redis.from_url(cluster.redis_url)
         client.config_set("slowlog-log-slower-than", 0)
         client.get("private")

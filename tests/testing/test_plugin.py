@@ -78,6 +78,7 @@ def test_cluster_faults_take_effect_and_heal(raftcache_cluster: Cluster) -> None
     memcached = pymemcache.Client(cluster.memcached_address, timeout=20)
     assert memcached.set("login", "default a/b@c", noreply=False)
     assert memcached.get("k") == b"partitioned"
+    memcached.close()
     with pytest.raises(ValueError, match="expected 1 to 3"):
         cluster.kill(0)
 

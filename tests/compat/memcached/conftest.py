@@ -1,9 +1,10 @@
-"""An in-process node that serves the memcached protocol on the loopback interface."""
+"""An in-process node that serves the memcached protocol, and a real memcached."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
+import subprocess
+from collections.abc import AsyncIterator, Iterator
 
 import pytest
 
@@ -15,7 +16,8 @@ from raftcache.server.acl import Access
 from raftcache.server.net.context import ServerContext
 from raftcache.server.net.limits import ConnectionLimiter
 from raftcache.testing.ports import free_ports
-from tests.support.memcached.server import LIMITS, MemcachedFixture
+from tests.support.memcached.server import LIMITS, MemcachedFixture, Wire, wait_for_port
+from tests.support.programs import program
 
 
 @pytest.fixture
@@ -42,3 +44,22 @@ async def served(request: pytest.FixtureRequest) -> AsyncIterator[MemcachedFixtu
     server.close()
     node.close()
     runtime.close()
+
+
+@pytest.fixture(scope="module")
+def memcached_port() -> Iterator[int]:
+    """Start a real memcached and yield its port."""
+    (port,) = free_ports(1)
+    command = [program("memcached", "memcached"), "-l", "127.0.0.1", "-p", str(port), "-U", "0"]
+    process = subprocess.Popen([*command, "-u", "nobody"])
+    wait_for_port(port)
+    yield port
+    process.kill()
+    process.wait()
+
+
+@pytest.fixture
+async def real_memcached(memcached_port: int) -> AsyncIterator[Wire]:
+    wire = await Wire.open(memcached_port)
+    yield wire
+    wire.writer.close()

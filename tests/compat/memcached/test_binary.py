@@ -27,7 +27,6 @@ from tests.support.memcached.server import (
     LIMITS,
     MemcachedFixture,
     Wire,
-    memcached,  # noqa: F401  # a fixture
 )
 
 GET, SET, ADD, REPLACE, DELETE, INCR, DECR, FLUSH = 0, 1, 2, 3, 4, 5, 6, 8
@@ -105,8 +104,8 @@ async def test_binary_replies_match_script(served: MemcachedFixture) -> None:
 
 
 @pytest.mark.integration
-async def test_binary_script_matches_real_memcached(memcached: int) -> None:  # noqa: F811
-    await check(await Wire.open(memcached))
+async def test_binary_script_matches_real_memcached(real_memcached: Wire) -> None:
+    await check(real_memcached)
 
 
 async def test_binary_pipeline_replies_in_order_when_split(served: MemcachedFixture) -> None:
@@ -192,8 +191,8 @@ async def test_binary_quit_replies_unless_quiet(served: MemcachedFixture, quit_:
 
 @pytest.mark.integration
 @pytest.mark.parametrize("quit_", QUIT_REPLIES)
-async def test_binary_quit_matches_real_memcached(memcached: int, quit_: bytes) -> None:  # noqa: F811
-    assert await send_quit(await Wire.open(memcached), quit_) == QUIT_REPLIES[quit_]
+async def test_binary_quit_matches_real_memcached(real_memcached: Wire, quit_: bytes) -> None:
+    assert await send_quit(real_memcached, quit_) == QUIT_REPLIES[quit_]
 
 
 async def test_binary_negative_counter_is_twos_complement(served: MemcachedFixture) -> None:

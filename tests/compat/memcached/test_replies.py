@@ -8,10 +8,8 @@ import re
 
 import pytest
 
-from tests.support.memcached.server import MemcachedFixture, Wire, memcached
+from tests.support.memcached.server import MemcachedFixture, Wire
 from tests.support.paths import ROOT
-
-__all__ = ["memcached"]
 
 SCRIPT = ROOT / "tests/compat/memcached/script.txt"
 CAS = re.compile(r"(^VALUE \S+ \d+ \d+ | c)(\d+)", re.MULTILINE)
@@ -42,5 +40,5 @@ async def test_text_replies_match_script(served: MemcachedFixture) -> None:
 
 
 @pytest.mark.integration
-async def test_text_script_matches_real_memcached(memcached: int) -> None:
-    await check(await Wire.open(memcached))
+async def test_text_script_matches_real_memcached(real_memcached: Wire) -> None:
+    await check(real_memcached)

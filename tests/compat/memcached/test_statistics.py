@@ -5,9 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.support.memcached.binary import OK, STAT, exchange, request
-from tests.support.memcached.server import MemcachedFixture, Wire, memcached
-
-__all__ = ["memcached"]
+from tests.support.memcached.server import MemcachedFixture, Wire
 
 WORKLOAD: tuple[tuple[str, int], ...] = (
     ("set a 0 0 1|1", 1),
@@ -81,11 +79,11 @@ async def test_stats_counters_reflect_commands(served: MemcachedFixture) -> None
 
 @pytest.mark.integration
 async def test_stats_counters_match_real_memcached(
-    served: MemcachedFixture, memcached: int
+    served: MemcachedFixture, real_memcached: Wire
 ) -> None:
     ours, theirs = (
         await run_workload(await served.connect()),
-        await run_workload(await Wire.open(memcached)),
+        await run_workload(real_memcached),
     )
     for name in ("bytes_read", "bytes_written", "total_items"):
         # memcached sometimes counts an incremented item as a new one.
@@ -95,10 +93,10 @@ async def test_stats_counters_match_real_memcached(
 
 @pytest.mark.integration
 async def test_stats_names_exist_in_real_memcached(
-    served: MemcachedFixture, memcached: int
+    served: MemcachedFixture, real_memcached: Wire
 ) -> None:
     for query in ("stats", "stats settings"):
-        theirs = await read_stats(await Wire.open(memcached), query)
+        theirs = await read_stats(real_memcached, query)
         assert (await read_stats(await served.connect(), query)).keys() <= theirs.keys()
 
 

@@ -1,22 +1,16 @@
-"""An in-process memcached server, a byte-level client and a reference server."""
+"""An in-process memcached server and a byte-level client."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
 import socket
-import subprocess
 import time
-from collections.abc import Iterator
-
-import pytest
 
 from raftcache.compat.memcached import MemcachedServer
 from raftcache.config.limits import Limits
 from raftcache.node import Node
 from raftcache.server.net.limits import ConnectionLimiter
-from raftcache.testing.ports import free_ports
-from tests.support.programs import program
 
 
 def wait_for_port(port: int) -> None:
@@ -76,15 +70,3 @@ class MemcachedFixture:
     def close(self) -> None:
         for wire in self._wires:
             wire.writer.close()
-
-
-@pytest.fixture(scope="module")
-def memcached() -> Iterator[int]:
-    """Start a real memcached and yield its port."""
-    (port,) = free_ports(1)
-    command = [program("memcached", "memcached"), "-l", "127.0.0.1", "-p", str(port), "-U", "0"]
-    process = subprocess.Popen([*command, "-u", "nobody"])
-    wait_for_port(port)
-    yield port
-    process.kill()
-    process.wait()
