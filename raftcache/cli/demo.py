@@ -230,7 +230,8 @@ class ExitMonitor:
             self._cluster.keep_directory = True
             self._console.print(
                 f"\n[bold red]{node.id} stopped: {node.exit_reason}[/]. Log file: {node.log}\nTo"
-                f" restart it, run in another terminal: {_shell_line(serve_command(node.config))}",
+                f" restart it, run in another terminal:\n"
+                f"  {_shell_line(serve_command(node.config))}",
                 soft_wrap=True,
             )
         return len(self._reported) < len(self._cluster.nodes)
@@ -291,6 +292,8 @@ def _print_banner(
         nodes.add_row(node.id, node.url, node.resp, node.memcached, str(node.process.pid))
     console.print(nodes)
     console.print("[bold]Examples[/] (any node serves any key)\n")
+    if configured_password() is not None:
+        console.print("  [dim]# first, export the password variable that the demo was given[/]")
     for comment, line in example_commands(
         cluster.urls, cluster.resp, cluster.memcached, _tls_flags(cluster)
     ):

@@ -24,13 +24,13 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final
 
+from raftcache.config import Settings
 from raftcache.config.tuning import Tuning
 from raftcache.testing.launcher import STOP_TIMEOUT_S, ServerProcess, log_tail
 from raftcache.testing.ports import HOST, free_ports
 from raftcache.tools import http_client
 from raftcache.tools.ca import CaDirectory
 from raftcache.tools.errors import CommandError
-from raftcache.tools.http_client import configured_password
 
 PYTHON: Final = (sys.executable, "-P")
 """Without ``-P``, a checkout in the working directory would hide the installed package."""
@@ -210,19 +210,27 @@ class LocalCluster:
             "leader_placement": "first",
             "secret": secrets.token_urlsafe(32),
             **self._make_certificates(),
+            **self._inherited_settings(),
             **self._spec.settings,
         }
-        # Store the password in the file. A node started from another terminal may not have it in
-        # its environment and would then not require authentication.
-        password = {"password": configured} if (configured := configured_password()) else {}
-        if file := os.environ.get("RAFTCACHE_PASSWORD_FILE"):
-            password = {"password_file": os.path.abspath(file)}
-        write_private(self.shared_config, settings_toml(password | self._settings, self._members))
+        write_private(self.shared_config, settings_toml(self._settings, self._members))
         for name, _, *addresses in self._members:
             self._start_node(name, addresses, {})
         for name in _nodes_with_data(self.directory) if existing else ():
             if name not in self.names:
                 self.add_node(name=name)
+
+    def _inherited_settings(self) -> dict[str, str]:
+        """Return the settings in the environment, such as the password.
+
+        They go into the files, because a node started from another terminal would lack them.
+        """
+        environment = {**os.environ, **self._spec.environment}
+        return {
+            name: os.path.abspath(value) if name.endswith("_file") else value
+            for name in sorted(Settings.model_fields.keys() - _MANAGED_SETTINGS - {"tuning"})
+            if (value := environment.get(f"RAFTCACHE_{name.upper()}"))
+        }
 
     def _make_certificates(self) -> dict[str, object]:
         """Issue certificates and return the TLS settings. All nodes share one certificate."""

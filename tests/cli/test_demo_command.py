@@ -17,6 +17,7 @@ from pathlib import Path
 
 import pytest
 
+from raftcache.config import load
 from tests.support.cli.runner import PYTHON, TIMEOUT_S, clean_environment, raftcache, terminal
 from tests.support.waiting import is_alive, wait_until
 
@@ -253,6 +254,16 @@ def test_demo_password_from_environment_applies_to_nodes_and_clients() -> None:
     assert result.returncode == 9, (result.stdout, result.stderr)
     assert b"b'v'\n" in result.stdout
     assert result.stderr.count(b"invalid RAFTCACHE_PASSWORD") == 1
+
+
+def test_demo_node_restarted_without_the_environment_keeps_its_settings(tmp_path: Path) -> None:
+    variables = {"PASSWORD": "sesame", "TLS_AUTH_CLIENTS": "yes", "MAX_CLIENTS": "77"}
+    options = "--nodes", "1", "--tls", "--data-dir", str(tmp_path), "--run", "true"
+    result = raftcache(*DEMO, *options, **{f"RAFTCACHE_{k}": v for k, v in variables.items()})
+    assert result.returncode == 0, result.stderr
+    settings = load({}, tmp_path / "n1.toml")
+    assert settings.has_password
+    assert (settings.tls_auth_clients, settings.max_clients) == ("yes", 77)
 
 
 def read_banner(process: subprocess.Popen[bytes]) -> list[str]:
