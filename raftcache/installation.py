@@ -1,5 +1,7 @@
-"""Detection of an installation that has only the client."""
+"""Detection of an installation that cannot run the server, and advice to repair it."""
 
+import shlex
+import sys
 from importlib.util import find_spec
 from typing import Final
 
@@ -26,14 +28,23 @@ SERVER_MODULES: Final = (
 """The modules that the extra ``server`` installs on every platform."""
 
 
+def reinstall_advice(*, editable: bool = False) -> str:
+    """Return instructions to install the server into this interpreter's environment."""
+    python = shlex.quote(sys.executable)
+    pip = f"{python} -m pip install" if find_spec("pip") else f"uv pip install --python {python}"
+    # A cached wheel may lack the extension.
+    options = "--editable" if editable else "--no-cache-dir --force-reinstall"
+    return (
+        "raftcache is not on PyPI. To install the server, run this command in a checkout:\n"
+        f"    RAFTCACHE_REQUIRE_EXTENSION=1 {pip} {options} '.[server]'\n"
+        "It needs a C compiler and the Python headers (Debian, Ubuntu: gcc libc6-dev python3-dev)."
+    )
+
+
 def server_problem() -> str | None:
     """Return why the server cannot run and how to reinstall it, or None if it can run."""
     if missing := next((name for name in SERVER_MODULES if find_spec(name) is None), None):
-        return (
-            f"only the client is installed ({missing} is missing).\n"
-            "raftcache is not on PyPI. To add the server, run this command in a checkout:\n"
-            "    RAFTCACHE_REQUIRE_EXTENSION=1 pip install --no-cache-dir '.[server]'"
-        )
+        return f"only the client is installed ({missing} is missing).\n{reinstall_advice()}"
     try:
         import raftcache.native  # noqa: F401
     except ImportError as error:

@@ -53,6 +53,7 @@ from pathlib import Path
 from types import ModuleType
 from typing import TYPE_CHECKING, Final
 
+from raftcache.installation import reinstall_advice
 from raftcache.native.checksum import source_checksum
 
 __all__ = ["ENABLED", "core"]
@@ -63,21 +64,17 @@ ENABLED: Final = os.environ.get("RAFTCACHE_PURE_PYTHON") != "1"
 
 def _load_extension() -> ModuleType:
     """Import the extension. Raise ``ImportError`` if it is missing, broken or out of date."""
-    directory = Path(__file__).parent
-    in_checkout = (directory.parents[1] / "setup.py").exists()
+    root = Path(__file__).parents[2]
+    in_checkout = (root / "setup.py").exists()
     try:
         extension = import_module("raftcache.native._core")
         if in_checkout and source_checksum() != extension.SOURCE_CHECKSUM:
             raise ImportError("the C sources have changed since it was built")
     except ImportError as error:
-        # pip may have cached a wheel without the extension.
-        options = "--editable" if in_checkout else "--no-cache-dir --force-reinstall"
+        place = "the checkout " if in_checkout else ""
         raise ImportError(
-            f"cannot load the C extension from {directory}: {error}.\n"
-            "Building it needs a C compiler and the Python headers"
-            " (Debian, Ubuntu: gcc libc6-dev python3-dev).\n"
-            "raftcache is not on PyPI. To reinstall it, run this command in its checkout:\n"
-            f"    RAFTCACHE_REQUIRE_EXTENSION=1 pip install {options} '.[server]'\n"
+            f"cannot load the C extension from {place}{root}: {error}.\n"
+            f"{reinstall_advice(editable=in_checkout)}\n"
             "Or set RAFTCACHE_PURE_PYTHON=1 to run in pure Python, which is several times slower."
         ) from error
     return extension

@@ -29,8 +29,10 @@ def checkout(tmp_path: Path) -> Path:
     root = tmp_path / "checkout"
     ignore_build_output = shutil.ignore_patterns("*.so", "__pycache__")
     shutil.copytree(ROOT / NATIVE, root / NATIVE, ignore=ignore_build_output)
-    for name in "setup.py", "pyproject.toml", "README.md", "LICENSE", "raftcache/__init__.py":
-        shutil.copy(ROOT / name, root / name)
+    for name in "setup.py", "pyproject.toml", "README.md", "LICENSE":
+        shutil.copy(ROOT / name, root)
+    for name in "__init__.py", "installation.py":
+        shutil.copy(ROOT / "raftcache" / name, root / "raftcache")
     return root
 
 

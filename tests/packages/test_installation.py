@@ -70,10 +70,12 @@ class User:
 
     def follow_advice(self, installer: str, problem: str) -> None:
         """Require that the demo reports ``problem``, and works after the command that it prints."""
+        if installer == "uv pip":
+            self.run("uv pip uninstall pip")  # as in an environment that uv created
         message = self.run(DEMO, fails=True)
         assert problem in message and "Traceback" not in message
         (command,) = re.findall(r"^ +(.*pip install .*)$", message, re.MULTILINE)
-        self.run(command.replace("pip", installer))
+        self.run(command)
         assert "hello" in self.run(DEMO)
 
     def run_tests(self, *, fails: bool) -> str:
