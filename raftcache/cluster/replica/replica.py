@@ -335,13 +335,17 @@ class Replica:
     def snapshot_reader(self) -> SnapshotRestorer:
         return SnapshotRestorer(self.options.table_type)
 
-    def install(self, restored: Machine) -> None:
-        """Replace the state with a restored snapshot, preserving this replica's statistics."""
+    def install(self, restored: Machine, elapsed_ms: int = 0) -> None:
+        """Replace the state with a restored snapshot, preserving this replica's statistics.
+
+        The clock must include the snapshot's age, ``elapsed_ms``, before the waiting reads resume.
+        Otherwise they would grant near cache copies that outlive their keys.
+        """
         self.isolated(self.evaluator.cancel)
         self._end_steps()
         restored.replace(self.machine)
         self.machine = restored
-        self.clock.reset(restored.time_ms)
+        self.clock.reset(restored.time_ms, elapsed_ms)
         self.split.on_state()
         self.demand.reset()
         self._on_settings()

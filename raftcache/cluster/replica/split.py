@@ -66,7 +66,7 @@ class Splittable(ReplicaState, Protocol):
     proposer: Proposer
     split: Split
 
-    def install(self, restored: Machine) -> None: ...
+    def install(self, restored: Machine, elapsed_ms: int = 0) -> None: ...
 
 
 class Handoff(NamedTuple):
@@ -177,10 +177,9 @@ class Split(StateGate):
             mark("split: Adopt applied")
             adopted = self.siblings[parent_of(replica.id)].split.handoffs.pop(replica.id).machine
             adopted.succeed(machine, index)
-            replica.install(adopted)
             # A later command may be from a leader whose snapshot omitted the elapsed time.
-            if not any(map(self._command_at, range(index + 1, replica.raft.log.last_index + 1))):
-                replica.clock.reset(adopted.time_ms, op.elapsed_ms)
+            later = any(map(self._command_at, range(index + 1, replica.raft.log.last_index + 1)))
+            replica.install(adopted, 0 if later else op.elapsed_ms)
             _log.info("split: adopted slots", group=replica.id, index=index)
         else:
             machine.start_empty(op.arc)

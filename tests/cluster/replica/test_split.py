@@ -143,6 +143,17 @@ def test_late_adoption_does_not_advance_clock_beyond_later_entries() -> None:
     assert 0 < late.clock.now_ms() <= leader.clock.now_ms()
 
 
+def test_read_that_waits_for_adoption_counts_the_time_since_detach() -> None:
+    stage = splitting()
+    before = stage.read(MOVED[0])
+    with pytest.MonkeyPatch.context() as delayed:
+        delayed.setattr(Split, "_next_adopt", lambda _: None)
+        reach(stage, "detached")
+        stage.wait(2)
+        stage.scheduler.call_later(0.2, delayed.undo)
+        assert stage.read(MOVED[0]).ttl_ms < before.ttl_ms - 2000
+
+
 def test_parent_retains_log_until_child_is_stored(monkeypatch: pytest.MonkeyPatch) -> None:
     stage = splitting()
     for _, child in stage.cluster.replicas(1):
