@@ -72,7 +72,7 @@ demo: $(call with,server) ## Start a local three-node cluster (Ctrl-C to stop)
 demo-database: $(call with,server) $(VENV)/extra-postgres ## Cache PostgreSQL under crashes, and count the stale reads (1 minute)
 	@$(BIN)/python -m jepsen_like.database $(DEMO_FLAGS)
 
-test: $(call with,test) ## Run the default tests (about 4 minutes)
+test: $(call with,test) ## Run the default tests (about 5 minutes)
 	@$(PYTEST) $(PYTEST_FLAGS)
 
 test-compat: $(call with,dev) ## Run the tests of the Redis and memcached protocols

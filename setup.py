@@ -16,6 +16,7 @@ EXTENSION = Extension(
     define_macros=[("SOURCE_CHECKSUM", str(source_checksum()))],
     extra_compile_args=[
         "-O3",
+        "-g1",  # line numbers only, which compiles faster
         "-ffp-contract=off",  # FMA contraction would make ARM and x86 round differently
         "-Wall",
         "-Wextra",
