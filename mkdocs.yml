@@ -123,6 +123,7 @@ nav:
       - PySyncObj integration: development/pysyncobj.md
       - Style guide: development/style.md
       - Lua in the node's process: development/lua.md
+      - Fuzzers and sweeps: development/fuzzers-and-sweeps.md
       - Simulator: development/simulator.md
       - Fault-injection harness: development/fault-injection.md
       - Benchmarking: development/benchmarking.md

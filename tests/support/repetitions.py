@@ -7,7 +7,8 @@ from typing import Any
 
 import pytest
 
-EXAMPLES = int(os.environ.get("RAFTCACHE_EXAMPLES", "30"))
+DEFAULT_EXAMPLES = 30
+EXAMPLES = int(os.environ.get("RAFTCACHE_EXAMPLES", DEFAULT_EXAMPLES))
 """Default number of examples per Hypothesis property. Other counts are multiples of this one.
 
 ``tests/test_properties.py`` and the nightly sanitizer run set a higher value.

@@ -1,0 +1,1 @@
+"""Component fuzzers: random operations on one component, with tiny limits and no cluster."""
