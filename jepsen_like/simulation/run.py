@@ -59,9 +59,7 @@ from jepsen_like.simulation.focus import (
 from jepsen_like.simulation.invariants.delivery import DeliveryChecker
 from jepsen_like.simulation.invariants.leaks import NativeMemoryTracker
 from jepsen_like.simulation.invariants.outcomes import OutcomeChecker
-from jepsen_like.simulation.invariants.placement import check_plans
 from jepsen_like.simulation.invariants.raft import InvariantChecker
-from jepsen_like.simulation.invariants.replica_fuzzer import fuzz_replica
 from jepsen_like.simulation.invariants.splits import unfinished_splits
 from jepsen_like.simulation.knobs import randomized_knobs, restore_throughput
 from jepsen_like.simulation.marks import Marks
@@ -364,7 +362,6 @@ class SimRun:
         scheduler.run_until(lambda: not self.invariants.convergence_problems(), scheduler.now + 3.0)
         self.invariants.check()
         self.invariants.state_checker.check()
-        check_plans(cluster)
         self.contention.check()
         self.pipelines.check()
         for problem in self.invariants.convergence_problems():
@@ -373,8 +370,6 @@ class SimRun:
             TranscriptClient(cluster, self.target).check(self._seed)
             self.invariants.state_checker.end_snapshots()
             self.invariants.check_leaks()
-        if self.options.focus and not scheduler.violations:
-            fuzz_replica(cluster)
 
     def _on_mark(self, name: str) -> None:
         """Send requests during the handoff of a split, which is too short for the normal load."""

@@ -10,8 +10,6 @@
   confirms reads with a quorum.
 - ``membership``: voters change one at a time, and every replica move completes.
 - ``splits``: at most one group serves a slot, and a majority can rebuild it.
-- ``placement``: planned replica moves respect zones, capacity and majorities, and end.
-- ``replica_fuzzer``: a node with modeled peers keeps its guarantees under dense faults.
 - ``backups``: a leader confirms a backup only if its group has not changed.
 - ``commits``: changes are totally ordered across groups, and transaction decisions match the votes.
 - ``delivery``: wait queues, Pub/Sub channels and change feeds lose nothing silently.

@@ -1,54 +1,26 @@
-"""Properties of the rebalancing planner for arbitrary clusters, and the documented examples."""
+"""Examples of rebalancing plans. ``tests/components/test_placement.py`` checks random ones."""
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Sequence
-from itertools import combinations, islice
-from random import Random
-
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
 
 from raftcache.cluster.control.planner import (
     ClusterState,
     NodeState,
     ReplicaMove,
-    Voters,
     blocked_reason,
     hosted,
     plan,
-    zone_conflicts,
 )
 from raftcache.cluster.placement import place_groups
-from tests.support.cluster.planner import MB, names, new_cluster, with_nodes
-
-MAX_MOVES = 500
-"""Number of moves at which a plan is considered non-terminating."""
-
-
-def with_voters(cluster: ClusterState, group: int, voters: Voters) -> ClusterState:
-    placement = [*cluster.placement]
-    placement[group] = voters
-    return cluster._replace(placement=placement)
-
-
-def apply_plan(cluster: ClusterState) -> tuple[ClusterState, list[ReplicaMove]]:
-    """Apply all moves of one plan, and return the resulting state and the moves."""
-    moves = [*islice(plan(cluster), MAX_MOVES)]
-    assert len(moves) < MAX_MOVES
-    for move in moves:
-        cluster = with_voters(cluster, move.group, move.voters)
-    return cluster, moves
-
-
-def apply_first_step(cluster: ClusterState, move: ReplicaMove) -> ClusterState:
-    """Return the state after the first membership change that a leader makes for ``move``."""
-    voters = cluster.placement[move.group]
-    if move.target is None or move.source is None:
-        return with_voters(cluster, move.group, move.voters)
-    return with_voters(cluster, move.group, (*voters, move.target))
+from tests.support.cluster.planner import (
+    MB,
+    apply_plan,
+    names,
+    new_cluster,
+    with_nodes,
+    with_voters,
+)
 
 
 def budgets(cluster: ClusterState) -> list[int]:
@@ -56,128 +28,10 @@ def budgets(cluster: ClusterState) -> list[int]:
     return [min(nodes[x].memory_bytes // count[x] for x in each) for each in cluster.placement]
 
 
-def spread(counts: Counter[str], among: Sequence[str]) -> int:
-    return max(counts[x] for x in among) - min(counts[x] for x in among)
-
-
-def random_cluster(rng: Random, faults: bool, equal: bool) -> ClusterState:
-    zones = [""] if equal else rng.choice([[""], ["", "a", "b"], "ab", "abc", "abcd"])
-    memories = [240] if equal else rng.choice([[240], [120, 240, 240, 250, 960]])
-    nodes = {}
-    for name in names(rng.randint(1, 9)):
-        state = rng.choice(["up", "up", "up", "up", "away", "lost"]) if faults else "up"
-        leaving = name != "n1" and rng.random() < 0.15
-        nodes[name] = NodeState(
-            rng.choice(memories) * MB, rng.choice(zones), state == "up", leaving, state == "lost"
-        )
-    replication, groups = rng.choice([3, 3, 3, 1, 2, 5]), range(rng.randint(1, 12))
-    counts = [replication, *rng.choice([[], [replication + 1, max(1, replication - 1)]])]
-    placement = [(*rng.sample([*nodes], min(len(nodes), rng.choice(counts))),) for _ in groups]
-    leaderless = frozenset(
-        group
-        for group, voters in enumerate(placement)
-        if 2 * sum(nodes[x].up for x in voters) <= len(voters)
-    )
-    sizes = [rng.choice([0, 10, 40, 60]) * MB for _ in groups]
-    nodes["n1"] = nodes["n1"]._replace(joining=rng.random() < 0.3)
-    return ClusterState(placement, nodes, replication, sizes, leaderless)
-
-
-def clusters(*, faults: bool = True, equal: bool = False) -> st.SearchStrategy[ClusterState]:
-    """Return a strategy for arbitrary clusters, including under- and over-replicated groups.
-
-    Each example derives from one seed, because drawing every part takes 10 times as long as
-    planning.
-
-    Args:
-        faults: Allow unreachable or dead nodes, and leaderless groups.
-        equal: Give all nodes the same memory and no zones.
-    """
-    return st.integers(min_value=0).map(lambda seed: random_cluster(Random(seed), faults, equal))
-
-
-# -- properties
-
-
-@given(clusters())
-def test_plan_reaches_fixed_point(cluster: ClusterState) -> None:
-    assert [*plan(apply_plan(cluster)[0])] == []
-
-
-@given(clusters())
-def test_plan_moves_are_safe(cluster: ClusterState) -> None:
-    nodes = cluster.nodes
-    for move in apply_plan(cluster)[1]:
-        before, after = {*cluster.placement[move.group]}, {*move.voters}
-        assert move.group not in cluster.leaderless
-        assert len(after) == len(move.voters) >= min(len(before), cluster.target_replicas)
-        assert (after - before, before - after) == ({move.target} - {None}, {move.source} - {None})
-        assert all(nodes[x].up and not nodes[x].leaving for x in after - before)
-        assert 2 * sum(nodes[x].up for x in after) > len(after)
-        cluster = with_voters(cluster, move.group, move.voters)
-
-
-@given(clusters(), st.randoms(use_true_random=True))
-def test_replanning_mid_move_never_cycles(cluster: ClusterState, rng: Random) -> None:
-    """The controller replans after each step. Sometimes the leader finishes the move first."""
-    seen = {(*cluster.placement,)}
-    while (move := next(plan(cluster), None)) is not None:
-        completed = with_voters(cluster, move.group, move.voters)
-        cluster = completed if rng.random() > 0.8 else apply_first_step(cluster, move)
-        assert (*cluster.placement,) not in seen and len(seen) < MAX_MOVES
-        seen.add((*cluster.placement,))
-
-
-@given(clusters())
-def test_replanning_continues_move_in_progress(cluster: ClusterState) -> None:
-    move = next((x for x in apply_plan(cluster)[1][:1] if x.target and x.source), None)
-    if move is not None:
-        following = next(plan(apply_first_step(cluster, move)))
-        assert following.group == move.group and move.target in following.voters
-
-
-@given(clusters())
-def test_plan_reports_reason_when_blocked(cluster: ClusterState) -> None:
-    after = apply_plan(cluster)[0]
-    staying = {name for name, node in after.nodes.items() if not (node.leaving or node.lost)}
-    done = all(
-        len(each) == after.target_replicas and {*each} <= staying for each in after.placement
-    )
-    reason = blocked_reason(after)
-    assert (reason is None) == done
-    assert "  " not in (reason or ""), "the reason must name the awaited nodes"
-
-
-@given(clusters(faults=False))
-def test_plan_maximizes_zone_spread_when_all_nodes_are_up(
-    cluster: ClusterState,
-) -> None:
-    empty = cluster._replace(sizes=[0] * len(cluster.sizes))
-    after, nodes = apply_plan(empty)[0], cluster.nodes
-    zones = [node.zone for node in nodes.values() if not node.leaving]
-    minimum = min(map(zone_conflicts, combinations(zones, cluster.target_replicas)))
-    assert blocked_reason(after) is None
-    assert {zone_conflicts(nodes[x].zone for x in voters) for voters in after.placement} == {
-        minimum
-    }
-
-
-@given(clusters(faults=False, equal=True))
-def test_plan_balances_replicas_and_leaders_on_equal_nodes(cluster: ClusterState) -> None:
-    after = apply_plan(cluster)[0]
-    nodes = {name: node for name, node in after.nodes.items() if not node.leaving}
-    placement = apply_plan(after._replace(nodes=nodes))[0].placement
-    assert spread(hosted(placement), [*nodes]) <= 1
-    assert spread(Counter(voters[0] for voters in placement), [*nodes]) <= 1
-
-
 @pytest.mark.parametrize("count", range(1, 13))
 def test_plan_is_empty_for_default_initial_placement(count: int) -> None:
     for groups in (1, 2, 4, 8):
         assert [*plan(new_cluster(count, groups))] == []
-
-
-# -- examples
 
 
 def test_scale_out_adds_capacity_and_moves_only_new_shares() -> None:

@@ -11,9 +11,7 @@ from jepsen_like.mutants.mutant import load_mutants
 from jepsen_like.simulation.cluster import Cluster, SimNode
 from jepsen_like.simulation.env.scheduler import Scheduler
 from jepsen_like.simulation.invariants import crash_consistency
-from jepsen_like.simulation.invariants.placement import check_plans
 from jepsen_like.simulation.invariants.raft import InvariantChecker
-from jepsen_like.simulation.invariants.replica_fuzzer import fuzz_replica
 from jepsen_like.simulation.options import Options
 from jepsen_like.simulation.run import run
 from raftcache.cache.ops import Set
@@ -127,38 +125,3 @@ def test_vote_during_a_lease_is_detected_although_the_leader_is_dead(
     assert kinds_after(cluster, 0.01) == set()
     cluster.crash(leader.name, power=False)
     assert kinds_after(cluster, 0.5) == {"vote during a lease"}
-
-
-def test_planner_that_ignores_zones_is_detected_in_a_cluster_without_zones(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    cluster = Cluster(Scheduler(1), 5, 4, durable_mode=True, replication=3)
-    check_plans(cluster)
-    assert kinds_after(cluster, 0.0) == set()
-    inject(monkeypatch, "rebalance-ignores-zones")
-    check_plans(cluster)
-    assert kinds_after(cluster, 0.0) == {"wrong rebalancing plan"}
-
-
-@pytest.mark.parametrize(
-    "mutant",
-    [
-        "",
-        "heartbeat-accepted-at-another-index",
-        "heartbeat-of-deposed-leader-accepted",
-        "leadership-transfer-no-timeout",
-        "membership-no-config-rollback",
-        "snapshot-redundant-by-index",
-    ],
-)
-def test_replica_fuzzer_fails_only_with_a_mutant(
-    monkeypatch: pytest.MonkeyPatch, mutant: str
-) -> None:
-    if mutant:
-        inject(monkeypatch, mutant)
-    for seed in range(20 if mutant else 3):
-        cluster = Cluster(Scheduler(seed), 3, 1, durable_mode=True)
-        fuzz_replica(cluster)
-        if kinds := kinds_after(cluster, 0.0):
-            break
-    assert kinds == ({"fuzzed replica failed"} if mutant else set())

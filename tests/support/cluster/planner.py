@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
-from raftcache.cluster.control.planner import ClusterState, NodeState
+from itertools import islice
+
+from raftcache.cluster.control.planner import ClusterState, NodeState, ReplicaMove, Voters, plan
 from raftcache.cluster.placement import place_groups
 
 MB = 2**20
+MAX_MOVES = 500
+"""Number of moves at which a plan is considered non-terminating."""
 
 
 def names(count: int) -> tuple[str, ...]:
@@ -22,3 +26,18 @@ def new_cluster(count: int, groups: int = 6, size: int = 0) -> ClusterState:
 
 def with_nodes(cluster: ClusterState, **nodes: NodeState) -> ClusterState:
     return cluster._replace(nodes={**cluster.nodes, **nodes})
+
+
+def with_voters(cluster: ClusterState, group: int, voters: Voters) -> ClusterState:
+    placement = [*cluster.placement]
+    placement[group] = voters
+    return cluster._replace(placement=placement)
+
+
+def apply_plan(cluster: ClusterState) -> tuple[ClusterState, list[ReplicaMove]]:
+    """Apply all moves of one plan, and return the resulting state and the moves."""
+    moves = [*islice(plan(cluster), MAX_MOVES)]
+    assert len(moves) < MAX_MOVES
+    for move in moves:
+        cluster = with_voters(cluster, move.group, move.voters)
+    return cluster, moves

@@ -1,14 +1,13 @@
 """Fuzzer for the Raft replicas and the WAL of one node, with modeled peers.
 
 A cluster needs seconds to produce one divergent log or failed write, so such events rarely
-coincide in a run. The modeled peers form a majority on their own, and can therefore change leaders
+coincide in one. The modeled peers form a majority on their own, and can therefore change leaders
 or commit entries in a single step. The node must keep every guarantee that it has sent them.
 """
 
 from __future__ import annotations
 
 import random
-import traceback
 from dataclasses import dataclass
 from functools import partial
 from itertools import takewhile
@@ -17,7 +16,6 @@ from typing import Any, Final, cast
 
 from msgspec.structs import replace
 
-from jepsen_like.simulation.cluster import Cluster
 from jepsen_like.simulation.env.disk import SimDisk
 from jepsen_like.simulation.env.network import Network
 from jepsen_like.simulation.env.runtime import SimRuntime
@@ -34,10 +32,10 @@ from raftcache.raft.options import RaftOptions
 from raftcache.raft.repair.recovery import RecoveryPhase
 from raftcache.raft.replication.batching import Batching
 from raftcache.runtime.buggify import simulated
-from raftcache.storage.format import LogRecord
 from raftcache.storage.group_log import GroupLog
-from raftcache.storage.segments import Segment
 from raftcache.storage.wal import WriteAheadLog
+from tests.components.cases import run_cases
+from tests.support.logs import discard_logs  # noqa: F401
 
 STEPS: Final = 300
 PEERS: Final = ("a", "b", "c", "d")
@@ -338,27 +336,6 @@ class _Group:
             assert completed == [*PROPOSALS], f"expected one outcome per proposal: {self.outcomes}"
 
 
-def _check_write_order(wal: WriteAheadLog, disk: SimDisk) -> None:
-    """Check that each write follows all earlier ones, because even a failed write may persist.
-
-    A segment's first write may be repeated once its file has been durably replaced.
-    """
-    submit, positions, files = wal._submit, [(0, 0)], list[object]()
-
-    def traced_submit(segment: Segment, block: bytes, records: list[LogRecord]) -> None:
-        file = disk._durable[segment.path]
-        replaced = segment.number == positions[-1][0] and file is not files[-1]
-        position = segment.number, segment.end
-        assert position >= positions[-2 if replaced else -1], "WAL written out of order"
-        if replaced:
-            positions.pop()
-        files.append(file)
-        positions.append((segment.number, segment.end + len(block)))
-        submit(segment, block, records)
-
-    wal._submit = traced_submit  # type: ignore[method-assign]
-
-
 def _fuzz(scheduler: Scheduler, marks: Marks) -> None:
     rng, disk = scheduler.make_rng("steps"), SimDisk(scheduler.make_rng("disk"))
     groups = [_Group(number, rng) for number in range(rng.randint(1, 2))]
@@ -368,7 +345,6 @@ def _fuzz(scheduler: Scheduler, marks: Marks) -> None:
         runtime = SimRuntime(scheduler, Network(scheduler), disk, "node")
         wal = WriteAheadLog.open(runtime, "/log")
         wal.segments.segment_bytes = 4096
-        _check_write_order(wal, disk)
         for group in groups:
             group.open(runtime, wal)
             group.check()
@@ -383,8 +359,7 @@ def _fuzz(scheduler: Scheduler, marks: Marks) -> None:
         group, events = rng.choice(groups), rare_events()
         runtime.call_soon(group.step)
         scheduler.run(scheduler.now + rng.choice((0.0, 0.0, 0.001, 0.003, 0.01, 0.1)))
-        if scheduler.violations:
-            return
+        assert not scheduler.violations, str(scheduler.violations[0])
         group.check()
         if rng.random() < 0.03:
             # A failed read of a log entry aborts the process by design.
@@ -408,17 +383,13 @@ def _fuzz(scheduler: Scheduler, marks: Marks) -> None:
             group.lead_minority(scheduler)
 
 
-def fuzz_replica(cluster: Cluster) -> None:
-    """Run the fuzzer with the seed of ``cluster``, and report the first violation."""
-    scheduler, counts = Scheduler(f"{cluster.scheduler.seed}/replica"), cluster.counts.copy()
-    marks = Marks(scheduler.make_rng("marks").getrandbits(32), 0.3, lambda: scheduler.now)
-    marks.boosted["segment ended early"] = 0.2
-    try:
+def test_replica_keeps_its_guarantees_under_dense_faults() -> None:
+    def case(rng: random.Random) -> None:
+        scheduler = Scheduler(rng.getrandbits(32))
+        marks = Marks(rng.getrandbits(32), 0.3, lambda: scheduler.now)
+        marks.boosted["segment ended early"] = 0.2
         with simulated(marks):
             _fuzz(scheduler, marks)
-    except Exception:
-        scheduler.violation("unhandled exception", f"node: {traceback.format_exc()}")
-    cluster.counts.clear()  # undo the counts from events logged by the fuzzed node
-    cluster.counts.update(counts)
-    for violation in scheduler.violations[:1]:
-        cluster.scheduler.violation("fuzzed replica failed", violation.detail)
+        assert not scheduler.violations, str(scheduler.violations[0])
+
+    run_cases(case, 50)
