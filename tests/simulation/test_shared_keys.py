@@ -4,17 +4,11 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator
-from functools import partial
 from typing import Any
 
+from jepsen_like.clients.resp import Null
 from jepsen_like.reference import ReferenceEntry
-from jepsen_like.simulation.commands.keyspace_state import (
-    OK,
-    ExecutionInterval,
-    KeyspaceState,
-    reply_matches,
-)
-from jepsen_like.simulation.commands.redis_model import execute
+from jepsen_like.simulation.commands.shared_commands import OK, State, replay
 from jepsen_like.simulation.commands.shared_keys import RecordedCall, SharedKeys
 from jepsen_like.simulation.env.scheduler import Scheduler
 from jepsen_like.simulation.invariants.commits import Change, CommitTracker
@@ -34,10 +28,9 @@ def key_history(*changes: dict[str, int]) -> SharedKeys:
 
 
 def record_call(keys: SharedKeys, command: str, reply: Any, first: int, last: int | None) -> None:
-    def outcomes(state: KeyspaceState) -> Iterator[KeyspaceState]:
-        run_command = partial(execute, args=tuple(command.encode().split()))
-        for expected, after in state.outcomes(ExecutionInterval(0.0, 0.0), 0, run_command):
-            if reply is UNKNOWN or reply_matches(expected, reply, False):
+    def outcomes(state: State) -> Iterator[State]:
+        for expected, after in replay(state, [tuple(command.encode().split())], {}):
+            if reply in (UNKNOWN, expected):
                 yield after
 
     times = first, math.inf if last is None else last
@@ -91,6 +84,20 @@ def test_shared_keys_unknown_outcome_explains_at_most_one_change() -> None:
         keys = key_history(*changes)
         record_call(keys, "incr a", UNKNOWN, 0, None)
         assert (keys.find_violation() is None) == valid
+
+
+def test_shared_keys_transaction_must_abort_after_a_write_to_its_watched_key() -> None:
+    keys = key_history({"a": 1}, {"a": 1})
+    keys.on_change({b"a": None})
+    missing, created, rewritten, removed = keys.states
+    for at_watch, at_exec, replies in (
+        (created, created, [[]]),
+        (created, rewritten, [Null.ARRAY]),
+        (missing, removed, [Null.ARRAY]),
+        (removed, removed, [Null.ARRAY, []]),
+    ):
+        outcomes = replay(at_exec, [(b"multi",), (b"exec",)], {b"a": at_watch[b"a"]})
+        assert [reply for reply, _ in outcomes] == replies
 
 
 def test_contention_workload_passes() -> None:

@@ -18,5 +18,6 @@ declared, and a test fails until the model covers it.
 - ``memcached_tester``: tester for the memcached API.
 - ``transcripts``: fixed sequences of requests on several connections, with their replies.
 - ``contention``: Redis clients that contend for a few shared keys.
+- ``shared_commands``: the commands of those clients, and their sequential specification.
 - ``shared_keys``: checker that validates the replies of those Redis clients against the log.
 """

@@ -27,21 +27,16 @@ from jepsen_like.clients.resp import (
 )
 from jepsen_like.clients.target import OutcomeUnknown
 from jepsen_like.simulation.cluster import Cluster
-from jepsen_like.simulation.commands import redis_model
-from jepsen_like.simulation.commands.keyspace_state import (
+from jepsen_like.simulation.commands.shared_commands import (
+    ANY_COMMAND,
     OK,
-    ExecutionInterval,
-    KeyspaceState,
-    ModelSession,
-    reply_matches,
+    State,
+    random_command,
+    replay,
 )
-from jepsen_like.simulation.commands.redis_generator import CommandGenerator
-from jepsen_like.simulation.commands.redis_tester import KEYS
 from jepsen_like.simulation.commands.shared_keys import RecordedCall, SharedKeys
-from jepsen_like.simulation.env.process import EPOCH
 from jepsen_like.simulation.invariants.commits import Change, CommitTracker
 from jepsen_like.simulation.workloads.target import SimTarget
-from raftcache.compat.redis.commands.spec import TABLE
 
 CLIENT_COUNTS: Final = (2, 3, 3)
 ROUND_S: Final = (0.05, 0.15)
@@ -60,15 +55,6 @@ The checker accepts each as the possible cause of any later change, so many woul
 """
 MAX_CALLS: Final = 100
 """Total number of commands and transactions after which the clients switch to new keys."""
-EXPIRY_ARGUMENTS: Final = {
-    "seconds": (b"1000000", b"2000000", b"0", b"-1"),
-    "ms": (b"1000000000", b"0"),
-    "lifetime": (b"1000000000",),
-    "date": (b"33177117420", b"1"),
-    "date-ms": (b"33177117420123", b"1"),
-}
-"""Arguments with which a key either expires immediately or does not expire during the run."""
-_WHOLE_RUN: Final = ExecutionInterval(EPOCH, EPOCH + 1000)
 
 
 class ContentionWorkload:
@@ -110,7 +96,7 @@ class ContentionWorkload:
         calls = self._key_sets[-1].calls if self._key_sets else ()
         unknown = sum(call.last is None for call in calls)
         if not self._key_sets or unknown >= MAX_UNKNOWN or len(calls) >= MAX_CALLS:
-            candidates = ([tag + key.decode() for key in KEYS] for tag in self._tags)
+            candidates = ([tag + key for key in "abcd"] for tag in self._tags)
             names = next(each for each in candidates if not any(map(self.target.evicts, each)))
             self._key_sets.append(SharedKeys([name.encode() for name in names]))
         return self._key_sets[-1]
@@ -136,14 +122,6 @@ class _ContendingClient:
     def __init__(self, cluster: Cluster, target: SimTarget, rng: random.Random) -> None:
         self._cluster, self._target, self._rng = cluster, target, rng
         self._connection: PipelinedConnection | None = None
-        self._generator = CommandGenerator(rng, TABLE, lambda: EPOCH)
-        self._generator.kinds |= {
-            kind: partial(rng.choice, values) for kind, values in EXPIRY_ARGUMENTS.items()
-        }
-        self._multi_key_commands = [
-            x for x in self._generator.key_commands if x.keys_at[0] != x.keys_at[1]
-        ]
-        """Multi-key commands that are allowed in transactions and scripts."""
 
     def disconnect(self) -> None:
         if self._connection is not None:
@@ -152,7 +130,7 @@ class _ContendingClient:
 
     async def send_random(self, keys: SharedKeys) -> None:
         """Send a random command or transaction. May raise ``OutcomeUnknown`` or ``OSError``."""
-        rng, self._generator.keys = self._rng, keys.names
+        rng = self._rng
         if self._connection is None or self._connection.lost or rng.random() < 0.05:
             await self._connect()
         roll = rng.random()
@@ -161,19 +139,19 @@ class _ContendingClient:
             await self._call(keys, [(b"mset", *pairs)])
         elif roll < 0.4:
             mget = (b"mget", *keys.names)
-            script = (b"eval", redis_model.ANY_COMMAND, b"4", *keys.names, *mget)
+            script = (b"eval", ANY_COMMAND, b"4", *keys.names, *mget)
             transaction = [(b"multi",), mget, (b"exec",)]
             await self._call(keys, rng.choice(([mget], [mget], [script], transaction)))
         elif roll < 0.7:
-            await self._call(keys, [self._command()])
+            await self._call(keys, [random_command(rng, keys.names)])
         else:
-            sessions = await self._watch(keys) if roll < 0.9 else [ModelSession()]
+            watches = await self._watch(keys) if roll < 0.9 else [{}]
             if roll < 0.78:  # the first ``WATCH`` of a key counts
                 await self._target.think(rng.choice(ROUND_S))
-                both = product(sessions, await self._watch(keys))
-                sessions = [ModelSession(watched=b.watched | a.watched) for a, b in both]
-            commands = [self._command() for _ in range(rng.randint(0, 3))]
-            await self._call(keys, [(b"multi",), *commands, (b"exec",)], sessions)
+                both = product(watches, await self._watch(keys))
+                watches = [second | first for first, second in both]
+            commands = [random_command(rng, keys.names) for _ in range(rng.randint(0, 3))]
+            await self._call(keys, [(b"multi",), *commands, (b"exec",)], watches)
 
     async def race(self, keys: SharedKeys, *, writes: bool) -> None:
         """Repeatedly write to ``keys``, or read all of them with ``MGET``."""
@@ -199,17 +177,8 @@ class _ContendingClient:
         node = self._rng.choice(self._cluster.names)
         self._connection = await self._target.open(PipelinedConnection(node, RespReader()), "resp")
 
-    def _command(self) -> Args:
-        roll = self._rng.random()
-        if roll < 0.4:
-            args = self._generator.command(TABLE[b"EVAL"])
-            return self._command() if redis_model.ENDLESS in args else args
-        if roll < 0.7:
-            return self._generator.command(self._rng.choice(self._multi_key_commands))
-        return self._generator.nested_command()
-
-    async def _watch(self, keys: SharedKeys) -> list[ModelSession]:
-        """Send ``WATCH`` for random keys, and return the connection's possible states.
+    async def _watch(self, keys: SharedKeys) -> list[State]:
+        """Send ``WATCH`` for random keys, and return the entries that it may have found.
 
         The earliest and the latest time at which it took effect cover every outcome of ``EXEC``.
         """
@@ -218,26 +187,23 @@ class _ContendingClient:
         if await self._exchange([args]) != [OK]:
             self.disconnect()
             raise OutcomeUnknown("WATCH failed, but may have taken effect for some keys")
-        watch = partial(redis_model.execute, args=args)
         bounds = keys.states[first], keys.states[-1]
-        return [
-            after.session for state in bounds for _, after in state.outcomes(_WHOLE_RUN, 0, watch)
-        ]
+        return [{key: state[key] for key in args[1:]} for state in bounds]
 
     async def _call(
         self,
         keys: SharedKeys,
         commands: Sequence[Args],
-        sessions: Sequence[ModelSession] = (ModelSession(),),
+        watches: Sequence[State] = ({},),
     ) -> None:
-        """Send and record a command or transaction. Only its last command may access keys."""
-        await self._pipeline(keys, [commands], sessions)
+        """Send and record a command or transaction."""
+        await self._pipeline(keys, [commands], watches)
 
     async def _pipeline(
         self,
         keys: SharedKeys,
         calls: Sequence[Sequence[Args]],
-        sessions: Sequence[ModelSession] = (ModelSession(),),
+        watches: Sequence[State] = ({},),
     ) -> None:
         """Send ``calls`` in one pipeline, and record those that may have been applied."""
         assert self._connection is not None
@@ -256,7 +222,7 @@ class _ContendingClient:
                 b" ".join(args).decode(errors="replace")[-200:] for args in commands
             )
             description = f"{description!r} on {node} -> {actual!r:.200} at {scheduler.now:.6f}"
-            outcomes = partial(_outcomes, sessions, commands, actual if known else None)
+            outcomes = partial(_outcomes, watches, commands, actual if known else None)
             last, completed = (keys.current_index, scheduler.now) if known else (None, math.inf)
             keys.calls.append(RecordedCall(description, outcomes, first, last, (sent, completed)))
 
@@ -273,15 +239,10 @@ class _ContendingClient:
 
 
 def _outcomes(
-    sessions: Sequence[ModelSession], commands: Sequence[Args], actual: Any, state: KeyspaceState
-) -> Iterator[KeyspaceState]:
+    watches: Sequence[State], commands: Sequence[Args], actual: Any, state: State
+) -> Iterator[State]:
     """Yield each state that ``commands`` can produce with the reply ``actual`` (None for any)."""
-
-    def execute(session: ModelSession, candidate: KeyspaceState) -> Any:
-        candidate.session = session.copy()
-        return [redis_model.execute(candidate, args) for args in commands][-1]
-
-    for session in sessions:
-        for reply, after in state.outcomes(_WHOLE_RUN, 0, partial(execute, session)):
-            if actual is None or reply_matches(reply, actual, False):
+    for watched in watches:
+        for reply, after in replay(state, commands, watched):
+            if actual is None or reply == actual:
                 yield after

@@ -4,7 +4,7 @@ The simulator knows every committed state of the contended keys (see ``invariant
 which state was current when each command was sent and completed. No search for a linearization
 order is needed. Two conditions must hold:
 
-- Each reply matches what the command model returns for *one* of the states between request and
+- Each reply matches what ``shared_commands`` returns for *one* of the states between request and
   reply. Running the command on that state must leave it unchanged or produce the next state.
 - Each state change is caused by a distinct command.
 
@@ -15,27 +15,15 @@ never evicted.
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from jepsen_like.simulation.commands.keyspace_state import (
-    Expiry,
-    KeyspaceState,
-    ModelEntry,
-    QualifiedKey,
-)
-from jepsen_like.simulation.env.process import EPOCH
+from jepsen_like.simulation.commands.shared_commands import Entry, State
 from jepsen_like.simulation.invariants.commits import Change
-from raftcache.cache.databases import database_of, name_of
 
-FAR_FUTURE: Final = Expiry(EPOCH + 100_000, math.inf, EPOCH)
-"""An expiration time after the end of the run."""
 MAX_CALLS_PER_ENTRY: Final = 4
 """One call for each of the 3 clients, plus an earlier one whose outcome is unknown."""
-MODEL_VERSION_BASE: Final = 2**60
-"""Far above any version that the cluster assigns, so that the model's cannot collide with them."""
 
 
 @dataclass(slots=True, eq=False)
@@ -44,7 +32,7 @@ class RecordedCall:
 
     description: str
     """Description of the command and its reply, for reports."""
-    outcomes: Callable[[KeyspaceState], Iterable[KeyspaceState]]
+    outcomes: Callable[[State], Iterable[State]]
     """Replays the call on a state, and returns the next states that match the reply."""
     first: int
     """Index in ``SharedKeys.states`` of the committed state when the request was sent."""
@@ -68,8 +56,7 @@ class SharedKeys:
 
     def __init__(self, names: Sequence[bytes]) -> None:
         self.names = names
-        self.states = [KeyspaceState()]
-        self.states[0].version = MODEL_VERSION_BASE
+        self.states: list[State] = [dict.fromkeys(names, Entry(version=0))]
         self.calls: list[RecordedCall] = []
 
     @property
@@ -78,18 +65,15 @@ class SharedKeys:
 
     def on_change(self, change: Change) -> None:
         """Record a new state if ``change`` affects one of the keys."""
-        relevant = {key: entry for key, entry in change.items() if name_of(key) in self.names}
+        relevant = {key: entry for key, entry in change.items() if key in self.names}
         if not relevant:
             return
         state = self.states[-1].copy()
         for key, entry in relevant.items():
-            with state.selected(database_of(key)):
-                state.remove(name_of(key))
-                if entry is not None:
-                    expiry = FAR_FUTURE._replace(unix_ms=entry.unix_ms) if entry.deadline else None
-                    state.keys[name_of(key)] = ModelEntry(
-                        entry.value, entry.version, expiry, entry.flags
-                    )
+            if entry is not None:
+                state[key] = Entry(entry.value, bool(entry.deadline), entry.version)
+            elif state[key].value is not None:
+                state[key] = Entry(version=len(self.states))
         self.states.append(state)
 
     def find_violation(self) -> str | None:
@@ -145,7 +129,7 @@ class SharedKeys:
         goal = _visible(self.states[after])
 
         def chains(
-            state: KeyspaceState, used: set[RecordedCall], calls: list[RecordedCall]
+            state: State, used: set[RecordedCall], calls: list[RecordedCall]
         ) -> Iterator[frozenset[RecordedCall]]:
             for call in calls:
                 others = (
@@ -167,10 +151,6 @@ class SharedKeys:
         return f"{states}; commands in flight: {'; '.join(call.description for call in calls)}"
 
 
-def _visible(state: KeyspaceState) -> dict[QualifiedKey, tuple[bytes, bool]]:
-    """Return each key's value and whether it has a TTL."""
-    return {
-        (number, key): (entry.value, entry.expiry is not None)
-        for number, keys in state.databases.items()
-        for key, entry in keys.items()
-    }
+def _visible(state: State) -> dict[bytes, tuple[bytes, bool]]:
+    """Return each existing key's value and whether it has a TTL."""
+    return {key: (x.value, x.has_ttl) for key, x in state.items() if x.value is not None}
