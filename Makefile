@@ -28,7 +28,7 @@ TEST_JOBS ?= 2
 PYTEST_FLAGS ?=
 DEMO_FLAGS ?=
 BENCH_FLAGS ?=
-SIM_FLAGS ?= --seeds 1000 --jobs 2
+SIM_FLAGS ?=
 MUTANTS_FLAGS ?= --jobs 2
 CONSTRAINTS_FLAGS ?=
 
@@ -89,7 +89,7 @@ test-e2e: $(call with,dev) ## Run the tests that need containers, root or third-
 test-nightly: $(call with,dev) ## Run the exhaustive tests
 	@$(PYTEST) -m 'nightly' $(PYTEST_FLAGS)
 
-sim: $(call with,server) ## Run deterministic fault-injection simulations over many seeds
+sim: $(call with,server) ## Simulate clusters under random faults, deterministically (1 minute)
 	@$(BIN)/python -m jepsen_like sim $(SIM_FLAGS)
 
 mutants: $(call with,server) ## Inject known bugs and check that the simulator detects each one

@@ -1,7 +1,7 @@
 """The waivers: cases in which a checker accepts a deviation, because the documentation permits it.
 
 A checker calls ``waive`` where it would otherwise report a violation. The condition must be as
-narrow as the documented exception. Every summary of the simulator lists the counts.
+narrow as the documented exception. ``sim --coverage`` lists the counts.
 """
 
 from collections import Counter

@@ -20,7 +20,7 @@ or reads the real clock.
 - ``marks``: buggify points (rare code paths that the simulator takes at random) and coverage marks
   (named probes placed with ``mark()``).
 - ``coverage``: counters that show whether faults had an effect.
-- ``guide``: coverage-guided selection of runs.
+- ``campaign``: execution of many seeds, each in its own process.
 - ``shrink``: minimization of failing runs.
 - ``command``: ``python -m jepsen_like sim``.
 """

@@ -3,15 +3,13 @@
 from __future__ import annotations
 
 import argparse
+import os
 import signal
 import sys
 import time
-from collections import Counter, deque
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
-from dataclasses import dataclass, field, replace
-from functools import partial
-from multiprocessing import Pool
+from collections import Counter
+from contextlib import closing, suppress
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final
 
@@ -22,38 +20,32 @@ from jepsen_like.faults.schedule import FAMILIES, Fault, expand
 from jepsen_like.report.progress import ProgressLine
 from jepsen_like.report.record import Record, add_record_arguments, load
 from jepsen_like.report.timeline import render_page
-from jepsen_like.simulation.coverage import marks_reached, summary
+from jepsen_like.simulation.campaign import run_seeds
+from jepsen_like.simulation.coverage import SLOW_RECOVERIES, marks_reached, summary
 from jepsen_like.simulation.focus import FOCUSES, TESTERS
-from jepsen_like.simulation.guide import CoverageGuide, RunSpec
 from jepsen_like.simulation.options import (
     DISASTERS,
     FLAGS,
     SETTINGS,
     Options,
-    branch,
     options_for_seed,
     parse_names,
     parse_setting,
 )
-from jepsen_like.simulation.run import RunResult, run
+from jepsen_like.simulation.run import UNDECIDED, RunResult, run
 from jepsen_like.simulation.shrink import ReducedRun, shrink
 from jepsen_like.simulation.soak import record_run, summarize
 
-RUNS_AHEAD: Final = 12
-"""Runs queued per extra process. Results are collected in order, and some take 10 times longer."""
+DEFAULT_SEEDS: Final = 15
+"""Enough to cover every tester and topic, in about a minute on two cores."""
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("--seeds", type=int, default=20, help="number of seeds to run")
+    parser.add_argument(
+        "--seeds", type=int, default=DEFAULT_SEEDS, help="number of seeds (default: %(default)s)"
+    )
     parser.add_argument("--start", type=int, default=0, help="first seed")
     parser.add_argument("--seed", type=int, help="run only this seed")
-    parser.add_argument(
-        "--branch",
-        type=branch,
-        metavar="SECOND:NUMBER",
-        help="make different random choices than the seed's normal run, starting at this"
-        " simulated time (requires --seed)",
-    )
     parser.add_argument(
         "--faults",
         default="all",
@@ -132,10 +124,15 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--coverage",
         action="store_true",
-        help="list the instrumented rare code paths (coverage marks and buggify points) with the"
-        " number of runs that reached each",
+        help="list the events, faults, waivers, coverage marks and buggify points, with the number"
+        " of runs that reached each",
     )
-    parser.add_argument("--jobs", type=int, default=1, help="number of seeds to run in parallel")
+    parser.add_argument(
+        "--jobs",
+        type=int,
+        default=len(os.sched_getaffinity(0)),
+        help="number of seeds to run in parallel (default: number of CPUs)",
+    )
     add_record_arguments(parser)
     parser.add_argument("--trace", action="store_true", help="print every event (requires --seed)")
     parser.add_argument(
@@ -184,7 +181,7 @@ def explicit_options(arguments: argparse.Namespace) -> dict[str, Any]:
         explicit["without"] = without
     if arguments.disaster == "none" or arguments.schedule is not None:
         explicit["disaster"] = ""
-    return explicit | {"branch": arguments.branch}
+    return explicit
 
 
 def options_for(seed: int, arguments: argparse.Namespace) -> Options:
@@ -200,6 +197,8 @@ def command(arguments: argparse.Namespace) -> int:
         explicit_options(arguments)
     except ValueError as error:
         return _usage_error(str(error))
+    if min(arguments.seeds, arguments.jobs) < 1:
+        return _usage_error("--seeds and --jobs must be at least 1")
     if arguments.summary and arguments.record is None:
         return _usage_error("--summary requires --record")
     if arguments.seed is not None and arguments.record is not None:
@@ -218,8 +217,9 @@ def command(arguments: argparse.Namespace) -> int:
         if arguments.shrink:
             return _shrink(arguments, options, faults)
         return _run_one(arguments, options, faults)
-    if arguments.shrink or arguments.schedule is not None or arguments.branch is not None:
-        return _usage_error("--shrink, --schedule and --branch require --seed")
+    for name in ("shrink", "schedule", "trace", "history", "html"):
+        if getattr(arguments, name):
+            return _usage_error(f"--{name} requires --seed")
     try:
         if arguments.summary:
             print(summarize(load(arguments.record)))
@@ -241,132 +241,77 @@ def _format_flags(arguments: argparse.Namespace) -> str:
 def _run_range(arguments: argparse.Namespace, record: Record | None) -> int:
     """Run the requested seeds that ``record`` lacks, and return the exit status for all of them."""
     requested = range(arguments.start, arguments.start + arguments.seeds)
-    recorded = [run for run in record.results if run["seed"] in requested] if record else []
-    seeds = sorted({*requested} - {run["seed"] for run in recorded if not run["branch"]})
+    recorded = {x["seed"]: x for x in record.results if x["seed"] in requested} if record else {}
+    total, progress = _Totals(len(requested)), ProgressLine(interval_s=15.0)
+    print(f"Simulating clusters under faults: seeds {requested[0]} to {requested[-1]}.", flush=True)
     if recorded:
-        print(f"skipping {len(requested) - len(seeds)} seeds that are already recorded")
-    failures = [run for run in recorded if "failure" in run]
-    for failure in failures:
-        print(f"seed {failure['seed']}: {failure['failure']} (recorded)  [{failure['replay']}]")
-    guide = CoverageGuide((seed, options_for(seed, arguments)) for seed in seeds)
-    started, total = time.monotonic(), _Totals(len(seeds))
-    progress = ProgressLine()
-    try:
-        for options, outcome in outcomes(guide, arguments.jobs):
-            total.add(outcome, options)
+        print(f"Skipping {len(recorded)} seeds that are already recorded.")
+    for seed, result in recorded.items():
+        total.failures.append(result.get("failure", ""))
+        if "failure" in result:
+            print(f"seed {seed}: {result['failure']} (recorded)  [{result['replay']}]")
+    seeds = ((seed, options_for(seed, arguments)) for seed in requested if seed not in recorded)
+    with suppress(KeyboardInterrupt), closing(run_seeds(seeds, arguments.jobs)) as outcomes:
+        for outcome in outcomes:
+            options = options_for(outcome.seed, arguments)
+            total.add(outcome)
             progress.clear()
             report(outcome, options)
             if record is not None:
                 record_run(record, outcome, options)
-            progress.show(total.progress, total.seeds / total.requested)
-    except KeyboardInterrupt:
-        pass  # the summary reports how many seeds completed
+            progress.show(total.progress, len(total.failures) / total.requested)
     progress.clear()
-    if arguments.coverage:
-        print("\n".join(marks_reached(total.counts)))
-    print(total.format_summary(time.monotonic() - started))
-    if any(failure["failure"] != "undecided" for failure in failures):
-        return 1
-    return total.status or 2 * bool(failures)
+    return total.finish(coverage=arguments.coverage)
 
 
 @dataclass
 class _Totals:
-    """The combined results of many runs. After Ctrl-C, ``seeds`` stays below ``requested``."""
+    """The combined results of the runs."""
 
     requested: int
-    seeds: int = 0
-    branches: int = 0
-    failed: int = 0
-    undecided: int = 0
-    virtual_s: float = 0.0
-    cpu_s: float = 0.0
+    failures: list[str] = field(default_factory=list)
+    """``RunResult.failure`` of each finished seed, including the recorded ones."""
     counts: list[Counter[str]] = field(default_factory=list)
+    virtual_s: float = 0.0
+    started: float = field(default_factory=time.monotonic)
 
-    def add(self, outcome: RunResult, options: Options) -> None:
-        self.seeds += options.branch is None
-        self.branches += options.branch is not None
-        self.failed += bool(outcome.violations)
-        self.undecided += outcome.undecided
-        self.virtual_s += outcome.virtual_s
-        self.cpu_s += outcome.cpu_s
+    def add(self, outcome: RunResult) -> None:
+        self.failures.append(outcome.failure)
         self.counts.append(outcome.counts)
-
-    @property
-    def speed(self) -> float:
-        """Simulated seconds per CPU second."""
-        return self.virtual_s / max(self.cpu_s, 1e-9)
+        self.virtual_s += outcome.virtual_s
 
     @property
     def progress(self) -> str:
-        return (
-            f"{self.seeds}/{self.requested} seeds, {self.failed} with violations, {self.speed:.0f}x"
-            " real time"
-        )
+        kinds = Counter(self.failures)
+        passed, undecided = kinds.pop("", 0), kinds.pop(UNDECIDED, 0)
+        others = ((kinds.total(), "failed"), (undecided, UNDECIDED))
+        suffix = "".join(f", {count} {label}" for count, label in others if count)
+        return f"{passed} of {self.requested} seeds passed{suffix}"
 
-    @property
-    def status(self) -> int:
-        """1 for a violation, or else 130 after Ctrl-C, 2 if undecided, and 0 on success."""
-        if self.seeds < self.requested and not self.failed:
-            return 128 + signal.SIGINT
-        return 1 if self.failed else 2 if self.undecided else 0
-
-    def format_summary(self, seconds: float) -> str:
-        """Format the final summary. ``seconds`` is the elapsed wall-clock time."""
-        seeds, branches = str(self.seeds), f" and {self.branches} branches" * bool(self.branches)
-        if self.seeds < self.requested:
-            seeds = f"stopped after {self.seeds} of {self.requested}"
-        rate = sum(x["checked operations"] for x in self.counts) / max(self.cpu_s, 1e-9)
-        return "\n".join(summary(self.counts)) + (
-            f"\n{seeds} seeds{branches}, {self.failed} with violations, {self.undecided} undecided;"
-            f" {self.virtual_s:.0f} s simulated in {seconds:.0f} s ({self.speed:.1f}x real time"
-            f" per core); {rate:.0f} checked operations per CPU second"
-        )
+    def finish(self, coverage: bool) -> int:
+        """Print the summary and the verdict, and return the exit status."""
+        if coverage:
+            print(*marks_reached(self.counts), *summary(self.counts), sep="\n")
+        if total := sum(self.counts, Counter[str]()):
+            faults = sum(count for name, count in total.items() if name.startswith("fault "))
+            print(
+                f"Simulated {self.virtual_s:,.0f} s in {time.monotonic() - self.started:,.0f} s."
+                f" Faults: {faults:,}, elections: {total['elections']:,}, checked operations:"
+                f" {total['checked operations']:,}, slow recoveries: {total[SLOW_RECOVERIES]}."
+            )
+        if {*self.failures} - {"", UNDECIDED}:
+            verdict, status = "FAILED", 1
+        elif len(self.failures) < self.requested:
+            verdict, status = "INTERRUPTED", 128 + signal.SIGINT
+        else:
+            verdict, status = ("UNDECIDED", 2) if UNDECIDED in self.failures else ("PASSED", 0)
+        print(f"{verdict}: {self.progress}.")
+        return status
 
 
 def _usage_error(message: str) -> int:
     print(message, file=sys.stderr)
     return 2
-
-
-def outcomes(guide: CoverageGuide, jobs: int) -> Iterator[tuple[Options, RunResult]]:
-    """Execute the runs that ``guide`` selects in ``jobs`` processes, and yield their outcomes.
-
-    Outcomes are recorded in submission order, so the selection does not depend on timing.
-    """
-    pending: deque[tuple[Options, Callable[[], RunResult]]] = deque()
-    with _workers(jobs) as submit:
-        while True:
-            while len(pending) <= RUNS_AHEAD * (jobs - 1) and (work := guide.next()) is not None:
-                pending.append((work[1], submit(work)))
-            if not pending:
-                return
-            options, wait = pending.popleft()
-            outcome = wait()
-            guide.record(outcome.seed, options, outcome.marks)
-            yield options, outcome
-
-
-@contextmanager
-def _workers(jobs: int) -> Iterator[Callable[[RunSpec], Callable[[], RunResult]]]:
-    """Yield a function that submits a run, and returns a callable that waits for the result."""
-    if jobs <= 1:
-        yield lambda work: partial(run, *work)
-        return
-    # Ctrl-C signals the whole foreground process group. Workers inherit a mask that blocks SIGINT,
-    # because the parent terminates them.
-    mask = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT})
-    try:
-        with Pool(jobs, maxtasksperchild=20) as pool:
-            signal.pthread_sigmask(signal.SIG_SETMASK, mask)
-            yield lambda work: pool.apply_async(_run_without_history, (work,)).get
-    finally:
-        signal.pthread_sigmask(signal.SIG_SETMASK, mask)
-
-
-def _run_without_history(work: RunSpec) -> RunResult:
-    """Run a seed and drop its history, which is expensive to send to the parent process."""
-    return replace(run(*work), history=[])
 
 
 def _shrink(arguments: argparse.Namespace, options: Options, faults: list[Fault] | None) -> int:
@@ -405,33 +350,30 @@ def _format_size(best: ReducedRun) -> str:
 
 def _run_one(arguments: argparse.Namespace, options: Options, faults: list[Fault] | None) -> int:
     trace = print if arguments.trace else None
-    outcome = run(arguments.seed, options, faults=faults, trace=trace)
+    total = _Totals(1)
+    total.add(outcome := run(arguments.seed, options, faults=faults, trace=trace))
     for violation in outcome.violations:
         print(f"seed {outcome.seed}: {violation}")
-    print("\n".join(summary([outcome.counts])))
-    print(
-        f"seed {outcome.seed}: {outcome.callbacks} callbacks; {outcome.virtual_s:.0f} s simulated"
-        f" in {outcome.cpu_s:.2f} s of CPU time"
-    )
     if arguments.history is not None:
         dump(outcome.history, arguments.history)
     if arguments.html is not None:
         arguments.html.write_text(
             render_page(outcome.report, f"seed {outcome.seed}"), encoding="utf-8"
         )
-    return 1 if outcome.violations else 2 if outcome.undecided else 0
+    return total.finish(coverage=arguments.coverage)
 
 
 def report(outcome: RunResult, options: Options) -> None:
     """Print one line per kind of violation, including the command that replays the run."""
+    command = options.command(outcome.seed)
     kinds = Counter(violation.kind for violation in outcome.violations)
     for violation in outcome.violations:
         extra = kinds.pop(violation.kind, 0) - 1
         if extra >= 0:
             suffix = f" (and {extra} more)" if extra else ""
-            command = options.command(outcome.seed)
-            print(f"seed {outcome.seed}: {violation.line}{suffix}  [{command}]")
+            print(f"seed {outcome.seed}: {violation.line}{suffix}  [{command}]", flush=True)
     if outcome.leak_check_skipped:
         print(f"seed {outcome.seed}: native leak check skipped, because the run was not freed")
-    if outcome.undecided:
-        print(f"seed {outcome.seed}: undecided  [{options.command(outcome.seed)}]")
+    if outcome.failure and not outcome.violations:
+        cause = outcome.crash or "the check of the history timed out"
+        print(f"seed {outcome.seed}: {outcome.failure}: {cause}  [{command}]", flush=True)

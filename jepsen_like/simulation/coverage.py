@@ -1,7 +1,7 @@
 """Coverage counters for simulated runs.
 
-A fault that never takes effect tests nothing, so the summary reports every counter. Likewise, ``sim
---coverage`` lists how many runs reached each coverage mark and buggify point.
+A fault that never takes effect tests nothing, so ``sim --coverage`` reports every counter. It also
+lists how many runs reached each coverage mark and buggify point.
 """
 
 from __future__ import annotations
@@ -13,6 +13,8 @@ from typing import Final
 from jepsen_like.simulation.marks import all_marks
 from jepsen_like.waivers import WAIVERS
 
+SLOW_RECOVERIES: Final = "slow recoveries"
+"""Counts the recoveries that took longer than expected, but did not stall."""
 COUNTERS: Final = (
     "elections",
     "leadership transfers",

@@ -60,8 +60,6 @@ class Marks:
         self._points: dict[str, tuple[random.Random, float]] = {}
         self.counts: Counter[str] = Counter()
         """Number of times that each buggify point fired or coverage mark was reached."""
-        self.reached_at: dict[str, float] = {}
-        """Simulated time at which each coverage mark was first reached."""
         self.on_mark: list[Callable[[str], None]] = []
         """Called with the name of each coverage mark that a node reaches."""
         self.last_reached_at: dict[str, float] = {}
@@ -104,7 +102,6 @@ class Marks:
 
     def mark(self, name: str) -> None:
         self.counts[name] += 1
-        self.reached_at.setdefault(name, self._now())
         self.last_reached_at[name] = self._now()
         for callback in self.on_mark:
             callback(name)

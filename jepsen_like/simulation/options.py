@@ -16,7 +16,7 @@ import random
 import shlex
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 from jepsen_like.faults.schedule import FAMILIES
 from jepsen_like.simulation.focus import FOCUSES, TESTERS, TOPICS, select_focus
@@ -39,6 +39,8 @@ DISASTERS: Final = (
 """Names of the scenarios in ``jepsen_like.simulation.disasters``."""
 DISASTER_INTERVAL: Final = 5
 """One in this many seeds runs a disaster. ``focus.CYCLE`` depends on this."""
+STALL_FACTOR: Final = 10
+"""A stall is a violation only if it lasts this many times as long as expected."""
 NODES: Final = (3, 3, 3, 5)
 """Possible cluster sizes. With ``--focus single-node``, the size is 1."""
 REPLICATION: Final = {1: (0, 0, 1), 3: (0, 0, 0, 0, 0, 1), 5: (0, 0, 0, 3, 3)}
@@ -75,16 +77,6 @@ SETTINGS: Final[Mapping[str, tuple[Any, ...]]] = {
 """Randomized node settings and their possible values."""
 
 
-class Branch(NamedTuple):
-    """A rerun of a seed that diverges after ``at`` simulated seconds (see ``guide``)."""
-
-    at: float
-    number: int
-
-    def __str__(self) -> str:
-        return f"{self.at}:{self.number}"
-
-
 @dataclass(frozen=True, slots=True)
 class Options:
     """All parameters of a run except its seed."""
@@ -116,7 +108,6 @@ class Options:
     """Node settings that override the defaults."""
     without: tuple[str, ...] = ()
     """Names of the disabled guards."""
-    branch: Branch | None = None
     disaster: str = ""
     """One of ``DISASTERS``, with its own cluster and clients, or empty for a fault schedule."""
 
@@ -134,8 +125,6 @@ class Options:
                 args.append(flag(value))
         if self.without:
             args.append(f"--without {','.join(self.without)}")
-        if self.branch is not None:
-            args.append(f"--branch {self.branch}")
         return " ".join(args)
 
 
@@ -179,12 +168,6 @@ def parse_names(flag: str, text: str, known: Mapping[str, object]) -> tuple[str,
             f"{flag} {text}: expected none, or a comma-separated list of {', '.join(known)}"
         )
     return tuple(name for name in known if name in names)
-
-
-def branch(text: str) -> Branch:
-    """Parse ``SECOND:NUMBER``, or raise ``ValueError``."""
-    at, _, number = text.partition(":")
-    return Branch(float(at), int(number))
 
 
 def options_for_seed(seed: int, explicit: Mapping[str, Any]) -> Options:

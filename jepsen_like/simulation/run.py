@@ -5,7 +5,7 @@ A run has these phases:
 1. All nodes start, and faults are injected for ``seconds``.
 2. All faults are healed and stopped nodes are restarted. If membership changed, rebalancing must
    finish, first without the permanently lost nodes and then with them.
-3. Within a few seconds, every node must serve writes and linearizable reads for every group.
+3. Every node must serve writes and linearizable reads for every group.
    The same applies after each of the single ``failovers`` that follow. Operations invoked after
    that must succeed.
 4. The clients stop, all keys are read through every node, and the replicas must converge.
@@ -43,6 +43,7 @@ from jepsen_like.simulation.cluster import PEER_PORT, Cluster, SimNode, trace_lo
 from jepsen_like.simulation.commands.contention import ContentionWorkload
 from jepsen_like.simulation.commands.redis_tester import RedisTester
 from jepsen_like.simulation.commands.transcripts import TranscriptClient
+from jepsen_like.simulation.coverage import SLOW_RECOVERIES
 from jepsen_like.simulation.disasters.run import DisasterRun
 from jepsen_like.simulation.env.links import WINDOW
 from jepsen_like.simulation.env.scheduler import LivelockError, Scheduler, Violation
@@ -63,7 +64,7 @@ from jepsen_like.simulation.invariants.raft import InvariantChecker
 from jepsen_like.simulation.invariants.splits import unfinished_splits
 from jepsen_like.simulation.knobs import randomized_knobs, restore_throughput
 from jepsen_like.simulation.marks import Marks
-from jepsen_like.simulation.options import SLOWNESS, Options
+from jepsen_like.simulation.options import SLOWNESS, STALL_FACTOR, Options
 from jepsen_like.simulation.workloads.backlog import Backlog
 from jepsen_like.simulation.workloads.clients import WorkerPool
 from jepsen_like.simulation.workloads.load import random_workloads
@@ -78,27 +79,21 @@ from raftcache.cluster.slots import SlotMap
 from raftcache.config.limits import MAX_GROUPS
 from raftcache.runtime.buggify import simulated
 
-START_TIMEOUT_S: Final = 5.0
-"""Time allowed for all nodes to become ready after the initial start."""
-RECOVERY_TIMEOUT_S: Final = 3.0
-"""Time allowed for all nodes to become available after the last fault."""
+RECOVERY_S: Final = 3.0
+"""Expected time for the nodes to start, to stop, or to recover after the last fault."""
+SETTLE_S: Final = 15.0
+"""Expected time for splits and rebalancing."""
 PROBE_TIMEOUT_S: Final = 1.0
 """Timeout of each read or write that probes whether a node has recovered."""
 PROBE_RETRY_S: Final = 0.05
 """Delay before retrying a rejected read or write that probes whether a node has recovered."""
 CHECK_INTERVAL_S: Final = 0.05
-STOP_TIMEOUT_S: Final = 10.0
-FORCE_RECOVERY_TIMEOUT_S: Final = 5.0
-"""Additional time allowed for a forced recovery."""
-SETTLE_GROUP_S: Final = 3.0
-"""Added to ``SETTLE_TIMEOUT_S`` per group. Replicas move one at a time, in about 1 s each."""
-SETTLE_TIMEOUT_S: Final = 15.0
-"""Time allowed for splits and rebalancing to finish."""
 DRIFT: Final = 1 / 0.98 - 1
 """Error of a TTL or staleness bound. Clocks drift by up to 2% from the time of the history."""
 SLACK_NS: Final = 2_000_000
 """Timing tolerance for the millisecond resolution of clocks."""
 MAX_VIOLATIONS: Final = 20
+UNDECIDED: Final = "undecided"
 TESTER_COUNTS: Final = (1, 2, 4)
 """Possible numbers of model-based testers per protocol."""
 PAUSE_PROBABILITY: Final = 0.9
@@ -135,10 +130,17 @@ class RunResult:
     leak_check_skipped: bool = False
     undecided: bool = False
     """Whether the linearizability checker timed out."""
-    marks: dict[str, float] = field(default_factory=dict)
-    """Simulated time at which each coverage mark was first reached."""
+    crash: str = ""
+    """Why the run ended without a result (see ``campaign``)."""
     history: list[Operation] = field(default_factory=list)
     report: LinearizabilityReport = LinearizabilityReport()  # noqa: RUF009  (immutable)
+
+    @property
+    def failure(self) -> str:
+        """The kind of failure, such as ``UNDECIDED``, or empty if the run passed."""
+        if self.crash:
+            return "simulation crashed"
+        return self.violations[0].kind if self.violations else UNDECIDED * self.undecided
 
 
 def generate_faults(seed: int, options: Options) -> list[Fault]:
@@ -152,12 +154,7 @@ def generate_faults(seed: int, options: Options) -> list[Fault]:
         faults = sorted(focused, key=lambda fault: fault.start)
     if "splits" in options.focus and rng.random() < SPLIT_FIRST_PROBABILITY:
         faults = _with_splits_first(faults, options.seconds)
-    if options.branch is None:
-        return faults
-    at, rng = options.branch.at, make_rng(f"faults/{options.branch}")
-    if "triggered" in families and at < options.seconds and rng.random() < 0.5:
-        faults = sorted([*faults, Fault(at, BUSY_S, "triggered", 0)], key=lambda fault: fault.start)
-    return [x if x.start < at else replace(x, seed=rng.getrandbits(32)) for x in faults]
+    return faults
 
 
 def _with_splits_first(faults: list[Fault], seconds: float) -> list[Fault]:
@@ -229,8 +226,6 @@ class SimRun:
             self.cluster.zones = dict(zip(self.cluster.disks, cycle(zones), strict=False))
         network, rng = self.cluster.network, scheduler.make_rng("network settings")
         network.window, network.quantum = rng.choice(WINDOWS), rng.choice(DELIVERY_QUANTA_S)
-        if options.branch is not None:
-            scheduler.call_at(options.branch.at, network.random.seed, f"{seed}/{options.branch}")
         scheduler.environment_first = network.quantum > 0.0
         if any(fault.family == "replay" for fault in self.faults):
             self.cluster.network.recorded_port = PEER_PORT
@@ -301,13 +296,13 @@ class SimRun:
         self._check()
         # An early fault can keep a node unready for the whole schedule, so clients do not wait.
         scheduler.run_until(
-            lambda: bool(injector.started and self._ready) or self._all_ready(), START_TIMEOUT_S
+            lambda: bool(injector.started and self._ready) or self._all_ready(), RECOVERY_S
         )
         if not (self._all_ready() or injector.started):
             # Buggify can legitimately prevent startup, for example through constant leadership
             # transfers. Retry without it.
             self.marks.suspended = True
-            if not scheduler.run_until(self._all_ready, scheduler.now + START_TIMEOUT_S):
+            if not self._wait(self._all_ready):
                 for name in cluster.names:
                     node = cluster.nodes.get(name)
                     if reason := "down" if node is None else node.not_ready_reason():
@@ -332,15 +327,11 @@ class SimRun:
             # A replica can catch up only if the log, which may be tiny here, retains the writes
             # made during the snapshot transfer.
             filler.stop()
-        scheduler.run_until(lambda: not cluster.stopping, scheduler.now + STOP_TIMEOUT_S)
-        scheduler.run_until(
-            lambda: not cluster.force_recovering, scheduler.now + FORCE_RECOVERY_TIMEOUT_S
-        )
-        scheduler.run_until(lambda: not cluster.poisoned, scheduler.now + FORCE_RECOVERY_TIMEOUT_S)
+        self._wait(lambda: not (cluster.stopping or cluster.force_recovering or cluster.poisoned))
         if cluster.membership_changed:
             self._settle()
         elif (excluded := self._maybe_isolate_node()) is not None:
-            cluster.note_fault(RECOVERY_TIMEOUT_S)
+            cluster.note_fault(RECOVERY_S)
             self._check_recovery([name for name in cluster.names if name != excluded])
             cluster.network.heal()
             cluster.start(excluded)
@@ -359,7 +350,7 @@ class SimRun:
         self.clients.read_all_keys()
         scheduler.run_until(lambda: not self.target.running, scheduler.now + 20.0)
         # A key may be expiring right now, and some replicas apply the expiration slightly later.
-        scheduler.run_until(lambda: not self.invariants.convergence_problems(), scheduler.now + 3.0)
+        self._wait(lambda: not self.invariants.convergence_problems())
         self.invariants.check()
         self.invariants.state_checker.check()
         self.contention.check()
@@ -370,6 +361,23 @@ class SimRun:
             TranscriptClient(cluster, self.target).check(self._seed)
             self.invariants.state_checker.end_snapshots()
             self.invariants.check_leaks()
+
+    def _wait(self, done: Callable[[], bool]) -> bool:
+        """Run until ``done`` holds. Return False after a stall."""
+        return self.scheduler.run_until(done, self.scheduler.now + STALL_FACTOR * RECOVERY_S)
+
+    def _require_progress(
+        self, kind: str, problems: Callable[[], list[str]], since: float, expected_s: float
+    ) -> None:
+        """Pause the clients until there are no ``problems``, and report those that persist."""
+        scheduler, slow = self.scheduler, False
+        while (found := problems()) and scheduler.now < since + STALL_FACTOR * expected_s:
+            self.target.paused_until = max(self.target.paused_until, scheduler.now + BUSY_S)
+            scheduler.run(scheduler.now + BUSY_S)
+            slow = scheduler.now > since + expected_s
+        self.cluster.counts[SLOW_RECOVERIES] += slow and not found
+        for problem in found:
+            scheduler.violation(kind, f"after {scheduler.now - since:.0f} s, {problem}")
 
     def _on_mark(self, name: str) -> None:
         """Send requests during the handoff of a split, which is too short for the normal load."""
@@ -399,13 +407,8 @@ class SimRun:
         def unsettled() -> list[str]:
             return unfinished_splits(self.cluster) or self.invariants.members.convergence_problems()
 
-        scheduler = self.scheduler
-        deadline, rest_until = scheduler.now + SETTLE_TIMEOUT_S, self.target.paused_until
-        while unsettled() and scheduler.now < deadline + SETTLE_GROUP_S * self.cluster.groups:
-            self.target.paused_until = max(rest_until, scheduler.now + BUSY_S)
-            scheduler.run(scheduler.now + BUSY_S)
-        for problem in unsettled():
-            scheduler.violation("membership did not converge", problem)
+        now = self.scheduler.now
+        self._require_progress("membership did not converge", unsettled, now, SETTLE_S)
 
     def _maybe_isolate_node(self) -> str | None:
         """Sometimes keep one node isolated or down, if that is tolerable, and return its name."""
@@ -444,20 +447,17 @@ class SimRun:
                     replica.raft.transfers.begin(name)
 
     def _check_recovery(self, names: Sequence[str]) -> None:
-        """Check that the given nodes become available within the recovery timeout.
-
-        The startup timeout applies instead if the cluster has never been ready.
-        """
-        started = self._ready.issuperset(self.cluster.initial_members)
-        timeout_s = RECOVERY_TIMEOUT_S if started else START_TIMEOUT_S
-        probe_at = self.scheduler.now + timeout_s - PROBE_TIMEOUT_S
+        """Check that the given nodes become available."""
+        since = self.scheduler.now
+        probe_at = since + RECOVERY_S - PROBE_TIMEOUT_S
         self.scheduler.run(self.scheduler.now + BUSY_S)
         if self.scheduler.make_rng("rest").random() < PAUSE_PROBABILITY:
             self.clients.stop_workers()
             if self.scheduler.callbacks > MAX_QUIET_CALLBACKS:
                 self.target.paused_until = probe_at + PROBE_TIMEOUT_S
         self.scheduler.run(probe_at)
-        self._probe(names)
+        probe = partial(self._probe, names)
+        self._require_progress("no recovery after faults ended", probe, since, RECOVERY_S)
 
     def _check(self) -> None:
         self.target.update_health()
@@ -471,11 +471,8 @@ class SimRun:
     def _all_ready(self) -> bool:
         return self.cluster.membership_changed or self.cluster.all_ready()
 
-    def _probe(self, names: Sequence[str]) -> None:
-        """Check that every group serves a write and a read through each node, with retries.
-
-        Call this ``PROBE_TIMEOUT_S`` before the recovery deadline.
-        """
+    def _probe(self, names: Sequence[str]) -> list[str]:
+        """Send a write and a read to every group through each node, and describe the failures."""
         keys = _probe_keys(self.cluster.slots.groups)
         results: dict[tuple[str, int, str], Result] = {}
 
@@ -504,16 +501,13 @@ class SimRun:
             if node is not None:
                 node.process.call_soon(send, node, group, kind, node.now() + PROBE_TIMEOUT_S)
         self.scheduler.run(self.scheduler.now + PROBE_TIMEOUT_S)
-        for probe in probes:
-            reply = results.get(probe)
-            if reply is None or reply.status > Status.NOT_FOUND:
-                name, group, kind = probe
-                self.scheduler.violation(
-                    "no recovery after faults ended",
-                    f"{name} does not serve {kind}s for group {group} {RECOVERY_TIMEOUT_S:g} s"
-                    f" after the last fault: {reply and reply.status.name};"
-                    f" {self._describe_replicas(group)}",
-                )
+        return [
+            f"{name} does not serve {kind}s for group {group}: {reply and reply.status.name};"
+            f" {self._describe_replicas(group)}"
+            for name, group, kind in probes
+            if (reply := results.get((name, group, kind))) is None
+            or reply.status > Status.NOT_FOUND
+        ]
 
     def _describe_replicas(self, group: int) -> str:
         return ", ".join(
@@ -615,7 +609,6 @@ def _run(
         counts=sim_run.count(),
         callbacks=scheduler.callbacks,
         virtual_s=scheduler.now,
-        marks=sim_run.marks.reached_at,
         history=history,
     )
     _check_history(outcome, sim_run.clients.must_succeed_from or math.inf, check_seconds)

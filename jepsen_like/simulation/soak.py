@@ -11,10 +11,10 @@ from jepsen_like.simulation.run import RunResult
 
 
 def record_run(record: Record, outcome: RunResult, options: Options) -> None:
-    result: dict[str, Any] = {"seed": outcome.seed, "branch": str(options.branch or "")}
+    result: dict[str, Any] = {"seed": outcome.seed}
     result |= {"cpu_s": round(outcome.cpu_s, 2), "virtual_s": round(outcome.virtual_s, 1)}
-    if outcome.violations or outcome.undecided:
-        result["failure"] = outcome.violations[0].kind if outcome.violations else "undecided"
+    if outcome.failure:
+        result["failure"] = outcome.failure
         result["replay"] = options.command(outcome.seed)
     record.append(**result)
 
@@ -27,13 +27,13 @@ def summarize(results: Iterable[dict[str, Any]]) -> str:
             campaigns.setdefault((result["commit"], result["flags"]), []).append(result)
     rows, failures = [], []
     for (commit, flags), runs in campaigns.items():
-        seeds = {run["seed"] for run in runs if not run["branch"]}
+        seeds = {run["seed"] for run in runs}
         failed = [run for run in runs if "failure" in run]
         failures += [(f"`{commit}`", run["failure"], f"`{run['replay']}`") for run in failed]
-        counts = len(seeds), sum(bool(run["branch"]) for run in runs), len(failed)
+        counts = len(seeds), len(failed)
         minutes = (f"{sum(run[x] for run in runs) / 60:.1f}" for x in ("virtual_s", "cpu_s"))
         rows.append((f"`{commit}`", flags or "default", format_ranges(seeds), *counts, *minutes))
-    header = ("Commit", "Options", "Ranges", "Seeds", "Branches", "Failures")
+    header = ("Commit", "Options", "Ranges", "Seeds", "Failures")
     tables = [markdown_table((*header, "Simulated minutes", "CPU minutes"), rows)]
     if failures:
         tables.append(markdown_table(("Commit", "Failure", "Replay command"), failures))

@@ -7,8 +7,8 @@ once a year in production occur within seconds (like BUGGIFY in FoundationDB: Zh
 
 ``mark("name")`` is a coverage marker for a branch that handles a rare hazard, as in TigerBeetle's
 simulator, or for a step of a distributed protocol. It does nothing in production. The simulator
-counts the calls to show which hazards no run has reached. The simulator also favors runs similar to
-those that reached a rare branch, and injects faults at the moment when a mark is reached.
+counts the calls to show which hazards no run has reached, and injects faults at the moment when a
+mark is reached.
 
 Each name must be a literal that is used in only one place. A call takes 50 ns, so neither function
 belongs on a path that every operation takes.

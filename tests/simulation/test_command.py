@@ -10,6 +10,7 @@ import signal
 import subprocess
 import sys
 import time
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -17,7 +18,7 @@ import pytest
 from benchmarks.measuring.machine import cpu_seconds
 from jepsen_like.__main__ import main
 from jepsen_like.report.progress import ProgressLine
-from jepsen_like.simulation import command
+from jepsen_like.simulation import campaign, command
 from jepsen_like.simulation.env.scheduler import Violation
 from jepsen_like.simulation.options import Options
 from jepsen_like.simulation.run import RunResult
@@ -61,15 +62,38 @@ def test_report_prints_one_line_with_replay_command(capsys: pytest.CaptureFixtur
     assert line.endswith("]")
 
 
-def test_summary_includes_coverage_counters(
-    capsys: pytest.CaptureFixture[str],
-) -> None:
-    assert main(["sim", "--seeds", "2", "--seconds", "1.5", "--faults", "crash"]) == 0
+def test_summary_has_counters_only_on_request(capsys: pytest.CaptureFixture[str]) -> None:
+    flags = ["--seconds", "1.5", "--faults", "crash", "--testers", "none"]
+    assert main(["sim", "--seeds", "2", *flags]) == 0
     output = capsys.readouterr()
-    assert "elections" in output.out
-    assert "2 seeds, 0 with violations, 0 undecided" in output.out
-    assert re.search(r" [1-9]\d* checked operations per CPU second", output.out)
+    _, totals, verdict = output.out.splitlines()
+    assert re.search(r"elections: [1-9].*checked operations: [1-9]", totals)
+    assert verdict == "PASSED: 2 of 2 seeds passed."
     assert "\r" not in output.err, "no progress bar without a terminal"
+    assert main(["sim", "--seed", "0", "--coverage", *flags]) == 0
+    assert "snapshots installed" in capsys.readouterr().out
+
+
+@pytest.mark.parametrize("jobs", ["1", "3"])
+def test_campaign_continues_after_a_seed_crashes(
+    jobs: str, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def run(seed: int, options: Options) -> RunResult:
+        if seed == 0:
+            raise KeyError("n4")
+        if seed == 1:
+            os.kill(os.getpid(), signal.SIGKILL)
+        while seed == 2:
+            pass
+        return RunResult(seed, [])
+
+    monkeypatch.setattr(campaign, "run", run)
+    monkeypatch.setattr(campaign, "MAX_CPU_S", 1.0)
+    assert main(["sim", "--seeds", "5", "--jobs", jobs]) == 1
+    output = capsys.readouterr().out
+    for seed, cause in enumerate(("KeyError", "SIGKILL", "limit on CPU time")):
+        assert re.search(rf"seed {seed}: simulation crashed: .*{cause}.* --seed {seed}\]", output)
+    assert output.endswith("FAILED: 2 of 5 seeds passed, 3 failed.\n")
 
 
 def test_progress_is_periodic_without_terminal(
@@ -85,14 +109,13 @@ def test_progress_is_periodic_without_terminal(
 def test_ctrl_c_prints_partial_summary(
     violating: bool, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def run(seed: int, options: Options) -> RunResult:
-        if seed == 2:
-            raise KeyboardInterrupt
-        return RunResult(seed, [Violation(1.5, "two leaders in a term", "n1 and n2")] * violating)
+    def run_seeds(*_: object) -> Iterator[RunResult]:
+        yield RunResult(0, [Violation(1.5, "two leaders in a term", "n1 and n2")] * violating)
+        raise KeyboardInterrupt
 
-    monkeypatch.setattr(command, "run", run)
+    monkeypatch.setattr(command, "run_seeds", run_seeds)
     assert main(["sim", "--seeds", "5"]) == (1 if violating else 130)
-    assert f"stopped after 2 of 5 seeds, {2 * violating} with violations" in capsys.readouterr().out
+    assert ("FAILED: 0 of 5" if violating else "INTERRUPTED: 1 of 5") in capsys.readouterr().out
 
 
 LAUNCHER = """
@@ -128,7 +151,7 @@ def test_ctrl_c_stops_workers_without_traceback(jobs: int) -> None:
             with contextlib.suppress(ProcessLookupError):
                 os.killpg(process.pid, signal.SIGKILL)
     assert process.returncode == 130
-    assert "stopped after 0 of 100 seeds" in output and "Traceback" not in errors
+    assert "INTERRUPTED: 0 of 100 seeds" in output and "Traceback" not in errors
 
 
 def total_cpu_seconds(pid: int) -> float:

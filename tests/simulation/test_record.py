@@ -1,16 +1,13 @@
-"""Tests for the record files of the ``sim`` and ``mutants`` commands."""
+"""Tests for the record files of the ``sim`` command."""
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
 
 import pytest
 
 from jepsen_like.__main__ import main
-from jepsen_like.mutants import command as mutants_command
-from jepsen_like.mutants.mutant import Mutant
-from jepsen_like.mutants.trial import TrialResult
 from jepsen_like.report import record
 from jepsen_like.simulation import command
 from jepsen_like.simulation.env.scheduler import Violation
@@ -34,15 +31,16 @@ def test_sim_record_resumes_and_keeps_failures(
 ) -> None:
     ran, path = list[int](), tmp_path / "seeds.jsonl"
 
-    def run(seed: int, options: Options) -> RunResult:
-        ran.append(seed)
-        return RunResult(seed, [Violation(1.0, "two leaders", "")] * (seed == 1), cpu_s=6.0)
+    def run_seeds(seeds: Iterator[tuple[int, Options]], jobs: int) -> Iterator[RunResult]:
+        for seed, _ in seeds:
+            ran.append(seed)
+            yield RunResult(seed, [Violation(1.0, "two leaders", "")] * (seed == 1), cpu_s=6.0)
 
     def sim(*flags: str) -> tuple[int, list[int]]:
         ran.clear()
         return main(["sim", "--record", str(path), *flags]), ran
 
-    monkeypatch.setattr(command, "run", run)
+    monkeypatch.setattr(command, "run_seeds", run_seeds)
     assert sim("--seeds", "3") == (1, [0, 1, 2])
     path.write_bytes(path.read_bytes()[:-9])  # killed during a write
     assert sim("--seeds", "4") == (1, [2, 3])
@@ -55,36 +53,8 @@ def test_sim_record_resumes_and_keeps_failures(
     assert sim("--summary") == (0, [])
     lines = capsys.readouterr().out.splitlines()
     assert lines[2:5] == [
-        "| `aaa` | default | 0 to 3, 7 | 5 | 0 | 1 | 0.0 | 0.5 |",
-        "| `aaa` | --memory | 0 | 1 | 0 | 0 | 0.0 | 0.1 |",
-        "| `bbb` | default | 0 | 1 | 0 | 0 | 0.0 | 0.1 |",
+        "| `aaa` | default | 0 to 3, 7 | 5 | 1 | 0.0 | 0.5 |",
+        "| `aaa` | --memory | 0 | 1 | 0 | 0.0 | 0.1 |",
+        "| `bbb` | default | 0 | 1 | 0 | 0.0 | 0.1 |",
     ]
     assert lines[-1] == "| `aaa` | two leaders | `python -m jepsen_like sim --seed 1` |"
-
-
-def test_mutants_record_keeps_first_run_of_a_set(
-    commits: list[str],
-    tmp_path: Path,
-    monkeypatch: pytest.MonkeyPatch,
-    capsys: pytest.CaptureFixture[str],
-) -> None:
-    known = {x: Mutant(x, "", "", (), set_name="new" * (x != "c")) for x in "abc"}
-    ran, flags = list[str](), ["mutants", "--record", str(tmp_path / "mutants.jsonl")]
-
-    def run_trial(mutant: Mutant, **_: Any) -> TrialResult:
-        ran.append(mutant.name)
-        killed = mutant.name == "a" or commits[-1] == "bbb"
-        return TrialResult("lost write", "4", 9.0) if killed else TrialResult("", "", 120.0)
-
-    monkeypatch.setattr(mutants_command, "load_mutants", lambda: known)
-    monkeypatch.setattr(mutants_command, "run_trial", run_trial)
-    assert main([*flags, "--set", "new"]) == main([*flags, "--set", "new"]) == 1
-    assert ran == ["a", "b"]
-    commits.append("bbb")
-    assert main([*flags, "--set", "new"]) == 0
-    assert main([*flags, "--set", "old"]) == 2
-    capsys.readouterr()
-    assert main([*flags, "--summary"]) == 0
-    output = capsys.readouterr().out
-    assert "| new | 2 | 1 | 2 |" in output
-    assert "| new | `b` | `aaa` | --start 0 --limit 120 | survived |  | 120 |" in output

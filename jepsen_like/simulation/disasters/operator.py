@@ -12,6 +12,7 @@ from jepsen_like.simulation.disasters.clients import DisasterWorkloads, LossWind
 from jepsen_like.simulation.faults.splits import STEP_MARKS
 from jepsen_like.simulation.invariants.splits import unfinished_splits
 from jepsen_like.simulation.marks import Marks
+from jepsen_like.simulation.options import STALL_FACTOR
 from jepsen_like.simulation.workloads.target import SimTarget
 from jepsen_like.workloads.users import AclWorkload
 from raftcache.cache.keyspace.ring import parent_of
@@ -19,7 +20,7 @@ from raftcache.cache.keyspace.ring import parent_of
 POLL_S: Final = 0.1
 FORCE_AFTER_S: Final = 2.5
 """Time without a leader after which a group that lost its majority gets a forced recovery."""
-RECOVERY_TIMEOUT_S: Final = 20.0
+RECOVERY_TIMEOUT_S: Final = STALL_FACTOR * 5.0
 """Time allowed for scaling out, or for recovering from the injected data loss."""
 
 

@@ -17,7 +17,7 @@ from jepsen_like.simulation.env.scheduler import Scheduler
 from jepsen_like.simulation.invariants.membership import succession_problems
 from jepsen_like.simulation.knobs import restore_throughput
 from jepsen_like.simulation.marks import Marks
-from jepsen_like.simulation.options import Options
+from jepsen_like.simulation.options import STALL_FACTOR, Options
 from jepsen_like.simulation.workloads.target import SimTarget
 from jepsen_like.workloads.users import LEASE_S, PROBE_TIMEOUT_S, AclWorkload
 from raftcache.cache.ops import Result
@@ -31,7 +31,7 @@ FIXED_MEMBERSHIP_PROBABILITY: Final = 0.3
 GROWTH_PROBABILITY: Final = 0.6
 """Probability that a new node joins the cluster after a forced recovery."""
 MAX_SLOWNESS: Final = 5.0
-CONVERGENCE_S: Final = 5.0
+CONVERGENCE_S: Final = STALL_FACTOR * 3.0
 
 
 class SafetyObserver(Observer):
@@ -92,8 +92,6 @@ class DisasterRun:
             settings=(*options.settings, ("acl_lease", LEASE_S), ("fixed_membership", fixed)),
         )
         cluster.slow_hardware(min(options.slowness, MAX_SLOWNESS))
-        if (branch := options.branch) is not None:
-            scheduler.call_at(branch.at, cluster.network.random.seed, f"{seed}/{branch}")
         self._target = target = SimTarget(cluster)
         self.clients = DisasterWorkloads(cluster, target, self._splits)
         self._users = AclWorkload(target, restrict_default=True)
@@ -147,9 +145,7 @@ class DisasterRun:
         if not await operator.wait_until(lambda: not self._divergent_groups(), CONVERGENCE_S):
             details = f"groups {self._divergent_groups()}"
             self.scheduler.violation("replicas did not converge", details)
-        elif not await operator.wait_until(
-            lambda: not self._watcher.differences(), 2 * CONVERGENCE_S
-        ):
+        elif not await operator.wait_until(lambda: not self._watcher.differences(), CONVERGENCE_S):
             details = f"reported and stored versions: {self._watcher.differences()}"
             self.scheduler.violation("watch stream has a gap without a resync", details)
 

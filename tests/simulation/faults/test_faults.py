@@ -192,3 +192,30 @@ def test_client_disconnects_cause_only_unknown_outcomes() -> None:
     outcome = run(1, Options(seconds=6.0, load=ClientLoad(rate=140.0), testers=()), faults=faults)
     assert outcome.violations == []
     assert outcome.counts["unknown outcomes"] > 0
+
+
+def test_triggered_fault_fires_at_coverage_mark() -> None:
+    faults = [Fault(0.5, 2.0, "triggered", 1), Fault(1.0, 0.5, "crash-all", 1)]
+    lines: list[str] = []
+    outcome = run(1, Options(seconds=3.0, testers=()), faults=faults, trace=lines.append)
+    assert outcome.violations == []
+    assert any(f"reached mark {mark!r}" in line for mark in outcome.counts for line in lines)
+    assert any("triggered fault on" in line for line in lines)
+
+
+@pytest.mark.parametrize(("seconds", "stalled"), [(8.0, False), (1000.0, True)])
+def test_slow_recovery_is_a_violation_only_if_it_persists(
+    seconds: float, stalled: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    start_all = Cluster.start_all
+
+    def start_and_lose_node(cluster: Cluster) -> None:
+        start_all(cluster)
+        cluster.scheduler.call_at(1.5, lambda: cluster.crash("n1", power=False))
+        cluster.scheduler.call_at(seconds, cluster.start, "n1")
+
+    monkeypatch.setattr(Cluster, "start_all", start_and_lose_node)
+    options = Options(seconds=1.0, nodes=1, groups=1, clients=1, testers=())
+    outcome = run(1, options, faults=[Fault(0.5, 0.1, "delay", 1)])
+    assert outcome.failure == ("no recovery after faults ended" if stalled else "")
+    assert outcome.counts["slow recoveries"] == (not stalled)
