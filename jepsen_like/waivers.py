@@ -39,9 +39,7 @@ WAIVERS: Final = {
     "revoked permission within its lease": _WEAKER,
     "subscriber may have missed events": "reference/redis-pubsub.md#keyspace-notifications",
     "subscriber's node has no replica": "reference/redis-pubsub.md#keyspace-notifications",
-    # Memory and membership
-    "budgets on a returning node": "concepts/eviction.md#memory-budget",
-    "capacity was lowered": "operate/change-settings.md#reduce-memory",
+    # Membership and repair
     "voter removed for a shutdown": "operate/rolling-upgrades.md#shutdown-of-an-in-memory-node",
     "lease during a forced recovery": _INTOLERABLE,
     "corrupted replica": "concepts/failure-modes.md#state-divergence",

@@ -247,8 +247,6 @@ class ReferenceModel(SessionModel):
         self.refresh_leases: dict[bytes, RefreshLease] = {}
         self.stored: list[tuple[bytes, ReferenceEntry]] = []
         """Cache entries stored by the last log entry."""
-        self.grown: list[int] = []
-        """Size change, in bytes, of each string edit in the last log entry."""
         self.changed: dict[bytes, None] = {}
         """Keys that the last log entry may have changed or removed."""
         self.changes: list[dict[bytes, ReferenceEntry | None] | None] = []
@@ -311,7 +309,7 @@ class ReferenceModel(SessionModel):
             EvictionError: ``victims`` violates the eviction rules.
             SemanticsError: The server's code for collections contradicts the independent model.
         """
-        self.stored, self.grown, self.changed, self.changes = [], [], {}, []
+        self.stored, self.changed, self.changes = [], {}, []
         self.steps = []
         self._victims, self.evicted_approximately = iter(victims), False
         if command.ops and type(stage := command.ops[0]) is Stage:
@@ -1163,7 +1161,6 @@ class ReferenceModel(SessionModel):
         """Replace a value, keeping its flags and TTL. An ``Incr`` can set the TTL of a new key."""
         deadline = self.time_ms + op.ttl_ms if op is not None and op.ttl_ms else 0
         old = self.entries.get(key, ReferenceEntry(b"", 0, deadline=deadline))
-        self.grown.append(len(value) - len(old.value))
         return self._store(key, value, old.deadline, old.flags, old.unix_ms, op)
 
     def _holds(

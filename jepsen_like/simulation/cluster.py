@@ -180,9 +180,6 @@ class Observer:
     def on_member_list(self, node: SimNode, before: dict[str, MemberEntry]) -> None:
         """Handle a membership list update on ``node``. ``before`` is the previous list."""
 
-    def on_learner(self, node: SimNode, group: int, learner: str) -> None:
-        """Handle the event that ``node`` starts replicating ``group`` to a new learner."""
-
     def on_dispensable(self, node: SimNode) -> None:
         """Handle a stopping ``node`` determining that its exit will not lose data."""
 
@@ -458,7 +455,6 @@ class SimNode(Node):
         def traced_reconfigure(learner: str | None) -> None:
             if learner is not None and learner not in raft.followers:
                 self._sim.membership_changed = True
-                self._sim.observer.on_learner(self, group, learner)
             reconfigure(learner)
 
         def traced_propose(payload: bytes, decoded: Any, done: ProposalCallback) -> None:
@@ -663,6 +659,8 @@ class Cluster:
         self.counts: Counter[str] = Counter()
         """Counters of notable events (see ``coverage``)."""
         self.rng = scheduler.make_rng("duplicates")
+        self.tick_overruns = 0.0
+        """The ``SimRuntime.tick_overruns`` of all nodes."""
         self.duplication = 0.0
         """Probability that a Raft message is delivered twice."""
         self.delays_commit_step: Callable[[float], bool] = lambda probability: False
@@ -768,6 +766,7 @@ class Cluster:
             self.scheduler, self.network, self.disks[name], name, self._rates[name]
         )
         self.runtimes[name] = runtime
+        runtime.tick_overruns = self.tick_overruns
         runtime.on_abort = partial(self._on_abort, name)
         runtime.process.clock.jump(self.wall_offsets[name])
         runtime.process.slow(*self._cpu_costs[name])

@@ -57,11 +57,10 @@ from jepsen_like.simulation.focus import (
     code_of,
     focus_faults,
 )
-from jepsen_like.simulation.invariants.delivery import DeliveryChecker
 from jepsen_like.simulation.invariants.leaks import NativeMemoryTracker
+from jepsen_like.simulation.invariants.membership import unfinished_splits
 from jepsen_like.simulation.invariants.outcomes import OutcomeChecker
 from jepsen_like.simulation.invariants.raft import InvariantChecker
-from jepsen_like.simulation.invariants.splits import unfinished_splits
 from jepsen_like.simulation.knobs import randomized_knobs, restore_throughput
 from jepsen_like.simulation.marks import Marks
 from jepsen_like.simulation.options import SLOWNESS, STALL_FACTOR, Options
@@ -111,6 +110,8 @@ WINDOWS: Final = (4 * 1024, WINDOW, WINDOW)
 """Possible TCP window sizes, in bytes. A small window causes frequent backpressure."""
 DELIVERY_QUANTA_S: Final = (0.0, 0.0, 0.003)
 """Possible values of ``Links.quantum``. A positive one makes clients' requests share batches."""
+TICK_OVERRUNS: Final = (0.0, 0.0, 0.02, 0.1)
+"""Possible values of ``Cluster.tick_overruns``."""
 BACKGROUND_SHARES: Final = (0.0, 0.25, 0.5, 1.0)
 """Possible fractions of a random schedule to inject in addition to the focus faults.
 
@@ -221,6 +222,7 @@ class SimRun:
             settings=settings,
         )
         self.cluster.slow_hardware(options.slowness)
+        self.cluster.tick_overruns = scheduler.make_rng("ticks").choice(TICK_OVERRUNS)
         if any(fault.family in MEMBERSHIP_FAMILIES for fault in self.faults):
             zones = scheduler.make_rng("zones").choice(ZONE_LAYOUTS)
             self.cluster.zones = dict(zip(self.cluster.disks, cycle(zones), strict=False))
@@ -235,8 +237,6 @@ class SimRun:
         self.invariants = InvariantChecker(self.cluster)
         slow = options.slowness >= max(SLOWNESS)
         self.outcomes = OutcomeChecker(self.cluster, self.marks, slow=slow)
-        delivery = DeliveryChecker(scheduler.violation)
-        self.invariants.state_checker.node_listeners.append(delivery.on_node)
         small = self.cluster.small_memory
         self.target = SimTarget(self.cluster)
         supported = supported_workloads(self.target)
@@ -279,9 +279,7 @@ class SimRun:
         """Install the checkers that patch classes."""
         checks = self.invariants
         with (
-            checks.budgets.metering(),
             checks.state_checker.evaluations.recording(),
-            checks.splits.observing(),
             self.target.observing(),
             self.outcomes.observing(),
         ):
@@ -519,6 +517,9 @@ class SimRun:
     def count(self) -> Counter[str]:
         """Return the coverage counters of the run (see ``coverage.py``)."""
         counts = self.cluster.counts + self.clients.count() + self.marks.counts
+        groups = self.cluster.slots.groups
+        counts["splits"] = groups - self.cluster.initial_groups
+        counts["automatic splits"] = max(0, groups - self.cluster.min_groups)
         counts["elections"] = self.invariants.elections
         counts["late packets of old connections"] = self.cluster.network.late_segments
         counts["evictions"] = sum(

@@ -10,7 +10,7 @@ from typing import Final
 from jepsen_like.simulation.cluster import Cluster
 from jepsen_like.simulation.disasters.clients import DisasterWorkloads, LossWindow
 from jepsen_like.simulation.faults.splits import STEP_MARKS
-from jepsen_like.simulation.invariants.splits import unfinished_splits
+from jepsen_like.simulation.invariants.membership import unfinished_splits
 from jepsen_like.simulation.marks import Marks
 from jepsen_like.simulation.options import STALL_FACTOR
 from jepsen_like.simulation.workloads.target import SimTarget

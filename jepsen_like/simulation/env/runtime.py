@@ -24,7 +24,7 @@ from raftcache.runtime.disk import DataFile, Disk
 from raftcache.runtime.mutual_tls import Credentials, Tls
 from raftcache.runtime.subprocess_worker import MessageHandler
 from raftcache.runtime.threads import attempt, resolve
-from raftcache.runtime.tick import Tick
+from raftcache.runtime.tick import TICK_BUDGET_S, Tick
 
 
 def _close(coroutine: Coroutine[Any, Any, None]) -> None:
@@ -116,10 +116,19 @@ class SimRuntime:
         self.now = self.process.clock.now
         self.wall = self.process.clock.wall
         self.simulated = True
-        self.tick = Tick(self.now, self.call_soon, self.future)
+        self.tick_overruns = 0.0
+        """Probability that a step of work exhausts the time budget of its tick."""
+        self._overrun_s = 0.0
+        self.tick = Tick(self._tick_time, self.call_soon, self.future)
         self.background = Background(  # time must pass even while jobs are not paced
             self.now, lambda delay, run: self.call_later(max(delay, SIMULATED_STEP_S), run)
         )
+
+    def _tick_time(self) -> float:
+        """Return a time that jumps at random, because none passes within a simulated callback."""
+        if self.tick_overruns and self.random.random() < self.tick_overruns:
+            self._overrun_s += 2 * TICK_BUDGET_S
+        return self.now() + self._overrun_s
 
     def cpu_time(self) -> float:
         return 0.0  # so a slowed process counts as starved

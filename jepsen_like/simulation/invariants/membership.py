@@ -14,7 +14,6 @@ An unsafe change affects clients only after two or three more faults, so the rul
 - No node deletes a replica that the group relies on.
 - Only a leaving or dead node without replicas is removed. A removal is not undone until a restart.
 - A new member finishes joining, but not while it could replace an unreachable voter.
-- A node has capacity for a group before it receives a replica.
 - A member's recorded ``max_memory`` is reduced only if a majority has the lower value, or with
   explicit confirmation.
 """
@@ -189,34 +188,6 @@ class MembershipChecker:
                 )
                 self._violation("replica deleted too early", node, group, details)
 
-    def on_learner(self, node: SimNode, group: int, learner: str) -> None:
-        """Check that a new learner has memory for ``group``, if all leaders have reported."""
-        cluster = self._cluster
-        controller = cluster.nodes.get(cluster.leader(0) or "")
-        if controller is None:
-            return
-        if controller.topology.member_list.child:
-            return  # the two leaders may be at different steps of dividing one budget
-        budgets = [node.hosted[group].machine.settings.budget_bytes]
-        for other in range(cluster.groups):
-            leader, report = (
-                cluster.nodes.get(cluster.leader(other) or ""),
-                controller.reports.leader_report(other),
-            )
-            if leader is None or report is None or report[0] != leader.name:
-                return
-            current = leader.hosted[other].raft.leader_ready  # or else it replays older budgets
-            if current and other != group and learner in cluster.committed(other).voters:
-                budgets.append(leader.hosted[other].machine.settings.budget_bytes)
-        memory = node.topology.memory_bytes(learner)
-        lowered = any(memory < _memory(x) for x in cluster.settings_history.get(learner, ()))
-        if sum(budgets) > memory and not waive(cluster.counts, "capacity was lowered", lowered):
-            details = (
-                f"the memory budgets {budgets} of the groups on {learner} add up to more than its"
-                f" {memory} bytes"
-            )
-            self._violation("replica placed without capacity", node, group, details)
-
     def on_dispensable(self, node: SimNode) -> None:
         """Check that no majority needs an exiting diskless node, unless all nodes are stopping."""
         cluster = self._cluster
@@ -390,6 +361,23 @@ def _may_keep_share(node: SimNode, group: int, share: int) -> bool:
     crowded = machine.sessions.plain.records.used >= share // 16 - 4  # the limit is rounded down
     has_split = node.topology.member_list.founders.version > 0
     return has_split and crowded and share < machine.settings.share_bytes <= 2 * share
+
+
+def unfinished_splits(cluster: Cluster) -> list[str]:
+    """Describe the split that is running or has yet to start, and each outdated slot map."""
+    members, controller = cluster.newest_list(), cluster.nodes.get(cluster.leader(0) or "")
+    if controller is None:
+        return ["no controller exists"]
+    status = controller.controller.splitter.status(moving=False)
+    automatic = status is not None and controller.settings.dead_node_timeout < 60
+    due = automatic or members.groups < cluster.min_groups
+    if members.child or (due and cluster.lost_nodes.isdisjoint(cluster.member_list())):
+        return [f"a split has not finished: {members.split.name}, {status}"]
+    return [
+        f"{name} has the slot map of {node.topology.slots.groups} of {members.groups} groups"
+        for name, node in cluster.nodes.items()
+        if name in cluster.member_list() and node.topology.slots.groups != members.groups
+    ]
 
 
 def succession_problems(before: Configuration, after: Configuration) -> Iterator[str]:

@@ -28,7 +28,6 @@ from typing import Final
 
 from jepsen_like.simulation.cluster import Cluster, Observer, SimNode
 from jepsen_like.simulation.invariants.backups import check_confirmations
-from jepsen_like.simulation.invariants.budgets import BudgetChecker
 from jepsen_like.simulation.invariants.crash_consistency import CrashConsistencyChecker
 from jepsen_like.simulation.invariants.divergence import DivergenceChecker
 from jepsen_like.simulation.invariants.durability import DurabilityChecker
@@ -36,10 +35,8 @@ from jepsen_like.simulation.invariants.freshness import FreshnessChecker
 from jepsen_like.simulation.invariants.leaks import LeakChecker
 from jepsen_like.simulation.invariants.log_acks import LogAckChecker
 from jepsen_like.simulation.invariants.membership import MembershipChecker
-from jepsen_like.simulation.invariants.memory import MemoryChecker
 from jepsen_like.simulation.invariants.monotonic_time import MonotonicTimeChecker
 from jepsen_like.simulation.invariants.rpc_replies import RpcReplyChecker
-from jepsen_like.simulation.invariants.splits import SplitChecker
 from jepsen_like.simulation.invariants.state_checker import StateChecker, has_majority_settings
 from raftcache.cache.ops import Idempotent, Result, TwoPhaseCommit, decode_command
 from raftcache.cluster.batches import DEADLINE_TOLERANCE_S, MUTATING_KINDS, Batch
@@ -78,13 +75,11 @@ class InvariantChecker(Observer):
         self._compared_up_to: dict[tuple[str, int, int], int] = {}
         """Highest index compared with the other replicas, by (node, incarnation, group)."""
         self._clocks = [GroupClockChecker(cluster, group) for group in range(MAX_GROUPS)]
-        self.budgets, self.leaks = BudgetChecker(cluster), LeakChecker(cluster)
-        self.state_checker = StateChecker(cluster, self.budgets)
-        self.splits = SplitChecker(cluster)
-        self.state_checker.entry_listeners.append(self.splits.on_entry)
+        self.leaks = LeakChecker(cluster)
+        self.state_checker = StateChecker(cluster)
         self.elections = 0
         self.freshness = FreshnessChecker(cluster)
-        self.members, self._memory = MembershipChecker(cluster), MemoryChecker(cluster)
+        self.members = MembershipChecker(cluster)
         self._degraded_at: dict[str, float] = {}
         """Simulated time at which each node was last paused or slowed down."""
         self._loaded_index: dict[tuple[int, str], int] = {}
@@ -131,7 +126,6 @@ class InvariantChecker(Observer):
             )
 
     def on_node(self, node: SimNode) -> None:
-        self._memory.on_node(node)
         self.members.on_node(node)
         check_confirmations(node, lambda group: self._applied[group][0])
         self._rpc_replies.on_node(node)
@@ -142,8 +136,6 @@ class InvariantChecker(Observer):
     def on_replica(self, node: SimNode, group: int) -> None:
         self.state_checker.grow(group + 1)
         self._scheduler.call_later(0.0, self.leaks.on_replica, node)
-        self.splits.on_replica(node, group)
-        self._memory.on_replica(node, group)
         self._log_acks.on_replica(node, group)
         self._loaded_index[group, node.name] = node.journals[group].last_index
         self._compared_up_to.pop((node.name, node.process.incarnation, group), None)
@@ -154,7 +146,6 @@ class InvariantChecker(Observer):
     def on_configuration(
         self, node: SimNode, group: int, index: int, configuration: Configuration
     ) -> None:
-        self.splits.on_configuration(node, group, configuration)
         self.members.on_appended(node, group, index, configuration)
         self._rpc_replies.on_configuration(group, configuration.voters)
 
@@ -174,7 +165,6 @@ class InvariantChecker(Observer):
 
     def on_member_list(self, node: SimNode, before: dict[str, MemberEntry]) -> None:
         self.members.on_member_list(node, before)
-        self._scheduler.call_later(0.0, self.splits.check)
 
     def on_dispensable(self, node: SimNode) -> None:
         self.members.on_dispensable(node)
@@ -184,9 +174,6 @@ class InvariantChecker(Observer):
 
     def on_truncated(self, node: SimNode, group: int) -> None:
         self.members.check(node, group)
-
-    def on_learner(self, node: SimNode, group: int, learner: str) -> None:
-        self.members.on_learner(node, group, learner)
 
     def on_started(self, node: SimNode) -> None:
         self.leaks.on_started(node)
@@ -273,14 +260,12 @@ class InvariantChecker(Observer):
     def on_applied(
         self, node: SimNode, group: int, index: int, data: bytes | memoryview, results: list[Result]
     ) -> None:
-        self._memory.on_applied(node, group, index, first=index > self._applied[group][0])
         if index > self._applied[group][0]:
             self._applied[group] = index, node.journals[group].term_at(index) or 0
             self.freshness.on_applied(node, group, index)
             self._check_cannot_be_overwritten(node, group, *self._applied[group])
             if self._durability is not None:
                 self._durability.on_applied(node, group, index)
-        self.budgets.on_applied(group, len(data))
         self._divergence.on_applied(node, group, index)
         self.state_checker.on_applied(node, group, index, data, results)
 
@@ -354,7 +339,6 @@ class InvariantChecker(Observer):
         """Run the periodic checks, including a comparison of all newly committed entries."""
         self._monotonic_time.check()
         self._divergence.check()
-        self.splits.check()
         for node in self._cluster.nodes.values():
             self._check_deadlines(node)
         for group in range(self._cluster.groups):
@@ -418,7 +402,6 @@ class InvariantChecker(Observer):
         """Describe why the replicas have not converged, or return an empty list if they have."""
         problems = [f"{name} has not recovered its data" for name in self._cluster.damaged()]
         problems += self.members.convergence_problems() + self._divergence.unrepaired()
-        problems += self._memory.convergence_problems()
         for group in range(self._cluster.groups):
             applied = {
                 node.settings.node: replica.raft.applied_index

@@ -34,7 +34,6 @@ from jepsen_like.reference.model import Cause, effects_in, is_within, keys_of, r
 from jepsen_like.reference.semantics import SemanticsError, check_backup, events_by_key
 from jepsen_like.simulation.cluster import Cluster, SimNode
 from jepsen_like.simulation.invariants.at_most_once import AtMostOnceChecker
-from jepsen_like.simulation.invariants.budgets import BudgetChecker
 from jepsen_like.simulation.invariants.commits import CommitTracker
 from jepsen_like.simulation.invariants.evaluations import Evaluations, as_logged
 from jepsen_like.simulation.invariants.read_sets import ReadSetChecker
@@ -142,7 +141,7 @@ class _PendingRestore(NamedTuple):
 class StateChecker:
     """Compares all nodes of a cluster with one reference model per group."""
 
-    def __init__(self, cluster: Cluster, budgets: BudgetChecker) -> None:
+    def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
         self.at_most_once = AtMostOnceChecker(cluster.scheduler)
         self.commits = CommitTracker(cluster.scheduler)
@@ -152,7 +151,7 @@ class StateChecker:
         self.groups: list[_GroupChecker] = []
         self.models: list[ReferenceModel] = []
         self.timeline = Timeline(cluster.scheduler, self.commits, self.models)
-        self._new_group = partial(_GroupChecker, cluster, budgets, self)
+        self._new_group = partial(_GroupChecker, cluster, self)
         self.handoffs: dict[int, ReferenceModel] = {}
         self.grow(cluster.groups)
         self.entry_listeners.append(self.timeline.on_entry)
@@ -322,13 +321,10 @@ class StateChecker:
 class _GroupChecker:
     """The reference model of one group, and the history needed to check replies."""
 
-    def __init__(
-        self, cluster: Cluster, budgets: BudgetChecker, checker: StateChecker, group: int
-    ) -> None:
+    def __init__(self, cluster: Cluster, checker: StateChecker, group: int) -> None:
         self._checker, self._evaluations = checker, checker.evaluations
         self._replayed = ""
         """How the last entry's effects differ from a replay on the model, if they do."""
-        self._budgets = budgets
         self._cluster = cluster
         self._scheduler = cluster.scheduler
         self._at_most_once = checker.at_most_once
@@ -411,7 +407,6 @@ class _GroupChecker:
         if problem := self._replayed or self._settings_difference(node, applied, before):
             return problem
         self._record(applied, results)
-        self._budgets.on_entry(command, model)
         problem = effects_difference(found, expected) or model_difference(machine, model)
         if problem := problem or undetected_write(machine, model, version):
             return problem

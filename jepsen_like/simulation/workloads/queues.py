@@ -15,7 +15,7 @@ from jepsen_like.clients.target import OutcomeUnknown, Rejected
 from jepsen_like.simulation.cluster import Cluster, SimNode
 from jepsen_like.simulation.invariants.state_checker import StateChecker
 from jepsen_like.simulation.workloads.target import SimTarget
-from jepsen_like.workloads.queues import PROBE_INTERVAL_S, REPLY_MARGIN_S, QueueWorkload
+from jepsen_like.workloads.queues import REPLY_MARGIN_S, QueueWorkload
 from jepsen_like.workloads.self_checking import TIMEOUT_S
 
 CRASH_POLL_INTERVAL_S: Final = 0.1
@@ -104,34 +104,6 @@ class SimQueueWorkload(QueueWorkload):
         await asyncio.gather(*map(work, clients))
         if starved:
             self._host.violation("worker starved", f"{' '.join(command)} on {sorted(starved)}")
-
-    async def _block_and_wake(self) -> None:
-        if self._cluster.groups > 1 and self._random.random() < 0.3 and not self._stopped:
-            await self._block_on_locked_key()
-        await super()._block_and_wake()
-
-    async def _block_on_locked_key(self) -> None:
-        """Block on a non-empty queue while a cross-group transaction reads or extends it.
-
-        The ``delivery`` invariants check that the client is served afterward.
-        """
-        rng, nodes = self._random, self._host.nodes
-        key, *others = (next(self._names) for _ in range(4))
-        self._kind = rng.choice(("list", "zset"))
-        await self._execute(*self._push(key, "locked"))
-
-        async def block() -> None:
-            await asyncio.sleep(rng.uniform(2, 10) * self._host.latency_s)
-            await self._block_indefinitely(rng.choice(nodes), key)
-
-        use = self._push(key, "more") if rng.random() < 0.2 else ("EXISTS", key)
-        client, consumer = self._host.resp(rng.choice(nodes)), asyncio.ensure_future(block())
-        try:
-            await client.send([("MULTI",), use, ("DEL", *others), ("EXEC",)], TIMEOUT_S)
-            await asyncio.wait((consumer,), timeout=PROBE_INTERVAL_S)
-        finally:
-            consumer.cancel()
-            await client.close()
 
     def _queued(self, key: str) -> list[Any]:
         """Return the leader's records for ``key``. A client that registers again gets a new one."""

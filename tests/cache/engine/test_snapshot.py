@@ -13,7 +13,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from raftcache.cache import Machine, SnapshotError, SnapshotRestorer
-from raftcache.cache.engine.snapshot import CHUNK_BYTES, MAGIC
+from raftcache.cache.engine.snapshot import CHUNK_BYTES, FRAME_ENTRIES, MAGIC
 from raftcache.cache.keyspace.table import rows
 from raftcache.cache.ops import Delete, Idempotent, Incr, LogCommand, Set
 from tests.support.cache.snapshots import restore_machine
@@ -145,6 +145,13 @@ def test_snapshot_is_unaffected_by_concurrent_writes(policy: str) -> None:
         received.extend(islice(chunks, 1))
     received.extend(chunks)
     assert b"".join(received) == expected != snapshot_of(machine)
+
+
+def test_snapshot_of_small_keys_has_a_chunk_per_frame() -> None:
+    machine = Machine()
+    empty = len([*machine.snapshot()])
+    machine.apply(LogCommand(0, (), tuple(Set(b"%d" % n, b"") for n in range(4 * FRAME_ENTRIES))))
+    assert len([*machine.snapshot()]) == empty + 4
 
 
 def test_snapshot_chunks_are_bounded_for_any_value_size() -> None:

@@ -5,8 +5,10 @@ from __future__ import annotations
 import pytest
 
 from raftcache.cache import Machine
+from raftcache.cache.engine.cost import ENTRY_WORK
 from raftcache.cache.keyspace.table import rows
 from raftcache.cache.ops import Incr, Result, Set, Status
+from raftcache.cluster.replica import proposer
 from raftcache.cluster.service import Consistency
 from tests.support.cluster.stage import Stage
 
@@ -276,6 +278,15 @@ def test_concurrent_writes_share_one_log_entry(stage: Stage) -> None:
     for future in pending:
         stage.result(future)
     assert node.replicas[0].raft.log.last_index == before + 1
+
+
+def test_batch_is_divided_among_log_entries_by_its_work(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(proposer, "MAX_ENTRY_WORK", 10 * ENTRY_WORK)
+    stage = Stage(size=1, groups=1, durable=False)
+    log = stage.node().replicas[0].raft.log
+    before = log.last_index
+    stage.batch([Set(b"%d" % number, b"v") for number in range(50)])
+    assert log.last_index == before + 5
 
 
 def test_raft_counters_reach_metrics() -> None:

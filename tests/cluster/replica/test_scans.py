@@ -12,9 +12,11 @@ from raftcache.cache.databases import PREFIXES
 from raftcache.cache.keyspace.ring import FULL_ARC
 from raftcache.cache.keyspace.scan import FullScan, scan_position
 from raftcache.cache.ops import Clear, Delete, LogCommand, Result, Scan, Set, decode_keys
-from raftcache.cluster.replica.scans import scan_steps
+from raftcache.cluster.replica.scans import KEYS_PER_TIME_CHECK, scan_steps
 from raftcache.cluster.slots import SlotMap
 from raftcache.raft.transport.peers import READ_TIMEOUT_S
+from raftcache.runtime.tick import Tick
+from tests.support.cluster.busy_tick import BusyTick
 from tests.support.cluster.stage import Stage
 
 GROUP = 0
@@ -101,6 +103,22 @@ def test_paused_scan_continues_in_replaced_table(in_key_order: bool) -> None:
     machine.cache.table.drop(1000)
     machine = machine_with(keys)
     assert sorted(decode_keys(next(filter(None, steps)).value)) == keys
+
+
+def test_scan_pauses_when_the_tick_is_exhausted(monkeypatch: pytest.MonkeyPatch) -> None:
+    stage, tick, results = Stage(size=1, groups=1, durable=False), BusyTick(), list[Result]()
+    stage.batch([Set(b"%d" % number, b"v") for number in range(3 * KEYS_PER_TIME_CHECK)])
+    node = stage.node()
+    monkeypatch.setattr(node.runtime.tick, "defer", tick.defer)
+    monkeypatch.setattr(Tick, "exhausted", True)
+    node.submit((Scan(0, 1000),), node.now() + 5, results.extend, group=GROUP)
+    stage.until(lambda: bool(tick.deferred))
+    ticks = 0
+    while tick.deferred:
+        tick.run()
+        ticks += 1
+    assert ticks >= 3
+    assert len(decode_keys(results[0].value or b"")) == 3 * KEYS_PER_TIME_CHECK
 
 
 def test_scan_returns_keys_with_same_position_together() -> None:

@@ -8,13 +8,14 @@ import pytest
 
 from raftcache.cache.keyspace.ring import arc_of
 from raftcache.cache.keyspace.table import rows
-from raftcache.cache.ops import Adopt, Atomic, Decide, Prepare, Set, Status
+from raftcache.cache.ops import Adopt, Atomic, Decide, Detach, Prepare, Set, Status
 from raftcache.cluster.messages import HandoffOffer
 from raftcache.cluster.replica.replica import Replica
 from raftcache.cluster.replica.split import HANDOFF_LOST_S, Split
 from raftcache.cluster.slots import SlotMap
 from raftcache.raft.member_list import SplitStage
 from raftcache.raft.messages import ClusterInfo, WireError
+from raftcache.raft.replication.batching import LARGE_OPERATIONS
 from tests.support.cache.strategies import snapshot_of
 from tests.support.cluster.stage import Stage
 
@@ -190,6 +191,8 @@ def test_child_leader_without_handoff_yields(monkeypatch: pytest.MonkeyPatch) ->
     replica(stage, "n1", 0).proposer.pause()
     stage.lead(1, "n3")
     replica(stage, "n1", 0).proposer.resume()
+    reach(stage, "adopted")
+    assert stage.leader(1) == "n3", "another node must offer its handoff"
     stage.until(lambda: replica(stage, "n3", 1).split.stored)
     assert replica(stage, "n3", 1).raft.snapshots.received == 1
     assert stage.set(MOVED[0], b"new").status is Status.OK
@@ -243,6 +246,26 @@ def test_forced_child_without_handoff_starts_empty(monkeypatch: pytest.MonkeyPat
     stage.cluster.start("n3")
     force_recovery(stage)
     check_finished(stage, KEPT)
+
+
+def test_writes_that_arrive_during_detach_go_to_the_child() -> None:
+    stage = splitting()
+    parent = replica(stage, "n1", 0)
+    stage.until(lambda: type(parent.split.next_step()) is Detach and not parent.proposer.idle)
+    stage.batch([Set(MOVED[0], b"new")] * LARGE_OPERATIONS)  # a small batch would wait anyway
+    check_finished(stage)
+    assert stage.read(MOVED[0]).value == b"new"
+
+
+def test_voters_do_not_change_until_split_has_finished() -> None:
+    stage = splitting()
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(Split, "next_step", lambda _: None)
+        crash(stage, "n3")
+        stage.cluster.join("n4")
+        stage.wait(5)
+        assert stage.node().controller.plan.move is None and not stage.node("n4").hosted
+    stage.until(lambda: bool(stage.node("n4").replicas))
 
 
 def test_detach_waits_for_locks_and_delays_new_votes() -> None:

@@ -24,6 +24,7 @@ from raftcache.cache.ops import (
 )
 from raftcache.cluster.batches import ENCODED_TOO_LARGE
 from raftcache.cluster.txn import coordinator
+from raftcache.cluster.txn.coordinator import STEP_TIMEOUT_S
 from tests.support.cluster.stage import Stage
 from tests.support.cluster.transactions import (
     leave_prepared,
@@ -194,6 +195,20 @@ def test_leaders_recover_transaction_of_crashed_coordinator(stage: Stage) -> Non
     values = {stage.read(key, "n2").value for key in (one, two)}
     assert len(values) == 1  # both or none
     stage.until(lambda: transactions_settled(stage))
+
+
+def test_transaction_aborts_if_a_group_returns_after_voting_deadline() -> None:
+    stage = Stage(replication=1)
+    name, absent = stage.leader(0), stage.leader(1)
+    until_ms = stage.node(name).replicas[0].clock.now_ms() + 500
+    groups, part = ((0, until_ms), (1, until_ms)), Atomic((Set(stage.key_of(0), b"x"),))
+    assert stage.submit(Prepare(b"t" * 16, groups, until_ms, part), 0).status is Status.OK
+    stage.isolate(absent)
+    stage.wait(2 * STEP_TIMEOUT_S)  # the first recovery fails
+    assert not transactions_settled(stage)
+    stage.cluster.network.heal()
+    stage.until(lambda: transactions_settled(stage), 2 * STEP_TIMEOUT_S)
+    assert stage.read(stage.key_of(0)).status is Status.NOT_FOUND
 
 
 def test_group_discards_vote_that_other_groups_discarded(stage: Stage) -> None:

@@ -7,13 +7,14 @@ installations, and overwrites newer state with older state.
 from __future__ import annotations
 
 import gc
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 
 import pytest
 
 from raftcache.raft import messages as wire
 from raftcache.raft.log.proposals import ProposalOutcome
 from raftcache.raft.options import RaftOptions
+from raftcache.runtime.background import Background
 from tests.support.raft.harness import GROUP, ListSnapshotReader, Member, RaftCluster, outcomes
 from tests.support.raft.snapshots import hold_snapshot, reject_snapshots
 
@@ -327,6 +328,17 @@ def test_entries_after_snapshot_are_kept_until_follower_stalls(stalls: bool) -> 
     c.converge()
     assert leader.group.snapshots.sent == 1 + stalls
     c.until(lambda: not leader.group.snapshots.catch_up_bytes)
+
+
+def test_each_background_step_sends_one_chunk(monkeypatch: pytest.MonkeyPatch) -> None:
+    c, steps = RaftCluster(options=TINY_LOG), list[Callable[[], object]]()
+    leader, _ = make_far_behind(c)
+    monkeypatch.setattr(Background, "run", lambda _, step: steps.append(step))
+    c.reconnect("a")
+    c.until(lambda: leader.group.snapshots.sent == 1)
+    for count in (1, 2, 3):
+        assert steps[-1]()
+        assert len(c.pending(leader.name, "a", wire.SnapshotChunk)) == count
 
 
 def test_snapshots_are_taken_lazily() -> None:

@@ -14,9 +14,11 @@ import pytest
 from jepsen_like.simulation.cluster import HTTP_PORT, PEER_PORT, RESP_PORT
 from raftcache.compat.memcached import connection as memcached
 from raftcache.compat.redis.server import connection as resp
+from raftcache.runtime.counters import Traffic
 from raftcache.runtime.tick import TICK_BUDGET_S
 from raftcache.server.http import endpoint as http
 from raftcache.server.http.api import keys as http_keys
+from raftcache.server.net.output_buffer import TICK_BYTES, ReplyWriter
 from tests.support.cluster.stage import Stage
 from tests.support.resp.wire import command
 from tests.support.server.node import MEMCACHED_PORT
@@ -129,3 +131,11 @@ def test_replies_to_many_clients_stay_within_tick_budget(
     stage.until(lambda: all(reply in client.data for client in clients))
     assert sum(recorder.started) == CLIENTS
     assert max(recorder.started) <= TICK_BUDGET_S / CLOCK_STEP_S + 1
+
+
+def test_bytes_written_to_one_client_are_limited_per_tick(single_node: Stage) -> None:
+    writer = ReplyWriter(Traffic())
+    transport: Any = Transport()
+    writer.add([bytes(TICK_BYTES // 4)] * 8)
+    writer.write(transport, single_node.node().runtime.tick)
+    assert len(transport.data) == TICK_BYTES

@@ -10,8 +10,8 @@ import pytest
 
 from jepsen_like.simulation.cluster import Cluster
 from jepsen_like.simulation.faults.splits import STEP_MARKS
+from jepsen_like.simulation.invariants.membership import unfinished_splits
 from jepsen_like.simulation.invariants.raft import InvariantChecker
-from jepsen_like.simulation.invariants.splits import unfinished_splits
 from jepsen_like.simulation.marks import Marks, all_marks
 from raftcache.cache.ops import Get, Incr, Set, Status
 from raftcache.cluster.messages import RemoveRequest

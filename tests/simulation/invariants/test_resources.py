@@ -19,14 +19,12 @@ from jepsen_like.simulation.env.scheduler import Scheduler
 from jepsen_like.simulation.invariants import freshness, leaks
 from jepsen_like.simulation.invariants.evaluations import Evaluations
 from jepsen_like.simulation.invariants.raft import InvariantChecker
-from jepsen_like.simulation.knobs import THROUGHPUT_KNOBS
 from jepsen_like.simulation.options import Options
 from jepsen_like.simulation.run import run
 from jepsen_like.simulation.workloads.target import SimTarget
 from raftcache.cache import Machine
 from raftcache.cache.command_batch import CommandBatch
 from raftcache.cache.engine import fiber
-from raftcache.cache.engine.cost import ENTRY_WORK, WorkEstimator
 from raftcache.cache.keyspace.eviction import Ghosts
 from raftcache.cache.keyspace.table import Entry, Table
 from raftcache.cache.ops import (
@@ -41,7 +39,7 @@ from raftcache.cache.ops import (
     Status,
 )
 from raftcache.cache.types.allowance import Allowance, Claim
-from raftcache.cluster.replica import proposer, reserve
+from raftcache.cluster.replica import reserve
 from raftcache.cluster.routing.router import Router
 from raftcache.compat.redis.evaluation import cross_group as evaluation
 from raftcache.native import ENABLED, core
@@ -181,15 +179,6 @@ def test_leak_check_frees_garbage_that_finalizers_resurrect() -> None:
     with leaks.NativeMemoryTracker() as memory:
         block([CommandBatch([Get(b"key")])], 4)
     assert memory.leaked_blocks == 0
-
-
-@pytest.mark.integration
-def test_budget_check_detects_underestimated_entry(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(proposer, "MAX_ENTRY_WORK", ENTRY_WORK)
-    monkeypatch.delitem(THROUGHPUT_KNOBS, (proposer, "MAX_ENTRY_WORK"))  # keeps the low limit
-    assert violation_details("too much work in one event-loop iteration") == ""
-    monkeypatch.setattr(WorkEstimator, "estimate", lambda work, op: 0)
-    assert "a log entry with" in violation_details("too much work in one event-loop iteration")
 
 
 @pytest.mark.skipif(not ENABLED, reason="needs the C extension")

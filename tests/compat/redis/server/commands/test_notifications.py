@@ -85,6 +85,24 @@ def test_notifications_arrive_once_across_failover() -> None:
     assert events(stage, client) == [b"k set", b"k expire", b"k expired"]
 
 
+def test_equal_notifications_of_one_entry_are_all_sent() -> None:
+    stage = Stage(durable=False, size=1, groups=1, notify_keyspace_events="KA")
+    client = subscribe(stage, "n1")
+    client.another().pipeline(("INCR", "k"), ("INCR", "k"))
+    assert events(stage, client) == [b"k incrby"] * 2
+
+
+@pytest.mark.parametrize("fault", ["history page delayed", "history request answered twice"])
+def test_forwarded_notifications_arrive_once(fault: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    stage = Stage(durable=False, groups=1, replication=1, notify_keyspace_events="KA")
+    client = subscribe(stage, stage.followers(0)[0])
+    with monkeypatch.context() as patch:
+        patch.setattr(recorder, "buggify", lambda name: name == fault)
+        stage.set(b"k", b"v")
+        stage.wait(0.1)
+    assert (events(stage, client), client.closed) == ([b"k set"], False)
+
+
 def test_notifications_continue_from_another_source() -> None:
     stage = Stage(
         durable=False,

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import itertools
+from unittest.mock import patch
 
 import pytest
 
+from raftcache.cache.ops import Atomic, Delete, Prepare
 from raftcache.cluster.messages import RemoveRequest, Wakeup
 from raftcache.compat.redis.blocking.blocked_clients import BlockedClients
-from raftcache.compat.redis.blocking.wait_queues import GRACE_S
+from raftcache.compat.redis.blocking.wait_queues import GRACE_S, WaitQueues
 from raftcache.compat.redis.server.replies import array, bulk, integer
 from raftcache.compat.redis.server.server import RespServer
 from tests.support.cluster.stage import Stage
@@ -288,6 +290,47 @@ def test_blocking_timeout_during_partition_loses_no_element(
     assert client.replies(1) == [resp_array(cluster.a, "x") if pushed else NIL]
 
 
+@pytest.mark.parametrize("node", ["n1", "n2"])
+def test_timeout_during_pop_loses_no_element(cluster: BlockingCluster, node: str) -> None:
+    stage = cluster.stage
+    stage.lead(0, "n1")
+    client = cluster.blocked_client(f"BLPOP {cluster.a} 0.2", node)
+    leader = stage.node().replicas[0]
+    cluster.admin.send(("RPUSH", cluster.a, "x"))
+    if node == "n2":  # its pop has a log entry of its own
+        stage.until(lambda: len(leader.machine.cache) == 1)
+    stage.node().stall(leader.raft, 0.3)
+    assert client.replies(1) == [resp_array(cluster.a, "x")]
+
+
+def test_blocked_client_gets_no_element_from_discarded_entry(cluster: BlockingCluster) -> None:
+    stage = cluster.stage
+    stage.lead(0, "n1")
+    client = cluster.blocked_client(f"BLPOP {cluster.a} 0", "n1")
+    stage.isolate("n1")
+    client.another().send(("RPUSH", cluster.a, "discarded"))
+    stage.until(lambda: stage.cluster.leader(0) in ("n2", "n3"))
+    cluster.call(f"RPUSH {cluster.a} committed")
+    stage.cluster.network.heal()
+    assert client.replies(1) == [resp_array(cluster.a, "committed")]
+
+
+@pytest.mark.parametrize("locked", [False, True])
+def test_push_that_precedes_registration_is_served(cluster: BlockingCluster, locked: bool) -> None:
+    stage = cluster.stage
+    stage.lead(0, "n1")
+    cluster.blocked_client(f"BLPOP {cluster.a2} 0")  # the leader closes empty wait queues
+    with patch.object(WaitQueues, "on_wait_update", autospec=True) as delayed:
+        client = cluster.blocked_client(f"BLPOP {cluster.a} 0", "n1")
+        cluster.call(f"RPUSH {cluster.a} x")
+    if locked:  # by a transaction that leaves the list unchanged
+        until_ms = stage.node().replicas[0].clock.now_ms() + 5000
+        part = Atomic((Delete(cluster.a.encode()),))
+        stage.submit(Prepare(b"t" * 16, ((0, until_ms), (1, until_ms)), until_ms, part), 0)
+    WaitQueues.on_wait_update(*delayed.call_args.args)
+    assert client.replies(1) == [resp_array(cluster.a, "x")]
+
+
 def test_disconnected_client_pops_nothing(shared: BlockingCluster) -> None:
     half_closed, closed, remaining = (
         shared.blocked_client(f"BLPOP {shared.a} 0") for _ in range(3)
@@ -458,6 +501,13 @@ def test_blocking_xreadgroup_delivers_once_and_reports_deletion(shared: Blocking
     assert (second.unread, shared.log_entries()) == (b"", before)
     shared.call(f"DEL {shared.a}")
     assert second.replies(1)[0].startswith(b"-NOGROUP")
+
+
+def test_blocked_consumer_fails_when_its_group_is_destroyed(shared: BlockingCluster) -> None:
+    shared.call(f"XGROUP CREATE {shared.a} g $ MKSTREAM")
+    client = shared.blocked_client(f"XREADGROUP GROUP g c BLOCK 0 STREAMS {shared.a} >")
+    shared.call(f"XGROUP DESTROY {shared.a} g")
+    assert client.replies(1)[0].startswith(b"-NOGROUP")
 
 
 def test_wrong_type_fails_new_but_not_blocked_command(shared: BlockingCluster) -> None:
