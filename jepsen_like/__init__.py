@@ -7,7 +7,6 @@
 - ``workloads``: feature workloads, such as queues and Pub/Sub, for simulated and real clusters.
 - ``faults``: fault schedules and partition topologies.
 - ``simulation``: deterministic simulation of whole clusters in one process, in simulated time.
-- ``reference``: a reference model of the state machine, used by the simulation.
 - ``guards``: disables individual safety mechanisms to show that each is necessary.
 - ``mutants``: injects bugs into the code to show that the tests detect them.
 - ``live``: runs clusters of real processes under real faults.

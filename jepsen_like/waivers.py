@@ -31,8 +31,6 @@ WAIVERS: Final = {
     "discarded receipts": "reference/limits.md#receipts",
     # Keys
     "group clock behind": "concepts/eviction.md#expiration",
-    "approximate eviction in a sweep": "concepts/sharding.md#splitting-a-group",
-    "key removed during an evaluation": "concepts/transactions.md#scripts",
     "WATCH of a missing key aborted": "reference/redis-compatibility.md#transactions",
     # Clients' observations
     "message of a script lost": _WEAKER,

@@ -206,9 +206,7 @@ class Observer:
     def on_not_applied(self, node: SimNode, group: int, index: int, term: int) -> None:
         """Handle ``node`` reporting that an entry that it proposed will never be applied."""
 
-    def on_applied(
-        self, node: SimNode, group: int, index: int, data: bytes | memoryview, results: list[Result]
-    ) -> None:
+    def on_applied(self, node: SimNode, group: int, index: int, data: bytes | memoryview) -> None:
         """Handle ``node`` applying an entry. ``results`` is empty unless it proposed the entry."""
 
     def on_batch(self, node: SimNode, group: int, batch: Batch) -> None:
@@ -262,7 +260,6 @@ class SimReplica(Replica):
     def advance(self, data: bytes | memoryview, decoded: list[CommandBatch] | None) -> bool:
         if self.applying:
             return super().advance(data, decoded)
-        self.machine.cache.table.evicted = []
         self.node.fail_if_injected(self.id, self.raft.applied_index + 1)
         complete = super().advance(data, decoded)
         if not complete:  # no simulated time passes between steps, so clients rarely read then
@@ -275,7 +272,6 @@ class SimReplica(Replica):
         self, index: int, data: bytes | memoryview, decoded: list[CommandBatch] | None
     ) -> list[Results]:
         if not self.applying:
-            self.machine.cache.table.evicted = []
             self.node.fail_if_injected(self.id, index)
         try:
             results = super().apply(index, data, decoded)
@@ -283,8 +279,7 @@ class SimReplica(Replica):
             details = f"{self.node.name}: {traceback.format_exc()}"
             self.node.process.scheduler.violation("unhandled exception", details)
             raise
-        found = [result for batch in results for result in batch]
-        self.observer.on_applied(self.node, self.id, index, data, found)
+        self.observer.on_applied(self.node, self.id, index, data)
         return results
 
 
@@ -422,8 +417,7 @@ class SimNode(Node):
         def traced_append(command: bytes, term: int) -> int:
             index = append(command, term)
             if raft.is_leader:
-                now = self.proposed_at[group, index, term] = self.process.scheduler.now
-                self._sim.leaders.setdefault((group, term), (self.settings, now))
+                self.proposed_at[group, index, term] = self.process.scheduler.now
             elif self._sim.on_replicated and command[:1] == COMMAND and raft.leader is not None:
                 self._sim.on_replicated.pop()(raft.leader)
             if command[:1] == CONFIGURATION:
@@ -721,8 +715,6 @@ class Cluster:
         """Settings that have been changed since each node first started, by node."""
         self.force_recovering = False
         """Whether a majority has lost its data and the forced recovery has not finished."""
-        self.leaders: dict[tuple[int, int], tuple[Settings, float]] = {}
-        """Node settings and election time of every leader so far, by (group, term)."""
         self.faulty_until = 0.0
         """When the faults that have been injected so far end."""
         self.failover_until = 0.0
@@ -733,8 +725,6 @@ class Cluster:
         """When the simulator last made a node's ``Fence`` time out."""
         self.settings_history: dict[str, list[Settings]] = {}
         """The settings with which each node was started, with one item per process start."""
-        self._replaced_at: dict[tuple[str, int], float] = {}
-        """When a restart superseded each of those items, by node and index."""
         self.min_members = size
         """Smallest number of members that the cluster has had so far."""
         self.forwarding_s: dict[tuple[str, float], tuple[float, float]] = {}
@@ -819,7 +809,6 @@ class Cluster:
             self.unaware_of_restore.discard(name)  # the node sees an empty disk
         self.nodes[name] = self.last_incarnation[name] = node
         self.settings_history.setdefault(name, []).append(settings)
-        self._replaced_at[name, len(self.settings_history[name]) - 2] = self.scheduler.now
         runtime.spawn(node.start(), f"start {name}")
 
     def _on_start_failure(self, name: str, error: Exception) -> None:
@@ -918,12 +907,9 @@ class Cluster:
     def member_list(self) -> dict[str, MemberEntry]:
         return {each.profile.id: each for each in self.newest_list().members}
 
-    def majority_had(self, matches: Callable[[Settings], bool], since: float = 0.0) -> bool:
-        """Return whether a majority has run with matching settings since the given time."""
-        count = 0
-        for name, starts in self.settings_history.items():
-            ends = (self._replaced_at.get((name, n), since) for n in range(len(starts)))
-            count += any(end >= since and matches(x) for x, end in zip(starts, ends, strict=True))
+    def majority_had(self, matches: Callable[[Settings], bool]) -> bool:
+        """Return whether a majority has ever run with matching settings."""
+        count = sum(any(map(matches, starts)) for starts in self.settings_history.values())
         return 2 * count > self.min_members
 
     def _rafts(self, group: int) -> Iterator[tuple[Replica, RaftGroup]]:

@@ -6,9 +6,8 @@ exercised. Likewise, long timeouts never expire in a run of a few seconds. Some 
 shrink a random subset of limits and intervals. Limits that are settings, such as
 ``lease_duration``, are randomized in the ``options`` module instead.
 
-A limit is never reduced if the reference model does the limited work in a single step, because the
-replicas would then differ from the model. An example is ``PURGES_PER_BATCH``, the number of expired
-keys that one log entry removes.
+The state machine's fuzzers use the same knobs. A limit is therefore never reduced if their
+reference model does the limited work in a single step, as it does for ``PURGES_PER_BATCH``.
 """
 
 from __future__ import annotations

@@ -357,7 +357,6 @@ class SimRun:
             scheduler.violation("replicas did not converge", problem)
         if not scheduler.violations:
             TranscriptClient(cluster, self.target).check(self._seed)
-            self.invariants.state_checker.end_snapshots()
             self.invariants.check_leaks()
 
     def _wait(self, done: Callable[[], bool]) -> bool:

@@ -1,7 +1,7 @@
 """Feature workloads, which run both in the simulator and against real clusters.
 
 Each workload uses one feature through a ``clients.host.ClientHost``, and checks what clients can
-observe. Subclasses in ``simulation.workloads`` add the checks that need the reference model or the
+observe. Subclasses in ``simulation.workloads`` add the checks that need the Raft logs or the
 internals of a node.
 
 - ``registry``: the workloads by name, with the node settings that they need.

@@ -218,7 +218,7 @@ class Filler(SelfCheckingClient):
                 await self._execute("SET", key, value)
                 await self._execute("DEL", key)
             if self._random.random() < 0.1:
-                # Only the cache-* policies protect these keys, which the reference model verifies.
+                # Only the cache-* policies protect these keys.
                 name = self._random.choice(self._keys[:PROTECTED_FILLER_KEYS])
                 await self._execute("SET", f"lock:{{{name}}}", "x")
                 await self._execute("ZADD", f"jobs:{{{name}}}", "1", "x")

@@ -17,6 +17,7 @@ import pytest
 from tests.support.paths import ROOT
 
 SANITIZERS = ["-fsanitize=address,undefined", "-fno-sanitize-recover=undefined"]
+TESTS = ["tests/native", "tests/components/test_machine.py", "tests/components/test_model.py"]
 
 
 def library_path(name: str) -> str:
@@ -70,7 +71,7 @@ def test_sanitizers_report_no_errors(tmp_path: Path, examples: int, selection: s
         selection,
     ]
     completed = subprocess.run(
-        [sys.executable, "-m", "pytest", *options, "tests/native"],
+        [sys.executable, "-m", "pytest", *options, *TESTS],
         cwd=tmp_path,
         env=environment,
         capture_output=True,

@@ -7,13 +7,14 @@ from collections.abc import Iterator
 from typing import Any
 
 from jepsen_like.clients.resp import Null
-from jepsen_like.reference import ReferenceEntry
 from jepsen_like.simulation.commands.shared_commands import OK, State, replay
 from jepsen_like.simulation.commands.shared_keys import RecordedCall, SharedKeys
 from jepsen_like.simulation.env.scheduler import Scheduler
-from jepsen_like.simulation.invariants.commits import Change, CommitTracker
+from jepsen_like.simulation.invariants.commits import CommitTracker
+from jepsen_like.simulation.invariants.shadow import Change
 from jepsen_like.simulation.options import Options
 from jepsen_like.simulation.run import run
+from raftcache.cache.keyspace.table import Entry
 from raftcache.cache.ops import Atomic, Decide, Prepare
 
 UNKNOWN = object()
@@ -23,7 +24,7 @@ def key_history(*changes: dict[str, int]) -> SharedKeys:
     """Return a key history that starts empty and has one further state per change."""
     keys = SharedKeys([b"a", b"b"])
     for version, change in enumerate(changes, 1):
-        keys.on_change({k.encode(): ReferenceEntry(b"%d" % v, version) for k, v in change.items()})
+        keys.on_change({k.encode(): Entry(b"%d" % v, version) for k, v in change.items()})
     return keys
 
 

@@ -35,7 +35,8 @@ from jepsen_like.simulation.commands.shared_commands import (
     replay,
 )
 from jepsen_like.simulation.commands.shared_keys import RecordedCall, SharedKeys
-from jepsen_like.simulation.invariants.commits import Change, CommitTracker
+from jepsen_like.simulation.invariants.commits import CommitTracker
+from jepsen_like.simulation.invariants.shadow import Change
 from jepsen_like.simulation.workloads.target import SimTarget
 
 CLIENT_COUNTS: Final = (2, 3, 3)

@@ -20,7 +20,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from jepsen_like.simulation.commands.shared_commands import Entry, State
-from jepsen_like.simulation.invariants.commits import Change
+from jepsen_like.simulation.invariants.shadow import Change
 
 MAX_CALLS_PER_ENTRY: Final = 4
 """One call for each of the 3 clients, plus an earlier one whose outcome is unknown."""

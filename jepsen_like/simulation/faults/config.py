@@ -17,11 +17,11 @@ from itertools import count
 from typing import Any, Final
 
 from jepsen_like.clients.keys import KeyKind
-from jepsen_like.reference.model import RULES
 from jepsen_like.simulation.cluster import DEFAULT_MEMORY, SMALL_MEMORY, Cluster
 from jepsen_like.simulation.env.runtime import SimRuntime
 from jepsen_like.simulation.faults.context import POLL_S, FaultAction, FaultContext
 from jepsen_like.simulation.options import SETTINGS
+from raftcache.cache.keyspace.eviction import RULES
 from raftcache.cache.ops import Result, Set, Status
 from raftcache.config import Settings
 from raftcache.config.limits import Limits
@@ -32,7 +32,7 @@ from raftcache.storage.data_directory import StorageError
 MB: Final = 1024 * 1024
 VARIED: Final[Mapping[str, tuple[Any, ...]]] = {
     **{name: values for name, values in SETTINGS.items() if name != "secret"},
-    "policy": RULES,
+    "policy": tuple(RULES),
     "max_memory": (DEFAULT_MEMORY // 4, DEFAULT_MEMORY, 4 * DEFAULT_MEMORY),
     "confirm_max_memory": (0, 0, DEFAULT_MEMORY // 4),
     "no_evict_prefixes": ((), (KeyKind.PROTECTED.prefix,), ("iterations", KeyKind.REGISTER.prefix)),

@@ -1,8 +1,10 @@
 """Checkers that inspect the internal state of simulated nodes.
 
 - ``raft``: Raft's safety properties.
-- ``state_checker``: every replica and every reply matches the reference model.
-- ``evaluations``: the logged effects of commands equal their replay on the reference model.
+- ``shadow``: one more state machine per group, which shows what each log entry changes.
+- ``state_checker``: every replica agrees with its shadow, and every read with the timeline.
+- ``evaluations``: the client operations behind the logged effects.
+- ``settings``: each group ends with the settings of a majority.
 - ``durability``: acknowledged entries, votes and applied entries are on disk.
 - ``log_acks``: no replica loses an entry that it has acknowledged.
 - ``crash_consistency``: a disk that loses power retains everything reported as durable.
@@ -12,7 +14,6 @@
 - ``backups``: a leader confirms a backup only if its group has not changed.
 - ``commits``: changes are totally ordered across groups, and transaction decisions match the votes.
 - ``timeline``: the states of every key over time, against which clients' observations are checked.
-- ``read_sets``: the keys that a script has read were all current at one instant of its request.
 - ``freshness``: every read observes a sufficiently recent log index.
 - ``at_most_once``: no write is applied more often than clients submitted it.
 - ``outcomes``: during a single fault, the clients of the other nodes get definite outcomes.

@@ -11,17 +11,15 @@ if another node also reached the opposite decision.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any
 
-from jepsen_like.reference import ReferenceEntry
 from jepsen_like.simulation.env.scheduler import Scheduler
+from jepsen_like.simulation.invariants.shadow import Change
+from raftcache.cache.keyspace.table import Entry
 from raftcache.cache.ops import Decide, Forget, Prepare
 from raftcache.cluster.txn.coordinator import TXN_BYTES
-
-Change = Mapping[bytes, ReferenceEntry | None]
-"""New entries by key, where None means that the key was removed."""
 
 
 @dataclass(slots=True)
@@ -30,7 +28,7 @@ class _Transaction:
     """The yes votes, as (group, ID of the ``Prepare``)."""
     committed: set[tuple[int, bytes]] = field(default_factory=set)
     """The subset of ``votes`` whose writes have been committed."""
-    change: dict[bytes, ReferenceEntry | None] = field(default_factory=dict)
+    change: dict[bytes, Entry | None] = field(default_factory=dict)
     unanimous: bool = False
     aborted: bool = False
 
@@ -42,10 +40,10 @@ class CommitTracker:
         self._scheduler = scheduler
         self._transactions: dict[bytes, _Transaction] = {}
         self.listeners: list[Callable[[Change], None]] = []
-        """Called with each change, excluding expiration and eviction."""
+        """Called with the change of each operation, including the removals that it triggered."""
 
     def on_operation(self, group: int, op: Any, change: Change | None) -> None:
-        """Record that ``group`` applied ``op``. For ``change``, see ``ReferenceModel.changes``."""
+        """Record that ``group`` applied ``op``. For ``change``, see ``AppliedOperation``."""
         if type(op) is Prepare:
             for txn in op.unlocks:
                 self._on_decision(group, Decide(txn, 0, True))

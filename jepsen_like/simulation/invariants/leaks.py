@@ -228,7 +228,7 @@ ALLOWED: Final[dict[str, Bound]] = {
     "Access._sources": lambda *_: 1,
     "Access._user_reply_at": lambda _, access: len(access.users),
     "_Source.count": _unbounded,
-    # The next log entry purges outdated items, which the reference model verifies.
+    # The next log entry purges outdated items, which the model fuzzer verifies.
     "Participant.outcomes": _unbounded,
     "Table._deadlines": _outdated_deadlines,
     # Only a write compacts this heap, to two items for each key that exists at that time.

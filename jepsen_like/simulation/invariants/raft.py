@@ -37,8 +37,9 @@ from jepsen_like.simulation.invariants.log_acks import LogAckChecker
 from jepsen_like.simulation.invariants.membership import MembershipChecker
 from jepsen_like.simulation.invariants.monotonic_time import MonotonicTimeChecker
 from jepsen_like.simulation.invariants.rpc_replies import RpcReplyChecker
-from jepsen_like.simulation.invariants.state_checker import StateChecker, has_majority_settings
-from raftcache.cache.ops import Idempotent, Result, TwoPhaseCommit, decode_command
+from jepsen_like.simulation.invariants.settings import has_majority_settings
+from jepsen_like.simulation.invariants.state_checker import StateChecker
+from raftcache.cache.ops import Idempotent, TwoPhaseCommit, decode_command
 from raftcache.cluster.batches import DEADLINE_TOLERANCE_S, MUTATING_KINDS, Batch
 from raftcache.cluster.messages import BatchKind, Forward, ForwardReply, Resolve
 from raftcache.cluster.replica.replica import Replica
@@ -257,9 +258,7 @@ class InvariantChecker(Observer):
                 f"group {group} on {node.settings.node}: entry {index} of term {term} is missing",
             )
 
-    def on_applied(
-        self, node: SimNode, group: int, index: int, data: bytes | memoryview, results: list[Result]
-    ) -> None:
+    def on_applied(self, node: SimNode, group: int, index: int, data: bytes | memoryview) -> None:
         if index > self._applied[group][0]:
             self._applied[group] = index, node.journals[group].term_at(index) or 0
             self.freshness.on_applied(node, group, index)
@@ -267,7 +266,7 @@ class InvariantChecker(Observer):
             if self._durability is not None:
                 self._durability.on_applied(node, group, index)
         self._divergence.on_applied(node, group, index)
-        self.state_checker.on_applied(node, group, index, data, results)
+        self.state_checker.on_applied(node, group, index, data)
 
     def _check_cannot_be_overwritten(
         self, node: SimNode, group: int, index: int, term: int

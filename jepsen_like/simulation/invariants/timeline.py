@@ -1,4 +1,4 @@
-"""The history of every key of a run, according to the reference models.
+"""The history of every key of a run, according to the shadows.
 
 A *position* is the number of log entries that have been applied so far in all groups, each counted
 when the first replica applies it. The states of all keys at one position form a consistent cut. As
@@ -15,13 +15,11 @@ from dataclasses import dataclass
 from operator import attrgetter
 from typing import Final
 
-from jepsen_like.reference import ReferenceEntry, ReferenceModel
-from jepsen_like.reference.model import Cause, Step, point_of
 from jepsen_like.simulation.env.scheduler import Scheduler
 from jepsen_like.simulation.invariants.commits import CommitTracker
-from raftcache.config.limits import MAX_GROUPS
+from jepsen_like.simulation.invariants.shadow import AppliedEntry, Shadow, point_of
+from raftcache.cache.keyspace.table import Entry
 
-_LAPSES: Final = (Cause.EXPIRATION, Cause.EVICTION, Cause.FLUSH)
 _POSITION: Final = attrgetter("position")
 
 
@@ -29,7 +27,7 @@ _POSITION: Final = attrgetter("position")
 class KeyState:
     """The entry of a key from ``position`` until its next change."""
 
-    entry: ReferenceEntry | None
+    entry: Entry | None
     """None if the key did not exist."""
     position: int = 0
     group: int = 0
@@ -39,8 +37,6 @@ class KeyState:
     """Simulated time at which that log entry was first applied, or infinity until then."""
     voted: bool = False
     """Whether the state took effect at a transaction's last vote, before it was installed."""
-    lapsed: bool = False
-    """Whether this state's log entry expired, evicted or flushed the key."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,9 +54,9 @@ class Timeline:
     """The states and keyspace notifications of all keys. Call ``on_entry`` for each log entry."""
 
     def __init__(
-        self, scheduler: Scheduler, commits: CommitTracker, models: Sequence[ReferenceModel]
+        self, scheduler: Scheduler, commits: CommitTracker, shadows: Sequence[Shadow]
     ) -> None:
-        self._scheduler, self._commits, self._models = scheduler, commits, models
+        self._scheduler, self._commits, self._shadows = scheduler, commits, shadows
         self.states: dict[bytes, list[KeyState]] = {}
         """The states of each key that has ever existed. The first is the initial absence."""
         self.notifications: dict[bytes, list[Notification]] = {}
@@ -70,10 +66,8 @@ class Timeline:
         self.unix_ms = 0
         """The highest Unix time that any group has reached."""
         self._times: list[float] = []
-        self._uninstalled: dict[bytes, tuple[int, ReferenceEntry | None]] = {}
+        self._uninstalled: dict[bytes, tuple[int, Entry | None]] = {}
         """Committed cross-group writes that are not yet applied, as (group, entry) by key."""
-        self._flags = [""] * MAX_GROUPS
-        self._steps: list[list[Step] | None] = [None] * MAX_GROUPS
 
     @property
     def position(self) -> int:
@@ -86,53 +80,46 @@ class Timeline:
     def group_of(self, key: bytes) -> int:
         """Return the group that owns ``key``. That is the parent until the child has adopted it."""
         point = point_of(key)
-        arcs = ((model.arc, group) for group, model in enumerate(self._models))
+        arcs = ((each.machine.cache.arc, group) for group, each in enumerate(self._shadows))
         return max((each for each in arcs if each[0][0] <= point), default=(None, 0))[1]
 
     def time_ms(self, key: bytes) -> int:
         """Return the clock of the group of ``key`` as of the last log entry."""
-        return self._models[self.group_of(key)].time_ms
+        return self._shadows[self.group_of(key)].machine.time_ms
 
-    def on_entry(self, group: int, index: int, model: ReferenceModel) -> None:
-        """Record the effects of the log entry that ``model`` has just applied."""
-        if model.steps is self._steps[group]:
-            return  # the model has skipped the entry
-        self._steps[group] = model.steps
+    def on_entry(self, applied: AppliedEntry) -> None:
+        group, index, cache = applied.group, applied.log_index, applied.machine.cache
         self._times.append(self._scheduler.now)
-        self.unix_ms = max(self.unix_ms, model.time_ms + model.epoch_ms)
+        self.unix_ms = max(self.unix_ms, cache.time_ms + cache.epoch_ms)
         before, self._uninstalled = self._uninstalled, self._committed_writes()
-        lapsed = {key for step in model.steps if step.cause in _LAPSES for key in step.entries}
-        for key in (*model.changed, *(key for key, (x, _) in before.items() if x == group)):
+        for key in (*applied.change, *(key for key, (x, _) in before.items() if x == group)):
             if key not in self._uninstalled:
-                state = self._record(key, group, model.entries.get(key))
+                state = self._record(key, group, cache.table.find(key))
                 if state.installed_at == math.inf:
                     state.index, state.installed_at = index, self._scheduler.now
-                    state.lapsed = key in lapsed
         for key, (owner, entry) in self._uninstalled.items():
             state = self._record(key, owner, entry)
             state.voted |= state.position == self.position
-        earlier_flags, flags = self._flags[group], model.settings.events
-        self._flags[group] = flags
-        for step in model.steps if {"K", "E"} & {*earlier_flags} else ():
-            for event, key in step.events:
-                notification = Notification(event, group, index, flags)
-                self.notifications.setdefault(key, []).append(notification)
+        for event, key in applied.events:
+            notification = Notification(event, group, index, applied.machine.settings.events)
+            self.notifications.setdefault(key, []).append(notification)
 
-    def _committed_writes(self) -> dict[bytes, tuple[int, ReferenceEntry | None]]:
+    def _committed_writes(self) -> dict[bytes, tuple[int, Entry | None]]:
         return {
             key: (group, entry)
-            for group, model in enumerate(self._models)
-            for vote, transaction in model.prepared.items()
+            for group, shadow in enumerate(self._shadows)
+            for vote, transaction in shadow.machine.participant.prepared.items()
             if not transaction.committed and self._commits.is_unanimous(vote)
-            for key, entry in transaction.writes.items()
+            for key, entry in transaction.changes
         }
 
-    def _record(self, key: bytes, group: int, entry: ReferenceEntry | None) -> KeyState:
+    def _record(self, key: bytes, group: int, entry: Entry | None) -> KeyState:
         """Record ``entry`` if it is new, and return the key's current state."""
         if key not in self.states:
             self.states[key] = [KeyState(None, group=group, installed_at=0.0)]
         states = self.states[key]
-        if states[-1].entry is not entry:
+        last = states[-1].entry
+        if (last and last.version) != (entry and entry.version):
             states.append(KeyState(entry, self.position, group))
             self.changed_keys.append(key)
         return states[-1]
@@ -148,7 +135,7 @@ class Timeline:
         values = (state.entry and state.entry.value for state in self.during(key, first, last))
         return [value if type(value) is bytes else None for value in values]
 
-    def current(self, key: bytes) -> ReferenceEntry | None:
+    def current(self, key: bytes) -> Entry | None:
         """Return the committed entry of ``key``, or None if the key does not exist."""
         return self.states[key][-1].entry if key in self.states else None
 

@@ -20,7 +20,7 @@ from jepsen_like.clients.target import OutcomeUnknown, Rejected
 from jepsen_like.faults.partitions import CutMode, bidirectional_links
 from jepsen_like.simulation.cluster import CLIENTS
 from jepsen_like.simulation.env.process import Process
-from jepsen_like.simulation.invariants.commits import Change
+from jepsen_like.simulation.invariants.shadow import Change
 from jepsen_like.simulation.workloads.near import NearWorkload
 from jepsen_like.simulation.workloads.watch import SimWatchWorkload
 from jepsen_like.simulation.workloads.writes import PREFIX

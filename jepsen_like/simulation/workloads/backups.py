@@ -1,7 +1,7 @@
 """The backup workload, extended to check backups against the history of each key and to restore
 them.
 
-The type, contents, flags and expiration time of every key must equal those in the reference model
+The type, contents, flags and expiration time of every key must equal those in the timeline
 at one position between the request and the response. Some keys of each backup are then restored
 under new names, and must equal the originals.
 """
@@ -16,16 +16,16 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from jepsen_like.reference import ReferenceEntry
-from jepsen_like.reference.model import is_within
-from jepsen_like.reference.semantics import Plain, plain, with_record
 from jepsen_like.simulation.cluster import Cluster
+from jepsen_like.simulation.invariants.shadow import is_within
 from jepsen_like.simulation.invariants.timeline import KeyState, Timeline
 from jepsen_like.simulation.marks import Marks
+from jepsen_like.simulation.workloads.plain_values import Plain, plain, with_record
 from jepsen_like.simulation.workloads.target import SimTarget
 from jepsen_like.workloads.backups import BackupWorkload
 from raftcache.cache.engine.records import Record, StringRecord, encode_page
 from raftcache.cache.keyspace.ring import Arc
+from raftcache.cache.keyspace.table import Entry
 from raftcache.server.http.api.backups import PAGE_TYPE
 
 BOOSTED_POINTS: Final = {"backup pauses a group after others resumed": 0.2}
@@ -39,7 +39,7 @@ def _value(records: list[Record]) -> Plain:
     return reduce(with_record, records[1:], with_record(None, records[0]))
 
 
-def _is_equal(entry: ReferenceEntry, records: list[Record]) -> bool:
+def _is_equal(entry: Entry, records: list[Record]) -> bool:
     """Return whether ``entry`` has the value and flags in ``records``."""
     first = records[0]
     if isinstance(first, StringRecord):
@@ -49,7 +49,7 @@ def _is_equal(entry: ReferenceEntry, records: list[Record]) -> bool:
 
 
 class SimBackupWorkload(BackupWorkload):
-    """A ``BackupWorkload`` that has access to the reference model."""
+    """A ``BackupWorkload`` that has access to the timeline."""
 
     def __init__(
         self, cluster: Cluster, target: SimTarget, timeline: Timeline, marks: Marks
@@ -96,8 +96,8 @@ class SimBackupWorkload(BackupWorkload):
                 return records is None
             if records is None:  # a write may expire before its second phase
                 return state.voted and 0 < entry.deadline <= timeline.time_ms(key)
-            times = {entry.deadline and entry.unix_ms}
-            if entry.deadline and not entry.unix_ms:
+            times = {entry.deadline and entry.date}
+            if entry.deadline and not entry.date:
                 epochs = (each for arc, each in self._epochs.items() if is_within(key, arc))
                 times = {entry.deadline + epoch_ms for each in epochs for epoch_ms in each}
             return all(x.expires_ms in times for x in records) and _is_equal(entry, records)
@@ -156,7 +156,7 @@ class SimBackupWorkload(BackupWorkload):
         self._host.counts["restored keys checked"] += 1
         same = (
             entry is not None
-            and entry.unix_ms == expires_ms
+            and entry.date == expires_ms
             and bool(entry.deadline) == bool(expires_ms)
             and _is_equal(entry, records)
         )

@@ -28,8 +28,8 @@ from wsproto import ConnectionType, WSConnection, events
 import raftcache
 from jepsen_like.clients.connection import PipelinedConnection
 from jepsen_like.clients.target import OutcomeUnknown
-from jepsen_like.reference import ReferenceModel
 from jepsen_like.simulation.cluster import Cluster, SimNode
+from jepsen_like.simulation.invariants.shadow import AppliedEntry
 from jepsen_like.simulation.workloads.writes import NEAR_PREFIX
 from raftcache.cache.command_batch import Results
 from raftcache.cache.engine.written_keys import ALL_KEYS
@@ -297,10 +297,11 @@ class NearWorkload:
 
     # -- invariants
 
-    def _on_entry(self, group: int, _index: int, model: ReferenceModel) -> None:
+    def _on_entry(self, applied: AppliedEntry) -> None:
+        group = applied.group
         for holder in self.holders:
             self._check_copies(holder)
-        if model.arc != NO_ARC:
+        if applied.machine.cache.arc != NO_ARC:
             self._adopted_at.setdefault(group, self._scheduler.now)
         is_child = group >= self._cluster.initial_groups and group in self._adopted_at
         adopted = is_child and self._scheduler.now < self._adopted_at[group] + self._lease_s / 3
@@ -339,9 +340,8 @@ class NearWorkload:
         cache = holder.cache
         sessions = {lease: session_id for session_id, lease in cache._leases.items()}
         for key in [*cache.copies]:
-            model = self._checker.model_of(key)
-            entry = model.entries.get(key)
-            version = 0 if entry is None or 0 < entry.deadline <= model.time_ms else entry.version
+            entry = self._checker.machine_of(key).cache.table.get(key)
+            version = 0 if entry is None else entry.version
             stored = cachetools.Cache.__getitem__(cache.copies, key)
             if stored.version != version and cache.get(key) is not None:
                 details = f"{key!r} has version {version}, and a valid copy has {stored.version}"
@@ -380,10 +380,10 @@ class NearWorkload:
             violation("near cache copy of an evictable key", f"{key!r} on {node.name}")
 
     def _check_ttl(self, key: bytes, response: Response, granted_ms: int) -> None:
-        model, read = self._checker.model_of(key), entry_of(response)
-        entry, ttl_ms = model.entries.get(key), int(response.headers.get(b"raftcache-ttl-ms", -1))
+        table, read = self._checker.machine_of(key).cache.table, entry_of(response)
+        entry, ttl_ms = table.find(key), int(response.headers.get(b"raftcache-ttl-ms", -1))
         if entry and read and entry.version == read.version and entry.deadline:
-            limit_ms = max(0.0, ttl_ms - MIN_DRIFT * (entry.deadline - model.time_ms))
+            limit_ms = max(0.0, ttl_ms - MIN_DRIFT * (entry.deadline - table.time_ms))
             if not 0 <= granted_ms <= limit_ms:
                 details = f"{key!r} is granted for {granted_ms} ms, at most {limit_ms} is safe"
                 self._scheduler.violation("near cache copy may outlive its key", details)

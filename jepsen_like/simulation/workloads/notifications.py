@@ -1,6 +1,6 @@
-"""Subscribers to the keyspace notifications of all keys, checked against the reference model.
+"""Subscribers to the keyspace notifications of all keys, checked against the timeline.
 
-For each key, a subscriber must receive a contiguous part of the reference model's events. That part
+For each key, a subscriber must receive a contiguous part of the timeline's events. That part
 must include every event that was committed after the subscription began, until the subscriber is
 disconnected. A node may disconnect subscribers only for a documented reason.
 """
@@ -109,7 +109,8 @@ class NotificationWorkload(PushClient):
         while not self._stopped:
             with suppress(Rejected, OutcomeUnknown):
                 await self._execute("CONFIG", "SET", "notify-keyspace-events", self._flags)
-                flags = [x.settings.events for x in self._checker.models if x.arc != NO_ARC]
+                machines = (shadow.machine for shadow in self._checker.shadows)
+                flags = [x.settings.events for x in machines if x.cache.arc != NO_ARC]
                 if any({*each} != {*self._flags} for each in flags):
                     details = f"the groups have the flags {flags}, expected {self._flags}"
                     self._host.violation("keyspace notifications not enabled", details)
@@ -129,7 +130,7 @@ class NotificationWorkload(PushClient):
             while not self._stopped:
                 await asyncio.sleep(3 * POLL_INTERVAL_S)
                 await connection.execute((b"PING",))
-            ends = Counter({n: group.index + 1 for n, group in enumerate(self._checker.groups)})
+            ends = Counter({n: each.index + 1 for n, each in enumerate(self._checker.shadows)})
             deadline = self._host.time_s + DELIVERY_TIMEOUT_S
             while self._missing(subscription, ends) and self._host.time_s < deadline:
                 await self._host.think(POLL_INTERVAL_S)
@@ -143,9 +144,9 @@ class NotificationWorkload(PushClient):
     def _on_confirmed(self, subscription: _Subscription) -> None:
         if subscription.committed:
             return
-        for group, reference in enumerate(self._checker.groups):
+        for group, shadow in enumerate(self._checker.shadows):
             known = (replica.raft.commit_index for _, replica in self._cluster.replicas(group))
-            subscription.committed[group] = max((reference.index, *known))
+            subscription.committed[group] = max((shadow.index, *known))
         recordings = subscription.server.watches.recorder._recordings
         local = {group: x.replica.machine.cache.arc for group, x in recordings.items() if x.replica}
         subscription.forwarded = {*range(self._cluster.slots.groups)} - local.keys()

@@ -8,33 +8,33 @@ from __future__ import annotations
 
 import re
 
-from jepsen_like.reference import ReferenceModel
+from jepsen_like.simulation.invariants.shadow import AppliedEntry
 from jepsen_like.simulation.invariants.state_checker import StateChecker
 from jepsen_like.simulation.workloads.target import SimTarget
 from jepsen_like.workloads.pipelines import EXPIRES_MS, PipelineWorkload
 
 
 class SimPipelineWorkload(PipelineWorkload):
-    """A ``PipelineWorkload`` that has access to the reference model."""
+    """A ``PipelineWorkload`` that has access to the log."""
 
     def __init__(self, target: SimTarget, checker: StateChecker) -> None:
         super().__init__(target)
         checker.entry_listeners.append(self._check_strings)
 
-    def _check_strings(self, group: int, index: int, model: ReferenceModel) -> None:
+    def _check_strings(self, applied: AppliedEntry) -> None:
         """Check the tokens and expiration times of the strings that a log entry has changed."""
-        for key in model.changed if self._key_sets else ():
-            if key.startswith(b"{pipeline-") and key.endswith(b"string") and key in model.entries:
-                entry = model.entries[key]
+        group, index = applied.group, applied.log_index
+        for key, entry in applied.change.items() if self._key_sets else ():
+            if key.startswith(b"{pipeline-") and key.endswith(b"string") and entry:
                 tokens = re.findall(rb"<\d+>", entry.value)
                 if len({*tokens}) < len(tokens):
                     details = f"group {group}, entry {index}: {key!r} is {entry.value!r}"
                     self._host.violation("write applied twice", details)
                 tokens = [x for x in tokens if x in self.scripted]
                 expected = EXPIRES_MS + int(tokens[-1][1:-1]) if tokens else 0
-                if entry.unix_ms != expected:
+                if entry.date != expected:
                     self._host.violation(
                         "wrong expiration time",
                         f"group {group}, entry {index}: {key!r} with the value {entry.value!r}"
-                        f" expires at {entry.unix_ms}, expected {expected}",
+                        f" expires at {entry.date}, expected {expected}",
                     )

@@ -16,13 +16,13 @@ from typing import Any, Final, NamedTuple
 
 from jepsen_like.clients.resp import Args, Error, Null
 from jepsen_like.clients.resp_client import PushConnection
-from jepsen_like.reference import ReferenceEntry
-from jepsen_like.reference.semantics import plain, text
 from jepsen_like.simulation.invariants.timeline import KeyState, Timeline
+from jepsen_like.simulation.workloads.plain_values import plain, text
 from jepsen_like.simulation.workloads.target import SimTarget
 from jepsen_like.workloads.pubsub import POLL_INTERVAL_S, PushClient
 from jepsen_like.workloads.self_checking import DRIFT
 from raftcache.cache.databases import database_of
+from raftcache.cache.keyspace.table import Entry
 
 MODES: Final = ("", "", "", "NOLOOP", "OPTIN", "OPTOUT", "BCAST", "BCAST PREFIX comm PREFIX track")
 MAX_DEFERRAL_S: Final = 0.25
@@ -67,11 +67,11 @@ class _Cache:
     """The keys that were invalidated since the last request was sent. None stands for all keys."""
 
 
-def _kind(entry: ReferenceEntry | None) -> str:
+def _kind(entry: Entry | None) -> str:
     return "string" if entry is None else getattr(entry.value, "name", "string")
 
 
-def _matches(copy: _Copy, entry: ReferenceEntry | None) -> bool:
+def _matches(copy: _Copy, entry: Entry | None) -> bool:
     """Return whether ``copy`` has the elements that its command returns for ``entry``."""
     name, reply = copy.command[0], copy.reply
     if entry is None:

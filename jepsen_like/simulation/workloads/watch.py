@@ -1,7 +1,7 @@
 """The watch workload, checked against the log.
 
 The cursors reveal which log entries an event covers, so every event is compared with the changes
-that the reference model made in exactly those entries. So is every record that any node adds to a
+that the shadow made in exactly those entries. So is every record that any node adds to a
 history, whether or not a stream is connected to that node.
 """
 
@@ -16,8 +16,8 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import raftcache
 from jepsen_like.clients.event_stream import StreamEvent
-from jepsen_like.reference import ReferenceModel
 from jepsen_like.simulation.cluster import SimNode
+from jepsen_like.simulation.invariants.shadow import AppliedEntry
 from jepsen_like.simulation.workloads.writes import PREFIX
 from jepsen_like.workloads.self_checking import DRIFT
 from jepsen_like.workloads.watch import WatchStream, WatchWorkload
@@ -41,27 +41,17 @@ TRIM_INTERVAL: Final = 16
 
 
 class _EntryChanges(NamedTuple):
-    """The effect of a log entry on the reference model."""
+    """The changes of a log entry, which a watch event must report."""
 
-    required: dict[bytes, int]
-    """The changes that a watch event must report: the new version of each written key, and 0 for
-    each removed key, even if the same log entry had created it.
-    """
-    allowed: dict[bytes, int]
-    """The keys that a watch event may report: those in ``required``, and those that a new eviction
-    policy has reclassified.
-    """
+    versions: dict[bytes, int]
+    """The new version of each key, or 0 for a removed one, even if the same entry created it."""
     cleared: bool
     applied_at: float
     """Simulated time at which the first replica applied the entry."""
 
 
-def _is_reported(entry: _EntryChanges) -> bool:
-    return bool(entry.required) or entry.cleared
-
-
 class SimWatchWorkload(WatchWorkload):
-    """A ``WatchWorkload`` on the common keys, with access to the reference model and the nodes."""
+    """A ``WatchWorkload`` on the common keys, with access to the log and the nodes."""
 
     prefix = PREFIX
 
@@ -73,8 +63,6 @@ class SimWatchWorkload(WatchWorkload):
         self.unreported: list[dict[tuple[str, int], tuple[int, int]]] = []
         """For each Python client, the group and log index of each (key, version) still to come."""
         self._log: list[dict[int, _EntryChanges]] = [{} for _ in range(MAX_GROUPS)]
-        self._versions: dict[bytes, int] = {}
-        self._cleared = [0] * MAX_GROUPS
         self._unchecked: list[tuple[str, int, int, ChangeRecord]] = []
         """Unchecked history records, as (node, group, preceding index, record)."""
         checker.entry_listeners.append(self._on_entry)
@@ -105,17 +93,14 @@ class SimWatchWorkload(WatchWorkload):
                         reported.add(event)
             await asyncio.sleep(1.0)
 
-    def _on_entry(self, group: int, index: int, model: ReferenceModel) -> None:
-        entries = model.entries
-        allowed = {key: entries[key].version if key in entries else 0 for key in model.changed}
-        required = {k: new for k, new in allowed.items() if not new or new != self._versions.get(k)}
-        cleared, self._cleared[group] = model.cleared != self._cleared[group], model.cleared
-        self._versions |= required
-        for key, version in required.items():
+    def _on_entry(self, applied: AppliedEntry) -> None:
+        group, index = applied.group, applied.log_index
+        versions = {key: entry.version if entry else 0 for key, entry in applied.change.items()}
+        for key, version in versions.items():
             for unreported in self.unreported if key.startswith(PREFIX.encode()) else ():
                 unreported[key.decode(), version] = group, index
-        if allowed or cleared:
-            self._log[group][index] = _EntryChanges(required, allowed, cleared, self._host.time_s)
+        if versions or applied.flushed:
+            self._log[group][index] = _EntryChanges(versions, applied.flushed, self._host.time_s)
         self._check_records()
 
     def _on_node(self, node: SimNode) -> None:
@@ -126,7 +111,7 @@ class SimWatchWorkload(WatchWorkload):
     def _append(
         self, node: str, append: Any, recording: Any, record: ChangeRecord, *args: Any
     ) -> None:
-        # The first replica records an entry before the reference model has applied it.
+        # The first replica records an entry before the shadow has applied it.
         self._unchecked.append((node, recording.group, recording.history.end.index, record))
         if record.index % TRIM_INTERVAL == 0:
             self._check_trimming(node, recording.group, recording.history)
@@ -147,10 +132,10 @@ class SimWatchWorkload(WatchWorkload):
     def _check_records(self) -> None:
         for node, group, after, record in self._unchecked:
             log, index = self._log[group], record.index
-            entry = log.get(index, _EntryChanges({}, {}, False, 0.0))
-            found = (decode_versions(record.versions) if record.versions else {}).items()
-            skipped = [x for x in range(after + 1, index) if x in log and _is_reported(log[x])]
-            matches = entry.cleared or entry.required.items() <= found <= entry.allowed.items()
+            entry = log.get(index, _EntryChanges({}, False, 0.0))
+            found = decode_versions(record.versions) if record.versions else {}
+            skipped = [x for x in range(after + 1, index) if x in log]
+            matches = entry.cleared or found == entry.versions
             if index <= after or skipped or entry.cleared > record.cleared or not matches:
                 self._host.violation(
                     "change history differs from the log",
@@ -165,14 +150,14 @@ class SimWatchWorkload(WatchWorkload):
         for index, entry in reversed(self._log[recording.group].items()):
             if index <= recording.history.end.index:
                 break
-            if entry.applied_at < before and _is_reported(entry):
+            if entry.applied_at < before:
                 details = f"group {recording.group} on {node.name} lacks entry {index}: {entry}"
                 self._host.violation("stale change history confirmed", details)
                 break
         set_fresh(recording, fresh_at)
 
     def _committed(self, group: int) -> int:
-        return self._checker.groups[group].index
+        return self._checker.shadows[group].index
 
     def _first_group(self, stream: WatchStream, cursor: bytes) -> int:
         nodes = self._cluster.last_incarnation.values()
@@ -209,12 +194,8 @@ class SimWatchWorkload(WatchWorkload):
                     continue
                 if entry.cleared:
                     return f"no resync for the flush in entry {index} of group {group}"
-                required, allowed = stream.select(entry.required), stream.select(entry.allowed)
-                if (
-                    index == last
-                    and unmatched
-                    and required.items() <= unmatched.items() <= allowed.items()
-                ):
+                required = stream.select(entry.versions)
+                if index == last and unmatched == required:
                     unmatched = {}
                 elif required:
                     return f"entry {index} of group {group} changed {required}"

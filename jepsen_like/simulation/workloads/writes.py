@@ -1,6 +1,6 @@
 """The generator of every kind of write, on the *common keys* that all observers share.
 
-It checks the guarantees that hold for all writes. The reference model checks their exact effects.
+It checks the guarantees that hold for all writes.
 
 - Once a write has replaced or deleted a key, neither the old entry nor its refresh lease remains.
 - A value is stored unchanged, and never if its write was reported as not applied.
@@ -22,7 +22,7 @@ from jepsen_like.clients.memcached_protocol import ReplyReader, raise_failure
 from jepsen_like.clients.resp import NOT_APPLIED_CODES, Error, RespReader
 from jepsen_like.clients.resp_client import send_pipeline
 from jepsen_like.clients.target import OutcomeUnknown, Rejected
-from jepsen_like.simulation.invariants.commits import Change
+from jepsen_like.simulation.invariants.shadow import Change
 from jepsen_like.simulation.knobs import is_reduced
 
 if TYPE_CHECKING:

@@ -298,11 +298,17 @@ class Machine:
 
     def apply(self, command: LogCommand) -> list[Result]:
         """Apply a decoded log entry in a test, and return one result per operation."""
+        return [*self.apply_each(command)]
+
+    def apply_each(self, command: LogCommand, size: int | None = None) -> Iterator[Result]:
+        """Like ``apply``, but pause after each operation. ``size`` is as in ``expiry_limit``."""
         ops, first = command.ops, command.ops[0] if command.ops else None
         early = self._begin(
-            command.now_ms, command.epoch_ms, command.touched, command.min_version, first
+            command.now_ms, command.epoch_ms, command.touched, command.min_version, first, size
         )
-        return early + [self._execute_or_postpone(op, needed=True) for op in ops[len(early) :]]
+        yield from early
+        for op in ops[len(early) :]:
+            yield self._execute_or_postpone(op, needed=True)
 
     def entry_start(self, now_ms: int, epoch_ms: int, min_version: int) -> tuple[int, int, int]:
         """Return the time, ``Cache.epoch_ms`` and version counter with which the next log entry

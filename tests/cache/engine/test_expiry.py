@@ -8,10 +8,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from jepsen_like.simulation.invariants.state_checker import apply_entry
 from raftcache.cache import Machine
 from raftcache.cache.keyspace.store import PURGES_PER_BATCH
 from raftcache.cache.ops import MAX_TTL_MS, Delete, Expire, Get, Incr, LogCommand, Set, Status
+from tests.support.cache.overlay import apply_entry
 from tests.support.cache.snapshots import restore_machine
 from tests.support.cache.strategies import (
     configured,

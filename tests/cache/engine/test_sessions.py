@@ -8,7 +8,6 @@ import pytest
 from hypothesis import assume, given, settings
 from hypothesis import strategies as st
 
-from jepsen_like.simulation.invariants.evaluations import as_logged
 from raftcache.cache import Machine
 from raftcache.cache.engine.sessions import (
     CLIENT_AHEAD_US,
@@ -37,6 +36,7 @@ from raftcache.cache.ops import (
     Status,
     encode_command,
 )
+from tests.support.cache.overlay import evaluate
 from tests.support.cache.snapshots import restore_machine
 from tests.support.cache.strategies import (
     atomics,
@@ -198,7 +198,7 @@ def test_prepared_session_is_stored_although_the_table_has_filled() -> None:
 def test_effects_are_outdated_once_their_session_is_no_longer_admitted(prefix: bytes) -> None:
     machine = configured(sessions=1)
     push = Idempotent(prefix + b"a", 1, Execute("rpush", b"q", (b"job",)))
-    entry = as_logged(machine, LogCommand(0, (), (push,)))
+    entry, _ = evaluate(machine, LogCommand(0, (), (push,)))
     for name in (b"b", b"c"):
         apply_op(machine, incr(prefix + name))
     assert machine.apply(entry)[0].status is Status.PRECONDITION_FAILED

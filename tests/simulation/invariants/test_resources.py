@@ -7,7 +7,6 @@ from __future__ import annotations
 import asyncio
 import ctypes
 import gc
-import sys
 from collections.abc import Callable, Iterator
 from typing import Any
 from unittest.mock import Mock
@@ -17,7 +16,6 @@ import pytest
 from jepsen_like.simulation.cluster import Cluster
 from jepsen_like.simulation.env.scheduler import Scheduler
 from jepsen_like.simulation.invariants import freshness, leaks
-from jepsen_like.simulation.invariants.evaluations import Evaluations
 from jepsen_like.simulation.invariants.raft import InvariantChecker
 from jepsen_like.simulation.options import Options
 from jepsen_like.simulation.run import run
@@ -28,20 +26,15 @@ from raftcache.cache.engine import fiber
 from raftcache.cache.keyspace.eviction import Ghosts
 from raftcache.cache.keyspace.table import Entry, Table
 from raftcache.cache.ops import (
-    Atomic,
     Clear,
     Configure,
     Delete,
     Get,
     LogCommand,
-    Result,
     Set,
-    Status,
 )
-from raftcache.cache.types.allowance import Allowance, Claim
 from raftcache.cluster.replica import reserve
 from raftcache.cluster.routing.router import Router
-from raftcache.compat.redis.evaluation import cross_group as evaluation
 from raftcache.native import ENABLED, core
 from raftcache.node import Node
 from raftcache.server.net.limits import ConnectionLimiter
@@ -216,21 +209,6 @@ def test_incremental_table_free_releases_deadlines() -> None:
     del machine
     gc.collect()
     assert live_blocks() == before
-
-
-def test_recorded_evaluation_does_not_retain_values() -> None:
-    """A value counts as client memory while it is referenced, so the checker must not keep it."""
-    value, evaluations, reader = bytes(range(256)) * 20, Evaluations(), Mock()
-    reader.get.return_value, reader.group_of.return_value = (Result(Status.OK, 1), value), 0
-    reader.table_of.return_value, reader.guess_missing.return_value, reader.bytes = None, False, 0
-    references = sys.getrefcount(value)
-    with evaluations.recording():
-        overlay = vars(evaluation)["ClusterOverlay"](reader, Machine().cache, 1, Claim(Allowance()))
-        assert overlay.evaluate(Atomic((Get(b"key"),))).parts[0].value is value
-        assert overlay.parts()
-    del overlay
-    gc.collect()
-    assert sys.getrefcount(value) == references
 
 
 def idle_cluster(nodes: int) -> tuple[Cluster, InvariantChecker]:

@@ -42,6 +42,13 @@ def evaluate(machine: Machine, command: LogCommand) -> tuple[LogCommand, list[Re
     return replace(command, ops=(overlay.effects(),)), results
 
 
+def apply_entry(machine: Machine, entry: LogCommand, encoded: bool = False) -> list[Result]:
+    """Apply an entry that needs no evaluation. The ``encoded`` form uses the fast path."""
+    if not encoded:
+        return machine.apply(entry)
+    return [*machine.apply_payload(encode_command(entry), [CommandBatch(entry.ops)])[0]]
+
+
 def apply(
     machine: Machine,
     command: LogCommand,
@@ -61,9 +68,7 @@ def apply(
     def log(entry: LogCommand) -> list[Result]:
         for follower in followers:
             follower.apply_payload(encode_command(entry))
-        if not encoded:
-            return machine.apply(entry)
-        return [*machine.apply_payload(encode_command(entry), [CommandBatch(entry.ops)])[0]]
+        return apply_entry(machine, entry, encoded)
 
     def kind_of(op: Op) -> object:
         return needs_evaluation(op) and (id(op) if isinstance(op, Prepare) else True)

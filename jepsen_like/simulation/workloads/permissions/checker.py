@@ -19,8 +19,8 @@ from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from typing import Final, NamedTuple
 
-from jepsen_like.reference import ReferenceModel
 from jepsen_like.simulation.cluster import Cluster, SimNode
+from jepsen_like.simulation.invariants.shadow import AppliedEntry
 from jepsen_like.simulation.invariants.state_checker import StateChecker
 from jepsen_like.simulation.workloads.permissions.rules import PREFIX, USER, Need, Rules
 from jepsen_like.workloads.users import CLOCK_MARGIN, LEASE_S
@@ -70,15 +70,16 @@ class PermissionChecker:
 
     # -- replication
 
-    def _on_entry(self, group: int, _index: int, model: ReferenceModel) -> None:
-        for key in model.changed:
-            if key.startswith(PREFIX.encode()) and (entry := model.entries.get(key)):
+    def _on_entry(self, applied: AppliedEntry) -> None:
+        for key, entry in applied.change.items():
+            if key.startswith(PREFIX.encode()) and entry:
                 self.written_at.setdefault((key, entry.version), self._scheduler.now)
                 for token in TOKEN.findall(str(entry.value)):
                     self._stored_at.setdefault(token, self._scheduler.now)
                 self._check_tokens()
-        if group == GROUP and model.users[: len(self._last.digest) or None] != self._last.digest:
-            table = UserTable.decode(model.users)
+        users = applied.machine.cache.users
+        if applied.group == GROUP and users[: len(self._last.digest) or None] != self._last.digest:
+            table = UserTable.decode(users)
             before, after = unpack_all(self._last.value), unpack_all(table.value)
             changed = [x for x in {**before, **after} if before.get(x) != after.get(x)]
             if len(changed) > 1:

@@ -10,8 +10,6 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from jepsen_like.reference.generator import EntryGenerator
-from jepsen_like.reference.model import ReferenceModel
 from raftcache.cache.engine.effects import rebase
 from raftcache.cache.engine.state_machine import Machine
 from raftcache.cache.keyspace.table import DEFAULT_TABLE, Table, rows
@@ -27,6 +25,8 @@ from raftcache.cache.ops import (
     encode_command,
 )
 from tests.support.cache.overlay import apply, evaluate
+from tests.support.reference.generator import EntryGenerator
+from tests.support.reference.model import ReferenceModel
 
 
 def contents(machine: Machine) -> Any:

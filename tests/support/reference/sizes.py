@@ -1,4 +1,4 @@
-"""Memory accounting, and limits that the simulator may reduce.
+"""Memory accounting, and limits that a fuzzer may reduce.
 
 These are implementation details, so the model takes them from the production code. It checks only
 their consequences: which writes are rejected and when entries are evicted.

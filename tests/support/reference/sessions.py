@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from typing import Any, Final, NamedTuple
 
-from msgspec import msgpack
-
 from raftcache.cache.engine import sessions as real
 from raftcache.cache.ops import INT64_MAX, Configure, Result, Status
 
@@ -70,13 +68,6 @@ class SessionModel:
         """The records by name, least recently used first."""
         self.large_results: dict[bytes, ReferenceSession] = {}
         self.horizons = dict.fromkeys(KINDS, 0)
-        self.dropped_sessions: dict[bytes, ReferenceSession] = {}
-
-    def _detached(self, session: ReferenceSession) -> ReferenceSession:
-        """Return ``session`` without references to a node's objects, for the leak check."""
-        digest = session.op if isinstance(session.op, bytes) else real.fingerprint(session.op)
-        result = msgpack.decode(msgpack.encode(session.result), type=Result | None)
-        return session._replace(op=digest, result=result)
 
     def _start_sessions(self, epoch_ms: int) -> None:
         self._raise_horizon(real.CLIENT_PREFIX, 1000 * min(epoch_ms, real.MAX_DATE_MS))
@@ -146,7 +137,6 @@ class SessionModel:
                     break
                 del records[name], self.sessions[name]
                 self._raise_horizon(kind, oldest.seq)
-                self.dropped_sessions[name] = self._detached(oldest)
             for name, oldest in [*results.items()]:
                 if size_of(results) <= limits.max_results_bytes and oldest.until_ms > now_ms:
                     break

@@ -9,12 +9,5 @@ modified in place and rolled back when an operation fails.
 - ``sessions``: the retention of idempotency sessions.
 - ``semantics``: comparison of the code for collections with an independent model.
 - ``generator``: random log entries.
+- ``comparison``, ``replay``: comparison of a state machine and its evaluations with the model.
 """
-
-from jepsen_like.reference.model import (
-    EvictionError,
-    ReferenceEntry,
-    ReferenceModel,
-)
-
-__all__ = ["EvictionError", "ReferenceEntry", "ReferenceModel"]

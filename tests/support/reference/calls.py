@@ -19,7 +19,6 @@ from raftcache.cache.types.btree import PythonElements
 from raftcache.cache.types.collection import Collection
 from raftcache.compat.redis.commands import COMMANDS_BY_NAME, CommandSpec, StringUpdate
 from raftcache.compat.redis.commands.context import WRONG_TYPE, Args, Expiry, Keys
-from raftcache.compat.redis.commands.replies import encode_reply
 from raftcache.compat.redis.evaluation.execute import HANDLER_BUGS
 
 
@@ -145,13 +144,6 @@ def edited_string(op: Call, old: bytes, edit: Edit) -> bytes:
     for offset, new in chunks:
         old = old[:offset].ljust(offset, b"\0") + new + old[offset + len(new) :]
     return old
-
-
-def time_independent_reply(op: Query, value: Any) -> bytes | None:
-    """Return the reply to a read of ``value``, or None if it depends on the current time."""
-    early, late = (call(op, lambda _: value, unix_ms).reply for unix_ms in (1, 2**62))
-    reply = encode_reply(early, not op.resp2)
-    return reply if reply == encode_reply(late, not op.resp2) else None
 
 
 def deep_copy(value: Any) -> Any:

@@ -16,7 +16,6 @@ entry (``engine.reply_limit``).
 
 from __future__ import annotations
 
-import enum
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
@@ -27,22 +26,7 @@ import mmh3
 from msgspec import msgpack
 from msgspec.structs import astuple, replace
 
-from jepsen_like.reference.calls import (
-    CallResult,
-    call,
-    declaration_of,
-    deep_copy,
-    edited_string,
-    keys_of_call,
-)
-from jepsen_like.reference.effects import joined, new_value
-from jepsen_like.reference.semantics import Event, check_call
-from jepsen_like.reference.sessions import SessionModel
-from jepsen_like.reference.sizes import (
-    entry_bytes,
-    removal_cells,
-    value_bytes,
-)
+from jepsen_like.simulation.invariants.shadow import is_within, point_of
 from raftcache.cache.databases import database_of, name_of
 from raftcache.cache.engine import participant, vote_receipts
 from raftcache.cache.engine.records import Record, StringRecord, decode_page
@@ -50,9 +34,8 @@ from raftcache.cache.engine.registry import OPERATIONS
 from raftcache.cache.engine.reply_limit import REPLY_TOO_LARGE
 from raftcache.cache.engine.sessions import fingerprint
 from raftcache.cache.errors import LimitError, RedisError
-from raftcache.cache.keyspace.hash_slots import ColocationRules
 from raftcache.cache.keyspace.protection import BUILT_IN_NAMES, BUILT_IN_PREFIXES
-from raftcache.cache.keyspace.ring import FULL_ARC, NO_ARC, POINT_OF_SLOT, Arc
+from raftcache.cache.keyspace.ring import FULL_ARC, NO_ARC, Arc
 from raftcache.cache.keyspace.table import Edit
 from raftcache.cache.ops import (
     INT64_MAX,
@@ -111,6 +94,22 @@ from raftcache.cache.types.collection import Collection, pack
 from raftcache.compat.redis.commands import COMMANDS_BY_NAME, Expiry, StringUpdate
 from raftcache.compat.redis.commands.replies import encode_reply
 from raftcache.compat.redis.evaluation.execute import HANDLER_BUGS
+from tests.support.reference.calls import (
+    CallResult,
+    call,
+    declaration_of,
+    deep_copy,
+    edited_string,
+    keys_of_call,
+)
+from tests.support.reference.effects import joined, new_value
+from tests.support.reference.semantics import Event, check_call
+from tests.support.reference.sessions import SessionModel
+from tests.support.reference.sizes import (
+    entry_bytes,
+    removal_cells,
+    value_bytes,
+)
 
 MAX_TIME_MS: Final = 2**62
 EPOCH_SLACK_MS: Final = 10
@@ -118,7 +117,6 @@ EPOCH_SLACK_MS: Final = 10
 _INTEGER: Final = re.compile(rb"0|-?[1-9][0-9]{0,18}")
 _SESSION_LOCK: Final = b"\xffsession:"
 """Prefix that distinguishes the lock of an idempotency session from the locks of keys."""
-_slot_of: Final = ColocationRules(()).slot_of
 _POLICIES: Final = ("lru", "lfu", "s3fifo", "random")
 RULES: Final = (
     *(f"{scope}-{order}" for scope in ("cache", "allkeys", "volatile") for order in _POLICIES),
@@ -166,34 +164,6 @@ class ReferenceEntry(NamedTuple):
     """Memory usage in bytes, excluding eviction policy overhead."""
     token: int = 0
     """The fencing token if it differs from ``version``, otherwise 0."""
-
-
-class Cause(enum.Enum):
-    """The reason why keys changed."""
-
-    WRITE = enum.auto()
-    COMMIT = enum.auto()
-    """The second phase of a cross-group transaction."""
-    FLUSH = enum.auto()
-    EXPIRATION = enum.auto()
-    EVICTION = enum.auto()
-
-
-class Step(NamedTuple):
-    """An atomic change of the keys of one group."""
-
-    cause: Cause
-    entries: dict[bytes, ReferenceEntry | None]
-    """The new entry of each changed key, or None if the key was removed."""
-    events: Sequence[Event]
-    """The keyspace notifications for the change, before filtering by event class.
-
-    For an ``Effects`` or a commit, this is empty unless notifications are enabled.
-    """
-    position: int
-    """Number of operations of the log entry that were applied before this change."""
-    unix_ms: int
-    """The Unix time at which the change was applied, or computed by the leader."""
 
 
 class PreparedTransaction(NamedTuple):
@@ -245,17 +215,12 @@ class ReferenceModel(SessionModel):
         self.cleared = 0
         """Version of the last ``Clear`` operation, which deletes all keys of the group."""
         self.refresh_leases: dict[bytes, RefreshLease] = {}
-        self.stored: list[tuple[bytes, ReferenceEntry]] = []
-        """Cache entries stored by the last log entry."""
         self.changed: dict[bytes, None] = {}
         """Keys that the last log entry may have changed or removed."""
-        self.changes: list[dict[bytes, ReferenceEntry | None] | None] = []
-        """The writes of each operation of the last log entry, with None for a removed key.
-
-        For a ``Prepare``, these are the writes on commit, or None if the group voted no.
-        """
-        self.steps: list[Step] = []
-        """All key changes made by the last log entry, in order."""
+        self.reported: dict[bytes, bool] = {}
+        """Those that watches report, and whether the last change was a write or a deletion."""
+        self.events: list[Event] = []
+        """The keyspace notifications of the last log entry."""
         self._events: list[Event] = []
         """The keyspace notifications of the current operation."""
         self.used = 0
@@ -267,7 +232,6 @@ class ReferenceModel(SessionModel):
         """Evictable keys, least recently used first, and whether the use was during the sweep."""
         self._unplaced: dict[bytes, ReferenceEntry] = {}
         """Entries that were read during a sweep, which ignores reads of the keys that await it."""
-        self.evicted_approximately = False
         self._order_known = True
         """Whether ``_order`` matches the real order, which an unmodeled policy may have left."""
         self._reads: dict[bytes, None] = {}
@@ -309,9 +273,7 @@ class ReferenceModel(SessionModel):
             EvictionError: ``victims`` violates the eviction rules.
             SemanticsError: The server's code for collections contradicts the independent model.
         """
-        self.stored, self.changed, self.changes = [], {}, []
-        self.steps = []
-        self._victims, self.evicted_approximately = iter(victims), False
+        self.changed, self.reported, self.events, self._victims = {}, {}, [], iter(victims)
         if command.ops and type(stage := command.ops[0]) is Stage:
             return [self._stage(stage)]
         command, self.staged = self.assembled(command), []
@@ -325,9 +287,7 @@ class ReferenceModel(SessionModel):
         results: list[Result] = []
 
         def run(op: Any, actual_result: Result | None) -> None:
-            version = self.version
             results.append(Result(Status.INVALID) if has_call(op) else self._run(op, actual_result))
-            self.changes.append(self._change(op, version))
             if type(op) not in (Detach, Adopt):  # the next entry enforces the new budget
                 self._evict()
 
@@ -355,20 +315,9 @@ class ReferenceModel(SessionModel):
             )
         return results
 
-    def _change(self, op: Any, version: int) -> dict[bytes, ReferenceEntry | None] | None:
-        """Return the item of ``changes`` for ``op``, given the group's ``version`` before it."""
-        if type(op) is Prepare:
-            return self.prepared[op.txn].writes if op.txn in self.prepared else None
-        return {key: self.entries.get(key) for key in self._writes if self.version != version}
-
-    def _step(
-        self, cause: Cause, keys: Iterable[bytes], events: Sequence[Event], unix_ms: int = 0
-    ) -> None:
-        """Record in ``steps`` that ``keys`` have just changed."""
-        entries = {key: self.entries.get(key) for key in keys}
-        if entries or events or cause is Cause.FLUSH:
-            unix_ms = unix_ms or self.time_ms + self.epoch_ms
-            self.steps.append(Step(cause, entries, events, len(self.changes), unix_ms))
+    def _report(self, keys: Iterable[bytes], events: Sequence[Event], written: bool = True) -> None:
+        self.reported |= dict.fromkeys(keys, written)
+        self.events += events
 
     def copy(self) -> ReferenceModel:
         other = ReferenceModel()
@@ -389,7 +338,6 @@ class ReferenceModel(SessionModel):
         earlier = self.staged if op.index else []
         follows = [each.transfer for each in earlier] == [op.transfer] * op.index
         self.staged = [*earlier, op] if follows else self.staged
-        self.changes.append(self._change(op, self.version))
         return Result(Status.OK if follows else Status.PRECONDITION_FAILED)
 
     def assembled(self, command: LogCommand) -> LogCommand:
@@ -479,7 +427,7 @@ class ReferenceModel(SessionModel):
             if entry.deadline <= self.time_ms:
                 del self.entries[key]
                 self._account(key, entry)
-                self._step(Cause.EXPIRATION, [key], [("expired", key)])
+                self._report([key], [("expired", key)], written=False)
         future_deadlines = [x.deadline for x in volatile.values() if x.deadline > self.time_ms]
         self._next_deadline = min(future_deadlines, default=0)
 
@@ -502,13 +450,12 @@ class ReferenceModel(SessionModel):
                     f"wrong eviction order: expected {first!r} to be evicted, got {victim!r}"
                 )
             self._account(victim, self.entries.pop(victim))
-            self._step(Cause.EVICTION, [victim], [("evicted", victim)])
+            self._report([victim], [("evicted", victim)], written=False)
 
     def _expected_victim(self, victim: bytes) -> bytes:
         """Return the key that must be evicted next, which is ``victim`` if the model allows it."""
         policy = self._rule.policy.rpartition("-")[2]
         if policy in _MODELED and self._order_known:
-            self.evicted_approximately |= victim != next(iter(self._order))
             return next(key for key in self._order if self._place(key) == self._place(victim))
         if victim in self._writes and len(self._order) > len(self._writes):
             return next(key for key in self._order if key not in self._writes)
@@ -543,14 +490,6 @@ class ReferenceModel(SessionModel):
             self.receipt_horizon = max(self.receipt_horizon, each.stamps[1])
         while self.outcomes and next(iter(self.outcomes.values()))[0] < self.time_ms:
             del self.outcomes[next(iter(self.outcomes))]
-
-    def with_evicted_sessions(self, names: Sequence[bytes]) -> ReferenceModel:
-        """Return a copy that restores those of ``names`` that were dropped."""
-        other = self.copy()
-        for name in names:
-            if last := self.dropped_sessions.get(name):
-                other.sessions.setdefault(name, last)
-        return other
 
     # -- memory accounting and recency
 
@@ -712,9 +651,8 @@ class ReferenceModel(SessionModel):
             case Clear():
                 if op.database >= 0 and {*map(database_of, self.entries)} - {op.database}:
                     return Result(Status.PRECONDITION_FAILED)
-                self.changed.update(flushed := dict.fromkeys(self.entries))
+                self.changed.update(dict.fromkeys(self.entries))
                 self.entries, self._order, self._protected = {}, {}, {}
-                self._step(Cause.FLUSH, flushed, ())
                 self.used = self.protected_bytes = self._next_deadline = 0
                 self.version += 1
                 self.cleared, self.refresh_leases = self.version, {}
@@ -873,7 +811,6 @@ class ReferenceModel(SessionModel):
             self.entries[key] = ReferenceEntry(
                 value, version + change.step, change.flags, deadline, unix_ms, size, token
             )
-            self.stored.append((key, self.entries[key]))
         self.version += op.steps
         self._events = [*op.events]
         self._invalidated.update(op.missed)
@@ -894,7 +831,7 @@ class ReferenceModel(SessionModel):
             self._use(key)
         for key in self._writes:
             self._account(key, before[key])
-        self._step(Cause.WRITE, self._writes, self._events, op.unix_ms)
+        self._report(self._writes, self._events)
         self._end_leases()
         for name, seq, digest, result in map(astuple, op.sessions):
             if result is None:
@@ -922,7 +859,7 @@ class ReferenceModel(SessionModel):
                 self._account(key, old)
             expired = [x for x, new in transaction.writes.items() if new and x not in self.entries]
             events = [*transaction.events, *(("expired", key) for key in expired)]
-            self._step(Cause.COMMIT, transaction.writes, events)
+            self._report(transaction.writes, events)
             self.prepared[op.txn] = transaction._replace(committed=True)
             self._store_outcome(transaction.op, transaction.result)
 
@@ -1053,7 +990,7 @@ class ReferenceModel(SessionModel):
                     self._use(key)
             for key in self._writes:
                 self._account(key, before[key])
-            self._step(Cause.WRITE, self._writes, self._events)
+            self._report(self._writes, self._events)
             self._end_leases()
         return result
 
@@ -1151,7 +1088,6 @@ class ReferenceModel(SessionModel):
         size = entry_bytes(key, value)
         entry = ReferenceEntry(value, self.version, flags, deadline, unix_ms, size, token)
         self.entries[key] = entry
-        self.stored.append((key, entry))
         self._writes.pop(key, None)
         self._writes[key] = None
         ttl_ms = deadline - self.time_ms if deadline else -1
@@ -1452,15 +1388,6 @@ def _grows(op: Any) -> bool:
     return op.copy if type(op) is Move else type(op) in _GROWING_TYPES
 
 
-def point_of(key: bytes) -> int:
-    """Return the position of ``key`` on the ring, without ``colocate_prefixes``."""
-    return POINT_OF_SLOT[_slot_of(key)]
-
-
-def is_within(key: bytes, arc: Arc) -> bool:
-    return arc[0] <= point_of(key) < arc[1]
-
-
 def cell_of(key: bytes) -> int:
     """Return the hash bucket of ``key`` in ``ReferenceModel.removed_versions``."""
     hashed: int = mmh3.hash64(key, signed=False)[0]
@@ -1550,15 +1477,6 @@ def effects_in(op: Any) -> Effects | None:
     """Return ``op`` if it is an ``Effects``, or the ``Effects`` in a ``Prepare``."""
     inner = op.part if type(op) is Prepare else op
     return inner if type(inner) is Effects else None
-
-
-def detached(result: Result) -> Result:
-    """Return a copy of ``result`` that shares no value with a node.
-
-    A node counts a referenced value as client memory, so keeping one would look like a leak.
-    """
-    value = result.value and bytes(memoryview(result.value))
-    return replace(result, value=value, parts=tuple(map(detached, result.parts)))
 
 
 def shifted(result: Result, version: int, shift: int) -> Result:

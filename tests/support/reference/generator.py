@@ -25,8 +25,6 @@ from jepsen_like.clients.collections import (
     CommandGenerator,
 )
 from jepsen_like.clients.keys import COLLECTIONS
-from jepsen_like.reference.model import RULES, ReferenceModel
-from jepsen_like.reference.sessions import KINDS as SESSION_KINDS
 from raftcache.cache.databases import PREFIXES
 from raftcache.cache.engine.records import pages
 from raftcache.cache.errors import RedisError
@@ -70,6 +68,8 @@ from raftcache.cache.ops import (
 )
 from raftcache.compat.redis.commands import COMMANDS_BY_NAME, operation_for
 from raftcache.runtime.cluster_version import CLUSTER_VERSION
+from tests.support.reference.model import RULES, ReferenceModel
+from tests.support.reference.sessions import KINDS as SESSION_KINDS
 
 BYTES: Final = (b"a", b"b", b"c", b"1", b"-20", b"0.5", b"", b"long" * 30, b"\0db1:a")
 KEYS: Final = ("a", "b", "c")
