@@ -167,15 +167,7 @@ def print_report(report: LinearizabilityReport, seconds: float) -> None:
                 f" time or memory limit after exploring {key.configurations} states"
             )
         if key.verdict is Verdict.INVALID:
-            print(f"key {key.key!r}: NOT LINEARIZABLE")
-            if key.culprit is not None:
-                print(f"  cannot linearize {key.culprit}")
-            print(
-                f"  the value at this point is {key.state.value!r}, which contradicts the results"
-                " of all operations that could come next:"
-            )
-            for operation in key.stuck:
-                print(f"    {operation}")
+            print(f"NOT LINEARIZABLE: {key}")
     total = sum(key.operations for key in report.keys)
     print(
         f"{report.verdict.name.lower()}: {total} operations, {len(report.keys)} keys,"

@@ -4,6 +4,7 @@ The checkers do not import raftcache and use only what clients observed.
 
 ``history``          operations and the history file format
 ``linearizability``  search for a linearization of each key's operations
+``explanation``      plain-language description of a violation
 ``models``           sequential specification of one key
 ``transactions``     multi-key transactions, modeled as operations on one object
 ``collections``      model of the hash, list, set, sorted set and stream commands

@@ -40,6 +40,7 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Final
 
+from jepsen_like.checkers.explanation import explain
 from jepsen_like.checkers.history import Operation, by_key
 from jepsen_like.checkers.models import INITIAL, CacheModel, State
 from jepsen_like.checkers.pruning import is_unobserved
@@ -74,10 +75,11 @@ class KeyReport:
     """Operations that could follow the longest linearization in real time, but lead nowhere."""
     state: State = INITIAL
     """State of the modeled key at the end of the longest linearization found."""
+    explanation: str = ""
+    """The violation in plain words, if there is a ``culprit``."""
 
     def __str__(self) -> str:
-        culprit = "" if self.culprit is None else f"; cannot linearize {self.culprit}"
-        return f"key {self.key}{culprit}; value {self.state.value!r}"
+        return self.explanation or f"no order of the operations on key {self.key} fits the results"
 
 
 @dataclass(frozen=True, slots=True)
@@ -349,10 +351,13 @@ def _previous_duplicates(unknown: Sequence[Operation]) -> list[int]:
     return before
 
 
-def _history_as_of(operations: Sequence[Operation], instant: int) -> list[Operation]:
-    """Return the history at ``instant``, with unknown outcomes for the operations in flight."""
+def _history_as_of(
+    operations: Sequence[Operation], returned: Sequence[Operation]
+) -> list[Operation]:
+    """Return the history when the last of ``returned`` ended. All other outcomes are unknown."""
+    instant, known = returned[-1].end or 0, {id(x) for x in returned}
     return [
-        x if x.end is None or x.end <= instant else replace(x, end=None, ok=None, result=None)
+        x if id(x) in known else replace(x, end=None, ok=None, result=None)
         for x in operations
         if x.start <= instant
     ]
@@ -369,7 +374,9 @@ def check_key(
         search, verdict = _retry_search(operations, model, budget)
     report = KeyReport(key, verdict, len(history), search.configurations)
     if verdict is Verdict.INVALID:
-        return _explain(report, operations, search, model, budget)
+        report = _find_culprit(report, operations, search, model, budget)
+    if report.culprit is not None:
+        report = replace(report, explanation=explain(report.culprit, report.prefix, history, model))
     return report
 
 
@@ -389,7 +396,7 @@ def _retry_search(
         return search, Verdict.UNDECIDED
 
 
-def _explain(
+def _find_culprit(
     report: KeyReport,
     operations: Sequence[Operation],
     search: _Search,
@@ -409,12 +416,12 @@ def _explain(
     try:
         while bad - good > 1:
             middle = (good + bad) // 2
-            attempt = _Search(_history_as_of(operations, returns[middle].end or 0), model, budget)
+            attempt = _Search(_history_as_of(operations, returns[: middle + 1]), model, budget)
             if attempt.run():
                 good, best = middle, attempt.path
             else:
                 bad = middle
-        final = _Search(_history_as_of(operations, returns[bad].end or 0), model, budget)
+        final = _Search(_history_as_of(operations, returns[: bad + 1]), model, budget)
         final.run()
     except _OutOfBudgetError:
         return report

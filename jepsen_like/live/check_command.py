@@ -58,8 +58,8 @@ def command(arguments: argparse.Namespace) -> int:
 def _print_problems(key: KeyVerdict) -> None:
     if key.verdict is Verdict.UNDECIDED:
         print(f"undecided (the check did not finish): key {key.key}, {key.operations} operations")
-    if key.report is not None and key.verdict is Verdict.INVALID:
-        print(f"NOT LINEARIZABLE: key {key.key}: cannot linearize {key.report.culprit}")
+    if key.report is not None and key.report.verdict is Verdict.INVALID:
+        print(f"NOT LINEARIZABLE: {key.report}")
     for text in key.too_stale:
         print(f"STALE READ TOO OLD: {text}")
 

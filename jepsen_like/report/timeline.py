@@ -60,8 +60,7 @@ def render_section(report: KeyReport) -> str:
     operations = _visible_operations(report)
     value = json.dumps(report.state.value)
     lines = [f"<h2>Key <code>{html.escape(report.key)}</code></h2>"]
-    if report.culprit is not None:
-        lines.append(f"<p>Cannot linearize <code>{html.escape(str(report.culprit))}</code>.</p>")
+    lines.append(f"<p>{html.escape(str(report))}.</p>")
     lines.append(_render_timeline(report, operations))
     lines.append(
         f"<p>The longest linearization ends with the value <code>{html.escape(value)}</code>."

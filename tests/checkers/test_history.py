@@ -125,7 +125,7 @@ def test_check_exit_status_is_the_verdict(
     assert "valid: 4 operations" in capsys.readouterr().out
     assert main(["check", write(tmp_path, INVALID_HISTORY)]) == 1
     out = capsys.readouterr().out
-    assert 'cannot linearize [5] process 3: get() -> "<b>"' in out
+    assert 'impossible result on key k: get() returned "<b>"' in out
     assert main(["check", write(tmp_path, "{"), "--seconds", "1"]) == 2
     assert main(["check", str(tmp_path / "missing")]) == 2
 

@@ -38,7 +38,7 @@ def test_check_run_uses_tolerance_of_system(
     )
     assert check_run(tmp_path, *GOOD, *BAD) == 1
     output = capsys.readouterr().out
-    assert "NOT LINEARIZABLE: key r2: cannot linearize" in output
+    assert "NOT LINEARIZABLE: impossible result on key r2" in output
     assert "invalid: 4 operations, 2 keys: 1 valid, 1 invalid, 0 undecided\n" in output
 
 

@@ -123,5 +123,5 @@ def test_html_report_is_self_contained(defect: str, tmp_path: Path) -> None:
     assert tags.fetched == [] and "script" not in tags.seen
     assert "fake &lt;1&gt;" in text
     assert not re.search(r"https?://", text)
-    assert ("Cannot linearize" in text) is bool(defect)
+    assert ("had not happened" in text) is bool(defect)
     assert ("violation" if defect else "valid") in text
