@@ -27,6 +27,7 @@ build_site = $(call step,Building the documentation,$(MKDOCS) build --strict)
 TEST_JOBS ?= 2
 PYTEST_FLAGS ?=
 DEMO_FLAGS ?=
+FAULTS_FLAGS ?=
 BENCH_FLAGS ?=
 SIM_FLAGS ?=
 MUTANTS_FLAGS ?= --jobs 2
@@ -55,7 +56,7 @@ endif
 
 .DEFAULT_GOAL := help
 .NOTPARALLEL:
-.PHONY: help demo demo-database test test-compat test-integration test-e2e test-nightly sim mutants lint format bench constraints wheel dist docs docs-serve clean
+.PHONY: help demo demo-database test test-compat test-integration test-e2e test-nightly faults sim mutants lint format bench constraints wheel dist docs docs-serve clean
 
 help: ## List the available targets
 	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / { printf "  make %-17s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -71,6 +72,9 @@ demo: $(call with,server) ## Start a local three-node cluster (Ctrl-C to stop)
 
 demo-database: $(call with,server) $(VENV)/extra-postgres ## Cache PostgreSQL under crashes, and count the stale reads (1 minute)
 	@$(BIN)/python -m jepsen_like.database $(DEMO_FLAGS)
+
+faults: $(call with,server) ## Kill and partition real nodes under load, and check the history (1 minute)
+	@$(BIN)/python -m jepsen_like run --faults kill-leader,partition-leader --seconds 45 --rate 200 $(FAULTS_FLAGS)
 
 test: $(call with,test) ## Run the default tests (about 5 minutes)
 	@$(PYTEST) $(PYTEST_FLAGS)

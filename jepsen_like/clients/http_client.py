@@ -37,8 +37,13 @@ class VersionCache:
 class HttpClient:
     """HTTP implementation of ``target.Client``."""
 
-    def __init__(self, address: tuple[str, int], versions: VersionCache) -> None:
-        self._connection = HttpConnection(address)
+    def __init__(
+        self,
+        address: tuple[str, int],
+        versions: VersionCache,
+        connection: type[HttpConnection] = HttpConnection,
+    ) -> None:
+        self._connection = connection(address)
         self._versions = versions
 
     async def invoke(self, op: str, key: str, args: tuple[Any, ...], timeout_s: float) -> Any:

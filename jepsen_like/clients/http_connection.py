@@ -18,7 +18,8 @@ class Response(NamedTuple):
 class HttpConnection:
     def __init__(self, address: tuple[str, int]) -> None:
         self._connection = RequestConnection(address, ResponseParser)
-        self._host = f"Host: {address[0]}:{address[1]}\r\n".encode()
+        host = f"[{address[0]}]" if ":" in address[0] else address[0]
+        self._host = f"Host: {host}:{address[1]}\r\n".encode()
 
     async def request(
         self, method: str, target: str, body: bytes, timeout_s: float, headers: bytes = b""

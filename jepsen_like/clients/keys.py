@@ -26,6 +26,7 @@ KEY_LIFETIME_S: Final = 25.0
 """Minimum age of a key at its final reads, which exposes its writes to further faults."""
 FINAL_READS: Final = 2
 """Number of times that a key is read after its last use, to verify that its writes survived."""
+MAX_NAMES: Final = 100
 
 
 class KeyKind(enum.Enum):
@@ -145,11 +146,15 @@ class KeyPool:
                 continue
             in_use = self.in_use[kind]
             for index, key in enumerate(in_use):
-                if key.exhausted:
+                if key.exhausted and self.can_create(kind):
                     self._retired.append(key)
                     in_use[index] = self.new(kind, now_s)
             while len(in_use) < self._target_counts[kind]:
                 in_use.append(self.new(kind, now_s))
+
+    def can_create(self, kind: KeyKind) -> bool:
+        """Return whether a name is available for ``new``."""
+        return kind in self._kinds
 
     def new(self, kind: KeyKind, now_s: float) -> Key:
         """Create a key with an unused name."""
@@ -239,3 +244,38 @@ class KeyPool:
         for key in self._open:
             self._closed(key)
         self._open.clear()
+
+
+class BoundedKeyPool(KeyPool):
+    """A pool that reuses ``MAX_NAMES`` names of each kind, for a cluster that holds other data.
+
+    A key's final operations are repeated until they succeed, so its name is reused only after an
+    acknowledged deletion. Writes with an unknown outcome may take effect even later. They therefore
+    remain part of every later history of that name.
+    """
+
+    def __init__(self, kinds: frozenset[KeyKind], closed: Callable[[Key], None]) -> None:
+        super().__init__(kinds, lambda _: False, closed)
+        self._free: dict[KeyKind, dict[str, list[Operation]]] = {
+            kind: {f"{kind.prefix}{number}": [] for number in range(MAX_NAMES)} for kind in kinds
+        }
+        """The names that are not in use, each with its writes of unknown outcome."""
+
+    def can_create(self, kind: KeyKind) -> bool:
+        return bool(self._free[kind])
+
+    def new(self, kind: KeyKind, now_s: float) -> Key:
+        free = self._free[kind]
+        name = min(free, key=lambda name: len(free[name]))
+        key = Key(name, kind, now_s, operations=free.pop(name))
+        self._open[key] = None
+        return key
+
+    def finish(self, key: Key, operation: Operation) -> None:
+        if key.final_ops_left >= 0 and not operation.ok:
+            if key.final_ops_left == 0:
+                self._closing.append(key)
+            key.final_ops_left += 1
+        super().finish(key, operation)
+        if key not in self._open:
+            self._free[key.kind][key.name] = [x for x in key.operations if x.ok is None]

@@ -1,4 +1,8 @@
-"""Client-side throughput, latency and failure statistics of a run, per second."""
+"""Client-side availability, latency and failure statistics of a run.
+
+A request counts from the time at which it was *due*, whether or not it was sent. Counting only sent
+requests would hide an outage, because a waiting client sends none (coordinated omission).
+"""
 
 from __future__ import annotations
 
@@ -11,97 +15,94 @@ from jepsen_like.clients.target import OutcomeUnknown, Rejected, StorageFull
 
 SLICE_S: Final = 0.1
 SLOW_S: Final = 0.5
-"""A cluster has not recovered while any operation takes longer than this."""
+"""A cluster has not recovered while any request takes longer than this."""
 FAULT_MARGIN_S: Final = 1.0
-"""An operation that starts this close to the next fault and overlaps it does not count toward the
+"""A request that is due this close to the next fault and overlaps it does not count toward the
 recovery time, because that fault may have delayed it.
 """
+MIN_LATENCY_S: Final = 1e-5
+BUCKET_RATIO: Final = 1.05
+"""Ratio between the bounds of a bucket in a latency histogram."""
 
 
 @dataclass(slots=True)
-class SecondStats:
-    """Statistics of the operations that ended in one second. Latencies cover successes only."""
+class RequestStats:
+    """Outcomes and latencies. The latency of a failed request lasts until the client gave up."""
 
     ok: int = 0
-    rejected: int = 0
-    unknown: int = 0
-    p50_s: float = math.nan
-    p99_s: float = math.nan
-    max_s: float = math.nan
+    failed: int = 0
+    _histogram: Counter[int] = field(default_factory=Counter)
+
+    def add(self, latency_s: float, ok: bool) -> None:
+        self.ok += ok
+        self.failed += not ok
+        self._histogram[round(math.log(max(1.0, latency_s / MIN_LATENCY_S), BUCKET_RATIO))] += 1
+
+    def latency_ms(self, quantile: float) -> float:
+        """Return a quantile from 0 to 1, or NaN if there were no requests."""
+        remaining = quantile * self._histogram.total()
+        for bucket, count in sorted(self._histogram.items()):
+            remaining -= count
+            if remaining <= 0:
+                return 1000 * MIN_LATENCY_S * BUCKET_RATIO**bucket
+        return math.nan
 
 
 @dataclass(slots=True)
 class SliceStats:
-    """Statistics of the operations that began in one 100 ms interval (``SLICE_S``) of the run."""
+    """Statistics of the requests that were due in one interval of ``SLICE_S``."""
 
     ok: int = 0
     failed: int = 0
     last_bad_s: float = 0.0
-    """End time of the last failed or slow operation, or 0 for none."""
+    """End time of the last failed or slow request, or 0 for none."""
 
 
 @dataclass(slots=True)
 class Measurements:
-    """Statistics of a run. Times are in seconds since its start."""
+    """Statistics of a run. Times are in seconds since its start, and a batch is one request."""
 
-    seconds: list[SecondStats] = field(default_factory=list)
+    total: RequestStats = field(default_factory=RequestStats)
+    seconds: list[RequestStats] = field(default_factory=list)
     slices: list[SliceStats] = field(default_factory=list)
+    unsent: int = 0
+    """Number of requests that failed because earlier ones were still in progress."""
+    service: RequestStats = field(default_factory=RequestStats)
+    """Successful requests, timed from when they were sent. Shows what rate a worker can sustain."""
     by_op: Counter[str] = field(default_factory=Counter)
+    acknowledged_writes: int = 0
     reasons: Counter[str] = field(default_factory=Counter)
     """Number of failed attempts, by outcome and error."""
     full_attempts: int = 0
     """Number of attempts rejected because of full disks."""
     full_by_op: Counter[str] = field(default_factory=Counter)
     """Number of operations, by name, whose last attempt was rejected because of full disks."""
-    _latencies: list[float] = field(default_factory=list)
-    _second: int = 0
 
-    def add(self, start_s: float, end_s: float, ok: bool | None, op: str) -> None:
-        """Count an operation. ``ok`` is None if its outcome is unknown."""
-        if int(end_s) != self._second:
-            self.flush()
-            self._second = int(end_s)
-        current, latency_s = self._stats_for_second(self._second), end_s - start_s
-        start_slice = self._slice(int(start_s / SLICE_S))
-        if ok is True:
-            current.ok += 1
-            start_slice.ok += 1
-            self._latencies.append(latency_s)
-        else:
-            current.rejected += ok is False
-            current.unknown += ok is None
-            start_slice.failed += 1
-        self.by_op[op] += 1
-        if ok is not True or latency_s > SLOW_S:
-            start_slice.last_bad_s = max(start_slice.last_bad_s, end_s)
+    def add(self, due_s: float, end_s: float, ok: bool) -> None:
+        second, index, latency_s = int(due_s), int(due_s / SLICE_S), end_s - due_s
+        while len(self.seconds) <= second:
+            self.seconds.append(RequestStats())
+        while len(self.slices) <= index:
+            self.slices.append(SliceStats())
+        self.total.add(latency_s, ok)
+        self.seconds[second].add(latency_s, ok)
+        due_slice = self.slices[index]
+        due_slice.ok += ok
+        due_slice.failed += not ok
+        if not ok or latency_s > SLOW_S:
+            due_slice.last_bad_s = max(due_slice.last_bad_s, end_s)
+
+    def add_unsent(self, due_s: float, now_s: float) -> None:
+        self.unsent += 1
+        self.add(due_s, now_s, ok=False)
 
     def attempt_failed(self, error: Rejected | OutcomeUnknown) -> None:
         outcome = "rejected" if isinstance(error, Rejected) else "unknown"
         self.reasons[f"{outcome}: {str(error)[:70]}"] += 1
         self.full_attempts += isinstance(error, StorageFull)
 
-    def _stats_for_second(self, second: int) -> SecondStats:
-        while len(self.seconds) <= second:
-            self.seconds.append(SecondStats())
-        return self.seconds[second]
-
-    def _slice(self, index: int) -> SliceStats:
-        while len(self.slices) <= index:
-            self.slices.append(SliceStats())
-        return self.slices[index]
-
-    def flush(self) -> None:
-        """Compute the latency percentiles of the current second and discard the samples."""
-        latencies = sorted(self._latencies)
-        self._latencies.clear()
-        if latencies:
-            stats = self._stats_for_second(self._second)
-            stats.p50_s = latencies[len(latencies) // 2]
-            stats.p99_s = latencies[len(latencies) * 99 // 100]
-            stats.max_s = latencies[-1]
-
     def availability(self, spans: list[tuple[float, float]]) -> tuple[int, int]:
-        """Return how many operations began within ``spans``, and how many of them failed."""
+        """Return how many requests were due within ``spans``, and how many of them failed."""
         slices = [
             each
             for start, end in spans
@@ -110,9 +111,9 @@ class Measurements:
         return sum(x.ok + x.failed for x in slices), sum(x.failed for x in slices)
 
     def recovery_time(self, healed_s: float, until_s: float) -> float:
-        """Return the seconds from ``healed_s`` to the end of the last failed or slow operation.
+        """Return the seconds from ``healed_s`` to the end of the last failed or slow request.
 
-        Only operations that began before the next fault (``until_s``) count.
+        Only requests that were due before the next fault (``until_s``) count.
         """
         first, last = math.ceil(healed_s / SLICE_S), int(until_s / SLICE_S)
         undisturbed = last - int(FAULT_MARGIN_S / SLICE_S)

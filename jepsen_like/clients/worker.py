@@ -25,8 +25,6 @@ BACKOFF_S: Final = (0.005, 0.05)
 MAX_BACKOFF_S: Final = 0.4
 """With a shorter delay, the retries of 100 clients saturate a CPU while all nodes are down."""
 IDLE_S: Final = 0.01
-MAX_BACKLOG_S: Final = 0.5
-"""Maximum lag behind its target rate that a worker makes up for."""
 MIN_TIMEOUT_S: Final = 0.05
 
 
@@ -35,12 +33,14 @@ class Pacing:
     """Request rate and timeouts of a worker."""
 
     rate: float
-    """Operations per second per worker, or 0 for no rate limit."""
+    """Requests per second per worker, or 0 for no rate limit."""
     operation_timeout_s: float = 3.0
     """Timeout of an operation, including all retries."""
     attempt_timeout_s: float = 1.0
     avoid_node_s: float = 1.0
     """How long a worker prefers other nodes after a request to one has failed."""
+    max_backlog_s: float = 0.5
+    """How long a request that is due may wait for its worker. It then fails without being sent."""
 
 
 @dataclass(slots=True)
@@ -91,31 +91,55 @@ class Worker:
         self._clients: dict[str, Client] = {}
         self._avoided_until: dict[str, float] = {}  # node -> time until which it is avoided
         self._pipelines = 0
+        self._dropped = 0.0  # the fraction of a dropped request that has not been counted yet
         self.stopped = False
 
     async def run(self) -> None:
         """Execute requests until ``stopped`` is set."""
-        clock = self._shared.clock
-        next_start = clock()
+        shared, clock = self._shared, self._shared.clock
+        due_s = clock()
         try:
             while not self.stopped:
-                rate = self._shared.pace.rate
-                if rate and not self._shared.keys.ending:
-                    next_start = max(
-                        next_start + self._rng.expovariate(rate), clock() - MAX_BACKLOG_S
-                    )
-                    await asyncio.sleep(max(0.0, next_start - clock()))
-                request = self._workload.next(clock())
-                if request is None:
-                    await asyncio.sleep(IDLE_S)
+                rate = shared.pace.rate
+                if rate and not shared.keys.ending:
+                    due_s = self._drop_overdue(due_s + self._rng.expovariate(rate), rate)
+                    await asyncio.sleep(max(0.0, due_s - clock()))
+                    await self._execute_next(due_s)
+                    if shared.keys.ending:
+                        self._drop_overdue(due_s, rate)
                 else:
-                    await self.execute(request)
+                    await self._execute_next(None)
         finally:
             for client in self._clients.values():
                 await client.close()
 
-    async def execute(self, request: WorkloadRequest | WorkloadBatch) -> None:
-        """Execute a request and record each of its operations, with the request's start time.
+    def _drop_overdue(self, due_s: float, rate: float) -> float:
+        """Count the requests from ``due_s`` on that waited too long. Return the next due time."""
+        now_s = self._shared.clock()
+        next_s = max(due_s, now_s - self._shared.pace.max_backlog_s)
+        count, self._dropped = divmod(self._dropped + (next_s - due_s) * rate, 1)
+        for number in range(int(count)):
+            self._shared.measurements.add_unsent(due_s + number / rate, now_s)
+        return next_s
+
+    async def _execute_next(self, due_s: float | None) -> None:
+        """Execute the workload's next request, and measure it if it has a due time."""
+        clock, measurements = self._shared.clock, self._shared.measurements
+        sent_s = clock()
+        request = self._workload.next(sent_s)
+        if request is None:
+            if due_s is not None and not (self._shared.keys.ending or self._workload.is_empty):
+                measurements.add_unsent(due_s, sent_s)
+            await asyncio.sleep(IDLE_S)
+            return
+        ok = await self.execute(request)
+        if due_s is not None:
+            measurements.add(min(due_s, sent_s), clock(), ok)  # a timer can fire early
+            if ok:
+                measurements.service.add(clock() - sent_s, ok)
+
+    async def execute(self, request: WorkloadRequest | WorkloadBatch) -> bool:
+        """Execute a request, record its operations, and return whether they all succeeded.
 
         The operations of an unordered batch are concurrent, so each gets its own process ID.
         """
@@ -133,6 +157,7 @@ class Worker:
                 self._record(part, start, batched)
             if batched or parts[0].ok is None:
                 self._process += self._stride
+        return all(part.ok for part in parts)
 
     async def _send_with_retries(self, parts: list[_Part], batched: bool) -> None:
         """Send a request, and retry the parts that are safe to retry until the timeout."""
@@ -191,9 +216,12 @@ class Worker:
         )
         self._shared.keys.finish(request.key, operation)
         label = f"batched {request.op}" if batched else request.op
-        measurements.add(start / 1e9, end / 1e9, part.ok, label)
+        measurements.by_op[label] += 1
         if part.ok:
             remember_value(request.key, operation)
+            # These operations also succeed on a cluster that cannot store anything.
+            trivial = request.is_read_only or request.op in ("cas", "del")
+            measurements.acknowledged_writes += not trivial and request.key.final_ops_left < 0
         if part.storage_full and part.ok is False:
             measurements.full_by_op[request.op] += 1
 

@@ -168,6 +168,11 @@ class Workload:
         ]
         self._weights = list(accumulate(SHARES[kind] for kind in self._kinds))
 
+    @property
+    def is_empty(self) -> bool:
+        """Whether the worker's protocol supports none of the workloads."""
+        return not self._kinds
+
     def _supports(self, op: str) -> bool:
         return op in self._target.operations and self._target.supports(self._protocol, op)
 
@@ -178,7 +183,7 @@ class Workload:
             final_key = keys.next_final(self._unsupported_kinds)
             if final_key is not None:
                 return self._final_request(final_key)
-        if keys.ending or not self._kinds:
+        if keys.ending or self.is_empty:
             return None
         if (
             self._protocol == PYTHON
@@ -275,12 +280,15 @@ class Workload:
             return WorkloadRequest(key, "lease", ())
         return WorkloadRequest(key, "get", ())
 
-    def _element(self, in_use: list[Key], now_s: float) -> WorkloadRequest:
-        if not in_use or self._rng.random() < 0.4:
+    def _element(self, in_use: list[Key], now_s: float) -> WorkloadRequest | None:
+        if (not in_use or self._rng.random() < 0.4) and self._keys.can_create(KeyKind.ELEMENT):
             key = self._keys.new(KeyKind.ELEMENT, now_s)
             in_use.append(key)
             return WorkloadRequest(key, "set", (self._next_value(),))
-        return self._read(self._rng.choice(in_use))
+        if in_use:
+            return self._read(self._rng.choice(in_use))
+        final_key = self._keys.next_final(self._unsupported_kinds)
+        return None if final_key is None else self._final_request(final_key)
 
     def _transaction(self, tag: Key) -> WorkloadRequest:
         """Generate a transaction of one to four operations on ``members(tag)``."""

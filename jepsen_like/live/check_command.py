@@ -18,7 +18,12 @@ from jepsen_like.checkers.models import Tolerance
 from jepsen_like.live.command import report_error
 from jepsen_like.live.system import StartError, SystemOptions
 from jepsen_like.live.systems.registry import create_system
-from jepsen_like.live.verdict.history_checker import KeyVerdict, check_history, tolerance_of
+from jepsen_like.live.verdict.history_checker import (
+    KeyVerdict,
+    check_history,
+    existing_tolerance,
+    tolerance_of,
+)
 from jepsen_like.report.progress import ProgressLine
 
 QUEUE_DEPTH: Final = 64
@@ -29,9 +34,12 @@ def command(arguments: argparse.Namespace) -> int:
     """Check a run and return its ``Verdict``, which is undecided if the run cannot be read."""
     try:
         run_summary = json.loads((arguments.path / "verdict.json").read_text("utf-8"))
-        tolerance = tolerance_of(create_system(run_summary["system"], SystemOptions()))
+        if existing := run_summary.get("existing_cluster"):
+            tolerance = existing_tolerance(existing["losses_checked"])
+        else:
+            tolerance = tolerance_of(create_system(run_summary["system"], SystemOptions()))
         history = (arguments.path / "history.jsonl").open(encoding="utf-8")
-    except (OSError, ValueError, KeyError, TypeError, StartError) as error:
+    except (OSError, ValueError, KeyError, TypeError, AttributeError, StartError) as error:
         return report_error("check", f"{arguments.path}: {error}")
     counts = dict.fromkeys(Verdict, 0)
     operations = 0
@@ -52,6 +60,8 @@ def command(arguments: argparse.Namespace) -> int:
         f" {counts[Verdict.VALID]} valid, {counts[Verdict.INVALID]} invalid,"
         f" {counts[Verdict.UNDECIDED]} undecided"
     )
+    if existing and not existing["losses_checked"]:
+        print("losses were not checked, because the keys may have been evicted")
     return int(verdict)
 
 

@@ -6,7 +6,8 @@ import argparse
 import asyncio
 import gc
 import itertools
-import math
+import logging
+import os
 import signal
 import sys
 import time
@@ -24,6 +25,7 @@ from jepsen_like.live import nemeses
 from jepsen_like.live import system as interfaces
 from jepsen_like.live.run import LiveRun, schedule_for_seed
 from jepsen_like.live.system import FaultKind, StartError, System, SystemOptions
+from jepsen_like.live.systems.existing import ExistingCluster
 from jepsen_like.live.systems.registry import RAFTCACHE_SYSTEMS, SYSTEMS, create_system
 from jepsen_like.live.verdict import results, soak_report
 from jepsen_like.live.verdict.outcome import RunOutcome, RunPlan
@@ -31,9 +33,13 @@ from jepsen_like.live.verdict.usage import HARNESS, MIB
 from jepsen_like.report.progress import ProgressLine
 from jepsen_like.workloads.registry import FEATURES
 from raftcache.config.limits import MAX_GROUPS
+from raftcache.config.types import LOCK_PREFIX
+from raftcache.tools.errors import UsageError
+from raftcache.tools.http_client import CONNECTION_OPTIONS, base_urls
 
 NODE_COUNTS: Final = (1, 3, 5)
 DEFAULTS: Final = {
+    "system": "local",
     "nodes": 3,
     "seconds": 60.0,
     "rate": 1000.0,
@@ -49,6 +55,27 @@ SOAK_DEFAULTS: Final = {
     "faults": "kill,pause,partition,members",
     "workloads": "all",
 }
+URL_DEFAULTS: Final = DEFAULTS | {
+    "system": "existing",
+    "rate": 100.0,
+    "faults": "none",
+    "prefix": LOCK_PREFIX,
+}
+OWN_CLUSTER_OPTIONS: Final = (
+    "system",
+    "nodes",
+    "groups",
+    "duty-cycle",
+    "faults",
+    "upgrade-from",
+    "soak",
+    "schedule",
+    "durable",
+    "memory",
+    "tls",
+    "setting",
+)
+"""The options that apply only to a cluster that the harness starts."""
 SOAK_SETTINGS: Final = {"idempotency_key_ttl": "60s"}
 """Makes caches and logs reach their maximum size early, so that growth is not taken for a leak."""
 FAULT_FREE_S: Final = 3.0
@@ -63,7 +90,6 @@ PROGRESS_LOG_INTERVAL_S: Final = 10.0
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--system",
-        default="local",
         help=f"system under test: {', '.join(sorted(SYSTEMS))}, or package.module:function for a"
         " custom system (see live/system.py) (default: local)",
     )
@@ -88,7 +114,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--rate",
         type=float,
-        help="operations per second; 0 means unlimited (default: 1000)",
+        help="requests per second; 0 means unlimited (default: 1000, or 100 with --url)",
     )
     parser.add_argument(
         "--duty-cycle",
@@ -111,7 +137,6 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     )
     parser.add_argument(
         "--upgrade-from",
-        dest="old_release",
         type=Path,
         metavar="DIR",
         help="checkout of the release that all nodes start with, for --faults upgrade",
@@ -119,7 +144,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--workloads",
         help="comma-separated workloads for the built-in clients, 'keys', 'features', 'all' or"
-        " 'none' (default: keys, or none with --command). Key workloads:"
+        " 'none' (default: keys, or none with --command on a new cluster). Key workloads:"
         f" {', '.join(workloads.NAMES)}. Feature workloads: {', '.join(FEATURES)}",
     )
     soak_defaults = " ".join(
@@ -136,14 +161,10 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     mode = parser.add_mutually_exclusive_group()
     mode.add_argument(
         "--durable",
-        dest="durable",
         action="store_true",
-        default=True,
         help="persist writes before acknowledging them (default)",
     )
-    mode.add_argument(
-        "--memory", dest="durable", action="store_false", help="keep data in memory only"
-    )
+    mode.add_argument("--memory", action="store_true", help="keep data in memory only")
     parser.add_argument(
         "--tls",
         action="store_true",
@@ -183,11 +204,67 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         help="time limit for checking the keys that are still unchecked when the run ends"
         " (default: 300)",
     )
+    parser.add_argument(
+        "--verbose", "-v", action="store_true", help="print every fault, violation and statistic"
+    )
+    _add_url_arguments(parser)
     parser.set_defaults(run=command)
 
 
-class UsageError(Exception):
-    """The command-line options are invalid."""
+def _add_url_arguments(parser: argparse.ArgumentParser) -> None:
+    group = parser.add_argument_group("options for testing an existing cluster")
+    group.add_argument(
+        "--url",
+        "-u",
+        nargs="*",
+        action="extend",
+        help="test the running cluster at these URLs of nodes or load balancers, while you inject"
+        " the faults. Without a value, use RAFTCACHE_URLS or --config",
+    )
+    group.add_argument(
+        "--prefix",
+        help=f"start of all key names (default: {LOCK_PREFIX}, which no policy evicts)",
+    )
+    for flag, (variable, text) in CONNECTION_OPTIONS.items():
+        group.add_argument(
+            f"--{flag}",
+            metavar="NAME" if flag == "user" else "FILE",
+            help=f"{text} Defaults to RAFTCACHE_{variable}.",
+        )
+
+
+def apply_defaults(arguments: argparse.Namespace) -> None:
+    """Fill in the omitted options. Raise ``UsageError`` if one does not apply to the cluster."""
+    if arguments.url is not None:
+        defaults = URL_DEFAULTS
+        for flag in OWN_CLUSTER_OPTIONS:
+            if getattr(arguments, flag.replace("-", "_")) not in (None, False, [], "none"):
+                raise UsageError(
+                    f"--{flag} cannot be used with --url, because the harness does not configure or"
+                    " disturb an existing cluster"
+                )
+    else:
+        defaults = DEFAULTS | (SOAK_DEFAULTS if arguments.soak else {})
+        if arguments.program is not None:
+            defaults["workloads"] = "none"
+        for flag in ("prefix", *CONNECTION_OPTIONS):
+            if getattr(arguments, flag) is not None:
+                raise UsageError(f"--{flag} requires --url")
+    for name, value in defaults.items():
+        if getattr(arguments, name) is None:
+            setattr(arguments, name, value)
+    arguments.durable = not arguments.memory
+
+
+def select_system(arguments: argparse.Namespace, scheduled: Sequence[Fault] | None) -> System:
+    if arguments.url is None:
+        return create_system(arguments.system, build_options(arguments, scheduled))
+    for flag, (variable, _) in CONNECTION_OPTIONS.items():
+        if (value := getattr(arguments, flag)) is not None:
+            os.environ[f"RAFTCACHE_{variable}"] = value
+    # Do not split a URL with a password, or the error for the first part would print some of it.
+    urls = [url for text in arguments.url for url in ([text] if "@" in text else text.split(","))]
+    return ExistingCluster(base_urls(urls), arguments.prefix)
 
 
 def _split(text: str) -> list[str]:
@@ -260,7 +337,7 @@ def build_options(
 ) -> SystemOptions:
     names = _split(arguments.workloads)
     settings: dict[str, str] = {}
-    if arguments.system in RAFTCACHE_SYSTEMS and arguments.old_release is None:
+    if arguments.system in RAFTCACHE_SYSTEMS and arguments.upgrade_from is None:
         settings |= SOAK_SETTINGS if arguments.soak else {}
         for name, feature in FEATURES.items():
             if not {name, "features", "all"}.isdisjoint(names):
@@ -275,7 +352,7 @@ def build_options(
     families = _split(arguments.faults)
     if scheduled is not None:
         families = [fault.family for fault in scheduled]
-    if "upgrade" in families and arguments.old_release is None:
+    if "upgrade" in families and arguments.upgrade_from is None:
         raise UsageError(
             "--faults upgrade requires --upgrade-from DIR, a checkout of the old release"
         )
@@ -294,7 +371,7 @@ def build_options(
         small_disks=any(name == "disk" or name.startswith("disk-full") for name in families),
         settings=settings,
         spares=arguments.nodes * (3 if "members-grow" in families else elastic),
-        old_release=arguments.old_release and arguments.old_release.absolute(),
+        old_release=arguments.upgrade_from and arguments.upgrade_from.absolute(),
         tls=arguments.tls,
     )
 
@@ -333,7 +410,7 @@ def build_plan(
         operation_timeout_s=arguments.timeout,
         attempt_timeout_s=min(arguments.attempt_timeout, arguments.timeout),
         check_seconds=arguments.check_seconds,
-        fault_free_s=FAULT_FREE_S if selected else 0.0,
+        fault_free_s=FAULT_FREE_S if selected and arguments.url is None else 0.0,
         command=arguments.program,
         soak=arguments.soak,
     )
@@ -341,7 +418,7 @@ def build_plan(
 
 def create_report_directory(arguments: argparse.Namespace, system: System) -> Path:
     """Create and return the report directory. Raise ``UsageError`` if it is not empty."""
-    name = arguments.system if arguments.system in SYSTEMS else system.name
+    name = system.name if ":" in arguments.system else arguments.system
     name = f"run-{name}-{arguments.seed}"
     candidates = (Path(name if count == 1 else f"{name}.{count}") for count in itertools.count(1))
     out: Path = arguments.out or next(path for path in candidates if not path.exists())
@@ -359,28 +436,23 @@ def command(arguments: argparse.Namespace) -> int:
 
     If the ``--command`` program fails, the status is that program's. If the program is interrupted,
     the status is 130. Otherwise it is 0 for a valid run, 1 for a violation, and 2 for an undecided
-    result, a system that did not start, or a usage error.
+    result, a system that did not start, keys left in an existing cluster, or a usage error.
     """
-    if arguments.workloads is None and arguments.program is not None:
-        arguments.workloads = "none"
-    for name, value in (SOAK_DEFAULTS if arguments.soak else DEFAULTS).items():
-        if getattr(arguments, name) is None:
-            setattr(arguments, name, value)
     try:
+        apply_defaults(arguments)
         scheduled = load_schedule(arguments)
-        system = create_system(arguments.system, build_options(arguments, scheduled))
+        system = select_system(arguments, scheduled)
         plan = build_plan(arguments, system, scheduled)
         out = create_report_directory(arguments, system)
     except (UsageError, StartError) as error:
         return report_error("run", str(error))
     schedule_files.save(plan.faults, out / "schedule.jsonl")
-    if plan.command is not None:
-        print(f"starting {len(system.nodes)} nodes for: {plan.command}", file=sys.stderr)
+    print(_announcement(system, plan), file=sys.stderr)
     started = time.time()
     run = LiveRun(system, plan, out)
     try:
         with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
-            outcome = runner.run(_execute(run))
+            outcome = runner.run(_execute(run, arguments.verbose))
     except StartError as error:
         return report_error("run", str(error))
     run_summary = results.summarize(arguments.system, system, plan, outcome, started)
@@ -394,22 +466,40 @@ def command(arguments: argparse.Namespace) -> int:
                 results.describe_program_exit(program, outcome.faults, time.time() - run.clock())
             )
         )
+    if arguments.verbose:
+        print(results.format_details(run_summary))
     print(results.format_summary(run_summary))
     print(f"report: {out / ('soak.md' if plan.soak else 'report.html')}")
     if program is not None and program.failed:
         return program.status
     if plan.command is not None and not outcome.completed:
         return 128 + signal.SIGINT
-    return int(results.verdict(outcome))
+    verdict = results.verdict(outcome)
+    if verdict is Verdict.VALID and isinstance(system, ExistingCluster) and not system.cleaned_up:
+        return int(Verdict.UNDECIDED)
+    return int(verdict)
 
 
-async def _execute(run: LiveRun) -> RunOutcome:
+def _announcement(system: System, plan: RunPlan) -> str:
+    if isinstance(system, ExistingCluster):
+        return (
+            f"testing with the keys {system.prefix}* for up to {plan.seconds:g} s; inject faults"
+            " now, and press Ctrl-C to finish early"
+        )
+    purpose = f"a test of {plan.seconds:g} s" if plan.command is None else repr(plan.command)
+    return f"starting {len(system.nodes)} {system.name} nodes for {purpose}"
+
+
+async def _execute(run: LiveRun, verbose: bool) -> RunOutcome:
+    # Without a handler, the Python client prints a warning for every node that a fault hits.
+    client_log, silence = logging.getLogger("raftcache.client"), logging.NullHandler()
+    client_log.addHandler(silence)
     loop = asyncio.get_running_loop()
     for signum in (signal.SIGINT, signal.SIGTERM):
         loop.add_signal_handler(signum, run.stop)
     gc.freeze()
     gc.disable()
-    helpers = [loop.create_task(_collect_young()), loop.create_task(_show_progress(run))]
+    helpers = [loop.create_task(_collect_young()), loop.create_task(_show_progress(run, verbose))]
     try:
         return await run.execute()
     finally:
@@ -418,40 +508,39 @@ async def _execute(run: LiveRun) -> RunOutcome:
         await asyncio.gather(*helpers, return_exceptions=True)
         gc.enable()
         gc.unfreeze()
+        client_log.removeHandler(silence)
 
 
-async def _show_progress(run: LiveRun) -> None:
+async def _show_progress(run: LiveRun, verbose: bool) -> None:
     """Print events and progress, unless they would interleave with the output of ``--command``."""
     if run.plan.command is not None:
         return
     line, printed = ProgressLine(PROGRESS_LOG_INTERVAL_S), 0
+    events = run.trace if verbose else []
     try:
         while True:
-            for at_s, text in run.trace[printed:]:
+            for at_s, text in events[printed:]:
                 line.print(f"{at_s:8.2f} s  {text}")
                 printed += 1
             line.show(format_progress(run))
             await asyncio.sleep(PROGRESS_INTERVAL_S)
     finally:
-        for at_s, text in run.trace[printed:]:
+        for at_s, text in events[printed:]:
             line.print(f"{at_s:8.2f} s  {text}")
         line.clear()
 
 
 def format_progress(run: LiveRun) -> str:
-    seconds, total = run.measurements.seconds, run.plan.seconds
-    last = seconds[-2] if len(seconds) > 1 else None
-    parts = [f"{run.clock():7.1f}/{total:.0f} s  {run.phase}"]
-    if last is not None:
-        parts.append(f"{last.ok + last.rejected + last.unknown} ops/s")
-        if last.rejected + last.unknown:
-            parts.append(f"{last.rejected} rejected {last.unknown} unknown")
-        if not math.isnan(last.p99_s):
-            parts.append(f"p50 {last.p50_s * 1000:.1f} p99 {last.p99_s * 1000:.1f} ms")
-    checker = run.checker
-    parts.append(
-        f"keys: {checker.keys} checked, {checker.pending} pending, {len(checker.invalid)} invalid"
-    )
+    if run.phase == "starting":
+        return f"waiting for the nodes ({run.clock():.0f} s)"
+    requests, total_s = run.measurements.total, run.plan.seconds
+    parts = [f"{min(run.clock(), total_s):3.0f}/{total_s:.0f} s  {run.phase}"]
+    if operations := run.measurements.by_op.total():
+        parts.append(f"{operations:,} operations")
+    if requests.failed:
+        parts.append(f"{requests.failed:,} failed requests")
+    if (faults := run.faults.faults) and faults[-1].end_s is None:
+        parts.append(f"fault {len(faults)}: {faults[-1].family}")
     if checks := run.features.checks.values():
         parts.append(f"features: {sum(map(bool, checks))} of {len(checks)} checked")
     if run.usage is not None and (samples := run.usage.samples).keys() - {HARNESS}:

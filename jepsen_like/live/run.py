@@ -26,7 +26,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final, cast
 
-from jepsen_like.clients.keys import KeyPool
+from jepsen_like.clients.keys import BoundedKeyPool, Key, KeyPool
 from jepsen_like.clients.measurements import Measurements
 from jepsen_like.clients.worker import Pacing, Worker, WorkerContext
 from jepsen_like.clients.workloads import PYTHON, PYTHON_WORKLOAD, Workload, kinds_of
@@ -38,6 +38,7 @@ from jepsen_like.live.filler import Filler
 from jepsen_like.live.injector import Injector
 from jepsen_like.live.program import UserProgram
 from jepsen_like.live.system import FaultKind, Measurable, System, Usage
+from jepsen_like.live.systems.existing import ExistingCluster
 from jepsen_like.live.verdict.history_checker import HistoryChecker, KeyVerdict, tolerance_of
 from jepsen_like.live.verdict.outcome import (
     LIVENESS_VIOLATIONS,
@@ -75,8 +76,11 @@ class LiveRun:
         self.faults = FaultContext(
             system, self.clock, self._log, self.violation, durable=plan.durable
         )
-        self.keys = KeyPool(
-            kinds_of(plan.workloads), system.evicts, lambda key: self.checker.submit(key.operations)
+        kinds = kinds_of(plan.workloads)
+        self.keys = (
+            BoundedKeyPool(kinds, self._on_closed)
+            if isinstance(system, ExistingCluster)
+            else KeyPool(kinds, system.evicts, self._on_closed)
         )
         features = [name for name in plan.workloads if name in FEATURES]
         self.features = FeatureRounds(self.faults, self._now, plan.seed, features, plan.duty_cycle)
@@ -86,6 +90,7 @@ class LiveRun:
         self._program: ProgramExit | None = None
         self._workers: list[Worker] = []
         self._load_s = (0.0, 0.0)
+        self._stalled_s = 0.0
 
     def clock(self) -> float:
         """Return the seconds elapsed since the start of the run."""
@@ -113,6 +118,9 @@ class LiveRun:
     def _log(self, text: str) -> None:
         self.trace.append((self.clock(), text))
 
+    def _on_closed(self, key: Key) -> None:
+        self.checker.submit(key.operations)
+
     def _on_invalid(self, key: KeyVerdict) -> None:
         if key.report is not None:
             self.violation("not linearizable", str(key.report))
@@ -129,12 +137,12 @@ class LiveRun:
                 await self.system.start(nodes)
                 await self._load()
             finally:
-                self.phase = "stopping nodes"
+                self.phase = "cleaning up"
                 await self.system.stop()
         finally:
             self.phase = "checking"
+            unread_keys = self.keys.open_count
             self.keys.close_all()
-            self.measurements.flush()
             await self.checker.finish(self.plan.check_seconds)
         for trend in self.usage.trends() if self.usage else ():
             if trend.grows:
@@ -156,11 +164,13 @@ class LiveRun:
             program=self._program,
             feature_checks=self.features.checks,
             usage=self.usage,
+            unread_keys=unread_keys,
+            stalled_s=self._stalled_s,
         )
 
     async def _load(self) -> None:
         self._epoch_ns = time.monotonic_ns()
-        self.phase = "load and faults"
+        self.phase = "load and faults" if self.plan.faults else "load"
         self.keys.fill(self.clock())
         self._workers = self._make_workers()
         filler = Filler(self.system, self.faults, self.plan.seed)
@@ -300,7 +310,10 @@ class LiveRun:
             keys=self.keys,
             measurements=self.measurements,
             pace=Pacing(
-                plan.rate / plan.concurrency, plan.operation_timeout_s, plan.attempt_timeout_s
+                plan.rate / plan.concurrency,
+                plan.operation_timeout_s,
+                plan.attempt_timeout_s,
+                max_backlog_s=plan.attempt_timeout_s,
             ),
             now=self._now,
             on_protocol_error=lambda text: self.violation("invalid response", text),
@@ -323,6 +336,8 @@ class LiveRun:
             self.faults.check_alive()
             self.checker.collect()
             await asyncio.sleep(POLL_INTERVAL_S)
+            if not self.keys.ending:
+                self._stalled_s += max(0.0, self.clock() - now - POLL_INTERVAL_S)
 
 
 def _own_usage() -> Usage:

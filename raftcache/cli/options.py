@@ -6,11 +6,11 @@ import functools
 import inspect
 import os
 from collections.abc import Callable
-from typing import Annotated, Any, Final, get_type_hints
+from typing import Annotated, Any, get_type_hints
 
 import typer
 
-from raftcache.tools.http_client import DEFAULT_URL, NODE_CONFIG_PATH
+from raftcache.tools.http_client import CONNECTION_OPTIONS, DEFAULT_URL, NODE_CONFIG_PATH
 
 UrlsOption = Annotated[
     list[str] | None,
@@ -24,30 +24,20 @@ UrlsOption = Annotated[
     ),
 ]
 
-_OPTIONS: Final = {
-    "config": ("CONFIG", "Read addresses, password and CA from a node configuration file."),
-    "cacert": ("TLS_CA_FILE", "CA certificates to trust instead of the system CAs."),
-    "cert": ("TLS_CERT_FILE", "Client certificate for mutual TLS."),
-    "key": ("TLS_KEY_FILE", "Private key for --cert."),
-    "crl": ("TLS_CRL_FILE", "Certificate revocation list for verifying nodes."),
-    "user": ("USER", "User name for authentication. Set the password in RAFTCACHE_PASSWORD."),
-}
-"""Connection flags, each with its environment variable suffix and help text."""
-
 
 def with_connection_options(command: Callable[..., None]) -> Callable[..., None]:
     """Add the connection options (``--config``, ``--user`` and the TLS flags) to ``command``."""
 
     @functools.wraps(command)
     def wrapper(**arguments: Any) -> None:
-        for flag, (variable, _) in _OPTIONS.items():
+        for flag, (variable, _) in CONNECTION_OPTIONS.items():
             if (value := arguments.pop(f"{flag}_option", None)) is not None:
                 os.environ[f"RAFTCACHE_{variable}"] = value
         command(**arguments)
 
     annotations_by_name = get_type_hints(command, include_extras=True)
     parameters = [*inspect.signature(command).parameters.values()]
-    for flag, (variable, text) in _OPTIONS.items():
+    for flag, (variable, text) in CONNECTION_OPTIONS.items():
         option = typer.Option(
             f"--{flag}",
             metavar="NAME" if flag == "user" else "FILE",

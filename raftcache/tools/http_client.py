@@ -38,6 +38,15 @@ NO_CLUSTER_HINT: Final = (
     "No other address was tried. Specify a running node with --url or RAFTCACHE_URLS, or start a"
     " local cluster with `raftcache demo`."
 )
+CONNECTION_OPTIONS: Final = {
+    "config": ("CONFIG", "Read addresses, password and CA from a node configuration file."),
+    "cacert": ("TLS_CA_FILE", "CA certificates to trust instead of the system CAs."),
+    "cert": ("TLS_CERT_FILE", "Client certificate for mutual TLS."),
+    "key": ("TLS_KEY_FILE", "Private key for --cert."),
+    "crl": ("TLS_CRL_FILE", "Certificate revocation list for verifying nodes."),
+    "user": ("USER", "User name for authentication. Set the password in RAFTCACHE_PASSWORD."),
+}
+"""Connection flags, each with its environment variable suffix and help text."""
 _NODE_TLS_FILES_VAR: Final = "RAFTCACHE_TLS_NODE_FILES"
 """Lists the local node's certificate files, which the CLI trusts in addition to the system CAs."""
 

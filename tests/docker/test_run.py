@@ -86,7 +86,7 @@ def test_killed_run_leaves_no_containers(cluster: ComposeCluster, tmp_path: Path
     ) as run:
         assert run.stderr is not None
         for line in run.stderr:
-            if "load and faults" in line:
+            if " s  load" in line:
                 break
         assert len(run_resources(cluster)) > 6
         run.kill()

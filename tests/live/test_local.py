@@ -84,7 +84,7 @@ def test_nodes_exit_when_run_is_killed(tmp_path: Path) -> None:
     lines = []
     for line in run.stderr:
         lines.append(line)
-        if "load and faults" in line:
+        if " s  load" in line:
             break
     assert len(node_pids(out)) == 3, lines
     os.kill(run.pid, signal.SIGKILL)

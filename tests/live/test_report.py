@@ -41,11 +41,10 @@ class Tags(HTMLParser):
             assert self.open.pop() == tag
 
 
-def test_availability_is_attributed_by_operation_start() -> None:
+def test_availability_is_attributed_by_due_time() -> None:
     measurements = Measurements()
     for at in (0.05, 1.05, 1.15, 1.25, 2.05):
-        measurements.add(at, at + 0.01, at != 1.15, "get")
-    measurements.flush()
+        measurements.add(at, at + 0.01, at != 1.15)
     assert measurements.availability([(0.0, 3.0)]) == (5, 1)
     assert measurements.availability([(1.0, 2.0)]) == (3, 1)
     assert measurements.availability([(0.0, 1.0), (2.0, 3.0)]) == (2, 0)
@@ -54,27 +53,27 @@ def test_availability_is_attributed_by_operation_start() -> None:
 
 def test_recovery_ends_with_last_failed_or_slow_operation() -> None:
     measurements = Measurements()
-    measurements.add(9.0, 12.0, None, "set")  # started during the fault
-    measurements.add(10.2, 10.3, True, "get")
-    measurements.add(10.5, 11.4, True, "get")  # slow
-    measurements.add(11.0, 11.2, False, "get")
-    measurements.add(13.0, 13.1, True, "get")
+    measurements.add(9.0, 12.0, False)  # started during the fault
+    measurements.add(10.2, 10.3, True)
+    measurements.add(10.5, 11.4, True)  # slow
+    measurements.add(11.0, 11.2, False)
+    measurements.add(13.0, 13.1, True)
     assert measurements.recovery_time(10.0, 20.0) == pytest.approx(1.4)
     assert measurements.recovery_time(12.0, 20.0) == 0.0
 
 
 def test_recovery_ignores_operations_disrupted_by_next_fault() -> None:
     measurements = Measurements()
-    measurements.add(10.8, 12.5, None, "set")
+    measurements.add(10.8, 12.5, False)
     assert measurements.recovery_time(5.0, 11.0) == 0.0
-    measurements.add(8.0, 12.5, None, "set")  # hung long before the next fault
+    measurements.add(8.0, 12.5, False)  # hung long before the next fault
     assert measurements.recovery_time(5.0, 11.0) == pytest.approx(7.5)
 
 
 def test_availability_with_quorum_excludes_quorum_loss() -> None:
     measurements = Measurements()
     for index in range(40):
-        measurements.add(index / 10 + 0.05, index / 10 + 0.06, not 10 <= index < 20, "get")
+        measurements.add(index / 10 + 0.05, index / 10 + 0.06, not 10 <= index < 20)
     faults = [InjectedFault("kill-all", "all", 0.0, 3.0), InjectedFault("kill-one", "n1", 2.0, 4.0)]
     rows = results.family_statistics(measurements, faults, [(1.0, 2.0)])
     assert rows["kill-all"]["availability"] == pytest.approx(2 / 3, abs=1e-4)

@@ -154,7 +154,7 @@ async def test_container_is_not_paused_during_a_usage_probe() -> None:
 def test_soak_report_of_an_hour_is_small_and_names_the_leak(tmp_path: Path) -> None:
     system, measurements = FakeSystem(), Measurements()
     for second in range(HOUR_S):
-        measurements.add(second, second + 0.01, second % 60 > 0, "get")
+        measurements.add(second, second + 0.01, second % 60 > 0)
     faults = [InjectedFault("kill-one", "n1", at, at + 3.0) for at in range(0, HOUR_S, 60)]
     checker = HistoryChecker(tmp_path / "history.jsonl", tolerance_of(system))
     outcome = RunOutcome([], [], measurements, checker, faults, [], (0.0, HOUR_S), {})

@@ -4,6 +4,7 @@
 - ``processes``: the base class that runs nodes as child processes.
 - ``raftcache_processes``: raftcache as ``raftcache serve`` processes.
 - ``raftcache_containers``: raftcache in Docker containers.
+- ``existing``: a raftcache cluster that is already running.
 - ``proxy``: a network of TCP proxies on loopback.
 - ``namespaces``: a network of Linux network namespaces.
 - ``usage_probe``: measures the memory, file descriptors and disk space of a node.

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import signal
 import time
 from collections.abc import Callable
 from concurrent.futures import Future, ProcessPoolExecutor
@@ -23,6 +24,7 @@ from jepsen_like.checkers.linearizability import KeyReport, SearchBudget, Verdic
 from jepsen_like.checkers.models import CacheModel, Tolerance
 from jepsen_like.clients.keys import evictable
 from jepsen_like.live.system import System
+from jepsen_like.live.systems.existing import ExistingCluster
 
 NICENESS: Final = 10
 """CPU scheduling niceness of the processes that check the remaining keys after the run."""
@@ -38,7 +40,17 @@ MAX_REPORTS: Final = 50
 
 def tolerance_of(system: System) -> Tolerance:
     """Return the margins that the checkers allow for clock resolution, drift and eviction."""
+    if isinstance(system, ExistingCluster):
+        return existing_tolerance(system.protected)
     return Tolerance(int(system.ttl_slack_ms * 1e6), system.ttl_drift, evictable)
+
+
+def existing_tolerance(protected: bool) -> Tolerance:
+    return Tolerance(evictable=evictable if protected else _every_key)
+
+
+def _every_key(_key: str) -> bool:
+    return True
 
 
 @dataclass(frozen=True, slots=True)
@@ -117,6 +129,8 @@ class HistoryChecker:
     _bytes: int = 0
     _pool: ProcessPoolExecutor | None = None
     _pending: dict[Future[KeyVerdict], HistoryLocation] = field(default_factory=dict)
+    _interrupted: list[HistoryLocation] = field(default_factory=list)
+    """Histories whose process failed, for example after a signal to the whole process group."""
     _file: IO[bytes] | None = None
 
     def start(self) -> None:
@@ -145,7 +159,7 @@ class HistoryChecker:
         try:
             future = self._pool.submit(check_stored_history, location, self.tolerance)
         except BrokenProcessPool:
-            self.undecided.append(location.key)
+            self._interrupted.append(location)
             return
         self._pending[future] = location
 
@@ -153,7 +167,7 @@ class HistoryChecker:
         while self._pending and (future := next(iter(self._pending))).done():
             location = self._pending.pop(future)
             if future.cancelled() or future.exception() is not None:
-                self.undecided.append(location.key)
+                self._interrupted.append(location)
                 continue
             verdict = future.result()
             self.keys += 1
@@ -176,7 +190,8 @@ class HistoryChecker:
         assert self._file is not None
         self._file.close()
         self.collect()
-        remaining = list(self._pending.values())
+        remaining = [*self._interrupted, *self._pending.values()]
+        self._interrupted.clear()
         self._shutdown_pool()
         if remaining:
             processes = min(os.cpu_count() or 1, -(-len(remaining) // KEYS_PER_PROCESS))
@@ -188,7 +203,7 @@ class HistoryChecker:
             self.collect()
             await asyncio.sleep(0.02)
         self.collect()
-        self.undecided += [location.key for location in self._pending.values()]
+        self.undecided += [x.key for x in (*self._interrupted, *self._pending.values())]
         self._shutdown_pool()
 
     def _shutdown_pool(self) -> None:
@@ -204,4 +219,9 @@ def start_pool(
     processes: int, prepare: Callable[..., object], *args: object
 ) -> ProcessPoolExecutor:
     # Use spawn, because forking a process with threads and an event loop is unsafe.
-    return ProcessPoolExecutor(processes, get_context("spawn"), prepare, args)
+    return ProcessPoolExecutor(processes, get_context("spawn"), _start_process, (prepare, args))
+
+
+def _start_process(prepare: Callable[..., object], args: tuple[object, ...]) -> None:
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C ends the load, but not the check
+    prepare(*args)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import html
 import json
+import math
 from typing import Any, Final
 
 from jepsen_like.live.verdict.outcome import RunOutcome
@@ -26,10 +27,19 @@ FAULT_CATEGORIES: Final = {
     "transfer": "leader",
 }
 """The category that determines a fault's color in charts, by the prefix of its family."""
+SPAN_LABELS: Final = {
+    "network": "network fault",
+    "process": "process fault",
+    "leader": "leadership transfer",
+    "other": "memory, disk or clock fault",
+    "minority": "a group has no quorum",
+}
+CHART_HEIGHT: Final = 130
 VERDICT_LABELS: Final = {"valid": "valid", "invalid": "violation", "undecided": "undecided"}
 MAX_TIMELINES: Final = 8
 """Maximum number of invalid keys shown as timelines."""
 REPORT_STYLE: Final = """
+h1 { font-size: 1.5em } h2 { font-size: 1.15em; margin-bottom: 0 }
 .verdict { display: inline-block; padding: .2em .7em; border-radius: .3em; color: #fff }
 .verdict.valid { background: #23705a } .verdict.invalid { background: #c0392b }
 .verdict.undecided { background: #b07a10 }
@@ -58,21 +68,27 @@ def fault_spans(outcome: RunOutcome) -> list[ChartSpan]:
     ]
 
 
-def render_report(run_summary: dict[str, Any], summary: str, outcome: RunOutcome) -> str:
+def render_report(
+    run_summary: dict[str, Any], summary: str, details: str, outcome: RunOutcome
+) -> str:
     """Render the report. ``summary`` is the text that is printed to the terminal."""
     verdict = run_summary["verdict"]
-    title = html.escape(
-        f"{run_summary['system']}, {run_summary['nodes']} nodes, seed {run_summary['seed']}"
-    )
+    subject = f"{run_summary['system']}, {run_summary['nodes']} nodes, seed {run_summary['seed']}"
+    label = VERDICT_LABELS[verdict]
+    if existing := run_summary["existing_cluster"]:
+        subject = ", ".join(existing["urls"])
+        label += "" if existing["losses_checked"] else ", losses not checked"
+    title = html.escape(f"Fault test: {subject}")
     reports = [key.report for key in outcome.checker.invalid if key.report is not None]
     parts = [
         "<!doctype html><html lang='en'><meta charset='utf-8'>",
-        f"<title>{title}: {VERDICT_LABELS[verdict]}</title>",
+        f"<title>{title}: {label}</title>",
         f"<style>{timeline.STYLE}{STYLE}{REPORT_STYLE}</style>",
-        f"<h1>{title}</h1><p><b class='verdict {verdict}'>{VERDICT_LABELS[verdict]}</b></p>",
+        f"<h1><b class='verdict {verdict}'>{label}</b> {title}</h1>",
         f"<pre>{html.escape(summary)}</pre>",
+        *(_render_charts(outcome) if run_summary["requests_due"] else ()),
         *(timeline.render_section(report) for report in reports[:MAX_TIMELINES]),
-        *_render_charts(outcome),
+        f"<h2>Details</h2><pre>{html.escape(details)}</pre>",
         "<h2>verdict.json</h2>"
         f"<pre>{html.escape(json.dumps(run_summary, indent=2, default=list))}</pre>",
     ]
@@ -80,32 +96,25 @@ def render_report(run_summary: dict[str, Any], summary: str, outcome: RunOutcome
 
 
 def _render_charts(outcome: RunOutcome) -> list[str]:
-    seconds, spans = outcome.measurements.seconds, fault_spans(outcome)
-    length = max(1.0, float(len(seconds)))
-    succeeded = Curve("c0", [float(x.ok) for x in seconds])
-    failed = Curve("bad", [float(x.rejected + x.unknown) for x in seconds], bars=True)
+    seconds = outcome.measurements.seconds[: math.ceil(outcome.load_s[1])]
+    spans, length = fault_spans(outcome), max(1.0, float(len(seconds)))
+    shares = [100 * x.ok / (x.ok + x.failed or math.nan) for x in seconds]
+    availability = [Curve("bad", [100 - x for x in shares], bars=True), Curve("c0", shares)]
     latencies = [
-        Curve("c2", [x.max_s * 1000 for x in seconds]),
-        Curve("c1", [x.p99_s * 1000 for x in seconds]),
-        Curve("c0", [x.p50_s * 1000 for x in seconds]),
+        Curve(style, [x.latency_ms(quantile) for x in seconds])
+        for style, quantile in (("c2", 1.0), ("c1", 0.99), ("c0", 0.5))
     ]
+    kinds = {span.kind for span in spans}
     return [
-        "<h2>Throughput</h2>",
-        _legend(("c0", "succeeded"), ("bad", "failed or outcome unknown")),
-        render_chart("operations per second", [failed, succeeded], spans, length),
+        "<h2>Availability</h2>",
+        _legend(("c0", "requests that succeeded"), ("bad", "failed, unknown or not sent in time")),
+        render_chart("", availability, spans, length, height=CHART_HEIGHT, unit="%"),
         "<h2>Latency</h2>",
         _legend(("c0", "p50"), ("c1", "p99"), ("c2", "max")),
         render_chart(
-            "successful operations", latencies, spans, length, logarithmic=True, unit=" ms"
+            "", latencies, spans, length, height=CHART_HEIGHT, logarithmic=True, unit=" ms"
         ),
-        _legend(
-            ("network", "network"),
-            ("process", "process"),
-            ("leader", "leadership"),
-            ("other", "memory, disk, clock"),
-            ("minority", "a group has no quorum"),
-            fill=True,
-        ),
+        _legend(*(item for item in SPAN_LABELS.items() if item[0] in kinds), fill=True),
     ]
 
 

@@ -25,7 +25,7 @@ class RunPlan:
     workloads: tuple[str, ...]
     faults: tuple[Fault, ...]
     rate: float = 1000.0
-    """Total operations per second across all test clients, or 0 for unlimited."""
+    """Total requests per second across all test clients, or 0 for unlimited."""
     duty_cycle: float = 1.0
     """Fraction of the time during which each feature workload sends requests."""
     concurrency: int = 20
@@ -110,3 +110,7 @@ class RunOutcome:
     """Number of replies, messages or other items checked by each feature workload."""
     usage: UsageLog | None = None
     """The resource usage of the nodes, in a soak test."""
+    unread_keys: int = 0
+    """Number of keys whose final reads did not complete."""
+    stalled_s: float = 0.0
+    """Time for which the clients' own event loop was late."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 import statistics
 import time
 from collections.abc import Sequence
@@ -13,6 +14,7 @@ from typing import Any, Final
 from jepsen_like.checkers.linearizability import Verdict
 from jepsen_like.clients.measurements import Measurements
 from jepsen_like.live.system import System
+from jepsen_like.live.systems.existing import ExistingCluster
 from jepsen_like.live.verdict import html_report
 from jepsen_like.live.verdict.outcome import InjectedFault, ProgramExit, RunOutcome, RunPlan
 
@@ -20,6 +22,10 @@ RunSummary = dict[str, Any]
 """The contents of ``verdict.json``."""
 MAX_LISTED_FAULTS: Final = 20
 """Number of most recent faults that are listed when the ``--command`` program fails."""
+MAX_LISTED_VIOLATIONS: Final = 3
+MAX_STALLED_SHARE: Final = 0.1
+MAX_WORKER_UTILIZATION: Final = 0.5
+"""Above this, requests typically wait longer for their worker than for the cluster."""
 TimeSpan = tuple[float, float]
 """Start and end times, in seconds since the start of the run."""
 
@@ -30,21 +36,27 @@ def summarize(
     """Return the contents of ``verdict.json``. ``started`` is a Unix time."""
     measurements, checker, load = outcome.measurements, outcome.checker, outcome.load_s
     total, failed = measurements.availability([load])
-    quorum_spans = _subtract_spans([load], outcome.no_quorum_spans)
+    quorum_spans = (
+        []
+        if isinstance(system, ExistingCluster)
+        else _subtract_spans([load], outcome.no_quorum_spans)
+    )
     total_with_quorum, failed_with_quorum = measurements.availability(quorum_spans)
-    episodes = recovery_times(measurements, outcome.faults, load)
+    episodes = recovery_times(measurements, outcome.faults, load) if total else []
     found = [episode["recovery_s"] for episode in episodes]
-    seconds = [second for second in measurements.seconds if second.ok]
+    existing = _describe_existing(system) if isinstance(system, ExistingCluster) else None
     return {
         "verdict": verdict(outcome).name.lower(),
         "violations": [
             {"at_s": round(x.at_s, 3), "kind": x.kind, "description": x.description}
             for x in outcome.violations
         ],
+        "undecided_reason": _undecided_reason(outcome),
         "undecided_keys": outcome.undecided,
         "system": name,
-        "nodes": len(system.nodes),
-        "durable": plan.durable,
+        "existing_cluster": existing,
+        "nodes": None if existing else len(system.nodes),
+        "durable": None if existing else plan.durable,
         "seed": plan.seed,
         "seconds": plan.seconds,
         "rate": plan.rate,
@@ -55,20 +67,21 @@ def summarize(
         "stopped_early": not outcome.completed,
         "program": None if outcome.program is None else asdict(outcome.program),
         "load_s": round(load[1], 3),
-        "operations": total,
-        "operations_per_s": round(total / load[1], 1) if load[1] else 0.0,
+        "operations": measurements.by_op.total(),
         "by_operation": dict(sorted(measurements.by_op.items())),
         "near_cache_hits": getattr(system, "near_cache_hits", 0),
         "feature_checks": outcome.feature_checks,
         "resource_usage": _usage_verdict(outcome),
+        "requests_due": total,
         "failed": failed,
+        "unsent": measurements.unsent,
+        "client_overload": _client_overload(plan, outcome),
         "availability": _success_rate(total, failed),
         "availability_with_majority": _success_rate(total_with_quorum, failed_with_quorum),
         "without_majority_s": round(sum(end - start for start, end in outcome.no_quorum_spans), 3),
         "latency_ms": {
-            "p50": _ms([second.p50_s for second in seconds], statistics.median),
-            "p99": _ms([second.p99_s for second in seconds], statistics.median),
-            "max": _ms([second.max_s for second in seconds], max),
+            label: _significant(measurements.total.latency_ms(quantile))
+            for label, quantile in (("p50", 0.5), ("p99", 0.99), ("max", 1.0))
         },
         "recovery_s": {
             "median": round(statistics.median(found), 3) if found else None,
@@ -94,10 +107,39 @@ def verdict(outcome: RunOutcome) -> Verdict:
     """Return the verdict. A run without violations is valid only if all keys were checked."""
     if outcome.violations:
         return Verdict.INVALID
-    checked = outcome.checker.keys or any(outcome.feature_checks.values())
-    if outcome.undecided or (not checked and outcome.program is None):
-        return Verdict.UNDECIDED
-    return Verdict.VALID
+    return Verdict.UNDECIDED if _undecided_reason(outcome) else Verdict.VALID
+
+
+def _undecided_reason(outcome: RunOutcome) -> str | None:
+    if outcome.undecided:
+        return f"the check of {len(outcome.undecided)} keys did not finish"
+    if outcome.unread_keys:
+        return f"{outcome.unread_keys} keys could not be read at the end, so writes may be lost"
+    checked = outcome.measurements.acknowledged_writes or any(outcome.feature_checks.values())
+    only_program = outcome.program is not None and not outcome.checker.keys
+    return None if checked or only_program else "no write succeeded, so nothing was checked"
+
+
+def _describe_existing(cluster: ExistingCluster) -> RunSummary:
+    return {
+        "urls": cluster.nodes,
+        "prefix": cluster.prefix,
+        "losses_checked": cluster.protected,
+        "cleanup": cluster.describe_cleanup(),
+    }
+
+
+def _client_overload(plan: RunPlan, outcome: RunOutcome) -> str | None:
+    """Return why the clients could not generate the requested load, if that is the case."""
+    if plan.rate and outcome.stalled_s > MAX_STALLED_SHARE * outcome.load_s[1]:
+        return f"the harness itself was delayed for {outcome.stalled_s:.1f} s; lower --rate"
+    typical_ms = outcome.measurements.service.latency_ms(0.5)
+    if plan.rate * typical_ms / 1000 > MAX_WORKER_UTILIZATION * plan.concurrency:
+        return (
+            f"{plan.concurrency} clients are too few at {typical_ms:.1f} ms per request; lower"
+            " --rate or raise --concurrency"
+        )
+    return None
 
 
 def _usage_verdict(outcome: RunOutcome) -> str | None:
@@ -126,7 +168,7 @@ def family_statistics(
         rows[family] = {
             "times": len(spans),
             "seconds": round(sum(end - start for start, end in spans), 2),
-            "operations": total,
+            "requests_due": total,
             "availability": _success_rate(total, failed),
             "availability_with_majority": _success_rate(total_with_quorum, failed_with_quorum),
         }
@@ -181,8 +223,9 @@ def _success_rate(total: int, failed: int) -> float | None:
     return round(1 - failed / total, 5) if total else None
 
 
-def _ms(values: list[float], aggregate: Any) -> float | None:
-    return round(aggregate(values) * 1000, 2) if values else None
+def _significant(value: float) -> float | None:
+    """Round to the two digits that the latency histogram resolves."""
+    return None if math.isnan(value) else float(f"{value:.2g}")
 
 
 def write(directory: Path, run_summary: RunSummary, outcome: RunOutcome) -> None:
@@ -192,7 +235,9 @@ def write(directory: Path, run_summary: RunSummary, outcome: RunOutcome) -> None
     trace = "".join(f"{at:10.3f} s  {text}\n" for at, text in outcome.trace)
     (directory / "trace.txt").write_text(trace, encoding="utf-8")
     (directory / "report.html").write_text(
-        html_report.render_report(run_summary, format_summary(run_summary), outcome),
+        html_report.render_report(
+            run_summary, format_summary(run_summary), format_details(run_summary), outcome
+        ),
         encoding="utf-8",
     )
 
@@ -228,35 +273,75 @@ def format_percent(ratio: float | None) -> str:
 
 
 def format_summary(run_summary: RunSummary) -> str:
+    """Return a few lines with the simplest violations, the verdict and the main figures."""
+    violations = sorted(run_summary["violations"], key=_obscurity)
+    lines = [f"{x['kind'].upper()}: {x['description']}" for x in violations[:MAX_LISTED_VIOLATIONS]]
+    lines.append(f"{run_summary['verdict']}: {_explain_verdict(run_summary)}")
+    if faults := run_summary["faults"]:
+        lines.append("faults: " + ", ".join(f"{x['times']} {name}" for name, x in faults.items()))
+    if due := run_summary["requests_due"]:
+        latencies = (f"{name} {ms:,g} ms" for name, ms in run_summary["latency_ms"].items())
+        lines += [
+            f"availability: {format_percent(run_summary['availability'])} of the {due:,} requests"
+            f" that were due in {run_summary['load_s']:.0f} s",
+            f"latency: {', '.join(latencies)}",
+        ]
+        if overload := run_summary["client_overload"]:
+            lines.append(f"warning: these figures may understate the cluster, because {overload}")
+    elif not run_summary["rate"]:
+        lines.append("availability and latency: not measured with --rate 0")
+    if usage := run_summary["resource_usage"]:
+        lines.append(f"resource usage: {usage}")
+    if existing := run_summary["existing_cluster"]:
+        lines.append(f"cleanup: {existing['cleanup']}")
+    return "\n".join(lines)
+
+
+def _obscurity(violation: RunSummary) -> tuple[bool, int]:
+    text = violation["description"]
+    return not text.startswith(("lost write on", "stale read on")), len(text)
+
+
+def _explain_verdict(run_summary: RunSummary) -> str:
+    if count := len(run_summary["violations"]):
+        return f"the report lists {count} violation{'s' * (count > 1)}"
+    if reason := run_summary["undecided_reason"]:
+        return str(reason)
+    operations, existing = run_summary["operations"], run_summary["existing_cluster"]
+    if existing and not existing["losses_checked"]:
+        return (
+            f"no outdated value in {operations:,} operations, but losses were not checked, because"
+            " the keys are not known to be protected from eviction"
+        )
+    if not operations:
+        return "the cluster showed no violation"
+    return f"no lost write, stale read or other violation in {operations:,} operations"
+
+
+def format_details(run_summary: RunSummary) -> str:
     lines = [
         f"{violation['kind'].upper()} at {violation['at_s']:.2f} s: {violation['description']}"
         for violation in run_summary["violations"]
     ]
-    if run_summary["undecided_keys"]:
-        lines.append(
-            "keys whose check did not finish (undecided):"
-            f" {', '.join(run_summary['undecided_keys'][:20])}"
-        )
+    if undecided := run_summary["undecided_keys"]:
+        lines.append(f"keys whose check did not finish: {', '.join(undecided[:20])}")
     if checks := run_summary["feature_checks"]:
         counts = ", ".join(f"{name} {count}" for name, count in checks.items())
         lines.append(f"items checked by feature workloads: {counts}")
-    if usage := run_summary["resource_usage"]:
-        lines.append(f"resource usage: {usage}")
-    if {*run_summary["workloads"]} <= checks.keys():
-        return "\n".join([*lines, f"cluster verdict: {run_summary['verdict']}"])
-    latency, recovery = run_summary["latency_ms"], run_summary["recovery_s"]
-    lines += [
-        f"{run_summary['verdict']}: {run_summary['operations']} operations in"
-        f" {run_summary['load_s']:.0f} s ({run_summary['operations_per_s']:.0f}/s),"
-        f" {run_summary['keys_checked']} keys checked",
-        f"availability: {format_percent(run_summary['availability'])} overall,"
-        f" {format_percent(run_summary['availability_with_majority'])} while every group had a"
-        f" quorum ({run_summary['without_majority_s']:.1f} s without quorum)",
-        f"latency: p50 {latency['p50']} ms, p99 {latency['p99']} ms (medians of per-second"
-        f" values), max {latency['max']} ms",
-        f"recovery time ({len(run_summary['episodes'])} fault episodes): median"
-        f" {recovery['median']} s, max {recovery['max']} s",
-    ]
+    lines.append(f"key histories checked: {run_summary['keys_checked']}")
+    if failed := run_summary["failed"]:
+        lines.append(f"failed requests: {failed}, of which {run_summary['unsent']} were not sent")
+    if (with_quorum := run_summary["availability_with_majority"]) is not None:
+        lines.append(
+            f"availability while every group had a quorum: {format_percent(with_quorum)}"
+            f" ({run_summary['without_majority_s']:.1f} s without quorum)"
+        )
+    if episodes := run_summary["episodes"]:
+        recovery = run_summary["recovery_s"]
+        lines.append(
+            f"recovery time ({len(episodes)} fault episodes): median {recovery['median']} s,"
+            f" max {recovery['max']} s"
+        )
     if hits := run_summary["near_cache_hits"]:
         lines.append(f"reads from a near cache: {hits}")
     full = run_summary["storage_full"]

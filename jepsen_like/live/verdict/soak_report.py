@@ -64,19 +64,19 @@ def render_timeline(outcome: RunOutcome, usage: UsageLog) -> str:
     for span in sorted(fault_spans(outcome), key=lambda x: (x.kind == "minority", x.name)):
         rows.setdefault(span.name.partition("-")[0], []).append(span)
     throughput = [
-        curve("bad", [x.rejected + x.unknown for x in seconds], fmean, bars=True),
+        curve("bad", [x.failed for x in seconds], fmean, bars=True),
         curve("c0", [x.ok for x in seconds], fmean),
     ]
     latency = [
-        curve("c2", [x.max_s * 1000 for x in seconds], max),
-        curve("c1", [x.p99_s * 1000 for x in seconds], median),
-        curve("c0", [x.p50_s * 1000 for x in seconds], median),
+        curve("c2", [x.latency_ms(1.0) for x in seconds], max),
+        curve("c1", [x.latency_ms(0.99) for x in seconds], median),
+        curve("c0", [x.latency_ms(0.5) for x in seconds], median),
     ]
     panels = [
         ("Faults", {}, render_rows(rows, length)),
         (
-            "Operations per second",
-            {"succeeded": "c0", "failed or outcome unknown": "bad"},
+            "Requests due per second",
+            {"succeeded": "c0", "failed, unknown or not sent": "bad"},
             chart(throughput),
         ),
         ("Latency", {"p50": "c0", "p99": "c1", "max": "c2"}, chart(latency, " ms", True)),
@@ -109,9 +109,11 @@ def render_markdown(run_summary: RunSummary, usage: UsageLog, arguments: Sequenc
         "Availability": f"{format_percent(run_summary['availability'])} overall,"
         f" {format_percent(run_summary['availability_with_majority'])} while every group had a"
         " quorum",
-        "Latency in the median second": f"p50 {latency['p50']} ms, p99 {latency['p99']} ms",
+        "Latency": f"p50 {latency['p50']} ms, p99 {latency['p99']} ms",
         "Recovery time after a fault": f"median {recovery['median']} s, max {recovery['max']} s",
     }
+    if overload := run_summary["client_overload"]:
+        overview["Client overload"] = overload
     faults = [
         (
             f"`{family}`",
