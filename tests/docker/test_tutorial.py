@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import re
+import sys
+from pathlib import Path
 
 import pytest
 
@@ -34,6 +36,13 @@ def test_tutorial_runs_under_load(cluster: ComposeCluster) -> None:
         grow_and_shrink(cluster)
     check_history(load)
     assert all(cluster.inspect(node)["Id"] != old_id for node, old_id in before.items())
+
+
+def test_harness_accepts_the_cluster(cluster: ComposeCluster, tmp_path: Path) -> None:
+    (example,) = shell_examples(PAGE, "Check for lost writes and stale reads")
+    line = example.line.replace(".venv/bin/python", sys.executable)
+    output = run_examples(cluster, [ShellExample(f"{line} --out {tmp_path}", example.output)])
+    assert "exited with status 0" in output and "cleanup: removed all" in output
 
 
 def grow_and_shrink(cluster: ComposeCluster) -> None:

@@ -1,6 +1,7 @@
-"""Generator of ``ui.png`` and ``violation.svg`` in docs/images.
+"""Generator of ``ui.png``, ``harness-report.png`` and ``violation.svg`` in docs/images.
 
-``python -m tests.docs.pictures`` takes about 90 s and requires chromium.
+``python -m tests.docs.pictures [NAME ...]`` takes about 3 minutes for all three. It requires
+chromium and an idle machine.
 """
 
 from __future__ import annotations
@@ -34,10 +35,24 @@ VIOLATION: Final = "--seed 10 --durable --seconds 6 --without own-term-reads --b
 
 
 def main() -> None:
-    with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as directory:
-        (IMAGES / "violation.svg").write_text(violation(Path(directory)))
-        image = Image.open(io.BytesIO(failover(Path(directory))))
-    image.convert("RGB").quantize(128).save(IMAGES / "ui.png", optimize=True)
+    pictures = {"violation.svg": violation, "ui.png": failover, "harness-report.png": fault_report}
+    for name in sys.argv[1:] or pictures:
+        with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as directory:
+            content = pictures[name](Path(directory))
+        if isinstance(content, str):
+            (IMAGES / name).write_text(content)
+        else:
+            image = Image.open(io.BytesIO(content)).convert("RGB")
+            image.quantize(128, Image.Quantize.MAXCOVERAGE).save(IMAGES / name, optimize=True)
+
+
+def fault_report(directory: Path) -> bytes:
+    """Run ``make faults``, and return the first screen of its report in PNG format."""
+    subprocess.run(["make", "faults", f"FAULTS_FLAGS=--out {directory}/run"], cwd=ROOT, check=True)
+    picture, page = directory / "report.png", directory / "run" / "report.html"
+    flags = ["--window-size=1100,670", "--force-device-scale-factor=1.5", f"--screenshot={picture}"]
+    subprocess.run([*browser(directory), *flags, page.as_uri()], capture_output=True, check=True)
+    return picture.read_bytes()
 
 
 def violation(directory: Path) -> str:
@@ -90,11 +105,14 @@ def start_browser(url: str, port: int, directory: Path) -> subprocess.Popen[byte
     """Start a headless browser that displays ``/ui`` and accepts DevTools connections on
     ``port``.
     """
+    flags = ["--window-size=1100,1250", f"--remote-debugging-port={port}"]
+    return subprocess.Popen([*browser(directory), *flags, f"{url}/ui"], stderr=subprocess.DEVNULL)
+
+
+def browser(directory: Path) -> list[str]:
     flags = "--headless --disable-gpu --no-first-run --disable-background-networking"
-    flags += f" --hide-scrollbars --window-size=1100,1250 --remote-debugging-port={port}"
-    flags += " --no-sandbox" if os.geteuid() == 0 else ""
-    command = [program("chromium", "chromium"), *flags.split(), f"--user-data-dir={directory}/web"]
-    return subprocess.Popen([*command, f"{url}/ui"], stderr=subprocess.DEVNULL)
+    flags += " --hide-scrollbars" + (" --no-sandbox" if os.geteuid() == 0 else "")
+    return [program("chromium", "chromium"), *flags.split(), f"--user-data-dir={directory}/web"]
 
 
 async def screenshot(port: int) -> bytes:
