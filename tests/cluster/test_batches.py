@@ -78,6 +78,7 @@ def test_batch_accepts_only_compatible_requests() -> None:
     waiting = batch()
     assert waiting.can_accept(1, 1.0 + DEADLINE_TOLERANCE_S / 2)
     assert not waiting.can_accept(1, 1.0 + 2 * DEADLINE_TOLERANCE_S)
+    assert not waiting.can_accept(1, 1.0 - 2 * DEADLINE_TOLERANCE_S)
     add(waiting, MAX_SHARED_BATCH_BYTES - 1)
     assert waiting.can_accept(1, 1.0) and not waiting.can_accept(2, 1.0)
     many = batch()

@@ -11,6 +11,7 @@ from raftcache.compat.memcached.operations import (
     Expiry,
     MemcachedError,
     increment,
+    increment_or_create,
     mark_stale,
     store,
 )
@@ -46,3 +47,16 @@ def test_rewrite_succeeds_despite_concurrent_write(stage: Stage) -> None:
 def test_decrement_rejects_value_that_is_not_a_counter(stage: Stage, value: bytes) -> None:
     with pytest.raises(MemcachedError, match="non-numeric"):
         run_after_write(stage, increment(b"k", -50), value)
+
+
+def test_counter_creation_does_not_overwrite_concurrent_one(stage: Stage) -> None:
+    steps: Any = increment_or_create(b"counter", 1, 0, Expiry())
+    next(steps)  # requests exclusive use of the connection
+    (op,) = next(steps)
+    missing = stage.submit(op, 0)
+    stage.submit(Set(b"counter", b"5"), 0)
+    (create,) = steps.send((missing,))
+    rejected = stage.submit(create, 0)
+    assert stage.submit(Get(b"counter"), 0).value == b"5"
+    (retry,) = steps.send((rejected,))
+    assert stage.submit(retry, 0).number == 6

@@ -80,6 +80,14 @@ async def test_restore_enforces_key_and_value_limits(
         assert (response.code, response.problem, stored) == (413, problem, False)
 
 
+async def test_restore_keeps_expiration_time(served: Served) -> None:
+    service: Any = served.node
+    page = encode_page([StringRecord(b"k", 33_177_117_420_123, b"v")])
+    async with listening(http_server(service, Limits())) as port:
+        await RunningServer(service, port).send("POST", "/v1/restore?session=a&seq=1", page)
+    assert await served.call("PEXPIRETIME", "k") == b":33177117420123\r\n"
+
+
 async def restore_user(served: Served, line: bytes) -> int:
     """Restore the user that the ``ACL LIST`` line describes, and return the HTTP status."""
     service: Any = served.node

@@ -277,6 +277,13 @@ async def test_batch_write_ids_do_not_collide_with_idempotency_keys(http: Runnin
     assert (await http.send("GET", "/v1/keys/n")).body == b"7"
 
 
+async def test_batch_with_idempotency_key_applies_every_chunk(service: FakeService) -> None:
+    async with listening(http_server(service, Limits(), RecordedMetrics())) as port:
+        body = [{"op": "incr", "key": "a"}] * (CHUNK_OPERATIONS + 1)
+        response = await batch(RunningServer(service, port), body, Idempotency_Key="abc")
+        assert response.json()["results"][-1]["value"] == len(body)
+
+
 async def test_batch_with_idempotency_key_stops_at_first_failed_chunk(
     service: FakeService,
 ) -> None:

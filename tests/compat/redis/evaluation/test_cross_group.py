@@ -35,6 +35,7 @@ from tests.support.cluster.transactions import (
     transactions_settled,
 )
 from tests.support.cluster.writes import entries
+from tests.support.resp.simulated_client import Client, front_end
 
 
 def command(name: str, *args: bytes) -> Any:
@@ -215,3 +216,18 @@ def test_long_cross_group_script_extends_the_timeouts_of_its_commit() -> None:
         node.sequence([Eval(one, b"", args=args)], deadline, results.extend)
     stage.until(lambda: len(results) == 2, 10.0)
     assert [each.status for each in results] == [Status.OK] * 2
+
+
+@pytest.mark.parametrize("native", [False, True])
+def test_rejected_cross_group_del_deletes_nothing(native: bool) -> None:
+    stage = Stage(durable=False, replication=1, native=native)
+    keys, node = (stage.key_of(0), stage.key_of(1)), stage.leader(0)
+    client = Client(stage, node, front_end(stage, node, native))
+    client.pipeline(*(("SET", key, "v") for key in keys))
+    stage.isolate(stage.leader(1))
+    stage.wait(5.0)
+    client.send(("DEL", *keys))
+    assert client.replies(1, 20.0)[0].startswith(b"-CLUSTERDOWN")
+    stage.cluster.network.heal()
+    stage.wait(5.0)
+    assert client.pipeline(("EXISTS", *keys)) == [b":2\r\n"]

@@ -92,3 +92,17 @@ def test_postponed_command_does_not_run_if_transaction_fails(client: Client) -> 
     commands = ("MULTI",), ("SCRIPT", "FLUSH"), ("INCR", "k"), ("EXEC",), ("SCRIPT", "EXISTS", sha)
     assert client.pipeline(*commands)[-2:] == [b"*-1\r\n", b"*1\r\n:1\r\n"]
     assert client.pipeline(*commands)[-2:] == [b"*2\r\n+OK\r\n:2\r\n", b"*1\r\n:0\r\n"]
+
+
+def test_keyspace_commands_in_script_see_its_writes(client: Client) -> None:
+    script = """redis.call('SELECT', 1) redis.call('SET', 'a', 1) redis.call('FLUSHDB')
+    redis.call('SET', 'b', 1) return {redis.call('DBSIZE'), redis.call('KEYS', '*')}"""
+    _, reply, kept = client.pipeline(("SET", "a", "kept"), ("EVAL", script, "0"), ("GET", "a"))
+    assert reply.split() == b"*2 :1 *1 $1 b".split()
+    assert kept == b"$4\r\nkept\r\n"
+
+
+def test_script_keeps_its_writes_in_all_groups_after_an_error(client: Client) -> None:
+    script = "redis.call('RPUSH', KEYS[1], 1) redis.call('SET', KEYS[2], 1) error('failed')"
+    reply, count = client.pipeline(("EVAL", script, "2", "a", "b"), ("EXISTS", "a", "b"))
+    assert reply.startswith(b"-ERR") and count == b":2\r\n"

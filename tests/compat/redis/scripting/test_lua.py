@@ -330,3 +330,11 @@ async def test_script_waits_for_cluster_version(served: Served) -> None:
         while queries < 5 and not reply.done():
             await asyncio.sleep(0.001)
     assert await reply == b":0\r\n"
+
+
+async def test_script_that_moves_to_a_worker_publishes_once(served: Served) -> None:
+    listener = await served.connect()
+    await listener.call("SUBSCRIBE", "news")
+    await served.call("EVAL", "redis.call('PUBLISH', 'news', 'first') collectgarbage()", 0)
+    await served.call("PUBLISH", "news", "last")
+    assert [(await listener.reply()).split()[-1] for _ in range(2)] == [b"first", b"last"]

@@ -88,6 +88,15 @@ def test_restarted_node_receives_script_cache() -> None:
     assert Client(stage, "n3").pipeline(("EVALSHA", sha, "0")) == [b":7\r\n"]
 
 
+def test_script_flush_reaches_other_nodes() -> None:
+    stage = Stage(groups=GROUPS)
+    sha = Client(stage, "n1").pipeline(("SCRIPT", "LOAD", "return 7"))[0].split(b"\r\n")[1]
+    stage.wait(0.1)
+    Client(stage, "n2").pipeline(("SCRIPT", "FLUSH"))
+    stage.wait(0.1)
+    assert Client(stage, "n1").pipeline(("EVALSHA", sha, "0"))[0].startswith(b"-NOSCRIPT")
+
+
 def test_script_flush_is_deferred_until_transaction_ends() -> None:
     client = Client(Stage(groups=GROUPS), "n1")
     sha = client.pipeline(("SCRIPT", "LOAD", "return 7"))[0].split(b"\r\n")[1]

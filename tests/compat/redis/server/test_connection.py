@@ -180,6 +180,13 @@ async def test_value_survives_split_at_any_offset(served: Served) -> None:
         assert await wire.reply() == b"$%d\r\n%b\r\n" % (len(value), value)
 
 
+async def test_oversized_value_aborts_transaction(served: Served) -> None:
+    wire, value = await served.connect(), bytes(2 * SMALL.max_value_bytes)
+    replies = await wire.pipeline(("MULTI",), ("SET", "a", 1), ("SET", "b", value), ("EXEC",))
+    assert replies[-1].startswith(b"-EXECABORT")
+    assert await wire.call("EXISTS", "a", "b") == b":0\r\n"
+
+
 async def test_oversized_command_is_rejected(served: Served) -> None:
     served.server.backend.max_command_bytes = 8 * SMALL.max_value_bytes
     wire = await served.connect()
@@ -245,6 +252,14 @@ async def test_quit_replies_and_closes(served: Served) -> None:
     wire.writer.write(command("SET", "k", 1) + command("QUIT") + command("SET", "k", 2))
     assert await wire.read_until_closed() == b"+OK\r\n+OK\r\n"
     assert await served.call("GET", "k") == b"$1\r\n1\r\n"
+
+
+async def test_client_reply_skip_applies_to_next_pipeline(served: Served) -> None:
+    wire = await served.connect()
+    wire.writer.write(command("PING") + command("CLIENT", "REPLY", "SKIP"))
+    assert await wire.reply() == b"+PONG\r\n"
+    wire.writer.write(command("GET", "k"))
+    assert await wire.call("INCR", "k") == b":1\r\n"
 
 
 async def test_client_reply_suppresses_replies(served: Served) -> None:

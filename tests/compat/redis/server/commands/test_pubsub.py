@@ -75,6 +75,15 @@ async def test_pubsub_matches_redis(protocol: int, served: Served, redis_port: i
     assert await transcript(*raftcache, protocol, COMMAND_LINES) == expected
 
 
+def test_publish_counts_current_subscriptions_of_other_nodes() -> None:
+    stage = Stage(durable=False)
+    first, second, publisher = subscriber(stage, "n1"), subscriber(stage, "n2"), Client(stage, "n3")
+    second.pipeline(("PSUBSCRIBE", "n*"), ("SSUBSCRIBE", "news"), ("UNSUBSCRIBE",))
+    first.pipeline(("RESET",))
+    for name in "PUBLISH", "SPUBLISH":
+        assert publisher.pipeline((name, "news", "text")) == [b":1\r\n"]
+
+
 def test_pipelined_messages_reach_all_nodes_in_order() -> None:
     stage = Stage(durable=False)
     subscribers = [subscriber(stage, name) for name in stage.cluster.names]

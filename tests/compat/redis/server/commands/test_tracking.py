@@ -248,3 +248,19 @@ def test_client_caching_leaves_no_cacheable_read_untracked(mode: str, line: str)
     client.pipeline(*(tuple(each.split()) for each in line.split(",")))
     client.another().pipeline(("SET", "k", "v"))
     assert client.replies(1) == [invalidation(b"k")]
+
+
+def test_client_that_stops_tracking_does_not_affect_another(stage: Stage) -> None:
+    client = tracker(stage, "n1")
+    client.pipeline(("SELECT", "7"), ("GET", "k"))
+    other = client.another()
+    other.pipeline(("HELLO", "3"), ("CLIENT", "TRACKING", "ON"), ("SELECT", "7"), ("GET", "k"))
+    other.pipeline(("CLIENT", "TRACKING", "OFF"), ("SET", "k", "v"))
+    assert client.replies(1) == [invalidation(b"k")]
+
+
+def test_noloop_write_without_effect_suppresses_no_invalidation(stage: Stage) -> None:
+    client = tracker(stage, "n1", "NOLOOP")
+    client.pipeline(("DEL", "k"), ("SET", "k", "v", "XX"), ("GET", "k"))
+    Client(stage, "n2").pipeline(("SET", "k", "v"))
+    assert client.replies(1) == [invalidation(b"k")]

@@ -1,4 +1,4 @@
-"""``WATCH`` on a missing key: ``EXEC`` fails if the key has existed at any time since."""
+"""``EXEC`` fails if a watched key has changed, or if a missing one has existed in the meantime."""
 
 from __future__ import annotations
 
@@ -87,3 +87,19 @@ def test_watch_detects_removed_key_after_snapshot_restore(stage: Stage) -> None:
             restoring.add(chunk)
         replica.install(restoring.finish())
     assert watcher.pipeline(("MULTI",), ("SET", key, "old"), ("EXEC",))[-1] == NIL
+
+
+@pytest.mark.parametrize("exists", [False, True])
+def test_second_watch_does_not_hide_earlier_change(stage: Stage, exists: bool) -> None:
+    watcher, writer = Client(stage, "n1"), Client(stage, "n2")
+    watcher.pipeline(("SET", "k", "first") if exists else ("DEL", "k"), ("WATCH", "k"))
+    writer.pipeline(("SET", "k", "new"))
+    replies = watcher.pipeline(("WATCH", "k"), ("MULTI",), ("SET", "k", "old"), ("EXEC",))
+    assert replies[-1] == NIL
+
+
+def test_watch_detects_flush_of_existing_key(stage: Stage) -> None:
+    watcher = Client(stage, "n1")
+    watcher.pipeline(("SET", "k", "v"), ("WATCH", "k"))
+    Client(stage, "n2").pipeline(("FLUSHALL",))
+    assert watcher.pipeline(("MULTI",), ("SET", "other", "v"), ("EXEC",))[-1] == NIL

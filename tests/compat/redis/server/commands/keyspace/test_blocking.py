@@ -510,6 +510,20 @@ def test_blocked_consumer_fails_when_its_group_is_destroyed(shared: BlockingClus
     assert client.replies(1)[0].startswith(b"-NOGROUP")
 
 
+def test_blocked_client_survives_flush_and_is_served_by_move(shared: BlockingCluster) -> None:
+    client, key = shared.blocked_client(f"BLPOP {shared.a} 0"), shared.a
+    shared.call("FLUSHDB")
+    shared.client("n2").pipeline(("SELECT", "1"), ("RPUSH", key, "x"), ("MOVE", key, "0"))
+    assert client.replies(1) == [resp_array(key, "x")]
+
+
+def test_pop_in_flight_at_blocking_timeout_returns_its_element(cluster: BlockingCluster) -> None:
+    cluster.stage.lead(0, "n1")
+    cluster.call(f"RPUSH {cluster.a} x")
+    cluster.stage.cluster.network.delay("n1", "n3", 0.05)
+    assert cluster.call(f"BLPOP {cluster.a} 0.02") == resp_array(cluster.a, "x")
+
+
 def test_wrong_type_fails_new_but_not_blocked_command(shared: BlockingCluster) -> None:
     client = shared.blocked_client(f"BLPOP {shared.a} 0")
     shared.call(f"SET {shared.a} v")
@@ -771,6 +785,32 @@ def test_smove_across_groups(shared: BlockingCluster) -> None:
     ]
     shared.call(f"SET {shared.b} v")
     assert shared.call(f"SMOVE {shared.a} {shared.b} z") == WRONG_TYPE
+
+
+def test_blocking_xread_across_groups_resolves_last_ids_once(shared: BlockingCluster) -> None:
+    shared.call(f"XADD {shared.a} 0-1 f old")
+    shared.call(f"XADD {shared.b} 5-1 f old")
+    client = shared.blocked_client(f"XREAD BLOCK 0 STREAMS {shared.b} {shared.a} $ $")
+    last_entry = shared.blocked_client(f"XREAD BLOCK 0 STREAMS {shared.a2} +")
+    for key, reader in (shared.a, client), (shared.a2, last_entry):
+        shared.call(f"XADD {key} 1-1 f v")
+        assert reader.replies(1) == [resp_array(resp_array(key, ENTRY))]
+
+
+def test_blocked_move_across_groups_keeps_element_if_destination_has_wrong_type(
+    shared: BlockingCluster,
+) -> None:
+    client = shared.blocked_client(f"BRPOPLPUSH {shared.a} {shared.b} 0")
+    shared.call(f"SET {shared.b} v")
+    shared.call(f"RPUSH {shared.a} x")
+    assert client.replies(1) == [WRONG_TYPE]
+    assert shared.call(f"LRANGE {shared.a} 0 -1") == resp_array("x")
+
+
+def test_blocking_pop_across_groups_takes_first_nonempty_key(shared: BlockingCluster) -> None:
+    for key in shared.a2, shared.b:
+        shared.call(f"RPUSH {key} x")
+    assert shared.call(f"BLPOP {shared.a} {shared.b} {shared.a2} 0") == resp_array(shared.b, "x")
 
 
 def test_xread_across_groups(shared: BlockingCluster) -> None:

@@ -84,3 +84,10 @@ def test_expiretime_is_stable_across_nodes_and_time(stage: Stage) -> None:
     assert len(reported) == 1
     (end,) = reported
     assert clients[0].pipeline(("PEXPIREAT", "k", str(parse_int(end)), "GT")) == [b":0\r\n"]
+
+
+def test_ttl_rounds_to_nearest_second(stage: Stage) -> None:
+    client = Client(stage, "n1")
+    for ttl_ms, seconds in ("9900", 10), ("9400", 9):
+        _, reply = client.pipeline(("SET", "k", "v", "PX", ttl_ms), ("TTL", "k"))
+        assert parse_int(reply) == seconds
