@@ -31,7 +31,6 @@ WAIVERS: Final = {
     "discarded receipts": "reference/limits.md#receipts",
     # Keys
     "group clock behind": "concepts/eviction.md#expiration",
-    "WATCH of a missing key aborted": "reference/redis-compatibility.md#transactions",
     # Clients' observations
     "message of a script lost": _WEAKER,
     "revoked permission within its lease": _WEAKER,

@@ -158,25 +158,14 @@ class RequestConnection:
         """Whether the next request will reuse an existing connection."""
         return self._stream is not None and not self._stream.lost
 
-    async def exchange(
-        self,
-        request: bytes,
-        timeout_s: float,
-        count: int = 1,
-        rest: bytes = b"",
-        rest_after_s: float = 0.0,
-    ) -> list[Any]:
+    async def exchange(self, request: bytes, timeout_s: float, count: int = 1) -> list[Any]:
         """Send a request or a pipeline, and return its ``count`` replies.
-
-        Args:
-            rest: Remainder of the request, sent after ``rest_after_s`` seconds.
 
         Raises:
             Rejected: The connection could not be established.
             OutcomeUnknown: The request timed out or the connection was lost.
             ValueError: The reply violates the protocol.
         """
-        loop = asyncio.get_running_loop()
         stream = self._stream
         if stream is None or stream.lost:
             try:
@@ -187,8 +176,6 @@ class RequestConnection:
             self._stream = stream
         stream.idle = False
         stream.write(request)
-        if rest:
-            loop.call_later(rest_after_s, stream.write, rest, True)
         try:
             await stream.wait_for(count, timeout_s, count)
             if len(stream.replies) > count:

@@ -10,7 +10,7 @@ or reads the real clock.
 - ``workloads``: simulated clients.
 - ``focus``: the features that a run can concentrate on, with their clients, faults and limits.
 - ``soak``: recorded ranges of seeds, and their summary.
-- ``commands``: model-based testers that send every command and check each reply.
+- ``commands``: generators of every command, and the testers that send them.
 - ``faults``: fault injection.
 - ``invariants``: checkers that inspect the internal state of the nodes.
 - ``options``: run options, randomized by the seed (swarm testing).

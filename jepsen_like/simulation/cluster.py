@@ -646,8 +646,6 @@ class Cluster:
         """The process that runs all clients, if there are any."""
         self.wall_offsets = dict.fromkeys(machines, 0.0)
         """Wall-clock offset of each machine in seconds. It persists across restarts."""
-        self.wall_jumped = False
-        """Whether any wall clock has jumped during the run."""
         self._cpu_costs = dict.fromkeys(machines, (0.0, 0.0))
         self.observer = Observer()
         self.counts: Counter[str] = Counter()

@@ -79,7 +79,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         "--clients",
         type=int,
         help="number of clients whose history is checked for linearizability (0: run only the"
-        " model-based Redis client)",
+        " observers tester)",
     )
     randomized.add_argument(
         "--testers",

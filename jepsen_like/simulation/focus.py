@@ -15,9 +15,7 @@ from typing import TYPE_CHECKING, Any, Final
 from jepsen_like.clients.workloads import TYPES
 from jepsen_like.faults.schedule import MEMBERSHIP_FAMILIES, MIN_DURATION_S, Fault, expand
 from jepsen_like.simulation.cluster import MAX_VALUE_BYTES
-from jepsen_like.simulation.commands.http_tester import HttpTester
-from jepsen_like.simulation.commands.memcached_tester import MemcachedTester
-from jepsen_like.simulation.commands.redis_tester import RedisTester
+from jepsen_like.simulation.commands.testers import HttpTester, MemcachedTester, RedisTester
 from jepsen_like.simulation.workloads import near, watch
 from jepsen_like.simulation.workloads.applications import ApplicationWorkload
 from jepsen_like.simulation.workloads.backups import SimBackupWorkload
@@ -76,8 +74,8 @@ _TRANSACTIONS: Final = (
 )
 _SCRIPTS: Final = ("compat.redis.scripting", *_TRANSACTIONS)
 _MOVES: Final = ("cluster.control", "cluster.replica.manager", "raft.reconfiguration")
-_MODELED_LIMITS: Final = {"max_value_bytes": (MAX_VALUE_BYTES,)}
-"""The limits that the command models assume. They override those of earlier testers."""
+_VALUE_LIMIT: Final = {"max_value_bytes": (MAX_VALUE_BYTES,)}
+"""Makes nodes reject the generators' oversized values, even if an earlier tester raised it."""
 
 
 def _observers(run: SimRun) -> list[Any]:
@@ -102,7 +100,7 @@ TESTERS: Final[Mapping[str, Focus]] = {
         rate=60.0,
     ),
     "redis": Focus(
-        clients=lambda run: [RedisTester(n, run.cluster, run.target) for n in run.tester_numbers],
+        clients=lambda run: [RedisTester(run.target)],
         code=(
             "compat.redis.server",
             "compat.redis.scripting",
@@ -110,26 +108,23 @@ TESTERS: Final[Mapping[str, Focus]] = {
             "compat.redis.commands",
         ),
         faults=(*_FAILOVER, "clients", "clock-jump"),
-        settings=_MODELED_LIMITS,
+        settings=_VALUE_LIMIT,
     ),
     "http": Focus(
-        clients=lambda run: [HttpTester(n, run.cluster, run.target) for n in run.tester_numbers],
+        clients=lambda run: [HttpTester(run.target)],
         code=("server.http", "server.net", "cluster.prefix_deletion", "cache.engine.sessions"),
         faults=(*_FAILOVER, "clients", "reset"),
     ),
     "memcached": Focus(
-        clients=lambda run: [
-            MemcachedTester(n, run.cluster, run.target) for n in run.tester_numbers
-        ],
+        clients=lambda run: [MemcachedTester(run.target)],
         code=("compat.memcached", "server.net"),
         faults=(*_FAILOVER, "clients", "clock-jump"),
-        settings=_MODELED_LIMITS,
+        settings=_VALUE_LIMIT,
     ),
     "contention": Focus(
         clients=lambda run: [run.contention],
         code=(*_SCRIPTS, "cache.keyspace.store"),
         faults=(*_FAILOVER, "crash-loop", "delay"),
-        settings=_MODELED_LIMITS,
         rate=50.0,
         options=_GROUPS,
     ),
@@ -302,11 +297,7 @@ SPECIAL: Final[Mapping[str, Focus]] = {
         min_seconds=3.5,
     ),
 }
-"""Test conditions for a single node, no workers, partial replication, and splits.
-
-Without workers, the only tester is ``observers`` or else ``redis``, which can then send commands
-that flush or count all keys.
-"""
+"""Test conditions for a single node, no workers, partial replication, and splits."""
 _FORWARDED: Final = frozenset(("pubsub", "observers"))
 """The testers whose feature takes another code path on a node without a replica."""
 
@@ -330,7 +321,7 @@ def select_focus(number: int) -> set[str]:
         names.add("splits")
     runs = [x for x in range(number - position, number - position + _DEAL_RUNS) if x % 7 != 3]
     if number not in runs:
-        return {*names, "alone", ("observers", "redis")[number // 7 % 2]} - {""}
+        return {*names, "alone", "observers"} - {""}
     dealer.shuffle(runs)
     names.update(dealer.sample(_DEALT, len(_DEALT))[runs.index(number) :: len(runs)])
     if number == runs[-1]:

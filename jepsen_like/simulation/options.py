@@ -93,7 +93,7 @@ class Options:
     failovers: int = 0
     """Number of single leader failures after the cluster has recovered from the other faults."""
     clients: int = 6
-    """Number of workers. With 0, only testers that may flush all keys run (``focus.SPECIAL``)."""
+    """Number of workers. With 0, the only tester is ``observers``, which then flushes all keys."""
     testers: tuple[str, ...] = tuple(TESTERS)
     """Keys of ``TESTERS``."""
     focus: tuple[str, ...] = ()

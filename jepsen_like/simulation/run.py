@@ -41,8 +41,6 @@ from jepsen_like.faults.partitions import CutMode, bidirectional_links
 from jepsen_like.faults.schedule import MEMBERSHIP_FAMILIES, Fault, applicable, schedule
 from jepsen_like.simulation.cluster import PEER_PORT, Cluster, SimNode, trace_logs
 from jepsen_like.simulation.commands.contention import ContentionWorkload
-from jepsen_like.simulation.commands.redis_tester import RedisTester
-from jepsen_like.simulation.commands.transcripts import TranscriptClient
 from jepsen_like.simulation.coverage import SLOW_RECOVERIES
 from jepsen_like.simulation.disasters.run import DisasterRun
 from jepsen_like.simulation.env.links import WINDOW
@@ -73,7 +71,7 @@ from jepsen_like.simulation.workloads.writes import Writers
 from jepsen_like.workloads.registry import FeatureWorkload
 from jepsen_like.workloads.self_checking import Filler
 from jepsen_like.workloads.strict import StrictClient
-from raftcache.cache.ops import NOT_APPLIED, Delete, Result, Set, Status
+from raftcache.cache.ops import NOT_APPLIED, Result, Set, Status
 from raftcache.cluster.slots import SlotMap
 from raftcache.config.limits import MAX_GROUPS
 from raftcache.runtime.buggify import simulated
@@ -93,8 +91,6 @@ SLACK_NS: Final = 2_000_000
 """Timing tolerance for the millisecond resolution of clocks."""
 MAX_VIOLATIONS: Final = 20
 UNDECIDED: Final = "undecided"
-TESTER_COUNTS: Final = (1, 2, 4)
-"""Possible numbers of model-based testers per protocol."""
 PAUSE_PROBABILITY: Final = 0.9
 """Fraction of runs whose workers pause during recovery, which otherwise takes 33% of the time."""
 MAX_QUIET_CALLBACKS: Final = 12_000
@@ -191,7 +187,6 @@ class SimRun:
     contention: ContentionWorkload
     pipelines: SimPipelineWorkload
     writers: Writers
-    tester_numbers: range
 
     def __init__(
         self,
@@ -200,7 +195,9 @@ class SimRun:
         faults: list[Fault] | None = None,
         trace: Callable[[str], None] | None = None,
     ) -> None:
-        self._seed, self.options = seed, options
+        if not options.clients:
+            options = replace(options, testers=("observers",))
+        self.options = options
         self.scheduler = scheduler = Scheduler(f"sim/{seed}")
         self.marks = Marks(seed, options.buggify, lambda: scheduler.now, code_of(options.focus))
         scheduler.trace = trace
@@ -256,17 +253,9 @@ class SimRun:
         )
         self.pipelines = SimPipelineWorkload(self.target, self.invariants.state_checker)
         self.writers = Writers(self)
-        if not options.clients and "observers" in options.testers:
+        if not options.clients:
             self.strict, self.participants = [], [*TESTERS["observers"].clients(self)]
             return
-        if not options.clients:
-            other_keys = _probe_keys(options.groups)
-            self.strict = [RedisTester(0, self.cluster, self.target, other_keys=other_keys)]
-            self.participants = [*self.strict]
-            return
-        count = scheduler.make_rng("askers").choice(TESTER_COUNTS)
-        # Number 0 tells a client that it is the only model-based client of its protocol.
-        self.tester_numbers = range(1, count + 1) if count > 1 else range(1)
         testers = dict.fromkeys(x for name in options.testers for x in TESTERS[name].clients(self))
         self.participants += testers
         self.strict += [each for each in testers if hasattr(each, "expect_success")]
@@ -356,7 +345,6 @@ class SimRun:
         for problem in self.invariants.convergence_problems():
             scheduler.violation("replicas did not converge", problem)
         if not scheduler.violations:
-            TranscriptClient(cluster, self.target).check(self._seed)
             self.invariants.check_leaks()
 
     def _wait(self, done: Callable[[], bool]) -> bool:
@@ -476,9 +464,7 @@ class SimRun:
         def send(node: SimNode, group: int, kind: str, deadline: float) -> None:
             key, probe = keys[group], (node.settings.node, group, kind)
             write = kind == "write"
-            # A tester that counts all keys knows only those of the initial groups.
-            op = Set(key, b"x") if group < self.options.groups else Delete(key)
-            future = node.write(op, deadline) if write else node.read(key, deadline)
+            future = node.write(Set(key, b"x"), deadline) if write else node.read(key, deadline)
 
             def on_done(done: Any) -> None:
                 results[probe] = result = done.result()

@@ -44,7 +44,7 @@ class StrictClient(ABC):
         self._host.spawn(self._run())
 
     def expect_success(self) -> None:
-        """Require that requests succeed and keys expire on time. Call this after recovery."""
+        """Require that requests succeed. Call this after recovery."""
         self._fault_free_since = self._host.time_s
         self._connections_fresh = False
 
@@ -59,10 +59,6 @@ class StrictClient(ABC):
     def _disconnect(self) -> None:
         """Close all connections."""
 
-    async def _attempt(self) -> None:
-        """Run ``_step``. A subclass overrides this to handle further outcomes."""
-        await self._step()
-
     async def _run(self) -> None:
         while not self._stopped:
             await self._host.think(self._rng.expovariate(1.0 / self._think_s))
@@ -70,7 +66,7 @@ class StrictClient(ABC):
                 self._connections_fresh = True
                 self._disconnect()
             try:
-                await self._attempt()
+                await self._step()
             except (Rejected, OutcomeUnknown) as error:
                 self._record_failure(error)
 
@@ -111,11 +107,11 @@ class PooledClient(StrictClient):
             return self._rng.choice(list(self._pool))
         return await self._connect()
 
-    async def _connect(self, node: str | None = None) -> int:
-        """Open a connection to ``node``, or to a random node, and return its ID."""
-        names = [node] if node else self._host.nodes
+    async def _connect(self, parser: ReplyParser | None = None) -> int:
+        """Open a connection to a random node and return its ID. ``parser`` replaces ``reader``."""
+        names = self._host.nodes
         while True:
-            connection = PipelinedConnection(self._rng.choice(names), self.reader())
+            connection = PipelinedConnection(self._rng.choice(names), parser or self.reader())
             try:
                 await self._host.open(connection, self.protocol)
             except OSError:
@@ -140,7 +136,7 @@ class PooledClient(StrictClient):
 
     def _drop(self, connection_id: int) -> None:
         """Close a connection that has no requests in flight."""
-        if (wire := self._pool.pop(connection_id, None)) is not None:  # QUIT may have closed it
+        if (wire := self._pool.pop(connection_id, None)) is not None:
             wire.abort()
 
     def _disconnect(self) -> None:

@@ -1,263 +1,266 @@
-"""Tests that the model-based testers cover every command and detect wrong replies."""
+"""Tests of the generated requests and their testers.
+
+A cluster with the C extension receives pipelines through all of its nodes. It must return the same
+replies as one pure-Python node with one group, which receives one request at a time. This cannot
+reveal a bug in code that both execute.
+"""
 
 from __future__ import annotations
 
-import math
+import json
 import random
-from collections.abc import Callable
+import re
+from collections.abc import Callable, Iterator
 from dataclasses import replace
-from functools import partial
 from typing import Any
 
 import pytest
 
-from jepsen_like.clients.memcached_protocol import TextRequest
+from jepsen_like.clients.http_connection import Response
+from jepsen_like.clients.memcached_protocol import Frame, Reply, TextRequest
 from jepsen_like.clients.protocols import PROTOCOLS
-from jepsen_like.clients.resp import Null, encode_command
+from jepsen_like.clients.resp import Args, Error, Simple
 from jepsen_like.live.systems import raftcache_containers
-from jepsen_like.simulation.cluster import PORTS, Cluster
-from jepsen_like.simulation.commands import memcached_model, redis_tester, tester
+from jepsen_like.simulation.cluster import PORTS
+from jepsen_like.simulation.commands import (
+    http_generator,
+    memcached_generator,
+    redis_generator,
+    testers,
+)
 from jepsen_like.simulation.commands.collections import collection_commands
-from jepsen_like.simulation.commands.http_model import EXCLUDED
-from jepsen_like.simulation.commands.http_tester import HttpTester
-from jepsen_like.simulation.commands.keyspace_state import ExecutionInterval, KeyspaceState
-from jepsen_like.simulation.commands.memcached_tester import MemcachedTester
-from jepsen_like.simulation.commands.redis_generator import CommandGenerator
-from jepsen_like.simulation.commands.redis_model import COMMANDS, execute
-from jepsen_like.simulation.commands.redis_tester import RedisTester
-from jepsen_like.simulation.env.scheduler import Scheduler, Violation
+from jepsen_like.simulation.commands.http_generator import VERSION_HEADERS, HttpRequest
+from jepsen_like.simulation.commands.memcached_generator import MemcachedRequest
+from jepsen_like.simulation.commands.redis_generator import RedisGenerator
+from jepsen_like.simulation.commands.testers import HttpTester, MemcachedTester, RedisTester
 from jepsen_like.simulation.options import Options
 from jepsen_like.simulation.run import SimRun
 from jepsen_like.simulation.workloads.target import SimTarget
 from raftcache.compat.memcached import connection, meta, parser
-from raftcache.compat.memcached.text import MemcachedCommandSpec
 from raftcache.compat.redis.commands.spec import TABLE
-from raftcache.compat.redis.server.plans import Plan
-from raftcache.compat.redis.server.replies import integer
-from raftcache.compat.redis.server.session import Session
+from raftcache.compat.redis.server.replies import INTERNAL_ERROR
 from raftcache.config import Member
 from raftcache.server.http.endpoint import ENDPOINTS
+from tests.support.cluster.stage import Stage
+
+Dialogue = list[tuple[Any, Any]]
+"""Requests and their replies."""
+
+CONNECTIONS = 400
+TTL_UNIT_MS = 1_000_000
+"""Much longer than a test, so that no key expires and rounded TTLs are equal."""
 
 
-def run_tester(
-    create: Callable[..., tester.Tester], seconds: float, python: bool = False
-) -> Cluster:
-    """Run a tester against a fault-free cluster and return the cluster.
-
-    If ``python`` is set, no node uses the C extension.
-    """
-    scheduler = Scheduler("commands")
-    cluster = Cluster(scheduler, 3, 2, durable_mode=False)
-    cluster.pure_python_nodes = set(cluster.names if python else cluster.names[:1])
-    cluster.start_all()
-    scheduler.run(3.0)
-    client = create(0, cluster, SimTarget(cluster), think_s=0.01)
-    client.expect_success()
-    client.start()
-    scheduler.run(3.0 + seconds)
-    client.stop()
-    scheduler.run(scheduler.now + 3.0)
-    return cluster
+def converse(
+    stage: Stage, create: type[testers.Tester[Any]], accept: Callable[[list[Any]], bool]
+) -> Iterator[Dialogue]:
+    """Yield the dialogue of each connection."""
+    target = SimTarget(stage.cluster)
+    tester = create(target)
+    tester.generator.ttl_unit_ms = TTL_UNIT_MS
+    for number in range(1, CONNECTIONS):
+        if number % 30 == 0:
+            tester.switch_keys()
+        if accept(requests := tester.generator.requests()):
+            exchange = tester.exchange(requests, pipelined=len(target.nodes) > 1)
+            replies = stage.result(target.process.loop.create_task(exchange))
+            stage.wait(0.01)  # until all nodes have the same scripts and subscribers
+            yield list(zip(requests, replies, strict=True))
 
 
-def violations(
-    seconds: float, create: Callable[..., tester.Tester] = RedisTester
-) -> list[Violation]:
-    """Return the violations that a tester detects on a fault-free cluster."""
-    return run_tester(create, seconds).scheduler.violations
+def compare(
+    cluster: Stage,
+    create: type[testers.Tester[Any]],
+    normalize: Callable[[Any, Any], Any],
+    accept: Callable[[list[Any]], bool] = bool,
+) -> Dialogue:
+    """Assert that ``cluster`` and a single node return the same replies, and return them."""
+    node = Stage(durable=False, size=1, groups=1, native=False)
+    compared: Dialogue = []
+    for dialogues in zip(*(converse(x, create, accept) for x in (cluster, node)), strict=True):
+        for actual, expected in zip(*map(without_transactions, dialogues), strict=True):
+            compared.append(actual)
+            assert normalize(*actual) == normalize(*expected), describe(compared[-20:])
+    return compared
+
+
+def without_transactions(dialogue: Dialogue) -> Iterator[tuple[Any, Any]]:
+    """Replace each successful ``EXEC`` with the queued commands and their replies."""
+    queued = []
+    for request, reply in dialogue:
+        if reply == Simple(b"QUEUED"):
+            queued.append(request)
+        if request in ((b"exec",), (b"EXEC",)) and isinstance(reply, list):
+            yield from zip(queued[len(queued) - len(reply) :], reply, strict=True)
+            yield request, len(reply)
+        else:
+            yield request, reply
+
+
+def describe(dialogue: Dialogue) -> str:
+    return "\n".join(f"{request!r:.400} -> {reply!r:.400}" for request, reply in dialogue)
+
+
+def rounded(time: int, unit_ms: int = 1) -> int:
+    """Round a TTL or an expiration time. Other values, such as -1 for none, are unchanged."""
+    return round(time * unit_ms / TTL_UNIT_MS) if time > 0 else time
+
+
+@pytest.fixture
+def cluster() -> Stage:
+    """Start a cluster in which each group has a leader, followers and a node without a replica."""
+    return Stage(durable=False, size=4, groups=3, replication=3, native=True)
 
 
 def test_every_protocol_has_tester_and_client() -> None:
     ports = set(Member.model_fields) - {"id", "peer"}
-    clients = [client for seed in range(5) for client in SimRun(seed, Options(), []).participants]
-    assert {each.protocol for each in clients if isinstance(each, tester.Tester)} == ports
+    clients = SimRun(0, Options(), []).participants
+    assert {each.protocol for each in clients if isinstance(each, testers.Tester)} == ports
     assert set(PROTOCOLS) == set(PORTS) == set(raftcache_containers.PORTS) - {"peer"} == ports
 
 
 # -- Redis
 
-
-def test_redis_tester_accepts_correct_server() -> None:
-    assert violations(5.0) == []
-
-
-@pytest.mark.integration
-def test_redis_tester_sends_every_command(monkeypatch: pytest.MonkeyPatch) -> None:
-    sent = set()
-
-    def recording_encode(args: tuple[bytes, ...]) -> bytes:
-        sent.add(args[0].upper())
-        return encode_command(args)
-
-    monkeypatch.setattr(redis_tester, "encode_command", recording_encode)
-    assert violations(40.0, partial(RedisTester, other_keys=())) == []
-    assert set(TABLE) - sent == set()
+NODE_SPECIFIC = {
+    *(b"client", b"cluster", b"config", b"hello", b"info", b"lastsave", b"latency", b"memory"),
+    *(b"randomkey", b"role", b"scan", b"sentinel", b"slowlog", b"time", b"wait"),
+}
+"""Commands of which only errors and the type of the reply are compared."""
+TIME_UNITS_MS = {b"ttl": 1000, b"expiretime": 1000, b"pttl": 1, b"pexpiretime": 1}
 
 
-def test_redis_tester_detects_wrong_reply(monkeypatch: pytest.MonkeyPatch) -> None:
-    def wrong_handler(session: Session, args: list[bytes]) -> Plan:
-        return integer(7)
-
-    monkeypatch.setitem(TABLE, b"STRLEN", replace(TABLE[b"STRLEN"], handler=wrong_handler))
-    found = violations(5.0)
-    assert {each.kind for each in found} == {"unexpected reply"}
-    assert any("strlen" in str(each).lower() for each in found)
-
-
-def test_redis_tester_picks_up_new_command(monkeypatch: pytest.MonkeyPatch) -> None:
-    sent: list[list[bytes]] = []
-
-    def new(session: Session, args: list[bytes]) -> Plan:
-        sent.append(args)
-        return integer(1)
-
-    declared = replace(TABLE[b"STRLEN"], name="new", arity=-3, keys_at=(1, 1, 1), handler=new)
-    monkeypatch.setitem(TABLE, b"NEW", declared)
-    # The tester selects from about 240 commands. Add aliases so that a short run reaches this one.
-    for alias in range(20):
-        monkeypatch.setitem(TABLE, b"NEW%d" % alias, declared)
-    assert violations(5.0) == []
-    assert sent and all(b"commands0-" in args[1] for args in sent)
+def normalize_redis(args: Args, reply: Any) -> Any:
+    name = args[0].lower()
+    if name.startswith(b"eval") and len(args) > 4:  # the script may run its arguments
+        name = args[4].lower()
+    if isinstance(reply, Error) or reply == Simple(b"QUEUED"):
+        return reply
+    if name in TIME_UNITS_MS:
+        return rounded(reply, TIME_UNITS_MS[name])
+    if name in NODE_SPECIFIC:
+        return type(reply)
+    return sorted(reply) if name == b"keys" else reply
 
 
-def test_keyspace_state_edit_keeps_key_with_delayed_expiry() -> None:
-    state = KeyspaceState()
-    state.interval = ExecutionInterval(0.0, 0.1, fault_free_since=math.inf)
-    state.put(b"key", b"1", state.expires_after(1000))
-    state.interval = ExecutionInterval(5.0, 5.1, fault_free_since=math.inf)
-    state.edit(b"key", b"2")
-    assert state.value(b"key") == b"2"
+def test_redis_replies_match_single_node(cluster: Stage) -> None:
+    """A new command that never succeeds needs an entry in ``redis_generator.SYNTAX``."""
+    collections = {each.name for each in collection_commands()}
+
+    def has_no_collections(commands: list[Args]) -> bool:
+        """Many of their replies are random. ``same_as_valkey`` checks them."""
+        return collections.isdisjoint(args[0].decode() for args in commands)
+
+    compared = compare(cluster, RedisTester, normalize_redis, has_no_collections)
+    succeeded = {
+        args[0].lower().decode()
+        for args, reply in compared
+        if not isinstance(reply, Error) and reply != Simple(b"QUEUED")
+    }
+    missing = {each.name for each in TABLE.values()} - succeeded - collections
+    assert missing == {*redis_generator.EXCLUDED, "shutdown"}
+
+
+def test_redis_generator_covers_every_command() -> None:
+    generator = RedisGenerator(random.Random(0), lambda: 0.0)
+    generator.keys = [b"a", b"b", b"c", b"d"]
+    names = {args[0].upper() for _ in range(1500) for args in generator.requests()}
+    assert {TABLE[name].name for name in TABLE.keys() - names} == {*redis_generator.EXCLUDED}
+
+
+@pytest.mark.parametrize("subcommand", [b"KILL", b"UNBLOCK"])
+def test_generated_client_command_targets_no_other_client(subcommand: bytes) -> None:
+    generator = RedisGenerator(random.Random(0), lambda: 0.0)
+    commands = [generator.command(TABLE[b"CLIENT"]) for _ in range(500)]
+    assert min(int(args[-1]) for args in commands if args[1].upper() == subcommand) > 10**6
 
 
 @pytest.mark.parametrize(
-    ("option", "aborts"), [(b"EXAT 99", {True, False}), (b"EXAT 103", {True}), (b"PX 1", {True})]
+    ("reply", "violation"),
+    [
+        (INTERNAL_ERROR, "internal error"),
+        (b"", "request hung"),
+        (b"?\r\n", "unhandled client exception"),
+        (b"-CLUSTERDOWN No leader\r\n", "command rejected without faults"),
+    ],
 )
-def test_watch_may_miss_only_a_key_that_may_have_expired_before_its_creation(
-    option: bytes, aborts: set[bool]
+def test_tester_reports_bad_reply(
+    monkeypatch: pytest.MonkeyPatch, reply: bytes, violation: str
 ) -> None:
-    requests = [(100, b"WATCH k"), (100, b"SET k v " + option)]
-    requests += [(110, b"GET k"), (110, b"MULTI"), (110, b"EXEC")]
-    states = [KeyspaceState()]
-    for time, request in requests:
-        interval = ExecutionInterval(time, time + 0.1, wall_error_s=2)
-        command = partial(execute, args=tuple(request.split()))
-        outcomes = [each for state in states for each in state.outcomes(interval, 0, command)]
-        states = [state for _, state in outcomes]
-        states = [state for index, state in enumerate(states) if state not in states[:index]]
-    assert {reply is Null.ARRAY for reply, _ in outcomes} == aborts
-
-
-def test_redis_model_covers_every_command_and_arity() -> None:
-    """Add new commands to ``redis_model``, or to ``LOOSELY_CHECKED`` with a reason.
-
-    An unmodeled command is sent, but its replies are barely checked. Collection commands are
-    instead checked against Valkey and by the collection workloads.
-    """
-    others = collection_commands()
-    declared = {each.name: each.arity for each in TABLE.values() if each not in others}
-    assert {name: spec.arity for name, spec in COMMANDS.items()} == declared
+    monkeypatch.setitem(TABLE, b"TIME", replace(TABLE[b"TIME"], handler=lambda *_: reply))
+    monkeypatch.setattr(RedisGenerator, "requests", lambda _: [(b"time",)])
+    stage = Stage(durable=False, size=1, groups=1, native=False)
+    tester, scheduler = RedisTester(SimTarget(stage.cluster)), stage.scheduler
+    tester.expect_success()
+    tester.start()
+    scheduler.run(scheduler.now + 1.0)
+    tester.stop()
+    scheduler.run(scheduler.now + 5.0)
+    assert scheduler.violations[0].kind == violation
 
 
 # -- HTTP
 
 
-@pytest.mark.integration
-def test_http_tester_covers_every_endpoint() -> None:
-    """A new endpoint needs a model in ``http_model`` or a reason in ``EXCLUDED``."""
-    cluster = run_tester(HttpTester, 30.0)
-    assert cluster.scheduler.violations == []
-    ports = [port for node in cluster.nodes.values() for port in node.metrics.front_ends]
-    sent = {name for port in ports if port.name == "http" for name, _ in port.requests}
-    assert {each.path for each in ENDPOINTS if each.name not in sent} == set(EXCLUDED)
+def normalize_http(request: HttpRequest, response: Response) -> Any:
+    if not request.path.startswith(("/v1/keys", "/v1/batch")):
+        return response.status
+    headers: dict[bytes, Any] = dict(response.headers)
+    body: Any = response.body
+    if body and b"json" in headers[b"content-type"]:
+        body = json.loads(body, object_hook=normalize_json)
+    if b'"atomic": true' in request.body and response.status == 200:
+        # Each group reports its own first failure.
+        failures = [(i, x) for i, x in enumerate(body["results"]) if x["code"] in (409, 412)]
+        body = failures[:1] or body
+    if b"json" in headers.get(b"content-type", b""):
+        del headers[b"content-length"]
+    for name in (*VERSION_HEADERS, b"raftcache-recache-pending", b"date"):
+        headers[name] = name in headers
+    headers[b"raftcache-ttl-ms"] = rounded(int(headers.get(b"raftcache-ttl-ms", -1)))
+    return response.status, headers, body
+
+
+def normalize_json(fields: dict[str, Any]) -> dict[str, Any]:
+    normalizers: dict[str, Callable[[Any], Any]] = {
+        "version": bool,
+        "fencing_token": bool,
+        "ttl_ms": rounded,
+        "detail": lambda text: re.sub(r"\d+", "N", text),
+    }
+    return fields | {name: x(fields[name]) for name, x in normalizers.items() if fields.get(name)}
+
+
+def test_http_responses_match_single_node(cluster: Stage) -> None:
+    """A new endpoint needs a request in ``http_generator``, or a reason in its ``EXCLUDED``."""
+    compare(cluster, HttpTester, normalize_http)
+    nodes = cluster.cluster.nodes.values()
+    ports = [port for node in nodes for port in node.metrics.front_ends if port.name == "http"]
+    succeeded = {name for port in ports for name, status in port.requests if status < 300}
+    assert {x.path for x in ENDPOINTS if x.name not in succeeded} == {*http_generator.EXCLUDED}
 
 
 # -- memcached
 
 
-def test_memcached_tester_accepts_correct_server() -> None:
-    cluster = run_tester(MemcachedTester, 10.0)
-    assert cluster.scheduler.violations == []
-    assert cluster.counts["memcached commands sent"] > 1000
+def normalize_memcached(request: MemcachedRequest, reply: Reply) -> Any:
+    if isinstance(reply, Frame):
+        return reply._replace(cas=bool(reply.cas))
+    if isinstance(request, TextRequest) and request.args[0] == b"stats":
+        return reply[-1:]
+    text = re.sub(rb"(VALUE \S+ \d+ \d+ | c| cas=)[1-9]\d*", rb"\1N", b"\n".join(reply))
+    return re.sub(rb"( t| exp=)(\d+)", lambda x: b"%b%d" % (x[1], rounded(int(x[2]), 1000)), text)
 
 
-@pytest.mark.integration
-def test_memcached_tester_sends_every_command_opcode_and_flag(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    """Exceptions must be listed with a reason in ``memcached_model.EXCLUDED``."""
-    sent: list[parser.MemcachedCommand] = []
-
-    class RecordingCall(connection.Call):
-        def __init__(self, backend: Any, command: parser.MemcachedCommand, *args: Any) -> None:
-            sent.append(command)
-            super().__init__(backend, command, *args)
-
-    monkeypatch.setattr(connection, "Call", RecordingCall)
-    assert run_tester(MemcachedTester, 35.0, python=True).scheduler.violations == []
-    texts = [each.args for each in sent if each.frame is None]
-    opcodes = {each.frame.opcode for each in sent if each.frame is not None}
-    excluded = set(memcached_model.EXCLUDED)
-    assert set(connection.COMMANDS) - {argv[0] for argv in texts} == excluded
-    assert {
-        verb for code, verb in enumerate(parser.VERBS) if verb and code not in opcodes
-    } == excluded
-    flags = {arg[0] for argv in texts if argv[0] in meta.COMMANDS for arg in argv[2:]}
-    assert set(meta.FLAG_LETTERS) - flags == set()
-
-
-def test_memcached_model_covers_every_command_and_opcode() -> None:
-    excluded = memcached_model.EXCLUDED
-    assert {*memcached_model.TEXT_COMMANDS, *excluded} == set(connection.COMMANDS)
-    declared = {
-        code: verb for code, verb in enumerate(parser.VERBS) if verb not in (b"", *excluded)
-    }
-    assert {code: spec.verb for code, spec in memcached_model.OPCODES.items()} == declared
-
-
-def test_memcached_tester_picks_up_new_command(monkeypatch: pytest.MonkeyPatch) -> None:
-    sent: list[list[bytes]] = []
-
-    def new(backend: Any, command: parser.MemcachedCommand) -> Any:
-        sent.append(command.args)
-        return (b"OK\r\n",)
-        yield
-
-    monkeypatch.setitem(connection.COMMANDS, b"new", MemcachedCommandSpec(new, "set", 3))
-    assert violations(10.0, MemcachedTester) == []
-    assert sent and all(b"memcached0-" in argv[1] for argv in sent)
-
-
-@pytest.mark.parametrize(
-    "dialogue",
-    [
-        "gets k => VALUE k 0 1 5|v|END; cas k 0 0 1 5 => EXISTS",
-        "gets k => VALUE k 0 1 5|v|END; touch k 0 => TOUCHED; cas k 0 0 1 5 => STORED",
-        "mg k c => HD c5; md k => HD; ms k 1 => HD; ms k 1 C5 => HD",
-        "mg k c => HD c5; md k => HD; ms k 1 c => HD c5",
-        "mg k c => HD c5; mg k c => HD c6",
-        "md k I => HD; mg k => HD X W; touch k 9 => TOUCHED; mg k => HD X W",
-        "md k I => HD; mg k => HD Z X",
-        "delete k noreply => ; get k => VALUE k 0 1|v|END",
-        "delete k noreply => DELETED",
-        "ms k 1 T5 => HD; mg k t => HD t7",
-    ],
-)
-def test_memcached_model_rejects_last_reply(dialogue: str) -> None:
-    state = KeyspaceState()
-    state.interval = ExecutionInterval(1.0, 1.0)
-    state.put(b"k", b"v")
-    verdicts = []
-    for step in dialogue.encode().split(b"; "):
-        line, _, reply = step.partition(b" => ")
-        actual = tuple(reply.split(b"|")) if reply else ()
-        verdicts.append(
-            memcached_model.check_reply(state, TextRequest(tuple(line.split()), b"v"), actual)
-        )
-    assert verdicts == [*[True] * (len(verdicts) - 1), False]
-
-
-@pytest.mark.parametrize("subcommand", [b"KILL", b"UNBLOCK"])
-def test_generated_client_command_targets_no_other_client(subcommand: bytes) -> None:
-    generator = CommandGenerator(random.Random(0), TABLE, lambda: 0.0)
-    commands = [generator.command(TABLE[b"CLIENT"]) for _ in range(500)]
-    assert min(int(args[-1]) for args in commands if args[1].upper() == subcommand) > 10**6
+def test_memcached_replies_match_single_node(cluster: Stage) -> None:
+    """A new command, opcode or flag needs a request in ``memcached_generator``."""
+    compared = compare(cluster, MemcachedTester, normalize_memcached)
+    texts = [(x.args, reply) for x, reply in compared if isinstance(x, TextRequest)]
+    names = {args[0] for args, reply in texts if reply and b"ERROR" not in reply[0]}
+    opcodes = {x.opcode for x, _ in compared if isinstance(x, Frame)}
+    missing = {verb for code, verb in enumerate(parser.VERBS) if verb and code not in opcodes}
+    assert missing | (connection.COMMANDS.keys() - names) == {*memcached_generator.EXCLUDED}
+    flags = (
+        *memcached_generator.META_FLAGS.values(),
+        *memcached_generator.UNSUPPORTED_FLAGS.values(),
+    )
+    assert set(meta.FLAG_LETTERS) <= set(b"".join(flags))

@@ -26,7 +26,6 @@ from jepsen_like.simulation.invariants.leaks import ALLOWED
 from jepsen_like.simulation.marks import ALWAYS_ENABLED, all_marks
 from jepsen_like.simulation.workloads.backups import BOOSTED_POINTS
 from jepsen_like.waivers import WAIVERS
-from raftcache.compat.redis.server import replies
 
 RAFTCACHE = Path(raftcache.__path__[0])
 SIMULATION = Path(simulation.__path__[0])
@@ -155,9 +154,3 @@ def test_coverage_counters_are_incremented() -> None:
 def test_message_fragment_occurs_in_source(fragment: str, checker: str, source: str) -> None:
     assert fragment in literals(SIMULATION / checker)
     assert any(fragment in text for text in literals(RAFTCACHE / source))
-
-
-def test_redis_tester_recognizes_internal_error() -> None:
-    tester = parse(SIMULATION / "commands/redis_tester.py")
-    assert b"internal error" in [node.value for node in tester if isinstance(node, ast.Constant)]
-    assert b"internal error" in replies.INTERNAL_ERROR

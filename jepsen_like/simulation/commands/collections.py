@@ -1,10 +1,8 @@
 """Generator of random commands on collections (such as lists and hashes), based on each command's
 declaration in the command table.
 
-The simulator does not check the replies; ``tests/compat/redis/same_as_valkey`` compares them with
-Valkey. It runs these commands against values of every type, across groups and inside transactions.
-The reference model checks their effect on each replica, and no command may fail with an internal
-error.
+The commands run against values of every type, across groups and inside transactions. Their replies
+are checked in ``tests/compat/redis/same_as_valkey``.
 """
 
 from __future__ import annotations
@@ -15,7 +13,6 @@ from typing import Final
 
 from jepsen_like.clients.collections import CommandGenerator
 from jepsen_like.clients.keys import COLLECTIONS
-from jepsen_like.simulation.commands.redis_model import COMMANDS
 from raftcache.cache.errors import RedisError
 from raftcache.compat.redis.commands import COMMANDS_BY_NAME, Args
 from raftcache.compat.redis.commands.spec import TABLE, CommandSpec
@@ -43,12 +40,7 @@ GROUPS: Final = ("hash", "list", "set", "sorted-set", "stream", "geo", "hyperlog
 
 
 def collection_commands() -> list[CommandSpec]:
-    """Return the collection commands that ``redis_model`` does not cover."""
-    return [
-        each
-        for each in TABLE.values()
-        if (each.group in GROUPS or each.name.startswith("sort")) and each.name not in COMMANDS
-    ]
+    return [x for x in TABLE.values() if x.group in GROUPS or x.name.startswith("sort")]
 
 
 class CollectionGenerator:
@@ -70,7 +62,7 @@ class CollectionGenerator:
         kind = rng.choice(COLLECTIONS)
         setup = [self._base_generator.command(kind, keys) for _ in range(3)]
         calls = [*setup, *(self._generate_call(each, keys) for each in commands)]
-        if rng.random() < 0.3:
+        if rng.random() < 0.7:
             calls.insert(0, ("DEL", *keys))
         if rng.random() < 0.2:
             calls.append(("PEXPIRE", rng.choice(keys), rng.choice(("20", "500"))))

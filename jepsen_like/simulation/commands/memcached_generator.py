@@ -6,28 +6,32 @@ A command that the generator does not know gets a key followed by numeric argume
 from __future__ import annotations
 
 import base64
-import random
 import struct
 from collections.abc import Callable
-from itertools import count
 from typing import Final
 
-from jepsen_like.clients.memcached_protocol import Frame, TextRequest
-from jepsen_like.simulation.cluster import MAX_VALUE_BYTES
-from jepsen_like.simulation.commands.memcached_model import (
-    EXCLUDED,
-    MAX_FLAGS,
-    MAX_KEY_BYTES,
-    MAX_STALE_FLAGS,
-    MODES,
-    MONTH_S,
-    NOT_CREATED,
-    UNSUPPORTED_FLAGS,
-)
+from jepsen_like.clients.memcached_protocol import Frame, Reply, TextRequest
+from jepsen_like.simulation.commands.generator import OVERSIZED_VALUE, RequestGenerator
 from raftcache.compat.memcached.connection import COMMANDS
 from raftcache.compat.memcached.parser import VERBS
 from raftcache.compat.memcached.statistics import STATISTICS
 
+MemcachedRequest = TextRequest | Frame
+
+EXCLUDED: Final = {
+    b"flush_all": "deletes the keys of all other clients",
+    b"quit": "closes the connection",
+}
+"""Commands that are never sent in any protocol, with the reason."""
+MAX_KEY_BYTES: Final = 250
+MAX_FLAGS: Final = 4294901759
+MAX_STALE_FLAGS: Final = 65534
+MONTH_S: Final = 30 * 24 * 3600
+NO_OP, GET_WITH_KEY = 0x0A, 0x0C
+QUIET_OPCODES: Final = (0x09, 0x0D, *range(0x11, 0x1B), 0x1E, 0x24)
+NOT_CREATED: Final = 0xFFFFFFFF
+"""The expiration time with which binary ``incr`` and ``decr`` do not create a missing key."""
+UNSUPPORTED_FLAGS: Final = {b"mg": b"Ehl", b"ms": b"EN", b"md": b"E", b"ma": b"E"}
 META_FLAGS: Final = {
     b"mg": b"bcfkNOqRstTuv",
     b"ms": b"bcCFIkMOqT",
@@ -39,43 +43,65 @@ META_FLAGS: Final = {
 STATS_ARGS: Final = (b"reset", *(arg for arg in STATISTICS if arg not in (b"", b"conns")))
 """Omits ``stats`` and ``stats conns``, which describe the real process and are nondeterministic."""
 VALUES: Final = (b"", b"0", b"7", b"7", b"41", b"-3", b"%d" % (2**63 - 2), b"a\r\nEND\r\n\x80")
-OVERSIZED_VALUE: Final = bytes(MAX_VALUE_BYTES + 1)
 FLAGS: Final = (0, 0, 0, 1, 5, MAX_STALE_FLAGS, MAX_STALE_FLAGS + 1, MAX_FLAGS)
-TTLS_S: Final = (1, 1, 2, 100, 100, MONTH_S)
 INVALID_PROBABILITY: Final = 0.01
 """Probability of each kind of invalid input."""
 
 
-class MemcachedGenerator:
-    """A generator of random memcached requests for the keys in ``self.keys``."""
+def may_be_silent(request: MemcachedRequest) -> bool:
+    """Return whether ``request`` is quiet or has the ``noreply`` option."""
+    if isinstance(request, Frame):
+        return request.opcode in QUIET_OPCODES
+    return request.args[-1] == b"noreply" or b"q" in request.args[2:]
 
-    def __init__(self, rng: random.Random, unix: Callable[[], float]) -> None:
-        """Create a generator. ``unix`` returns the current simulated time as Unix seconds."""
-        self._rng = rng
-        self._unix = unix
-        self._serial = count(1)
-        self.keys: dict[bytes, list[int]] = {}
-        """Most recently observed CAS tokens by key, oldest first."""
-        self.names = [name for name in COMMANDS if name not in EXCLUDED]
-        self.opcodes = [code for code, verb in enumerate(VERBS) if verb and verb not in EXCLUDED]
 
-    def key(self) -> bytes:
+class MemcachedGenerator(RequestGenerator[MemcachedRequest]):
+    def requests(self) -> list[MemcachedRequest]:
+        """Generate a few types of request, so that a pipeline often stays on the fast path."""
+        rng, requests = self._rng, list[MemcachedRequest]()
+        opcodes = [code for code, verb in enumerate(VERBS) if verb and verb not in EXCLUDED]
+        names = rng.sample([name for name in COMMANDS if name not in EXCLUDED], 3)
+        if rng.random() < 0.3:  # meta commands are few but have many variants
+            names = list(META_FLAGS)
+        binary = rng.random() < 0.3
+        for _ in range(rng.choice((1, 2, 4, 12))):
+            key = self._key()
+            read: MemcachedRequest
+            if binary:
+                requests.append(self._frame(rng.choice(opcodes), key))
+                read = self._frame(GET_WITH_KEY, key)
+            else:
+                requests.append(self._text(rng.choice(names), key))
+                read = TextRequest(rng.choice(((b"gets", key), (b"mg", key, b"v", b"t", b"f"))))
+            if rng.random() < 0.5:
+                requests.append(read)
+        return requests
+
+    def observe(self, request: MemcachedRequest, reply: Reply) -> None:
+        """Remember the CAS token in a reply, for later conditional requests."""
+        match request, reply:
+            case Frame(key=key), Frame(cas=cas) if cas:
+                self._remember(key, cas)
+            case TextRequest(args=(b"gets" | b"gats", *_)), (bytes(line), _, *_):
+                _, key, _, _, token = line.split()
+                self._remember(key, int(token))
+
+    def _key(self) -> bytes:
         """Return a random key, occasionally padded beyond the maximum length."""
-        key = self._rng.choice(list(self.keys))
+        key = self._rng.choice(self.keys)
         return (
             key.ljust(MAX_KEY_BYTES + 1, b"x") if self._rng.random() < INVALID_PROBABILITY else key
         )
 
-    def text(self, name: bytes, key: bytes, flags: bytes = b"") -> TextRequest:
-        """Generate a text protocol command. A meta command gets ``flags`` and random others."""
+    def _text(self, name: bytes, key: bytes) -> TextRequest:
         if name in META_FLAGS:
-            return self._meta(name, key, flags)
+            return self._meta(name, key)
         rng, kind, value = self._rng, COMMANDS[name], None
         args: list[bytes | int]
         match name:
             case b"get" | b"gets" | b"gat" | b"gats":
                 args = [self._exptime()] if name.startswith(b"gat") else []
-                args += [key, *(self.key() for _ in range(rng.choice((0, 0, 1, 3))))]
+                args += [key, *(self._key() for _ in range(rng.choice((0, 0, 1, 3))))]
             case b"set" | b"add" | b"replace" | b"append" | b"prepend" | b"cas":
                 value = self._value()
                 args = [key, self._flags(), self._exptime(), len(value)]
@@ -94,12 +120,9 @@ class MemcachedGenerator:
             args.append(b"noreply")
         return TextRequest((name, *map(_to_bytes, args)), value)
 
-    def _meta(self, name: bytes, key: bytes, required: bytes) -> TextRequest:
+    def _meta(self, name: bytes, key: bytes) -> TextRequest:
         rng = self._rng
-        letters = [bytes((x,)) for x in META_FLAGS[name] if x in required or rng.random() < 0.3]
-        # the protocol does not specify which takes precedence
-        if b"N" in letters and b"T" in letters:
-            letters.remove(b"T")
+        letters = [bytes((x,)) for x in META_FLAGS[name] if rng.random() < 0.3]
         if name in UNSUPPORTED_FLAGS and rng.random() < 3 * INVALID_PROBABILITY:
             letters.append(bytes((rng.choice(UNSUPPORTED_FLAGS[name]),)))
         rng.shuffle(letters)
@@ -113,26 +136,25 @@ class MemcachedGenerator:
     def _argument(self, name: bytes, letter: bytes, key: bytes) -> bytes | int:
         """Generate the argument of a meta flag."""
         rng = self._rng
-        modes = list(MODES) if name == b"ms" else [b"I", b"+", b"D", b"-"]
+        modes = [b"S", b"E", b"R", b"A", b"P"] if name == b"ms" else [b"I", b"+", b"D", b"-"]
         arguments: dict[bytes, Callable[[], bytes | int]] = {
             b"C": lambda: self._token(key),
             b"D": self._delta,
             b"F": self._flags,
             b"J": self._delta,
             b"M": lambda: rng.choice(modes),
-            b"N": lambda: rng.choice((0, *TTLS_S)),
+            b"N": lambda: rng.choice((0, self._ttl_s())),
             b"O": lambda: next(self._serial),
-            b"R": lambda: rng.choice((1, 30, 200, 200)),
+            b"R": self._ttl_s,
             b"T": self._exptime,
         }
         return arguments[letter]() if letter in arguments else b""
 
-    def frame(self, opcode: int, key: bytes, cas: float = 0.3) -> Frame:
-        """Generate a binary request. ``cas`` is the probability that a write has a CAS token."""
+    def _frame(self, opcode: int, key: bytes) -> Frame:
         request = Frame(opcode, key, opaque=next(self._serial))
         exptime = self._exptime()
         exptime = MONTH_S + 1 if exptime < 0 else exptime
-        token = self._token(key) if self._rng.random() < cas else 0
+        token = self._token(key) if self._rng.random() < 0.3 else 0
         match VERBS[opcode]:
             case b"set" | b"add" | b"replace":
                 extras = struct.pack("!II", self._flags(), exptime)
@@ -151,7 +173,7 @@ class MemcachedGenerator:
                 return request._replace(key=self._rng.choice(STATS_ARGS))
             case b"verbosity":
                 return request._replace(key=b"", extras=bytes(4))
-            case b"mn" | b"version" | b"quit":
+            case b"mn" | b"version":
                 return request._replace(key=b"")
         return request
 
@@ -172,15 +194,13 @@ class MemcachedGenerator:
     def _exptime(self) -> int:
         """Return 0 or a relative TTL, or sometimes a Unix time or a past time."""
         if self._rng.random() < 0.85:
-            return self._rng.choice((0, 0, 0, *TTLS_S))
-        return self._rng.choice((-1, MONTH_S + 1, int(self._unix()) + 2, int(self._unix()) + 500))
+            return self._rng.choice((0, self._ttl_s()))
+        return self._rng.choice((-1, MONTH_S, MONTH_S + 1, self._date_ms() // 1000))
 
     def _token(self, key: bytes) -> int:
-        """Return the latest observed CAS token, or sometimes an outdated or impossible one."""
-        observed, roll = self.keys.get(key), self._rng.random()
-        if not observed or roll < 0.1:
+        if self._rng.random() < 0.1:
             return self._rng.choice((0, 2**63 - 1, 2**64 - 1))
-        return observed[-1] if roll < 0.8 else self._rng.choice(observed)
+        return self._version(key)
 
 
 def _to_bytes(arg: bytes | int) -> bytes:

@@ -3,30 +3,62 @@ syntax.
 
 ``SYNTAX`` describes commands in the notation of the Redis documentation: ``[...]`` is optional,
 ``<a|b>`` is a choice, and ``...`` repeats the preceding token. Tokens listed in
-``CommandGenerator.kinds`` are placeholders for arguments, and all other tokens are literals. If a
+``RedisGenerator._kinds`` are placeholders for arguments, and all other tokens are literals. If a
 command is not in ``SYNTAX``, for example because it is new, the generator puts keys at its declared
 key positions and arbitrary values elsewhere.
 """
 
 from __future__ import annotations
 
+import hashlib
 import random
 import re
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator
 from functools import cache
-from itertools import count
 from typing import Any, Final
 
-from jepsen_like.simulation.commands.redis_model import (
-    BY_SHA,
-    COMMANDS,
-    DUMPS,
-    LOOSELY_CHECKED,
-    SCRIPTS,
-    sha_of,
-)
-from raftcache.compat.redis.commands.spec import CommandSpec
+from jepsen_like.clients.resp import Args
+from jepsen_like.simulation.commands.collections import CollectionGenerator, collection_commands
+from jepsen_like.simulation.commands.generator import OVERSIZED_VALUE, RequestGenerator
+from jepsen_like.simulation.commands.shared_commands import ANY_COMMAND, SKEW, SWAP
+from raftcache.compat.redis.commands.spec import TABLE, CommandSpec
 
+EXCLUDED: Final = ("flushall", "flushdb")
+"""Commands that would delete the keys of all other clients."""
+LAST_COMMANDS: Final = (
+    "readonly",
+    "asking",
+    "subscribe",
+    "psubscribe",
+    "ssubscribe",
+    "monitor",
+    "quit",
+)
+"""Commands that change the mode of their connection or close it."""
+VERIFYING_READS: Final = (b"get", b"get", b"pexpiretime", b"pttl", b"ttl", b"strlen")
+DUMPS: Final = (
+    b"\x00\x04text\n\x00|\xf3&m\xca\xb5\xa51",
+    b"\x00\xc0\xf4\n\x00Dt\xce\xd7Z\xa7\xef\x82",
+    b"\x00\xc3\n@\xc8\x02aba\xe0\xba\x01\x01ab\n\x00$\xa6\xe8Ap\xc0\xc6\x8c",
+)
+"""Redis's ``DUMP`` payloads of a plain string, an integer and a compressed string."""
+SCRIPTS: Final = {
+    ANY_COMMAND: "1 key",
+    SWAP: "2 key key",
+    SKEW: "2 key key value",
+    b"""local count = redis.call('INCR', KEYS[1])
+if count == 1 then redis.call('PEXPIRE', KEYS[1], ARGV[1]) end
+return count""": "1 key ms",
+    b"""if redis.call('GET', KEYS[1]) == ARGV[1] then return redis.call('DEL', KEYS[1]) end
+return 0""": "1 key value",
+    b"""local value = redis.call('GET', KEYS[1])
+if value then redis.call('PEXPIRE', KEYS[1], ARGV[1]) return type(value) end
+return tostring(value)""": "1 key ms",
+    b"""redis.call('SET', KEYS[1], ARGV[1], 'PX', ARGV[2])
+return redis.call('GET', KEYS[1])""": "1 key value ms",
+    b"redis.setresp(3) redis.call('SET', KEYS[1], ARGV[1]) while true do end": "1 key value",
+}
+"""The syntax of each script's arguments."""
 EXPIRY: Final = "EX seconds|PX ms|EXAT date|PXAT date-ms"
 SYNTAX: Final = {
     "set": f"key value [NX|XX|IFEQ value] [GET] [{EXPIRY}|KEEPTTL]",
@@ -39,13 +71,13 @@ SYNTAX: Final = {
     "pexpireat": "key date-ms [NX|XX|GT|LT]",
     "copy": "key key [DB <0|1>] [REPLACE]",
     "move": "key <0|1|2|16>",
-    "mget": "any-key ...",
+    "mget": "key ...",
     "mset": "key value key value",
     "msetnx": "key value key value",
-    "del": "any-key ...",
-    "unlink": "any-key ...",
-    "exists": "any-key ...",
-    "touch": "any-key ...",
+    "del": "key ...",
+    "unlink": "key ...",
+    "exists": "key ...",
+    "touch": "key ...",
     "setrange": "key offset value",
     "getrange": "key index index",
     "substr": "key index index",
@@ -85,8 +117,6 @@ SYNTAX: Final = {
     "slowlog": "<LEN|GET|RESET>",
     "latency": "<LATEST|RESET|HISTOGRAM get>",
     "quit": "",
-    "flushall": "[ASYNC|SYNC]",
-    "flushdb": "[ASYNC|SYNC]",
     "sentinel": "<MYID|MASTERS>",
     "subscribe": "<+switch-master|name>",
     "psubscribe": "<+*|name>",
@@ -126,32 +156,24 @@ def _choice(tokens: Iterator[str], end: str) -> tuple[list[Any], ...]:
     return tuple(sequences)
 
 
-class CommandGenerator:
-    """Generates random invocations of the Redis commands in ``table``."""
+def _sha(source: bytes) -> bytes:
+    return hashlib.sha1(source).hexdigest().encode()
 
-    def __init__(
-        self, rng: random.Random, table: Mapping[bytes, CommandSpec], unix: Callable[[], float]
-    ) -> None:
-        """Create a generator. ``unix`` returns the current Unix time in seconds."""
-        self._rng = rng
-        self.key_commands = [
-            each
-            for each in table.values()
-            if each.keys_at[0]
-            and not each.numkeys_at
-            and "noscript" not in each.flags
-            and each.name in COMMANDS.keys() - LOOSELY_CHECKED
+
+class RedisGenerator(RequestGenerator[Args]):
+    def __init__(self, rng: random.Random, unix: Callable[[], float]) -> None:
+        super().__init__(rng, unix)
+        self._collections = CollectionGenerator(rng)
+        omitted = {*EXCLUDED, *LAST_COMMANDS, *(each.name for each in collection_commands())}
+        self._commands = [each for each in TABLE.values() if each.name not in omitted]
+        self._scripts = [each for each in self._commands if each.numkeys_at]
+        self._key_commands = [
+            x for x in self._commands if x.keys_at[0] and "noscript" not in x.flags
         ]
         """Commands that take keys and are allowed in transactions and scripts."""
-        self._serial = count(1)
-        self.keys: Sequence[bytes] = ()
-        """Keys to use in generated commands. They all hash to the same slot."""
-        self.other_slot_keys: Sequence[bytes] = ()
-        """Keys in other slots. Empty within transactions and scripts."""
-        choose, uniform = rng.choice, rng.uniform
-        self.kinds: dict[str, Callable[[], bytes]] = {
+        choose = rng.choice
+        self._kinds: dict[str, Callable[[], bytes]] = {
             "key": lambda: choose(self.keys),
-            "any-key": lambda: choose((*self.keys, *self.other_slot_keys)),
             "value": self._value,
             "number": lambda: choose((b"1", b"-1", b"0", b"7", b"-100", b"%d" % 2**62, b"x")),
             "index": lambda: b"%d" % rng.randint(-8, 8),
@@ -159,23 +181,51 @@ class CommandGenerator:
             "bit-offset": lambda: choose((b"0", b"7", b"12", b"100", b"#1", b"-1")),
             "type": lambda: choose((b"u1", b"u8", b"i5", b"i64", b"u63")),
             "integer": lambda: choose((b"1", b"-1", b"100", b"-300", b"%d" % 2**62)),
-            "dump": lambda: choose(list(DUMPS)),
+            "dump": lambda: choose(DUMPS),
             "float": lambda: choose((b"0.1", b"-2.5", b"3", b"1e3", b"10.50", b"x", b"")),
-            "seconds": lambda: choose((b"1", b"2", b"100", b"1000000", b"0", b"-1", b"x")),
-            "ms": lambda: choose((b"%d" % rng.randint(1, 3000), b"100000", b"0", b"-5")),
-            "lifetime": lambda: b"%d" % rng.randint(500, 100_000),
-            "date": lambda: choose((b"%d" % (unix() + uniform(-2, 5)), b"33177117420", b"1")),
-            "date-ms": lambda: choose(
-                (b"%d" % (1000 * (unix() + uniform(-2, 5))), b"33177117420123", b"1")
-            ),
+            "seconds": lambda: self._time(self._ttl_s(), b"0", b"-1", b"x"),
+            "ms": lambda: self._time(self._ttl_ms(), b"0", b"-5"),
+            "date": lambda: self._time(self._date_ms() // 1000, b"33177117420", b"1"),
+            "date-ms": lambda: self._time(self._date_ms(), b"33177117420123", b"1"),
             "pattern": lambda: self.keys[0][:-1] + choose((b"*", b"?", b"[ab]", b"a")),
             "name": lambda: choose((b"me", b"you")),
             "word": lambda: choose((b"0", b"1", b"-1", b"10", b"2.5", b"NX", b"GET", b"x", b"*")),
             "source": lambda: choose(list(SCRIPTS)),
-            "sha": lambda: choose((*BY_SHA, b"f" * 40)),
+            "sha": lambda: choose((*map(_sha, SCRIPTS), b"f" * 40)),
         }
 
-    def command(self, spec: CommandSpec) -> tuple[bytes, ...]:
+    def requests(self) -> list[Args]:
+        rng, commands = self._rng, list[Args]()
+        if rng.random() < 0.2:
+            commands.append((b"hello", b"3"))
+        if rng.random() < 0.1:
+            return commands + self._collections.pipeline([key.decode() for key in self.keys])
+        for _ in range(rng.choice((1, 1, 2, 5, 20))):
+            commands += self._transaction() if rng.random() < 0.08 else self._command_and_read()
+        if rng.random() < 0.15:
+            commands.append(self.command(TABLE[rng.choice(LAST_COMMANDS).upper().encode()]))
+        return commands
+
+    def _command_and_read(self) -> list[Args]:
+        """Generate any command, and sometimes a read that reveals its effect."""
+        rng = self._rng
+        (specs,) = rng.choices((self._scripts, self._key_commands, self._commands), (1, 5, 4))
+        args = self.command(rng.choice(specs))
+        keys = [arg for arg in args if arg in self.keys]
+        if keys and rng.random() < 0.3:
+            return [args, (rng.choice(VERIFYING_READS), rng.choice(keys))]
+        return [args]
+
+    def _transaction(self) -> list[Args]:
+        rng, before = self._rng, list[Args]()
+        for _ in range(rng.choice((0, 0, 1, 2))):
+            before += [(b"watch", *rng.sample(self.keys, 2)), self._key_command()]
+        queued = [self._key_command() for _ in range(rng.randint(0, 6))]
+        if (roll := rng.random()) < 0.1:  # aborts the transaction
+            queued.append((b"get",) if roll < 0.07 else (b"set", self.keys[0], OVERSIZED_VALUE))
+        return [*before, (b"multi",), *queued, (b"exec" if rng.random() < 0.8 else b"discard",)]
+
+    def command(self, spec: CommandSpec) -> Args:
         """Generate the name and random arguments of the command ``spec``."""
         name = spec.name.encode()
         if spec.numkeys_at and spec.name not in SYNTAX:
@@ -195,7 +245,7 @@ class CommandGenerator:
             elif isinstance(token, tuple):
                 yield from self._expand(self._rng.choice(token))
             else:
-                kind = self.kinds.get(token)
+                kind = self._kinds.get(token)
                 yield token.encode() if kind is None else kind()
             last = token
 
@@ -213,30 +263,18 @@ class CommandGenerator:
             tokens = tokens[: abs(arity)] + ["word"] * (abs(arity) - len(tokens))
         return " ".join(tokens[1:])
 
-    def _script(self, spec: CommandSpec) -> tuple[bytes, ...]:
-        """Generate a command that runs one of the Lua scripts that the model supports."""
-        rng = self._rng
-        source = rng.choice(list(SCRIPTS))
-        size, kinds, _ = SCRIPTS[source]
-        if spec.reads:
-            source, (size, kinds, _) = next(iter(SCRIPTS.items()))
-        keys = rng.sample(self.keys, size)
-        argv = [self.kinds[kind]() for kind in kinds] or self.nested_command()
-        by_sha = "sha" in spec.name
-        return (
-            spec.name.encode(),
-            sha_of(source) if by_sha else source,
-            b"%d" % size,
-            *keys,
-            *argv,
-        )
+    def _script(self, spec: CommandSpec) -> Args:
+        source = ANY_COMMAND if self._rng.random() < 0.3 else self._rng.choice(list(SCRIPTS))
+        args = [*self._expand(parse_syntax(SCRIPTS[source]))]
+        if source == ANY_COMMAND:
+            args += self._key_command()
+        return spec.name.encode(), _sha(source) if "sha" in spec.name else source, *args
 
-    def nested_command(self) -> tuple[bytes, ...]:
-        """Generate a command for use inside a transaction or script."""
-        other_slot_keys, self.other_slot_keys = self.other_slot_keys, ()
-        args = self.command(self._rng.choice(self.key_commands))
-        self.other_slot_keys = other_slot_keys
-        return args
+    def _key_command(self) -> Args:
+        return self.command(self._rng.choice(self._key_commands))
+
+    def _time(self, usual: int, *unusual: bytes) -> bytes:
+        return b"%d" % usual if self._rng.random() < 0.7 else self._rng.choice(unusual)
 
     def _value(self) -> bytes:
         rng = self._rng

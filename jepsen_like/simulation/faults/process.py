@@ -93,7 +93,6 @@ def _jump(context: FaultContext, rng: random.Random, seconds: float) -> None:
         seconds = rng.choice((-3600.0, -1.0, 1.0, 3600.0))
         process.clock.jump(seconds)
         context.cluster.wall_offsets[process.name] += seconds
-        context.cluster.wall_jumped = True
         context.log(f"wall clock of {process.name} jumps by {seconds:g} s")
 
 
