@@ -96,7 +96,7 @@ test-nightly: $(call with,dev) ## Run the exhaustive tests
 sim: $(call with,server) ## Simulate clusters under random faults, deterministically (1 minute)
 	@$(BIN)/python -m jepsen_like sim $(SIM_FLAGS)
 
-mutants: $(call with,server) ## Inject known bugs and check that the simulator detects each one
+mutants: $(call with,dev) ## Inject known bugs and check that a test detects each one
 	@$(BIN)/python -m jepsen_like mutants $(MUTANTS_FLAGS)
 
 lint: $(call with,dev) ## Check style, types, import rules and the documentation site

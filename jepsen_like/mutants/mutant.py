@@ -1,9 +1,10 @@
 """Mutants, which are bugs in raftcache expressed as patches.
 
-A patch consists of two header lines followed by a unified diff::
+A patch consists of three header lines followed by a unified diff::
 
     Harm: an acknowledged write is lost when the power fails
     Breaks: linearizability
+    Test: tests/raft/log
 
     --- raftcache/raft/log/log.py
     @@
@@ -11,12 +12,8 @@ A patch consists of two header lines followed by a unified diff::
     -        self.bytes += len(command)
     +        self.bytes = len(command)
 
-Like a real bug, a patch gives the simulator no hint about where to look. A mutant that is known to
-survive the time limit has a third header, ``Survives:``, with the reason. Hunks have no line
-numbers, so they tolerate code movement. The text that a hunk replaces must occur exactly once in
-its file.
-
-The patches in a subdirectory form a *set*, which can be run and scored separately.
+Hunks have no line numbers, so they tolerate code movement. The text that a hunk replaces must occur
+exactly once in its file.
 """
 
 from __future__ import annotations
@@ -27,7 +24,8 @@ from pathlib import Path
 from typing import Final
 
 PATCHES: Final = Path(__file__).parent / "patches"
-_HEADER: Final = re.compile(r"Harm: (.+)\nBreaks: (.+)\n(?:Survives: (.+)\n)?\n")
+DEFAULT_TEST: Final = "sim"
+_HEADER: Final = re.compile(r"Harm: (.+)\nBreaks: (.+)\n(?:Test: (.+)\n)?\n")
 
 
 class PatchError(ValueError):
@@ -53,10 +51,10 @@ class Mutant:
     breaks: str
     """The guarantee that the bug violates."""
     hunks: tuple[Hunk, ...]
-    survives: str = ""
-    """Why the simulator may miss this bug, or empty if it must detect it."""
-    set_name: str = ""
-    """Name of the subdirectory that contains the patch, or an empty string."""
+    test: str = DEFAULT_TEST
+    """The test that must fail: arguments for pytest, or ``sim`` and its options."""
+    subject: str = ""
+    """Name of the directory that contains the patch."""
 
     @property
     def paths(self) -> list[str]:
@@ -86,21 +84,21 @@ def load_mutants() -> dict[str, Mutant]:
     for file in sorted(PATCHES.rglob("*.patch")):
         if file.stem in mutants:
             raise PatchError(f"two patches are named {file.name}")
-        mutants[file.stem] = _read(file)
+        mutants[file.stem] = read_patch(file)
     return mutants
 
 
-def _read(file: Path) -> Mutant:
+def read_patch(file: Path) -> Mutant:
+    """Parse a patch file, or raise ``PatchError``."""
     text = file.read_text(encoding="utf-8")
     header = _HEADER.match(text)
     if header is None:
         raise PatchError(
-            f"{file.name} must start with a Harm line, a Breaks line and an empty line"
+            f"{file.name} must start with the lines Harm, Breaks and Test, and an empty line"
         )
-    harm, breaks, survives = header.groups("")
+    harm, breaks, test = header.groups(DEFAULT_TEST)
     hunks = tuple(_hunks(text[header.end() :]))
-    set_name = "/".join(file.parent.relative_to(PATCHES).parts)
-    return Mutant(file.stem, harm, breaks, hunks, survives, set_name)
+    return Mutant(file.stem, harm, breaks, hunks, test, file.parent.name)
 
 
 def _hunks(diff: str) -> list[Hunk]:

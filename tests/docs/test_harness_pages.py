@@ -19,7 +19,6 @@ import pytest
 from jepsen_like.live import command as live_command
 from jepsen_like.live import failover_command
 from jepsen_like.mutants import command as mutants_command
-from jepsen_like.mutants.mutant import load_mutants
 from jepsen_like.simulation import command as sim_command
 from raftcache.testing.local_cluster import LocalCluster
 from tests.support.docs.commands import PYTHON, prepare_workdir, run_example
@@ -51,14 +50,6 @@ def test_harness_commands_have_valid_flags() -> None:
             parser = argparse.ArgumentParser(allow_abbrev=False)
             subcommands[name].add_arguments(parser)
             parser.parse_args(arguments)
-
-
-def test_simulator_page_names_existing_mutants() -> None:
-    mutants = load_mutants()
-    table = read(SIMULATOR).partition("### Known survivors")[2]
-    survivors = {name for name, mutant in mutants.items() if mutant.survives}
-    assert {*re.findall(r"^\| `(\S+)`", table, re.MULTILINE)} == survivors
-    assert {*re.findall(r"jepsen_like mutants (\w\S+)", read(SIMULATOR))} <= mutants.keys()
 
 
 def test_bugs_page_cites_existing_tests() -> None:
