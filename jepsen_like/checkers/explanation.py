@@ -93,11 +93,14 @@ class _Replay:
 
     def omitted_write(self) -> tuple[str, str] | None:
         """Find a write that is missing although later writes, such as appends, are present."""
-        for position in reversed(self._acknowledged[-MAX_OMITTED_WRITES:]):
+        candidates = []
+        for position in self._acknowledged[-MAX_OMITTED_WRITES:]:
             state = self._states_from(self._states[position], self._prefix[position + 1 :])[-1]
-            if self._fits(state, self._culprit) and not self._fits(self._states[-1], self._culprit):
-                return self._missed_write(position, state)
-        return None
+            if self._fits(state, self._culprit):
+                candidates.append((position, state))
+        if len(candidates) != 1 or self._fits(self._states[-1], self._culprit):
+            return None
+        return self._missed_write(*candidates[0])
 
     def impossible_result(self) -> tuple[str, str]:
         evidence = "which no order of the operations explains"

@@ -239,7 +239,7 @@ def _bar(span: ChartSpan, to_x: Callable[[float], float], y: int) -> str:
     x = to_x(span.start_s)
     width = max(2.0, (span.end_s - span.start_s) * (to_x(1) - to_x(0)))
     max_chars = int((width - 4) / CHAR_WIDTH)
-    name = span.name if len(span.name) <= max_chars else ""
+    name = next((x for x in (span.name, span.name.partition("-")[0]) if len(x) <= max_chars), "")
     return (
         f"<g><title>{html.escape(span.title)}</title><rect class='{span.kind}' x='{x:.1f}'"
         f" y='{y}' width='{width:.1f}' height='{LANE_HEIGHT - 2}' rx='2'/><text class='lane'"

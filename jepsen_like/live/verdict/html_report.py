@@ -96,7 +96,7 @@ def render_report(
 
 
 def _render_charts(outcome: RunOutcome) -> list[str]:
-    seconds = outcome.measurements.seconds[: math.ceil(outcome.load_s[1])]
+    seconds = outcome.measurements.seconds[: max(1, int(outcome.load_s[1]))]
     spans, length = fault_spans(outcome), max(1.0, float(len(seconds)))
     shares = [100 * x.ok / (x.ok + x.failed or math.nan) for x in seconds]
     availability = [Curve("bad", [100 - x for x in shares], bars=True), Curve("c0", shares)]
