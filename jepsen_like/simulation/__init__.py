@@ -15,8 +15,9 @@ or reads the real clock.
 - ``invariants``: checkers that inspect the internal state of the nodes.
 - ``options``: run options, randomized by the seed (swarm testing).
 - ``run``: a single run, from node startup to the verdict.
+- ``cleanup``: freeing of a finished run.
 - ``disasters``: runs that lose more data than the cluster tolerates, with weaker invariants.
-- ``knobs``: limits and intervals, in Python and in C, that some runs reduce.
+- ``knobs``: size limits, in Python and in C, that some runs reduce.
 - ``marks``: buggify points (rare code paths that the simulator takes at random) and coverage marks
   (named probes placed with ``mark()``).
 - ``coverage``: counters that show whether faults had an effect.

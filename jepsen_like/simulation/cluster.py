@@ -183,9 +183,6 @@ class Observer:
     def on_dispensable(self, node: SimNode) -> None:
         """Handle a stopping ``node`` determining that its exit will not lose data."""
 
-    def on_started(self, node: SimNode) -> None:
-        """Handle the event that ``node`` has opened its client ports."""
-
     def on_message(self, node: SimNode, sender: str, message: wire.GroupMessage) -> None:
         """Handle a Raft message that ``node`` has received."""
 
@@ -324,11 +321,6 @@ class SimNode(Node):
         cluster.observer.on_node(self)
 
     @property
-    def cluster_names(self) -> tuple[str, ...]:
-        """Names of all nodes in the simulated cluster, including former members."""
-        return self._sim.names
-
-    @property
     def hosted(self) -> dict[int, Replica]:
         """All local replicas, including learners and replicas pending deletion."""
         return self.replica_manager.replicas
@@ -394,7 +386,6 @@ class SimNode(Node):
         """Start the node and its HTTP, Redis and memcached servers."""
         await super().start()
         await self.front_ends.start()
-        self._sim.observer.on_started(self)
 
     def _entries_applied(self) -> int:
         """Return the number of applied entries, for which a slowed process is charged time.
@@ -703,8 +694,6 @@ class Cluster:
         """The value of ``ReplicaOptions.large_bytes``."""
         self.append_bytes = rng.choice((100, 1_000, 4 * 1024 * 1024))
         """Maximum entry bytes per AppendEntries message."""
-        # Copy the clock rate and implementation of an initial member, for which the leak checker
-        # has a baseline.
         for name in machines[size:]:
             self._rates[name] = self._rates[other := rng.choice(self.names)]
             self.pure_python_nodes |= {name} if other in self.pure_python_nodes else set()

@@ -372,8 +372,6 @@ def report(outcome: RunResult, options: Options) -> None:
         if extra >= 0:
             suffix = f" (and {extra} more)" if extra else ""
             print(f"seed {outcome.seed}: {violation.line}{suffix}  [{command}]", flush=True)
-    if outcome.leak_check_skipped:
-        print(f"seed {outcome.seed}: native leak check skipped, because the run was not freed")
     if outcome.failure and not outcome.violations:
         cause = outcome.crash or "the check of the history timed out"
         print(f"seed {outcome.seed}: {outcome.failure}: {cause}  [{command}]", flush=True)

@@ -88,7 +88,6 @@ COUNTERS: Final = (
     "cached calls",
     "unknown outcomes",
     "failed attempts",
-    "native leak checks",
     "checked operations",
     "operations",
     "succeeded",

@@ -39,6 +39,7 @@ from jepsen_like.clients.keys import evictable
 from jepsen_like.clients.workloads import NEEDS_MEMORY_PRESSURE, supported_workloads
 from jepsen_like.faults.partitions import CutMode, bidirectional_links
 from jepsen_like.faults.schedule import MEMBERSHIP_FAMILIES, Fault, applicable, schedule
+from jepsen_like.simulation.cleanup import freed_on_exit
 from jepsen_like.simulation.cluster import PEER_PORT, Cluster, SimNode, trace_logs
 from jepsen_like.simulation.commands.contention import ContentionWorkload
 from jepsen_like.simulation.coverage import SLOW_RECOVERIES
@@ -55,7 +56,6 @@ from jepsen_like.simulation.focus import (
     code_of,
     focus_faults,
 )
-from jepsen_like.simulation.invariants.leaks import NativeMemoryTracker
 from jepsen_like.simulation.invariants.membership import unfinished_splits
 from jepsen_like.simulation.invariants.outcomes import OutcomeChecker
 from jepsen_like.simulation.invariants.raft import InvariantChecker
@@ -124,7 +124,6 @@ class RunResult:
     virtual_s: float = 0.0
     cpu_s: float = 0.0
     """CPU time of the whole run, including the checkers and freeing its memory."""
-    leak_check_skipped: bool = False
     undecided: bool = False
     """Whether the linearizability checker timed out."""
     crash: str = ""
@@ -344,8 +343,6 @@ class SimRun:
         self.pipelines.check()
         for problem in self.invariants.convergence_problems():
             scheduler.violation("replicas did not converge", problem)
-        if not scheduler.violations:
-            self.invariants.check_leaks()
 
     def _wait(self, done: Callable[[], bool]) -> bool:
         """Run until ``done`` holds. Return False after a stall."""
@@ -537,17 +534,9 @@ def run(
         trace: Callback that receives one line per event.
     """
     started = time.process_time()
-    with guards.without(*options.without), NativeMemoryTracker() as memory:
-        outcome = _run(seed, options, faults, trace, check_seconds, memory)
+    with guards.without(*options.without), freed_on_exit():
+        outcome = _run(seed, options, faults, trace, check_seconds)
     outcome.cpu_s = time.process_time() - started
-    outcome.leak_check_skipped = memory.leaked_blocks is None
-    outcome.counts["native leak checks"] = not outcome.leak_check_skipped
-    if memory.leaked_blocks:
-        details = (
-            f"{memory.leaked_blocks} memory blocks are still allocated by the C extension after"
-            " all nodes were freed; expected 0"
-        )
-        outcome.violations.append(Violation(outcome.virtual_s, "native memory leak", details))
     return outcome
 
 
@@ -557,14 +546,12 @@ def _run(
     faults: list[Fault] | None,
     trace: Callable[[str], None] | None,
     check_seconds: float,
-    memory: NativeMemoryTracker,
 ) -> RunResult:
     sim_run = (
         DisasterRun(seed, options, trace)
         if options.disaster
         else SimRun(seed, options, faults, trace)
     )
-    memory.watch(sim_run.cluster)
     previous_logging = trace_logs(sim_run.cluster)
     try:
         # Process metrics would make the length of /metrics nondeterministic.

@@ -6,13 +6,11 @@ A stale reference raises no error during a run. It silently disables a check or 
 from __future__ import annotations
 
 import ast
-from collections import defaultdict
 from collections.abc import Iterator
 from functools import cache
 from pathlib import Path
 
 import pytest
-from pysyncobj import syncobj
 
 import raftcache
 from jepsen_like import simulation
@@ -21,11 +19,10 @@ from jepsen_like.simulation.cluster import COUNTED_LOGS
 from jepsen_like.simulation.coverage import COUNTERS
 from jepsen_like.simulation.faults.membership import LEADER_STEP_MARKS, MOVE_STEP_MARKS
 from jepsen_like.simulation.focus import FOCUSES, code_of
-from jepsen_like.simulation.invariants.census import GAUGES
-from jepsen_like.simulation.invariants.leaks import ALLOWED
 from jepsen_like.simulation.marks import ALWAYS_ENABLED, all_marks
 from jepsen_like.simulation.workloads.backups import BOOSTED_POINTS
 from jepsen_like.waivers import WAIVERS
+from tests.support.jepsen.census import GAUGES
 
 RAFTCACHE = Path(raftcache.__path__[0])
 SIMULATION = Path(simulation.__path__[0])
@@ -65,43 +62,8 @@ def literals(path: Path) -> list[str]:
     ]
 
 
-@cache
-def class_members() -> dict[str, set[str]]:
-    """Return the attributes and methods of each class, including inherited ones, by class name."""
-    members, bases = defaultdict[str, set[str]](set), defaultdict[str, set[str]](set)
-    for node in (*parse(RAFTCACHE), *parse(Path(syncobj.__file__))):
-        if isinstance(node, ast.ClassDef):
-            members[node.name].update(declared_members(node))
-            bases[node.name].update(base.id for base in node.bases if isinstance(base, ast.Name))
-    return {
-        name: own.union(*(members.get(base, ()) for base in bases[name]))
-        for name, own in members.items()
-    }
-
-
-def declared_members(definition: ast.ClassDef) -> Iterator[str]:
-    for node in definition.body:
-        if isinstance(node, (ast.FunctionDef, ast.AsyncFunctionDef)):
-            yield node.name
-        elif isinstance(node, ast.AnnAssign):
-            yield ast.unparse(node.target)
-    for child in ast.walk(definition):
-        if isinstance(child, ast.Attribute) and getattr(child.value, "id", None) == "self":
-            yield f"_{definition.name}{child.attr}" if child.attr[:2] == "__" else child.attr
-
-
-def test_leak_allowances_name_existing_attributes() -> None:
-    members, stale = class_members(), []
-    for location in "|".join(ALLOWED).split("|"):
-        if not location.startswith(("file ", "open ", "connection ")):
-            owner, name = location.removeprefix("timer ").removesuffix("[]").split(".")
-            if owner not in members or name not in {"*", *members[owner]}:
-                stale.append(location)
-    assert stale == []
-
-
 def test_census_gauges_name_existing_attributes() -> None:
-    attributes = {name.removeprefix("_") for names in class_members().values() for name in names}
+    attributes = {getattr(node, "attr", "").removeprefix("_") for node in parse(RAFTCACHE)}
     assert GAUGES - attributes == set()
 
 

@@ -175,11 +175,8 @@ def _reconfigure(context: FaultContext, rng: random.Random, seconds: float) -> N
 
     def start(name: str) -> None:
         cluster.setting_overrides[name] |= changes
-        # Switch only to an implementation (C or pure Python) for which ``leaks`` has a baseline.
-        other = cluster.nodes.get(rng.choice(cluster.names))
-        if other is not None and other.replicas and other.not_ready_reason() is None:
-            cluster.pure_python_nodes -= {name}
-            cluster.pure_python_nodes |= set() if other.native else {name}
+        if rng.random() < 0.4:
+            cluster.pure_python_nodes ^= {name}
         cluster.counts["restarts with changed settings"] += 1
         context.log(
             f"{name} is reconfigured with {changes}; pure Python:"

@@ -19,6 +19,4 @@
 - ``outcomes``: during a single fault, the clients of the other nodes get definite outcomes.
 - ``monotonic_time``: the Unix time that all nodes share never decreases noticeably on any node.
 - ``divergence``: state digests differ only after injected corruption, which is repaired.
-- ``leaks``: without keys and clients, a node holds no more resources than at startup.
-- ``census``: counts the objects that a node holds.
 """

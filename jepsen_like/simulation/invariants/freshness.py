@@ -196,10 +196,6 @@ class FreshnessChecker:
         before = bisect_left(self._times[group], cutoff)
         self._min_index[batch] = self._indexes[group][before - 1] if before else 0
 
-    def drop_finished_reads(self) -> None:
-        """Release the reads that ended without being served by the replica that received them."""
-        self._min_index = {x: index for x, index in self._min_index.items() if not x.finished}
-
     def on_serve_read(self, node: SimNode, group: int, batch: Batch) -> None:
         """Check that the replica has applied every entry that ``batch`` must observe."""
         min_index, index = self._min_index.pop(batch, 0), node.hosted[group].raft.applied_index

@@ -32,7 +32,6 @@ from jepsen_like.simulation.invariants.crash_consistency import CrashConsistency
 from jepsen_like.simulation.invariants.divergence import DivergenceChecker
 from jepsen_like.simulation.invariants.durability import DurabilityChecker
 from jepsen_like.simulation.invariants.freshness import FreshnessChecker
-from jepsen_like.simulation.invariants.leaks import LeakChecker
 from jepsen_like.simulation.invariants.log_acks import LogAckChecker
 from jepsen_like.simulation.invariants.membership import MembershipChecker
 from jepsen_like.simulation.invariants.monotonic_time import MonotonicTimeChecker
@@ -76,7 +75,6 @@ class InvariantChecker(Observer):
         self._compared_up_to: dict[tuple[str, int, int], int] = {}
         """Highest index compared with the other replicas, by (node, incarnation, group)."""
         self._clocks = [GroupClockChecker(cluster, group) for group in range(MAX_GROUPS)]
-        self.leaks = LeakChecker(cluster)
         self.state_checker = StateChecker(cluster)
         self.elections = 0
         self.freshness = FreshnessChecker(cluster)
@@ -136,7 +134,6 @@ class InvariantChecker(Observer):
 
     def on_replica(self, node: SimNode, group: int) -> None:
         self.state_checker.grow(group + 1)
-        self._scheduler.call_later(0.0, self.leaks.on_replica, node)
         self._log_acks.on_replica(node, group)
         self._loaded_index[group, node.name] = node.journals[group].last_index
         self._compared_up_to.pop((node.name, node.process.incarnation, group), None)
@@ -175,9 +172,6 @@ class InvariantChecker(Observer):
 
     def on_truncated(self, node: SimNode, group: int) -> None:
         self.members.check(node, group)
-
-    def on_started(self, node: SimNode) -> None:
-        self.leaks.on_started(node)
 
     def on_batch(self, node: SimNode, group: int, batch: Batch) -> None:
         self.freshness.on_batch(group, batch)
@@ -348,18 +342,6 @@ class InvariantChecker(Observer):
                 self.members.check(node, group)
                 self._compare_log(group, node, commit)
                 self.on_group_change(node, group)
-
-    def check_leaks(self) -> None:
-        """Run ``LeakChecker.check``, after releasing the results that other checkers refer to.
-
-        A node counts a large result as client memory until its last reference is dropped. Test
-        reads are suspended, because a read in flight during every sample would look like a leak.
-        """
-        self.freshness.drop_finished_reads()
-        self._rpc_replies.drop_finished_reads()
-        self.freshness.probing = False
-        self.leaks.check()
-        self.freshness.probing = True
 
     def _check_deadlines(self, node: SimNode) -> None:
         """Check that no request is outstanding past its deadline."""

@@ -98,10 +98,6 @@ class RpcReplyChecker:
         if batch.kind in _LINEARIZABLE and raft.is_leader:
             self._pending_reads[batch] = raft.log.term, self._scheduler.now, [raft.voters]
 
-    def drop_finished_reads(self) -> None:
-        """Release the reads that ended without being served by the leader that received them."""
-        self._pending_reads = {x: read for x, read in self._pending_reads.items() if not x.finished}
-
     def on_serve_read(self, node: SimNode, group: int, batch: Batch) -> None:
         """Check that a majority confirmed the leader, or its lease, as of the reads' arrival."""
         if batch in self._pending_reads:

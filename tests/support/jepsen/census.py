@@ -1,4 +1,4 @@
-"""An inventory of the resources that a node holds in memory, taken by traversing its object graph.
+"""An inventory of the resources that a node holds, taken by traversing its object graph.
 
 The traversal is generic, so new attributes are covered automatically.
 """
@@ -13,10 +13,12 @@ import re
 import sys
 import types
 from array import array
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Collection, Iterator, Mapping
 from functools import cache, partial
 from typing import Any, Final, NamedTuple
+
+from jepsen_like.simulation.cluster import Cluster
 
 PACKAGES: Final = ("raftcache", "pysyncobj")
 """Packages whose objects are traversed."""
@@ -58,14 +60,41 @@ class Holding(NamedTuple):
     amount: int
     """Length of a container, value of a gauge, or 1 for a pending operation."""
     owner: Any = None
-    """The object with the attribute, or the node's disk for a timer, task, connection or file."""
+    """The object with the attribute, or None for a timer, task, connection or file."""
 
 
 _QueueItem = tuple[str, str, Any, Any]
 """The ``location``, ``path`` and ``owner`` of an object to visit, and the object itself."""
 
 
-def census(roots: Mapping[str, object], bounded_keys: Collection[object]) -> Iterator[Holding]:
+def census(cluster: Cluster) -> Iterator[Holding]:
+    """Yield the resources of all running nodes."""
+    bounded_keys = (*cluster.names, *range(cluster.groups))
+    for name, node in cluster.nodes.items():
+        yield from reachable({name: node, f"{name}.front_ends": node.front_ends}, bounded_keys)
+        for location, amount in Counter(_os_resources(cluster, name)).items():
+            yield Holding(location, name, amount)
+
+
+def _os_resources(cluster: Cluster, name: str) -> Iterator[str]:
+    """Yield a ``Holding.location`` for each timer, task, connection and file of a node."""
+    runtime = cluster.runtimes[name]
+    for function in cluster.scheduler.timers_of(runtime.process):
+        function = getattr(function, "func", function)
+        yield f"timer:{getattr(function, '__qualname__', type(function).__name__)}"
+    for task in runtime.process.loop.tasks:
+        yield f"task:{getattr(task.get_coro(), '__qualname__', '')}"
+    for connection in cluster.network.connections.values():
+        for end in (connection.client, connection.server):
+            if end.process is runtime.process and not end.lost:
+                yield "connection"
+    files = [*cluster.disks[name].entries]
+    for kind, paths in (("open", runtime.system_calls.open_paths()), ("file", files)):
+        for path in paths:
+            yield f"{kind}:{re.sub('[0-9]+', 'N', path.removeprefix('/data/'))}"
+
+
+def reachable(roots: Mapping[str, object], bounded_keys: Collection[object]) -> Iterator[Holding]:
     """Yield the resources reachable from ``roots``, whose keys start the reported paths.
 
     Inherently bounded containers are skipped: a ``deque`` with a ``maxlen``, and a dict or set
@@ -88,12 +117,11 @@ def census(roots: Mapping[str, object], bounded_keys: Collection[object]) -> Ite
         kind: type = type(obj)
         if (layout := _layout(kind)) is None:
             continue
-        dot = path and f"{path}."
         for name, value in layout.attributes(obj):
             if type(value) not in _SCALAR_TYPES:
-                queue.append((f"{layout.name}.{name}", dot + name, obj, value))
+                queue.append((f"{layout.name}.{name}", f"{path}.{name}", obj, value))
             elif value and type(value) is int and layout.is_gauge(name):
-                yield Holding(f"{layout.name}.{name}", dot + name, value, obj)
+                yield Holding(f"{layout.name}.{name}", f"{path}.{name}", value, obj)
 
 
 def _amount(obj: object, bounded_keys: frozenset[object]) -> int:
