@@ -2,9 +2,8 @@
 
 Batches, replies, snapshots and scans are processed in chunks to bound latency. With production
 limits, the small values of a simulated run fit in the first chunk, so chunk boundaries are never
-exercised. Likewise, long timeouts never expire in a run of a few seconds. Some runs therefore
-shrink a random subset of limits and intervals. Limits that are settings, such as
-``lease_duration``, are randomized in the ``options`` module instead.
+exercised. Some runs therefore shrink a random subset of these limits. Timeouts keep their values,
+because the guarantees depend on them. Settings are randomized in the ``options`` module instead.
 
 The state machine's fuzzers use the same knobs. A limit is therefore never reduced if their
 reference model does the limited work in a single step, as it does for ``PURGES_PER_BATCH``.
@@ -36,7 +35,6 @@ KNOBS: Final[dict[str, dict[str, float]]] = {
     "cache.types.collection": {"_PATCHED_SPLICES": 1, "_PACKED_ELEMENTS": 2, "_PACKED_BYTES": 16},
     "cache.types.packed": {"INLINE_PART_BYTES": 24},
     "storage.paging": {"RESIDENT_BYTES": 0, "MIN_RECORD_BYTES": 0},
-    "cluster.replica.near_holders": {"SUSPENDED_LEASES": 0},
     "cache.types.runs": {"RUN_ITEMS": 2},
     "cache.engine.staging": {"STAGE_BYTES": 40, "STAGE_ITEMS": 3},
     "compat.redis.evaluation.execute": {"IMMEDIATE_STEPS": 10},
@@ -49,7 +47,7 @@ KNOBS: Final[dict[str, dict[str, float]]] = {
     "cache.keyspace.eviction": {"_SLACK": 0},
     "cache.engine.vote_receipts": {"MAX_BYTES": 4_000, "MAX_RESULT_BYTES": 100},
     "cache.engine.records": {"PAGE_ROWS": 16},
-    "cache.engine.sessions": {"CLIENT_TTL_MS": 1000, "MAX_INLINE_BYTES": 64},
+    "cache.engine.sessions": {"MAX_INLINE_BYTES": 64},
     "cache.engine.state_machine": {"MAX_APPLIED_WORK": 500, "MAX_READ_WORK": 1},
     "cache.keyspace.scan": {"FETCHED_KEYS": 2},
     "cache.engine.snapshot": {
@@ -62,16 +60,7 @@ KNOBS: Final[dict[str, dict[str, float]]] = {
     "client.pool": {"UNROUTED_REQUESTS": 0},
     "cache.keyspace.store": {"SWEEP_KEYS": 1, "_CHANGE_BUCKETS": 4},
     "cache.keyspace.table": {"_SLACK": 0},
-    "cluster.control.health": {"BAD_INTERVALS": 1, "MAX_WRITE_S": 0.05},
-    "cluster.control.leader_balancer": {
-        "BALANCE_INTERVAL_S": 0.3,
-        "FLAPPING_INTERVALS": 1,
-        "MAX_LAG_ENTRIES": 5,
-        "MIN_OPERATIONS": 3,
-        "RETURN_INTERVALS": 2,
-        "MIN_ADVERTISED_S": 0.5,
-        "RELEASE_AFTER_INTERVALS": 2,
-    },
+    "cluster.control.leader_balancer": {"MAX_LAG_ENTRIES": 5, "MIN_OPERATIONS": 3},
     "cluster.batches": {"MAX_BATCH_OPERATIONS": 2},
     "compat.redis.blocking.wait_queues": {
         "MAX_RESERVATIONS": 2,
@@ -84,31 +73,18 @@ KNOBS: Final[dict[str, dict[str, float]]] = {
     "compat.redis.pubsub.channels": {"WINDOW_BYTES": 1},
     "cluster.routing.client_memory": {"LARGE_BATCH_BYTES": 200, "MIN_WAITING_BYTES": 100},
     "cluster.routing.forwarder": {"MAX_CHUNK_BYTES": 50, "FRAGMENT_BYTES": 20},
-    "compat.redis.evaluation.evaluator": {
-        "MAX_EVALUATION_OPERATIONS": 3,
-        "MAX_HELD_BYTES": 10,
-        "MAX_HOLD_S": 0.005,
-    },
+    "compat.redis.evaluation.evaluator": {"MAX_EVALUATION_OPERATIONS": 3, "MAX_HELD_BYTES": 10},
     "cluster.replica.replica": {"APPLY_STEP_S": 0},
     "cluster.replica.reserve": {"FREED_PER_STEP": 64},
     "cluster.replica.proposer": {"MAX_ENTRY_BYTES": 200, "MAX_ENTRY_WORK": 8_192},
     "cluster.replica.receipts": {"MAX_REPLY_BYTES": 200, "MAX_RETAINED_BYTES": 1_000},
     "cluster.replica.reader": {"MAX_TICK_READ_WORK": 1},
-    "cluster.overview": {"STEP_S": 0.5},
     "cluster.replica.lock_table": {"LARGE_BATCH_OPERATIONS": 2},
-    "cluster.replica.near_leases": {"IDLE_LEASES": 2, "MAX_REVOKED_BYTES": 150, "MAX_WAIT_S": 0.02},
+    "cluster.replica.near_leases": {"MAX_REVOKED_BYTES": 150},
     "cluster.replica.scans": {"KEYS_PER_TIME_CHECK": 1},
     "compat.redis.scripting.script_cache": {"MAX_BYTES": 1_000},
     "compat.redis.evaluation.cross_group_overlay": {"READ_KEYS": 1},
-    "cluster.txn.sequencer": {
-        "EPOCH_BYTES": 100,
-        "EPOCH_KEYS": 6,
-        "SMALL_EPOCH_KEYS": 2,
-        "EPOCH_TIMEOUT_S": 0.002,
-        "MAX_QUEUE_S": 0.02,
-        "MAX_SHARED_WAIT_S": 0.0,
-        "STALL_S": 0.02,
-    },
+    "cluster.txn.sequencer": {"EPOCH_BYTES": 100, "EPOCH_KEYS": 6, "SMALL_EPOCH_KEYS": 2},
     "cluster.txn.slices": {"KEYS_PER_STEP": 2, "MAX_ATOMIC_OPERATIONS": 5, "SLICE_KEYS": 1},
     "cluster.replica.touches": {
         "MAX_MESSAGE_BYTES": 20,
@@ -144,9 +120,7 @@ KNOBS: Final[dict[str, dict[str, float]]] = {
     },
     "compat.redis.scripting.executor": {"CALLS_PER_CHECKPOINT": 1},
     "server.net.output_buffer": {"CHUNK_BYTES": 20, "TICK_BYTES": 50, "ZERO_COPY_BYTES": 10},
-    "storage.group_log": {"SNAPSHOT_INTERVAL_S": 0.5, "STORE_RETRY_S": 0.3},
-    "storage.member_file": {"RETRY_S": 0.05},
-    "storage.segments": {"MAX_REUSABLE": 1, "REUSE_WITHIN_S": 0.5, "LARGE_BLOCK_BYTES": 200},
+    "storage.segments": {"MAX_REUSABLE": 1, "LARGE_BLOCK_BYTES": 200},
     "storage.snapshot_files": {"SYNC_BYTES": 1_000, "WRITE_BYTES": 1},
 }
 """Reduced values, by module and constant.
@@ -165,24 +139,8 @@ RARELY_REACHED_MODULES: Final = (
     "cluster.watch.recorder",
     "cluster.watch.watchers",
     "server.http.api.batch",
-    "storage.member_file",
 )
 """Modules that few clients or faults exercise, whose limits are therefore reduced more often."""
-TRANSACTION_TIMEOUTS: Final = {
-    "cache.engine.participant": ("MAX_AHEAD_MS",),
-    "cluster.replica.lock_table": ("MAX_WAIT_S",),
-    "cluster.txn.coordinator": (
-        "ATTEMPT_TIMEOUT_S",
-        "LIFETIME_MS",
-        "RECOVER_MS",
-        "RECOVER_SLICE_MS",
-        "RECOVERY_RETRY_S",
-        "STEP_TIMEOUT_S",
-    ),
-}
-"""Timeouts that depend on each other, so a run shortens either all or none of them."""
-TIMEOUT_DIVISOR: Final = 10
-"""Leaves 1 s to vote. With a larger factor, a commit could time out even without faults."""
 NATIVE_KNOBS: Final[dict[str, tuple[int, ...]]] = {
     "chunk_slots": (2, 5, 12),
     "inline_bytes": (0, 3, 8),
@@ -302,11 +260,6 @@ def randomized_knobs(
             for limit, reduced in limits.items():
                 if knob_rng(f"{name}.{limit}").random() < probability:
                     set_knob(name, limit, reduced)
-        if knob_rng("transactions").random() < FREQUENT_PROBABILITY:
-            for name, times in TRANSACTION_TIMEOUTS.items():
-                for limit in times:
-                    time = getattr(import_module(f"raftcache.{name}"), limit)
-                    set_knob(name, limit, type(time)(time / TIMEOUT_DIVISOR))
         for limit, values in NATIVE_KNOBS.items():
             if (rng := knob_rng(limit)).random() < FREQUENT_PROBABILITY:
                 set_native_knob(limit, rng.choice(values))

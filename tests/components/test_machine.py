@@ -17,7 +17,7 @@ from jepsen_like.simulation.invariants.shadow import is_within
 from jepsen_like.simulation.knobs import randomized_knobs
 from raftcache.cache import Machine, ops
 from raftcache.cache.command_batch import CommandBatch
-from raftcache.cache.engine import snapshot
+from raftcache.cache.engine import sessions, snapshot
 from raftcache.cache.engine.participant import all_keys
 from raftcache.cache.engine.sessions import CLIENT_PREFIX
 from raftcache.cache.keyspace import scan, store
@@ -107,6 +107,7 @@ class Workload:
 def tiny_limits(rng: Random) -> Iterator[None]:
     with (
         randomized_knobs(rng.getrandbits(32), 0.5),
+        patch.object(sessions, "CLIENT_TTL_MS", 1000),
         patch.object(store, "PURGES_PER_BATCH", rng.choice((1, 1, 100))),
         patch.object(snapshot, "FRAME_ENTRIES", rng.choice((1, 3, 100))),
     ):

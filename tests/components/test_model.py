@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from random import Random
+from unittest.mock import patch
 
 import pytest
 from hypothesis import given, settings
@@ -12,6 +13,7 @@ from msgspec.structs import replace
 
 from jepsen_like.simulation.knobs import randomized_knobs
 from raftcache.cache import Machine
+from raftcache.cache.engine import sessions
 from raftcache.cache.keyspace.table import DEFAULT_TABLE, Table
 from raftcache.cache.ops import (
     Atomic,
@@ -53,7 +55,7 @@ ENTRIES = 30
 
 def machine_matches_model(rng: Random) -> None:
     """Apply operations of every kind, with snapshot restores and perhaps a split in between."""
-    with randomized_knobs(rng.getrandbits(32), 0.25):
+    with randomized_knobs(rng.getrandbits(32), 0.25), patch.object(sessions, "CLIENT_TTL_MS", 1000):
         pair, policy = Comparison(encoded=True), rng.choice(("cache-lru", rng.choice(RULES)))
         first = Configure(
             rng.choice((0, 6000, 10**6)),

@@ -28,13 +28,8 @@ RARE_EFFECTS = {
     "nodes removed": "leave",
     "entries skipped": "state-poison",
     "replayed peer connections rejected": "replay",
-    "messages for expired transactions": "pause",
 }
 """Counters that few default seeds increment, each with the fault family that does."""
-EXTRA_OPTIONS = {
-    "messages for expired transactions": {"groups": 3, "testers": ("contention",), "buggify": 0.25},
-}
-"""Overrides of ``DIRECTED`` for counters that also need a specific workload."""
 
 
 def run_seed(seed: int, **overrides: Any) -> tuple[RunResult, list[str]]:
@@ -60,11 +55,10 @@ def test_seeds_exercise_every_fault_and_counter() -> None:
             scheduled.update(outcome.counts)
     causes = {f"fault {family}": family for family in FAMILIES} | RARE_EFFECTS
     for counter, family in causes.items():
-        overrides = DIRECTED | EXTRA_OPTIONS.get(counter, {})
         for seed in range(MAX_DIRECTED):
             if total[counter]:
                 break
-            outcome, found = run_seed(seed, families=(family,), **overrides)
+            outcome, found = run_seed(seed, families=(family,), **DIRECTED)
             total.update(outcome.counts)
             failures += found
     assert not failures, "\n".join(failures)

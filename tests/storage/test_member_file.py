@@ -109,6 +109,17 @@ def test_write_succeeds_on_full_disk_and_retries_errors() -> None:
     assert machine.start().state == make_state(2)
 
 
+def test_retry_of_failed_write_spares_the_valid_copy() -> None:
+    machine = Machine()
+    file = machine.start()
+    file.write(MembershipState("the valid copy"))
+    machine.disk.errors["pwrite"] = 1
+    file.write_soon(make_state(2))
+    machine.scheduler.run(10.0)
+    assert file.durable == make_state(2)
+    assert b"the valid copy" in machine.disk.contents()["/data/members"]
+
+
 def test_one_corrupt_half_is_tolerated_and_two_are_rejected() -> None:
     machine = Machine()
     file = machine.start()

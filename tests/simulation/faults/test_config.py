@@ -1,4 +1,4 @@
-"""Tests for runs that vary settings, limits and timeouts."""
+"""Tests for runs that vary settings and limits."""
 
 from __future__ import annotations
 
@@ -9,15 +9,12 @@ import pytest
 
 from jepsen_like.faults.schedule import Fault
 from jepsen_like.simulation.faults.config import FIXED, MUST_MATCH, VARIED
-from jepsen_like.simulation.knobs import NATIVE_KNOBS, randomized_knobs
+from jepsen_like.simulation.knobs import NATIVE_KNOBS
 from jepsen_like.simulation.options import TESTERS, Options
 from jepsen_like.simulation.run import run
-from raftcache.cluster.txn import coordinator
 from raftcache.config import Settings
 from raftcache.native import ENABLED, core
 from tests.support.repetitions import nightly
-
-DEFAULT_LIFETIME_MS = coordinator.LIFETIME_MS
 
 
 def test_every_setting_is_classified() -> None:
@@ -47,32 +44,6 @@ def test_operator_actions_cause_no_violations(
     outcome = run(1, Options(seconds=4.0, durable=durable, testers=testers), faults=faults)
     assert outcome.violations == []
     assert outcome.counts[counter] > 0
-
-
-def has_short_timeouts(seed: int) -> bool:
-    """Return whether ``seed`` shortens the transaction timeouts."""
-    with randomized_knobs(seed, 0.0):
-        return coordinator.LIFETIME_MS < DEFAULT_LIFETIME_MS
-
-
-@pytest.mark.integration
-def test_sessions_and_votes_expire_within_run() -> None:
-    options = Options(seconds=3.0, groups=3, settings=(("max_idempotency_keys", 1),))
-    counts: Counter[str] = Counter()
-    expected = (
-        "idempotency sessions dropped",
-        "dated writes rejected",
-        "plain idempotency keys rejected",
-        "transaction votes expired",
-    )
-    for seed in [*filter(has_short_timeouts, range(20))][:3]:
-        outcome = run(seed, options, faults=[])
-        assert outcome.violations == []
-        counts += outcome.counts
-        if all(counts[name] for name in expected):
-            break
-    assert [name for name in expected if not counts[name]] == []
-    assert coordinator.LIFETIME_MS == DEFAULT_LIFETIME_MS
 
 
 @pytest.mark.skipif(not ENABLED, reason="needs the C extension")
