@@ -34,8 +34,6 @@ WAIVERS: Final = {
     # Clients' observations
     "message of a script lost": _WEAKER,
     "revoked permission within its lease": _WEAKER,
-    "subscriber may have missed events": "reference/redis-pubsub.md#keyspace-notifications",
-    "subscriber's node has no replica": "reference/redis-pubsub.md#keyspace-notifications",
     # Membership and repair
     "voter removed for a shutdown": "operate/rolling-upgrades.md#shutdown-of-an-in-memory-node",
     "lease during a forced recovery": _INTOLERABLE,

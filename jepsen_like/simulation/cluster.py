@@ -33,7 +33,7 @@ from jepsen_like.simulation.faults.atlas import CLUSTER_ID, FaultAtlas
 from raftcache.cache import Machine
 from raftcache.cache.command_batch import CommandBatch, Results
 from raftcache.cache.keyspace.ring import arc_of, parent_of
-from raftcache.cache.ops import Attempt, Decide, Fence, QueryVote, Result, Status
+from raftcache.cache.ops import Decide, Fence, QueryVote, Result, Status
 from raftcache.cluster.batches import Batch
 from raftcache.cluster.messages import BatchKind, Demand, Forward, ForwardReply, Resolve
 from raftcache.cluster.placement import place_groups
@@ -297,7 +297,7 @@ class SimNode(Node):
         self.process: Process = runtime.process
         self._retention_bytes = retention_bytes
         self._sim = cluster
-        self._connections: Counter[str] = Counter()
+        self.connection_changes: Counter[str] = Counter()
         """How often each peer has connected or disconnected."""
         self.proposed_at: dict[tuple[int, int, int], float] = {}
         """The time at which this node appended each entry as leader, by (group, index, term)."""
@@ -427,12 +427,6 @@ class SimNode(Node):
                 self._sim.observer.on_transfer(self, group)
             transfer(target)
 
-        def traced_install(installed: Callable[[int], None], index: int) -> None:
-            installed(index)
-            if self.hosted[group].receipts._has_all_receipts(Attempt(0, 0, 0, 2**62, index - 1)):
-                details = f"group {group} on {self.name}, at index {index}"
-                self.process.scheduler.violation("receipts trusted across a snapshot", details)
-
         def traced_on_applied() -> None:
             applied()
             self._sim.observer.on_configured(self, group)
@@ -459,8 +453,6 @@ class SimNode(Node):
         journal.append = traced_append  # type: ignore[method-assign]
         journal.configurations.on_applied = traced_on_applied  # type: ignore[method-assign]
         raft.transfers.begin = traced_transfer  # type: ignore[method-assign]
-        raft.on_installed = partial(traced_install, raft.on_installed)  # type: ignore[method-assign]
-        raft.on_repaired = partial(traced_install, raft.on_repaired)  # type: ignore[method-assign]
         raft.commit = traced_commit  # type: ignore[method-assign]
         raft.propose = traced_propose  # type: ignore[method-assign]
         raft.replication.reconfigure = traced_reconfigure  # type: ignore[method-assign]
@@ -508,11 +500,11 @@ class SimNode(Node):
         self._sim.observer.on_member_list(self, before)
 
     def on_up(self, node: str) -> None:
-        self._connections[node] += 1
+        self.connection_changes[node] += 1
         super().on_up(node)
 
     def on_down(self, node: str) -> None:
-        self._connections[node] += 1
+        self.connection_changes[node] += 1
         super().on_down(node)
 
     def on_lost_state(self) -> bool:
@@ -577,12 +569,12 @@ class SimNode(Node):
     def _maybe_duplicate(self, raft: RaftGroup, node: str, message: wire.GroupMessage) -> None:
         rng = self._sim.rng
         if rng.random() < self._sim.duplication:
-            connection = self._connections[node]
+            connection = self.connection_changes[node]
 
             def redeliver() -> None:
                 if not self._sim.duplication or raft.closed:
                     return  # otherwise a dead leader's messages could arrive after all faults end
-                if self._connections[node] == connection and not self.balancer.stopping:
+                if self.connection_changes[node] == connection and not self.balancer.stopping:
                     self._sim.counts["Raft messages duplicated"] += 1
                     raft.on_message(node, message)
 

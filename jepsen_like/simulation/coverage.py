@@ -68,7 +68,6 @@ COUNTERS: Final = (
     "client cache entries checked",
     "client caches checked while blocked",
     "keyspace notifications checked",
-    "subscriber disconnections checked",
     "backups checked",
     "backed-up keys checked",
     "restored keys checked",

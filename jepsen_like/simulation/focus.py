@@ -159,7 +159,7 @@ TESTERS: Final[Mapping[str, Focus]] = {
     "pubsub": Focus(
         clients=lambda run: [
             SimPubSubWorkload(run.target, run.invariants.state_checker),
-            NotificationWorkload(run.cluster, run.target, run.invariants.state_checker, run.marks),
+            NotificationWorkload(run.cluster, run.target, run.invariants.state_checker),
             run.writers,
         ],
         code=("compat.redis.pubsub", "cluster.watch.recorder"),

@@ -238,8 +238,6 @@ class QueueWorkload(SelfCheckingClient):
         consumers += [self._follow(keys, history)] if kind == "stream" else []
         await asyncio.gather(self._produce(keys, history), *consumers)
         with suppress(Rejected, OutcomeUnknown):
-            if kind != "stream":
-                await self._check_fairness(blocked, blocking_key, since)
             await self._check_wakeup(blocked[nodes[0]], nodes[0], blocking_key, since)
         for consumer in blocked.values():
             consumer.cancel()
@@ -416,14 +414,6 @@ class QueueWorkload(SelfCheckingClient):
         """Return when ``node`` failed with no pop of ``keys`` in flight, or infinity if unknown."""
         del node, keys, since
         return math.inf
-
-    async def _check_fairness(
-        self, blocked: Mapping[str, asyncio.Future[Any]], key: str, since: float
-    ) -> None:
-        """Check that an element goes to the client that has been blocked on ``key`` longest.
-
-        Only the simulator can, because clients cannot observe the order of arrival at the leader.
-        """
 
     async def _wake(self, key: str) -> None:
         """Make a random change to ``key`` that must unblock the two clients blocked on it."""

@@ -44,15 +44,17 @@ class MembershipChecker:
         self._cluster.scheduler.violation(kind, f"group {group} on {node.name}: {details}")
 
     def on_node(self, node: SimNode) -> None:
-        """Instrument ``node`` to check each membership list that it proposes as the controller."""
-        propose = node.controller._propose
+        """Instrument ``node`` to check each membership list that it plans as the controller."""
+        advance = node.controller.splitter.advance  # the last step of planning
 
-        def traced_propose(members: MemberList) -> None:
-            for problem in self._list_problems(node, members):
-                self._violation("wrong membership change", node, 0, problem)
-            propose(members)
+        def checked(members: MemberList, *, moving: bool) -> MemberList:
+            members = advance(members, moving=moving)
+            if members != node.topology.member_list:
+                for problem in self._list_problems(node, members):
+                    self._violation("wrong membership change", node, 0, problem)
+            return members
 
-        node.controller._propose = traced_propose  # type: ignore[method-assign]
+        node.controller.splitter.advance = checked  # type: ignore[method-assign]
 
     def _list_problems(self, node: SimNode, members: MemberList) -> Iterator[str]:
         topology, listed = node.topology, {each.profile.id: each for each in members.members}
@@ -128,7 +130,7 @@ class MembershipChecker:
             )
         if len(voters) < min(len(before.voters), cluster.min_replicas):
             removed = min({*before.voters} - {*voters})
-            lost = node._connections[removed] != 1 or not cluster.has_data(removed, group)
+            lost = node.connection_changes[removed] != 1 or not cluster.has_data(removed, group)
             permitted = any(map(cluster.is_draining, before.voters if lost else [removed]))
             if waive(cluster.counts, "voter removed for a shutdown", permitted):
                 cluster.membership_changed = True

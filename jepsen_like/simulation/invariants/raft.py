@@ -130,7 +130,7 @@ class InvariantChecker(Observer):
         self._rpc_replies.on_node(node)
         self.state_checker.on_node(node)
         forwarder = node.router.forwarder
-        forwarder.send = partial(self._forward, node.name, forwarder.send)  # type: ignore[method-assign]
+        forwarder.send = partial(self._forward, forwarder.send)  # type: ignore[method-assign]
 
     def on_replica(self, node: SimNode, group: int) -> None:
         self.state_checker.grow(group + 1)
@@ -182,9 +182,7 @@ class InvariantChecker(Observer):
         self._divergence.on_serve_read(node, group)
         self._rpc_replies.on_serve_read(node, group, batch)
 
-    def _forward(
-        self, name: str, send: Callable[[str, Batch], bool], leader: str, batch: Batch
-    ) -> bool:
+    def _forward(self, send: Callable[[str, Batch], bool], leader: str, batch: Batch) -> bool:
         """Check the ``idempotent`` flag, which allows retries, and the deadline, then ``send``."""
         self._saw_unbounded_read |= (
             batch.kind is BatchKind.STALE_READ and batch.max_staleness_s is None
@@ -204,10 +202,7 @@ class InvariantChecker(Observer):
                     f" {batch.deadline - earliest:.3f} s after the deadline of one of its"
                     " requests; expected no later than the earliest request deadline",
                 )
-        sent = send(leader, batch)
-        if sent and batch.in_flight_write and not batch.finished:
-            self._rpc_replies.on_write_forwarded(name, leader, batch)
-        return sent
+        return send(leader, batch)
 
     def on_group_change(self, node: SimNode, group: int) -> None:
         raft = node.hosted[group].raft

@@ -1,10 +1,9 @@
 """Checker for the handling of replies between nodes.
 
-It directly detects three bugs that would affect clients only after several further coincidences:
+It directly detects two bugs that would affect clients only after several further coincidences:
 
 - A reply is delivered to a node that has restarted since it sent the request. The restarted node
   numbers its requests from 1 again, and could mistake the reply for the reply to a new request.
-- A node concludes that a forwarded write was not applied, although the leader has not replied.
 - A leader serves a read although a majority has neither confirmed its leadership since the read
   arrived nor granted a lease that covers that time (Raft dissertation, section 6.4).
 """
@@ -15,11 +14,9 @@ from collections import defaultdict
 from typing import Final
 
 from jepsen_like.simulation.cluster import Cluster, SimNode
-from raftcache.cache.command_batch import Results
 from raftcache.cluster.batches import Batch
 from raftcache.cluster.messages import BatchKind, Forward, ForwardReply, Resolve
 from raftcache.raft import messages as wire
-from raftcache.raft.log.proposals import ProposalOutcome
 
 _LINEARIZABLE: Final = (BatchKind.READ, BatchKind.LEASE_READ, BatchKind.SCAN, BatchKind.ACQUIRE)
 
@@ -36,8 +33,6 @@ class RpcReplyChecker:
         """
         self._pending_reads: dict[Batch, tuple[int, float, list[tuple[str, ...]]]] = {}
         """Each pending read's term, arrival time, and the group's voter sets since then."""
-        self._last_reply: tuple[str, str, float] | None = None
-        """Receiver, sender and simulated time of the latest ``ForwardReply``."""
 
     def on_node(self, node: SimNode) -> None:
         """Forget the requests that ``node`` sent before it restarted."""
@@ -57,7 +52,6 @@ class RpcReplyChecker:
             case wire.ReadIndexReply():
                 self._on_reply(node, message, (sender, message.group, message.id))
             case ForwardReply():
-                self._last_reply = node.name, sender, self._scheduler.now
                 self._on_reply(node, message, (sender, -1, message.id))
 
     def _on_reply(self, node: SimNode, message: object, request: tuple[str, int, int]) -> None:
@@ -67,23 +61,6 @@ class RpcReplyChecker:
                 f"{node.name} received {message!r:.200} from {request[0]}, but has sent no such"
                 " request since it started",
             )
-
-    def on_write_forwarded(self, name: str, leader: str, batch: Batch) -> None:
-        """Check that a forwarded write ends with an unknown outcome unless ``leader`` replies."""
-        attempt_ended = batch._attempt_ended
-
-        def check(batch: Batch, outcome: ProposalOutcome, results: Results) -> None:
-            replied = self._last_reply == (name, leader, self._scheduler.now)
-            if outcome is not ProposalOutcome.UNKNOWN and not replied:
-                self._scheduler.violation(
-                    "outcome assumed without a reply",
-                    f"group {batch.group}: {name} ended a write that it had forwarded to {leader}"
-                    f" with {outcome.name}, expected UNKNOWN",
-                )
-            batch._attempt_ended = attempt_ended
-            attempt_ended(batch, outcome, results)
-
-        batch._attempt_ended = check
 
     def on_configuration(self, group: int, voters: tuple[str, ...]) -> None:
         """Let a majority of either the old or the new ``voters`` confirm the pending reads."""

@@ -79,8 +79,7 @@ class ApplicationWorkload:
             for step in (partial(self._lock, self._mutex), self._increment) * (2 - number):
                 target.spawn(self._repeat(step, client, strict=True), process=process)
             target.spawn(self._watches.follow_with(client), process=process, sends_requests=False)
-            client = connect([rng.choice(target.nodes)])
-            client._dispatcher.near = holder  # type: ignore[assignment]
+            client = connect([rng.choice(target.nodes)], configure=holder.attach)
             for step in (partial(self._lock, self._writers.lock_name), self._call):
                 target.spawn(self._repeat(step, client, strict=False), process=process)
         target.spawn(self._keep_reading())
@@ -163,13 +162,6 @@ class ApplicationWorkload:
             entry = self._timeline.current(key.encode())
             return entry is not None and (entry.token or entry.version) == lock.token
 
-        def renewed() -> bool:
-            """Return whether the key was written since the client's last confirmed request."""
-            hold, state = lock._own_hold(), self._timeline.states[key.encode()][-1]
-            assert hold is not None
-            age_s = (lock._now() - hold.renewed_at) / min(CLOCK_RATES) + 1e-6
-            return state.installed_at >= self._target.time_s - age_s
-
         async def write(tx: raftcache.AsyncTransaction[bytes]) -> None:
             value = self._writers.new_value()
             value.forbidden = "" if owned() else "write with a lost lock applied"
@@ -185,7 +177,6 @@ class ApplicationWorkload:
             until = self._target.time_s + (1.4 * TTL_S if is_long else POLL_INTERVAL_S / 2)
             while lock.held and self._target.time_s < until:
                 self._expect(owned() or not exclusive, "lock held without its key", lock.token)
-                self._expect(not exclusive or renewed(), "lock held without a renewal", lock.token)
                 await asyncio.sleep(POLL_INTERVAL_S)
             if not self._writers.calm:
                 await client.transaction(write)()

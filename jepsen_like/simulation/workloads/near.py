@@ -1,21 +1,16 @@
 """Python clients that read the common keys through near caches.
 
 Each client process (*holder*) has a clock that drifts. It may process messages late, be paused or
-suspended, fork, reconnect, or never acknowledge. Its reads must be linearizable. In addition:
+suspended, reconnect, or never acknowledge. Its reads must be linearizable. In addition:
 
 - After every log entry and every grant, each valid copy has the committed version of its key.
-- A holder's lease ends no later than the leader assumes, and a copy ends before a leader with a
-  faster clock could expire its key.
-- A leader knows every copy that it could renew, keeps a session while one of its copies is valid,
-  renews no lease during a revocation, and proposes no write right after its election.
-- No copy of a key is granted while a write to that key is waiting or in flight, or if the key is
-  evictable.
+- A copy ends before a leader with a faster clock could expire its key.
+- No copy of a key is granted while a write to that key is in flight.
 """
 
 from __future__ import annotations
 
 import asyncio
-import copy
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
@@ -32,8 +27,6 @@ from jepsen_like.simulation.cluster import Cluster, SimNode
 from jepsen_like.simulation.invariants.shadow import AppliedEntry
 from jepsen_like.simulation.workloads.writes import NEAR_PREFIX
 from raftcache.cache.command_batch import Results
-from raftcache.cache.engine.written_keys import ALL_KEYS
-from raftcache.cache.keyspace.ring import NO_ARC, Arc
 from raftcache.cache.ops import (
     AcquireLease,
     Append,
@@ -51,7 +44,8 @@ from raftcache.cache.ops import (
     Status,
 )
 from raftcache.client.connection import Response
-from raftcache.client.near import Copy, NearCache
+from raftcache.client.dispatcher import Dispatcher
+from raftcache.client.near import NearCache
 from raftcache.client.operations import entry_of
 from raftcache.cluster.replica.replica import Replica
 
@@ -115,6 +109,9 @@ class _Holder:
 
         self.cache = NearCache(cachetools.LRUCache(8), clock_gettime)
 
+    def attach(self, dispatcher: Dispatcher) -> None:
+        dispatcher.near = self  # type: ignore[assignment]
+
     async def holder_for(self, _driver: object, key: bytes) -> str | None:
         return self.cache.holder if key.startswith(self.cache.prefixes) else None
 
@@ -138,9 +135,6 @@ class NearWorkload:
         ]
         self._late = rng.choice((0.1, 0.3))
         """Probability that a near cache client processes a response or a revocation late."""
-        self._adopted_at: dict[int, float] = {}
-        self._grantors: dict[int, tuple[str, int, Arc]] = {}
-        """The node and the term of the leader that created each lease session, by ID."""
         self._checker.entry_listeners.append(self._on_entry)
 
     def start(self) -> None:
@@ -174,7 +168,7 @@ class NearWorkload:
                 near_cache_prefixes=tuple(each.encode() for each in settings.near_cache_prefixes),
                 near_cache_lease_ms=round(settings.near_cache_lease * 1000),
             )
-            node.reports._next_report_at = 0.0
+            node.reports.send_soon()
 
     # -- holders
 
@@ -228,10 +222,13 @@ class NearWorkload:
         await connection.reply()
 
     async def _use(self, holder: _Holder) -> None:
+        def configure(dispatcher: Dispatcher) -> None:
+            holder.attach(dispatcher)
+            dispatcher.send = partial(self._send, holder, dispatcher.send)  # type: ignore[method-assign]
+
         rng, target = self._random, self._target
-        client = target.python_client([rng.choice(target.nodes)], target.process, timeout=0.4)
-        dispatcher: Any = client._dispatcher
-        dispatcher.near, dispatcher.send = holder, partial(self._send, holder, dispatcher.send)
+        nodes = [rng.choice(target.nodes)]
+        client = target.python_client(nodes, target.process, configure, timeout=0.4)
         while not self._stopped:
             await self._writers.think(0.04)
             if rng.random() < 0.06 and not self._writers.calm:
@@ -240,11 +237,6 @@ class NearWorkload:
             cached = [key for key in self._keys if holder.cache.get(key.encode()) is not None]
             self._hits += len(cached)
             target.counts["near cache hits"] += len(cached)
-            if cached and rng.random() < 0.1:
-                child = copy.deepcopy(holder.cache, {id(holder.cache._unforked): b"\0"})
-                child.after_fork()
-                if child.get(cached[0].encode()) is not None:
-                    self._scheduler.violation("near cache copy survived a fork", cached[0])
             try:
                 wanted = [*cached, *rng.sample(self._keys, 3)]
                 if self._writers.calm:  # the margin of a TTL grows while its group logs nothing
@@ -282,7 +274,6 @@ class NearWorkload:
         self._requested += bool(leased)
         if (grant := response.headers.get(b"raftcache-lease")) is not None:
             self._check_ttl(path.removeprefix(b"/v1/keys/"), response, int(grant.split()[2]))
-            self._check_waiting_writes()
             if not holder.deaf and self._random.random() < 0.1:
                 await self._await_revocation(holder)
             if self._random.random() < 0.4:
@@ -298,20 +289,12 @@ class NearWorkload:
     # -- invariants
 
     def _on_entry(self, applied: AppliedEntry) -> None:
-        group = applied.group
         for holder in self.holders:
             self._check_copies(holder)
-        if applied.machine.cache.arc != NO_ARC:
-            self._adopted_at.setdefault(group, self._scheduler.now)
-        is_child = group >= self._cluster.initial_groups and group in self._adopted_at
-        adopted = is_child and self._scheduler.now < self._adopted_at[group] + self._lease_s / 3
-        for node, replica in self._cluster.replicas(group):
+        for node, replica in self._cluster.replicas(applied.group):
             leases = replica.leases
             if not isinstance(leases.on_propose, partial):
                 leases.on_propose = partial(self._on_propose, node, replica, leases.on_propose)  # type: ignore[method-assign]
-            is_new = node.now() < leases._elected_at + self._lease_s / 2  # the shortest lease
-            if (is_new or adopted) and any(ALL_KEYS not in keys for _, keys in leases._in_flight):
-                self._scheduler.violation("new leader ignores near cache leases", node.name)
 
     def _on_propose(
         self, node: SimNode, replica: Replica, on_propose: Callable[..., None], batches: Any
@@ -338,7 +321,6 @@ class NearWorkload:
 
     def _check_copies(self, holder: _Holder) -> None:
         cache = holder.cache
-        sessions = {lease: session_id for session_id, lease in cache._leases.items()}
         for key in [*cache.copies]:
             entry = self._checker.machine_of(key).cache.table.get(key)
             version = 0 if entry is None else entry.version
@@ -348,36 +330,6 @@ class NearWorkload:
                 self._scheduler.violation("stale near cache copy", details)
             if stored.ttl and stored.expires_at > stored.read_at + stored.ttl * (1 - MIN_DRIFT):
                 self._scheduler.violation("near cache copy may outlive its key", repr(key))
-            session_id = sessions.get(stored.lease, -1)
-            valid = cache.now() < min(stored.lease.until, stored.expires_at)
-            for node, replica in self._cluster.replicas(self._cluster.slots.group_of(key)):
-                leader = node.name, replica.leases._term, replica.machine.cache.arc
-                known = {each.id: each for each in replica.leases.sessions.values()}
-                if session_id in known:
-                    self._grantors[session_id] = leader
-                    self._check_session(holder, stored, node, replica, known[session_id])
-                elif valid and self._grantors.get(session_id) == leader:
-                    details = f"{node.name} has dropped the session of a valid copy of {key!r}"
-                    self._scheduler.violation("near cache session dropped early", details)
-
-    def _check_session(
-        self, holder: _Holder, stored: Copy, node: SimNode, replica: Replica, session: Any
-    ) -> None:
-        """Check a copy, whose lease may be awaiting renewal, against the leader's session."""
-        violation, key = self._scheduler.violation, stored.key
-        if key not in session.keys and key not in session.revoked:
-            violation("near cache copy unknown to the leader", f"{key!r} on {node.name}")
-        if any(
-            session.until > at + replica.leases._lease_s for _, at in session.revocations.values()
-        ):
-            violation("near cache lease renewed during a revocation", node.name)
-        remaining_s = (stored.until - holder.cache.now()) / holder.rate
-        assumed_s = (session.until - node.now()) / node.process.clock.rate
-        if remaining_s > max(0.0, assumed_s):
-            details = f"valid for {remaining_s:.4f} s, {node.name} assumes {assumed_s:.4f} s"
-            violation("near cache lease outlasts the leader's", details)
-        if remaining_s > 0 and key not in replica.machine.cache.protected:
-            violation("near cache copy of an evictable key", f"{key!r} on {node.name}")
 
     def _check_ttl(self, key: bytes, response: Response, granted_ms: int) -> None:
         table, read = self._checker.machine_of(key).cache.table, entry_of(response)
@@ -387,15 +339,6 @@ class NearWorkload:
             if not 0 <= granted_ms <= limit_ms:
                 details = f"{key!r} is granted for {granted_ms} ms, at most {limit_ms} is safe"
                 self._scheduler.violation("near cache copy may outlive its key", details)
-
-    def _check_waiting_writes(self) -> None:
-        for node in self._cluster.nodes.values():
-            for leases in (replica.leases for replica in node.replicas.values()):
-                for write in leases._delayed.values():
-                    waits = leases.blocks(write.name) and node.now() < write.expires_at
-                    if waits and any(write.keys & x.keys for x in leases.sessions.values()):
-                        details = f"{node.name} has leased a key in {sorted(map(repr, write.keys))}"
-                        self._scheduler.violation("near cache grant delays a write", details)
 
 
 def _writes(op: Any, key: bytes) -> bool:

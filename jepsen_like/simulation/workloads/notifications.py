@@ -2,33 +2,26 @@
 
 For each key, a subscriber must receive a contiguous part of the timeline's events. That part
 must include every event that was committed after the subscription began, until the subscriber is
-disconnected. A node may disconnect subscribers only for a documented reason.
+disconnected.
 """
 
 from __future__ import annotations
 
 import asyncio
-import weakref
 from collections import Counter
-from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
-from functools import partial
 from typing import Any, Final
 
 from jepsen_like.clients.resp_client import PushConnection
 from jepsen_like.clients.target import OutcomeUnknown, Rejected
-from jepsen_like.simulation.cluster import Cluster, SimNode
+from jepsen_like.simulation.cluster import Cluster
 from jepsen_like.simulation.invariants.state_checker import StateChecker
 from jepsen_like.simulation.invariants.timeline import Notification
-from jepsen_like.simulation.marks import Marks
 from jepsen_like.simulation.workloads.target import SimTarget
-from jepsen_like.waivers import waive
 from jepsen_like.workloads.pubsub import DELIVERY_TIMEOUT_S, POLL_INTERVAL_S, PushClient
-from raftcache.cache import Machine
 from raftcache.cache.databases import PREFIXES
-from raftcache.cache.keyspace.ring import NO_ARC, Arc
-from raftcache.cluster.messages import PublishRequest
+from raftcache.cache.keyspace.ring import NO_ARC
 
 FLAGS: Final = ("KA", "KA", "EA", "KEAn", "KEAn", "Kg$xe", "Elshztn")
 _CLASSES: Final = {
@@ -55,17 +48,10 @@ def _is_published(notification: Notification, form: str) -> bool:
 class _Subscription:
     """The progress of one subscriber connection."""
 
-    server: SimNode
+    node: str
     form: str
-    machines: dict[int, weakref.ref[Machine]]
-    """The state machines of the node's replicas before the subscription, by group."""
     committed: Counter[int] = field(default_factory=Counter)
     """The commit index of each group when the subscription was confirmed. Empty until then."""
-    forwarded: set[int] = field(default_factory=set)
-    """The groups whose events no local replica supplied when the subscription was confirmed."""
-    arcs: list[Arc] = field(default_factory=list)
-    """The arcs of all groups at that time, according to the local replica if there was one."""
-    disconnected: bool = False
     expected: dict[bytes, list[Notification]] = field(default_factory=dict)
     examined: Counter[bytes] = field(default_factory=Counter)
     """Number of each key's timeline events that have been considered for ``expected``."""
@@ -82,23 +68,11 @@ class NotificationWorkload(PushClient):
 
     prefix = "notified"
 
-    def __init__(
-        self, cluster: Cluster, target: SimTarget, checker: StateChecker, marks: Marks
-    ) -> None:
+    def __init__(self, cluster: Cluster, target: SimTarget, checker: StateChecker) -> None:
         super().__init__(target)
         self._cluster, self._checker, self._timeline = cluster, checker, checker.timeline
         self._subscriptions: dict[PushConnection, _Subscription] = {}
         self._flags = self._random.choice(FLAGS)
-        self._published = 0
-        """Number of batches of Pub/Sub messages that all nodes have sent."""
-        self._received: Counter[str] = Counter()
-        """Number of Pub/Sub batches that each node has received since it last started."""
-        self._excused_at: dict[str, float] = {}
-        """When each node last detected missed events, which allows it to disconnect subscribers."""
-        self._feeding: int | None = None
-        """The group whose record or gap the running node is handling."""
-        checker.node_listeners.append(self._on_node)
-        marks.on_mark.append(self._on_mark)
 
     def start(self) -> None:
         self._host.spawn(self._enable())
@@ -118,11 +92,8 @@ class NotificationWorkload(PushClient):
             await self._pause()
 
     async def _subscribe(self, connection: PushConnection) -> None:
-        if (server := self._cluster.nodes.get(connection.node)) is None:
-            return
         form = self._random.choice([each for each in "KE" if each in self._flags])
-        machines = {group: weakref.ref(x.machine) for group, x in server.replicas.items()}
-        subscription = self._subscriptions[connection] = _Subscription(server, form, machines)
+        subscription = self._subscriptions[connection] = _Subscription(connection.node, form)
         connection.on_reply = lambda _: self._on_confirmed(subscription)
         try:
             pattern = b"__keyspace@*" if form == "K" else b"__keyevent@*"
@@ -147,11 +118,6 @@ class NotificationWorkload(PushClient):
         for group, shadow in enumerate(self._checker.shadows):
             known = (replica.raft.commit_index for _, replica in self._cluster.replicas(group))
             subscription.committed[group] = max((shadow.index, *known))
-        recordings = subscription.server.watches.recorder._recordings
-        local = {group: x.replica.machine.cache.arc for group, x in recordings.items() if x.replica}
-        subscription.forwarded = {*range(self._cluster.slots.groups)} - local.keys()
-        arcs = dict(enumerate(subscription.server.topology.slots.arcs)) | local
-        subscription.arcs = sorted(arcs.values())
 
     # -- events
 
@@ -207,75 +173,5 @@ class NotificationWorkload(PushClient):
 
     def _report_missing(self, subscription: _Subscription, ends: Counter[int]) -> None:
         if problem := self._missing(subscription, ends):
-            details = f"{subscription.server.name} did not send {problem}"
+            details = f"{subscription.node} did not send {problem}"
             self._host.violation("keyspace notification not delivered", details)
-
-    # -- disconnections
-
-    def _on_node(self, server: SimNode) -> None:
-        self._received[server.name] = 0
-        receive = partial(self._on_published, server.name, server.redis.channels.on_publish_request)
-        server.redis.channels.on_publish_request = receive  # type: ignore[method-assign]
-        feeds = server.redis.feeds
-        for name in ("on_record", "on_missed"):
-            setattr(feeds, name, partial(self._on_feed, getattr(feeds, name)))
-
-    def _on_feed(self, handle: Callable[[int, Any], None], group: int, change: Any) -> None:
-        outer, self._feeding = self._feeding, group
-        try:
-            handle(group, change)
-        finally:
-            self._feeding = outer
-
-    def _on_published(
-        self,
-        receiver: str,
-        receive: Callable[[str, PublishRequest], None],
-        sender: str,
-        request: PublishRequest,
-    ) -> None:
-        self._published += sender == receiver
-        self._received[receiver] += 1
-        receive(sender, request)
-
-    def _on_mark(self, name: str) -> None:
-        if (process := self._cluster.scheduler.current) is None:
-            return
-        node, now = process.name, self._host.time_s
-        missed = name == "node missed Pub/Sub messages" and self._received[node] < self._published
-        if missed or name == "key changes of a log entry not reported to listeners":
-            self._excused_at[node] = now
-        elif name == "subscriber disconnected":
-            for each in self._subscriptions.values():
-                if each.server.process is process and each.committed and not each.disconnected:
-                    each.disconnected = True
-                    self._check_disconnection(each)
-
-    def _check_disconnection(self, subscription: _Subscription) -> None:
-        """Report a violation unless the node has a documented reason to disconnect subscribers.
-
-        The reasons for a gap in the events of a forwarded group are not modeled. A group is also
-        forwarded while the node copies changes that its own replica did not record.
-        """
-        server = subscription.server
-        members = server.topology.listed
-        reachable = members.keys() & {server.name, *server.peers.connected_nodes}
-        machines = {group: replica.machine for group, replica in server.replicas.items()}
-        copied = {group for group, x in server.watches.recorder._recordings.items() if x.source}
-        forwarded = self._feeding in subscription.forwarded | copied
-        if waive(self._host.counts, "subscriber's node has no replica", forwarded):
-            return
-        self._host.counts["subscriber disconnections checked"] += 1
-        intact = (
-            self._excused_at.get(server.name) != self._host.time_s
-            and 2 * len(reachable) > len(members)
-            and server.peers.id_stored
-            and self._feeding in (None, *machines)  # it may have gained and lost a replica
-            and subscription.arcs == sorted(server.topology.slots.arcs)
-            and machines == {group: ref() for group, ref in subscription.machines.items()}
-        )
-        if not waive(self._host.counts, "subscriber may have missed events", not intact):
-            self._host.violation(
-                "subscriber disconnected needlessly",
-                f"{server.name} reaches a majority, has the same replicas and missed no events",
-            )

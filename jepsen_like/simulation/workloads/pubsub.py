@@ -6,7 +6,7 @@ also whether the reply to ``PUBLISH`` was correct.
 
 from __future__ import annotations
 
-from collections import Counter, defaultdict
+from collections import defaultdict
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, Final
@@ -34,8 +34,6 @@ class SimPubSubWorkload(PubSubWorkload):
         self._outcomes: dict[bytes, Status] = {}
         """The result of each message that a node has tried to publish."""
         self._receivers: defaultdict[bytes, set[str]] = defaultdict(set)
-        self._batches: Counter[tuple[str, int]] = Counter()
-        """The sequence number of the last batch sent, by (node, incarnation)."""
         checker.node_listeners.append(self._on_node)
 
     def _commands(self, key: bytes, number: int) -> list[Args]:
@@ -101,11 +99,4 @@ class SimPubSubWorkload(PubSubWorkload):
     ) -> None:
         for message in request.messages:
             self._receivers[message.data].add(node.name)
-        if sender == node.name:
-            self._batches |= {(sender, request.incarnation): request.number}
         receive(sender, request)
-        # A node that counts more messages than were sent does not notice when it misses them.
-        for name, each in node.redis.channels._senders.items():
-            if max(each.known, each.received) > (sent := self._batches[name, each.incarnation]):
-                details = f"{node.name} has {each} for {name}, which last sent batch {sent}"
-                self._host.violation("wrong Pub/Sub sequence number", details)

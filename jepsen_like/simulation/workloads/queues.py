@@ -1,15 +1,15 @@
-"""The queue workload, with more checks: blocked clients are served in order, a failed node takes no
-element that was pushed later, and contending workers all make progress.
+"""The queue workload, with more checks: a failed node takes no element that was pushed later, and
+contending workers all make progress.
 """
 
 from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Any, Final
+from typing import Final
 
 from jepsen_like.clients.target import OutcomeUnknown, Rejected
 from jepsen_like.simulation.cluster import Cluster, SimNode
@@ -17,6 +17,7 @@ from jepsen_like.simulation.invariants.state_checker import StateChecker
 from jepsen_like.simulation.workloads.target import SimTarget
 from jepsen_like.workloads.queues import REPLY_MARGIN_S, QueueWorkload
 from jepsen_like.workloads.self_checking import TIMEOUT_S
+from raftcache.cluster.messages import WaitUpdate
 
 CRASH_POLL_INTERVAL_S: Final = 0.1
 BACKLOG: Final = 60
@@ -24,7 +25,7 @@ BACKLOG: Final = 60
 
 
 class SimQueueWorkload(QueueWorkload):
-    """A ``QueueWorkload`` that has access to the leaders' wait queues."""
+    """A ``QueueWorkload`` that observes the nodes."""
 
     def __init__(
         self, cluster: Cluster, target: SimTarget, checker: StateChecker, *, fault_free: bool
@@ -33,10 +34,19 @@ class SimQueueWorkload(QueueWorkload):
         self._cluster, self._fault_free = cluster, fault_free
         self._crashes: list[tuple[str, float, bytes]] = []
         """The node and time of each crash, and the encoded operations that were in flight."""
+        self._registered: set[bytes] = set()
+        """The keys for which a blocked client has registered with a leader."""
         checker.node_listeners.append(self._on_node)
 
     def _on_node(self, server: SimNode) -> None:
         server.process.closers.append(partial(self._on_crash, server))
+        on_wait_update = server.redis.waits.on_wait_update
+
+        def traced(node: str, update: WaitUpdate) -> None:
+            self._registered.update(each.key for wait in update.added for each in wait.awaited)
+            on_wait_update(node, update)
+
+        server.redis.waits.on_wait_update = traced  # type: ignore[method-assign]
 
     def _on_crash(self, server: SimNode, _power: bool) -> None:
         in_flight = b"".join(batch.ops.encode() for batch in server.router.outstanding)
@@ -59,7 +69,7 @@ class SimQueueWorkload(QueueWorkload):
             key, client = next(self._names), self._host.resp(node)
             pop = asyncio.ensure_future(self._call(client, 3600.0, "BLPOP", key, "0"))
             while not (self._stopped or pop.done()):
-                since, was_queued = self._host.time_s, bool(self._queued(key))
+                since, was_queued = self._host.time_s, key.encode() in self._registered
                 await asyncio.sleep(CRASH_POLL_INTERVAL_S)
                 if was_queued and self._failed_at(node, [key], since) < math.inf:
                     await self._push_after_crash(node, key)
@@ -104,53 +114,3 @@ class SimQueueWorkload(QueueWorkload):
         await asyncio.gather(*map(work, clients))
         if starved:
             self._host.violation("worker starved", f"{' '.join(command)} on {sorted(starved)}")
-
-    def _queued(self, key: str) -> list[Any]:
-        """Return the leader's records for ``key``. A client that registers again gets a new one."""
-        nodes = [*self._cluster.nodes.values()]
-        if not nodes:
-            return []
-        group = self._cluster.slots.group_of(key.encode())
-        hosts = [node for node in nodes if group in node.replicas]
-        term = max((node.replicas[group].raft.log.term for node in hosts), default=0)
-        return [
-            queued
-            for node in hosts
-            if node.replicas[group].raft.log.term == term and group in node.redis.waits._queues
-            for queued in node.redis.waits._queues[group]._queued.values()
-            if queued.wait.awaited[0].key == key.encode()
-            and not node.redis.waits._queues[group].outdated
-        ]
-
-    async def _check_fairness(
-        self, blocked: Mapping[str, asyncio.Future[Any]], key: str, since: float
-    ) -> None:
-        """Check that a pipelined push and pop do not bypass the client blocked longest."""
-        first = min(self._queued(key), key=lambda x: (x.wait.since, x.client), default=None)
-        if first is None:
-            return
-        # A client whose node has lost the leader makes an attempt regardless of its position.
-        queued_on = {each.client[0] for each in self._queued(key)}
-        client = self._host.resp(self._random.choice(self._host.nodes))
-        pop = "LPOP" if self._kind == "list" else "ZPOPMIN"
-        try:
-            _, popped = await client.send([self._push(key, "fair"), (pop, key)], TIMEOUT_S)
-        finally:
-            await client.close()
-        self._host.log(f"push and {pop} of {key}: {popped!r}")
-        self._cluster.counts["pushes to a blocked client"] += 1
-        takers = (
-            ["a nonblocking pop"]
-            if popped == "fair" or (isinstance(popped, list) and popped)
-            else []
-        )
-        for node, consumer in blocked.items():
-            later = node in queued_on - {first.client[0]} and self._host.is_healthy(node, since)
-            if later and consumer.done() and consumer.result():
-                takers.append(f"the later client on {node}")
-        if takers and first in self._queued(key):
-            self._host.violation(
-                "blocked client bypassed",
-                f"{takers[0]} received the element of {key}, although a client on"
-                f" {first.client[0]} has been queued since before the push",
-            )

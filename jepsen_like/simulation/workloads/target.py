@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import random
 import traceback
-from collections.abc import Coroutine, Iterable, Iterator, Mapping
+from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping
 from math import inf
 from typing import Any, Final, Unpack
 from unittest.mock import patch
@@ -240,11 +240,17 @@ class SimTarget(ClientHost):
         self._scheduler.log("client", message)
 
     def python_client(
-        self, nodes: Iterable[str], process: Process, **options: Unpack[Options]
+        self,
+        nodes: Iterable[str],
+        process: Process,
+        configure: Callable[[Dispatcher], None] = lambda _: None,
+        **options: Unpack[Options],
     ) -> AsyncClient:
         driver = SimDriver(process, options.get("max_connections", DEFAULT_MAX_CONNECTIONS))
         urls = [f"http://{node}:{PORTS['http']}" for node in nodes]
-        return AsyncClient._sharing(Dispatcher(urls, options, driver), driver)
+        dispatcher = Dispatcher(urls, options, driver)
+        configure(dispatcher)
+        return AsyncClient._sharing(dispatcher, driver)
 
     # -- Target
 

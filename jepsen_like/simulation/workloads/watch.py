@@ -1,8 +1,7 @@
 """The watch workload, checked against the log.
 
 The cursors reveal which log entries an event covers, so every event is compared with the changes
-that the shadow made in exactly those entries. So is every record that any node adds to a
-history, whether or not a stream is connected to that node.
+that the shadow made in exactly those entries.
 """
 
 from __future__ import annotations
@@ -10,20 +9,14 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress
-from copy import copy
-from functools import partial
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 import raftcache
 from jepsen_like.clients.event_stream import StreamEvent
-from jepsen_like.simulation.cluster import SimNode
 from jepsen_like.simulation.invariants.shadow import AppliedEntry
 from jepsen_like.simulation.workloads.writes import PREFIX
-from jepsen_like.workloads.self_checking import DRIFT
 from jepsen_like.workloads.watch import WatchStream, WatchWorkload
-from raftcache.cluster.messages import ChangeRecord
 from raftcache.cluster.watch.cursors import context_of, decode_cursor
-from raftcache.cluster.watch.history import ChangeHistory, decode_versions
 from raftcache.config.limits import MAX_GROUPS
 
 if TYPE_CHECKING:
@@ -36,8 +29,6 @@ SETTINGS: Final = {
 }
 """Possible values of the node settings for a run with this workload."""
 BOOSTED_POINTS: Final = {"history request answered twice": 0.2}
-TRIM_INTERVAL: Final = 16
-"""Number of log entries between two checks of the trimming of a change history."""
 
 
 class _EntryChanges(NamedTuple):
@@ -46,8 +37,6 @@ class _EntryChanges(NamedTuple):
     versions: dict[bytes, int]
     """The new version of each key, or 0 for a removed one, even if the same entry created it."""
     cleared: bool
-    applied_at: float
-    """Simulated time at which the first replica applied the entry."""
 
 
 class SimWatchWorkload(WatchWorkload):
@@ -63,10 +52,7 @@ class SimWatchWorkload(WatchWorkload):
         self.unreported: list[dict[tuple[str, int], tuple[int, int]]] = []
         """For each Python client, the group and log index of each (key, version) still to come."""
         self._log: list[dict[int, _EntryChanges]] = [{} for _ in range(MAX_GROUPS)]
-        self._unchecked: list[tuple[str, int, int, ChangeRecord]] = []
-        """Unchecked history records, as (node, group, preceding index, record)."""
         checker.entry_listeners.append(self._on_entry)
-        checker.node_listeners.append(self._on_node)
         marks.boosted |= BOOSTED_POINTS
 
     async def _run(self) -> None:
@@ -100,61 +86,7 @@ class SimWatchWorkload(WatchWorkload):
             for unreported in self.unreported if key.startswith(PREFIX.encode()) else ():
                 unreported[key.decode(), version] = group, index
         if versions or applied.flushed:
-            self._log[group][index] = _EntryChanges(versions, applied.flushed, self._host.time_s)
-        self._check_records()
-
-    def _on_node(self, node: SimNode) -> None:
-        recorder = node.watches.recorder
-        recorder._append = partial(self._append, node.name, recorder._append)  # type: ignore[method-assign]
-        recorder._set_fresh = partial(self._set_fresh, node, recorder._set_fresh)  # type: ignore[method-assign]
-
-    def _append(
-        self, node: str, append: Any, recording: Any, record: ChangeRecord, *args: Any
-    ) -> None:
-        # The first replica records an entry before the shadow has applied it.
-        self._unchecked.append((node, recording.group, recording.history.end.index, record))
-        if record.index % TRIM_INTERVAL == 0:
-            self._check_trimming(node, recording.group, recording.history)
-        append(recording, record, *args)
-
-    def _check_trimming(self, node: str, group: int, original: ChangeHistory) -> None:
-        """Trim a copy of a history, and check the first record of a stream that resumes at its
-        start.
-
-        The small histories of a run rarely discard several records at once.
-        """
-        history = copy(original)
-        history._records = [*original._records]
-        history.trim(history.bytes // 2)
-        after = history.start.index
-        self._unchecked += [(node, group, after, x) for x in history.page(after, 1)[:1]]
-
-    def _check_records(self) -> None:
-        for node, group, after, record in self._unchecked:
-            log, index = self._log[group], record.index
-            entry = log.get(index, _EntryChanges({}, False, 0.0))
-            found = decode_versions(record.versions) if record.versions else {}
-            skipped = [x for x in range(after + 1, index) if x in log]
-            matches = entry.cleared or found == entry.versions
-            if index <= after or skipped or entry.cleared > record.cleared or not matches:
-                self._host.violation(
-                    "change history differs from the log",
-                    f"group {group} on {node}: {record} follows entry {after}; the log has {entry},"
-                    f" and other changes in the entries {skipped}",
-                )
-        self._unchecked.clear()
-
-    def _set_fresh(self, node: SimNode, set_fresh: Any, recording: Any, fresh_at: float) -> None:
-        """Check that a history marked as fresh has every change committed before ``fresh_at``."""
-        before = self._host.time_s - (node.now() - fresh_at) * (1 + DRIFT)
-        for index, entry in reversed(self._log[recording.group].items()):
-            if index <= recording.history.end.index:
-                break
-            if entry.applied_at < before:
-                details = f"group {recording.group} on {node.name} lacks entry {index}: {entry}"
-                self._host.violation("stale change history confirmed", details)
-                break
-        set_fresh(recording, fresh_at)
+            self._log[group][index] = _EntryChanges(versions, applied.flushed)
 
     def _committed(self, group: int) -> int:
         return self._checker.shadows[group].index

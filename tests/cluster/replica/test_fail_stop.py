@@ -79,12 +79,13 @@ def test_apply_failure_is_repaired_from_a_snapshot(durable: bool, role: str) -> 
 def test_undecodable_entry_stops_the_replica() -> None:
     stage = Stage(durable=False)
     replica = stage.node(stage.followers(1)[0]).replicas[1]
-    apply_payload = replica.machine.apply_payload
+    apply_payload, before = replica.machine.apply_payload, replica.raft.applied_index
     replica.machine.apply_payload = lambda data, _: apply_payload(data[:-1])  # type: ignore[method-assign,misc,assignment]
     submit(stage, b"new")
     stage.scheduler.run(stage.scheduler.now + 2.0)
     assert replica.raft.fail_stop.stops == 1
     assert replica.machine.read(stage.key_of(1)).value == b"new"
+    assert replica.raft.installed_index > before, "it lacks the receipts of the skipped entries"
 
 
 @pytest.mark.slow

@@ -234,6 +234,39 @@ def test_acknowledgment_ends_the_wait(stage: Stage) -> None:
     holder.close()
 
 
+def test_writes_wait_for_the_revocation_of_their_own_key(stage: Stage) -> None:
+    node, holder = stage.node(), stage.node().holders.open()
+    acknowledged, ignored = new_key(stage), new_key(stage)
+    for key in (acknowledged, ignored):
+        assert acquire(stage, key, holder.id)
+    writes = []
+    for key in (acknowledged, ignored, ignored):
+        writes.append(node.write(Set(key.encode(), b"v"), node.now() + 5))
+        stage.wait(0.02)
+
+    async def acknowledge_first() -> None:
+        holder.acknowledge((await holder.take())[0][0])
+        holder.close()
+
+    node.runtime.spawn(acknowledge_first(), "holder")
+    stage.wait(PROMPT_S)
+    assert [write.done() for write in writes] == [True, False, False]
+    assert acquire(stage, ignored) is None
+    stage.result(writes[-1])
+
+
+def test_leased_key_is_not_evicted() -> None:
+    stage = start(max_memory="1mb", policy="allkeys-lru")
+    key = new_key(stage)
+    stage.set(key.encode(), b"v")
+    assert acquire(stage, key)
+    stage.wait(LEASE_S / 2)  # until the read is logged
+    for number in range(20):
+        stage.set(stage.key_of(0, number), bytes(50_000))
+    assert stage.read(stage.key_of(0)).status is Status.NOT_FOUND
+    assert stage.read(key.encode()).value == b"v"
+
+
 def test_holder_that_keeps_reading_is_not_renewed_and_loses_its_session(stage: Stage) -> None:
     key, other, holder, node = new_key(stage), new_key(stage), next(_holders), stage.node()
     first, timeouts = acquire(stage, key, holder), node.holders.counters.timeouts["ann"]

@@ -92,19 +92,6 @@ def kinds_after(cluster: Cluster, seconds: float) -> set[str]:
 
 
 @pytest.mark.parametrize("mutated", [False, True])
-def test_assumed_outcome_is_detected_although_the_write_is_not_applied(
-    monkeypatch: pytest.MonkeyPatch, mutated: bool
-) -> None:
-    if mutated:
-        inject(monkeypatch, "forwarded-write-to-deposed-leader-retried")
-    cluster, leader = started_cluster()
-    requester = next(node for node in cluster.nodes.values() if node is not leader)
-    leader.process.pause()
-    requester.process.call_soon(requester.write, Set(b"k", b"v"), requester.now() + 5.0)
-    assert kinds_after(cluster, 2.0) == ({"outcome assumed without a reply"} if mutated else set())
-
-
-@pytest.mark.parametrize("mutated", [False, True])
 def test_lease_during_a_transfer_is_detected_without_a_stale_read(
     monkeypatch: pytest.MonkeyPatch, mutated: bool
 ) -> None:

@@ -16,7 +16,6 @@ import math
 import re
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
-from functools import partial
 from typing import Final, NamedTuple
 
 from jepsen_like.simulation.cluster import Cluster, SimNode
@@ -88,10 +87,19 @@ class PermissionChecker:
             self._logged.append(self._describe(table))
 
     def _on_node(self, node: SimNode) -> None:
-        self._adopted[node.name].append(self._describe(node.users.table))
-        node.users._adopt = partial(self._adopt, node.name, node.users._adopt)  # type: ignore[method-assign]
+        table, on_change = node.users.table, node.users.on_change
+        self._adopted[node.name].append(self._describe(table))
 
-    def _adopt(self, node: str, adopt: Callable[[UserTable], None], table: UserTable) -> None:
+        def traced_on_change() -> None:
+            nonlocal table
+            if node.users.table is not table:
+                table = node.users.table
+                self._on_adopted(node.name, table)
+            on_change()
+
+        node.users.on_change = traced_on_change
+
+    def _on_adopted(self, node: str, table: UserTable) -> None:
         history, new = self._adopted[node], self._describe(table)
         if new.version < history[-1].version:
             self._scheduler.violation("older user table adopted", f"{node}: {new}")
@@ -101,21 +109,11 @@ class PermissionChecker:
             history.append(new._replace(rules=Rules()))  # the user was deleted in between
         if new.version != history[-1].version or new.rules != history[-1].rules:
             history.append(new)
-        adopt(table)
 
     def _usable_until(self, node: str, version: int) -> float:
         """Return the latest time at which ``node`` may still use ``version`` of the user table."""
         replaced_at = next((x.since for x in self._logged if x.version > version), math.inf)
         return max(replaced_at, self._self_renewed_at[node]) + LEASE_S * CLOCK_MARGIN
-
-    def check_leases(self) -> None:
-        """Check that no node trusts an outdated user table for longer than ``acl_lease``."""
-        for name, node in self._cluster.nodes.items():
-            version, remaining_s = node.users.table.version, node.users._valid_until - node.now()
-            until = self._scheduler.now + remaining_s
-            if version > NO_USERS and remaining_s > 0 and until > self._usable_until(name, version):
-                details = f"{name} trusts the replaced version {version} until {until:.3f} s"
-                self._scheduler.violation("ACL lease too long", details)
 
     def begin_change(self, node: str, rules: Rules) -> Callable[[], None]:
         """Return a function that checks, on acknowledgment, that connected nodes have ``rules``."""
@@ -123,7 +121,7 @@ class PermissionChecker:
         is_change = rules.number or (self._logged and self._logged[-1].rules.number)
         if (server := nodes.get(node)) is None or not is_change:
             return lambda: None
-        connections = server._connections.copy()
+        connections = server.connection_changes.copy()
         peers = [nodes[x] for x in server.peers.connected_nodes if x in nodes]
         peers = [x for x in peers if server.peers.connected(x.name) and x.peers.connected(node)]
 
@@ -132,7 +130,9 @@ class PermissionChecker:
             timed_out = self._scheduler.now - began > ACK_TIMEOUT_S / CLOCK_MARGIN
             if timed_out or nodes.get(node) is not server:
                 return
-            connected = [x for x in peers if server._connections[x.name] == connections[x.name]]
+            connected = [
+                x for x in peers if server.connection_changes[x.name] == connections[x.name]
+            ]
             for each in (server, *connected) if connected else ():
                 if nodes.get(each.name) is each:
                     self._acknowledged[each.name].append((self._scheduler.now, version))

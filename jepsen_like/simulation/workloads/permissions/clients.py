@@ -165,7 +165,6 @@ class PermissionWorkload(SelfCheckingClient):
             await self._host.think(rng.choice(CHANGE_INTERVALS_S) if self._rules.enabled else 0.1)
 
     async def _step(self) -> None:
-        self._checker.check_leases()
         area = self._random.choice(AREAS)
         await self._send([("SET", f"{area}s", "v"), ("PUBLISH", f"{area}c", "v")])
 

@@ -146,8 +146,15 @@ def test_partitioned_node_drops_subscribers_and_rejects_publish() -> None:
     assert re.match(b"-CLUSTERDOWN .* not sent", publisher.pipeline(("PUBLISH", "news", "b"))[0])
 
 
-def test_message_lost_in_crash_disconnects_subscriber() -> None:
+@pytest.mark.parametrize("restarted", [False, True])
+def test_message_lost_in_crash_disconnects_subscriber(restarted: bool) -> None:
     stage = Stage(durable=False)
+    if restarted:  # the new process numbers its messages from 1 again
+        subscriber(stage, "n3")
+        Client(stage, "n1").pipeline(("PUBLISH", "news", "old"))
+        stage.cluster.crash("n1", power=False)
+        stage.cluster.start("n1")
+        stage.until(stage.ready)
     reachable, unreachable = subscriber(stage, "n2"), subscriber(stage, "n3")
     stage.cluster.network.block("n1", "n3")
     assert Client(stage, "n1").pipeline(("PUBLISH", "news", "a")) == [b":1\r\n"]
