@@ -20,7 +20,6 @@ from jepsen_like.simulation.marks import Marks
 from jepsen_like.simulation.options import STALL_FACTOR, Options
 from jepsen_like.simulation.workloads.target import SimTarget
 from jepsen_like.workloads.users import LEASE_S, PROBE_TIMEOUT_S, AclWorkload
-from raftcache.cache.ops import Result
 from raftcache.cluster.replica.replica import Replica
 from raftcache.raft.log.configuration import Configuration
 
@@ -51,9 +50,7 @@ class SafetyObserver(Observer):
                 details = f"group {group} on {node.name}, index {index}: {problem}"
                 self._scheduler.violation("unsafe configuration change", details)
 
-    def on_applied(
-        self, node: SimNode, group: int, index: int, data: bytes | memoryview, results: list[Result]
-    ) -> None:
+    def on_applied(self, node: SimNode, group: int, index: int, data: bytes | memoryview) -> None:
         cluster_id, term = node.peers.membership.cluster_id, node.journals[group].term_at(index)
         where = f"{node.name} applied entry {index} of group {group}"
         if not cluster_id:
