@@ -12,8 +12,6 @@ from jepsen_like.clients.connection import PipelinedConnection, ReplyParser
 from jepsen_like.clients.host import CONNECT_TIMEOUT_S, ClientHost
 from jepsen_like.clients.target import OutcomeUnknown, Rejected
 
-THINK_S: Final = (0.03, 0.1, 0.3)
-"""Possible mean delays between requests or pipelines."""
 REPORTED_REQUESTS: Final = 12
 """Number of recent requests included in a violation report."""
 
@@ -23,15 +21,13 @@ class StrictClient(ABC):
 
     protocol: ClassVar[str]
     """Name of the protocol that this client uses: ``http``, ``resp`` or ``memcached``."""
-    speedup: ClassVar[float] = 1.0
-    """Factor by which this client's default delay between requests is shorter than ``THINK_S``."""
 
-    def __init__(self, name: str, host: ClientHost, think_s: float | None) -> None:
-        """Create a client. ``think_s`` is the mean delay between requests, randomized if None."""
+    def __init__(self, name: str, host: ClientHost, think_s: float) -> None:
+        """Create a client. ``think_s`` is the mean delay between requests."""
         self._name = name
         self._host = host
         self._rng = host.make_rng(name)
-        self._think_s = think_s or self._rng.choice(THINK_S) / self.speedup
+        self._think_s = think_s
         self._recent: deque[str] = deque(maxlen=REPORTED_REQUESTS)
         """Descriptions of the most recent requests and replies."""
         self._sent_at = 0.0
@@ -96,7 +92,7 @@ class PooledClient(StrictClient):
 
     reader: ClassVar[type[ReplyParser]]
 
-    def __init__(self, name: str, host: ClientHost, think_s: float | None) -> None:
+    def __init__(self, name: str, host: ClientHost, think_s: float) -> None:
         super().__init__(name, host, think_s)
         self._pool: dict[int, PipelinedConnection] = {}
         self._last_connection_id = 0

@@ -38,6 +38,8 @@ from jepsen_like.simulation.env.process import EPOCH
 from jepsen_like.simulation.workloads.target import SimTarget
 from jepsen_like.workloads.strict import PooledClient
 
+THINK_S: Final = (0.015, 0.05, 0.15)
+"""Possible mean delays between connections."""
 PIPELINE_DEPTHS: Final = (1, 3, 100, 100)
 
 
@@ -46,11 +48,10 @@ class Tester(PooledClient, Generic[Request]):
 
     generator_type: type[RequestGenerator[Request]]
     key_names: ClassVar[tuple[str, ...]] = ("a", "b", "c", "d")
-    speedup = 2.0
 
     def __init__(self, target: SimTarget) -> None:
         name = f"{self.protocol}-tester"
-        super().__init__(name, target, think_s=None)
+        super().__init__(name, target, target.make_rng(f"{name} pace").choice(THINK_S))
         self._target = target
         self._prefixes = (f"{name}-{n}." if n % 2 else f"{{{name}-{n}}}" for n in count(1))
         rng = target.make_rng(f"{name} requests")

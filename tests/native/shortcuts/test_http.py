@@ -301,6 +301,19 @@ def test_http_dated_write_has_one_record_on_both_paths() -> None:
         assert b'{"value":1,' in incr(time_us, query)
 
 
+def test_http_fast_path_does_not_overtake_a_request_in_python() -> None:
+    stage = Stage(durable=False, replication=1, native=True)
+    near, far = stage.leader(0), stage.leader(1)
+    client = HttpClient(stage, create_server(stage, True, near))
+    stage.cluster.network.delay(near, far, 0.05)
+    client.send("PUT", f"/v1/keys/{stage.key_of(1).decode()}", 'If-None-Match: "1", "2"', body="v")
+    stage.wait(0.01)
+    client.send("GET", f"/v1/keys/{stage.key_of(0).decode()}")
+    stage.wait(0.2)
+    assert re.findall(rb"HTTP/1.1 (\d+)", client.receive()) == [b"201", b"404"]
+    client.close()
+
+
 def test_http_pipelined_idempotent_writes_keep_their_order() -> None:
     client = HttpClient(*shared_server(True))
     incr = b"POST /v1/keys/ordered/incr HTTP/1.1\r\nHost: localhost\r\n%b\r\n"

@@ -42,6 +42,13 @@ def test_rule_patterns_match_like_key_patterns(pattern: str, key: str) -> None:
     assert bool(found) == matches(pattern.encode(), key.encode())
 
 
+@pytest.mark.parametrize(
+    "command", ["SUNIONSTORE a b c", "ZUNION 3 a b", "DEL a b", "SORT a STORE"]
+)
+def test_last_key_of_a_command_is_checked(stage: Stage, command: str) -> None:
+    assert user(stage, "~? +@all").call(f"{command} hidden") == NO_KEY
+
+
 def test_user_without_permissions_can_run_nothing(stage: Stage) -> None:
     unprivileged = user(stage, "~* &*")
     for each in TABLE.values():

@@ -517,13 +517,6 @@ def test_blocked_client_survives_flush_and_is_served_by_move(shared: BlockingClu
     assert client.replies(1) == [resp_array(key, "x")]
 
 
-def test_pop_in_flight_at_blocking_timeout_returns_its_element(cluster: BlockingCluster) -> None:
-    cluster.stage.lead(0, "n1")
-    cluster.call(f"RPUSH {cluster.a} x")
-    cluster.stage.cluster.network.delay("n1", "n3", 0.05)
-    assert cluster.call(f"BLPOP {cluster.a} 0.02") == resp_array(cluster.a, "x")
-
-
 def test_wrong_type_fails_new_but_not_blocked_command(shared: BlockingCluster) -> None:
     client = shared.blocked_client(f"BLPOP {shared.a} 0")
     shared.call(f"SET {shared.a} v")

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.support.cluster.stage import Stage
-from tests.support.resp.simulated_client import GROUPS, Client
+from tests.support.resp.simulated_client import GROUPS, Client, front_end
 
 HOUR_S = 3600.0
 IDLE_S = 10
@@ -86,8 +86,9 @@ def test_expiretime_is_stable_across_nodes_and_time(stage: Stage) -> None:
     assert clients[0].pipeline(("PEXPIREAT", "k", str(parse_int(end)), "GT")) == [b":0\r\n"]
 
 
-def test_ttl_rounds_to_nearest_second(stage: Stage) -> None:
-    client = Client(stage, "n1")
+@pytest.mark.parametrize("native", [False, True])
+def test_ttl_rounds_to_nearest_second(stage: Stage, native: bool) -> None:
+    client = Client(stage, "n1", front_end(stage, "n1", native))
     for ttl_ms, seconds in ("9900", 10), ("9400", 9):
         _, reply = client.pipeline(("SET", "k", "v", "PX", ttl_ms), ("TTL", "k"))
         assert parse_int(reply) == seconds
