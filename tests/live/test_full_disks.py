@@ -89,7 +89,7 @@ def test_storage_full_rejections_are_counted(tmp_path: Path) -> None:
     assert statistics["attempts"] > statistics["operations"]
     results.write(tmp_path, summary, outcome)
     expected = f"full disks: {statistics['operations']} operations"
-    assert expected in results.format_summary(summary)
+    assert expected in results.format_details(summary)
     assert expected in (tmp_path / "report.html").read_text()
 
 
@@ -98,7 +98,7 @@ def test_summary_omits_full_disks_when_there_were_none(tmp_path: Path) -> None:
     outcome, run = run_fake(fake, tmp_path, seconds=0.3)
     summary = results.summarize("fake", fake, run.plan, outcome, 0.0)
     assert summary["storage_full"] == {"attempts": 0, "operations": 0, "by_operation": {}}
-    assert "full disks" not in results.format_summary(summary)
+    assert "full disks" not in results.format_details(summary)
 
 
 @pytest.mark.e2e
