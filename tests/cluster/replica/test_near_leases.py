@@ -162,6 +162,29 @@ def test_packed_transaction_waits_for_lease(stage: Stage, monkeypatch: pytest.Mo
     assert unpack.call_count > 1 and stage.read(key.encode()).value == b"new"
 
 
+def test_lease_is_denied_while_a_write_is_in_flight() -> None:
+    stage = start(leader_placement="first")
+    key, leader = new_key(stage), stage.node()
+    assert acquire(stage, new_key(stage))
+    results, log = list[Result](), leader.journals[0]
+    before, deadline = log.last_index, leader.now() + 5.0
+    leader.submit(
+        [AcquireLease(key.encode(), next(_holders), "n1", "ann")], deadline, results.extend
+    )
+    stage.wait(0.0)  # the read is confirmed before the write commits
+    write = leader.write(Set(key.encode(), b"new"), deadline)
+    stage.until(lambda: bool(results))
+    assert log.last_index > before and not write.done()
+    assert (results[0].status, results[0].parts) == (Status.NOT_FOUND, ())
+
+
+def test_isolated_leader_grants_no_lease() -> None:
+    stage = start(leader_placement="first")
+    stage.isolate("n1")
+    result = stage.submit(AcquireLease(new_key(stage).encode(), next(_holders), "n1", "ann"), 0)
+    assert (result.status, result.parts) == (Status.UNAVAILABLE, ())
+
+
 def test_restore_waits_for_lease(stage: Stage) -> None:
     key, first = new_key(stage), new_key(stage, 0, "a").encode()
     page = msgspec.msgpack.encode(
