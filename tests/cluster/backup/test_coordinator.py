@@ -17,7 +17,7 @@ from raftcache.cluster.backup.coordinator import (
     BackupRejectedError,
     BackupUnavailableError,
 )
-from raftcache.cluster.messages import BackupStep
+from raftcache.cluster.messages import BackupReply, BackupRequest, BackupStep
 from raftcache.cluster.txn import coordinator as transactions
 from tests.support.cluster.stage import Stage
 
@@ -122,6 +122,19 @@ def test_backup_coordinator_crash_resumes_writes_and_frees_state() -> None:
     assert stage.set(b"k", b"v", other).status is Status.CREATED
     assert 0.05 < stage.scheduler.now - started_at < 0.05 + coordinator.PAUSES_MS[0] / 1000
     stage.until(lambda: not held_backups(stage), 0.6 + stage.node(leader).settings.backup_timeout)
+
+
+@pytest.mark.parametrize("written", [False, True])
+def test_backup_is_confirmed_only_if_the_group_is_unchanged(written: bool) -> None:
+    stage, replies = Stage(groups=1), list[BackupReply]()
+    on_request = stage.node(stage.leader(0)).backups.frozen.on_request
+    on_request(BackupRequest(1, "b", BackupStep.FREEZE, pause_ms=50), replies.append)
+    stage.until(lambda: len(replies) == 1)
+    if written:
+        stage.set(b"k", b"v")  # waits until the pause expires
+    on_request(BackupRequest(2, "b", BackupStep.CONFIRM), replies.append)
+    stage.until(lambda: len(replies) == 2)
+    assert [bool(reply.rejection) for reply in replies] == [False, written]
 
 
 def test_backup_fails_on_deposed_leader() -> None:

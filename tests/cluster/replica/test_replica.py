@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 import pytest
 
 from raftcache.cache import Machine
@@ -39,6 +41,19 @@ def test_expired_key_stays_expired_after_failover(stage: Stage) -> None:
     assert stage.read(key).status is Status.NOT_FOUND
     stage.cluster.crash(leader, power=False)
     assert stage.read(key, survivor).status is Status.NOT_FOUND
+
+
+@pytest.mark.parametrize("native", [False, True])
+def test_lease_read_does_not_reveal_an_uncommitted_expiration(native: bool) -> None:
+    stage = Stage(groups=1, native=native)
+    leader = stage.leader(0)
+    read = partial(stage.read, b"k", leader, consistency=Consistency.LEASE)
+    stage.set(b"k", b"v", ttl_ms=50)
+    read()
+    stage.isolate(leader)
+    assert read().status is Status.OK
+    stage.wait(0.06)
+    assert read().status is Status.UNAVAILABLE
 
 
 def test_group_clock_continues_after_idle_leader_crash(stage: Stage) -> None:

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from raftcache.cache.engine import state_machine
-from raftcache.cache.ops import PIPELINE_FULL, Get, Incr, Result, Status
+from raftcache.cache.ops import PIPELINE_FULL, Append, Get, Incr, Result, Status
 from raftcache.cluster.batches import final_deadline
 from raftcache.cluster.replica import proposer
 from raftcache.compat.redis.evaluation import evaluator as evaluation
@@ -51,6 +51,14 @@ def test_pipeline_is_applied_once_and_in_order(stage: Stage, at_leader: bool) ->
     assert [x.value for x in results[2::5]] == [b"$1\r\n%d\r\n" % n for n in range(1, 9)]
     assert [x.value for x in results[3::5]] == [x.value for x in results[0::5]]
     assert {x.status for x in results[4::5]} == {Status.PRECONDITION_FAILED}
+
+
+def test_batch_that_the_state_machine_cuts_off_is_applied_once(stage: Stage) -> None:
+    keys, size = [stage.key_of(0, number) for number in range(3)], state_machine.MIN_EDIT_BYTES
+    for key in keys:
+        stage.set(key, bytes(size))
+    run(stage, stage.leader(0), [Append(key, b"x", size + 2) for key in keys], timeout_s=0.1)
+    assert [len(stage.read(key).value or b"") for key in keys] == [size + 1] * 3
 
 
 def test_deferred_read_returns_the_state_at_its_position(
