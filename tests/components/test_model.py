@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
+from itertools import product
 from random import Random
 from unittest.mock import patch
 
@@ -17,12 +18,19 @@ from raftcache.cache.engine import sessions
 from raftcache.cache.keyspace.table import DEFAULT_TABLE, Table
 from raftcache.cache.ops import (
     Atomic,
+    Clear,
+    Condition,
     Configure,
+    Decide,
+    Delete,
     Detach,
     Divide,
     Execute,
+    Expire,
     Idempotent,
     LogCommand,
+    Match,
+    Op,
     Prepare,
     Query,
     Result,
@@ -118,6 +126,34 @@ def test_invalid_operations_are_rejected_as_in_the_model(log: list[LogCommand]) 
     pair = Comparison()
     for command in log:
         pair.apply(command)
+
+
+@pytest.mark.parametrize("encoded", [False, True])
+def test_every_condition_matches_the_model(encoded: bool) -> None:
+    pair, key = Comparison(encoded=encoded), b"k"
+    states: list[Op] = [Delete(key), Set(key, b"1"), Set(key, b"2", 5), Set(key, b"1", 9)]
+    for state, match, get in product(states, Match, (False, True)):
+        for write in (Set(key, b"3", 5), Expire(key, 5), Delete(key)):
+            condition = Condition(match, (pair.model.version + 1,), b"1")
+            pair.apply(LogCommand(0, (), (state, replace(write, condition=condition, get=get))))
+
+
+@pytest.mark.parametrize("events", ["", "KEA"])
+@pytest.mark.parametrize(
+    "change",
+    [
+        pytest.param(LogCommand(5, (), ()), id="expiration"),
+        pytest.param(LogCommand(0, (), (Clear(),)), id="flush"),
+        pytest.param(LogCommand(0, (), (Configure(500, "cache-lru", 50, 3),)), id="smaller budget"),
+        pytest.param(LogCommand(0, (), (Divide(),)), id="split"),
+    ],
+)
+def test_commit_after_a_change_matches_the_model(change: LogCommand, events: str) -> None:
+    pair, writes = Comparison(encoded=True), Atomic(tuple(Set(key, b"", 5) for key in KEYS[:30]))
+    for op in (Configure(0, "cache-lru", 50, 3, events=events), Prepare(b"txn", (), 100, writes)):
+        pair.apply(LogCommand(0, (), (op,)))
+    pair.apply(change)
+    pair.apply(LogCommand(0, (), (Decide(b"txn", 100, commit=True),)))
 
 
 @pytest.mark.parametrize(
