@@ -16,7 +16,7 @@ from unittest.mock import patch
 from jepsen_like.simulation.invariants.shadow import is_within
 from jepsen_like.simulation.knobs import randomized_knobs
 from raftcache.cache import Machine, ops
-from raftcache.cache.command_batch import CommandBatch
+from raftcache.cache.command_batch import CommandBatch, decode_commands
 from raftcache.cache.engine import sessions, snapshot
 from raftcache.cache.engine.participant import all_keys
 from raftcache.cache.engine.sessions import CLIENT_PREFIX
@@ -26,6 +26,7 @@ from raftcache.cache.keyspace.table import DEFAULT_TABLE, Table
 from tests.components.cases import run_cases
 from tests.support.cache.overlay import apply, call
 from tests.support.cache.snapshots import restore_machine
+from tests.support.cache.strategies import snapshot_of
 
 EPOCH_MS = 10**6
 ENTRIES = 40
@@ -114,10 +115,6 @@ def tiny_limits(rng: Random) -> Iterator[None]:
         yield
 
 
-def snapshot_of(machine: Machine) -> bytes:
-    return b"".join(machine.snapshot())
-
-
 def observe(machine: Machine, entry: ops.LogCommand, keys: list[bytes]) -> dict[str, object]:
     """Apply ``entry``, and return all that a replica can observe of it."""
     cache = machine.cache
@@ -129,7 +126,7 @@ def observe(machine: Machine, entry: ops.LogCommand, keys: list[bytes]) -> dict[
     return {
         "results": results,
         "reads": ([*values], expiry_pending),
-        "validated reads": [*machine.query(reads, entry.now_ms)[0]],
+        "validated reads": [*machine.query(decode_commands(reads.encode()), entry.now_ms)[0]],
         "evicted": evicted,
         "changed": {*changed},
         "bytes": (cache.table.used, cache.table.pinned_bytes),
@@ -156,7 +153,7 @@ def replicas_agree(rng: Random) -> None:
             for _ in range(ENTRIES // 4):
                 apply_to_both(workload.entry())
                 chunks += islice(unread, 1)
-            assert b"".join((*chunks, *unread)) == expected, "later entries changed a snapshot"
+            assert b"".join((*chunks, *unread)) == expected, "the snapshots differ"
             if rng.random() < 0.3:
                 apply_to_both(workload.settings(evicts=True))
             elif rng.random() < 0.2:

@@ -48,6 +48,7 @@ from tests.support.cache.strategies import (
     no_evict_prefixes,
     operations,
     policies,
+    snapshot_of,
     wild_logs,
 )
 from tests.support.reference.comparison import Comparison
@@ -88,9 +89,9 @@ def apply_random_entries(rng: Random, pair: Comparison, count: int) -> None:
     for _ in range(count):
         pair.apply(generator.command(), late=rng.random() < 0.3, staged=rng.random() < 0.2)
         if rng.random() < (0.3 if pair.machine.participant.locks else 0.05):
-            data = b"".join(pair.machine.snapshot())
+            data = snapshot_of(pair.machine)
             pair.machine = restore_machine(data, rng.choice((DEFAULT_TABLE, Table)))
-            assert b"".join(pair.machine.snapshot()) == data
+            assert snapshot_of(pair.machine) == data
     sessions = pair.model.sessions.items()
     retries = [Idempotent(name, x.seq, x.op) for name, x in sessions if type(x.op) is not bytes]
     pair.apply(LogCommand(0, (), tuple(retries)))
@@ -145,7 +146,7 @@ def test_every_condition_matches_the_model(encoded: bool) -> None:
         pytest.param(LogCommand(5, (), ()), id="expiration"),
         pytest.param(LogCommand(0, (), (Clear(),)), id="flush"),
         pytest.param(LogCommand(0, (), (Configure(500, "cache-lru", 50, 3),)), id="smaller budget"),
-        pytest.param(LogCommand(0, (), (Divide(),)), id="split"),
+        pytest.param(LogCommand(5, (), (Divide(),)), id="expiration in a split"),
     ],
 )
 def test_commit_after_a_change_matches_the_model(change: LogCommand, events: str) -> None:

@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 
 from raftcache.cache import Machine, SnapshotError, SnapshotRestorer
 from raftcache.cache.engine.snapshot import CHUNK_BYTES, FRAME_ENTRIES, MAGIC
-from raftcache.cache.keyspace.table import rows
+from raftcache.cache.keyspace.table import DEFAULT_TABLE, AnyTable, Table, rows
 from raftcache.cache.ops import Delete, Idempotent, Incr, LogCommand, Set
 from tests.support.cache.snapshots import restore_machine
 from tests.support.cache.strategies import (
@@ -130,6 +130,17 @@ def test_eviction_order_and_counts_survive_restore(policy: str) -> None:
         machine.stats.bytes,
         machine.sessions.used,
     )
+
+
+@each_policy
+@pytest.mark.parametrize("table_type", dict.fromkeys((DEFAULT_TABLE, Table)))
+def test_restored_machine_evicts_the_same_keys(policy: str, table_type: type[AnyTable]) -> None:
+    machine = filled(policy, 100)
+    restored = restore_machine(snapshot_of(machine), table_type)
+    writes = tuple(Set(b"new:%d" % number, bytes(1000)) for number in range(40))
+    for each in (machine, restored):
+        each.apply(LogCommand(0, (), writes))
+    assert restored.stats.evictions and snapshot_of(restored) == snapshot_of(machine)
 
 
 @each_policy

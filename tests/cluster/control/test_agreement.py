@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from raftcache.cache.ops import ConfigOverride, Configure, Set
+from raftcache.cache.ops import ConfigOverride, Configure, Set, Status
 from tests.support.cluster.stage import Stage
 
 MB = 1024 * 1024
@@ -151,9 +151,18 @@ def test_shared_settings_change_only_with_majority() -> None:
     assert {*stage.node().status().pending_settings} == {*WRONG}
     restart(stage, "n2", **WRONG)
     after = settings_of(stage)
+    assert after.idempotency_key_ttl_ms == 1000
     assert (after.policy, after.no_evict_prefixes, after.max_idempotency_keys) == (
         "cache-random",
         (b"lock:", b"other:"),
         1,
     )
     assert stage.node().status().pending_settings == ()
+
+
+def test_outdated_setting_is_replaced_while_the_members_are_unchanged() -> None:
+    stage = Stage(groups=1, durable=False)
+    stage.wait(1.5)
+    agreed = settings_of(stage)
+    assert stage.submit(replace(agreed, max_idempotency_keys=7), 0).status is Status.OK
+    stage.until(lambda: settings_of(stage) == agreed)

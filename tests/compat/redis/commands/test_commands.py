@@ -77,6 +77,7 @@ def test_increx_and_conditional_deletes(
 def test_increx_enx_keeps_the_first_expiration(machine: Machine) -> None:
     limited = "increx k ubound 2 px 1000 enx"
     assert [call(machine, limited) for _ in range(3)] == ["*2 :1 :1", "*2 :2 :1", "*2 :2 :0"]
+    assert call(machine, "increx k byint 0 px 9000 enx") == "*2 :2 :0"
     assert machine.read(b"k", 1400).ttl_ms == 600
     assert call(machine, "increx k px 5000") == "*2 :3 :1"
     assert machine.read(b"k").ttl_ms == 5000

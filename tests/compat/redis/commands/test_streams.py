@@ -105,6 +105,15 @@ def test_groups_with_adjacent_names_have_separate_consumers() -> None:
         assert server.call("XGROUP", "DESTROY", "k", name) == b":1\r\n"
 
 
+def test_destroyed_group_leaves_no_data() -> None:
+    server = server_with_stream(1)
+    before = server.machine.stats.bytes
+    server.call("XGROUP", "CREATE", "k", "other", 0)
+    server.call("XREADGROUP", "GROUP", "other", "ann", "STREAMS", "k", ">")
+    assert server.call("XGROUP", "DESTROY", "k", "other") == b":1\r\n"
+    assert server.machine.stats.bytes == before
+
+
 def test_overlong_name_is_rejected_and_nothing_is_delivered() -> None:
     server, name = server_with_stream(1), bytes(MAX_NAME_BYTES + 1)
     assert b"the limit is 1024" in server.call("XGROUP", "CREATE", "k", name, 0)

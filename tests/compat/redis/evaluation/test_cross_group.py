@@ -13,6 +13,7 @@ from raftcache.cache.ops import (
     Atomic,
     Delete,
     Eval,
+    Expire,
     Get,
     Incr,
     Move,
@@ -93,6 +94,14 @@ def test_cross_group_commands_keep_values_and_expirations(
     assert (moved.value, moved.flags, moved.number) == (b"text", 7, expires_ms)
     assert 59_000 < moved.ttl_ms <= 60_000 and stage.read(three).status is Status.NOT_FOUND
     stage.until(lambda: transactions_settled(stage))
+
+
+def test_cross_group_evaluation_keeps_or_changes_each_ttl(stage: Stage) -> None:
+    kept, changed = stage.key_of(0), stage.key_of(1)
+    for key in (kept, changed):
+        stage.write(Atomic((command("sadd", key, b"a", b"b"), Expire(key, 60_000))))
+    run_transaction(stage, Atomic((command("smove", kept, changed, b"a"), Expire(changed, 9000))))
+    assert 0 < stage.read(changed).ttl_ms <= 9000 < stage.read(kept).ttl_ms
 
 
 def test_cross_group_msetnx_fails_alone_in_a_transaction(stage: Stage) -> None:
