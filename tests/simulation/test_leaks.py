@@ -198,11 +198,7 @@ def inject_faults(stage: Stage, target: UncheckedTarget) -> None:
     cluster.start("n2")
     cluster.raise_groups(GROUPS)
     stage.until(lambda: cluster.newest_list().owners == GROUPS, 30.0)
-    snapshots = [
-        x.machine.snapshot() for node in cluster.nodes.values() for x in node.hosted.values()
-    ]
-    stage.wait(2.0)  # replicas move, and writes replace values that the snapshots retain
-    snapshots.clear()
+    stage.wait(2.0)  # replicas move
 
 
 def leaks_after_load_and_faults() -> dict[str, int]:
@@ -226,6 +222,16 @@ def test_nodes_release_all_resources() -> None:
             blocks = live_blocks()
             assert leaks_after_load_and_faults() == {}
     assert live_blocks() <= blocks, "the C extension has leaked memory"
+
+
+def test_values_replaced_during_a_snapshot_are_freed() -> None:
+    stage = CensusStage(size=1, groups=1, native=True, state_check_interval=3600.0)
+    writes = [Set(b"%d" % number, b"v") for number in range(1000)]
+    stage.batch(writes)
+    snapshot = stage.node().replicas[0].machine.snapshot()
+    stage.batch(writes)
+    del snapshot
+    assert stage.leaks() == {}
 
 
 def test_census_finds_every_kind_of_leak() -> None:
