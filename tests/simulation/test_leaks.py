@@ -28,10 +28,12 @@ from jepsen_like.workloads.registry import FEATURES
 from raftcache.cache import Machine
 from raftcache.cache.keyspace.table import Table, rows
 from raftcache.cache.ops import AcquireLease, Clear, Configure, Delete, LogCommand, Set
+from raftcache.cluster.messages import ScriptUpdate
 from raftcache.native import ENABLED, core
 from tests.support.cluster.stage import Stage
 from tests.support.jepsen.census import Holding, census, reachable
 from tests.support.native.memory import live_blocks
+from tests.support.resp.simulated_client import Client
 
 NODES, GROUPS = 4, 3
 SETTINGS: dict[str, Any] = {
@@ -62,7 +64,7 @@ ABANDONED_REQUESTS = (
 
 RETAINED = {
     "The log, until it is compacted": """
-        GroupLog.entries GroupLog.bytes PagedRecords.* Segments.* RemovedLog.*
+        *Log.entries *Log.bytes PagedRecords.* Segments.* RemovedLog.*
         timer:WriteAheadLog.* file:log/journal-N
     """,
     "State that outlives keys and has its own limit": """
@@ -231,6 +233,17 @@ def test_values_replaced_during_a_snapshot_are_freed() -> None:
     snapshot = stage.node().replicas[0].machine.snapshot()
     stage.batch(writes)
     del snapshot
+    assert stage.leaks() == {}
+
+
+def test_fetch_of_a_script_leaves_nothing_behind() -> None:
+    stage = CensusStage(groups=1, durable=False)
+    client = Client(stage, stage.followers(0)[0])
+    sha = client.pipeline(("SCRIPT", "LOAD", "return redis.call('INCR', 'a')"))[0].split()[1]
+    stage.wait(0.1)
+    stage.node(stage.leader(0)).redis.scripts.on_update(client.node, ScriptUpdate([], flush=True))
+    assert client.pipeline(("EVALSHA", sha, "1", "a")) == [b":1\r\n"]
+    client.close()
     assert stage.leaks() == {}
 
 
