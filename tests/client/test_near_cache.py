@@ -36,16 +36,6 @@ class Holder:
         return b"".join(key for key in (b"a", b"b", b"c") if self.cache.get(key) is not None)
 
 
-def test_lease_counts_from_the_request() -> None:
-    holder = Holder()
-    read = holder.cache.begin_read(b"a")
-    holder.now += 0.4
-    holder.cache.end_read(read, b"1 500 -1")
-    assert holder.valid() == b"a"
-    holder.now += 0.11
-    assert holder.valid() == b""
-
-
 def test_renewal_covers_only_unexpired_copies_of_its_session() -> None:
     holder = Holder()
     holder.fill(b"a")

@@ -6,6 +6,7 @@ import os
 from collections.abc import Callable
 from random import Random
 
+from jepsen_like.simulation.env.scheduler import Scheduler
 from tests.support.repetitions import DEFAULT_EXAMPLES, EXAMPLES
 
 
@@ -18,3 +19,9 @@ def run_cases(case: Callable[[Random], object], count: int) -> None:
         except BaseException as error:
             error.add_note(f"Replay this case with RAFTCACHE_SEED={seed}.")
             raise
+
+
+def assert_no_violation(scheduler: Scheduler) -> None:
+    """Fail if a callback or a task has raised an exception, which the scheduler only records."""
+    if found := scheduler.violations:
+        raise AssertionError(str(found[0]))

@@ -34,7 +34,7 @@ from raftcache.raft.replication.batching import Batching
 from raftcache.runtime.buggify import simulated
 from raftcache.storage.group_log import GroupLog
 from raftcache.storage.wal import WriteAheadLog
-from tests.components.cases import run_cases
+from tests.components.cases import assert_no_violation, run_cases
 from tests.support.logs import discard_logs  # noqa: F401
 
 STEPS: Final = 300
@@ -112,6 +112,8 @@ class _Group:
         network.incarnations, network.incarnation_of = {}, lambda name: 1
         network.merge_incarnations = network.incarnations.update
         self.process = runtime.process
+        self.promised_until = 0.0
+        """The end of the last lease that this process has granted to a leader."""
         self.machine = cast(Any, _Machine(runtime))
         log = GroupLog.open(runtime, wal, self.id, f"/group-{self.id}")
         self.raft = RaftGroup(self.id, INITIAL, OPTIONS, log, self.machine, network)
@@ -122,6 +124,8 @@ class _Group:
         self.sent[type(message)] = message
         if isinstance(message, wire.Vote | wire.PreVoteGranted | wire.PreVote):
             assert not self.raft.recovery.active, f"{message} was sent during recovery"
+        if isinstance(message, wire.PreVoteGranted | wire.PreVote):
+            assert self.raft.runtime.now() >= self.promised_until, "election during a lease"
         if type(message) is wire.LeaderCheckReply:
             assert message.term >= self.term and not self.lost, "a deposed leader was confirmed"
         elif type(message) is wire.Vote:
@@ -167,12 +171,14 @@ class _Group:
         rng.choice((self.request_vote, self.append, self.send_snapshot))()
 
     def request_vote(self) -> None:
-        """Request a vote for a candidate whose log is slightly older or newer."""
+        """Request a pre-vote and a vote for a candidate whose log is slightly older or newer."""
         rng, log, name = self.rng, self.raft.log, self.rng.choice(PEERS)
         term, before = rng.choice(self.leaders[-2:]).term, (log.term, log.voted_for)
         end = log.last_term + rng.randint(-1, 1), log.last_index + rng.randint(-1, 1)
+        self.raft.on_message(name, wire.PreVote(self.id, log.term, end[1], end[0]))
+        pre_vote = self.sent.pop(wire.PreVoteGranted, None)
         self.raft.on_message(name, wire.RequestVote(self.id, term, end[1], end[0], True))
-        if (log.term, log.voted_for) == (term, name) != before:
+        if pre_vote or (log.term, log.voted_for) == (term, name) != before:
             assert end >= (log.last_term, log.last_index), "vote for an outdated log"
 
     def _leader(self, commit_probability: float) -> _Leader:
@@ -203,7 +209,11 @@ class _Group:
         entries = leader.log[start : start + rng.choice((0, 1, 99, 99))]
         fields = leader.term, start, leader.log[start - 1][1], leader.commit, entries, 0
         self._deliver(leader, wire.Append(self.id, *fields))
-        self._deliver(leader, wire.LeaderCheck(self.id, leader.term, 1, 0))
+        lease_ms = rng.choice((0, 0, 0, 600))
+        self.sent.pop(wire.LeaderCheckReply, None)
+        self._deliver(leader, wire.LeaderCheck(self.id, leader.term, 1, lease_ms))
+        if lease_ms and wire.LeaderCheckReply in self.sent:
+            self.promised_until = self.raft.runtime.now() + lease_ms / 1000
 
     def send_snapshot(self) -> None:
         """Send a snapshot, and sometimes delay its last chunks."""
@@ -252,6 +262,9 @@ class _Group:
             raft.on_message(raft.leader, wire.Heartbeat(self.id, term, index, 2**60))
         assert self.machine.clock.now_ms() < 2**60, "an outdated heartbeat set the group clock"
 
+    def disconnect_leader(self) -> None:
+        self.raft.on_down(self.leaders[-1].name)
+
     def step(self) -> None:
         raft = self.raft
         self.check_outdated_heartbeats()
@@ -263,6 +276,7 @@ class _Group:
             self.request_vote: 2,
             self.send_snapshot: 1,
             self.deliver_delayed: 1,
+            self.disconnect_leader: 1,
             raft.on_timer: 4,
             raft.log.request_snapshot: 1,
             raft.fail_stop.on_diverged: 0.2 * (raft.fail_stop.stop is None),
@@ -359,7 +373,7 @@ def _fuzz(scheduler: Scheduler, marks: Marks) -> None:
         group, events = rng.choice(groups), rare_events()
         runtime.call_soon(group.step)
         scheduler.run(scheduler.now + rng.choice((0.0, 0.0, 0.001, 0.003, 0.01, 0.1)))
-        assert not scheduler.violations, str(scheduler.violations[0])
+        assert_no_violation(scheduler)
         group.check()
         if rng.random() < 0.03:
             # A failed read of a log entry aborts the process by design.
@@ -390,6 +404,6 @@ def test_replica_keeps_its_guarantees_under_dense_faults() -> None:
         marks.boosted["segment ended early"] = 0.2
         with simulated(marks):
             _fuzz(scheduler, marks)
-        assert not scheduler.violations, str(scheduler.violations[0])
+        assert_no_violation(scheduler)
 
     run_cases(case, 50)
