@@ -106,7 +106,8 @@ class _Group:
     def open(self, runtime: SimRuntime, wal: WriteAheadLog) -> None:
         """Start the replica from the contents of the disk."""
         network: Any = SimpleNamespace(node="node", runtime=runtime, batching=Batching(runtime))
-        network.send, network.connected = self._on_send, PEERS.__contains__
+        self.connected = {*PEERS}
+        network.send, network.connected = self._on_send, self.connected.__contains__
         network.connected_nodes = network.other_members = PEERS
         network.id_stored = network.incarnation_acked = network.may_bootstrap = True
         network.incarnations, network.incarnation_of = {}, lambda name: 1
@@ -263,17 +264,20 @@ class _Group:
         assert self.machine.clock.now_ms() < 2**60, "an outdated heartbeat set the group clock"
 
     def disconnect_leader(self) -> None:
+        """Close the leader's connection until the next step."""
+        self.connected.remove(self.leaders[-1].name)
         self.raft.on_down(self.leaders[-1].name)
 
     def step(self) -> None:
         raft = self.raft
+        self.connected.update(PEERS)
         self.check_outdated_heartbeats()
         if raft.recovery.ignores_messages and self.rng.random() < 0.7:
             self.reply_to_recovery()
         weights = {
             self.append: 12,
             self.elect: 1 if raft.recovery.active else 3,
-            self.request_vote: 2,
+            self.request_vote: 4,
             self.send_snapshot: 1,
             self.deliver_delayed: 1,
             self.disconnect_leader: 1,
@@ -287,6 +291,7 @@ class _Group:
         """Elect the replica, and check that it decides nothing while only one follower keeps up."""
         raft, rng, decided = self.raft, self.rng, list[Any]()
         inherited = self.leaders[raft.log.last_term - 1].log[: raft.log.last_index]
+        self.connected.update(PEERS)
         raft.election.campaign()
         term, commit = raft.log.term, raft.commit_index
         raft.network.incarnations["b"] = 2  # this voter has restarted since its vote
@@ -362,17 +367,25 @@ def _fuzz(scheduler: Scheduler, marks: Marks) -> None:
         for group in groups:
             group.open(runtime, wal)
             group.check()
-        disk.flaky = rng.choice((0.0, 0.4))
+        disk.flaky = rng.choice((0.0, 0.4, 0.4))
+        disk.errors["fdatasync"] = rng.choice((0, 1))
         return runtime
 
     def rare_events() -> int:
         return disk.failures + sum(len(group.votes) for group in groups)
 
+    def run_until_rare_event(seconds: float) -> bool:
+        before = rare_events()
+        return scheduler.run_until(lambda: rare_events() > before, scheduler.now + seconds)
+
+    # After a vote or a failed write, steps are short and crashes are likely.
     runtime, risk = start(), 0.0
     for _ in range(STEPS):
-        group, events = rng.choice(groups), rare_events()
+        group = rng.choice(groups)
         runtime.call_soon(group.step)
-        scheduler.run(scheduler.now + rng.choice((0.0, 0.0, 0.001, 0.003, 0.01, 0.1)))
+        durations = (0.001, 0.002) if risk > 0.1 else (0.0, 0.0, 0.001, 0.003, 0.01, 0.1)
+        risk = 0.25 if run_until_rare_event(rng.choice(durations)) else max(0.03, 0.8 * risk)
+        scheduler.run(scheduler.now)
         assert_no_violation(scheduler)
         group.check()
         if rng.random() < 0.03:
@@ -380,7 +393,7 @@ def _fuzz(scheduler: Scheduler, marks: Marks) -> None:
             disk.errors[rng.choice([x for x in FAILING_CALLS if x != "read"])] += 1
         elif rng.random() < 0.01:
             disk.free_bytes = 0
-        if rng.random() < (risk := 0.3 if rare_events() > events else max(0.03, 0.7 * risk)):
+        if rng.random() < risk:
             runtime.process.crash(rng.random() < 0.6)
             if rng.random() < 0.05:
                 disk.wipe()
@@ -401,7 +414,7 @@ def test_replica_keeps_its_guarantees_under_dense_faults() -> None:
     def case(rng: random.Random) -> None:
         scheduler = Scheduler(rng.getrandbits(32))
         marks = Marks(rng.getrandbits(32), 0.3, lambda: scheduler.now)
-        marks.boosted["segment ended early"] = 0.2
+        marks.boosted = {"segment ended early": 0.2, "block of one entry": 0.3}
         with simulated(marks):
             _fuzz(scheduler, marks)
         assert_no_violation(scheduler)
