@@ -1,4 +1,4 @@
-"""The Hypothesis tests of the default tier and those marked ``compat`` or ``slow``, run longer."""
+"""Longer runs of the component fuzzers, and of the Hypothesis tests outside the other tiers."""
 
 from __future__ import annotations
 
@@ -12,10 +12,13 @@ from tests.support.paths import ROOT
 
 
 @pytest.mark.nightly
-def test_properties_hold_for_more_examples() -> None:
-    selection = "hypothesis and not (integration or e2e or nightly)"
+@pytest.mark.parametrize(
+    ("path", "marker"), [("tests", "hypothesis"), ("tests/components", "not hypothesis")]
+)
+def test_properties_hold_for_more_examples(path: str, marker: str) -> None:
+    selection = f"{marker} and not (integration or e2e or nightly)"
     completed = subprocess.run(
-        [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", "-m", selection],
+        [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", "-m", selection, path],
         cwd=ROOT,
         env=os.environ | {"RAFTCACHE_EXAMPLES": "150"},
         capture_output=True,

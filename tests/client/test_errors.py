@@ -80,6 +80,15 @@ def test_rejection_after_attempt_in_doubt_is_outcome_unknown(
         ).set("k", "v")
 
 
+def test_refused_connection_after_attempt_in_doubt_is_outcome_unknown(
+    stub: StubFactory, dead_url: str
+) -> None:
+    node = failing(stub, 504, "outcome-unknown")
+    client = Client([node.url, dead_url, failing(stub, 403, "forbidden").url], discover=False)
+    with pytest.raises(raftcache.OutcomeUnknown):
+        client.set("k", "v")
+
+
 def test_503_of_a_proxy_leaves_write_in_doubt_but_not_read(stub: StubFactory) -> None:
     client = connect(stub(503, b"<html>"), timeout=0.1)
     with pytest.raises(raftcache.OutcomeUnknown):

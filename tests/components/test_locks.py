@@ -197,4 +197,4 @@ class Fuzzer:
 
 
 def test_lock_is_held_only_while_its_key_exists() -> None:
-    run_cases(lambda rng: Fuzzer(rng).run(), 30)
+    run_cases(lambda rng: Fuzzer(rng).run(), 15)

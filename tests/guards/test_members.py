@@ -467,8 +467,10 @@ def test_learner_cannot_replace_voters_that_lost_data() -> None:
         c.start(name)
     assert leaders_among(c, "abcd") == []
     assert c["a"].group.recovery.force_recovery(Configuration(0, tuple("abc")))
+    epoch = c["a"].raft_log.configurations.latest.epoch
     c.write(c.change_voters("abcd").name, b"x")
     c.converge()
+    assert c["d"].raft_log.configurations.latest.epoch == epoch > 0
 
 
 def test_survivor_continues_after_permanent_quorum_loss() -> None:

@@ -573,9 +573,8 @@ def test_forced_recovery_restores_group_from_survivor() -> None:
         c.elect("a")
         proposals = c.write("a", b"x")
         c.converge()
-        assert not c["a"].group.recovery.force_recovery(Configuration(0, c.names)), (
-            "the group still has a leader"
-        )
+        for name in names:  # the group still has a leader
+            assert not c[name].group.recovery.force_recovery(Configuration(0, c.names))
         for name in restarted:
             c.crash(name)
         for name in restarted:

@@ -1230,13 +1230,13 @@ def test_failed_first_block_prevents_writes_to_previous_segment(seed: int) -> No
     while machine.log_end()[1] < 2500:
         fill(log, b"x" * 100)
         machine.run()
-    machine.disk.free_bytes, machine.disk.errors["fdatasync"] = 0, 1
+    machine.disk.errors.update(fdatasync=1, open=1000)  # the failed segment cannot be replaced
     fill(log, b"y" * 2000)
     machine.run()
     log.vote(7, "b")
     machine.run()
     was_durable = log.vote_durable
-    machine.disk.free_bytes = None
+    machine.disk.heal()
     log = machine.restart(power=False)
     assert not was_durable or log.term == 7, "a durable vote was lost"
 

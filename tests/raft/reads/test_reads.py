@@ -43,19 +43,21 @@ def test_deposed_leader_steps_down_on_first_reply() -> None:
     c.until(lambda: read.confirmed is False)
 
 
-def test_read_waits_until_read_index_is_applied() -> None:
-    """A read may miss a concurrent write, but must see every write acknowledged before it."""
+def test_read_waits_until_read_index_is_applied(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A follower may already have applied the entries and served them to a client."""
     c = RaftCluster()
-    leader = c.elect()
-    reads, proposals = [], []
-    for i in range(20):
-        proposals += leader.propose(b"%d" % i)
-        reads.append((i, leader.read()))
-        c.hop()
-    c.until(lambda: all(read.confirmed for _, read in reads))
-    for i, read in reads:
-        done_before = [p.payload for p in proposals[: max(0, i - 3)]]
-        assert read.seen[: len(done_before)] == done_before
+    leader = c.elect("a")
+    leader.runtime.process.slow(0.0001)  # time must pass between the steps of the entry
+    leader.machine.needs_steps = True
+    monkeypatch.setattr(leader.machine, "advance", lambda payload, decoded: False)
+    leader.propose(b"x")
+    c.until(lambda: c["b"].state == [b"x"])
+    read = leader.read()
+    c.run_for(0.01)
+    assert (leader.state, read.confirmed) == ([], None)
+    monkeypatch.undo()
+    c.until(lambda: read.confirmed is True)
+    assert read.seen == [b"x"]
 
 
 def test_pending_reads_share_round() -> None:
@@ -173,8 +175,9 @@ def test_read_does_not_join_earlier_round() -> None:
     c.run_for(0.01)
     replies = c.pending("b", "a", wire.LeaderCheckReply)
     assert len(replies) == 1
-    c["a"].read()
     late = c["a"].read()
+    c.run_for(0.01)
+    assert len(c.pending("b", "a", wire.LeaderCheckReply)) == 2, "a second round must be in flight"
     c["a"].group.on_message("b", replies[0])
     c.run_pending()
     assert early.confirmed is True
@@ -241,6 +244,19 @@ def test_lagging_follower_read_waits_for_acknowledged_writes() -> None:
     c.held = set()
     c.until(lambda: read.confirmed is True, limit_s=0.05)
     assert read.seen == [b"x"]
+
+
+def test_follower_read_does_not_join_earlier_request() -> None:
+    c = RaftCluster()
+    c.elect("a")
+    c.held = {("a", "b")}
+    c["b"].read_local()
+    c.run_for(0.01)
+    c.write("a", b"x")
+    late = c["b"].read_local()
+    c.held.clear()
+    c.until(lambda: late.confirmed is True)
+    assert late.seen == [b"x"]
 
 
 def test_follower_read_needs_round_with_five_replicas() -> None:
@@ -464,6 +480,16 @@ def test_transfer_releases_lease() -> None:
     c.until(lambda: read.confirmed is not None)
 
 
+def test_round_in_flight_at_transfer_grants_no_lease() -> None:
+    c = RaftCluster(options=LEASE)
+    leader = c.elect("a")
+    c.held = {("a", "b")}
+    read = leader.read(lease=True)
+    leader.group.transfers.begin("b")
+    c.until(lambda: read.confirmed is True)
+    assert not leader.group.reads.lease_valid()
+
+
 def test_failed_transfer_prevents_lease_for_rest_of_term() -> None:
     """``TimeoutNow`` may still be in flight."""
     c = RaftCluster(options=LEASE)
@@ -503,6 +529,17 @@ def test_bounded_read_within_bound_sends_no_messages() -> None:
     late = c["b"].read_bounded(0.1)
     assert late.confirmed is None
     c.until(lambda: late.confirmed is True)
+
+
+def test_staleness_counts_from_the_read_index_request() -> None:
+    c = RaftCluster()
+    c.elect("a")
+    c.held = {("a", "b")}
+    delayed = c["b"].read_bounded(0.05)
+    c.run_for(0.1)
+    c.deliver("a", "b")
+    assert delayed.confirmed is True
+    assert c["b"].read_bounded(0.05).confirmed is None
 
 
 def test_isolated_follower_does_not_exceed_staleness_bound() -> None:

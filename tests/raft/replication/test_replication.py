@@ -30,6 +30,19 @@ def test_acknowledgment_is_lost_with_its_connection() -> None:
     c.until(lambda: proposal.outcome is ProposalOutcome.APPLIED)
 
 
+def test_acknowledgment_of_crashed_follower_commits_nothing() -> None:
+    """In in-memory mode, the follower has lost the entry."""
+    c = RaftCluster("abcde")
+    leader = c.elect("a")
+    c.held = {("a", name) for name in "cde"}
+    (proposal,) = leader.propose(b"x")
+    c.until(lambda: leader.group.followers["b"].match == leader.raft_log.last_index)
+    c.crash("b")
+    c.held.remove(("a", "c"))
+    c.until(lambda: leader.group.followers["c"].match == leader.raft_log.last_index)
+    assert proposal.outcome is None
+
+
 def test_acknowledgment_beyond_leader_log_is_ignored() -> None:
     c = RaftCluster()
     leader = c.elect()

@@ -133,6 +133,14 @@ def test_blocking_read_returns_when_key_is_created_changed_deleted_or_expired() 
     assert reader.status(0.5) == 404
 
 
+def test_blocking_read_sees_change_from_before_its_watcher_started(single: Stage) -> None:
+    node, version = single.node(), single.set(b"early", b"v").version
+    read = node.watches.read_when_changed(
+        b"early", lambda: node.read(b"early", node.now() + 1), lambda result: not result.version
+    )
+    assert single.result(node.process.loop.create_task(read)).version == version
+
+
 def test_blocking_read_ignores_other_keys_and_does_not_count_as_latency() -> None:
     stage = Stage(durable=False, size=1, groups=1)
     present = wait_for(stage, "n1", "a", stage.set(b"a", b"v").version, "3s")
