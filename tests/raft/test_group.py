@@ -301,6 +301,21 @@ def test_long_log_is_applied_over_several_ticks(payloads: list[bytes], max_per_t
         assert max(after - before for before, after in pairwise(applied)) <= max_per_tick
 
 
+def test_snapshot_does_not_cover_committed_entries_that_are_not_applied() -> None:
+    c = RaftCluster("a", durable=True)
+    leader, payloads = c.elect(), [b"%d" % number for number in range(3 * MAX_APPLY_ENTRIES)]
+
+    def store_snapshot(*_: object) -> None:
+        leader.runtime.spawn(leader.group.snapshots.store(), "snapshot")
+
+    leader.group.propose(b"first", None, store_snapshot)
+    c.write("a", *payloads)  # applied over several ticks
+    c.until(lambda: leader.raft_log.durable.snapshot > 0)
+    c.crash("a")
+    c.start("a")
+    assert c.elect().state == [b"first", *payloads]
+
+
 def test_slow_entries_trigger_snapshot() -> None:
     """Even small entries count, because they would be applied again on the next start."""
     c = RaftCluster(durable=True)
