@@ -71,6 +71,7 @@ def test_large_collection_is_snapshotted_in_small_frames() -> None:
     for _ in range(4):
         server.call("RPUSH", "k", *[bytes(500)] * 1000)
     assert max(map(len, server.machine.snapshot())) < CHUNK_BYTES
+    assert Server(restore_machine(snapshot_of(server.machine))).call("LLEN", "k") == b":4000\r\n"
 
 
 @each_type

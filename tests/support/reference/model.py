@@ -369,7 +369,7 @@ class ReferenceModel(SessionModel):
         """Return the earliest expiration time of any stored item, or None."""
         times = [entry.deadline for entry in self.entries.values() if entry.deadline]
         times += self._session_deadlines()
-        return self.time_ms if self.staged else min(times, default=None)
+        return min([*times, self.time_ms] if self.staged else times, default=None)
 
     # -- splits
 
