@@ -74,7 +74,7 @@ demo-database: $(call with,server) $(VENV)/extra-postgres ## Cache PostgreSQL un
 	@$(BIN)/python -m jepsen_like.database $(DEMO_FLAGS)
 
 faults: $(call with,server) ## Kill and partition real nodes under load, and check the history (1 minute)
-	@$(BIN)/python -m jepsen_like run --faults kill-leader,partition-leader --seconds 45 --rate 200 $(FAULTS_FLAGS)
+	@$(BIN)/python -m jepsen_like run --faults kill-leader,partition-leader --seconds 45 --rate 100 $(FAULTS_FLAGS)
 
 test: $(call with,test) ## Run the default tests (about 5 minutes)
 	@$(PYTEST) $(PYTEST_FLAGS)

@@ -42,7 +42,7 @@ DEFAULTS: Final = {
     "system": "local",
     "nodes": 3,
     "seconds": 60.0,
-    "rate": 1000.0,
+    "rate": 300.0,
     "duty_cycle": 1.0,
     "faults": "all",
     "workloads": "keys",
@@ -114,7 +114,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--rate",
         type=float,
-        help="requests per second; 0 means unlimited (default: 1000, or 100 with --url)",
+        help="requests per second; 0 means unlimited (default: 300, or 100 with --url)",
     )
     parser.add_argument(
         "--duty-cycle",

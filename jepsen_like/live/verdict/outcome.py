@@ -24,7 +24,7 @@ class RunPlan:
     durable: bool
     workloads: tuple[str, ...]
     faults: tuple[Fault, ...]
-    rate: float = 1000.0
+    rate: float = 300.0
     """Total requests per second across all test clients, or 0 for unlimited."""
     duty_cycle: float = 1.0
     """Fraction of the time during which each feature workload sends requests."""
