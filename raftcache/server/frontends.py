@@ -97,10 +97,7 @@ class FrontEnds:
 
     async def drain(self, grace_s: float) -> None:
         """Finish in-flight requests within ``grace_s`` seconds, then close all connections."""
-        others = dict(self.context.servers)
-        http = others.pop("http")
-        await asyncio.gather(*(server.drain(grace_s / 4) for server in others.values()))
-        await http.drain(grace_s / 2)
+        await asyncio.gather(*(server.drain(grace_s) for server in self.context.servers.values()))
 
     async def close(self) -> None:
         """Close all listeners and connections immediately."""

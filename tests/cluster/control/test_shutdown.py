@@ -8,7 +8,9 @@ from contextlib import suppress
 import pytest
 
 from raftcache.cluster.control.leader_balancer import BALANCE_INTERVAL_S
+from tests.support.acl.simulated_client import Client
 from tests.support.cluster.stage import Stage
+from tests.support.http.simulated_client import PendingRequest, close_requests  # noqa: F401
 
 
 @pytest.mark.parametrize("group", range(2))
@@ -123,3 +125,16 @@ def test_shutdown_of_all_diskless_nodes_does_not_deadlock(size: int, delay_s: fl
         stage.cluster.stop(name, 1.0, stopped.append)
         stage.wait(delay_s)
     stage.until(lambda: len(stopped) == size, 5.0)
+
+
+@pytest.mark.usefixtures("close_requests")
+def test_shutdown_gives_requests_the_whole_grace_period() -> None:
+    stage = Stage(groups=1, default_timeout=5.0)
+    name = stage.followers(0)[0]
+    stage.node(stage.leader(0)).pause_proposals(0, 3.0)
+    (client := Client(stage, name)).send("INCR a")
+    header, body = "Content-Type: application/json", b'["INCR", "b"]'
+    request = PendingRequest(stage, name, "/v1/commands", header, method="POST", body=body)
+    stage.wait(0.01)
+    stage.cluster.stop(name, 4.0, lambda name: None)
+    assert (request.status(), client.reply()) == (200, b":1\r\n")
