@@ -38,6 +38,7 @@ MARKERS_BY_PATH: Final = {
     "tests/live/": "slow",
     "tests/mutants/": "slow",
     "tests/simulation/": "slow",
+    "tests/sweeps/": "slow",
 }
 """The first matching prefix adds its marker to a test that has none of ``TIERS``."""
 SHARED_FIXTURE_DIRS: Final = (
