@@ -83,12 +83,15 @@ def test_forwarded_read_returns_many_large_values() -> None:
 def test_chunked_read_is_retried_after_leader_crash() -> None:
     stage, name, keys = filled_cluster()
     node, group = stage.node(name), stage.slots.group_of(keys[0])
-    pending = node.batch([Get(key) for key in keys * 10], node.now() + 5.0)
+    keys = [*keys * 10, b"{%b}missing" % keys[0]]
+    pending = node.batch([Get(key) for key in keys], node.now() + 5.0)
     leader = stage.leader(group)
-    stage.wait(0.02)
+    stage.until(lambda: any(batch.partial for batch in node.router.outstanding))
     assert not pending.done()
     stage.cluster.crash(leader, power=False)
-    assert {result.value for result in stage.result(pending)} == {VALUE}
+    *found, missing = stage.result(pending)
+    assert missing.status is Status.NOT_FOUND
+    assert {result.value for result in found} == {VALUE}
 
 
 def test_forwarded_write_results_are_limited_to_one_response() -> None:

@@ -388,3 +388,14 @@ def test_follower_read_updates_lru_order_on_all_replicas(stage: Stage) -> None:
     for node in stage.cluster.nodes.values():
         entries = rows(node.replicas[0].machine.cache.table)
         assert [key for key, _ in entries if key in keys] == [keys[1], keys[2], keys[0]]
+
+
+def test_forwarded_read_keeps_a_staleness_bound_of_zero() -> None:
+    stage = Stage(size=4, groups=1, replication=3)
+    leader = stage.leader(0)
+    (via,) = (name for name, node in stage.cluster.nodes.items() if not node.replicas)
+    stage.set(b"key", b"old", via)
+    others = [name for name in stage.followers(0) if name != via]
+    stage.cluster.network.partition([[leader, via], others])
+    stage.wait(0.01)
+    assert stage.stale(b"key", via, 0.0).status is Status.UNAVAILABLE

@@ -237,6 +237,13 @@ def test_transactions_of_crashed_coordinator_do_not_block_serially(stage: Stage)
     )  # within 5 s
 
 
+def test_batch_that_waits_for_a_lock_releases_its_queued_bytes(stage: Stage) -> None:
+    locked, free = leave_prepared(stage), stage.key_of(0, 1)
+    results = stage.batch([Set(free, b"x"), Set(locked, b"x")], "n3")
+    assert [result.status for result in results] == [Status.CREATED, Status.UNAVAILABLE]
+    stage.until(lambda: stage.node("n3").router.bytes == 0)
+
+
 def test_count_and_clear_include_keys_of_pending_transactions(stage: Stage) -> None:
     one, two = stage.key_of(0), stage.key_of(1)
     leader = stage.cluster.nodes[stage.leader(0)]

@@ -6,7 +6,18 @@ import pytest
 
 from raftcache.cache.engine.fiber import wait
 from raftcache.cache.engine.reply_limit import REPLY_TOO_LARGE
-from raftcache.cache.ops import Atomic, Condition, Eval, Get, Incr, Match, Result, Set, Status
+from raftcache.cache.ops import (
+    Atomic,
+    Condition,
+    Delete,
+    Eval,
+    Get,
+    Incr,
+    Match,
+    Result,
+    Set,
+    Status,
+)
 from raftcache.cluster.batches import ExtensibleDeadline
 from raftcache.cluster.txn.coordinator import failed_part
 from raftcache.compat.redis.commands import COMMANDS_BY_NAME, operation_for
@@ -100,6 +111,14 @@ def test_conditional_transaction_fails_without_affecting_others(stage: Stage) ->
     assert [result.status for result in results] == [Status.OK, failed, failed, Status.OK]
     assert (stage.read(one).value, stage.read(two).value) == (b"2", b"2")
     assert (counters(stage).unmerged, counters(stage).aborted_epochs) == (2, 0)
+
+
+def test_failed_condition_of_a_delete_aborts_its_transaction(stage: Stage) -> None:
+    one, two = stage.key_of(0), stage.key_of(1)
+    conditional = Atomic((Delete(one), Delete(two, condition=Condition(Match.ABSENT))))
+    results = results_of(stage, increments(one, two), conditional)
+    assert [result.status for result in results] == [Status.OK, Status.PRECONDITION_FAILED]
+    assert stage.read(one).value == b"1"
 
 
 def test_epoch_applies_reply_limit_to_each_transaction(stage: Stage) -> None:
