@@ -13,22 +13,9 @@ _INTOLERABLE: Final = "concepts/consistency.md#faults-that-raft-does-not-tolerat
 
 WAIVERS: Final = {
     # Outcomes and timeouts
-    "no leader before timeout": _UNKNOWN,
-    "client's timeout too short": _UNKNOWN,
-    "timeout at the highest latency": _UNKNOWN,
-    "timeout during faults": _UNKNOWN,
-    "voting deadline passed": _UNKNOWN,
-    "injected fence timeout": _UNKNOWN,
     "client's node or connection failed": _UNKNOWN,
-    "client's node has no majority": "concepts/failure-modes.md#loss-of-quorum",
-    "message without a majority": "reference/redis-pubsub.md#delivery-guarantees",
-    "partly applied command": _WEAKER,
-    "discarded idempotency record": _UNKNOWN,
     "element of an unknown pop": _UNKNOWN,
     "timeout extended": "reference/redis-compatibility.md#large-commands",
-    "revoked prefix deletion": _UNKNOWN,
-    "oversized reply": "reference/limits.md#receipts",
-    "discarded receipts": "reference/limits.md#receipts",
     # Keys
     "group clock behind": "concepts/eviction.md#expiration",
     # Clients' observations

@@ -6,7 +6,7 @@ import asyncio
 import ssl
 from collections import deque
 from collections.abc import Callable
-from typing import Any, ClassVar, Final, Protocol, cast
+from typing import Any, Final, Protocol, cast
 
 from jepsen_like.clients.target import OutcomeUnknown, Rejected, RequestTimeout
 
@@ -41,17 +41,8 @@ class ReplyParser(Protocol):
         ...
 
 
-class ConnectionObserver(Protocol):
-    def on_write(self, connection: PipelinedConnection, data: bytes, rest: bool) -> None: ...
-
-    def on_replies(self, connection: PipelinedConnection, replies: list[Any]) -> None: ...
-
-
 class PipelinedConnection(asyncio.Protocol):
     """A connection to ``node`` that queues parsed replies."""
-
-    observer: ClassVar[ConnectionObserver | None] = None
-    """Receives the traffic of all connections."""
 
     def __init__(self, node: str, parser: ReplyParser) -> None:
         self.node = node
@@ -78,10 +69,7 @@ class PipelinedConnection(asyncio.Protocol):
             self.abort()
             return
         try:
-            replies = self._parser.feed(data)
-            if self.observer is not None:
-                self.observer.on_replies(self, replies)
-            self._enqueue(replies)
+            self._enqueue(self._parser.feed(data))
         except ValueError as error:
             self._invalid = str(error)
             self.abort()
@@ -98,10 +86,8 @@ class PipelinedConnection(asyncio.Protocol):
         if self._waiter is not None and not self._waiter.done():
             self._waiter.set_result(in_time)
 
-    def write(self, data: bytes, rest: bool = False) -> None:
-        """Send ``data``, unless the connection is lost. ``rest`` continues the last pipeline."""
-        if self.observer is not None:
-            self.observer.on_write(self, data, rest)
+    def write(self, data: bytes) -> None:
+        """Send ``data``, unless the connection is lost."""
         if not self.lost:
             self.transport.write(data)
 

@@ -442,8 +442,6 @@ class SimNode(Node):
             def on_done(outcome: ProposalOutcome, result: Any) -> None:
                 if outcome is ProposalOutcome.NOT_APPLIED and position[0]:
                     self._sim.observer.on_not_applied(self, group, *position)
-                elif outcome is ProposalOutcome.UNKNOWN:
-                    self._sim.lost_proposal_at[self.name] = self.process.scheduler.now
                 done(outcome, result)
 
             propose(payload, decoded, on_done)
@@ -526,7 +524,6 @@ class SimNode(Node):
             if ended() or scheduler.now >= until:
                 apply()
 
-        self._sim.note_fault(seconds)
         raft._apply = stalled  # type: ignore[method-assign]
         scheduler.call_at(until, self.process.call_soon, raft.schedule)
 
@@ -544,8 +541,6 @@ class SimNode(Node):
         is_step = kind in LATE_STEPS and not getattr(ops[0], "with_result", False)
         if is_step and self._sim.delays_commit_step(LATE_STEPS[kind]):
             deadline, finish = args
-            if kind is Fence:  # as if the router expected no leader of the group
-                self._sim.fence_timeout_at[self.name] = self.process.scheduler.now
             late = partial(submit, ops, deadline, lambda results: None, **options)
             self.runtime.call_later(COMMIT_STEP_DELAY_S, late)
             self.runtime.call_soon(finish, (Result(Status.UNKNOWN),))
@@ -694,14 +689,6 @@ class Cluster:
         """Settings that have been changed since each node first started, by node."""
         self.force_recovering = False
         """Whether a majority has lost its data and the forced recovery has not finished."""
-        self.faulty_until = 0.0
-        """When the faults that have been injected so far end."""
-        self.failover_until = 0.0
-        """Until then, requests may have met a failover, which must remain their only fault."""
-        self.lost_proposal_at = dict.fromkeys(machines, -1.0)
-        """When a snapshot or a stopped replica last left the outcome of a node's entry unknown."""
-        self.fence_timeout_at = dict.fromkeys(machines, -1.0)
-        """When the simulator last made a node's ``Fence`` time out."""
         self.settings_history: dict[str, list[Settings]] = {}
         """The settings with which each node was started, with one item per process start."""
         self.min_members = size
@@ -712,10 +699,6 @@ class Cluster:
         The batch's timeout is suspended for that long. The key is the sender and the batch's
         ``extensible_until``, which is the same for all attempts.
         """
-
-    def note_fault(self, seconds: float = 0.0) -> None:
-        """Record that a fault is in effect for at least another ``seconds``."""
-        self.faulty_until = max(self.faulty_until, self.scheduler.now + seconds)
 
     def slow_hardware(self, factor: float) -> None:
         """Multiply network and fsync latencies by ``factor``, but let some disks stay faster."""

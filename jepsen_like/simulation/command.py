@@ -65,11 +65,6 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     randomized.add_argument(
         "--seconds", type=float, help="duration of fault injection in simulated seconds"
     )
-    randomized.add_argument(
-        "--failovers",
-        type=int,
-        help="number of single leader failures after the other faults (default with --faults: 0)",
-    )
     randomized.add_argument("--nodes", type=int, choices=(1, 3, 5))
     randomized.add_argument(
         "--replication", type=int, choices=(0, 1, 3, 5), help="replication factor (0: all nodes)"

@@ -91,10 +91,6 @@ COUNTERS: Final = (
     "operations",
     "succeeded",
     "successes in long pipelines",
-    "failovers",
-    "failover clients without a replica",
-    "outcomes checked",
-    "outcomes checked in an election",
 )
 """The counters in the order of the summary. Each fault family also has one, ``fault FAMILY``."""
 

@@ -51,7 +51,6 @@ SLOWNESS: Final = (1.0, 1.0, 1.0, 5.0, 5.0, 20.0)
 """Possible network and disk latency multipliers. At 1, a packet takes 0.4 ms and an fsync 1 ms.
 Higher latencies leave more in flight for a crash or partition to interrupt.
 """
-FAILOVERS: Final = (0, 1, 1)
 BUGGIFY: Final = (0.0, 0.1, 0.3, 0.6)
 """Possible fractions of buggify points to enable."""
 SETTINGS: Final[Mapping[str, tuple[Any, ...]]] = {
@@ -90,8 +89,6 @@ class Options:
     durable: bool = True
     families: tuple[str, ...] = FAMILIES
     """The fault families that the run may inject."""
-    failovers: int = 0
-    """Number of single leader failures after the cluster has recovered from the other faults."""
     clients: int = 6
     """Number of workers. With 0, the only tester is ``observers``, which then flushes all keys."""
     testers: tuple[str, ...] = tuple(TESTERS)
@@ -136,7 +133,6 @@ FLAGS: Final[Mapping[str, Callable[[Any], str]]] = {
     "groups": lambda value: f"--groups {value}",
     "durable": lambda value: "--durable" if value else "--memory",
     "families": lambda value: f"--faults {','.join(value) or 'none'}",
-    "failovers": lambda value: f"--failovers {value}",
     "seconds": lambda value: f"--seconds {value:g}",
     "clients": lambda value: f"--clients {value}",
     "buggify": lambda value: f"--buggify {value:g}",
@@ -201,7 +197,6 @@ def options_for_seed(seed: int, explicit: Mapping[str, Any]) -> Options:
         groups=suitable("groups", GROUPS),
         durable=suitable("durable", (True, False)),
         seconds=max([seconds, *(FOCUSES[name].min_seconds for name in focus)]),
-        failovers=0 if "families" in explicit else choice("failovers", FAILOVERS),
         clients=clients,
         testers=testers,
         focus=focus,

@@ -6,7 +6,7 @@ A run has these phases:
 2. All faults are healed and stopped nodes are restarted. If membership changed, rebalancing must
    finish, first without the permanently lost nodes and then with them.
 3. Every node must serve writes and linearizable reads for every group.
-   The same applies after each of the single ``failovers`` that follow. Operations invoked after
+   Operations invoked after
    that must succeed.
 4. The clients stop, all keys are read through every node, and the replicas must converge.
 5. The history is checked for linearizability and bounded staleness.
@@ -46,7 +46,6 @@ from jepsen_like.simulation.coverage import SLOW_RECOVERIES
 from jepsen_like.simulation.disasters.run import DisasterRun
 from jepsen_like.simulation.env.links import WINDOW
 from jepsen_like.simulation.env.scheduler import LivelockError, Scheduler, Violation
-from jepsen_like.simulation.faults.failovers import fail_over
 from jepsen_like.simulation.faults.injector import Injector
 from jepsen_like.simulation.faults.membership import DEAD_NODE_TIMEOUT_S, ZONE_LAYOUTS
 from jepsen_like.simulation.focus import (
@@ -57,7 +56,6 @@ from jepsen_like.simulation.focus import (
     focus_faults,
 )
 from jepsen_like.simulation.invariants.membership import unfinished_splits
-from jepsen_like.simulation.invariants.outcomes import OutcomeChecker
 from jepsen_like.simulation.invariants.raft import InvariantChecker
 from jepsen_like.simulation.knobs import randomized_knobs, restore_throughput
 from jepsen_like.simulation.marks import Marks
@@ -180,7 +178,6 @@ class SimRun:
     marks: Marks
     cluster: Cluster
     invariants: InvariantChecker
-    outcomes: OutcomeChecker
     target: SimTarget
     clients: WorkerPool
     contention: ContentionWorkload
@@ -231,8 +228,6 @@ class SimRun:
             draw = scheduler.make_rng("commit steps").random
             self.cluster.delays_commit_step = lambda p: not self.marks.suspended and draw() < p
         self.invariants = InvariantChecker(self.cluster)
-        slow = options.slowness >= max(SLOWNESS)
-        self.outcomes = OutcomeChecker(self.cluster, self.marks, slow=slow)
         small = self.cluster.small_memory
         self.target = SimTarget(self.cluster)
         supported = supported_workloads(self.target)
@@ -269,7 +264,6 @@ class SimRun:
         with (
             checks.state_checker.evaluations.recording(),
             self.target.observing(),
-            self.outcomes.observing(),
         ):
             yield
 
@@ -302,8 +296,7 @@ class SimRun:
         # Buggify can also cause requests to be rejected.
         if not self.faults and not self.options.buggify:
             restore_throughput()
-            self.outcomes.cover(cluster.member_list())
-            for client in () if self.options.failovers else self.strict:
+            for client in self.strict:
                 client.expect_success()
         scheduler.run(self.options.seconds)
         injector.end()
@@ -317,14 +310,11 @@ class SimRun:
         if cluster.membership_changed:
             self._settle()
         elif (excluded := self._maybe_isolate_node()) is not None:
-            cluster.note_fault(RECOVERY_S)
             self._check_recovery([name for name in cluster.names if name != excluded])
             cluster.network.heal()
             cluster.start(excluded)
-        self._check_full_recovery()
-        for number in range(self.options.failovers):
-            if self.options.slowness < max(SLOWNESS) and fail_over(self, number):
-                self._check_full_recovery()
+        self._check_recovery(cluster.names)
+        self._wait_until_settled()
         # At the highest latency, contending transactions may time out.
         for client in self.strict if self.options.slowness < max(SLOWNESS) else ():
             client.expect_success()
@@ -368,13 +358,6 @@ class SimRun:
         if name == "split: step proposed" and during_faults and now >= self._burst_until:
             self._burst_until = now + SPLIT_LATENCIES * (network.latency + network.quantum)
             self.scheduler.call_later(0.0, self.clients.add_burst, self._burst_until - now)
-
-    def _check_full_recovery(self) -> None:
-        """Check that all nodes recover, and expect definite outcomes from then on."""
-        self._check_recovery(self.cluster.names)
-        self._wait_until_settled()
-        self.outcomes.failed = None
-        self.outcomes.cover(self.cluster.member_list())
 
     def _settle(self) -> None:
         """Check recovery and rebalancing without the permanently lost nodes, then revive them."""
@@ -443,7 +426,6 @@ class SimRun:
 
     def _check(self) -> None:
         self.target.update_health()
-        self.outcomes.sample()
         self.invariants.check()
         if not self._ready.issuperset(self.cluster.initial_members):
             nodes = self.cluster.nodes.items()

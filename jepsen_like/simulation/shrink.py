@@ -53,7 +53,6 @@ class _Shrinker:
     def shrink(self) -> None:
         self._truncate_after_violation()
         self._try_candidate(self.best.faults, buggify=0.0)
-        self._try_candidate(self.best.faults, failovers=0)
         self._remove_faults()
         self._shorten_faults()
         self._shorten_run()

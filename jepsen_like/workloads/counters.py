@@ -7,7 +7,6 @@ several. Every number in the replies to its nth request must be n.
 from __future__ import annotations
 
 import json
-import re
 from collections.abc import Callable, Sequence
 from itertools import count
 from string import Template
@@ -44,8 +43,6 @@ _PARSERS: Final[dict[str, Callable[[], ReplyParser]]] = {
     "memcached": memcached_protocol.ReplyReader,
 }
 _MEMCACHED_UNKNOWN: Final = b"SERVER_ERROR outcome unknown"
-_HTTP_UNKNOWN: Final = re.compile(rb'"code": ?504\b|\xa4code\xcd\x01\xf8|UNCERTAIN ')
-"""Matches an unknown outcome among the results of a batch, in JSON or MessagePack."""
 
 
 class WrongReplyError(Exception):
@@ -114,7 +111,7 @@ def reports_unknown(reply: Any) -> bool:
         case Error():
             return reply.code == UNCERTAIN
         case Response(status, _, body):
-            return status == 504 or _HTTP_UNKNOWN.search(body) is not None
+            return status == 504 or b'"code":504' in body
         case list() | tuple():
             return any(map(reports_unknown, reply))
     return isinstance(reply, bytes) and reply.startswith(_MEMCACHED_UNKNOWN)

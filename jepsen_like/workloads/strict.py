@@ -126,7 +126,7 @@ class PooledClient(StrictClient):
             cut = self._rng.randint(1, len(data) - 1)
             wire.write(data[:cut])
             await asyncio.sleep(self._rng.choice((0.0, 0.01, 0.3)))
-            wire.write(data[cut:], rest=True)
+            wire.write(data[cut:])
         else:
             wire.write(data)
 

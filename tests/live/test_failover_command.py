@@ -5,6 +5,9 @@ from __future__ import annotations
 import pytest
 
 from jepsen_like.__main__ import main
+from jepsen_like.clients.http_connection import Response
+from jepsen_like.clients.resp import Error
+from jepsen_like.workloads.counters import reports_unknown
 
 
 @pytest.mark.e2e
@@ -12,3 +15,16 @@ def test_failover_is_invisible_on_surviving_nodes(capsys: pytest.CaptureFixture[
     status = main(["failover", "--faults", "3"])
     output = capsys.readouterr().out
     assert status == 0 and "\n3 faults, " in output, output
+
+
+@pytest.mark.parametrize(
+    "reply",
+    [
+        [1, Error(b"UNCERTAIN outcome")],
+        Response(504, {}, b""),
+        Response(200, {}, b'{"results":[{"code":200},{"code":504}]}'),
+        (b"SERVER_ERROR outcome unknown: reason",),
+    ],
+)
+def test_unknown_outcome_is_recognized_in_every_protocol(reply: object) -> None:
+    assert reports_unknown(reply)

@@ -108,7 +108,6 @@ def test_coverage_counters_are_incremented() -> None:
     ("fragment", "checker", "source"),
     [
         ("no capacity", "invariants/membership.py", "cluster/control/planner.py"),
-        ("too large to retain", "invariants/outcomes.py", "server/http/problems.py"),
         ("removed", "invariants/membership.py", "cluster/status.py"),
         ("raftcache bootstrap", "disasters/operator.py", "cluster/control/bootstrap.py"),
     ],

@@ -4,7 +4,6 @@
 - ``context``: the cluster operations that faults use, and the limits that keep a run recoverable.
 - ``atlas``: tracks which node holds which data, and so which disks may be lost.
 - ``network``, ``process``, ``disk``, ``raft``: the basic fault types.
-- ``failovers``: single failures of a busy leader, after the scheduled faults.
 - ``state``: state machine failures and silent corruption.
 - ``triggered``: faults that start when the code under test reaches a coverage mark.
 - ``config``: restarts with different settings, both valid and invalid.

@@ -39,7 +39,6 @@ class FaultContext:
 
     def after(self, seconds: float, action: Callable[[], object]) -> None:
         """Call ``action`` later, unless the injector has ended and healed all faults by then."""
-        self.cluster.note_fault(seconds)  # a fault lasts until its last step
         self.scheduler.call_later(seconds, lambda: None if self.ended else action())
 
     def boost_buggify(self, marks: str, probability: float, seconds: float) -> None:

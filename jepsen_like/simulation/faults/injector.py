@@ -73,7 +73,6 @@ class Injector:
             return  # startup outlasted the fault injection phase
         self.started = True
         self._context.cluster.counts[f"fault {fault.family}"] += 1
-        self._context.cluster.note_fault(fault.seconds)
         self._context.busy_leader = leader
         ACTIONS[fault.family](self._context, random.Random(fault.seed), fault.seconds)
         self._context.busy_leader = None
@@ -82,7 +81,6 @@ class Injector:
         """Heal the network and the disks, and restart every node that is not permanently lost."""
         context, cluster = self._context, self._context.cluster
         context.ended = True
-        cluster.faulty_until = min(cluster.faulty_until, cluster.scheduler.now)
         context.log("all faults healed")
         cluster.network.heal()
         cluster.duplication, cluster.on_snapshot_chunk = 0.0, None

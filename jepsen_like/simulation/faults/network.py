@@ -9,7 +9,6 @@ from typing import Final
 
 from jepsen_like.faults.partitions import SHAPES, CutMode, Partition, isolated, one_way
 from jepsen_like.simulation.cluster import CLIENTS
-from jepsen_like.simulation.env.links import MAX_TRANSIT_S
 from jepsen_like.simulation.env.network import ConnectionRecording
 from jepsen_like.simulation.env.process import Process
 from jepsen_like.simulation.env.tls import has_data
@@ -107,7 +106,6 @@ def _loss(context: FaultContext, rng: random.Random, seconds: float) -> None:
     network = context.cluster.network
     network.loss = rng.choice((0.01, 0.1, 0.3))
     context.log(f"loss {network.loss}")
-    context.cluster.note_fault(seconds + MAX_TRANSIT_S)  # dropped segments are still in transit
     context.after(seconds, lambda: setattr(network, "loss", 0.0))
 
 

@@ -42,7 +42,6 @@ def inject_fault(
     cluster, kind = context.cluster, rng.choice(kinds)
     seconds = rng.choice((0.0, 0.05, 0.3, 1.0))
     context.log(f"triggered fault on {name} (peer {other}): {kind}")
-    cluster.note_fault(seconds)
     victim = other if kind == "crash other" else name
     process = cluster.process(victim)
     crash = context.crash_action(victim, rng.random() < 0.6, seconds)

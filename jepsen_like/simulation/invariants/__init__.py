@@ -16,7 +16,6 @@
 - ``timeline``: the states of every key over time, against which clients' observations are checked.
 - ``freshness``: every read observes a sufficiently recent log index.
 - ``at_most_once``: no write is applied more often than clients submitted it.
-- ``outcomes``: during a single fault, the clients of the other nodes get definite outcomes.
 - ``monotonic_time``: the Unix time that all nodes share never decreases noticeably on any node.
 - ``divergence``: state digests differ only after injected corruption, which is repaired.
 """

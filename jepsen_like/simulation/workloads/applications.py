@@ -105,7 +105,6 @@ class ApplicationWorkload:
         network, (cut, seconds) = self._run.cluster.network, self._rng.choice(DISRUPTIONS)
         self._target.log(f"{process.name}: {cut or 'pause'} for {seconds} s")
         if cut == "busy":
-            self._run.cluster.note_fault(seconds)
             for node, replica in self._run.cluster.replicas(self._target.slots.group_of(key)):
                 node.pause_proposals(replica.id, seconds)
         elif cut is None:

@@ -87,13 +87,6 @@ class WorkerPool:
         for worker in self._workers:
             worker.stopped = True
 
-    def send_at_once(self, seconds: float) -> None:
-        """Replace the workers with ones that send without delays for ``seconds``, and then exit."""
-        self.stop_workers()
-        pace = replace(self._shared.pace, rate=0.0, attempt_timeout_s=ATTEMPT_TIMEOUT_S)
-        self._start_workers(replace(self._shared, pace=pace))
-        self._scheduler.call_later(seconds, self.stop_workers)
-
     def add_burst(self, seconds: float) -> None:
         """Add workers that send without delays for ``seconds``, and wake the testers."""
         self._target.wake(seconds / 2)

@@ -299,8 +299,6 @@ class PermissionWorkload(SelfCheckingClient):
     async def _queue_writes(self, node: str, opened: list[Any]) -> None:
         """Send a pipeline that waits to be proposed or to be applied. ACL changes continue."""
         connection, since = await self._log_in(node, opened, lambda _: None), self._host.time_s
-        if since < self._cluster.failover_until:
-            return
         logged = self._random.random() < 0.4
         for server in self._cluster.nodes.values():
             for group, replica in server.replicas.items():
