@@ -15,6 +15,14 @@ GRACE_S: Final = 0.2
 """How much shorter the server's timeout is than the client's, so that the response arrives."""
 
 
+class UnexpectedResultError(ValueError):
+    """An operation in a batch has an unexpected ``status``."""
+
+    def __init__(self, name: str, result: dict[str, Any]) -> None:
+        super().__init__(f"unexpected result for {name}: {result}")
+        self.status: int = result["code"]
+
+
 class VersionCache:
     """The ETag of each observed key and value, shared by all clients of a cluster.
 
@@ -230,4 +238,4 @@ def _convert_result(name: str, result: dict[str, Any]) -> Any:
             return None
         case ("del", (200 | 204 | 404) as code):
             return code != 404
-    raise ValueError(f"unexpected result for {name}: {result}")
+    raise UnexpectedResultError(name, result)

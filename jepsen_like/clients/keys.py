@@ -27,6 +27,9 @@ KEY_LIFETIME_S: Final = 25.0
 FINAL_READS: Final = 2
 """Number of times that a key is read after its last use, to verify that its writes survived."""
 MAX_NAMES: Final = 100
+MAX_ELEMENT_NAMES: Final = 500
+ELEMENT_INTERVAL_S: Final = 2 * KEY_LIFETIME_S / MAX_ELEMENT_NAMES
+"""Spreads the elements of a ``BoundedKeyPool`` over time, and leaves half of the names spare."""
 
 
 class KeyKind(enum.Enum):
@@ -146,14 +149,15 @@ class KeyPool:
                 continue
             in_use = self.in_use[kind]
             for index, key in enumerate(in_use):
-                if key.exhausted and self.can_create(kind):
+                if key.exhausted and self.can_create(kind, now_s):
                     self._retired.append(key)
                     in_use[index] = self.new(kind, now_s)
             while len(in_use) < self._target_counts[kind]:
                 in_use.append(self.new(kind, now_s))
 
-    def can_create(self, kind: KeyKind) -> bool:
+    def can_create(self, kind: KeyKind, now_s: float) -> bool:
         """Return whether a name is available for ``new``."""
+        del now_s
         return kind in self._kinds
 
     def new(self, kind: KeyKind, now_s: float) -> Key:
@@ -222,7 +226,11 @@ class KeyPool:
         key.pending += 1
 
     def finish(self, key: Key, operation: Operation) -> None:
-        """Add a completed operation to the history of ``key``."""
+        """Add a completed operation to the history of ``key``, and repeat a failed final one."""
+        if key.final_ops_left >= 0 and not operation.ok:
+            if key.final_ops_left == 0:
+                self._closing.append(key)
+            key.final_ops_left += 1
         key.pending -= 1
         key.unknown += operation.ok is None
         key.operations.append(operation)
@@ -247,22 +255,25 @@ class KeyPool:
 
 
 class BoundedKeyPool(KeyPool):
-    """A pool that reuses ``MAX_NAMES`` names of each kind, for a cluster that holds other data.
+    """A pool that reuses a fixed set of names, for a cluster that holds other data.
 
-    A key's final operations are repeated until they succeed, so its name is reused only after an
-    acknowledged deletion. Writes with an unknown outcome may take effect even later. They therefore
-    remain part of every later history of that name.
+    A name is reused only after an acknowledged deletion. Writes with an unknown outcome may take
+    effect even later, so they remain part of every later history of that name. Because they can
+    hide a violation, such a name is used only if no other is free.
     """
 
     def __init__(self, kinds: frozenset[KeyKind], closed: Callable[[Key], None]) -> None:
         super().__init__(kinds, lambda _: False, closed)
+        counts = dict.fromkeys(kinds, MAX_NAMES) | {KeyKind.ELEMENT: MAX_ELEMENT_NAMES}
         self._free: dict[KeyKind, dict[str, list[Operation]]] = {
-            kind: {f"{kind.prefix}{number}": [] for number in range(MAX_NAMES)} for kind in kinds
+            kind: {f"{kind.prefix}{number}": [] for number in range(counts[kind])} for kind in kinds
         }
         """The names that are not in use, each with its writes of unknown outcome."""
 
-    def can_create(self, kind: KeyKind) -> bool:
-        return bool(self._free[kind])
+    def can_create(self, kind: KeyKind, now_s: float) -> bool:
+        elements = self.in_use[kind] if kind is KeyKind.ELEMENT else ()
+        too_soon = elements and now_s < elements[-1].created_s + ELEMENT_INTERVAL_S
+        return bool(self._free[kind]) and not too_soon
 
     def new(self, kind: KeyKind, now_s: float) -> Key:
         free = self._free[kind]
@@ -272,10 +283,6 @@ class BoundedKeyPool(KeyPool):
         return key
 
     def finish(self, key: Key, operation: Operation) -> None:
-        if key.final_ops_left >= 0 and not operation.ok:
-            if key.final_ops_left == 0:
-                self._closing.append(key)
-            key.final_ops_left += 1
         super().finish(key, operation)
         if key not in self._open:
             self._free[key.kind][key.name] = [x for x in key.operations if x.ok is None]

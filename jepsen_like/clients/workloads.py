@@ -281,7 +281,8 @@ class Workload:
         return WorkloadRequest(key, "get", ())
 
     def _element(self, in_use: list[Key], now_s: float) -> WorkloadRequest | None:
-        if (not in_use or self._rng.random() < 0.4) and self._keys.can_create(KeyKind.ELEMENT):
+        writes = not in_use or self._rng.random() < 0.4
+        if writes and self._keys.can_create(KeyKind.ELEMENT, now_s):
             key = self._keys.new(KeyKind.ELEMENT, now_s)
             in_use.append(key)
             return WorkloadRequest(key, "set", (self._next_value(),))

@@ -161,6 +161,7 @@ async def test_cleanup_removes_late_writes_or_reports_failure(
         (502, "text/html", OutcomeUnknown),
         (503, "application/json", OutcomeUnknown),
         (507, "application/problem+json", Rejected),
+        (500, "application/problem+json", ValueError),
     ],
 )
 async def test_only_errors_from_nodes_are_definite(
@@ -175,7 +176,7 @@ async def test_only_errors_from_nodes_are_definite(
         url = f"http://127.0.0.1:{balancer.port}"
         cluster = await asyncio.to_thread(existing.ExistingCluster, [url], "lock:")
         client = cluster.connect(url, "http")
-        with pytest.raises(expected, match=f"status {status}"):
+        with pytest.raises(expected, match=f" {status}"):
             await client.invoke("del", "r1", (), 30.0)
         await client.close()
 

@@ -145,10 +145,30 @@ def test_unverified_run_is_undecided(outage: tuple[float, float], reason: str) -
     assert summary["verdict"] == "undecided" and reason in results.format_summary(summary)
 
 
-def test_reused_names_allow_for_late_writes_and_failed_deletions() -> None:
+def test_reused_names_allow_for_late_writes_and_failed_deletions(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(keys, "MAX_ELEMENT_NAMES", 50)
     run = VirtualRun()
     run.late_writes, run.outage = {}, (55.0, 75.0)
     run.summarize("set")
-    assert len({history[0].key for history in run.histories}) == keys.MAX_NAMES
-    assert len(run.histories) > 2 * keys.MAX_NAMES
+    assert len({history[0].key for history in run.histories}) == 50
+    assert len(run.histories) > 100
     assert {check(history).verdict for history in run.histories} == {Verdict.VALID}
+
+
+def test_elements_are_written_throughout_the_run() -> None:
+    run = VirtualRun()
+    run.summarize("set", rate=200.0)
+    assert {history[0].start // 10**9 for history in run.histories} >= {*range(int(SECONDS))}
+
+
+def test_key_stays_open_until_it_is_read_back() -> None:
+    pool = keys.KeyPool(kinds_of(["set"]), lambda _: False, lambda _: None)
+    pool.in_use[keys.KeyKind.ELEMENT].append(key := pool.new(keys.KeyKind.ELEMENT, 0.0))
+    pool.end()
+    for ok in [False] * 5 + [True] * (keys.FINAL_READS + 1):
+        assert pool.next_final() is key
+        pool.start(key)
+        pool.finish(key, Operation(0, "get", key.name, (), None, 0, 1, ok))
+    assert pool.open_count == 0

@@ -17,7 +17,7 @@ from typing import Any, Final
 from urllib.parse import urlsplit
 
 from jepsen_like.clients.connection import TlsAddress
-from jepsen_like.clients.http_client import HttpClient, VersionCache
+from jepsen_like.clients.http_client import HttpClient, UnexpectedResultError, VersionCache
 from jepsen_like.clients.http_connection import HttpConnection, Response
 from jepsen_like.clients.target import Client, OutcomeUnknown, Rejected
 from jepsen_like.live.system import FaultKind, StartError
@@ -29,6 +29,8 @@ from raftcache.tools import http_client
 from raftcache.tools.errors import CommandError
 
 ACL_RULES: Final = "+get +set +del +incrby +multi +exec"
+REJECTIONS: Final = (401, 403, 429, 507)
+"""Statuses that an operator or other clients can cause."""
 CLEANUP_TIMEOUT_S: Final = 30.0
 CLEANUP_BATCH: Final = 100
 CLEANUP_ATTEMPT_S: Final = 3.0
@@ -136,7 +138,7 @@ class ExistingCluster(ProcessSystem):
         client, parts = self.connect(url, "http"), tuple(("del", key, ()) for key in keys)
         try:
             results = await client.invoke("batch", "", parts, CLEANUP_ATTEMPT_S)
-        except (Rejected, OutcomeUnknown):
+        except (Rejected, OutcomeUnknown, ValueError):
             return keys
         finally:
             await client.close()
@@ -172,11 +174,14 @@ class _Connection(HttpConnection):
         self, method: str, target: str, body: bytes, timeout_s: float, headers: bytes = b""
     ) -> Response:
         headers += self._credentials
-        response = await super().request(method, target, body, timeout_s, headers)
+        try:
+            response = await super().request(method, target, body, timeout_s, headers)
+        except ValueError as error:  # a proxy's error page may use HTTP/1.0 framing
+            raise OutcomeUnknown(str(error)) from None
         from_node = b"problem+json" in response.headers.get(b"content-type", b"")
         if response.status >= 300 and not from_node:
             raise OutcomeUnknown(f"status {response.status} from a proxy")
-        if response.status in (401, 403, 429, 507):
+        if response.status in REJECTIONS:
             raise Rejected(f"status {response.status}")
         return response
 
@@ -195,9 +200,11 @@ class _PrefixedClient:
             key = self._use(key)
         try:
             result = await self._client.invoke(op, key, args, timeout_s)
-        except (OutcomeUnknown, ValueError) as error:  # a proxy may send an invalid response
+        except (OutcomeUnknown, ValueError) as error:
             self._cluster.has_unknown_outcomes = True
-            raise OutcomeUnknown(str(error)) from None
+            if isinstance(error, UnexpectedResultError) and error.status in REJECTIONS:
+                raise OutcomeUnknown(str(error)) from None  # other parts may have been applied
+            raise
         if op == "batch" and any(isinstance(part, OutcomeUnknown) for part in result):
             self._cluster.has_unknown_outcomes = True
         return result
