@@ -1012,7 +1012,6 @@ class Cluster:
         self._damaged[name] = False
         self._atlas.record(name, ())
         self.disks[name].restore(contents)
-        self.counts["disks restored"] += 1
 
     def _is_behind_after_restore(self, name: str) -> bool:
         """Return whether a restored node has yet to detect the rollback or to catch up.
