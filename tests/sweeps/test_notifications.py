@@ -22,11 +22,14 @@ from tests.sweeps.disturbances import (
 from tests.sweeps.sweep import sweep
 from tests.sweeps.world import KEYS, STEP_S, A, B, World, check_outcome, key_of
 
+LATE_S = 0.2
+"""Time for a duplicate or a rejected message to arrive."""
+
 
 @sweep(client_connection_reset, split)
 async def test_blocked_pop_takes_one_element(world: World) -> None:
     queue = f"{{{A}}}queue"
-    popped, pushed = await _push_to_blocked(world, f"BLPOP {queue} 10", queue)
+    popped, pushed = await _push_to_blocked(world, f"BLPOP {queue} 10", f"RPUSH {queue} x y")
     left = await world.read(f"LRANGE {queue} 0 -1")
     if popped == [queue, "x"] or (popped is Failure.UNKNOWN and left == ["y"]):
         left.insert(0, "x")
@@ -36,17 +39,30 @@ async def test_blocked_pop_takes_one_element(world: World) -> None:
 @sweep(client_connection_reset)
 async def test_blocked_move_loses_no_element(world: World) -> None:
     queue, taken = f"{{{A}}}queue", f"{{{B}}}taken"
-    moved, pushed = await _push_to_blocked(world, f"BLMOVE {queue} {taken} LEFT LEFT 10", queue)
+    moved, pushed = await _push_to_blocked(
+        world, f"BLMOVE {queue} {taken} LEFT LEFT 10", f"RPUSH {queue} x y"
+    )
     arrived, left = await world.read("MULTI", *(f"LRANGE {x} 0 -1" for x in (taken, queue)), "EXEC")
     check_outcome(pushed, arrived + left, before=[], after=["x", "y"])
     check_outcome(moved, arrived, before=[], after=[] if moved is None else ["x"])
 
 
-async def _push_to_blocked(world: World, command: str, queue: str) -> tuple[Any, Any]:
+@sweep()
+async def test_blocked_consumer_gets_an_entry_once(world: World) -> None:
+    stream = f"{{{A}}}stream"
+    assert await world.observer.redis(f"XGROUP CREATE {stream} g 0 MKSTREAM") == "OK"
+    read = f"XREADGROUP GROUP g c BLOCK 10000 STREAMS {stream} >"
+    entries, added = await _push_to_blocked(world, read, f"XADD {stream} 1-1 x y")
+    check_outcome(added, await world.read(f"XLEN {stream}"), before=0, after=1)
+    deliveries = [each[-1] for each in await world.read(f"XPENDING {stream} g - + 9")]
+    check_outcome(entries, deliveries, before=[], after=[] if entries is None else [1])
+
+
+async def _push_to_blocked(world: World, command: str, push: str) -> tuple[Any, Any]:
     """Return the replies to a blocking command and to the push that wakes it."""
     blocked = asyncio.create_task(world.client.redis(command))
     async with world.swept() as client:
-        pushed = await client.http("POST /v1/commands", document=["RPUSH", queue, "x", "y"])
+        pushed = await client.http("POST /v1/commands", document=push.split())
         if not failed(pushed):
             await blocked
     assert await blocked or world.permitted, "the client was not woken"
@@ -61,8 +77,21 @@ async def test_publish_is_not_lost_silently(world: World) -> None:
     async with world.swept() as client:
         reply = await client.redis("PUBLISH news hello")
     await world.until(lambda: failed(reply) or subscriber.replies or subscriber.lost)
+    await asyncio.sleep(LATE_S)
     if subscriber.replies:
         check_outcome(reply, [x[-1] for x in subscriber.replies], before=[], after=[b"hello"])
+
+
+@sweep(split)
+async def test_tracked_key_is_invalidated(world: World) -> None:
+    reader = await connect("n4", "resp", RespReader())
+    reader.write(f"HELLO 3\r\nCLIENT TRACKING ON\r\nGET {KEYS[2]}\r\n".encode())
+    assert [await reader.reply() for _ in range(3)][-1] == b"1"
+    async with world.swept() as client:
+        reply = await client.redis(f"INCR {KEYS[2]}")
+    check_outcome(reply, value := await world.read(f"GET {KEYS[2]}"), before="1", after="2")
+    if value != "1":
+        await world.until(lambda: reader.lost or any(x[0] == b"invalidate" for x in reader.replies))
 
 
 @sweep(replica_move, split)
@@ -71,8 +100,9 @@ async def test_watch_stream_reports_a_change_once(world: World) -> None:
     stream.write(http_request("GET /v1/watch?prefix=k:"))
     start = await stream.reply()
     async with world.swept() as client:
-        await client.redis(f"INCR {KEYS[2]}")
+        reply = await client.redis(f"INCR {KEYS[2]}")
     changes = int(await world.read(f"GET {KEYS[2]}"))  # including the following one
+    check_outcome(reply, changes, before=1, after=2)
     last = (await world.observer.http(f"POST /v1/keys/{KEYS[2]}/incr"))["version"]
     cursor, versions = start.cursor, list[int]()
     while last not in versions:
