@@ -22,6 +22,8 @@ from typing import Final
 import aiohttp
 from PIL import Image
 
+from jepsen_like.checkers.history import Operation
+from jepsen_like.checkers.linearizability import check
 from jepsen_like.report import timeline
 from raftcache.testing.local_cluster import ClusterSpec, LocalCluster
 from raftcache.testing.ports import free_ports
@@ -30,8 +32,14 @@ from tests.support.programs import program
 
 IMAGES: Final = ROOT / "docs" / "images"
 SECONDS: Final = 70
-VIOLATION: Final = "--seed 10 --durable --seconds 6 --without own-term-reads --branch 2.5556:0"
-"""A simulation with a short history that is not linearizable. Code changes can invalidate it."""
+VIOLATION: Final = (
+    (0, "set", ("a",), None, 0, 3),
+    (1, "get", (), "a", 2, 5),
+    (0, "set", ("b",), None, 6, 9),
+    (2, "get", (), "b", 7, 11),
+    (1, "get", (), "a", 12, 15),
+)
+"""A history with a stale read: client, operation, arguments, result, start and end in ms."""
 
 
 def main() -> None:
@@ -56,22 +64,23 @@ def fault_report(directory: Path) -> bytes:
 
 
 def violation(directory: Path) -> str:
-    """Return the timeline from the report of a failed simulation, as a standalone SVG image."""
-    report = directory / "report.html"
-    command = [sys.executable, "-m", "jepsen_like", "sim", *VIOLATION.split(), f"--html={report}"]
-    subprocess.run(command, stdout=subprocess.DEVNULL, check=False)
+    """Return the timeline from the report of ``VIOLATION``, as a standalone SVG image."""
+    history = [
+        Operation(client, op, "r1", args, result, start * 10**6, end * 10**6, True, index=index)
+        for index, (client, op, args, result, start, end) in enumerate(VIOLATION)
+    ]
     found = re.search(
         r"<svg class='timeline' width='(\d+)' height='(\d+)'.*?>(.*?)</svg>",
-        report.read_text(),
+        timeline.render_page(check(history), ""),
         re.S,
     )
-    assert found, "the simulation is linearizable; choose another seed"
+    assert found
     width = int(found[1]) - timeline.RIGHT + 20  # no label of this history needs the margin
     height, content = found[2], found[3]
     style = "\n".join(re.findall(r"^(?:text|\.\w+) .*", timeline.STYLE, re.MULTILINE))
     return (
         f"<svg xmlns='http://www.w3.org/2000/svg' viewBox='0 0 {width} {height}' role='img'>\n"
-        f"<desc>python -m jepsen_like sim {VIOLATION}</desc>\n<style>\n{style}\n</style>\n"
+        f"<style>\n{style}\n</style>\n"
         f"<rect width='{width}' height='{height}' fill='#fff'/>{content}</svg>\n"
     )
 
