@@ -91,14 +91,14 @@ class Client:
         return response if failed(response) else json.loads(response.body or b"null")
 
     async def batch(self, document: object, *headers: str) -> Any:
-        """Send an HTTP batch, and return the value or else the status code of each operation."""
+        """Send an HTTP batch, and return each operation's value, or the failure that all share."""
         if failed(reply := await self.http("POST /v1/batch", *headers, document=document)):
             return reply
         results = [
             HTTP_FAILURES.get(x["code"], x.get("value", x["code"])) for x in reply["results"]
         ]
         self.failures.update(filter(failed, results))
-        return results
+        return results[0] if failed(results[0]) and len({*results}) == 1 else results
 
     async def _exchange(self, protocol: str, data: bytes, count: int, text: str) -> list[Any]:
         connection = self._connections[protocol]
