@@ -62,6 +62,8 @@ class SliceStats:
 class Measurements:
     """Statistics of a run. Times are in seconds since its start, and a batch is one request."""
 
+    load_end_s: float = math.inf
+    """Requests that would be due from this time on are ignored."""
     total: RequestStats = field(default_factory=RequestStats)
     seconds: list[RequestStats] = field(default_factory=list)
     slices: list[SliceStats] = field(default_factory=list)
@@ -79,6 +81,8 @@ class Measurements:
     """Number of operations, by name, whose last attempt was rejected because of full disks."""
 
     def add(self, due_s: float, end_s: float, ok: bool) -> None:
+        if due_s >= self.load_end_s:
+            return
         second, index, latency_s = int(due_s), int(due_s / SLICE_S), end_s - due_s
         while len(self.seconds) <= second:
             self.seconds.append(RequestStats())
@@ -93,7 +97,7 @@ class Measurements:
             due_slice.last_bad_s = max(due_slice.last_bad_s, end_s)
 
     def add_unsent(self, due_s: float, now_s: float) -> None:
-        self.unsent += 1
+        self.unsent += due_s < self.load_end_s
         self.add(due_s, now_s, ok=False)
 
     def attempt_failed(self, error: Rejected | OutcomeUnknown) -> None:

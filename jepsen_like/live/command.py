@@ -482,11 +482,13 @@ def command(arguments: argparse.Namespace) -> int:
 
 def _announcement(system: System, plan: RunPlan) -> str:
     if isinstance(system, ExistingCluster):
-        return (
-            f"testing with the keys {system.prefix}* for up to {plan.seconds:g} s; inject faults"
-            " now, and press Ctrl-C to finish early"
-        )
-    purpose = f"a test of {plan.seconds:g} s" if plan.command is None else repr(plan.command)
+        text = f"testing with the keys {system.prefix}* for up to {plan.seconds:g} s"
+        if plan.command is None:
+            text += "; inject faults now, and press Ctrl-C to finish early"
+        if not system.protected:
+            text += "\nwarning: these keys may be evicted, so losses cannot be checked"
+        return text
+    purpose = f"a test of {plan.seconds:g} s" if plan.command is None else "--command"
     return f"starting {len(system.nodes)} {system.name} nodes for {purpose}"
 
 
@@ -496,7 +498,7 @@ async def _execute(run: LiveRun, verbose: bool) -> RunOutcome:
     client_log.addHandler(silence)
     loop = asyncio.get_running_loop()
     for signum in (signal.SIGINT, signal.SIGTERM):
-        loop.add_signal_handler(signum, run.stop)
+        loop.add_signal_handler(signum, _interrupt, run)
     gc.freeze()
     gc.disable()
     helpers = [loop.create_task(_collect_young()), loop.create_task(_show_progress(run, verbose))]
@@ -509,6 +511,13 @@ async def _execute(run: LiveRun, verbose: bool) -> RunOutcome:
         gc.enable()
         gc.unfreeze()
         client_log.removeHandler(silence)
+
+
+def _interrupt(run: LiveRun) -> None:
+    run.stop()
+    ProgressLine().print(
+        "stopping after the final reads and the cleanup, which wait for an unavailable cluster"
+    )
 
 
 async def _show_progress(run: LiveRun, verbose: bool) -> None:

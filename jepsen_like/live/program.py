@@ -11,10 +11,17 @@ from collections.abc import Callable, Mapping
 from typing import Final
 
 from jepsen_like.live.verdict.outcome import ProgramExit
+from raftcache.tools.http_client import configured_password
 
 STOP_TIMEOUT_S: Final = 10.0
 """Time allowed for the program to exit after it has been signaled."""
 POLL_INTERVAL_S: Final = 0.02
+
+
+def redacted(command: str) -> str:
+    """Return ``command`` without the cluster's password, for output and reports."""
+    password = configured_password()
+    return command.replace(password, "***") if password else command
 
 
 class UserProgram:
@@ -24,7 +31,7 @@ class UserProgram:
     """
 
     def __init__(self, command: str, environment: Mapping[str, str]) -> None:
-        self._command = command
+        self._command = redacted(command)
         self._process = subprocess.Popen(
             # Delay the command until the guard is running.
             ["/bin/sh", "-c", 'read _ && exec /bin/sh -c "$0" </dev/null', command],

@@ -36,7 +36,7 @@ from jepsen_like.live.fault_context import FaultContext
 from jepsen_like.live.features import FeatureRounds
 from jepsen_like.live.filler import Filler
 from jepsen_like.live.injector import Injector
-from jepsen_like.live.program import UserProgram
+from jepsen_like.live.program import UserProgram, redacted
 from jepsen_like.live.system import FaultKind, Measurable, System, Usage
 from jepsen_like.live.systems.existing import ExistingCluster
 from jepsen_like.live.verdict.history_checker import HistoryChecker, KeyVerdict, tolerance_of
@@ -202,6 +202,7 @@ class LiveRun:
         if not self._stop.is_set():
             await asyncio.sleep(self.plan.fault_free_s)
         self._load_s = (0.0, self.clock())
+        self.measurements.load_end_s = self._load_s[1]
         self.phase = "final reads"
         await asyncio.gather(self._read_all(), self.features.finish())
         for worker in self._workers:
@@ -263,7 +264,7 @@ class LiveRun:
         if self._stop.is_set():
             return
         program = UserProgram(command, self.system.addresses())
-        self._log(f"started: {command}")
+        self._log(f"started: {redacted(command)}")
         waiters = [asyncio.create_task(x) for x in (program.wait(), self._stop.wait())]
         try:
             await asyncio.wait(waiters, return_when=asyncio.FIRST_COMPLETED)
@@ -272,7 +273,7 @@ class LiveRun:
                 waiter.cancel()
             signum = signal.SIGINT if self._stop.is_set() else signal.SIGTERM
             self._program = await program.stop(signum, self.clock)
-            self._log(f"exited with status {self._program.status}: {command}")
+            self._log(f"exited with status {self._program.status}: {self._program.command}")
 
     async def _repair(self) -> None:
         """End all faults, and wait until the cluster has recovered."""

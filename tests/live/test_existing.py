@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import base64
 import os
+import shlex
 import signal
 import subprocess
 import sys
@@ -152,6 +153,23 @@ async def test_cleanup_removes_late_writes_or_reports_failure(
     assert "FAILED" in cluster.describe_cleanup() and cluster.prefix in cluster.describe_cleanup()
     await cluster.stop()
     assert cluster.cleaned_up and keys(server, cluster.prefix) == []
+
+
+def test_suggested_cleanup_works_for_the_documented_user(server: LocalCluster) -> None:
+    with mock.patch.dict(os.environ, RAFTCACHE_USER="shop"):
+        cluster = existing.ExistingCluster(server.urls, "shop:")
+        command = shlex.split(cluster.describe_cleanup().partition("run: ")[2])
+    redis(server, f"SET {cluster.prefix}r1 late")
+    variables = {x: value for x, value in os.environ.items() if x not in server.tls_environment}
+    subprocess.run([sys.executable, "-m", *command], env=variables, check=True)
+    assert keys(server, cluster.prefix) == []
+
+
+def test_password_in_a_command_is_not_saved(server: LocalCluster, tmp_path: Path) -> None:
+    flags = [*SMALL_LOAD, "--out", str(tmp_path), "--command", f"true {PASSWORD}"]
+    main(["run", "--url", *server.urls, *flags])
+    written = "".join(file.read_text() for file in tmp_path.glob("*.*"))
+    assert "true ***" in written and PASSWORD not in written
 
 
 @pytest.mark.parametrize(

@@ -67,7 +67,7 @@ class VirtualRun(FakeSystem):
         self.worker.stopped = self.now_s >= SECONDS + 10
 
     def summarize(self, workload: str = "register", rate: float = RATE) -> results.RunSummary:
-        rng, measurements = random.Random(1), Measurements()
+        rng, measurements = random.Random(1), Measurements(load_end_s=SECONDS)
         self.pool = keys.BoundedKeyPool(
             kinds_of([workload]), lambda key: self.histories.append(key.operations)
         )
@@ -110,6 +110,7 @@ def test_outage_counts_every_request_that_was_due(
     assert summary["requests_due"] == pytest.approx(RATE * SECONDS, rel=0.03)
     assert summary["availability"] == pytest.approx(0.5, abs=0.02)
     assert summary["latency_ms"]["p99"] > 3000
+    assert 0 < summary["unsent"] < summary["failed"]
     assert summary["client_overload"] is None
 
 

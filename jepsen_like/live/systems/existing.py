@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 import json
+import os
 import secrets
 import shlex
 from collections.abc import Mapping, Sequence
@@ -28,8 +29,13 @@ from raftcache.config.types import LOCK_PREFIX
 from raftcache.tools import http_client
 from raftcache.tools.errors import CommandError
 
-ACL_RULES: Final = "+get +set +del +incrby +multi +exec"
-REJECTIONS: Final = (401, 403, 429, 507)
+ACL_RULES: Final = "+get +set +del +incrby +multi +exec +scan"
+REJECTIONS: Final = {
+    401: "not authenticated",
+    403: "forbidden",
+    429: "throttled",
+    507: "out of memory",
+}
 """Statuses that an operator or other clients can cause."""
 CLEANUP_TIMEOUT_S: Final = 30.0
 CLEANUP_BATCH: Final = 100
@@ -145,7 +151,11 @@ class ExistingCluster(ProcessSystem):
         return [key for key, x in zip(keys, results, strict=True) if isinstance(x, Exception)]
 
     def describe_cleanup(self) -> str:
-        command = f"raftcache del --prefix {shlex.quote(self.prefix)}"
+        words = ["raftcache", "del", "--prefix", self.prefix, "--url", self.nodes[0]]
+        for flag, (variable, _) in http_client.CONNECTION_OPTIONS.items():
+            if value := os.environ.get(f"RAFTCACHE_{variable}"):
+                words += [f"--{flag}", value]
+        command = shlex.join(words)
         if not self.cleaned_up:
             return f"FAILED, so keys may remain; once the cluster is available, run: {command}"
         text = f"removed all {len(self.used_keys)} keys"
@@ -182,7 +192,7 @@ class _Connection(HttpConnection):
         if response.status >= 300 and not from_node:
             raise OutcomeUnknown(f"status {response.status} from a proxy")
         if response.status in REJECTIONS:
-            raise Rejected(f"status {response.status}")
+            raise Rejected(f"status {response.status}, {REJECTIONS[response.status]}")
         return response
 
 
@@ -203,7 +213,7 @@ class _PrefixedClient:
         except (OutcomeUnknown, ValueError) as error:
             self._cluster.has_unknown_outcomes = True
             if isinstance(error, UnexpectedResultError) and error.status in REJECTIONS:
-                raise OutcomeUnknown(str(error)) from None  # other parts may have been applied
+                raise OutcomeUnknown(f"part of a batch was {REJECTIONS[error.status]}") from None
             raise
         if op == "batch" and any(isinstance(part, OutcomeUnknown) for part in result):
             self._cluster.has_unknown_outcomes = True

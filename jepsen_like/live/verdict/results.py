@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import math
+import signal
 import statistics
 import time
 from collections.abc import Sequence
@@ -35,16 +36,13 @@ def summarize(
 ) -> RunSummary:
     """Return the contents of ``verdict.json``. ``started`` is a Unix time."""
     measurements, checker, load = outcome.measurements, outcome.checker, outcome.load_s
-    total, failed = measurements.availability([load])
-    quorum_spans = (
-        []
-        if isinstance(system, ExistingCluster)
-        else _subtract_spans([load], outcome.no_quorum_spans)
-    )
+    total, failed = measurements.total.ok + measurements.total.failed, measurements.total.failed
+    existing = _describe_existing(system) if isinstance(system, ExistingCluster) else None
+    quorum_spans = [] if existing else _subtract_spans([load], outcome.no_quorum_spans)
+    no_quorum_s = sum(end - start for start, end in outcome.no_quorum_spans)
     total_with_quorum, failed_with_quorum = measurements.availability(quorum_spans)
     episodes = recovery_times(measurements, outcome.faults, load) if total else []
     found = [episode["recovery_s"] for episode in episodes]
-    existing = _describe_existing(system) if isinstance(system, ExistingCluster) else None
     return {
         "verdict": verdict(outcome).name.lower(),
         "violations": [
@@ -78,7 +76,7 @@ def summarize(
         "client_overload": _client_overload(plan, outcome),
         "availability": _success_rate(total, failed),
         "availability_with_majority": _success_rate(total_with_quorum, failed_with_quorum),
-        "without_majority_s": round(sum(end - start for start, end in outcome.no_quorum_spans), 3),
+        "without_majority_s": None if existing else round(no_quorum_s, 3),
         "latency_ms": {
             label: _significant(measurements.total.latency_ms(quantile))
             for label, quantile in (("p50", 0.5), ("p99", 0.99), ("max", 1.0))
@@ -254,9 +252,10 @@ def describe_program_exit(
     if program.stopped_by is not None:
         ending = f"was stopped and {ending}" if program.failed else "was stopped"
     past = [fault for fault in faults if fault.start_s <= program.at_s]
-    lines = [
-        f"{program.command!r} {ending} at {format_time(program.at_s)}, after {len(past)} faults"
-    ]
+    suffix = f", after {len(past)} faults" if past else ""
+    if program.stopped_by is signal.SIGTERM:
+        suffix += "; raise --seconds to let it finish"
+    lines = [f"{program.command!r} {ending} at {format_time(program.at_s)}{suffix}"]
     if not program.failed:
         return lines
     for fault in past[-MAX_LISTED_FAULTS:]:
@@ -293,6 +292,8 @@ def format_summary(run_summary: RunSummary) -> str:
     if usage := run_summary["resource_usage"]:
         lines.append(f"resource usage: {usage}")
     if existing := run_summary["existing_cluster"]:
+        if run_summary["failed"] and (errors := run_summary["failed_attempts"]):
+            lines.append(f"most frequent error: {next(iter(errors))}")
         lines.append(f"cleanup: {existing['cleanup']}")
     return "\n".join(lines)
 
