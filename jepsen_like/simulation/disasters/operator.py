@@ -147,7 +147,9 @@ class Operator:
 
     def _force_recovery(self, group: int) -> None:
         """Force recovery of a leaderless group on a random replica that has data."""
-        replicas = self.cluster.replicas(group)
+        hosted = [(node, node.hosted.get(group)) for node in self.cluster.nodes.values()]
+        # A child that waits for its handoff does not serve, but its log is intact.
+        replicas = [(node, x) for node, x in hosted if x and (x.serves or x.raft.fail_stop.waiting)]
         survivors = [node for node, replica in replicas if not replica.raft.recovery.active]
         if not survivors or any(x.raft.has_leader or x.raft.recovery.survivor for _, x in replicas):
             return
