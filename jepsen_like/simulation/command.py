@@ -291,7 +291,7 @@ class _Totals:
             faults = sum(count for name, count in total.items() if name.startswith("fault "))
             print(
                 f"Simulated {self.virtual_s:,.0f} s in {time.monotonic() - self.started:,.0f} s."
-                f" Faults: {faults:,}, elections: {total['elections']:,}, checked operations:"
+                f" Faults: {faults:,}, checked operations:"
                 f" {total['checked operations']:,}, slow recoveries: {total[SLOW_RECOVERIES]}."
             )
         if {*self.failures} - {"", UNDECIDED}:

@@ -67,7 +67,7 @@ def test_summary_has_counters_only_on_request(capsys: pytest.CaptureFixture[str]
     assert main(["sim", "--seeds", "2", *flags]) == 0
     output = capsys.readouterr()
     _, totals, verdict = output.out.splitlines()
-    assert re.search(r"elections: [1-9].*checked operations: [1-9]", totals)
+    assert re.search(r"checked operations: [1-9]", totals)
     assert verdict == "PASSED: 2 of 2 seeds passed."
     assert "\r" not in output.err, "no progress bar without a terminal"
     assert main(["sim", "--seed", "0", "--coverage", *flags]) == 0
