@@ -58,7 +58,7 @@ def fault_report(directory: Path) -> bytes:
     """Run ``make faults``, and return the first screen of its report in PNG format."""
     subprocess.run(["make", "faults", f"FAULTS_FLAGS=--out {directory}/run"], cwd=ROOT, check=True)
     picture, page = directory / "report.png", directory / "run" / "report.html"
-    flags = ["--window-size=1100,735", "--force-device-scale-factor=1.5", f"--screenshot={picture}"]
+    flags = ["--window-size=1100,720", "--force-device-scale-factor=1.5", f"--screenshot={picture}"]
     subprocess.run([*browser(directory), *flags, page.as_uri()], capture_output=True, check=True)
     return picture.read_bytes()
 
