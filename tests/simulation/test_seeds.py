@@ -27,6 +27,9 @@ RARE_EFFECTS = {
     "snapshots interrupted": "snapshot",
     "nodes removed": "leave",
     "entries skipped": "state-poison",
+    "replica states corrupted": "state-corruption",
+    "replicas repaired": "state-corruption",
+    "torn writes truncated": "disk-torn",
     "replayed peer connections rejected": "replay",
 }
 """Counters that few default seeds increment, each with the fault family that does."""
