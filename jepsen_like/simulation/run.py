@@ -334,16 +334,20 @@ class SimRun:
         for problem in self.invariants.convergence_problems():
             scheduler.violation("replicas did not converge", problem)
 
+    def _limit_s(self, expected_s: float) -> float:
+        """Return how long to wait for progress. A run that has already failed ends sooner."""
+        return expected_s * (1 if self.scheduler.violations else STALL_FACTOR)
+
     def _wait(self, done: Callable[[], bool]) -> bool:
         """Run until ``done`` holds. Return False after a stall."""
-        return self.scheduler.run_until(done, self.scheduler.now + STALL_FACTOR * RECOVERY_S)
+        return self.scheduler.run_until(done, self.scheduler.now + self._limit_s(RECOVERY_S))
 
     def _require_progress(
         self, kind: str, problems: Callable[[], list[str]], since: float, expected_s: float
     ) -> None:
         """Pause the clients until there are no ``problems``, and report those that persist."""
         scheduler, slow = self.scheduler, False
-        while (found := problems()) and scheduler.now < since + STALL_FACTOR * expected_s:
+        while (found := problems()) and scheduler.now < since + self._limit_s(expected_s):
             self.target.paused_until = max(self.target.paused_until, scheduler.now + BUSY_S)
             scheduler.run(scheduler.now + BUSY_S)
             slow = scheduler.now > since + expected_s
