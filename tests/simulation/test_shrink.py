@@ -15,7 +15,11 @@ from jepsen_like.simulation.run import generate_faults, run
 from jepsen_like.simulation.shrink import shrink
 
 CRASHES = Options(
-    seconds=6.0, durable=False, families=expand(["crash"]), without=("diskless-recovery",)
+    seconds=6.0,
+    durable=False,
+    families=expand(["crash"]),
+    without=("diskless-recovery",),
+    testers=(),
 )
 """Options under which nodes vote after losing their state, which is detected after a crash or
 two.
