@@ -6,8 +6,7 @@ A run has these phases:
 2. All faults are healed and stopped nodes are restarted. If membership changed, rebalancing must
    finish, first without the permanently lost nodes and then with them.
 3. Every node must serve writes and linearizable reads for every group.
-   Operations invoked after
-   that must succeed.
+   Operations invoked after that must succeed.
 4. The clients stop, all keys are read through every node, and the replicas must converge.
 5. The history is checked for linearizability and bounded staleness.
 """
