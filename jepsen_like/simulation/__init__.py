@@ -17,6 +17,7 @@ or reads the real clock.
 - ``run``: a single run, from node startup to the verdict.
 - ``cleanup``: freeing of a finished run.
 - ``disasters``: runs that lose more data than the cluster tolerates, with weaker invariants.
+- ``lasting``: runs with production settings, a full cache, and one fault that never heals.
 - ``knobs``: size limits, in Python and in C, that some runs reduce.
 - ``marks``: buggify points (rare code paths that the simulator takes at random) and coverage marks
   (named probes placed with ``mark()``).

@@ -87,6 +87,19 @@ MAX_SCRIPT_STEPS: Final = 2_000_000
 MAX_VALUE_BYTES: Final = 64 * 1024
 RECOVERY_GRACE_S: Final = 3600.0
 """Longer than any run, so a diskless node never completes a shutdown that would lose data."""
+TEST_SETTINGS: Final = {
+    "default_timeout": REQUEST_TIMEOUT_S,
+    "recovery_grace": RECOVERY_GRACE_S,
+    "max_script_steps": MAX_SCRIPT_STEPS,
+    "max_value_bytes": MAX_VALUE_BYTES,
+    "readonly_staleness": READONLY_STALENESS_S,
+}
+_PRODUCTION_LIMITS: Final = (
+    durable.SNAPSHOT_AFTER_BYTES,
+    raft_group.MAX_APPLY_ENTRIES,
+    peer_link.WRITE_HIGH_WATER_BYTES,
+)
+"""Saved at import, because starting a simulated node overwrites them."""
 SPARE_MACHINES: Final = 4
 """Number of extra machines, and so the maximum number of nodes that can join after bootstrap."""
 LATE_STEPS: Final[dict[type | None, float]] = {Decide: 0.05, QueryVote: 0.05, Fence: 0.2}
@@ -112,9 +125,7 @@ def node_settings(
         if node in initial_members
         else "/".join(f"{node}:{port}" for port in _ALL_PORTS),
         "replication": replication,
-        "default_timeout": REQUEST_TIMEOUT_S,
-        "recovery_grace": RECOVERY_GRACE_S,
-        "max_script_steps": MAX_SCRIPT_STEPS,
+        **TEST_SETTINGS,
         "max_memory": SMALL_MEMORY if small_memory else DEFAULT_MEMORY,
         "no_evict_prefixes": (KeyKind.PROTECTED.prefix,) if small_memory else (),
         **dict(overrides),
@@ -137,8 +148,7 @@ def node_settings(
         allow_unauthenticated=True,
         memory=not durable_mode,
         data_dir=Path("/data") if durable_mode else None,
-        readonly_staleness=READONLY_STALENESS_S,
-        **{"max_value_bytes": MAX_VALUE_BYTES, **values},
+        **values,
     )
     # Validation requires a secret except on loopback, so bypass it to simulate a loopback cluster.
     return settings.model_copy(update={"secret": secret})
@@ -699,6 +709,15 @@ class Cluster:
         The batch's timeout is suspended for that long. The key is the sender and the batch's
         ``extensible_until``, which is the same for all attempts.
         """
+
+    def use_production_limits(self) -> None:
+        """Undo the reduced limits and timeouts. WAL segments stay small, like the memory."""
+        defaults = ((name, Settings.model_fields[name].default) for name in TEST_SETTINGS)
+        self._settings = (*defaults, *self._settings)
+        self._snapshot_bytes, self.apply_entries, high_water_bytes = _PRODUCTION_LIMITS
+        self.network.window = 4 * high_water_bytes
+        self._retention_bytes, self._segment_bytes = None, 256 * 1024
+        self.small_memory, self.large_bytes = False, ReplicaOptions._field_defaults["large_bytes"]
 
     def slow_hardware(self, factor: float) -> None:
         """Multiply network and fsync latencies by ``factor``, but let some disks stay faster."""

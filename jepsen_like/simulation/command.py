@@ -21,11 +21,13 @@ from jepsen_like.report.progress import ProgressLine
 from jepsen_like.report.record import Record, add_record_arguments, load
 from jepsen_like.report.timeline import render_page
 from jepsen_like.simulation.campaign import run_seeds
-from jepsen_like.simulation.coverage import SLOW_RECOVERIES, marks_reached, summary
+from jepsen_like.simulation.coverage import SLOW_RECOVERIES, marks_reached, outages, summary
 from jepsen_like.simulation.focus import FOCUSES, TESTERS
 from jepsen_like.simulation.options import (
     DISASTERS,
     FLAGS,
+    LASTING_FAULTS,
+    REPLICATION,
     SETTINGS,
     Options,
     options_for_seed,
@@ -63,9 +65,15 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         " clients and faults, instead of a random fault schedule",
     )
     randomized.add_argument(
+        "--lasting",
+        choices=("none", "any", *LASTING_FAULTS),
+        help="require service during one fault that never heals, with production settings and a"
+        " full cache, instead of a random fault schedule",
+    )
+    randomized.add_argument(
         "--seconds", type=float, help="duration of fault injection in simulated seconds"
     )
-    randomized.add_argument("--nodes", type=int, choices=(1, 3, 5))
+    randomized.add_argument("--nodes", type=int, choices=(1, *range(3, 10)))
     randomized.add_argument(
         "--replication", type=int, choices=(0, 1, 3, 5), help="replication factor (0: all nodes)"
     )
@@ -176,6 +184,15 @@ def explicit_options(arguments: argparse.Namespace) -> dict[str, Any]:
         explicit["without"] = without
     if arguments.disaster == "none" or arguments.schedule is not None:
         explicit["disaster"] = ""
+    if arguments.lasting == "none":
+        explicit["lasting"] = ""
+    if explicit.get("lasting"):
+        if {"testers", "focus", "families", "buggify", "disaster"} & explicit.keys():
+            raise ValueError("--lasting cannot be combined with other faults or testers")
+        if 1 in (arguments.nodes, arguments.replication):
+            raise ValueError("--lasting requires at least 3 replicas")
+    elif arguments.nodes not in (None, *REPLICATION):
+        raise ValueError(f"--nodes {arguments.nodes} requires --lasting")
     return explicit
 
 
@@ -204,9 +221,9 @@ def command(arguments: argparse.Namespace) -> int:
             faults = None if arguments.schedule is None else schedule_files.load(arguments.schedule)
         except (OSError, schedule_files.ScheduleError) as error:
             return _usage_error(f"--schedule: {error}")
-        if arguments.shrink and options.disaster:
+        if arguments.shrink and (options.disaster or options.lasting):
             return _usage_error(
-                "--shrink: this seed runs a scripted disaster scenario, which has no fault"
+                "--shrink: this seed runs a disaster or a lasting fault, which has no fault"
                 " schedule to minimize"
             )
         if arguments.shrink:
@@ -287,6 +304,8 @@ class _Totals:
         """Print the summary and the verdict, and return the exit status."""
         if coverage:
             print(*marks_reached(self.counts), *summary(self.counts), sep="\n")
+        for line in outages(self.counts):
+            print(line)
         if total := sum(self.counts, Counter[str]()):
             faults = sum(count for name, count in total.items() if name.startswith("fault "))
             print(

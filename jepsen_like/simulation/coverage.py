@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Sequence
+from statistics import median
 from typing import Final
 
 from jepsen_like.simulation.marks import all_marks
@@ -15,6 +16,8 @@ from jepsen_like.waivers import WAIVERS
 
 SLOW_RECOVERIES: Final = "slow recoveries"
 """Counts the recoveries that took longer than expected, but did not stall."""
+OUTAGE_MS: Final = "outage in ms: "
+"""With the name of a lasting fault, the time until every kind of request succeeded again."""
 COUNTERS: Final = (
     "elections",
     "leadership transfers",
@@ -101,6 +104,17 @@ def marks_reached(runs: Sequence[Counter[str]]) -> list[str]:
     return [
         f"  {name:<52} in {count:>4} runs" if count else f"  {name:<52} never"
         for name, count in sorted(reached.items(), key=lambda item: (item[1], item[0]))
+    ]
+
+
+def outages(runs: Sequence[Counter[str]]) -> list[str]:
+    """Return one line per lasting fault with the time until service resumed."""
+    names = sorted({name for counts in runs for name in counts if name.startswith(OUTAGE_MS)})
+    times = {name: [counts[name] / 1000 for counts in runs if name in counts] for name in names}
+    return [
+        f"  {name.removeprefix(OUTAGE_MS):<12} full service after {median(seconds):4.1f} s"
+        f" (median of {len(seconds)}), at most {max(seconds):4.1f} s"
+        for name, seconds in times.items()
     ]
 
 

@@ -222,6 +222,16 @@ def restore_throughput() -> None:
 
 
 @contextlib.contextmanager
+def production_knobs() -> Iterator[None]:
+    """Keep all limits, and only make the C extension deterministic."""
+    previous = core.set_knob("random_hash_seed", 0)
+    try:
+        yield
+    finally:
+        core.set_knob("random_hash_seed", previous)
+
+
+@contextlib.contextmanager
 def randomized_knobs(
     seed: int, fraction: float, focus: Sequence[str] = (), *, small_stages: bool = True
 ) -> Iterator[None]:
@@ -241,7 +251,7 @@ def randomized_knobs(
     def knob_rng(name: str) -> random.Random:
         return random.Random(f"{seed}/limits/{name}")
 
-    with contextlib.ExitStack() as restore:
+    with production_knobs(), contextlib.ExitStack() as restore:
 
         def set_knob(name: str, limit: str, value: float) -> None:
             *path, limit = limit.split(".")
@@ -270,5 +280,4 @@ def randomized_knobs(
                     set_knob(name, limit, value)
                 if native:
                     set_native_knob(native, value)
-        set_native_knob("random_hash_seed", 0)
         yield

@@ -39,6 +39,18 @@ DISASTERS: Final = (
 """Names of the scenarios in ``jepsen_like.simulation.disasters``."""
 DISASTER_INTERVAL: Final = 5
 """One in this many seeds runs a disaster. ``focus.CYCLE`` depends on this."""
+LASTING_FAULTS: Final = (
+    "link",
+    "dead-node",
+    "delay",
+    "full-disk",
+    "one-way-link",
+    "dead-zone",
+    "slow-cpu",
+    "slow-disk",
+)
+"""Names of the faults in ``jepsen_like.simulation.lasting``."""
+LASTING_NODES: Final = (3, 3, 3, 3, 4, 4, 4, 5, 5, 6, 6, 7, 8, 9)
 STALL_FACTOR: Final = 10
 """A stall is a violation only if it lasts this many times as long as expected."""
 NODES: Final = (3, 3, 3, 5)
@@ -107,12 +119,14 @@ class Options:
     """Names of the disabled guards."""
     disaster: str = ""
     """One of ``DISASTERS``, with its own cluster and clients, or empty for a fault schedule."""
+    lasting: str = ""
+    """One of ``LASTING_FAULTS``, or empty. ``seconds`` is then the required time of stability."""
 
     def command(self, seed: int) -> str:
         """Return the command line that replays this run, omitting what ``seed`` implies."""
         args = ["python -m jepsen_like sim --seed", str(seed)]
         explicit: dict[str, Any] = {"without": self.without} if self.without else {}
-        randomized = options_for_seed(seed, {}).settings
+        randomized = options_for_seed(seed, {"lasting": self.lasting}).settings
         overridden = [pair for pair in self.settings if pair not in randomized]
         args += [f"--setting {shlex.quote(f'{name}={value}')}" for name, value in overridden]
         for name, flag in FLAGS.items():
@@ -126,6 +140,7 @@ class Options:
 
 
 FLAGS: Final[Mapping[str, Callable[[Any], str]]] = {
+    "lasting": lambda value: f"--lasting {value or 'none'}",
     "testers": lambda value: f"--testers {','.join(value) or 'none'}",
     "focus": lambda value: f"--focus {','.join(value) or 'none'}",
     "nodes": lambda value: f"--nodes {value}",
@@ -139,7 +154,7 @@ FLAGS: Final[Mapping[str, Callable[[Any], str]]] = {
     "disaster": lambda value: f"--disaster {value or 'none'}",
 }
 """The flag formatter of each ``Options`` field, in the order in which fields are randomized."""
-_SCHEDULE_OPTIONS: Final = {*FLAGS, "without"} - {"durable", "buggify", "disaster"}
+_SCHEDULE_OPTIONS: Final = {*FLAGS, "without"} - {"durable", "buggify", "disaster", "lasting"}
 """Options that do not apply to disasters. If one is specified, no seed selects a disaster."""
 
 
@@ -166,8 +181,29 @@ def parse_names(flag: str, text: str, known: Mapping[str, object]) -> tuple[str,
     return tuple(name for name in known if name in names)
 
 
+def _lasting_options(seed: int, fault: str, explicit: Mapping[str, Any]) -> Options:
+    def choice(name: str, values: Sequence[Any]) -> Any:
+        return explicit.get(name, random.Random(f"{seed}/{name}").choice(values))
+
+    nodes = choice("nodes", LASTING_NODES)
+    options = Options(
+        nodes=nodes,
+        replication=choice("replication", (3, 3, 3, 5 if nodes >= 5 else 3)),
+        groups=choice("groups", (2, 2, 3, 4)),
+        durable=choice("durable", (True, fault.endswith("disk"))),
+        # Only a small cluster is cheap enough to watch for slow oscillations.
+        seconds=35.0 if nodes == 3 else 10.0,
+        clients=4,
+        testers=(),
+    )
+    return replace(options, **{**explicit, "lasting": fault})
+
+
 def options_for_seed(seed: int, explicit: Mapping[str, Any]) -> Options:
     """Return the options for ``seed``, overridden by the user's ``explicit`` options."""
+    if fault := explicit.get("lasting"):
+        fault = LASTING_FAULTS[seed % len(LASTING_FAULTS)] if fault == "any" else fault
+        return _lasting_options(seed, fault, explicit)
     number, remainder = divmod(seed, DISASTER_INTERVAL)
     names = select_focus(seed - number)
     if "testers" in explicit:

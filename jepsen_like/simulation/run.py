@@ -56,7 +56,8 @@ from jepsen_like.simulation.focus import (
 )
 from jepsen_like.simulation.invariants.membership import unfinished_splits
 from jepsen_like.simulation.invariants.raft import InvariantChecker
-from jepsen_like.simulation.knobs import randomized_knobs, restore_throughput
+from jepsen_like.simulation.knobs import production_knobs, randomized_knobs, restore_throughput
+from jepsen_like.simulation.lasting.run import LastingRun
 from jepsen_like.simulation.marks import Marks
 from jepsen_like.simulation.options import SLOWNESS, STALL_FACTOR, Options
 from jepsen_like.simulation.workloads.backlog import Backlog
@@ -533,7 +534,9 @@ def _run(
     check_seconds: float,
 ) -> RunResult:
     sim_run = (
-        DisasterRun(seed, options, trace)
+        LastingRun(seed, options, trace)
+        if options.lasting
+        else DisasterRun(seed, options, trace)
         if options.disaster
         else SimRun(seed, options, faults, trace)
     )
@@ -543,7 +546,9 @@ def _run(
         no_process_metrics = patch.object(ProcessCollector, "collect", lambda collector: ())
         with (
             simulated(sim_run.marks),
-            randomized_knobs(
+            production_knobs()
+            if options.lasting
+            else randomized_knobs(
                 seed,
                 options.buggify / 2,
                 sim_run.marks.focus,

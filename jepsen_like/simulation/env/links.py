@@ -31,6 +31,8 @@ class Links:
         self._uniform = self.random.random
         self.latency = 0.0003
         self.jitter = 0.0002
+        self.delay_spread = 1.0
+        """Range over which an injected delay varies, as a fraction of its mean."""
         self.tcp_timeout = 15.0
         """Seconds without progress after which a connection with in-flight data times out."""
         self.rto_max = 1.0
@@ -58,7 +60,8 @@ class Links:
         uniform = self._uniform
         seconds = self.latency + self.jitter * uniform()
         if self._delays:
-            seconds += self._delays.get((source, target), 0.0) * (0.5 + uniform())
+            factor = 1.0 - self.delay_spread / 2 + self.delay_spread * uniform()
+            seconds += self._delays.get((source, target), 0.0) * factor
         if self.loss:
             wait = RETRANSMISSION_S
             while uniform() < self.loss and seconds < MAX_TRANSIT_S:

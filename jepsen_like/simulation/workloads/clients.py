@@ -180,15 +180,14 @@ class WorkerPool:
 
     async def _read_at(self, node: str, process: int) -> None:
         client = self._target.connect(node, "resp")
+        timeout_s = max(ATTEMPT_TIMEOUT_S, self._load.attempt_s)
         reads = [full_read(key) for key in self._keys.open + self._pipeline_keys.open]
         plain_keys = [read.key for read in reads if read.op == "get"]
         for request in (read for read in reads if read.op != "get"):
             tag = request.key
             start = self._begin([tag])
             try:
-                result: Any = await client.invoke(
-                    request.op, tag.name, request.args, ATTEMPT_TIMEOUT_S
-                )
+                result: Any = await client.invoke(request.op, tag.name, request.args, timeout_s)
             except (Rejected, OutcomeUnknown) as failure:
                 result = failure.with_traceback(None)
             self._end(node, process, request, start, result)
@@ -197,7 +196,7 @@ class WorkerPool:
             parts = tuple(("get", key.name, ()) for key in keys)
             start = self._begin(keys)
             try:
-                results = await client.invoke("batch", "", parts, ATTEMPT_TIMEOUT_S)
+                results = await client.invoke("batch", "", parts, timeout_s)
             except (Rejected, OutcomeUnknown) as failure:
                 results = [failure.with_traceback(None)] * len(keys)
             for key, result in zip(keys, results, strict=True):

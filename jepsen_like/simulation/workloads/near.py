@@ -71,7 +71,7 @@ A failed request or a change of the settings resets the count.
 """
 
 
-class _Frames:
+class WebSocketParser:
     """A ``ReplyParser`` for the client's side of a WebSocket."""
 
     def __init__(self) -> None:
@@ -181,7 +181,7 @@ class NearWorkload:
 
     async def _listen(self, holder: _Holder) -> None:
         while not self._stopped:
-            node, frames = self._random.choice(self._target.nodes), _Frames()
+            node, frames = self._random.choice(self._target.nodes), WebSocketParser()
             connection = PipelinedConnection(node, frames)
             with suppress(OSError, TimeoutError, OutcomeUnknown):
                 holder.connection = await self._target.open(connection, "http")

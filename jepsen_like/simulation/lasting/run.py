@@ -1,0 +1,274 @@
+"""A single run with a lasting fault.
+
+A *symptom* is a failed probe, an unready node, a missing replica or a change of leader. The run
+passes once there has been none for ``Options.seconds``, and every probe has succeeded in that time.
+It fails if a symptom appears after ``STALL_FACTOR`` times the expected recovery time.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Callable
+from contextlib import nullcontext, suppress
+from itertools import cycle
+from math import inf
+from typing import Any, Final
+
+from jepsen_like.clients.keys import MEMORY_PRESSURE_KINDS, KeyKind
+from jepsen_like.clients.target import OutcomeUnknown, Rejected
+from jepsen_like.simulation.cluster import Cluster
+from jepsen_like.simulation.coverage import OUTAGE_MS, SLOW_RECOVERIES
+from jepsen_like.simulation.env.scheduler import Scheduler
+from jepsen_like.simulation.invariants.raft import InvariantChecker
+from jepsen_like.simulation.lasting import probes
+from jepsen_like.simulation.lasting.faults import inject
+from jepsen_like.simulation.lasting.probes import REPLY_TIMEOUT_S, Probe
+from jepsen_like.simulation.marks import Marks
+from jepsen_like.simulation.options import STALL_FACTOR, Options
+from jepsen_like.simulation.workloads.clients import WorkerPool
+from jepsen_like.simulation.workloads.load import ClientLoad
+from jepsen_like.simulation.workloads.target import SimTarget
+from raftcache.config import Settings
+
+SERVICE_S: Final = 5.0
+"""Expected time until service resumes, in addition to three election timeouts."""
+REPAIR_S: Final = 5.0
+"""Expected further time until replicas and leaders have stopped moving."""
+DELAYS_S: Final = (0.03, 0.065, 0.1, 0.2, 0.2)
+"""Possible delays in each direction."""
+ROUND_TRIPS: Final = 5
+"""The documented minimum of ``election_timeout``."""
+MAX_MEMORY: Final = 2 * 1024 * 1024
+VALUE_BYTES: Final = (10, 100, 1_000, 4_000, 10_000, 20_000)
+FILL_INTERVAL_S: Final = 0.5
+CHECK_INTERVAL_S: Final = 0.2
+PROBES_PER_S: Final = 5.0
+WORKLOADS: Final = ("register", "counter", "txn", "eviction", "no-evict")
+_PROTECTED_KINDS: Final = (
+    KeyKind.REGISTER,
+    KeyKind.COUNTER,
+    KeyKind.TRANSACTION,
+    KeyKind.PROTECTED,
+)
+_KEPT: Final = {f"{probes.PREFIX}kept{n}": str(n) * 20 * n for n in range(32)}
+"""Protected keys that are written first and read last, so that LRU would evict them."""
+
+
+class _Target(SimTarget):
+    @property
+    def nodes(self) -> tuple[str, ...]:
+        """The nodes that must serve. Only one whose disk has failed may be unready instead."""
+        return tuple(
+            name
+            for name in self._cluster.names
+            if name not in self._cluster.lost_nodes
+            and not (_has_bad_disk(self._cluster, name) and _not_ready_reason(self._cluster, name))
+        )
+
+    def evicts(self, key: str) -> bool:
+        return any(key.startswith(kind.prefix) for kind in MEMORY_PRESSURE_KINDS)
+
+    def detect_hang(self, *_: object, **__: object) -> Any:
+        return nullcontext()  # its limit assumes a reduced ``default_timeout``
+
+
+def _has_bad_disk(cluster: Cluster, name: str) -> bool:
+    disk = cluster.disks[name]
+    return disk.free_bytes is not None or disk.sync_seconds != disk.healthy_sync_seconds
+
+
+def _not_ready_reason(cluster: Cluster, name: str) -> str | None:
+    return cluster.nodes[name].not_ready_reason() if name in cluster.nodes else "it is down"
+
+
+class LastingRun:
+    def __init__(self, seed: int, options: Options, trace: Callable[[str], None] | None) -> None:
+        self._options = options
+        self.scheduler = scheduler = Scheduler(f"sim/{seed}")
+        scheduler.trace = trace
+        self.marks = Marks(seed, 0.0, lambda: scheduler.now)
+        self._rng = rng = scheduler.make_rng("lasting")
+        self._delay_s = rng.choice(DELAYS_S) * (options.lasting == "delay")
+        default_s = Settings.model_fields["election_timeout"].default
+        election_s = max(default_s, ROUND_TRIPS * 2 * self._delay_s)
+        self._service_s = SERVICE_S + 3 * election_s
+        self._dead_node_s = rng.uniform(1.0, 1.5) * self._service_s
+        settings = {
+            "election_timeout": election_s,
+            "dead_node_timeout": self._dead_node_s,
+            "max_memory": MAX_MEMORY,
+            "no_evict_prefixes": (probes.PREFIX, "{", *(x.prefix for x in _PROTECTED_KINDS)),
+            "near_cache_prefixes": (probes.NEAR_PREFIX,),
+        }
+        self.cluster = cluster = Cluster(
+            scheduler,
+            options.nodes,
+            options.groups,
+            durable_mode=options.durable,
+            replication=options.replication or None,
+            settings=(*settings.items(), *options.settings),
+        )
+        cluster.use_production_limits()
+        if rng.random() < 0.3 or options.lasting == "dead-zone":
+            cluster.zones = dict(zip(cluster.names, cycle("abc")))
+        self._invariants = InvariantChecker(cluster)
+        self._target = _Target(cluster)
+        load = ClientLoad(rate=6.0, attempt_s=REPLY_TIMEOUT_S)
+        self.clients = WorkerPool(scheduler, self._target, options.clients, load, WORKLOADS)
+        self._fault, self._fault_at = "no fault", inf
+        self._symptom_at = self._resumed_at = 0.0
+        self._succeeded_at: dict[Probe, float] = {}
+        """The start of each probe's latest attempt, if that has succeeded."""
+        self._leaders: dict[int, tuple[int, str | None]] = {}
+        self._stopped = False
+
+    def execute(self) -> None:
+        scheduler, cluster = self.scheduler, self.cluster
+        with self._invariants.state_checker.evaluations.recording():
+            cluster.start_all()
+            self._target.spawn(self._script())
+            while self._target.running and not scheduler.violations:
+                scheduler.run(scheduler.now + CHECK_INTERVAL_S)
+                self._invariants.check()
+                if self._fault_at == inf and scheduler.now > STALL_FACTOR * self._service_s:
+                    scheduler.violation("cluster failed to start", "it is not ready and full")
+            self._invariants.state_checker.check()
+
+    async def _script(self) -> None:
+        cluster, target, scheduler = self.cluster, self._target, self.scheduler
+        await self._prepare()
+        self.clients.start()
+        target.spawn(self._keep_evicting())
+        await asyncio.sleep(self._rng.uniform(1.0, 2.0))
+        for node in cluster.names:
+            for kind in probes.KINDS:
+                target.spawn(self._keep_probing(Probe(target, node, kind)), sends_requests=False)
+        await asyncio.sleep(self._rng.uniform(3, 30) * target.latency_s)  # transactions are open
+        scheduler.call_later(0.0, self._inject)
+        while not self._has_settled():
+            await asyncio.sleep(CHECK_INTERVAL_S)
+            self._observe()
+        outage_s = max(0.0, self._resumed_at - self._fault_at)
+        cluster.counts[OUTAGE_MS + self._options.lasting] = 1 + int(1000 * outage_s)
+        cluster.counts[SLOW_RECOVERIES] += outage_s > self._service_s
+        self._stopped = True
+        self.clients.stop()
+        await self._until(lambda: target.running == 1)
+        values = await self._send([("GET", key) for key in _KEPT])
+        if lost := {key: x for key, x in zip(_KEPT, values, strict=True) if x != _KEPT[key]}:
+            self._violation("protected key lost", f"{lost!r:.200}")
+        self.clients.read_all_keys()
+
+    async def _until(self, done: Callable[[], bool]) -> None:
+        while not done():  # noqa: ASYNC110
+            await asyncio.sleep(CHECK_INTERVAL_S)
+
+    def _inject(self) -> None:
+        name, rng = self._options.lasting, self.scheduler.make_rng("lasting fault")
+        self._fault = inject(name, self.cluster, rng, self._delay_s)
+        self._fault_at = self._symptom_at = self.scheduler.now
+        self.cluster.counts[f"fault lasting {name}"] += 1
+        self.scheduler.log("fault", self._fault)
+        self._target.wake(0.0)
+
+    # -- load
+
+    async def _prepare(self) -> None:
+        """Create the user and the protected keys, and write until every group evicts."""
+        await self._until(self.cluster.all_ready)
+        user = ("ACL", "SETUSER", probes.USER, "on", f">{probes.PASSWORD}", "~*", "&*", "+@all")
+        commands = [user, *(("SET", *item) for item in _KEPT.items())]
+        while {*await self._send(commands)} != {"OK"}:  # noqa: ASYNC110
+            await asyncio.sleep(CHECK_INTERVAL_S)
+        while not all(self._evictions()):
+            await self._fill(50)
+        await self._until(lambda: self.cluster.bootstrapped)
+
+    def _evictions(self) -> list[int]:
+        return [x.machine.stats.evictions for x in self._invariants.state_checker.shadows]
+
+    async def _send(self, commands: list[tuple[str, ...]]) -> list[Any]:
+        client = self._target.resp(self._rng.choice(self._target.nodes))
+        try:
+            return await client.send(commands, REPLY_TIMEOUT_S)
+        finally:
+            await client.close()
+
+    async def _fill(self, keys: int) -> None:
+        rng = self._rng
+        sizes = rng.choices(VALUE_BYTES, k=keys)
+        with suppress(Rejected, OutcomeUnknown):
+            await self._send([("SET", f"filler{rng.getrandbits(32)}", "x" * n) for n in sizes])
+
+    async def _keep_evicting(self) -> None:
+        while not self._stopped:
+            await self._fill(6)
+            await asyncio.sleep(FILL_INTERVAL_S)
+
+    async def _keep_probing(self, probe: Probe) -> None:
+        scheduler, has_resumed = self.scheduler, False
+        interval_s = len(self.cluster.names) * len(probes.KINDS) / PROBES_PER_S
+        interval_s = min(interval_s, self._options.seconds)
+        while not self._stopped and probe.node not in self.cluster.lost_nodes:
+            began, self._succeeded_at[probe] = scheduler.now, self._succeeded_at.get(probe, 0.0)
+            problem = await probe.attempt()
+            if probe.node not in self._target.nodes:
+                await asyncio.sleep(interval_s)
+            elif problem:
+                has_resumed = False
+                self._symptom("no service", f"{probe.kind} at {probe.node}: {problem}")
+                # Backing off saves CPU time, and overstates an outage by at most a quarter.
+                await asyncio.sleep(max(0.1, (began - self._fault_at) / 4))
+            else:
+                self.cluster.counts["probes during a lasting fault"] += began > self._fault_at
+                self._succeeded_at[probe] = began
+                if not has_resumed and scheduler.now > self._fault_at:
+                    has_resumed, self._resumed_at = True, scheduler.now
+                    scheduler.log("resumed", f"{probe.kind} at {probe.node}")
+                await self._target.idle(self._rng.uniform(0.5, 1.0) * interval_s)
+
+    # -- verdict
+
+    def _violation(self, kind: str, details: str) -> None:
+        seconds = self.scheduler.now - self._fault_at
+        self.scheduler.violation(kind, f"{self._fault}; after {seconds:.0f} s, {details}")
+
+    def _symptom(self, kind: str, details: str, extra_s: float = 0.0) -> None:
+        self._symptom_at = self.scheduler.now
+        self.scheduler.log("symptom", f"{kind}: {details}")
+        if self._symptom_at > self._fault_at + STALL_FACTOR * (self._service_s + extra_s):
+            self._violation(f"{kind} during a lasting fault", details)
+
+    def _observe(self) -> None:
+        cluster = self.cluster
+        for name in self._target.nodes:
+            if reason := _not_ready_reason(cluster, name):
+                self._symptom("node not ready", f"{name}: {reason}")
+            if name not in cluster.member_list() and not _has_bad_disk(cluster, name):
+                self._violation("healthy node removed", f"{name} is not a member")
+        wanted = min(cluster.replication, len(cluster.names) - len(cluster.lost_nodes))
+        for group in range(cluster.slots.groups):
+            voters = cluster.committed(group).voters
+            if len(intact := [x for x in voters if cluster.has_data(x, group)]) < wanted:
+                self._symptom("no repair", f"group {group} is only on {intact}", REPAIR_S)
+            term = max((x.raft.log.term for _, x in cluster.replicas(group)), default=0)
+            leader = term, cluster.leader(group)
+            if self._leaders.setdefault(group, leader) != leader:
+                self._leaders[group] = leader
+                details = f"group {group} is led by {leader[1]} in term {term}"
+                self._symptom("unstable leadership", details, REPAIR_S)
+
+    def _has_settled(self) -> bool:
+        since, nodes = max(self._symptom_at, self._fault_at + self._dead_node_s), self._target.nodes
+        return self.scheduler.now > since + self._options.seconds and all(
+            at > since for probe, at in self._succeeded_at.items() if probe.node in nodes
+        )
+
+    def count(self) -> Counter[str]:
+        """Return the coverage counters of the run (see ``coverage.py``)."""
+        counts = self.cluster.counts + self.clients.count() + self.marks.counts
+        counts["checked operations"] = self._invariants.state_checker.at_most_once.executed
+        counts["elections"] = self._invariants.elections
+        counts["evictions"] = sum(self._evictions())
+        return counts
