@@ -17,7 +17,7 @@ from contextlib import asynccontextmanager
 from typing import Final, cast
 
 from jepsen_like.live.fault_context import Action, FaultContext
-from jepsen_like.live.system import Elastic, MembershipView, Upgradable
+from jepsen_like.live.system import Elastic, Upgradable
 
 Step = Callable[[FaultContext, random.Random, str], Awaitable[None]]
 """A procedure that takes a node out of the cluster."""
@@ -28,18 +28,6 @@ FINAL_UPGRADE_PROBABILITY: Final = 0.1
 
 def _elastic(context: FaultContext) -> Elastic:
     return cast(Elastic, context.system)
-
-
-async def _views(context: FaultContext) -> list[MembershipView]:
-    """Return each ready node's view, and force a dead member's removal if it needs eviction."""
-    system = _elastic(context)
-    views = await system.views()
-    for view in views:
-        dead = [node for node in view.members if node not in context.nodes]
-        if dead and view.needs_eviction:
-            await system.remove(dead[0])
-            break
-    return views
 
 
 async def _wait_until_removed(context: FaultContext, node: str, *, request_removal: bool) -> None:
@@ -58,7 +46,7 @@ async def _wait_until_removed(context: FaultContext, node: str, *, request_remov
 
     async def is_removed() -> bool:
         nonlocal accepted
-        views = await _views(context)
+        views = await _elastic(context).views()
         listing = [view for view in views if node in view.members]
         if request_removal and listing and not any(node in view.leaving for view in listing):
             accepted = False  # it restarted just as the removal completed, and rejoined
@@ -71,7 +59,7 @@ async def wait_until_settled(context: FaultContext) -> None:
     """Wait until the nodes agree on the members and each group has a leader and all replicas."""
 
     async def blocker() -> str | None:
-        views = await _views(context)
+        views = await _elastic(context).views()
         if len(views) < len(context.nodes):
             return f"only {len(views)} of {len(context.nodes)} nodes are ready"
         for view in views:

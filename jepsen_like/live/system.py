@@ -280,8 +280,6 @@ class MembershipView:
     """Nodes that take part in the replica move in progress, such as its source and its target."""
     unfinished: str | None = None
     """Why the cluster is not stable yet, such as a pending move, or None if it is stable."""
-    needs_eviction: bool = False
-    """Whether the automatic removal of a dead member is blocked because it would evict keys."""
 
 
 class Elastic(Protocol):

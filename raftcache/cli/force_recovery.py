@@ -9,7 +9,7 @@ from urllib.parse import urlencode
 
 import typer
 
-from raftcache.cli.remove_node import RETRY_TIMEOUT_S, RejectedError, Removal
+from raftcache.cli.remove_node import RETRY_TIMEOUT_S, RejectedError, Removal, describe_eviction
 from raftcache.cli.status import POLL_INTERVAL_S, ClusterView, fetch_member_views, replica_of
 from raftcache.tools import http_client
 from raftcache.tools.formatting import format_list, pluralize
@@ -309,10 +309,12 @@ def _remove(removal: Removal, before: ClusterView) -> None:
     deadline = time.monotonic() + RETRY_TIMEOUT_S
     while True:
         try:
-            removal.submit(before, allow_under_replication=True, evict=True)
+            removal.submit(before, allow_under_replication=True)
         except RejectedError:
             if time.monotonic() >= deadline:
                 raise
             time.sleep(POLL_INTERVAL_S)
         else:
+            if removal.bytes_to_evict:
+                typer.echo(describe_eviction(removal.bytes_to_evict))
             return

@@ -19,6 +19,7 @@ from raftcache.cli.status import POLL_INTERVAL_S, ClusterView
 from raftcache.tools import formatting, http_client
 from raftcache.tools.errors import CommandError
 from raftcache.tools.formatting import format_list, pluralize
+from raftcache.units import format_bytes
 
 RETRY_TIMEOUT_S: Final = 30.0
 """How long to retry a request that is neither accepted nor rejected, as during an election."""
@@ -49,9 +50,6 @@ def remove_node(
             "--allow-under-replication", help="Proceed even if groups become under-replicated."
         ),
     ] = False,
-    evict: Annotated[
-        bool, typer.Option("--evict", help="Proceed even if the remaining nodes must evict keys.")
-    ] = False,
     ignore_missing: Annotated[
         bool,
         typer.Option(
@@ -66,6 +64,9 @@ def remove_node(
     The cluster remains available. The nodes may be running or down. Stop them after the removal:
     they hold no data, but they still have the cluster secret and will rejoin if restarted.
 
+    Only protected keys must fit on the remaining nodes. Other keys are evicted as needed, and the
+    command prints an estimate of their size.
+
     Exit status: 0 if the removal has started (with --wait, completed); 1 if it is rejected; 3 if no
     node is reachable; 4 on timeout or if the outcome is unknown, in which case the removal may be
     in progress.
@@ -77,9 +78,11 @@ def remove_node(
         removal.names = [x["id"] for x in before["members"] if x["id"] in names]
         if not removal.names:
             return
-    removal.submit(before, allow_under_replication=allow_under_replication, evict=evict)
+    removal.submit(before, allow_under_replication=allow_under_replication)
     for name in removal.names:
         typer.echo(describe_handoff(before, name, removal.names))
+    if removal.bytes_to_evict is not None:
+        typer.echo(describe_eviction(removal.bytes_to_evict))
     if not wait_s:
         typer.echo(
             "Run `raftcache status` to monitor the removal. Do not stop a node while it is listed."
@@ -108,12 +111,20 @@ def describe_handoff(view: ClusterView, name: str, leaving: Sequence[str]) -> st
     return f"{summary}; moving {them} to {format_list(recipients)}."
 
 
+def describe_eviction(size: int) -> str:
+    if not size:
+        return "No keys will be evicted."
+    return f"About {format_bytes(size)} will be evicted. Protected keys are kept."
+
+
 class Removal:
     """A request to remove nodes, sent to ``urls`` or to members that ``fetch_status`` discovers."""
 
     def __init__(self, urls: Sequence[str], names: Sequence[str]) -> None:
         self._urls = [*urls]
         self.names = names
+        self.bytes_to_evict: int | None = None
+        """The cluster's estimate, once ``submit`` has received it."""
 
     def fetch_status(self) -> ClusterView:
         """Fetch the cluster status from any node. Raise ``UnavailableError`` if none responds."""
@@ -125,13 +136,13 @@ class Removal:
     def _rotate_urls(self) -> None:
         self._urls.append(self._urls.pop(0))
 
-    def submit(self, before: ClusterView, *, allow_under_replication: bool, evict: bool) -> None:
+    def submit(self, before: ClusterView, *, allow_under_replication: bool) -> None:
         """Submit the request, and retry until the cluster accepts it.
 
         ``before`` is the earlier status, used to recognize that a previous attempt has succeeded. A
         rejection after an attempt that may have succeeded raises ``OutcomeUnknownError``.
         """
-        query = f"allow_under_replication={allow_under_replication}&evict={evict}".lower()
+        query = f"allow_under_replication={allow_under_replication}".lower()
         path = f"/v1/cluster/members/{quote(','.join(self.names), safe=',')}?{query}"
         were_members = {*self.names} <= {member["id"] for member in before["members"]}
         deadline, in_doubt = time.monotonic() + RETRY_TIMEOUT_S, False
@@ -143,6 +154,7 @@ class Removal:
                 in_doubt |= isinstance(error, http_client.OutcomeUnknownError)
             else:
                 if response.status == 202:
+                    self.bytes_to_evict = response.json["bytes_to_evict"]
                     return
                 reason = response.detail
                 if in_doubt and were_members and reason.startswith("unknown node"):

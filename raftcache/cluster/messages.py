@@ -468,13 +468,11 @@ class RemoveRequest(Message, tag=14):
 
     Attributes:
         allow_under_replication: Proceed even if groups end up with too few replicas.
-        evict: Proceed even if the remaining nodes must evict keys.
         leaves_up_to: Highest incarnation to which the removal applies.
     """
 
     nodes: tuple[str, ...]
     allow_under_replication: bool = False
-    evict: bool = False
     leaves_up_to: int = ALL_INCARNATIONS
     id: int = 0
     is_retry: bool = False
@@ -485,6 +483,7 @@ class RemoveReply(Message, tag=15):
 
     id: int
     rejection: str | None = None
+    bytes_to_evict: int = 0
 
 
 class Topic(enum.IntEnum):
@@ -789,6 +788,7 @@ class BackupReply(Message, tag=81):
 
     id: int
     rejection: str | None = None
+    bytes_to_evict: int = 0
     page: bytes | None = None
     votes: list[YesVote] = []
     keys: int = 0

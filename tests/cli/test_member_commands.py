@@ -23,6 +23,7 @@ DONE = "n2 was removed from the cluster and can now be stopped."
 
 ScriptedResponse = dict[str, Any] | tuple[int, Any] | None
 """A scripted response: a cluster status, a (status, body) pair, or None if unreachable."""
+ACCEPTED = 202, {"bytes_to_evict": 0}
 
 
 class FakeNodes:
@@ -67,10 +68,10 @@ def four_node_view(node: str, **overrides: Any) -> dict[str, Any]:
 def test_remove_node_follows_progress_on_another_node_after_failure(nodes: FakeNodes) -> None:
     blocked = four_node_view("n1", leaving="n2", rebalance_blocked_reason="group 1 has no leader")
     result = nodes.run(
-        "remove-node n2 --wait 60 --evict --url n2:1",
+        "remove-node n2 --wait 60 --url n2:1",
         n2=[
             four_node_view("n2"),
-            (202, None),
+            (202, {"bytes_to_evict": 58 * 2**20}),
             four_node_view("n2", move=MOVE),
             four_node_view("n2", move=MOVE),
             None,
@@ -80,20 +81,19 @@ def test_remove_node_follows_progress_on_another_node_after_failure(nodes: FakeN
     assert result.exit_code == 0
     assert result.stdout.splitlines() == [
         "n2 hosts 3 groups; moving them to n1, n3 and n4.",
+        "About 58.0 MB will be evicted. Protected keys are kept.",
         "group 2 to n4 [######----------] 61 of 170 MB, 2 queued, about 9 s",
         "rebalancing blocked: group 1 has no leader",
         DONE,
     ]
-    assert nodes.changes == [
-        "n2 DELETE /v1/cluster/members/n2?allow_under_replication=false&evict=true"
-    ]
+    assert nodes.changes == ["n2 DELETE /v1/cluster/members/n2?allow_under_replication=false"]
 
 
 def test_remove_node_ignores_membership_of_unready_node(nodes: FakeNodes) -> None:
     blank = view_of("n1", ready=False)
     result = nodes.run(
         "remove-node n4 --wait 0.05 --url n1:1",
-        n1=[four_node_view("n1"), (202, None), blank],
+        n1=[four_node_view("n1"), ACCEPTED, blank],
         n3=[four_node_view("n3")],
     )
     assert result.exit_code == EXIT_UNKNOWN
@@ -101,7 +101,7 @@ def test_remove_node_ignores_membership_of_unready_node(nodes: FakeNodes) -> Non
 
 
 @pytest.mark.parametrize(
-    "second_response", [(202, None), (409, {"detail": "unknown node n2; the members are"})]
+    "second_response", [ACCEPTED, (409, {"detail": "unknown node n2; the members are"})]
 )
 @pytest.mark.parametrize("status", [500, 502, 504])
 def test_remove_node_retries_unknown_outcome(
@@ -139,7 +139,7 @@ def test_remove_node_ignore_missing_skips_non_members(nodes: FakeNodes) -> None:
     )
     assert not nodes.changes
     result = nodes.run(
-        "remove-node n9 n2 --ignore-missing --url n1:1", n1=[four_node_view("n1"), (202, {})]
+        "remove-node n9 n2 --ignore-missing --url n1:1", n1=[four_node_view("n1"), ACCEPTED]
     )
     assert result.exit_code == 0
     assert [each.partition("?")[0] for each in nodes.changes] == [
@@ -170,7 +170,7 @@ def test_force_recovery_uses_most_up_to_date_replica(nodes: FakeNodes) -> None:
     result = nodes.run(
         "force-recovery n3:1 --without n1,n2",
         "y\n",
-        n3=[view("n3"), (200, {"groups": [2]}), too_early, (202, None)],
+        n3=[view("n3"), (200, {"groups": [2]}), too_early, ACCEPTED],
         n4=[view("n4"), (200, {"groups": [0]})],
     )
     assert result.exit_code == 0, result.output
@@ -182,7 +182,7 @@ def test_force_recovery_uses_most_up_to_date_replica(nodes: FakeNodes) -> None:
     assert nodes.changes == [
         "n4 POST /v1/cluster/force-recovery?without=n1%2Cn2&tokens=0.a",
         "n3 POST /v1/cluster/force-recovery?without=n1%2Cn2&tokens=2.b",
-        *["n3 DELETE /v1/cluster/members/n1,n2?allow_under_replication=true&evict=true"] * 2,
+        *["n3 DELETE /v1/cluster/members/n1,n2?allow_under_replication=true"] * 2,
     ]
 
 

@@ -113,7 +113,8 @@ def check_move(cluster: ClusterState, move: ReplicaMove) -> None:
     if source:
         assert pairs_in_one_zone(cluster, after) <= pairs_in_one_zone(cluster, before)
         evicts = sum(cluster.sizes[group] for group in groups) > target.memory_bytes
-        assert not evicts or target.memory_bytes >= source.memory_bytes
+        separates = pairs_in_one_zone(cluster, after) < pairs_in_one_zone(cluster, before)
+        assert not evicts or separates or target.memory_bytes >= source.memory_bytes
 
 
 def test_plan_is_safe_and_ends_complete_or_with_a_reason() -> None:
@@ -130,6 +131,20 @@ def test_plan_is_safe_and_ends_complete_or_with_a_reason() -> None:
         assert "  " not in (reason or ""), "the reason must name the awaited nodes"
 
     run_cases(case, 500)
+
+
+def test_replica_stays_on_dead_node_only_if_no_node_can_hold_its_protected_keys() -> None:
+    def case(rng: Random) -> None:
+        cluster = apply_plan(degraded_cluster(rng))[0]
+        nodes, placement = cluster.nodes, cluster.placement
+        eligible = {x for x in staying(cluster) if nodes[x].up and not nodes[x].draining}
+        for group, voters in enumerate(placement):
+            if group not in cluster.leaderless and any(nodes[name].lost for name in voters):
+                for name in eligible.difference(voters):
+                    pinned = sum(cluster.pinned[i] for i, x in enumerate(placement) if name in x)
+                    assert pinned + cluster.pinned[group] > nodes[name].memory_bytes
+
+    run_cases(case, 300)
 
 
 def test_replanning_continues_a_move_and_never_cycles() -> None:
@@ -184,7 +199,7 @@ def test_accepted_removal_keeps_enough_nodes_and_completes_once_all_are_up() -> 
     def case(rng: Random) -> None:
         cluster = degraded_cluster(rng)
         removed = {*rng.choices(staying(cluster), k=rng.randint(1, 2))}
-        request = RemoveRequest((*removed,), rng.random() < 0.3, rng.random() < 0.5)
+        request = RemoveRequest((*removed,), rng.random() < 0.3)
         if rejection_reason(cluster, [*cluster.nodes], request) is not None:
             return
         minimum = 1 if request.allow_under_replication else replica_count(cluster)

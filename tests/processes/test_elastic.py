@@ -403,7 +403,7 @@ def test_cluster_grows_then_recovers_from_one_survivor(tmp_path: Path) -> None:
         assert forced.json == {"groups": [0, 1, 2]}
         assert http_client.request_node(url, "POST", path, timeout_s=20).status == 409
         wait_until(lambda: is_ready(url), "the survivor is ready")
-        remove(url, "n1,n2?allow_under_replication=true&evict=true")
+        remove(url, "n1,n2?allow_under_replication=true")
         wait_until_settled(url, "n3")
         expected |= write(cluster, "later", url)
         assert missing(url, expected) == []

@@ -298,7 +298,7 @@ class RaftcacheSystem(ProcessSystem):
         """Send the removal to each node until one accepts. Return the last error, or None."""
         error = "no node is reachable"
         for recipient in self.nodes:
-            target = f"/v1/cluster/members/{node}?evict=true&timeout=400ms"
+            target = f"/v1/cluster/members/{node}?timeout=400ms"
             if (response := await self._request(recipient, "DELETE", target)) is not None:
                 if response[0] == 202:
                     return None
@@ -353,7 +353,6 @@ def parse_view(status: Mapping[str, Any], replication: int) -> MembershipView:
         leaving=tuple(member["id"] for member in status["members"] if member["leaving"]),
         busy=tuple(filter(None, busy)),
         unfinished=next(filter(None, unfinished), None),
-        needs_eviction="--evict" in (rebalance_blocked_reason or ""),
     )
 
 

@@ -140,7 +140,7 @@ async def _split_brain(operator: Operator, rng: random.Random) -> None:
 
     await operator.wait_until(leads_all_groups, RECOVERY_TIMEOUT_S)
     await asyncio.sleep(0.5)
-    removal = RemoveRequest((*excluded,), allow_under_replication=True, evict=True)
+    removal = RemoveRequest((*excluded,), allow_under_replication=True)
     survivor.process.call_soon(lambda: survivor.removals.submit(removal, survivor.now() + 1.0))
     await asyncio.sleep(FORCE_AFTER_S)
     if cluster.durable_mode:

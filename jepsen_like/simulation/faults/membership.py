@@ -96,7 +96,7 @@ def _remove(
                 f" {under_replicate}"
             )
             cluster.min_replicas = max(1, cluster.min_replicas - under_replicate)
-            removal = RemoveRequest((victim,), allow_under_replication=under_replicate, evict=True)
+            removal = RemoveRequest((victim,), allow_under_replication=under_replicate)
 
             def on_reply(future: asyncio.Future[RemoveReply | None]) -> None:
                 reply = future.result()

@@ -32,7 +32,11 @@ from raftcache.cache.ops import Configure
 from raftcache.cluster.control import planner
 from raftcache.cluster.control.agreement import SettingsAgreement
 from raftcache.cluster.control.budgets import Budgets
-from raftcache.cluster.control.decommission import lost_majority, rejection_reason
+from raftcache.cluster.control.decommission import (
+    eviction_estimate,
+    lost_majority,
+    rejection_reason,
+)
 from raftcache.cluster.control.planner import ClusterState, NodeState, ReplicaMove
 from raftcache.cluster.control.rebalance import Rebalancer
 from raftcache.cluster.control.reports import REPORT_TTL_S, Reports
@@ -96,6 +100,8 @@ class Controller:
         self._reports_seen = 0
         self._last_join_at = 0.0
         self._moves: Rebalancer | None = None
+        self._accepted: RemoveReply | None = None
+        """The reply to the last accepted removal, whose estimate precedes its evictions."""
         self.awaited_members: Callable[[], Collection[str]] = tuple
         """Returns the members that may hold the newest user table, and so must stay listed."""
 
@@ -369,7 +375,6 @@ class Controller:
             lifecycle = Lifecycle.RUNNING if report is None else report.lifecycle
             alive = alive and lifecycle is not Lifecycle.STOPPING
             nodes[name] = NodeState(
-                # A low ``maxmemory`` must not block the moves that restore redundancy.
                 max(self._planned_memory(name), self.budgets.allocation.memory_limit),
                 "" if entry is None else entry.profile.zone,
                 up=alive and report is not None and report.disk_writable,
@@ -389,6 +394,7 @@ class Controller:
             frozenset(group for group in groups if reports.leader_report(group) is None),
             [reports.pinned_size_of(group) for group in groups],
             weights(topology.groups),
+            memory_limit=self.budgets.allocation.memory_limit,
         )
 
     # -- removals
@@ -408,16 +414,19 @@ class Controller:
             if node not in removed
             and not (node in listed and listed[node].remove_up_to >= request.leaves_up_to)
         ]
-        if not nodes:
-            return RemoveReply(request.id)
         situation = self._situation()
+        if not nodes:
+            if self._accepted is not None and self._accepted.id == request.id:
+                return self._accepted
+            return RemoveReply(request.id, None, eviction_estimate(situation, ()))
         if situation.leaderless and not lost_majority(situation):
             return None
-        limit = self.budgets.allocation.memory_limit
-        reason = rejection_reason(situation, [*listed], replace(request, nodes=(*nodes,)), limit)
+        reason = rejection_reason(situation, [*listed], replace(request, nodes=(*nodes,)))
         if reason is not None:
             return RemoveReply(request.id, reason)
-        _log.info("removing nodes from cluster", nodes=nodes)
+        estimate = eviction_estimate(situation, nodes)
+        self._accepted = RemoveReply(request.id, None, estimate)
+        _log.info("removing nodes from cluster", nodes=nodes, bytes_to_evict=estimate)
         entries = [
             replace(x, remove_up_to=request.leaves_up_to) if n in nodes else x
             for n, x in listed.items()

@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections import Counter
 from collections.abc import Callable, Sequence
-from fractions import Fraction
 from typing import Final
 
 from msgspec.structs import replace
@@ -19,7 +17,6 @@ from raftcache.raft.transport.peers import Peers
 from raftcache.runtime.effects import Runtime
 
 RETRY_INTERVAL_S: Final = 0.1
-_MB: Final = 1024 * 1024
 
 
 def format_names(names: Sequence[str]) -> str:
@@ -56,9 +53,9 @@ def _without_majority(group: int, voters: Voters, unreachable: Sequence[str]) ->
 
 
 def rejection_reason(
-    situation: ClusterState, members: Sequence[str], request: RemoveRequest, memory_limit: int = 0
+    situation: ClusterState, members: Sequence[str], request: RemoveRequest
 ) -> str | None:
-    """Return why the nodes cannot be removed, or None. ``memory_limit`` is 0 if unset."""
+    """Return why the nodes cannot be removed, or None."""
     if reason := check_members(request.nodes, members) or lost_majority(situation):
         return reason
     staying = [name for name, node in situation.nodes.items() if not node.leaving]
@@ -74,23 +71,16 @@ def rejection_reason(
             f" {len(staying)} nodes for a replication factor of {situation.target_replicas}: add"
             " a node first, or pass --allow-under-replication"
         )
-    placement = _placement_without(situation, departing)
-    if placement is None:
+    if any(situation.pinned) and not _can_vacate(situation, departing):
         return (
             "the remaining nodes have no capacity for the keys that cannot be evicted: add a node,"
-            " raise max_memory, or delete keys"
-        )
-    capacity, stored = _remaining_capacity(situation, placement, memory_limit), sum(situation.sizes)
-    if capacity < stored and not request.evict:
-        return (
-            f"the remaining nodes have capacity for {capacity // _MB} of {-(-stored // _MB)} MB:"
-            " add a node, raise max_memory, or pass --evict"
+            " raise max_memory, or delete protected keys"
         )
     return None
 
 
-def _placement_without(situation: ClusterState, departing: Sequence[str]) -> list[Voters] | None:
-    """Return the placement without ``departing``, or None if their replicas cannot move."""
+def _can_vacate(situation: ClusterState, departing: Sequence[str]) -> bool:
+    """Return whether all replicas can move off ``departing`` once every node is up."""
     nodes = {
         name: NodeState(node.memory_bytes, node.zone, leaving=node.leaving or name in departing)
         for name, node in situation.nodes.items()
@@ -98,26 +88,17 @@ def _placement_without(situation: ClusterState, departing: Sequence[str]) -> lis
     placement = [*situation.placement]
     for move in planner.plan(situation._replace(nodes=nodes, leaderless=frozenset())):
         placement[move.group] = move.voters
-    stuck = any(name in departing for voters in placement for name in voters)
-    return None if stuck and any(situation.pinned) else placement
+    return not any(name in departing for voters in placement for name in voters)
 
 
-def _remaining_capacity(
-    situation: ClusterState, placement: Sequence[Voters], memory_limit: int
-) -> int:
-    """Return how many bytes of the cached data would still fit if the groups had ``placement``."""
-    stored, receivers = Counter[str](), set[str]()
-    for before, after, size in zip(situation.placement, placement, situation.sizes, strict=True):
-        stored.update(dict.fromkeys(after, size))
-        receivers.update({*after} - {*before})
-
-    def share_kept(node: str) -> Fraction:
-        memory = memory_limit or situation.nodes[node].memory_bytes
-        overfull = node in receivers and stored[node] > memory
-        return Fraction(memory, stored[node]) if overfull else Fraction(1)
-
-    groups = zip(situation.sizes, placement, strict=True)
-    return int(sum(size * min(map(share_kept, voters)) for size, voters in groups))
+def eviction_estimate(situation: ClusterState, departing: Sequence[str]) -> int:
+    """Return the bytes that removing ``departing`` evicts if no unavailable node returns."""
+    nodes = {
+        name: node._replace(leaving=node.leaving or name in departing, absent=not node.up)
+        for name, node in situation.nodes.items()
+    }
+    situation = situation._replace(nodes=nodes, leaderless=frozenset())
+    return planner.bytes_to_evict(situation, planner.plan(situation))
 
 
 class RemovalClient:
@@ -152,13 +133,10 @@ class RemovalClient:
         return self._topology.node in self._topology.listed
 
     def leave(self, deadline: float) -> asyncio.Future[RemoveReply | None]:
-        """Request this node's removal at shutdown. A restart before it completes cancels it.
-
-        Eviction is allowed: the node stops anyway, and a rejection would cost its groups a voter.
-        """
+        """Request this node's removal at shutdown. A restart before it completes cancels it."""
         incarnation = self._peers.membership.incarnation
         return self.submit(
-            RemoveRequest((self._topology.node,), evict=True, leaves_up_to=incarnation), deadline
+            RemoveRequest((self._topology.node,), leaves_up_to=incarnation), deadline
         )
 
     def _send(self, request: RemoveRequest, deadline: float, sent: bool = False) -> None:

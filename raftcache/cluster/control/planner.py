@@ -9,14 +9,15 @@ plans again, so no partial progress is stored. Moves have these goals, in order 
    replicas.
 3. Move replicas off leaving or dead nodes. While a node is joining, move them off all unreachable
    nodes, because it is presumably their replacement.
-4. Separate two replicas in the same zone, if the move evicts no keys.
+4. Separate two replicas in the same zone.
 5. Balance memory. A replica moves from the node with the least memory per slot to a node that has
    more memory per slot even after the move. Replicas on unreachable nodes move first, because that
    also restores redundancy.
 6. Make each node the preferred leader of the same number of groups.
 
 Only step 2 may reduce a group below the replication factor. Nothing moves to an unreachable node,
-or to a node that has no capacity for the non-evictable keys.
+or to a node that has no capacity for the protected keys. A cache is normally full, so steps 1 to 4
+evict other keys as needed.
 """
 
 from __future__ import annotations
@@ -65,6 +66,7 @@ class ClusterState(NamedTuple):
         weights: The relative number of slots of each group; empty if all are equal.
         splitting: Groups that must not move until their split has finished.
         may_balance: Whether steps 5 and 6 apply.
+        memory_limit: The capacity of every node as set by ``CONFIG SET maxmemory``, or 0.
     """
 
     placement: Sequence[Voters]
@@ -76,6 +78,7 @@ class ClusterState(NamedTuple):
     weights: Sequence[int] = ()
     splitting: tuple[int, ...] = ()
     may_balance: bool = True
+    memory_limit: int = 0
 
     @property
     def target_replicas(self) -> int:
@@ -106,6 +109,27 @@ def can_restore_redundancy(cluster: ClusterState) -> bool:
     return any(move.source is None or not cluster.nodes[move.source].up for move in moves)
 
 
+def bytes_to_evict(cluster: ClusterState, moves: Iterable[ReplicaMove]) -> int:
+    """Estimate the data that ``moves`` evict, counting each key once.
+
+    As in ``budget_planner``, the groups on a target shrink in proportion to their evictable data.
+    """
+    placement, sizes = [*cluster.placement], [*cluster.sizes]
+    pinned = cluster.pinned or [0] * len(sizes)
+    for move in moves:
+        placement[move.group] = move.voters
+        if move.target is None:
+            continue
+        groups = [group for group, voters in enumerate(placement) if move.target in voters]
+        capacity = cluster.memory_limit or cluster.nodes[move.target].memory_bytes
+        evictable = {group: max(0, sizes[group] - pinned[group]) for group in groups}
+        total = sum(evictable.values())
+        excess = min(total, sum(sizes[group] for group in groups) - capacity)
+        for group in groups if excess > 0 else ():
+            sizes[group] -= excess * evictable[group] // total
+    return sum(cluster.sizes) - sum(sizes)
+
+
 def hosted(placement: Iterable[Voters]) -> Counter[str]:
     """Return the number of groups on each node."""
     return Counter(chain.from_iterable(placement))
@@ -129,25 +153,19 @@ def blocked_reason(cluster: ClusterState) -> str | None:
             return f"group {group} is waiting for a leader"
         if group in cluster.splitting:
             return f"group {group} is waiting for its split to finish"
-        targets = [name for name, x in nodes.items() if not x.leaving and name not in voters]
-        if not unavailable and targets and not cluster.leaderless and any(cluster.pinned):
+        if _Planner(cluster).lacks_capacity(group):
             return (
-                f"the other nodes have no capacity for the non-evictable keys of group {group}:"
-                " add a node, raise max_memory, or delete keys"
+                f"the other nodes have no capacity for the protected keys of group {group}:"
+                " add a node, raise max_memory, or delete protected keys"
             )
         if not unavailable:  # after a restart, nothing moves until every group has had a leader
             return f"group {min(cluster.leaderless, default=group)} is waiting for a leader"
-        if not lost:
+        if not lost or any(nodes[x].disk_full and x not in voters for x in unavailable):
             needs = (
                 f"{name} to {'have free disk space' if nodes[name].disk_full else 'return'}"
                 for name in unavailable
             )
             return f"group {group} is waiting for {' or '.join(needs)}"
-        if any(node.up and not node.leaving and name not in voters for name, node in nodes.items()):
-            return (
-                f"{lost[0]} is unreachable, and the other nodes have no capacity for group"
-                f" {group}: add a node, raise max_memory, or see raftcache remove-node --evict"
-            )
         return (
             f"{lost[0]} is unreachable, and no other node can host group {group}: restart it, or"
             " add a node"
@@ -175,8 +193,13 @@ class _Planner:
         self._groups = [x for x in range(len(self._placement)) if x not in fixed]
         self._running = {name for name, node in nodes.items() if node.up and not node.draining}
         self._targets = [x for x, node in nodes.items() if x in self._running and not node.leaving]
-        self._all_present = all(x in self._running or n.leaving or n.lost for x, n in nodes.items())
-        """If False, a missing node may return, so moves avoid evicting keys."""
+        self._awaits_restart = not all(
+            name in self._running or x.leaving or x.absent or x.lost or x.disk_full
+            for name, x in nodes.items()
+        )
+        # A ``maxmemory`` that protected keys already exceed must not block repairs.
+        exceeded = max(self._stored_pinned.values(), default=0) > cluster.memory_limit
+        self._memory_limit = 0 if exceeded else cluster.memory_limit
 
     def next_move(self) -> ReplicaMove | None:
         """Return the highest-priority move that keeps a majority of live voters, if any."""
@@ -189,6 +212,11 @@ class _Planner:
         """Return the candidate moves of steps 1 to 3 that keep a majority of live voters."""
         moves = chain(self._fix_replica_counts(), self._drain(), self._vacate())
         return filter(self._keeps_majority, moves)
+
+    def lacks_capacity(self, group: int) -> bool:
+        """Return whether nodes could host ``group``, but none can hold its protected keys."""
+        moves = self._replacements(group, None)
+        return bool(moves) and not any(map(self._fits_pinned, moves))
 
     def apply(self, move: ReplicaMove) -> None:
         """Update the planner's model of the replica placement as if ``move`` had completed."""
@@ -240,14 +268,13 @@ class _Planner:
         for group in sorted(incomplete, key=lambda group: len(self._placement[group]) % 2 == 1):
             # Adding a voter to an even number of voters does not raise the quorum.
             if len(self._placement[group]) % 2 == 0 or self._others_up(group, None):
-                moves = self._replacements(group, None)
-                yield from filter(self._fits_pinned if self._all_present else self._fits, moves)
+                yield from filter(self._may_repair, self._replacements(group, None))
 
     def _drain(self) -> Iterator[ReplicaMove]:
         """Yield moves that preserve each group's majority when in-memory nodes shut down.
 
-        If a group has no other running replica, only its non-evictable keys must fit on the target.
-        Otherwise, if no node has capacity, it shrinks to its running voters until nodes return.
+        If no node can hold its protected keys, a group shrinks to its running voters until nodes
+        return. Both that and eviction wait for a voter that may be restarting.
         """
         nodes = self._nodes
         for group in self._groups if any(node.draining for node in nodes.values()) else ():
@@ -262,6 +289,7 @@ class _Planner:
             if not running:
                 yield from filter(self._fits_pinned, moves)
             elif all(nodes[name].absent for name in unavailable):
+                yield from filter(self._fits_pinned, moves)
                 yield self._move(group, None, (*unavailable, *draining)[0])
 
     def _replica_to_remove(self, voters: Voters) -> str:
@@ -286,22 +314,32 @@ class _Planner:
             if node.leaving or node.lost or (replacing and not (node.up or node.disk_full))
         ]
         for name in sorted(departing, key=lambda name: self._nodes[name].up):
-            may_evict = self._nodes[name].leaving and self._all_present
             for group in self._groups:
                 if name in self._placement[group]:
                     moves = self._replacements(group, name)
-                    yield from filter(self._fits_pinned if may_evict else self._fits, moves)
+                    yield from filter(self._may_repair, moves)
+
+    def _may_repair(self, move: ReplicaMove) -> bool:
+        """Return whether the protected keys fit, and any eviction is warranted.
+
+        A restarting node may make eviction unnecessary, but an unreachable replica does not wait.
+        """
+        urgent = move.source is not None and not self._nodes[move.source].up
+        return self._fits_pinned(move) and (urgent or not self._awaits_restart or self._fits(move))
+
+    def _capacity(self, node: str) -> int:
+        return self._memory_limit or self._nodes[node].memory_bytes
 
     def _fits(self, move: ReplicaMove) -> bool:
         """Return whether the target of ``move`` can host the group without evicting anything."""
         assert move.target is not None
-        free = self._nodes[move.target].memory_bytes - self._stored[move.target]
+        free = self._capacity(move.target) - self._stored[move.target]
         return self._sizes[move.group] <= free
 
     def _fits_pinned(self, move: ReplicaMove) -> bool:
         """Return whether the group would fit on the target if only protected keys remained."""
         assert move.target is not None
-        free = self._nodes[move.target].memory_bytes - self._stored_pinned[move.target]
+        free = self._capacity(move.target) - self._stored_pinned[move.target]
         return self._pinned[move.group] <= free
 
     def _spread_zones(self) -> Iterator[ReplicaMove]:
@@ -311,7 +349,7 @@ class _Planner:
                 source = self._replica_to_remove(voters)
                 for move in self._replacements(group, source):
                     improves = self._zone_conflicts(move.voters) < before
-                    if improves and self._others_up(group, source) and self._fits(move):
+                    if improves and self._others_up(group, source) and self._may_repair(move):
                         yield move
 
     def _balance_memory(self) -> Iterator[ReplicaMove]:

@@ -140,7 +140,10 @@ class GracefulStop:
             reason = "group 0 has no leader" if reply is None else reply.rejection
             _log.warning("stopping without leaving the cluster", reason=reason)
             return
-        _log.info("leaving the cluster; send a second signal to stop immediately")
+        _log.info(
+            "leaving the cluster; send a second signal to stop immediately",
+            bytes_to_evict=reply.bytes_to_evict,
+        )
         while removals.is_member and now() < deadline and not stop.is_set():
             if removals.no_controller_reason():
                 return  # the other nodes are stopping too

@@ -267,7 +267,7 @@ def test_node_removal_is_rejected_if_data_exceeds_a_lowered_maxmemory() -> None:
         assert not errors(push(client, FULL * 35 // 100, stage.key_of(group).decode()))
     stage.wait(1.5)
     reply = stage.result(node.removals.submit(RemoveRequest(("n2",)), node.now() + 5))
-    assert reply is not None and "pass --evict" in (reply.rejection or "")
+    assert reply is not None and "cannot be evicted" in (reply.rejection or "")
 
 
 def test_protected_keys_of_all_groups_raise_the_alarm_before_a_write_fails() -> None:
@@ -305,7 +305,7 @@ def test_node_removal_moves_a_large_group_only_if_it_fits() -> None:
     first, second = (stage.key_of(group).decode() for group in range(2))
     assert not errors(push(client, FULL * 7 // 10, first) + push(client, FULL * 7 // 10, second))
     stage.wait(1.5)
-    reply = stage.result(node.removals.submit(RemoveRequest(("n2",), evict=True), node.now() + 5))
+    reply = stage.result(node.removals.submit(RemoveRequest(("n2",)), node.now() + 5))
     assert reply is not None and "cannot be evicted" in str(reply)
     client.pipeline(("LTRIM", first, "0", str(FULL // 10)))
     stage.wait(1.5)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from raftcache.cluster.control.decommission import rejection_reason
+from raftcache.cluster.control.decommission import eviction_estimate, rejection_reason
 from raftcache.cluster.control.planner import ClusterState, NodeState
 from raftcache.cluster.messages import RemoveRequest
 from tests.support.cluster.planner import MB, new_cluster, with_nodes
@@ -40,19 +40,22 @@ def test_removal_does_not_count_leaving_nodes() -> None:
 
 
 def test_removal_of_all_nodes_cannot_be_forced() -> None:
-    reason = rejection(new_cluster(2), "n1", "n2", allow_under_replication=True, evict=True)
+    reason = rejection(new_cluster(2), "n1", "n2", allow_under_replication=True)
     assert reason == "removing n1 and n2 would leave no nodes: add a node first"
 
 
-def test_removal_rejects_insufficient_capacity() -> None:
+def test_removal_needs_capacity_only_for_protected_keys() -> None:
     cluster = new_cluster(4, 8, 250 * MB // 8)
     small = with_nodes(cluster, **dict.fromkeys(cluster.nodes, NodeState(192 * MB)))
-    assert rejection(small, "n2") == (
-        "the remaining nodes have capacity for 192 of 250 MB: add a node, raise max_memory, or"
-        " pass --evict"
+    assert rejection(small, "n2") is None
+    assert round(eviction_estimate(small, ["n2"]) / MB) == 250 - 192
+    protected = small._replace(pinned=small.sizes)
+    assert rejection(protected, "n2") == (
+        "the remaining nodes have no capacity for the keys that cannot be evicted: add a node,"
+        " raise max_memory, or delete protected keys"
     )
-    assert rejection(small, "n2", evict=True) is None
-    assert rejection(with_nodes(small, n5=NodeState(192 * MB)), "n2") is None
+    assert rejection(with_nodes(protected, n5=NodeState(192 * MB)), "n2") is None
+    assert eviction_estimate(with_nodes(small, n5=NodeState(192 * MB)), ["n2"]) == 0
 
 
 def test_removal_allows_dead_node() -> None:
@@ -67,7 +70,7 @@ def test_removal_rejected_while_group_lacks_majority() -> None:
         [0, 0, 0],
         leaderless=frozenset({2}),
     )
-    assert rejection(cluster, "n1", allow_under_replication=True, evict=True) == (
+    assert rejection(cluster, "n1", allow_under_replication=True) == (
         "group 2 has lost its majority (unreachable: n1, n2): restart these nodes, or see"
         " raftcache force-recovery"
     )

@@ -53,11 +53,13 @@ def test_scale_from_one_node_has_one_two_replica_group_at_a_time() -> None:
     assert hosted(cluster.placement) == {"n1": 6, "n2": 6, "n3": 6}
 
 
-def test_zone_of_one_node_evicts_nothing() -> None:
+def test_zone_repair_evicts_unless_keys_are_protected() -> None:
     cluster = new_cluster(4, 8, 40 * MB)
-    zones = dict(zip(names(4), ("a", "a", "b", "typo"), strict=True))
+    zones = dict(zip(names(4), ("a", "a", "b", "c"), strict=True))
     nodes = {name: NodeState(240 * MB, zone) for name, zone in zones.items()}
-    assert min(budgets(apply_plan(cluster._replace(nodes=nodes))[0])) >= 40 * MB
+    cluster = cluster._replace(nodes=nodes)
+    assert hosted(apply_plan(cluster)[0].placement) == {"n1": 4, "n2": 4, "n3": 8, "n4": 8}
+    assert [*plan(cluster._replace(pinned=cluster.sizes))] == []
 
 
 def test_plan_gives_larger_node_more_groups() -> None:
@@ -114,12 +116,12 @@ def test_plan_never_evicts_to_fill_a_smaller_node() -> None:
             "n2 is unreachable, and no other node can host group 0: restart it, or add a node",
         ),
         (
-            new_cluster(4, 8, 40 * MB),
-            "n2 is unreachable, and the other nodes have no capacity for group ",
+            new_cluster(4, 8, 40 * MB)._replace(pinned=[35 * MB] * 8),
+            "the other nodes have no capacity for the protected keys of group ",
         ),
     ],
 )
-def test_dead_node_replacement_neither_drops_replicas_nor_evicts(
+def test_dead_node_replacement_drops_neither_replicas_nor_protected_keys(
     cluster: ClusterState, reason: str
 ) -> None:
     cluster = with_nodes(cluster, n2=NodeState(240 * MB, up=False, lost=True))

@@ -57,13 +57,14 @@ async def test_transfer_unavailable_is_503(http: RunningServer) -> None:
 
 
 async def test_remove_members_passes_ids_and_options(http: RunningServer) -> None:
-    for target in ("n2", "n2,n3,n2?allow_under_replication=true", "n2%2Cn3?evict=true"):
-        assert (await http.send("DELETE", f"/v1/cluster/members/{target}")).code == 202
+    for target in ("n2", "n2,n3,n2?allow_under_replication=true", "n2%2Cn3"):
+        response = await http.send("DELETE", f"/v1/cluster/members/{target}")
+        assert (response.code, response.json()) == (202, {"bytes_to_evict": 1000})
     both = ("n2", "n3")
     expected = [
         RemoveRequest(("n2",)),
         RemoveRequest(both, allow_under_replication=True),
-        RemoveRequest(both, evict=True),
+        RemoveRequest(both),
     ]
     assert http.service.removal_requests == expected
 

@@ -282,22 +282,12 @@ def test_dead_node_is_replaced_only_if_another_can_take_over() -> None:
     stage.check_keys("n4")
 
 
-def test_dead_node_is_not_replaced_if_that_requires_eviction() -> None:
+def test_dead_node_is_replaced_even_if_that_requires_eviction() -> None:
     stage = ElasticStage(4, groups=4, dead_node_timeout=1.0, max_memory=2 * MB, max_batch_bytes=MB)
     for _ in range(4):
         stage.fill(28, 10_000)
     stage.cluster.lose_permanently("n4", power=False)
-    stage.wait(3.0)
-    assert "n4 is unreachable, and the other nodes have no capacity" in str(
-        stage.node().status().rebalance_blocked_reason
-    )
-    stage.check_keys("n1")
-    rejection = (
-        "the remaining nodes have capacity for 1 of 2 MB: add a node, raise max_memory, or pass"
-        " --evict"
-    )
-    assert stage.remove("n4", via="n1") == rejection
-    assert stage.remove("n4", via="n1", evict=True) is None
+    stage.until(lambda: "n4" not in stage.cluster.member_list())
     stage.cluster.small_memory = True  # the nodes are full, so budgets differ with demand
     stage.settle()
     assert stage.placement() == [{"n1", "n2", "n3"}] * 4
@@ -312,7 +302,7 @@ def full_cluster(size: int, groups: int, **settings: Any) -> ElasticStage:
     return stage
 
 
-def test_removal_waits_for_unreachable_node_instead_of_evicting() -> None:
+def test_removal_waits_for_restarting_node_instead_of_evicting() -> None:
     stage = full_cluster(4, 4)
     stage.wait(5.0)  # the budgets are still adapting to the last writes
     budgets = stage.budgets()

@@ -207,7 +207,7 @@ HTTP: Final = {
     "!POST /v1/cluster/groups/0/skip-entry?index=7&keep_partial=true&force=true": "cluster",
     "!POST /v1/cluster/bootstrap": "cluster",
     "!POST /v1/cluster/force-recovery?without=n2,n3&tokens=0.a": "cluster",
-    "!DELETE /v1/cluster/members/n3?allow_under_replication=true&evict=true": "cluster",
+    "!DELETE /v1/cluster/members/n3?allow_under_replication=true": "cluster",
     "!POST /v1/cluster/groups/0/transfer?to=n2": "cluster",
 }
 """HTTP calls (method, target and body), with the Redis command under which each is authorized

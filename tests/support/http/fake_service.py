@@ -287,7 +287,7 @@ class FakeService:
         self, asked: RemoveRequest, deadline: float
     ) -> asyncio.Future[RemoveReply | None]:
         self.removal_requests.append(asked)
-        reply = RemoveReply(asked.id, check_members(asked.nodes, NODES))
+        reply = RemoveReply(asked.id, check_members(asked.nodes, NODES), 1000)
         future: asyncio.Future[RemoveReply | None] = self._loop.create_future()
         future.set_result(reply if self.fail_with is None else None)
         return future

@@ -35,6 +35,18 @@ _HTML: Final = {
 }
 
 
+class RemovalStarted(msgspec.Struct):
+    """An accepted removal of members."""
+
+    bytes_to_evict: Annotated[
+        int,
+        Meta(
+            description="Estimated size of the keys that will be evicted because they do not fit"
+            " on the remaining nodes. Each key counts once, regardless of its replicas."
+        ),
+    ]
+
+
 class Recovered(msgspec.Struct):
     """Result of a forced recovery, which restarts groups from one surviving replica after quorum
     loss.
@@ -83,13 +95,6 @@ class RemoveQuery(TimeoutQuery, frozen=True):
         Meta(
             description="Remove the members even if groups would be left with fewer replicas than"
             " the replication factor."
-        ),
-    ] = False
-    evict: Annotated[
-        bool,
-        Meta(
-            description="Remove the members even if the remaining nodes must evict keys for lack"
-            " of memory."
         ),
     ] = False
 
@@ -247,7 +252,8 @@ def _split_commas(text: str) -> tuple[str, ...]:
     examples={"ids": "example-node"},
     responses={
         202: Content(
-            None, "Removal of the members has started; `GET /v1/cluster` reports its progress"
+            RemovalStarted,
+            "Removal of the members has started; `GET /v1/cluster` reports its progress",
         )
     },
     problems=(ProblemType.CHANGE_REJECTED, ProblemType.OUTCOME_UNKNOWN),
@@ -256,9 +262,10 @@ async def remove_members(request: web.Request, query: RemoveQuery) -> web.Respon
     """Remove members.
 
     Moves the members' replicas to the remaining nodes, then removes the members from the cluster.
+    Only protected keys must fit on the remaining nodes. Other keys are evicted as needed.
     """
     nodes = _split_commas(unquote(request.match_info["ids"])) or ("",)
-    removal = RemoveRequest(nodes, query.allow_under_replication, query.evict)
+    removal = RemoveRequest(nodes, query.allow_under_replication)
     reply = await server_of(request).service.removals.submit(removal, deadline_of(request, query))
     if reply is None:
         raise ProblemError(
@@ -268,7 +275,9 @@ async def remove_members(request: web.Request, query: RemoveQuery) -> web.Respon
         )
     if reply.rejection is not None:
         raise ProblemError(ProblemType.CHANGE_REJECTED, reply.rejection)
-    return web.Response(status=202)
+    response = json_response(RemovalStarted(reply.bytes_to_evict))
+    response.set_status(202)
+    return response
 
 
 @endpoint(
