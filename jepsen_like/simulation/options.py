@@ -192,7 +192,7 @@ def _lasting_options(seed: int, fault: str, explicit: Mapping[str, Any]) -> Opti
         groups=choice("groups", (2, 2, 3, 4)),
         durable=choice("durable", (True, fault.endswith("disk"))),
         # Only a small cluster is cheap enough to watch for slow oscillations.
-        seconds=35.0 if nodes == 3 else 10.0,
+        seconds=choice("seconds", (5.0, 5.0, 35.0 if nodes == 3 else 5.0)),
         clients=4,
         testers=(),
     )

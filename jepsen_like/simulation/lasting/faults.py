@@ -50,7 +50,8 @@ def inject(fault: str, cluster: Cluster, rng: random.Random, delay_s: float) -> 
                 cluster.network.delay(source, target, delay_s)
             if rng.random() >= WIPE_PROBABILITY:
                 return f"{scope} delayed by {delay_s} s"
-            cluster.wipe(wiped := rng.choice((victim, peer)))
+            cluster.crash(wiped := rng.choice((victim, peer)), power=False)
+            cluster.wipe(wiped)
             cluster.start(wiped)
             return f"{scope} delayed by {delay_s} s, {wiped} restarted without data"
         case "slow-cpu":

@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import json
 from collections.abc import Awaitable, Callable, Mapping
+from contextlib import suppress
 from itertools import count
 from typing import Any, Final
 
@@ -170,8 +171,7 @@ class Probe:
         await self._http(f"PUT {path}?ttl=1&recache_token={token}", "v")
 
     async def near_cache(self) -> None:
-        """Obtain a copy, and overwrite it without acknowledging the revocation."""
-        parser, key = WebSocketParser(), NEAR_PREFIX + self._key
+        parser, key = WebSocketParser(), f"{NEAR_PREFIX}{self._key}{self._value}"
         stream = await self._open(self.node, "http", parser, "stream")
         headers = [(b"Authorization", _BEARER.encode())]
         stream.write(parser.protocol.send(events.Request("a", "/v1/leases", extra_headers=headers)))
@@ -179,6 +179,15 @@ class Probe:
             _require(not isinstance(event, events.RejectConnection), f"/v1/leases: {event}")
         response = await self._http(f"GET /v1/keys/{key}?holder={json.loads(event)['holder']}")
         _require(b"raftcache-lease" in response.headers, "no copy was granted")
+
+        async def acknowledge() -> None:
+            with suppress(OutcomeUnknown):
+                while not isinstance(event := await _receive(stream), events.CloseConnection):
+                    if isinstance(event, str) and parser.protocol.state.name == "OPEN":
+                        ack = json.dumps({"ack": json.loads(event)["revoke"]})
+                        stream.write(parser.protocol.send(events.TextMessage(ack)))
+
+        self._target.spawn(acknowledge(), sends_requests=False)
         await self._redis(f"SET {key} v", peer=True)
         stream.abort()
 

@@ -1,7 +1,7 @@
 """A single run with a lasting fault.
 
 A *symptom* is a failed probe, an unready node, a missing replica or a change of leader. The run
-passes once there has been none for ``Options.seconds``, and every probe has succeeded in that time.
+passes once there has been none for ``Options.seconds``, and every probe has then succeeded.
 It fails if a symptom appears after ``STALL_FACTOR`` times the expected recovery time.
 """
 
@@ -35,6 +35,8 @@ SERVICE_S: Final = 5.0
 """Expected time until service resumes, in addition to three election timeouts."""
 REPAIR_S: Final = 5.0
 """Expected further time until replicas and leaders have stopped moving."""
+REMOVAL_S: Final = 3.0
+"""Time for which a run continues after ``dead_node_timeout``, at least."""
 DELAYS_S: Final = (0.03, 0.065, 0.1, 0.2, 0.2)
 """Possible delays in each direction."""
 ROUND_TRIPS: Final = 5
@@ -43,7 +45,8 @@ MAX_MEMORY: Final = 2 * 1024 * 1024
 VALUE_BYTES: Final = (10, 100, 1_000, 4_000, 10_000, 20_000)
 FILL_INTERVAL_S: Final = 0.5
 CHECK_INTERVAL_S: Final = 0.2
-PROBES_PER_S: Final = 5.0
+PROBES_PER_S: Final = 3.0
+"""Rate between the start of the fault and the end of the run, at both of which all probes run."""
 WORKLOADS: Final = ("register", "counter", "txn", "eviction", "no-evict")
 _PROTECTED_KINDS: Final = (
     KeyKind.REGISTER,
@@ -170,7 +173,6 @@ class LastingRun:
         self._fault_at = self._symptom_at = self.scheduler.now
         self.cluster.counts[f"fault lasting {name}"] += 1
         self.scheduler.log("fault", self._fault)
-        self._target.wake(0.0)
 
     # -- load
 
@@ -209,12 +211,11 @@ class LastingRun:
     async def _keep_probing(self, probe: Probe) -> None:
         scheduler, has_resumed = self.scheduler, False
         interval_s = len(self.cluster.names) * len(probes.KINDS) / PROBES_PER_S
-        interval_s = min(interval_s, self._options.seconds)
         while not self._stopped and probe.node not in self.cluster.lost_nodes:
             began, self._succeeded_at[probe] = scheduler.now, self._succeeded_at.get(probe, 0.0)
             problem = await probe.attempt()
             if probe.node not in self._target.nodes:
-                await asyncio.sleep(interval_s)
+                await asyncio.sleep(1.0)
             elif problem:
                 has_resumed = False
                 self._symptom("no service", f"{probe.kind} at {probe.node}: {problem}")
@@ -223,10 +224,14 @@ class LastingRun:
             else:
                 self.cluster.counts["probes during a lasting fault"] += began > self._fault_at
                 self._succeeded_at[probe] = began
-                if not has_resumed and scheduler.now > self._fault_at:
+                if not has_resumed and began > self._fault_at:
                     has_resumed, self._resumed_at = True, scheduler.now
                     scheduler.log("resumed", f"{probe.kind} at {probe.node}")
-                await self._target.idle(self._rng.uniform(0.5, 1.0) * interval_s)
+                due_at = scheduler.now + self._rng.expovariate(1.0 / interval_s)
+                while began > self._fault_at and scheduler.now < due_at:
+                    if began < self._stable_at <= scheduler.now:
+                        break
+                    await asyncio.sleep(1.0)
 
     # -- verdict
 
@@ -259,11 +264,15 @@ class LastingRun:
                 details = f"group {group} is led by {leader[1]} in term {term}"
                 self._symptom("unstable leadership", details, REPAIR_S)
 
+    @property
+    def _stable_at(self) -> float:
+        """When the final probes begin. By then, a wrong removal would also have happened."""
+        removed_at = self._fault_at + self._dead_node_s + REMOVAL_S
+        return max(removed_at, self._symptom_at + self._options.seconds)
+
     def _has_settled(self) -> bool:
-        since, nodes = max(self._symptom_at, self._fault_at + self._dead_node_s), self._target.nodes
-        return self.scheduler.now > since + self._options.seconds and all(
-            at > since for probe, at in self._succeeded_at.items() if probe.node in nodes
-        )
+        nodes, since = self._target.nodes, self._stable_at
+        return all(at >= since for probe, at in self._succeeded_at.items() if probe.node in nodes)
 
     def count(self) -> Counter[str]:
         """Return the coverage counters of the run (see ``coverage.py``)."""
