@@ -15,7 +15,7 @@ from collections import Counter
 from collections.abc import Callable, Collection, Iterator
 from functools import lru_cache, partial
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 from unittest.mock import patch
 
 import msgspec
@@ -58,6 +58,8 @@ from raftcache.server.frontends import FrontEnds
 from raftcache.storage import group_log as durable
 from raftcache.storage import segments
 from raftcache.storage.data_directory import StorageError
+
+_T = TypeVar("_T")
 
 CLIENTS: Final = "clients"
 """Host name shared by all clients."""
@@ -266,9 +268,9 @@ class SimReplica(Replica):
 
     def advance(self, data: bytes | memoryview, decoded: list[CommandBatch] | None) -> bool:
         if self.applying:
-            return super().advance(data, decoded)
+            return self._checked(super().advance, data, decoded)
         self.node.fail_if_injected(self.id, self.raft.applied_index + 1)
-        complete = super().advance(data, decoded)
+        complete = self._checked(super().advance, data, decoded)
         if not complete:  # no simulated time passes between steps, so clients rarely read then
             self.node.process.call_soon(
                 self.submit, Batch(self.id, BatchKind.STALE_READ, lambda *_: None)
@@ -278,16 +280,17 @@ class SimReplica(Replica):
     def apply(
         self, index: int, data: bytes | memoryview, decoded: list[CommandBatch] | None
     ) -> list[Results]:
-        if not self.applying:
-            self.node.fail_if_injected(self.id, index)
+        results = self._checked(super().apply, index, data, decoded)
+        self.observer.on_applied(self.node, self.id, index, data)
+        return results
+
+    def _checked(self, step: Callable[..., _T], *args: object) -> _T:
         try:
-            results = super().apply(index, data, decoded)
+            return step(*args)
         except Exception:
             details = f"{self.node.name}: {traceback.format_exc()}"
             self.node.process.scheduler.violation("unhandled exception", details)
             raise
-        self.observer.on_applied(self.node, self.id, index, data)
-        return results
 
 
 class SimNode(Node):

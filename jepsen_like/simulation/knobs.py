@@ -171,6 +171,7 @@ _SORTED_SET: Final = "cache.types.sorted_sets"
 SHARED_KNOBS: Final[tuple[tuple[str, str, str, tuple[int, ...]], ...]] = (
     ("cache.keyspace.table", "REMOVAL_BUCKETS", "removal_cells", (64, 4096, 4096, 4096)),
     (f"cache.types.member_map {_SORTED_SET}", "SMALL_BYTES", "small_bytes", (4,)),
+    ("cache.types.meter", "PAUSE_WORK", "pause_work", (256, 2_048, 262_144)),
     ("cache.types.member_map", "PAGE_MEMBERS", "", (1, 3)),
     ("cache.types.hashes", "Hash.max_small_members", "max_small_fields", (1, 3)),
     ("cache.types.sets", "Set.max_small_members", "max_small_members", (1, 3)),

@@ -278,7 +278,7 @@ class Demand(msgspec.Struct, array_like=True, frozen=True, gc=False):
         idle_s: Quantiles of the evictable keys' idle times, longest first.
         exact: Whether a waiting write would fail instead of evicting keys. Even small amounts of
             free memory are then redistributed.
-        unclassified: The part of ``pinned`` that a split or a policy change has yet to examine.
+        unclassified: The part of ``pinned`` that a policy change has yet to examine.
     """
 
     used: int = 0

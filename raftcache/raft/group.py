@@ -463,7 +463,8 @@ class RaftGroup:
             self._store_snapshot_if_due()  # the timer could do this during the delay
             self.runtime.call_later(0.02, self.schedule)
             return
-        if buggify("one entry applied per tick"):
+        # Reads and snapshots have waited for a partly applied entry, so they precede the next one.
+        if self.machine.applying or buggify("one entry applied per tick"):
             max_entries = 1
         last_index = min(self.commit_index, self.applied_index + max_entries)
         bytes_left = MAX_APPLY_BYTES
@@ -481,7 +482,7 @@ class RaftGroup:
                 if self.gate.empty and not self.gate.may_apply(index):
                     return
                 self._decoded = self.proposals.decoded(index, term) if self.proposals else None
-                if machine.needs_steps and not self._advance(index, command):
+                if not self._advance(index, command):
                     return
                 self.engine.apply_next(self._execute)
                 if fail_stop.stop is not None:

@@ -134,17 +134,12 @@ class StateMachine(Protocol):
         ...
 
     @property
-    def needs_steps(self) -> bool:
-        """Whether the next entry must be applied in steps, with ``advance``."""
-        ...
-
-    @property
     def applying(self) -> bool:
         """Whether an entry is between ``advance`` and ``apply``, which forbids snapshots."""
         ...
 
     def advance(self, payload: bytes | memoryview, decoded: Any) -> bool:
-        """Work on the next entry for a few milliseconds. Return whether the work is done."""
+        """Work on the next entry for a few milliseconds. Return whether ``apply`` may follow."""
         ...
 
     def snapshot(self) -> Iterator[bytes]:

@@ -67,10 +67,11 @@ class _Leader:
 class _Machine:
     """A state machine that concatenates the first 4 bytes of each command."""
 
-    needs_steps = applying = False
+    applying = False
 
     def __init__(self, runtime: SimRuntime) -> None:
         self.state, self.clock = b"", GroupClock(runtime.now, 0.05)
+        self.advance = lambda payload, decoded: True
         self.longest_apply_s, self.on_leadership = lambda: 0.0, lambda: None
         self.snapshot, self.discard = lambda: iter([b"=", self.state]), lambda: self.install(b"")
 

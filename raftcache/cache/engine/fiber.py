@@ -10,6 +10,7 @@ which takes 5 ms each time, and the simulator could not reproduce the interleavi
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Callable, Collection, Generator, Iterable, Iterator
 from contextlib import suppress
 from functools import partial
@@ -119,6 +120,20 @@ def wait(begin: Callable[[Callable[[_T], None]], object], *, idle: bool = False)
     return results[0]
 
 
+class _Thread(threading.local):
+    spare: greenlet | None = None
+    """An idle ``_run_calls``, because starting one costs more than applying a small log entry."""
+
+
+_thread: Final = _Thread()
+
+
+def _run_calls() -> None:
+    """Call each function that is passed to ``switch``, and hold no references in between."""
+    while True:
+        getcurrent().parent.switch()()
+
+
 def in_steps(
     function: Callable[[Meter], _T], mark: _Mark, check: Callable[[], None] = lambda: None
 ) -> Generator[_Mark, Any, _T]:
@@ -130,19 +145,26 @@ def in_steps(
     """
     meter = Meter(_switch_to_parent)
     results: list[_T] = []
-    stack = greenlet(lambda: results.append(meter.run(function, meter)))
+    stack, _thread.spare = _thread.spare, None
+    if stack is None:
+        stack = greenlet(_run_calls)
+        _below_gap(stack.switch)
     try:
-        _below_gap(partial(_keep_meter, stack.switch))
-        while not stack.dead:
+        stack.parent = getcurrent()
+        _keep_meter(stack.switch, lambda: results.append(meter.run(function, meter)))
+        while not results:
             yield mark
             check()
             stack.parent = getcurrent()
             _keep_meter(stack.switch)
-        return results.pop()
-    finally:
+    except BaseException:
         if stack:
             stack.parent = getcurrent()
             _keep_meter(stack.throw)
+        raise
+    if not isinstance(stack.parent, Fiber):  # which the spare would keep alive
+        _thread.spare = stack
+    return results.pop()
 
 
 def _switch_to_parent() -> None:

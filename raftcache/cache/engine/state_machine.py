@@ -249,6 +249,10 @@ class Machine:
     ) -> list[Results]:
         """Apply an encoded log entry and return the results of each ``proposed`` batch.
 
+        Any entry can be expensive, because evictions depend on the stored keys. That work is
+        charged to the caller's meter instead of ``Cache.meter``, so it affects no result. A caller
+        that uses ``fiber.in_steps`` must not let clients or snapshots see the state between steps.
+
         Args:
             proposed: The batches from which this node built the entry, or None if another node
                 proposed it and no results are needed.
@@ -286,15 +290,6 @@ class Machine:
         if staged and staged is not self.cache.staged:
             staging.discard(staged)
         return batch_results if proposed else []
-
-    @property
-    def needs_steps(self) -> bool:
-        """Whether the next log entry may be too expensive to apply in one event-loop iteration.
-
-        The caller should then run ``apply_payload`` with ``fiber.in_steps``, and must not let
-        clients or snapshots see the state in the meantime.
-        """
-        return bool(self.cache.staged) or len(self.participant.locks) > staging.STAGE_ITEMS
 
     def apply(self, command: LogCommand) -> list[Result]:
         """Apply a decoded log entry in a test, and return one result per operation."""
@@ -455,7 +450,7 @@ class Machine:
             return Result(Status.LOCKED)
         result = self._export(op, needed) if type(op) is Export else self._execute(op)
         table = self.cache.table
-        if table.unclassified_bytes or self.cache.next_rule:
+        if table.unclassified or self.cache.next_rule:
             self.cache.classify(RECLASSIFIED_PER_OPERATION)
         if table.used > table.budget:
             table.evict(EVICTIONS_PER_OPERATION)
@@ -594,6 +589,7 @@ class Machine:
 
     def detach(self, op: Detach) -> Machine:
         """Complete ``op`` and return the handoff. Each group gets half of the unused budget."""
+        sessions = self.sessions.copy()  # can be suspended, so it precedes all changes
         total, used = self.settings.budget_bytes, self.cache.table.used
         child = self.cache.detach()
         moved = child.table.used
@@ -613,7 +609,7 @@ class Machine:
         child.configure(inherited)
         participant = Participant()
         participant.vote_receipts.fence = self.participant.vote_receipts.fence
-        return Machine(snapshot.MachineState(inherited, child, self.sessions.copy(), participant))
+        return Machine(snapshot.MachineState(inherited, child, sessions, participant))
 
     def succeed(self, previous: Machine, index: int) -> None:
         """Prepare this handoff to replace ``previous``, which accepted ``Adopt`` at ``index``."""

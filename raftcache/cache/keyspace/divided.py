@@ -3,6 +3,9 @@
 The original table's entries start out unclassified, as after a change of the eviction policy.
 Classifying one of the child's keys moves it to a second table, so both keep the eviction order.
 The tables share one version counter, clock and budget. The C fast paths are not used meanwhile.
+
+The eviction rule does not change during a sweep, so an unclassified entry is still known to be
+pinned or evictable. Neither eviction nor the memory budget has to wait for the sweep.
 """
 
 from __future__ import annotations
@@ -13,6 +16,7 @@ from typing import Any, Final
 
 from raftcache.cache.keyspace.eviction import ORDERS
 from raftcache.cache.keyspace.table import OLDER, AnyTable, Columns, Edit, Entry, size_of
+from raftcache.cache.types.runs import paced
 
 SWEEP_KEYS: Final = 256
 SWEEP_BYTES: Final = 1024 * 1024
@@ -48,15 +52,15 @@ def _summed(name: str) -> Any:
 class DividedTable:
     """Two tables with the interface of one. ``leaves`` selects the keys of ``outgoing``."""
 
-    version, cleared, budget, policy = map(_kept, ("version", "cleared", "budget", "policy"))
+    version, cleared, policy = map(_kept, ("version", "cleared", "policy"))
     entry_bytes, hits, misses = map(_kept, ("entry_bytes", "hits", "misses"))
-    unclassified, unclassified_bytes = map(_kept, ("unclassified", "unclassified_bytes"))
-    is_unclassified, record_removal = map(_kept, ("is_unclassified", "record_removal"))
+    unclassified, record_removal = map(_kept, ("unclassified", "record_removal"))
     time_ms, changed, events, evicted = map(_shared, ("time_ms", "changed", "events", "evicted"))
-    used, pinned, pinned_bytes = map(_summed, ("used", "pinned", "pinned_bytes"))
-    evictable, volatile, creations = map(_summed, ("evictable", "volatile", "creations"))
+    used, volatile, creations = map(_summed, ("used", "volatile", "creations"))
     evictions, evictions_early = map(_summed, ("evictions", "evictions_early"))
     expirations, held_for_snapshots = map(_summed, ("expirations", "held_for_snapshots"))
+    unclassified_bytes = 0
+    """Like ``is_unclassified``, this covers only entries that may or may not be pinned."""
 
     def __init__(
         self,
@@ -68,8 +72,18 @@ class DividedTable:
         self.kept, self.outgoing = self.halves = kept, outgoing
         self._leaves, self._is_pinned = leaves, is_pinned
         self._queue = OLDER if ORDERS[kept.policy].uses_recency else 0
+        self._budget = kept.budget
         outgoing.time_ms, outgoing.evicted = kept.time_ms, kept.evicted
         outgoing.changed, outgoing.events = kept.changed, kept.events
+
+    @property
+    def budget(self) -> int:
+        """Equal to that of ``kept``, except during ``_free``, which can be suspended."""
+        return self._budget
+
+    @budget.setter
+    def budget(self, value: int) -> None:
+        self._budget = self.kept.budget = value
 
     # -- the sweep
 
@@ -91,11 +105,11 @@ class DividedTable:
 
         self.kept.classify(limit, visit)
         for key, entry in leaving:
-            self._move(key, entry)
+            self._move(key, entry, self.outgoing)
 
-    def _move(self, key: bytes, entry: Entry) -> None:
+    def _move(self, key: bytes, entry: Entry, target: AnyTable) -> None:
         self.kept.forget(key)
-        self.outgoing.add(key, entry, self._is_pinned(key, entry), self._queue, 0)
+        target.add(key, entry, self._is_pinned(key, entry), self._queue, 0)
 
     # -- reads
 
@@ -104,6 +118,23 @@ class DividedTable:
 
     def __contains__(self, key: bytes) -> bool:
         return key in self.kept or key in self.outgoing
+
+    @property
+    def evictable(self) -> int:
+        unswept = self.kept.unclassified - self.kept.unclassified_pinned
+        return self.kept.evictable + self.outgoing.evictable + unswept
+
+    @property
+    def pinned(self) -> int:
+        return len(self) - self.evictable
+
+    @property
+    def pinned_bytes(self) -> int:
+        unswept = self.kept.unclassified_pinned_bytes
+        return self.kept.pinned_bytes + self.outgoing.pinned_bytes + unswept
+
+    def is_unclassified(self, key: bytes) -> bool:
+        return False
 
     def _holder(self, key: bytes) -> AnyTable:
         return self.outgoing if key in self.outgoing else self.kept
@@ -164,7 +195,7 @@ class DividedTable:
         if not self._leaves(key):
             return self.kept
         if (unmoved := self.kept.find(key)) is not None:
-            self._move(key, unmoved)
+            self._move(key, unmoved, self.outgoing)
         return self.outgoing
 
     def remove(self, key: bytes) -> bool:
@@ -186,18 +217,31 @@ class DividedTable:
             self._evict_to(max(self.budget, self.used) - needed, spared)
 
     def evict(self, limit: int) -> None:
-        while limit and 0 < self.budget < self.used and self.evictable:
-            self._evict_to(self.used - 1, ())
-            limit -= 1
+        end = self.evictions + limit
+        while 0 < self.budget < self.used and self.evictions < end and self.evictable:
+            size = max(1, (end - self.evictions) * self.entry_bytes)
+            self._evict_to(max(self.budget, self.used - size), ())
 
     def _evict_to(self, target: int, spared: tuple[bytes, ...]) -> None:
-        """Evict down to ``target`` bytes, first from the table with more evictable entries."""
-        # Only classified entries can be evicted. The old ones among them must not run out.
-        self.sweep(len(self), 2 * (self.used - target))
+        """Evict down to ``target`` bytes: swept entries, unswept ones, and then recently used ones.
+
+        Within each of these classes, the table that has more of them goes first.
+        """
+        for key in paced(spared):
+            if self.kept.is_unclassified(key) and (entry := self.kept.find(key)):
+                self._move(key, entry, self.halves[self._leaves(key)])
+        self.touch(spared)  # so that ``older_bytes`` excludes them
+        for table in sorted(self.halves, key=lambda each: -each.older_bytes):
+            _free(table, min(table.older_bytes, self.used - target), spared)
+        self.kept.evict_unclassified(self.used - target)
         for table in sorted(self.halves, key=lambda each: -each.evictable):
-            budget, table.budget = table.budget, max(1, table.used)
-            table.evict_for(self.used - target, spared)
-            table.budget = budget
+            _free(table, self.used - target, spared)
+
+
+def _free(table: AnyTable, size: int, spared: tuple[bytes, ...]) -> None:
+    budget, table.budget = table.budget, max(1, table.used)
+    table.evict_for(size, spared)
+    table.budget = budget
 
 
 class _Frozen:

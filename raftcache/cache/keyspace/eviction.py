@@ -19,6 +19,7 @@ from heapq import heapify, heappop, heappush
 from typing import Final, Protocol
 
 from raftcache.cache.types.hashing import hash_of
+from raftcache.cache.types.meter import charge
 
 LFU_MAX_COUNT: Final = 16
 """Cap on an access count above the last evicted one, so that once-popular keys are evicted."""
@@ -250,6 +251,7 @@ class S3Fifo(Lru):
             self.small_bytes -= self.table.cost(key)
             del small[key]
             main[key] = 0
+            charge(1, 0)
         return None
 
     def _victim_from_main(self, spared: Collection[bytes]) -> bytes | None:
@@ -262,6 +264,7 @@ class S3Fifo(Lru):
                 return key
             del main[key]
             main[key] = uses if key in spared else uses - 1
+            charge(1, 0)
 
     def split(self) -> int:
         return len(self.queues[0])

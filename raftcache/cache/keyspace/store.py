@@ -204,7 +204,7 @@ class Cache:
                 after += self.cost(key, size)
         if table.pinned_bytes + table.unclassified_bytes + after <= table.budget:
             return True
-        if table.unclassified:
+        if table.unclassified_bytes:
             table.classify(after // ENTRY_BYTES + 1, self.is_pinned)
         pinned_bytes = table.pinned_bytes + table.unclassified_bytes
         for key in paced(changed):

@@ -3,6 +3,9 @@
 This is the reference implementation. ``raftcache.native`` provides an equivalent table in C that is
 about 10 times faster, which nodes use if it is built (see ``DEFAULT_TABLE``). Both tables evict
 the same entries, so replicas stay identical even if they use different ones.
+
+A short write can evict any number of entries. Loops over stored entries therefore charge a step per
+entry to the active meter, which may suspend them (see ``Machine.apply_payload``).
 """
 
 from __future__ import annotations
@@ -20,6 +23,7 @@ from raftcache.cache.databases import database_of
 from raftcache.cache.keyspace.eviction import ORDERS, Ghosts, Lfu, Queue
 from raftcache.cache.types.collection import Value, length_of
 from raftcache.cache.types.hashing import hash_of
+from raftcache.cache.types.meter import charge
 from raftcache.cache.types.packed import Packed
 from raftcache.native import ENABLED, core
 
@@ -203,7 +207,7 @@ class Table:
         """Maximum memory for all entries, or 0 for no limit."""
         self.used = self.pinned_bytes = 0
         """Bytes used by all entries, and by the pinned ones."""
-        self.unclassified_bytes = 0
+        self.unclassified_bytes = self.unclassified_pinned_bytes = self.older_bytes = 0
         self.age = 0
         """LFU's aging offset: the lowest access count at the last eviction."""
         self.evictions = self.evictions_early = self.expirations = 0
@@ -271,6 +275,10 @@ class Table:
     @property
     def unclassified(self) -> int:
         return sum(map(len, self.unclassified_keys))
+
+    @property
+    def unclassified_pinned(self) -> int:
+        return len(self.unclassified_keys[1])
 
     def is_unclassified(self, key: bytes) -> bool:
         return any(key in queue for queue in self.unclassified_keys)
@@ -424,6 +432,7 @@ class Table:
         """Copy the strings and versions of an ``lru`` table to an empty one without ``indexed``."""
         for key in self.order.queues[0]:
             target.store(key, Entry(*self.entries[key][:2]), False, True)
+            charge(1, 0)
 
     def remove_expired(self, key: bytes) -> None:
         """Remove an expired entry and record the expiration."""
@@ -436,6 +445,8 @@ class Table:
         """Remove ``key`` from whichever queue contains it."""
         self.pinned_bytes -= self.cost(key) if key in self.pinned_keys else 0
         self.unclassified_bytes -= self.cost(key) if self.is_unclassified(key) else 0
+        self.unclassified_pinned_bytes -= self.cost(key) if key in self.unclassified_keys[1] else 0
+        self.older_bytes -= self.cost(key) if key in self.older else 0
         for queue in (self.pinned_keys, self.older, *self.unclassified_keys):
             if queue.pop(key, None) is not None:
                 return
@@ -510,15 +521,24 @@ class Table:
         """Evict up to ``limit`` entries other than ``spared``, down to ``target`` bytes."""
         evicted = 0
         while self.used > target and evicted != limit and self.evictable > len(spared):
-            key = self._victim(spared)
-            self.evictions_early += self.deadline(key) > self.time_ms
-            self.remove(key)
-            if self.evicted is not None:
-                self.evicted.append(key)
-            if self.events is not None:
-                self.events.append(("evicted", key))
+            self._evict_entry(self._victim(spared))
             evicted += 1
-        self.evictions += evicted
+
+    def evict_unclassified(self, size: int) -> None:
+        """Free ``size`` bytes of unclassified entries that the previous rule did not pin."""
+        target, queue = self.used - size, self.unclassified_keys[0]
+        while self.used > target and queue:
+            self._evict_entry(next(iter(queue)))
+
+    def _evict_entry(self, key: bytes) -> None:
+        self.evictions += 1
+        self.evictions_early += self.deadline(key) > self.time_ms
+        self.remove(key)
+        if self.evicted is not None:
+            self.evicted.append(key)
+        if self.events is not None:
+            self.events.append(("evicted", key))
+        charge(1, 0)
 
     def _victim(self, spared: set[bytes]) -> bytes:
         if self.older:
@@ -536,7 +556,8 @@ class Table:
         evictable = chain(self.older, (key for key, _ in self.order.order()))
         self.unclassified_keys = Queue.fromkeys(evictable, 0), self.pinned_keys
         self.older, self.pinned_keys = Queue(), Queue()
-        self.unclassified_bytes, self.pinned_bytes = self.used, 0
+        self.unclassified_bytes, self.unclassified_pinned_bytes = self.used, self.pinned_bytes
+        self.pinned_bytes = self.older_bytes = 0
         self.policy, self.ghosts, self.age = policy, Ghosts(), 0
         self.order = ORDERS[policy](self)
 
@@ -546,6 +567,7 @@ class Table:
             key = next(chain(*self.unclassified_keys))
             pinned = is_pinned(key, _unpacked(self.entries[key]))
             self._assign_queue(key, pinned, used=False)
+            charge(1, 0)
 
     def _classify_on_access(self, key: bytes) -> bool:
         """Classify an accessed key if possible, and return whether the policy now tracks it."""
@@ -563,6 +585,7 @@ class Table:
             self.order.add(key)
         else:
             self.older[key] = 0
+            self.older_bytes += self.cost(key)
 
     # -- expiration
 
@@ -615,11 +638,13 @@ class Table:
         if queue == UNCLASSIFIED:
             self.unclassified_keys[pinned][key] = 0
             self.unclassified_bytes += cost
+            self.unclassified_pinned_bytes += cost if pinned else 0
         elif pinned:
             self.pinned_keys[key] = 0
             self.pinned_bytes += cost
         elif queue == OLDER:
             self.older[key] = 0
+            self.older_bytes += cost
         else:
             self.order.restore(key, queue, mark)
         if entry.deadline:

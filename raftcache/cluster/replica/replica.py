@@ -8,6 +8,7 @@ replica of the group. Redis commands and scripts go through the ``Evaluator`` fi
 from __future__ import annotations
 
 from collections.abc import Callable, Generator, Iterator
+from functools import partial
 from typing import Final, Protocol
 
 from raftcache import __version__
@@ -15,7 +16,8 @@ from raftcache.cache import Machine, SnapshotRestorer
 from raftcache.cache.command_batch import CommandBatch, Results
 from raftcache.cache.engine.fiber import in_steps
 from raftcache.cache.keyspace.ring import NO_ARC, Arc
-from raftcache.cache.ops import Result, Status, TwoPhaseCommit
+from raftcache.cache.ops import Detach, Result, Status, TwoPhaseCommit
+from raftcache.cache.types.meter import Meter
 from raftcache.cluster.batches import MUTATING_KINDS, Batch
 from raftcache.cluster.dispatch import CONTROL_INTERVAL_S
 from raftcache.cluster.messages import BatchKind
@@ -99,6 +101,8 @@ class Replica:
         self._steps: Generator[None, None, None] | None = None
         self._steps_since = 0.0
         """Monotonic time at which this replica began to apply the current large log entry."""
+        self._steps_s = 0.0
+        """Time spent in the steps of that entry."""
         self._advanced: tuple[int, list[Results]] | None = None
         """The earlier ``Table.cleared`` and the results, passed from ``advance`` to ``apply``."""
         self._listeners: dict[ChangeListener, None] = {}
@@ -217,19 +221,15 @@ class Replica:
     def apply(
         self, index: int, data: bytes | memoryview, decoded: list[CommandBatch] | None
     ) -> list[Results]:
-        """Apply an entry. Results are returned only to its proposer, which has ``decoded``."""
+        """Complete an entry after ``advance``. Only its proposer gets results."""
         machine = self.machine
-        if machine.settings.cluster_version > CLUSTER_VERSION:
+        if self._advanced is None:
             self._reject_cluster_version()
             return []
-        if self._advanced is None:
-            cleared, started_at = machine.cache.table.cleared, self.runtime.now()
-            results = machine.apply_payload(data, decoded)
-            if decoded == []:
-                self.proposer.cleanup_s = self.runtime.now() - started_at
-        else:
-            cleared, results = self._advanced
-            self._end_steps()
+        cleared, results = self._advanced
+        self._end_steps()
+        if decoded == []:
+            self.proposer.cleanup_s = self._steps_s
         while machine.receipts:
             self.receipts.record(index, *machine.receipts.pop())
         self.clock.advance_to(machine.time_ms)
@@ -256,32 +256,32 @@ class Replica:
         self._host.budgets.on_settings(self.id)
         self.topology.changing = True
 
-    @property
-    def needs_steps(self) -> bool:
-        return self.applying or self.machine.needs_steps
-
     def advance(self, data: bytes | memoryview, decoded: list[CommandBatch] | None) -> bool:
         """See ``StateMachine.advance``. Reads wait until the entry is complete."""
-        if self.machine.settings.cluster_version > CLUSTER_VERSION:
-            return True
+        now = self.runtime.now
+        started_at = now()
         if self._steps is None:
-            self._steps, self.applying = self._apply_in_steps(data, decoded), True
-            self._steps_since = self.runtime.now()
-        deadline = self.runtime.now() + APPLY_STEP_S
+            if self.machine.settings.cluster_version > CLUSTER_VERSION:
+                return True
+            self._steps = in_steps(partial(self._change_state, data, decoded), None)
+            self.applying, self._steps_since, self._steps_s = True, started_at, 0.0
         try:
             for _ in self._steps:
-                if self.runtime.now() >= deadline or buggify("entry applied in small steps"):
-                    return False
+                if now() >= started_at + APPLY_STEP_S or buggify("entry applied in small steps"):
+                    break
         except Exception:
             self._end_steps()
             raise
-        return True
+        self._steps_s += now() - started_at
+        return self._advanced is not None
 
-    def _apply_in_steps(
-        self, data: bytes | memoryview, decoded: list[CommandBatch] | None
-    ) -> Generator[None, None, None]:
+    def _change_state(
+        self, data: bytes | memoryview, decoded: list[CommandBatch] | None, _meter: Meter
+    ) -> None:
         machine, cleared = self.machine, self.machine.cache.table.cleared
-        results = yield from in_steps(lambda _: machine.apply_payload(data, decoded), None)
+        results = machine.apply_payload(data, decoded)
+        if type(machine.arc_change) is Detach:
+            self.split.detach(machine.arc_change)
         self._advanced = cleared, results
 
     def _end_steps(self) -> None:

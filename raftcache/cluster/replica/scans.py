@@ -43,8 +43,8 @@ class Scans:
             return
         if not self._replica.passes_fence(batch):
             return
-        while (result := next(steps)) is None:
-            if self._runtime.tick.exhausted:
+        while self._replica.applying or (result := next(steps)) is None:
+            if self._replica.applying or self._runtime.tick.exhausted:
                 self._runtime.tick.defer(partial(self._resume, batch, steps), long=True)
                 return
         batch.end_attempt(ProposalOutcome.APPLIED, Results([result]))

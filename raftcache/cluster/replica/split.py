@@ -160,14 +160,19 @@ class Split(StateGate):
 
     # -- changes of the arc
 
+    def detach(self, op: Detach) -> None:
+        """Create the handoff. This can be suspended, unlike ``on_applied``, which follows."""
+        machine = self._replica.machine
+        child = next_child(self._replica.id, machine.cache.arc)
+        self._free(child)
+        self.handoffs[child] = Handoff(op.handoff, machine.detach(op), self._now())
+
     def on_applied(self, index: int, op: Detach | Adopt) -> None:
         """Complete an operation that changes the arc."""
         replica, machine = self._replica, self._replica.machine
         if isinstance(op, Detach):
             mark("split: Detach applied")
-            child = next_child(replica.id, machine.cache.arc)
-            self._free(child)
-            self.handoffs[child] = Handoff(op.handoff, machine.detach(op), self._now())
+            child = self.generation - 1
             _log.info("split: detached slots", group=replica.id, child=child, index=index)
             replica.demand.reset()
             replica.raft.log.request_snapshot()  # or a restart would load the child's keys twice

@@ -46,6 +46,8 @@
     KNOB(leaf_bytes, 1024, 16, 0) \
     KNOB(fanout, FANOUT, 4, 0) \
     KNOB(tree_free_bytes, 8 * 1024, 0, 0) \
+    /* As ``PAUSE_WORK`` in ``meter.py``. */ \
+    KNOB(pause_work, 1024 * 256, 1, 0) \
     /* Number of hash buckets that track removals, as in ``table.py``. */ \
     KNOB(removal_cells, REMOVAL_CELLS, 1, 1) \
     /* Maximum operations in flight per client. Further commands wait for the replies. */ \

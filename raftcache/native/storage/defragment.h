@@ -70,6 +70,8 @@ static PyObject *table_defragment(Table *table, PyObject *argument)
     int64_t work = PyLong_AsLongLong(argument);
     if (PyErr_Occurred())
         return NULL;
+    if (table->is_suspended)
+        Py_RETURN_FALSE;
     DefragmentCursor *cursor = &table->defragmented;
     const Slots *current = &table->index.current, *old = &table->index.old;
     size_t size = current->mask + 1, end = size + (old->slots != NULL ? old->mask + 1 : 0);
@@ -101,6 +103,8 @@ static PyObject *table_shrink(Table *table, PyObject *argument)
     int64_t limit = PyLong_AsLongLong(argument);
     if (PyErr_Occurred())
         return NULL;
+    if (table->is_suspended)
+        Py_RETURN_FALSE;
     Index *index = &table->index;
     while (limit > 0 && index_reserve(index) && index->old.slots != NULL)
         limit -= index->count * 8 <= index->old.mask ? 1 : 8;

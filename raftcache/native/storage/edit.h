@@ -85,6 +85,10 @@ static PyObject *table_edit(Table *table, PyObject *const *args, Py_ssize_t coun
         return PyErr_Format(PyExc_ValueError, "cannot edit: the key has no string value, or the new size is invalid");
     if (predates_policy(table, entry) && !reclassify(table, entry, pinned, 1))
         return PyErr_NoMemory();
+    /* Evict first, because the value can gain a reference while that is suspended. */
+    int64_t delta = (int64_t)size - entry->value_bytes;
+    if (!space_reserved && !evict_for_entry(table, entry, delta))
+        return NULL;
     if (!owns_value(table, entry)) {
         PyObject *copy = edited_copy(entry, patches, size);
         if (copy == NULL)
@@ -97,12 +101,11 @@ static PyObject *table_edit(Table *table, PyObject *const *args, Py_ssize_t coun
             date_of(entry),
             entry->flags,
         };
-        int stored = store_content(table, key, &content, entry->pinned, space_reserved);
+        int stored = store_content(table, key, &content, entry->pinned, 1);
         Py_DECREF(copy);
         return stored < 0 ? NULL : Py_NewRef(Py_None);
     }
-    int64_t delta = (int64_t)size - entry->value_bytes;
-    if ((!space_reserved && !evict_for_entry(table, entry, delta)) || (delta != 0 && !extend_value(table, entry, size)))
+    if (delta != 0 && !extend_value(table, entry, size))
         return NULL;
     report_changed(table, key);
     clear_cached_hash(object_of(entry));

@@ -5,7 +5,6 @@
 #include "objects.h"
 
 #define STEP_WORK 256
-#define PAUSE_WORK (1024 * STEP_WORK)
 #define UNLIMITED ((uint64_t)1 << 62)
 
 typedef struct {
@@ -16,7 +15,7 @@ typedef struct {
     PyObject_HEAD
     /* ``before`` is the value of ``used`` when the current work limit, ``allowed``, was set. */
     Cost used, before, allowed;
-    /* The function to call after every ``PAUSE_WORK``, or NULL, and the work at its last call. */
+    /* The function to call after every ``pause_work``, or NULL, and the work at its last call. */
     PyObject *pause;
     uint64_t paused_at;
 } Meter;
@@ -47,7 +46,7 @@ static inline Cost cost_of_find(size_t compared, size_t key_bytes, size_t size)
  * command, if there is one. Returns false with a Python error if the limit would be exceeded.
  *
  * The command may be suspended here while other code runs. The caller may therefore keep pointers only into objects
- * that it references, such as its own tree, and never into a table. */
+ * that it references, such as its own tree, and not into a table (but see ``charge_table``). */
 static int charge(uint64_t steps, uint64_t bytes)
 {
     Meter *meter = running_meter;
@@ -56,7 +55,7 @@ static int charge(uint64_t steps, uint64_t bytes)
     int of_bytes = meter->used.bytes + bytes - meter->before.bytes > meter->allowed.bytes;
     if (!of_bytes && meter->used.steps + steps - meter->before.steps <= meter->allowed.steps) {
         add_cost(&meter->used, steps, bytes);
-        if (meter->pause == NULL || work_of(meter) - meter->paused_at < PAUSE_WORK)
+        if (meter->pause == NULL || work_of(meter) - meter->paused_at < knobs.pause_work)
             return 1;
         meter->paused_at = work_of(meter);
         PyObject *result = PyObject_CallNoArgs(meter->pause);

@@ -88,7 +88,23 @@ typedef struct {
     LargeAllocation retired[6];
     int is_retired;
     DefragmentCursor defragmented;
+    /* Whether a change is suspended in ``charge_table``. */
+    int is_suspended;
 } Table;
+
+static int charge(uint64_t steps, uint64_t bytes);
+
+/* Charge the active meter for visiting one entry, which may suspend the change. Returns false on a Python error.
+ *
+ * Pointers to entries stay valid: only log entries change a table, and ``defragment`` and ``shrink`` do nothing
+ * meanwhile. The table can be read, so it must be consistent. */
+static int charge_table(Table *table)
+{
+    table->is_suspended = 1;
+    int ok = charge(1, 0);
+    table->is_suspended = 0;
+    return ok;
+}
 
 static inline int64_t cost_of(const Table *table, const Entry *entry)
 {
@@ -343,7 +359,7 @@ static Entry *victim_of_small(Table *table)
             Py_XDECREF(result);
             return result == NULL ? NULL : entry;
         }
-        if (!move_to_end(table, entry, &table->queues[MAIN], 0))
+        if (!move_to_end(table, entry, &table->queues[MAIN], 0) || !charge_table(table))
             return NULL;
     }
     return NULL;
@@ -360,7 +376,7 @@ static Entry *victim_of_main(Table *table)
         if (!entry->spared && uses == 0)
             return entry;
         spared = entry->spared ? spared + 1 : 0;
-        if (!move_to_end(table, entry, queue, entry->spared ? uses : uses - 1))
+        if (!move_to_end(table, entry, queue, entry->spared ? uses : uses - 1) || !charge_table(table))
             return NULL;
     }
     return NULL;
@@ -531,21 +547,27 @@ static void remove_expired(Table *table, Entry *entry)
     table->expirations++;
 }
 
+/* Returns false on a Python error. */
+static int evict_entry(Table *table, Entry *victim)
+{
+    table->evictions++;
+    table->evictions_early += victim->deadline > table->time_ms;
+    Span key = key_span(victim);
+    if (!append_key(table->evicted, key))
+        return 0;
+    report_event(table, "evicted", key);
+    remove_entry(table, victim);
+    return charge_table(table);
+}
+
 /* Evict up to ``max_count`` entries, down to ``limit`` bytes. ``spared`` is the number of spared entries. Returns
  * false on a Python error or if out of memory. */
 static int evict(Table *table, int64_t limit, int64_t max_count, size_t spared)
 {
     for (; table->used > limit && max_count > 0 && evictable_count(table) > spared; max_count--) {
         Entry *victim = next_victim(table);
-        if (victim == NULL)
+        if (victim == NULL || !evict_entry(table, victim))
             return 0;
-        table->evictions++;
-        table->evictions_early += victim->deadline > table->time_ms;
-        Span key = key_span(victim);
-        if (!append_key(table->evicted, key))
-            return 0;
-        report_event(table, "evicted", key);
-        remove_entry(table, victim);
     }
     return 1;
 }

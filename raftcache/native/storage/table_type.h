@@ -251,6 +251,8 @@ static PyObject *table_copy_records(Table *table, PyObject *object)
             index_add(&target->index, copy, hash);
             count_entry(target, copy, 1);
             target->used += cost_of(target, copy);
+            if (!charge_table(table))
+                return NULL;
         }
     }
     return Py_NewRef(Py_None);
@@ -404,6 +406,17 @@ static PyObject *table_evict(Table *table, PyObject *argument)
     return Py_NewRef(Py_None);
 }
 
+static PyObject *table_evict_unclassified(Table *table, PyObject *argument)
+{
+    int64_t size = PyLong_AsLongLong(argument), before = table->used;
+    if (PyErr_Occurred())
+        return NULL;
+    for (Queue *queue = &table->queues[UNCLASSIFIED]; before - table->used < size && queue->live > 0;)
+        if (!evict_entry(table, queue_oldest(queue)))
+            return NULL;
+    return Py_NewRef(Py_None);
+}
+
 /* Return the number of entries with a TTL. */
 static long long count_expiring(const Table *table)
 {
@@ -498,8 +511,8 @@ static PyObject *table_classify(Table *table, PyObject *const *args, Py_ssize_t 
         Entry *entry = queue_oldest(
             &table->queues[table->queues[UNCLASSIFIED].live ? UNCLASSIFIED : UNCLASSIFIED_PINNED]);
         PyObject *verdict = PyObject_CallFunction(args[1], "NN", key_as_bytes(entry), as_entry(entry));
-        if (verdict != NULL)
-            reclassify(table, entry, verdict == Py_True, 0);
+        if (verdict != NULL && reclassify(table, entry, verdict == Py_True, 0))
+            charge_table(table);
         Py_XDECREF(verdict);
     }
     return PyErr_Occurred() ? NULL : Py_NewRef(Py_None);
@@ -600,6 +613,7 @@ static PyMethodDef table_methods[] = {
     {"touch", (PyCFunction)table_touch, METH_O, NULL},
     {"record_access", FAST(table_record_access), NULL},
     {"evict_for", FAST(table_evict_for), NULL},
+    {"evict_unclassified", (PyCFunction)table_evict_unclassified, METH_O, NULL},
     {"evict", (PyCFunction)table_evict, METH_O, NULL},
     {"frequency", (PyCFunction)table_frequency, METH_O, NULL},
     {"is_unclassified", (PyCFunction)table_is_unclassified, METH_O, NULL},
@@ -646,6 +660,9 @@ COUNT(pinned, table->index.count - evictable_count(table))
 COUNT(pinned_bytes, cost_of_queue(table, PINNED))
 COUNT(unclassified_count, unclassified_count(table))
 COUNT(unclassified_bytes, cost_of_queue(table, UNCLASSIFIED) + cost_of_queue(table, UNCLASSIFIED_PINNED))
+COUNT(unclassified_pinned, table->queues[UNCLASSIFIED_PINNED].live)
+COUNT(unclassified_pinned_bytes, cost_of_queue(table, UNCLASSIFIED_PINNED))
+COUNT(older_bytes, cost_of_queue(table, OLDER))
 COUNT(volatile, count_expiring(table))
 
 /* Count the snapshots that have not been freed, and the old entries that they retain. */
@@ -705,6 +722,9 @@ static PyGetSetDef table_properties[] = {
     {"pinned_bytes", (getter)table_pinned_bytes, NULL, NULL, NULL},
     {"unclassified", (getter)table_unclassified_count, NULL, NULL, NULL},
     {"unclassified_bytes", (getter)table_unclassified_bytes, NULL, NULL, NULL},
+    {"unclassified_pinned", (getter)table_unclassified_pinned, NULL, NULL, NULL},
+    {"unclassified_pinned_bytes", (getter)table_unclassified_pinned_bytes, NULL, NULL, NULL},
+    {"older_bytes", (getter)table_older_bytes, NULL, NULL, NULL},
     {"volatile", (getter)table_volatile, NULL, NULL, NULL},
     {"held_for_snapshots", (getter)table_held_for_snapshots, NULL, NULL, NULL},
     {NULL, NULL, NULL, NULL, NULL},

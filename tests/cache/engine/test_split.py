@@ -32,6 +32,7 @@ from raftcache.cache.ops import (
     Status,
     TakeRefreshLease,
 )
+from raftcache.cluster.replica.demand import usage
 from raftcache.cluster.slots import SlotMap
 from tests.support.cache import strategies
 from tests.support.cache.operations import apply_ops
@@ -95,6 +96,7 @@ def test_sweep_is_invisible(before: list[Any], during: list[Any]) -> None:
 
 def test_divided_table_has_interface_of_table() -> None:
     used_on_halves = {"add", "change_policy", "defragment", "drop", "forget", "reclaim", "shrink"}
+    used_on_halves |= {"evict_unclassified", "unclassified_pinned"}
     missing = {name for name in dir(Table) if name[0] != "_"} - {*dir(DividedTable)}
     assert missing == used_on_halves | {"copy_records", "cost", "deadline", "oldest"}
 
@@ -172,3 +174,21 @@ def test_child_has_own_copy_of_idempotency_records(table_type: type[AnyTable]) -
     results += apply_ops(child, *writes[300:])
     assert apply_ops(child, *writes) == results
     assert (parent.sessions.count, child.sessions.count) == (300, 600)
+
+
+@pytest.mark.parametrize("table_type", [Table, DEFAULT_TABLE])
+@pytest.mark.parametrize("shrinks", [False, True])
+def test_eviction_does_not_advance_sweep(table_type: type[AnyTable], shrinks: bool) -> None:
+    machine, old = Machine(table_type=table_type), [b"old%04d" % n for n in range(1700)]
+    settings = replace(machine.settings, budget_bytes=200_000)
+    apply_ops(machine, settings, Set(b"lock:a", b""), *(Set(key, b"") for key in old))
+    pinned_bytes = machine.cache.table.pinned_bytes
+    apply_ops(machine, Divide())
+    assert usage(machine)[1] == pinned_bytes > 0
+    apply_ops(machine, Set(old[-1], b"used"))
+    grow = Set(old[700], bytes(100_000))
+    apply_ops(machine, replace(settings, budget_bytes=100_000) if shrinks else grow)
+    table = machine.cache.table
+    assert table.budget - 200 < table.used <= table.budget
+    assert table.unclassified > len(table) - 10
+    assert {b"lock:a", *old[900:]} <= {*contents(machine)}

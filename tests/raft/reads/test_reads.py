@@ -48,7 +48,6 @@ def test_read_waits_until_read_index_is_applied(monkeypatch: pytest.MonkeyPatch)
     c = RaftCluster()
     leader = c.elect("a")
     leader.runtime.process.slow(0.0001)  # time must pass between the steps of the entry
-    leader.machine.needs_steps = True
     monkeypatch.setattr(leader.machine, "advance", lambda payload, decoded: False)
     leader.propose(b"x")
     c.until(lambda: c["b"].state == [b"x"])

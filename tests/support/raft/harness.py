@@ -67,7 +67,7 @@ class ListMachine:
         data = msgspec.msgpack.encode((self.index, self.state))
         return iter([data[i : i + 64] for i in range(0, len(data), 64)])
 
-    needs_steps = applying = False
+    applying = False
 
     def advance(self, payload: bytes | memoryview, decoded: Any) -> bool:
         return True

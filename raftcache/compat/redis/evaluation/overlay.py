@@ -694,7 +694,7 @@ class Overlay(Transaction):
             self._pinned_bytes -= pinned_after - pinned_before if applied else 0
         others = self._pinned_bytes - pinned_before
         if limit is not None and after > before and others + after > limit:
-            if table.unclassified:
+            if table.unclassified_bytes:
                 raise KeyLockedError(changes[0][0])
             cast(_CacheView, self.cache).min_budget = max(self.min_budget, others + after)
             return False

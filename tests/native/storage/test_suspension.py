@@ -1,0 +1,55 @@
+"""Eviction can be suspended, equally in both tables, while other code uses the table."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import pytest
+
+from raftcache.cache.engine.fiber import in_steps
+from raftcache.cache.keyspace.eviction import ORDERS, Ghosts
+from raftcache.cache.keyspace.table import AnyTable, Edit, Entry, Table, rows
+from raftcache.native import core
+
+KEYS = tuple(b"%05d" % number for number in range(3000))
+
+
+@pytest.fixture(autouse=True)
+def moving_all_entries() -> Iterator[None]:
+    previous = core.set_knob("move_only_sparse", 0)
+    yield
+    core.set_knob("move_only_sparse", previous)
+
+
+def full(table_type: type[AnyTable], policy: str) -> AnyTable:
+    table = table_type(policy, Ghosts())
+    for key in KEYS:
+        table.store(key, Entry(b"", 1, 5), False, True)
+    table.store(b"k", Entry(bytes(5000), 1, 5), False, True)
+    table.budget = table.used
+    return table
+
+
+@pytest.mark.parametrize("policy", ORDERS)
+def test_suspended_edit_tolerates_readers_and_defragmentation(policy: str) -> None:
+    def edited(table: AnyTable) -> object:
+        edit, seen = Edit(((16_999, b"x"),), 17_000, 2), []
+        for _ in in_steps(lambda _: table.edit(b"k", edit, False, False), None):
+            assert not table.defragment(1000)
+            seen.append((len(table), table.find(b"k")))
+        assert [entry.value for _, entry in seen] == [bytes(5000)] * 2
+        return seen, [*rows(table)]
+
+    assert edited(full(core.Table, policy)) == edited(full(Table, policy))
+
+
+@pytest.mark.parametrize("table_type", [Table, core.Table])
+def test_s3fifo_searches_for_victim_in_steps(table_type: type[AnyTable]) -> None:
+    table = full(table_type, "s3fifo")
+    table.remove(b"k")
+    for _ in ("small queue", "main queue"):
+        table.touch(2 * KEYS)
+        assert (
+            len([*in_steps(lambda _: table.evict_for(table.budget - table.used + 1, ()), None)])
+            >= 2
+        )
