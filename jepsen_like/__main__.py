@@ -27,11 +27,12 @@ def main(arguments: Sequence[str] | None = None) -> int:
     simulation = commands.add_parser("sim", help="run a deterministic cluster simulation")
     live = commands.add_parser("run", help="test a real cluster under injected faults")
     failover = commands.add_parser("failover", help="count client errors in real leader failures")
+    lasting = commands.add_parser("lasting", help="test a full cluster under faults that last")
     mutants = commands.add_parser(
         "mutants", help="inject bugs and verify that the tests detect them"
     )
     argv = sys.argv[1:] if arguments is None else arguments
-    if {"sim", "run", "failover", "mutants"} & {*argv[:1]} and (problem := server_problem()):
+    if {*argv[:1]} & {*commands.choices} - {"check"} and (problem := server_problem()):
         parser.exit(2, f"jepsen_like: {problem}\n")
     # Import lazily, so that checking a history file does not require the system under test.
     if "sim" in argv[:1]:
@@ -48,6 +49,10 @@ def main(arguments: Sequence[str] | None = None) -> int:
         from jepsen_like.live.failover_command import add_arguments as add_failover_arguments
 
         add_failover_arguments(failover)
+    if "lasting" in argv[:1]:
+        from jepsen_like.live.lasting_command import add_arguments as add_lasting_arguments
+
+        add_lasting_arguments(lasting)
     if "mutants" in argv[:1]:
         from jepsen_like.mutants.command import add_arguments as add_mutant_arguments
 

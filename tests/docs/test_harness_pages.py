@@ -17,7 +17,7 @@ from typing import Final
 import pytest
 
 from jepsen_like.live import command as live_command
-from jepsen_like.live import failover_command
+from jepsen_like.live import failover_command, lasting_command
 from jepsen_like.mutants import command as mutants_command
 from jepsen_like.simulation import command as sim_command
 from raftcache.testing.local_cluster import LocalCluster
@@ -37,6 +37,7 @@ def test_harness_commands_have_valid_flags() -> None:
         "sim": sim_command,
         "run": live_command,
         "failover": failover_command,
+        "lasting": lasting_command,
         "mutants": mutants_command,
     }
     lines = [*shell_lines(SIMULATOR), *shell_lines(HARNESS), *shell_lines(RESULTS)]

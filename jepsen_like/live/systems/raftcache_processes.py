@@ -156,18 +156,25 @@ class RaftcacheSystem(ProcessSystem):
                 },
                 # Disable authentication: the nodes are private, and it would slow the clients.
                 "allow_unauthenticated": True,
-                "default_timeout": TIMEOUT,
-                "log_retention": LOG_RETENTION,
                 "log_format": "json",
-                **(SMALL_MEMORY if self._small_memory else {}),
                 **self._tls_settings(node),
-                **self._extra_settings,
+                **self.settings_for_test(node),
             }
             if node not in self.initial_members:
                 settings["address"] = "/".join(self._member(ANY_NODE, node)[1:])
                 settings["groups"] = 2 * (self.machines.index(node) + 1) // 3
             members = [self._member(node, other) for other in self._seeds(node)]
             write_private(self.directory / f"{node}.toml", settings_toml(settings, members))
+
+    def settings_for_test(self, node: str) -> dict[str, object]:
+        """Return the settings in which the behavior of ``node`` differs from the default."""
+        del node
+        return {
+            "default_timeout": TIMEOUT,
+            "log_retention": LOG_RETENTION,
+            **(SMALL_MEMORY if self._small_memory else {}),
+            **self._extra_settings,
+        }
 
     def _create_ca(self) -> None:
         self._certs = certs = CaDirectory(self.directory / "certs")
@@ -279,16 +286,16 @@ class RaftcacheSystem(ProcessSystem):
     async def status(self) -> dict[str, Any] | None:
         """Return ``GET /v1/cluster`` from the first node that serves it, or None."""
         for node in self.nodes:
-            if (status := await self._status_of(node)) is not None:
+            if (status := await self.status_of(node)) is not None:
                 return status
         return None
 
-    async def _status_of(self, node: str) -> dict[str, Any] | None:
+    async def status_of(self, node: str) -> dict[str, Any] | None:
         response = await self._request(node, "GET", "/v1/cluster")
         return json.loads(response[1]) if response and response[0] == 200 else None
 
     async def views(self) -> list[MembershipView]:
-        statuses = await asyncio.gather(*map(self._status_of, self.nodes))
+        statuses = await asyncio.gather(*map(self.status_of, self.nodes))
         ready = [status for status in statuses if status and status["ready"]]
         if ready:
             self.replicas = tuple(tuple(group["replicas"]) for group in ready[0]["placement"])

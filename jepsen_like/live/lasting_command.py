@@ -1,0 +1,341 @@
+"""``python -m jepsen_like lasting``: require service from a full cluster during one lasting fault.
+
+The workers of a ``LiveRun`` record the history. *Probes* measure the service: each repeats one kind
+of request on one node, and never retries.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import contextlib
+import math
+import random
+import shutil
+import tempfile
+import time
+from collections.abc import Awaitable, Callable
+from functools import partial
+from itertools import permutations, product
+from pathlib import Path
+from typing import Any, Final
+
+import uvloop
+
+from jepsen_like.clients.http_connection import HttpConnection
+from jepsen_like.clients.target import Client, OutcomeUnknown, Rejected
+from jepsen_like.faults.partitions import CutMode
+from jepsen_like.live.command import report_error
+from jepsen_like.live.run import LiveRun
+from jepsen_like.live.system import FaultKind, Link, StartError, SystemOptions
+from jepsen_like.live.systems.proxy import ProxyNetwork
+from jepsen_like.live.systems.raftcache_processes import RaftcacheSystem
+from jepsen_like.live.verdict import results
+from jepsen_like.live.verdict.outcome import RunPlan
+from jepsen_like.workloads.counters import CounterClient, WrongReplyError
+from raftcache.cluster.slots import SlotMap
+
+FAULTS: Final = {
+    "dead-node": 5,
+    "dead-zone": 6,
+    "link": 3,
+    "one-way-link": 3,
+    "delay": 3,
+    "slow-node": 3,
+    "full-disk": 3,
+}
+"""The number of nodes for each fault. With 5 and 6, the survivors must evict to add replicas."""
+SETTINGS: Final = {"max_memory": "64mb", "dead_node_timeout": "10s"}
+ZONES: Final = 3
+DELAY_S: Final = 0.2
+SLOW_CYCLE_S: Final = (0.09, 0.01)
+"""How long a slow node is paused and then runs, as under a CPU quota."""
+WORKLOADS: Final = ("register", "counter", "set", "txn", "batch", "lease")
+PROBES: Final = (
+    "http increment",
+    "http cross-group transaction",
+    "resp cross-group command",
+    "memcached pipeline",
+)
+PROTECTED: Final = "session:"
+"""The prefix of all checked keys, which the default policy does not evict."""
+VALUE_BYTES: Final = {100: 50, 2_000: 30, 30_000: 17, 300_000: 3}
+"""The sizes of evictable values, and their weights."""
+RESUME_LIMIT_S: Final = 15.0
+WAIT_LIMIT_S: Final = 90.0
+"""Time allowed for filling the cache or a disk, and for restoring redundancy."""
+TIMEOUT_S: Final = 12.0
+"""Longer than two requests take to reach the nodes' ``default_timeout``."""
+PAUSE_S: Final = 0.2
+MAX_PAUSE_S: Final = 1.0
+
+
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument(
+        "--faults", nargs="+", choices=FAULTS, default=[*FAULTS], help="faults (default: all)"
+    )
+    parser.add_argument(
+        "--seconds", type=float, default=30.0, help="minimum duration of a fault (default: 30)"
+    )
+    parser.add_argument("--seed", type=int, default=0, help="seed for victims and operations")
+    parser.add_argument("--checkout", type=Path, help="run the nodes from another checkout")
+    parser.set_defaults(run=command)
+
+
+def command(arguments: argparse.Namespace) -> int:
+    """Return 0 if all runs are valid, 1 on a violation, and otherwise 2."""
+    if arguments.seconds <= RESUME_LIMIT_S:
+        return report_error("lasting", f"--seconds must exceed {RESUME_LIMIT_S:g}")
+    statuses = [_test(fault, arguments) for fault in arguments.faults]
+    return min(filter(None, statuses), default=0)
+
+
+def _test(fault: str, arguments: argparse.Namespace) -> int:
+    directory, started = Path(tempfile.mkdtemp(prefix=f"raftcache-{fault}-")), time.time()
+    plan = RunPlan(
+        arguments.seconds,
+        arguments.seed,
+        durable=True,
+        workloads=WORKLOADS,
+        faults=(),
+        rate=60.0,
+        operation_timeout_s=TIMEOUT_S,
+        attempt_timeout_s=TIMEOUT_S / 2,
+        fault_free_s=0.0,
+    )
+    try:
+        run = LastingRun(FullCluster(fault, arguments.checkout), plan, directory)
+        outcome = uvloop.run(run.execute())
+    except StartError as error:
+        return report_error("lasting", f"{fault}: {error}\nnode logs: {directory}")
+    summary = results.summarize("local", run.system, plan, outcome, started)
+    print(f"{fault}: {', '.join(run.figures)}\n{results.format_summary(summary)}\n", flush=True)
+    if status := int(results.verdict(outcome)):
+        results.write(directory, summary, outcome)
+        print(f"report and node logs: {directory}\n")
+    else:
+        shutil.rmtree(directory)
+    return status
+
+
+class FullCluster(RaftcacheSystem):
+    """A cluster with default settings, whose workers use only protected keys."""
+
+    def __init__(self, fault: str, checkout: Path | None) -> None:
+        options = SystemOptions(
+            nodes=FAULTS[fault],
+            groups=2 * FAULTS[fault] // 3,  # the number that automatic splits reach
+            small_disks=fault == "full-disk",
+            old_release=checkout and checkout.absolute(),
+            tls=True,
+        )
+        super().__init__(options, ProxyNetwork())
+        if options.small_disks and FaultKind.FULL_DISK not in self.faults:
+            raise StartError("mounting a tmpfs requires root")
+        self.fault = fault
+        self.zones = {node: f"z{i % ZONES}" for i, node in enumerate(self.nodes)}
+
+    def settings_for_test(self, node: str) -> dict[str, object]:
+        return {
+            **SETTINGS,
+            "zone": self.zones[node] if self.fault == "dead-zone" else None,
+            "election_timeout": f"{5 * 2 * DELAY_S:g}s" if self.fault == "delay" else None,
+        }
+
+    def connect(self, node: str, protocol: str, *, protected: bool = True) -> Client:
+        client = super().connect(node, protocol)
+        return _ProtectedClient(client) if protected else client
+
+
+class _ProtectedClient:
+    def __init__(self, client: Client) -> None:
+        self._client = client
+
+    async def invoke(self, op: str, key: str, args: tuple[Any, ...], timeout_s: float) -> Any:
+        if op in ("txn", "batch"):
+            args = tuple((name, PROTECTED + part, *rest) for name, part, *rest in args)
+        return await self._client.invoke(op, PROTECTED + key, args, timeout_s)
+
+    async def close(self) -> None:
+        await self._client.close()
+
+
+class LastingRun(LiveRun):
+    system: FullCluster
+
+    def __init__(self, system: FullCluster, plan: RunPlan, directory: Path) -> None:
+        super().__init__(system, plan, directory)
+        self.figures: list[str] = []
+        self._rng = random.Random(plan.seed)
+        self._group = plan.seed % system.groups
+        """The fault hits the leader of this group."""
+        self._impaired: str | None = None
+        """The node that may be unready."""
+        self._unready_s = -math.inf
+        """When it was last seen unready, which excuses its failures around that time."""
+        self._cleanup = contextlib.AsyncExitStack()
+        self._observing = True
+        self._onset_s = self._slowest_s = 0.0
+
+    async def _load(self) -> None:
+        deadline = self.clock() + WAIT_LIMIT_S
+        clients = [self._evictable_client(node) for node in self.system.nodes * 4]
+        while not await self._is_full():
+            if self.clock() > deadline:
+                raise StartError("not every group evicts keys")
+            for _ in range(20):
+                await asyncio.gather(*map(self._write, clients), return_exceptions=True)
+        await super()._load()
+
+    def _evictable_client(self, node: str) -> Client:
+        client = self.system.connect(node, "resp", protected=False)
+        self._cleanup.push_async_callback(client.close)
+        return client
+
+    async def _write(self, client: Client) -> None:
+        (size,) = self._rng.choices([*VALUE_BYTES], [*VALUE_BYTES.values()])
+        value = self._rng.randbytes(size // 2).hex()
+        await client.invoke("set", f"page:{value[:16]}", (value,), TIMEOUT_S)
+
+    async def _is_full(self) -> bool:
+        statuses = await asyncio.gather(*map(self.system.status_of, self.system.nodes))
+        groups = (group for status in statuses if status for group in status["groups"])
+        return len({group["id"] for group in groups if group["evictions"]}) >= self.system.groups
+
+    async def _inject(self) -> None:
+        requests = {node: self._requests(node) for node in self.system.nodes}
+        for request in (request for each in requests.values() for request in each.values()):
+            with contextlib.suppress(Rejected, OutcomeUnknown):
+                await request()  # keeps the TLS handshakes out of the measurement
+        if not (leaders := await self._wait_for(self._two_leaders)):
+            raise StartError("the groups do not have different leaders")
+        async with self._cleanup, asyncio.TaskGroup() as tasks:
+            description = await self._break(leaders, tasks)
+            self._onset_s = self.clock()
+            probes = [
+                tasks.create_task(self._probe(node, name, request))
+                for node in self.system.nodes
+                for name, request in requests[node].items()
+            ]
+            async with self.faults.fault(self.system.fault, description):
+                await self._observe(probes)
+            self.faults.end()
+
+    async def _break(self, leaders: tuple[str, str], tasks: asyncio.TaskGroup) -> str:
+        """Start the fault, and return the nodes or links that it affects."""
+        system, faults, fault, victim = self.system, self.faults, self.system.fault, leaders[0]
+        if fault.startswith("dead"):
+            zone = [x for x in system.nodes if system.zones[x] == system.zones[victim]]
+            dead = zone if fault == "dead-zone" else [victim]
+            await asyncio.gather(*map(faults.retire, dead))
+            return " ".join(dead)
+        if fault == "slow-node":
+            tasks.create_task(self._throttle(victim))
+        elif fault == "full-disk":
+            tasks.create_task(faults.fill_disks([victim], math.inf))
+            if not await self._wait_for(partial(self._cannot_write, victim)):
+                self.violation("fault has no effect", f"{victim} still writes to its disk")
+        else:
+            pairs = [*permutations(system.nodes if fault == "delay" else leaders, 2)]
+            pairs = pairs[:1] if fault == "one-way-link" else pairs
+            link = Link(delay_s=DELAY_S) if fault == "delay" else Link(CutMode.STALL)
+            await self._cleanup.enter_async_context(faults.faulty_links(pairs, link))
+            return ", ".join(map(" -> ".join, pairs))
+        self._impaired = victim
+        return victim
+
+    async def _two_leaders(self) -> tuple[str, str] | None:
+        status = await self.system.status()
+        leaders = [group["leader"] for group in status["placement"]] if status else []
+        if not leaders or not all(leaders):
+            return None
+        first = leaders[self._group]
+        return next(((first, other) for other in leaders if other != first), None)
+
+    async def _throttle(self, node: str) -> None:
+        while not self.faults.finished:
+            async with self.faults.paused([node]):
+                await asyncio.sleep(SLOW_CYCLE_S[0])
+            await asyncio.sleep(SLOW_CYCLE_S[1])
+
+    async def _cannot_write(self, node: str) -> bool:
+        status = await self.system.status_of(node)
+        return status is not None and not all(x["disk_writable"] for x in status["groups"])
+
+    async def _wait_for(self, condition: Callable[[], Awaitable[Any]]) -> Any:
+        deadline = self.clock() + WAIT_LIMIT_S
+        while not (result := await condition()) and self.clock() < deadline:  # noqa: ASYNC110
+            await asyncio.sleep(PAUSE_S)
+        return result
+
+    async def _observe(self, probes: list[asyncio.Task[float]]) -> None:
+        if self.system.nodes != self.system.initial_members:
+            if await self._wait_for(self._is_redundant):
+                self.figures.append(f"redundancy returned after {self._elapsed_s():.1f} s")
+            else:
+                status = await self.system.status() or {}
+                self.violation("no redundancy", str(status.get("rebalance_blocked_reason")))
+        await asyncio.sleep(max(1.0, self.plan.seconds - self._elapsed_s()))
+        self._observing = False
+        resumed_s = max(await asyncio.gather(*probes))
+        service = "did not resume" if resumed_s == math.inf else f"resumed after {resumed_s:.1f} s"
+        self.figures[:0] = f"service {service}", f"slowest request {self._slowest_s:.1f} s"
+
+    def _elapsed_s(self) -> float:
+        return self.clock() - self._onset_s
+
+    async def _is_redundant(self) -> bool:
+        status = await self.system.status()
+        if status is None or status["under_replicated"]:
+            return False
+        live = ({*group["replicas"]} & {*self.system.nodes} for group in status["placement"])
+        return all(len(replicas) >= status["replication"] for replicas in live)
+
+    def _requests(self, node: str) -> dict[str, Callable[[], Awaitable[None]]]:
+        system, slots = self.system, SlotMap(self.system.groups)
+        connection = HttpConnection(system.address(node, "http"))
+        self._cleanup.callback(connection.abort)
+        requests: dict[str, Callable[[], Awaitable[None]]] = {
+            "readiness": partial(self._require_ready, node, connection),
+            "write of a new key": partial(self._write, self._evictable_client(node)),
+        }
+        for group, kind in product(range(system.groups), PROBES):
+            groups = (group, (group + 1) % system.groups)
+            client = CounterClient(kind, node, system.address, slots, groups, f"{PROTECTED}{group}")
+            self._cleanup.callback(client.connection.abort)
+            requests[f"{kind} in group {group}"] = partial(client.request, TIMEOUT_S)
+        return requests
+
+    async def _require_ready(self, node: str, connection: HttpConnection) -> None:
+        # ``System.ready`` would take a slow response for a failure.
+        ready = False
+        try:
+            response = await connection.request("GET", "/readyz", b"", TIMEOUT_S)
+            if not (ready := response.status == 200):
+                raise Rejected(response.body.decode())
+        finally:
+            if node == self._impaired and not ready:
+                self._unready_s = self._elapsed_s()
+
+    async def _probe(self, node: str, name: str, request: Callable[[], Awaitable[None]]) -> float:
+        """Repeat ``request``, and return the time of its first success after its last failure."""
+        resumed_s, failure = math.inf, "no response"
+        while self._observing:
+            sent_s = self._elapsed_s()
+            try:
+                await request()
+            except (WrongReplyError, ValueError) as error:
+                self.violation("invalid response", f"{name} on {node}: {error}")
+            except (Rejected, OutcomeUnknown) as error:
+                if node != self._impaired or self._unready_s < sent_s - 2 * MAX_PAUSE_S:
+                    resumed_s, failure = math.inf, f"{error!r} after {self._elapsed_s():.1f} s"
+                    self._log(f"{name} on {node}: {failure}")
+                    await asyncio.sleep(PAUSE_S)
+                    continue
+            else:
+                self._slowest_s = max(self._slowest_s, self._elapsed_s() - sent_s)
+            resumed_s = min(resumed_s, self._elapsed_s())
+            await asyncio.sleep(self._rng.uniform(PAUSE_S, MAX_PAUSE_S))
+        if resumed_s > RESUME_LIMIT_S:
+            self.violation("no service during the fault", f"{name} on {node}: {failure}")
+        return resumed_s
