@@ -27,7 +27,7 @@ to 5 s. Nodes also export the standard `process_*` and `python_info` metrics of 
 client library.
 """
 _SECTIONS: Final = {
-    "Node and cluster": "node|ready|member|cluster",
+    "Node and cluster": "node|ready|member|cluster|log_",
     "Requests": "request|recache|resp",
     "Watches": "watch",
     "Near cache": "near",

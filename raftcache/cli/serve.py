@@ -121,7 +121,9 @@ def _serve(
         libc.mallopt(_M_MMAP_THRESHOLD, MALLOC_THRESHOLD_BYTES)
         libc.mallopt(_M_TRIM_THRESHOLD, MALLOC_THRESHOLD_BYTES)
     from raftcache.config import SettingsError, load, permission_warning
+    from raftcache.runtime.output import unblock_standard_streams
 
+    unblock_standard_streams()
     try:
         settings = load(flags, config, tuning)
     except SettingsError as error:

@@ -18,6 +18,7 @@
 - ``counters``: the counters behind the metrics.
 - ``buggify``: fault-injection and coverage hooks for the simulator.
 - ``logs``: structured logging.
+- ``output``: standard streams and log files that never block.
 - ``callbacks``: helpers for callbacks and futures.
 - ``fatal``: exits the process after an error that may have left Raft state inconsistent.
 - ``checksums``: CRC-32.

@@ -13,6 +13,8 @@ from typing import TYPE_CHECKING, Concatenate, Final, ParamSpec, Protocol, TypeV
 
 import structlog
 
+from raftcache.runtime import output
+
 if TYPE_CHECKING:
     from raftcache.runtime.effects import Runtime
 
@@ -30,9 +32,10 @@ _R = TypeVar("_R")
 
 
 def exit_process(event: str, error: BaseException, **fields: object) -> None:
-    """Log ``error`` and exit immediately, without running any other callback."""
+    """Log ``error`` and exit, without running any other callback."""
     try:
         structlog.get_logger().critical(event, **fields, exit_status=EXIT_STATUS, exc_info=error)
+        output.drain()
     finally:
         os._exit(EXIT_STATUS)
 

@@ -11,11 +11,9 @@ Clients can trigger log lines and must not be able to fill the disk, so each eve
 from __future__ import annotations
 
 import logging
-import os
 import sys
 import time
 from collections.abc import Callable
-from pathlib import Path
 from typing import Any, Final, Literal
 
 import structlog
@@ -58,43 +56,6 @@ class RateLimit:
         suppressed = self.admit(f"logger {record.name}")
         record.suppressed = suppressed
         return suppressed is not None
-
-
-class LogFile:
-    """A log file that only its owner can read, rotated to the suffix ``.1`` at ``max_bytes``.
-
-    ``RotatingFileHandler`` creates world-readable files and prints tracebacks on a full disk.
-    """
-
-    def __init__(self, path: Path, max_bytes: int) -> None:
-        self._path, self._max_bytes = path, max_bytes
-        self._file = self._open()
-
-    def _open(self) -> int:
-        return os.open(self._path, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o600)
-
-    def write(self, line: str) -> None:
-        """Append a line. A failure is reported in the node's log."""
-        data = f"{line}\n".encode()
-        try:
-            if os.fstat(self._file).st_size + len(data) > self._max_bytes:
-                self._rotate()
-            os.write(self._file, data)
-        except OSError as error:
-            structlog.get_logger().error(
-                "failed to write to log file", file=str(self._path), error=str(error)
-            )
-
-    def _rotate(self) -> None:
-        if self._path.is_symlink():
-            return  # for example /dev/stdout, which we do not own
-        if self._path.exists():
-            self._path.replace(f"{self._path}.1")
-        full, self._file = self._file, self._open()
-        os.close(full)
-
-    def close(self) -> None:
-        os.close(self._file)
 
 
 def configure(

@@ -9,7 +9,7 @@ from typing import Any
 from raftcache.cluster.service import Service
 from raftcache.config import Settings
 from raftcache.runtime.file_watcher import WatchedFiles, check_last_line, lines
-from raftcache.runtime.logs import LogFile
+from raftcache.runtime.output import LogFile
 from raftcache.server.acl import Access
 from raftcache.server.acl.audit import Audit
 from raftcache.server.acl.file import watch_users

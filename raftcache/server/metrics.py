@@ -40,6 +40,7 @@ from raftcache.runtime.counters import (
     SequencerCounters,
     WatchCounters,
 )
+from raftcache.runtime.output import dropped_lines
 
 ADMIN_OPERATIONS: Final = (
     "cluster",
@@ -396,6 +397,13 @@ class Metrics(Collector):
             expiry, {setting: time() for setting, time in self.certificates.items()}
         )
         yield from _audit_metrics(self.audit_counts)
+        dropped = _Counter(
+            "raftcache_log_lines_dropped",
+            "Total number of lines dropped because their output (stderr, stdout or audit) was"
+            " stalled or failed.",
+            labels=["output"],
+        )
+        yield _with_samples(dropped, dropped_lines)
 
 
 def _with_samples(metric: Any, samples: Mapping[Any, Any]) -> Any:

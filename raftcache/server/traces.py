@@ -9,6 +9,7 @@ not accept.
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Callable, Mapping
 from typing import Final
 
@@ -25,7 +26,7 @@ from raftcache import __version__
 SLOW_SPANS_PER_S: Final = 10
 """On an overloaded node every command is slow, and a span for each would add to the load."""
 EXPORT_TIMEOUT_S: Final = 2.0
-"""Timeout for sending spans to the collector. It limits how long an export can delay shutdown."""
+"""Timeout for sending spans to the collector."""
 
 
 class Traces:
@@ -89,5 +90,7 @@ class Traces:
         span.end(end_ns)
 
     def close(self) -> None:
-        """Flush pending spans and stop the exporter."""
-        self._provider.shutdown()
+        """Flush pending spans and stop the exporter, waiting up to ``EXPORT_TIMEOUT_S``."""
+        flushing = threading.Thread(target=self._provider.shutdown, daemon=True)
+        flushing.start()
+        flushing.join(EXPORT_TIMEOUT_S)

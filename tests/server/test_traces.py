@@ -12,6 +12,7 @@ import pytest
 import redis
 from opentelemetry.proto.collector.trace.v1.trace_service_pb2 import ExportTraceServiceRequest
 
+from raftcache.server.traces import Traces
 from raftcache.testing.cluster import Cluster
 
 pytestmark = pytest.mark.integration
@@ -64,3 +65,19 @@ def test_sampled_requests_and_slow_commands_have_spans_without_keys(
     assert {span.parent_span_id.hex() for span in requests} == {"a" * 16}
     assert [span.parent_span_id for span in spans if span.name == "GET"] == [b""]
     assert not any(word in body for word in (b"private", b"personal") for body in bodies)
+
+
+def test_close_does_not_wait_for_stalled_export(monkeypatch: pytest.MonkeyPatch) -> None:
+    resumed, exported = threading.Event(), threading.Event()
+
+    def export(*_: object) -> None:
+        resumed.wait(20)
+        exported.set()
+
+    monkeypatch.setattr("raftcache.server.traces.OTLPSpanExporter.export", export)
+    traces = Traces("http://collector", "n1", lambda: 1.0)
+    traces.slow_command("GET", 1, "client", 0.5)
+    traces.close()
+    assert not exported.is_set()
+    resumed.set()
+    assert exported.wait(20)

@@ -5,7 +5,7 @@ line. Authentication failures and denials are also kept for ``ACL LOG``. This mo
 passwords or values, only the names of users, commands, keys and channels.
 
 Clients can cause any number of logins, failures and denials, so those lines are rate limited per
-user (``runtime.logs.RateLimit``). Changes are always written.
+user (``runtime.logs.RateLimit``). Changes are not rate limited.
 """
 
 from __future__ import annotations

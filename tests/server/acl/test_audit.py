@@ -11,7 +11,8 @@ from typing import Any, NamedTuple
 import pytest
 from structlog.testing import capture_logs
 
-from raftcache.runtime.logs import BURST, LogFile
+from raftcache.runtime.logs import BURST
+from raftcache.runtime.output import LogFile, drain
 from raftcache.server.http.endpoint import ENDPOINTS
 from raftcache.server.http.server import METRICS_CACHE_S
 from tests.support.acl.code_paths import AS_ADMIN, AS_USER, basic, request, text_login
@@ -27,6 +28,7 @@ class AuditFixture(NamedTuple):
 
     def lines(self) -> list[dict[str, Any]]:
         """Return the audit events written since the last call."""
+        drain()
         text = self.path.read_text()
         self.path.write_text("")
         return [json.loads(line) for line in text.splitlines()]
@@ -143,6 +145,7 @@ def test_audit_contains_no_passwords_or_values(audited: AuditFixture) -> None:
     http_request(env, "GET /ui", f"Authorization: Bearer {misplaced}")
     http_request(env, "POST /v1/commands", AS_USER, data='["SET","b:s","a value"]')
     http_request(env, f"POST http://default:{PASSWORD}@a/v1/cluster/groups/1/transfer", AS_ADMIN)
+    drain()
     recorded = audited.path.read_text() + str(env.run_as_admin(["ACL", "LOG"]))
     recorded = recorded.replace('"method":"password"', "")
     assert Counter(line["event"] for line in audited.lines())["auth_failure"] == 4
@@ -180,5 +183,5 @@ def test_audit_write_failure_is_logged_and_ignored() -> None:
     file = LogFile(Path("/dev/full"), 100)
     with capture_logs() as logged:
         file.write("a line")
-    file.close()
+        file.close()
     assert [each["event"] for each in logged] == ["failed to write to log file"]
