@@ -77,6 +77,7 @@ from raftcache.cluster.txn.sequencer import Sequencer
 from raftcache.cluster.watch.watchers import Watches
 from raftcache.config import Settings, split_address
 from raftcache.config.memory import capacity_bytes, reserve_bytes
+from raftcache.config.tuning import DEFAULT_ELECTION_TIMEOUT_S
 from raftcache.config.types import LOCK_PREFIX
 from raftcache.native import ENABLED
 from raftcache.raft.log.log import Log
@@ -227,6 +228,7 @@ class Node:
             self.router.transfer,
             self.health,
         )
+        self.router.leaders.has_broken_links = self.balancer.preferred.has_broken_links
         self.forced_recovery = ForcedRecovery(
             peers, topology, self.replica_manager, self.reports, self.bootstrapper
         )
@@ -433,7 +435,7 @@ class Node:
         self.balancer.on_timer(
             self.router.total_operations,
             self.metrics.resp.routed,
-            lambda: self.not_ready_reason() is None,
+            lambda: self.reporter.check_readiness() is None,
         )
 
     # -- replica callbacks (``ReplicaHost``)
@@ -678,6 +680,7 @@ def _peer_options(settings: Settings, config: BootstrapConfig, tls: Tls) -> Peer
         settings.member_ids if settings.fixed_membership else (),
         config.colocate_prefixes,
         settings.peer_allowed_names,
+        max(0.0, settings.election_timeout - DEFAULT_ELECTION_TIMEOUT_S),
     )
 
 

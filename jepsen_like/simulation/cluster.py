@@ -1161,7 +1161,9 @@ class Cluster:
         for node in nodes:
             if not node.users.current and node.settings.users_file is None:
                 return False
-        return len(nodes) == len(self.names) and all(x.not_ready_reason() is None for x in nodes)
+        return len(nodes) == len(self.names) and not any(
+            x.not_ready_reason() or x.reporter.unavailable_reason() for x in nodes
+        )
 
     def leader(self, group: int) -> str | None:
         """Return the node that claims leadership of ``group`` in the highest term, if any."""

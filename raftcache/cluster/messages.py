@@ -156,7 +156,8 @@ class LoadReport(Message, tag=3):
         plain: Operations from clients other than Redis Cluster clients.
         routed: Operations from Redis Cluster clients.
         ready: Whether the sender could take over leadership immediately.
-        speed, degraded: See ``control.health``.
+        speed, degraded, broken_links: See ``control.health``.
+        reachable: The members from which the sender has recently received data.
     """
 
     plain: int
@@ -165,6 +166,8 @@ class LoadReport(Message, tag=3):
     ready: bool
     speed: float = 1.0
     degraded: str | None = None
+    broken_links: tuple[str, ...] = ()
+    reachable: tuple[str, ...] = ()
 
 
 class ScriptUpdate(Message, tag=4):

@@ -1,11 +1,17 @@
-"""Node readiness and the response of ``GET /v1/cluster``."""
+"""Node readiness and the response of ``GET /v1/cluster``.
+
+Readiness has two users. A rollout stops the next node once this one is ready, so a starting node
+needs all of its groups. A load balancer needs the best nodes that there are, so a node that has
+been ready ignores the groups that are lost to its peers as well.
+"""
 
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable
+from collections.abc import Container, Iterable
 from typing import Protocol
 
+import structlog
 from msgspec.structs import replace
 
 from raftcache import __version__
@@ -16,6 +22,7 @@ from raftcache.cluster.control.budgets import Budgets
 from raftcache.cluster.control.controller import Controller
 from raftcache.cluster.control.decommission import RemovalClient
 from raftcache.cluster.control.forced_recovery import ForcedRecovery
+from raftcache.cluster.control.health import Health
 from raftcache.cluster.control.leader_balancer import LeaderBalancer
 from raftcache.cluster.control.planner import zone_conflicts
 from raftcache.cluster.control.reports import REPORT_TTL_S, Reports
@@ -38,6 +45,8 @@ from raftcache.cluster.status_schema import (
 from raftcache.config import Settings
 from raftcache.raft.repair.fail_stop import describe_stop
 
+_log = structlog.get_logger()
+
 
 class StatusSources(ReplicaOwner, Protocol):
     """The components of a node from which its status is derived."""
@@ -49,6 +58,7 @@ class StatusSources(ReplicaOwner, Protocol):
     clock: ClusterClock
     controller: Controller
     forced_recovery: ForcedRecovery
+    health: Health
     memory_pressure: MemoryPressure
     replica_manager: ReplicaManager
     graceful_stop: GracefulStop
@@ -68,19 +78,42 @@ class StatusReporter:
         self._replicas = node.replicas
         self._clock = node.clock
         self._started_at = node.runtime.now()
-        self._redundancy_restored = False
+        self._was_ready = False
         self._last_serving: dict[int, tuple[int, float]] = {}
         """The last term in which each replica had a leader and was caught up, and until when."""
+        self._logged_terms: dict[int, int] = {}
+        """The term of each group's last logged leader, until its loss is logged."""
+        self._logged_ready = False
 
     @handles(NodeEvent.CONTROL)
     def on_timer(self) -> None:
         """Record which replicas can serve requests."""
         previous_tick = self._node.runtime.now() - self._node.settings.heartbeat_interval / 2
         for group, replica in self._replicas.items():
+            self._log_leader(replica)
             if replica.raft.has_leader and replica.raft.caught_up:
                 self._last_serving[group] = replica.raft.log.term, math.inf
             elif (last := self._last_serving.get(group)) is not None:
                 self._last_serving[group] = last[0], min(last[1], previous_tick)
+
+    def _log_leader(self, replica: Replica) -> None:
+        group, raft, term = replica.id, replica.raft, replica.raft.log.term
+        if raft.has_leader and self._logged_terms.get(group) != term:
+            self._logged_terms[group] = term
+            _log.info("leader elected", group=group, leader=raft.leader, term=term)
+        elif raft.no_leader_expected and self._logged_terms.pop(group, 0):
+            _log.warning("group has no reachable leader", group=group, term=term)
+
+    def check_readiness(self) -> str | None:
+        """Return ``not_ready_reason``, and log a change of readiness."""
+        reason = self.not_ready_reason()
+        if reason is None and not self._logged_ready:
+            _log.info("node is ready")
+        elif reason is not None and self._logged_ready:
+            log = _log.info if self._node.graceful_stop.stopping else _log.warning
+            log("node is not ready", reason=reason)
+        self._logged_ready = reason is None
+        return reason
 
     def _in_leadership_transfer(self, group: int) -> bool:
         """Return whether a transfer has just interrupted a replica, which then stays ready."""
@@ -93,15 +126,14 @@ class StatusReporter:
 
     def _is_new_child(self, group: int) -> bool:
         """Return whether ``group`` is being split off. Only a starting node waits for it."""
-        return self._redundancy_restored and group == self._topology.member_list.child
+        return self._was_ready and group == self._topology.member_list.child
 
     def not_ready_reason(self) -> str | None:
         """Return why this node should receive no traffic, or None if it is ready."""
         if self._node.balancer.stopping or self._node.graceful_stop.stopping:
             return "the node is stopping"
-        membership = self._peers.membership
-        pending_reason = self._node.bootstrapper.pending_reason
-        if not membership.cluster_id:
+        if not self.cluster_id():
+            pending_reason = self._node.bootstrapper.pending_reason
             return f"{pending_reason}{self._unreachable_suffix(self._peers.other_members)}"
         if self._peers.handshake.conflicts.claimed_by_majority:
             return self._peers.handshake.conflicts.warning
@@ -114,45 +146,8 @@ class StatusReporter:
                 "the other nodes have not yet acknowledged that this node has started; it cannot"
                 " vote until they do"
             )
-        for group, replica in self._node.replica_manager.replicas.items():
-            if (stop := replica.raft.fail_stop.stop) and not self._is_new_child(group):
-                return describe_stop(group, stop) + _restart_hint(replica)
-        # The first replica of a split's child looks like the only survivor of its group.
-        child = self._topology.frozen[1:]
-        pending_reason = pending_reason or self._node.reports.needs_forced_recovery(ignored=child)
-        for group, replica in self._replicas.items():
-            raft, nodes = replica.raft, self._topology.placement[group]
-            if self._in_leadership_transfer(group) or self._is_new_child(group):
-                continue
-            if pending_reason and (raft.recovery.active or not raft.has_leader):
-                return pending_reason
-            if raft.recovery.active:
-                recovering = f"group {group} is recovering its state from other replicas"
-                return (
-                    f"{recovering}: it"
-                    f" {raft.recovery.pending_reason}{self._unreachable_suffix(nodes)}"
-                )
-            if not raft.has_leader:
-                blank = raft.recovery.recovering_voters if raft.no_leader_expected else ()
-                lost = " and ".join(sorted({*membership.members_without_data, *blank}))
-                missing = self._unreachable_suffix(nodes)
-                return (
-                    f"group {group} has no known"
-                    f" leader{missing}{lost and _force_recovery_hint(lost)}"
-                )
-            if raft.is_leader and not raft.leader_ready:
-                return f"group {group} has a new leader that is not ready"
-            if not raft.caught_up:
-                return f"group {group} has not caught up"
-        if not (
-            self._replicas
-            or any(map(self._node.reports.leader_report, range(self._topology.groups)))
-        ):
-            missing = self._unreachable_suffix(self._peers.other_members)
-            return (
-                pending_reason
-                or f"the node hosts no group and has no contact with any leader{missing}"
-            )
+        if reason := self.unavailable_reason(self._lost_groups()):
+            return reason
         if not self._clock.known:
             return "the node has not yet received the cluster time"
         if not self._node.users.current and self._node.settings.users_file is None:
@@ -166,6 +161,62 @@ class StatusReporter:
                 )
             return "the node has not yet received the user table from the leader of group 0"
         return self._node.agreement.memory_conflict() or self._restoring_redundancy()
+
+    def _lost_groups(self) -> set[int]:
+        """Return the leaderless groups, unless this node is starting or may be the cause."""
+        led = self._node.reports.led_groups()
+        if not (self._was_ready and led) or self._node.health.broken_links:
+            return set()
+        return {*range(self._topology.groups)} - led
+
+    def unavailable_reason(self, ignored: Container[int] = ()) -> str | None:
+        """Describe a group outside ``ignored`` that this node cannot serve, if there is one."""
+        reports = self._node.reports
+        for group, replica in self._node.replica_manager.replicas.items():
+            stop = replica.raft.fail_stop.stop
+            if stop and not (group in ignored or self._is_new_child(group)):
+                return describe_stop(group, stop) + _restart_hint(replica)
+        # The first replica of a split's child looks like the only survivor of its group.
+        child = self._topology.frozen[1:]
+        pending = self._node.bootstrapper.pending_reason or reports.needs_forced_recovery(child)
+        for group, replica in self._replicas.items():
+            if group in ignored or self._in_leadership_transfer(group) or self._is_new_child(group):
+                continue
+            if pending and (replica.raft.recovery.active or not replica.raft.has_leader):
+                return pending
+            if reason := self._replica_reason(replica):
+                return reason
+        for group, nodes in enumerate(self._topology.placement):
+            cut_off = ", ".join(x for x in nodes if x in self._node.health.broken_links)
+            if cut_off and group not in self._replicas and not reports.leader_report(group):
+                return f"group {group} has no known leader, and the link to {cut_off} is broken"
+        if not (self._replicas or any(map(reports.leader_report, range(self._topology.groups)))):
+            missing = self._unreachable_suffix(self._peers.other_members)
+            return pending or f"the node hosts no group and has no contact with any leader{missing}"
+        return None
+
+    def _replica_reason(self, replica: Replica) -> str | None:
+        group, raft, nodes = replica.id, replica.raft, self._topology.placement[replica.id]
+        if raft.recovery.active:
+            return (
+                f"group {group} is recovering its state from other replicas: it"
+                f" {raft.recovery.pending_reason}{self._unreachable_suffix(nodes)}"
+            )
+        if not raft.has_leader:
+            blank = raft.recovery.recovering_voters if raft.no_leader_expected else ()
+            lost = " and ".join(sorted({*self._peers.membership.members_without_data, *blank}))
+            hint = lost and _force_recovery_hint(lost)
+            return f"group {group} has no known leader{self._unreachable_suffix(nodes)}{hint}"
+        if raft.is_leader and not raft.leader_ready:
+            return f"group {group} has a new leader that is not ready"
+        return None if raft.caught_up else f"group {group} has not caught up"
+
+    def unsafe_to_stop_reason(self) -> str | None:
+        """Return why some group might lose its majority if any one node stopped now."""
+        for node in self._topology.members:
+            if peers := self._node.balancer.preferred.report_of(node).broken_links:
+                return f"the link between {node} and {peers[0]} is broken"
+        return self.unavailable_reason() or self.under_replication_reason()
 
     def can_become_ready(self) -> bool:
         """Return whether this node is expected to become ready without operator action."""
@@ -187,10 +238,10 @@ class StatusReporter:
         if self._topology.listed[self._topology.node].joining:
             detail = self.under_replication_reason() or "waiting for the leader of group 0"
             return f"restoring redundancy: {detail}"
-        if not self._redundancy_restored:
+        if not self._was_ready:
             for group in filter(self._awaits_this_node, self._under_replicated()):
                 return f"restoring redundancy: {self._describe_replicas(group)}"
-            self._redundancy_restored = True
+            self._was_ready = True
         return None
 
     def _awaits_this_node(self, group: int) -> bool:

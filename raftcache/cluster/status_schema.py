@@ -32,7 +32,7 @@ class MemberStatus(msgspec.Struct, frozen=True):
     leaving: bool = False
     """Whether the member is being removed."""
     degraded: str | None = None
-    """``starved of CPU`` or ``disk is unresponsive``; ``null`` if the node is not degraded."""
+    """``starved of CPU``, ``disk is unresponsive``, ``link to a peer is broken`` or ``null``."""
     url: str = ""
     """The member's base URL. If it serves both HTTP and HTTPS, the scheme matches that of the
     request.
@@ -322,7 +322,7 @@ class NodeOverview(msgspec.Struct, frozen=True):
     leaving: bool = False
     """Whether the node is being removed."""
     degraded: str | None = None
-    """``starved of CPU`` or ``disk is unresponsive``; ``null`` if the node is not degraded."""
+    """``starved of CPU``, ``disk is unresponsive``, ``link to a peer is broken`` or ``null``."""
     url: str = ""
     """The node's base URL. If it serves both HTTP and HTTPS, the scheme matches that of the
     request.

@@ -8,6 +8,7 @@ from typing import Annotated, Final
 from pydantic_settings import BaseSettings
 
 from raftcache.config.limits import MAX_GROUPS, Limits
+from raftcache.config.tuning import DEFAULT_ELECTION_TIMEOUT_S
 from raftcache.config.types import (
     Addresses,
     AuthClients,
@@ -238,8 +239,9 @@ class SettingsSchema(BaseSettings, Limits):
     election_timeout: Duration = setting(
         "Raft",
         "Time without a heartbeat after which a follower starts an election, randomized between"
-        " one and two times this value.",
-        default=0.3,
+        " one and two times this value. Use at least 5 times the longest round trip between nodes."
+        " Any excess over the default is added to the other timeouts between nodes.",
+        default=DEFAULT_ELECTION_TIMEOUT_S,
         gt=0,
     )
     leader_placement: LeaderPlacement = setting(

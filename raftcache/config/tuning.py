@@ -14,6 +14,7 @@ from pydantic_settings import SettingsConfigDict
 
 from raftcache.config.types import Boolean, Duration, Integer, Size
 
+DEFAULT_ELECTION_TIMEOUT_S: Final = 0.3
 MAX_LEASE_S: Final = 0.2
 """Upper bound of the derived ``lease_duration``.
 

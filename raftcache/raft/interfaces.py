@@ -21,6 +21,11 @@ class Network(Protocol):
     def runtime(self) -> Runtime: ...
 
     @property
+    def slack_s(self) -> float:
+        """See ``PeerOptions.slack_s``."""
+        ...
+
+    @property
     def incarnations(self) -> dict[str, int]:
         """Latest known incarnation of each other node."""
         ...

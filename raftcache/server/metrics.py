@@ -26,7 +26,7 @@ from prometheus_client.core import (
 from prometheus_client.exposition import CONTENT_TYPE_LATEST
 from prometheus_client.registry import Collector
 
-from raftcache.cluster.control.health import DISK_UNRESPONSIVE, STARVED
+from raftcache.cluster.control.health import BROKEN_LINK, DISK_UNRESPONSIVE, STARVED
 from raftcache.cluster.status_schema import ClusterStatus, GroupMemory, GroupStatus
 from raftcache.cluster.watch.watchers import ResyncReason
 from raftcache.runtime.counters import (
@@ -459,7 +459,7 @@ def _node_metrics(status: ClusterStatus) -> Iterable[Metric]:
         labels=["member", "cause"],
     )
     for member in status.members:
-        for cause in (STARVED, DISK_UNRESPONSIVE):
+        for cause in (STARVED, DISK_UNRESPONSIVE, BROKEN_LINK):
             degraded.add_metric([member.id, cause], float(member.degraded == cause))
         if not member.self:
             connected.add_metric([member.id], float(member.connected))

@@ -111,6 +111,7 @@ class _Group:
         network.send, network.connected = self._on_send, self.connected.__contains__
         network.connected_nodes = network.other_members = PEERS
         network.id_stored = network.incarnation_acked = network.may_bootstrap = True
+        network.slack_s = 0.0
         network.incarnations, network.incarnation_of = {}, lambda name: 1
         network.merge_incarnations = network.incarnations.update
         self.process = runtime.process

@@ -100,6 +100,7 @@ class BackupCoordinator:
                 await self._run_step(nodes, backup, BackupStep.PROBE)
                 pause_ms = pauses_ms.pop(0) if pauses_ms[1:] else pauses_ms[0]
                 retry_delay_s += 2 * pause_ms / 1000
+                pause_ms += int(1000 * self._peers.slack_s)
                 return await self._freeze(nodes, backup, pause_ms)
             except (BackupUnavailableError, BackupRejectedError) as error:
                 self.broadcast_step(backup, BackupStep.DROP)
@@ -165,7 +166,7 @@ class BackupCoordinator:
             self._send_request(
                 node,
                 BackupRequest(self._new_request_id(), backup, step, group, **fields),
-                STEP_TIMEOUT_S,
+                STEP_TIMEOUT_S + self._peers.slack_s,
             )
             for group, node in enumerate(nodes)
         ]

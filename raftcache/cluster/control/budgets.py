@@ -135,7 +135,7 @@ class Budgets:
         views = self._current_views()
         if group >= len(views) or views[group].splitting:
             return 0
-        if self._runtime.now() - self._controller_at > ELECTION_TIMEOUT_S:
+        if self._runtime.now() - self._controller_at > ELECTION_TIMEOUT_S + self._peers.slack_s:
             return 0
         if self._forecast is None:
             self._forecast = budget_planner.forecast(
@@ -198,7 +198,7 @@ class Budgets:
         awaited, now = (has_leader, applied), self._runtime.now()
         if self._unapplied.get(group, (None, 0.0))[0] != awaited:
             self._unapplied[group] = awaited, now
-        timeout_s = APPLY_TIMEOUT_S if has_leader else ELECTION_TIMEOUT_S
+        timeout_s = (APPLY_TIMEOUT_S if has_leader else ELECTION_TIMEOUT_S) + self._peers.slack_s
         return view._replace(frozen=now - self._unapplied[group][1] > timeout_s)
 
     # -- events
@@ -238,7 +238,7 @@ class Budgets:
             self._controller_at = self._runtime.now()
         move = self._current_move()
         situation = self._topology.member_list.revision, move and (move.group, move.target)
-        recent = self._runtime.now() - ELECTION_TIMEOUT_S - REPORT_INTERVAL_S
+        recent = self._runtime.now() - ELECTION_TIMEOUT_S - self._peers.slack_s - REPORT_INTERVAL_S
         if situation != self._planned_for or any(x > recent for _, x in self._unapplied.values()):
             self._planned_for, self._topology.changing = situation, True
             self._schedule()

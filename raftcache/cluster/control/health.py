@@ -6,6 +6,9 @@ it gets. A healthy node has speed 1, and a node with an unresponsive disk has sp
 
 A starved node may look healthy once it leads nothing. It therefore keeps reporting its speed for
 ``PROBATION_S`` after it gives up a group. Equally overloaded nodes would otherwise take turns.
+
+A node has a *broken link* to a member that it cannot reach but one of its peers can. Such a partial
+partition causes no election, because a leader needs only a majority.
 """
 
 from __future__ import annotations
@@ -21,6 +24,7 @@ from raftcache.runtime.effects import Runtime
 
 STARVED: Final = "starved of CPU"
 DISK_UNRESPONSIVE: Final = "disk is unresponsive"
+BROKEN_LINK: Final = "link to a peer is broken"
 MAX_STALLED_FRACTION: Final = 0.4
 MAX_WRITE_S: Final = 0.5
 WINDOW_INTERVALS: Final = 6
@@ -41,6 +45,8 @@ class Health:
         self.degraded: str | None = None
         """The cause, or None if the node is healthy."""
         self.speed = 1.0
+        self.broken_links: tuple[str, ...] = ()
+        self._missed = deque([set[str]()], maxlen=BAD_INTERVALS)
         self._stalled_s = self._degraded_until = self._probation_until = 0.0
         self._timer_due_at = self._interval_at = self._now()
         self._timer_cpu = self._interval_cpu = self._cpu_time()
@@ -71,6 +77,17 @@ class Health:
             self.speed = max(self._shares)
         else:
             self.speed = 1.0
+
+    def update_links(self, missed: set[str]) -> None:
+        """Update ``broken_links`` from the members that only peers reached in this interval.
+
+        One interval is not enough, because nodes detect a crash or restart at different times.
+        """
+        self._missed.append(missed)
+        before, self.broken_links = self.broken_links, (*sorted(set.intersection(*self._missed)),)
+        if self.broken_links and self.broken_links != before:
+            mark("broken link detected")
+            _log.warning("cannot reach peers that other nodes reach", peers=self.broken_links)
 
     def _measure(self) -> str | None:
         """End the interval, and return what was wrong in it."""

@@ -16,6 +16,11 @@ leadership only for itself, so two nodes never pass a group back and forth.
 
 A degraded node (see ``health``) transfers its groups to much faster replicas, and no node transfers
 a group to a much slower one.
+
+Requests take one hop, so every node must reach every leader. A node with broken links therefore
+transfers its groups to the replicas with the fewest, which overrides all other rules. With one
+broken link, every group of three has a replica with none. Balancing avoids both ends of the link
+until it has worked for ``FLAPPING_INTERVALS``.
 """
 
 from __future__ import annotations
@@ -29,7 +34,7 @@ import structlog
 from raftcache.cache.keyspace.ring import parent_of
 from raftcache.cache.ops import Result, Status
 from raftcache.cluster.batches import FinishCallback
-from raftcache.cluster.control.health import Health
+from raftcache.cluster.control.health import BROKEN_LINK, Health
 from raftcache.cluster.dispatch import NodeEvent, handles, next_multiple
 from raftcache.cluster.messages import LoadReport, PinLeader, broadcast, payload
 from raftcache.cluster.replica.replica import Replica
@@ -56,7 +61,7 @@ CLAIM_AFTER_INTERVALS: Final = 2
 RELEASE_AFTER_INTERVALS: Final = 10
 """Longer than ``CLAIM_AFTER_INTERVALS``, because clients may only be idle for a moment."""
 FLAPPING_INTERVALS: Final = 30
-"""Intervals in which a deposed leader is not given leadership, because it may stall again."""
+"""Intervals in which balancing avoids a node that was deposed or had a broken link."""
 RETURN_INTERVALS: Final = 20
 """Intervals after a claim ends in which ``CLUSTER SLOTS`` still lists the preferred leaders."""
 MIN_ADVERTISED_S: Final = 5.0
@@ -143,6 +148,8 @@ class PreferredLeaders:
     @handles(LoadReport)
     def on_load_report(self, node: str, load: LoadReport) -> None:
         self._loads[node] = load
+        if load.broken_links:
+            self.mark_flapping(node)
         if load.claims_all:
             self._intervals_since_claim = 0
             if self._claims_by_default:
@@ -152,15 +159,14 @@ class PreferredLeaders:
     def on_down(self, node: str) -> None:
         self._loads.pop(node, None)
 
-    def on_lost_leadership(self, node: str) -> None:
-        """Mark ``node``, which an election has deposed, as flapping."""
+    def mark_flapping(self, node: str) -> None:
         flapping = {
             each: until for each, until in self._flapping_until.items() if self.flapping(each)
         }
         self._flapping_until = flapping | {node: self._interval + FLAPPING_INTERVALS}
 
     def flapping(self, node: str) -> bool:
-        """Return whether ``node`` lost leadership recently and may do so again."""
+        """Return whether ``node`` has recently failed as a leader, or would have."""
         return self._interval < self._flapping_until.get(node, 0)
 
     def ready(self, node: str) -> bool:
@@ -169,6 +175,9 @@ class PreferredLeaders:
         A node is not ready while it replays its log, because clients would have to wait.
         """
         return self.report_of(node).ready
+
+    def has_broken_links(self, node: str) -> bool:
+        return bool(self.report_of(node).broken_links)
 
     def report_of(self, node: str) -> LoadReport:
         return self._loads.get(node, _NO_REPORT)
@@ -233,12 +242,11 @@ class LeaderBalancer:
         now = self._runtime.now()
         if now >= self._next_interval_at:
             self._next_interval_at = next_multiple(now, BALANCE_INTERVAL_S)
-            self._health.on_interval()
             load = self.preferred.on_interval(operations, routed, ready=ready())
-            load.speed, load.degraded = self._health.speed, self._health.degraded
+            self._add_health(load)
             broadcast(self._peers, load)
             if load.degraded:
-                self._transfer_to_faster()
+                self._transfer_to_healthier()
             for group in self.advertised_groups():
                 since, until = self._advertised.get(group, (now, now))
                 continuous = now - until < 2 * BALANCE_INTERVAL_S
@@ -246,6 +254,15 @@ class LeaderBalancer:
             self._unchecked = list(self._replicas)
         if self._unchecked:
             self._transfer_next()
+
+    def _add_health(self, load: LoadReport) -> None:
+        health, members = self._health, self._peers.other_members
+        load.reachable = (*filter(self._peers.live_incarnation, members),)
+        by_peers = {x for peer in load.reachable for x in self.preferred.report_of(peer).reachable}
+        health.on_interval()
+        health.update_links(by_peers.intersection(members).difference(load.reachable))
+        load.speed, load.broken_links = health.speed, health.broken_links
+        load.degraded = BROKEN_LINK if load.broken_links else health.degraded
 
     def _transfer_next(self) -> None:
         """Transfer one group at a time, so that only one group's clients have to wait."""
@@ -271,20 +288,25 @@ class LeaderBalancer:
             and MAX_SLOWDOWN * self.preferred.report_of(successor).speed > speed
         )
 
-    def _transfer_to_faster(self) -> None:
-        """Transfer all groups that have a much faster replica, spreading them over those."""
+    def _transfer_to_healthier(self) -> None:
+        """Transfer all groups that have a healthier replica, spreading them over the best ones."""
         for group, replica in self._replicas.items():
-            faster = [
-                node
+            broken = {
+                node: len(self.preferred.report_of(node).broken_links)
                 for node in replica.raft.other_voters
-                if self.preferred.report_of(node).speed > MIN_SPEEDUP * self._health.speed
-                and self._can_take_over(node, replica)
-            ]
-            if faster:
-                successor = faster[group % len(faster)]
+                if self._is_healthier(node) and self._can_take_over(node, replica)
+            }
+            if best := [node for node, count in broken.items() if count == min(broken.values())]:
+                successor = best[group % len(best)]
                 _log.info("transferring leadership from degraded node", group=group, to=successor)
                 self._health.on_transfer()
                 replica.raft.transfers.begin(successor)
+
+    def _is_healthier(self, node: str) -> bool:
+        own, other = self._health, self.preferred.report_of(node)
+        if len(other.broken_links) != len(own.broken_links):
+            return len(other.broken_links) < len(own.broken_links)
+        return other.speed > MIN_SPEEDUP * own.speed
 
     def _can_take_over(self, node: str, replica: Replica) -> bool:
         raft = replica.raft
@@ -315,7 +337,7 @@ class LeaderBalancer:
             if last == self._topology.node:
                 self._pinned.discard(group)
             if last is not None and not raft.election.was_transfer:
-                self.preferred.on_lost_leadership(last)
+                self.preferred.mark_flapping(last)
 
     def transfer(self, group: int, target: str | None, deadline: float) -> asyncio.Future[Result]:
         """Transfer the leadership of ``group`` at an operator's request.

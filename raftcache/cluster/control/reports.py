@@ -98,6 +98,12 @@ class Reports:
         fresh = leader in self.nodes and self._now() - received_at < REPORT_TTL_S
         return LeaderReport(leader, report) if report is not None and fresh else None
 
+    def led_groups(self) -> set[int]:
+        """Return the groups that this node or a live peer currently reports as leading."""
+        this_node, is_live = self._topology.node, self._peers.live_incarnation
+        reports = (x for node, x in self.nodes.items() if node == this_node or is_live(node))
+        return {each.id for report in reports for each in report.led_groups}
+
     def last(self, group: int) -> GroupReport | None:
         """Return the latest report on ``group``, however old."""
         return self._groups[group][1] if group in self._groups else None

@@ -134,7 +134,7 @@ class ClusterClock:
     def on_timer(self) -> None:
         """Poll the source, or correct the time as the source."""
         now = self._now()
-        if not self.known or self._uncertainty_s > TARGET_UNCERTAINTY_S:
+        if not self.known or self._uncertainty_s > TARGET_UNCERTAINTY_S + self._peers.slack_s:
             self._topology.changing = True
         elif now < self._next_poll_at:
             return

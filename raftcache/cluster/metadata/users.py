@@ -134,7 +134,8 @@ class UserStore:
         """The newest version of the ACL user table that this node has received."""
         self.current = False
         """Whether the lease was valid at the last ``check_lease``."""
-        self.starting_until = self._now() + STARTUP_GRACE_S
+        self._grace_s = STARTUP_GRACE_S + peers.slack_s
+        self.starting_until = self._now() + self._grace_s
         self.on_change: Callable[[], None] = lambda: None
         """Called when ``table`` or ``current`` changes."""
         self._valid_until = -math.inf
@@ -172,7 +173,7 @@ class UserStore:
         """
         if self.current and self._now() >= self._valid_until:
             mark("ACL lease expired")
-            self.current, self.starting_until = False, self._now() + STARTUP_GRACE_S
+            self.current, self.starting_until = False, self._now() + self._grace_s
             self.on_change()
         return self._valid_until
 
@@ -467,7 +468,8 @@ class UserStore:
     async def _notify_peers(self) -> None:
         mark("ACL change committed")
         self._round += 1
-        peers, deadline = self._peers, self._runtime.now() + ACK_TIMEOUT_S
+        peers, timeout_s = self._peers, ACK_TIMEOUT_S + self._peers.slack_s
+        deadline = self._now() + timeout_s
         nodes = [*filter(peers.connected, peers.connected_nodes)]
         self._unacknowledged = {node: self._runtime.future() for node in nodes}
         for node in nodes:
@@ -478,7 +480,7 @@ class UserStore:
         revocations = self._router.revocations
         drained = self._draining[self._topology.node] = self._runtime.future()
         revocations.when_drained(partial(set_result_if_pending, drained, None))
-        await self._wait_for(self._draining, self._now() + revocations.timeout_s + ACK_TIMEOUT_S)
+        await self._wait_for(self._draining, self._now() + revocations.timeout_s + timeout_s)
 
     async def _wait_for(self, futures: dict[str, asyncio.Future[None]], deadline: float) -> None:
         """Wait for ``futures`` until ``deadline``, then remove them."""

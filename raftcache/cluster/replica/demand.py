@@ -90,9 +90,11 @@ class DemandTracker:
         budgets: BudgetSource,
         machine: Callable[[], Machine],
         resume: Callable[[], None],
+        slack_s: float = 0.0,
     ) -> None:
         self._group, self._now, self._budgets = group, now, budgets
         self._machine, self._resume = machine, resume
+        self._max_wait_s = MAX_WAIT_S + slack_s
         self.credit = 0
         """Number of bytes that may be written before the memory demand is checked again."""
         self.holding = False
@@ -196,7 +198,7 @@ class DemandTracker:
             return False
         if not self._deadline or budget > self._held_budget:
             mark("writes wait for a larger memory budget")
-            self._deadline, self._held_budget = now + MAX_WAIT_S, budget
+            self._deadline, self._held_budget = now + self._max_wait_s, budget
         elif now >= self._deadline:
             mark("writes stop waiting for a larger memory budget")
             self._gave_up = revision, now + RETRY_AFTER_S
@@ -249,7 +251,7 @@ class DemandTracker:
     def report(self) -> Demand:
         """Return the group's memory demand, for the node's status report."""
         now, settings = self._now(), self._machine().settings
-        if not self.holding and now - self._requested_at > MAX_WAIT_S:
+        if not self.holding and now - self._requested_at > self._max_wait_s:
             self._request = None
         demand = replace(self._demand(self._request, now), idle_s=self._sample().quantiles(now))
         self._reported = demand.used

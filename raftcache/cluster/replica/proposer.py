@@ -546,7 +546,7 @@ class Proposer:
     @property
     def _must_use_logged_epoch(self) -> bool:
         """Whether a new leader must fall back to ``Cache.epoch_ms``, which omits downtime."""
-        waited_s = self._runtime.now() - self._leader_since
+        waited_s = self._runtime.now() - self._leader_since - self._replica.raft.network.slack_s
         return self._replica.machine.cache.epoch_ms > 0 and waited_s > CLUSTER_TIME_TIMEOUT_S
 
     def on_peer_connected(self) -> None:

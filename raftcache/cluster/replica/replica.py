@@ -116,7 +116,12 @@ class Replica:
         )
         self.reader = Reader(self, host, self._recency, self.proposer)
         self.demand = DemandTracker(
-            group, runtime.now, host.budgets, lambda: self.machine, self.proposer.schedule
+            group,
+            runtime.now,
+            host.budgets,
+            lambda: self.machine,
+            self.proposer.schedule,
+            host.peers.slack_s,
         )
         self.locks = LockTable(runtime, lambda: self.machine, self._on_unlocked)
         self.leases = NearLeases(

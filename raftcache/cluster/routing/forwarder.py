@@ -324,7 +324,7 @@ class Forwarder:
             self._send_notices()
         if not self._sent:
             return
-        timeout_s = 0.0 if buggify("reply not awaited") else REPLY_TIMEOUT_S
+        timeout_s = 0.0 if buggify("reply not awaited") else REPLY_TIMEOUT_S + self._peers.slack_s
         cutoff = self._runtime.now() - timeout_s
         overdue = [
             (message_id, batch)

@@ -7,7 +7,7 @@ leader. For other groups, requests go to any replica until a response identifies
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Final
 
 from raftcache.cluster.messages import GroupReport
@@ -47,6 +47,7 @@ class LeaderHints:
         """Half heartbeats for which each remote group has had no connected replica."""
         self.positions: dict[int, tuple[int, int]] = {}
         """The term and commit index that each group's leader has last reported."""
+        self.has_broken_links: Callable[[str], bool] = lambda node: False
 
     def position_of(self, group: int) -> tuple[int, int]:
         """Return the last known term and commit index of ``group``."""
@@ -81,6 +82,8 @@ class LeaderHints:
         """Return the leader of ``group`` if it is another node and is reachable, or else None."""
         leader = self._topology.leaders[group]
         if leader is None or leader == self._topology.node or not self._is_responsive(leader):
+            return None
+        if self.has_broken_links(leader):  # it may not reach the other leaders
             return None
         replica = self._replicas.get(group)
         return leader if replica is None or replica.raft.election.has_leader_contact else None

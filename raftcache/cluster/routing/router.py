@@ -164,6 +164,7 @@ class Router:
         self._replicas = replicas
         self._metrics = metrics
         self.limits = limits
+        self.slack_s = peers.slack_s
         self.leaders = LeaderHints(runtime, peers, topology, replicas)
         self.revocations = Revocations(runtime, limits, self._cancel_revoked)
         self.rejections = MemoryRejections(metrics)

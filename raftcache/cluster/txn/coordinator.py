@@ -305,11 +305,11 @@ class Transactions:
             self._clocks[group] = results[0].number, self.runtime.now()
 
     def _recover_overdue(self, replica: Replica) -> None:
-        now_ms = replica.clock.now_ms()
+        now_ms, recover_ms = replica.clock.now_ms(), RECOVER_MS + int(1000 * self.router.slack_s)
         for vote_id, transaction in replica.machine.participant.prepared.items():
             txn, voters = vote_id[:TXN_BYTES], transaction.groups
             slices = len(voters) - max(0, len(dict(voters)) - MAX_RECOVER_GROUPS)
-            overdue_ms = transaction.since_ms + max(RECOVER_MS, RECOVER_SLICE_MS * slices)
+            overdue_ms = transaction.since_ms + max(recover_ms, RECOVER_SLICE_MS * slices)
             # In a large transaction, other groups may vote until the extra time has passed.
             extended_ms = transaction.until_ms - LIFETIME_MS
             overdue_ms = min(max(overdue_ms, extended_ms), transaction.until_ms + RECOVER_MS)

@@ -329,7 +329,7 @@ class Sequencer:
     def _start(self, waiting: Sequence[_Pipeline], now: float) -> None:
         """Start the next transactions of the ``waiting`` pipelines whose keys are not in use."""
         router = self._router
-        groups, stalled = range(self._slots.groups), router.awaited_groups(STALL_S)
+        groups, stalled = range(self._slots.groups), router.awaited_groups(STALL_S + router.slack_s)
         failed = {group for group in groups if router.leaders.no_leader_expected(group)}
         leaderless = failed.union(filter(router.leaderless, groups))
         busy = {
@@ -362,7 +362,7 @@ class Sequencer:
                 if shared is not None:
                     self._join(shared, pipeline, unavailable)
                 is_free = shared is None and self._is_free(first)
-                if is_free or (waited_s > MAX_QUEUE_S and not pipeline.running):
+                if is_free or (waited_s > MAX_QUEUE_S + router.slack_s and not pipeline.running):
                     if self._awaits_slow_evaluation(first):
                         submission.extend(submission.expires_at + router.limits.max_command_time)
                     alone.append(_Commit())

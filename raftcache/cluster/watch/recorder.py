@@ -158,6 +158,7 @@ class Recorder:
         self._peers, self._topology, self._replicas = host.peers, host.topology, host.replicas
         self._max_bytes, self._retention_s = settings.max_watch_history, settings.watch_retention
         self._listener = listener
+        self._source_timeout_s = SOURCE_TIMEOUT_S + host.peers.slack_s
         self._recordings: dict[int, _Recording] = {}
         self._share_bytes = self._max_bytes
         self._feed: Feed | None = None
@@ -196,7 +197,7 @@ class Recorder:
         That requires a leader. ``KEYS`` waits only briefly, because replayed keys are harmless.
         """
         keys_only = Interest.EVENTS not in interest
-        overdue = keys_only and self._now() - since > CONFIRM_INTERVAL_S
+        overdue = keys_only and self._now() - since > CONFIRM_INTERVAL_S + self._peers.slack_s
         return all(
             each.fresh_at >= since or (overdue and each.source)
             if each.replica is None
@@ -376,7 +377,7 @@ class Recorder:
             self._detach(recording)
             recording.behind_since = min(recording.behind_since, now)
             may_bridge = recording.history is not None and self._connected_replicas(recording.group)
-            in_time = now - recording.behind_since < SOURCE_TIMEOUT_S
+            in_time = now - recording.behind_since < self._source_timeout_s
             if may_bridge and in_time and self._is_watched(recording):
                 return
             self._restart(recording, _position(replica, applied))
@@ -502,7 +503,7 @@ class Recorder:
             self._report_missed(recording, Interest.EVENTS)
         source = nodes[recording.attempts % len(nodes)] if nodes else ""
         if source != recording.source or now > recording.source_deadline:
-            recording.source, recording.source_deadline = source, now + SOURCE_TIMEOUT_S
+            recording.source, recording.source_deadline = source, now + self._source_timeout_s
 
     def _request_page(self, recording: _Recording) -> None:
         after = None if recording.history is None else recording.history.end
@@ -526,7 +527,7 @@ class Recorder:
             self._append(recording, record)
         self._trim(recording)
         if page.records or page.fresh_at > recording.fresh_at:
-            recording.source_deadline = self._now() + SOURCE_TIMEOUT_S
+            recording.source_deadline = self._now() + self._source_timeout_s
         self._set_fresh(recording, page.fresh_at)
         self._choose_source(recording)
         self._request_page(recording)

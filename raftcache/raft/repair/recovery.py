@@ -52,6 +52,8 @@ if TYPE_CHECKING:
     from raftcache.raft.group import RaftGroup
 
 QUERY_INTERVAL_S: Final = 0.1
+ROUND_TIMEOUT_S: Final = 0.6
+"""Time for which a query waits for the replies of all peers before it starts over."""
 RECORD_RETRY_S: Final = 0.5
 """Delay before retrying after a state loss could not be recorded on disk."""
 LEADER_LOST_TIMEOUT_S: Final = 1.0
@@ -112,7 +114,7 @@ class Recovery:
         self._engine = group.engine
         self._log = group.log
         self._runtime = group.runtime
-        self._send = group.network.send
+        self._send, self._slack_s = group.network.send, group.network.slack_s
         self.active = False
         """Whether this replica is querying or catching up, and must not vote or campaign."""
         self._querying = False
@@ -126,7 +128,7 @@ class Recovery:
 
         It starts at the clock's value, so that late replies to an earlier replica do not match.
         """
-        self._queried_at = -1e18
+        self._round_ends_at = self._queried_at = -1e18
         self._replies: dict[str, wire.RecoveryReply] = {}
         self._requested_at: dict[str, float] = {}
         """Time of the last recovery request from each other voter."""
@@ -173,7 +175,7 @@ class Recovery:
     @property
     def recovering_voters(self) -> list[str]:
         """Other voters that have recently sent a recovery request."""
-        since = self._runtime.now() - LEADER_LOST_TIMEOUT_S
+        since = self._runtime.now() - LEADER_LOST_TIMEOUT_S - self._slack_s
         return [node for node, at in self._requested_at.items() if at > since]
 
     def _intact_voters(self, voters: tuple[str, ...]) -> list[str]:
@@ -201,15 +203,23 @@ class Recovery:
         replies that were all valid at the same time.
         """
         self._round += 1
-        self._queried_at = self._runtime.now()
+        self._round_ends_at = self._runtime.now() + ROUND_TIMEOUT_S + self._slack_s
         self._replies.clear()
+        self._send_requests()
+
+    def _unanswered(self) -> list[str]:
+        return [node for node in self._group.network.connected_nodes if node not in self._replies]
+
+    def _send_requests(self) -> None:
+        """Query the peers that have not replied. One that is starting ignores requests."""
+        self._queried_at = self._runtime.now()
         if not self._group.network.id_stored:
             return
         if self.active and not self._loss_recorded:
             # A request makes the leader stop reporting the lost entries (``LastAcknowledged``).
             # After a restart, this replica would then have no evidence of the loss.
             return
-        for node in self._group.network.connected_nodes:
+        for node in self._unanswered():
             self._send(node, wire.RecoveryRequest(self._group.id, self._round))
         if self._querying and self._nothing_to_recover():
             self._finish(bootstrap=True)
@@ -242,11 +252,14 @@ class Recovery:
             self._record_loss()
         # A leader that has stepped down sends nothing, and its successor may need this vote.
         leaderless = self._group.leader is None or self._group.no_leader_expected
-        lost = leaderless and now - self._followed_at > LEADER_LOST_TIMEOUT_S
+        lost = leaderless and now - self._followed_at > LEADER_LOST_TIMEOUT_S + self._slack_s
         if self.active and not self._querying and (lost or buggify("recovery restarted")):
-            self._querying = True
+            self._querying, self._round_ends_at = True, now
         if (self._querying or self.survivor) and now - self._queried_at >= QUERY_INTERVAL_S:
-            self._query()
+            if now < self._round_ends_at and self._unanswered():
+                self._send_requests()
+            else:
+                self._query()
         self._campaign_if_due()
         self.advance()
 
@@ -323,7 +336,7 @@ class Recovery:
         if (
             self.survivor
             and not self._group.has_leader
-            and now - self._campaigned_at >= CAMPAIGN_INTERVAL_S
+            and now - self._campaigned_at >= CAMPAIGN_INTERVAL_S + self._slack_s
         ):
             self._group.election.campaign()
             if self._log.term > term:

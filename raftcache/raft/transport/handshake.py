@@ -34,7 +34,8 @@ class Handshake:
     def contacted_by(self) -> str:
         """ID of a cluster that recently contacted this node while it was blank, or empty."""
         cluster_id, at = self._contacted_by
-        return cluster_id if self._now() - at < BOOTSTRAP_HOLD_OFF_S else ""
+        recent = self._now() - at < BOOTSTRAP_HOLD_OFF_S + self._options.slack_s
+        return cluster_id if recent else ""
 
     def build_introduction(self, receiver: str) -> wire.Introduction:
         membership, options = self._membership, self._options

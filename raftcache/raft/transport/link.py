@@ -221,7 +221,8 @@ class PeerLink(asyncio.Protocol):
         since = self.stream.handshake_started_at
         if since is None and not self.live:
             since = self._introduced_at
-        return since is not None and self._peers.runtime.now() - since > HANDSHAKE_TIMEOUT_S
+        timeout_s = HANDSHAKE_TIMEOUT_S + self._options.slack_s
+        return since is not None and self._peers.runtime.now() - since > timeout_s
 
     def _introduce(self) -> None:
         self.node = self.stream.node

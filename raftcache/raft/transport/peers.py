@@ -83,6 +83,11 @@ class PeerOptions(NamedTuple):
     colocate_prefixes: tuple[str, ...] = ()
     allowed_names: tuple[str, ...] = ("*",)
     """Glob patterns for the node IDs that may connect, from ``peer_allowed_names``."""
+    slack_s: float = 0.0
+    """The amount by which ``election_timeout`` exceeds its default.
+
+    The timeout constants of all packages suit the default. Add this to any that waits for a peer.
+    """
 
 
 class PeerEvents(Protocol):
@@ -145,7 +150,7 @@ class Peers:
     ) -> None:
         self.runtime = runtime
         self.options = options
-        self.node = options.node
+        self.node, self.slack_s = options.node, options.slack_s
         self.events = events
         self.cluster = options.cluster
         self.tls = options.tls
@@ -202,7 +207,9 @@ class Peers:
         self._listener = await self.runtime.listen(host, port, lambda: PeerLink(self, None))
         self.dial_missing()
         self._timer = self.runtime.call_later(PING_INTERVAL_S, self._on_timer)
-        self.runtime.call_later(INCARNATION_ACK_TIMEOUT_S, self._finish_incarnation_wait)
+        self.runtime.call_later(
+            INCARNATION_ACK_TIMEOUT_S + self.slack_s, self._finish_incarnation_wait
+        )
         self._check_incarnation_acked()
         return self._listener.port
 
@@ -268,7 +275,8 @@ class Peers:
 
     def unreachable_nodes(self) -> set[str]:
         """Return the nodes whose last connection attempt has failed or is overdue."""
-        silent = (x for x in self._addresses if self.disconnected_s(x) > HANDSHAKE_TIMEOUT_S)
+        timeout_s = HANDSHAKE_TIMEOUT_S + self.slack_s
+        silent = (x for x in self._addresses if self.disconnected_s(x) > timeout_s)
         return {*self._failure_reasons, *silent}
 
     def incarnation_of(self, node: str) -> int:
@@ -278,9 +286,8 @@ class Peers:
 
     def live_incarnation(self, node: str) -> int:
         """Return the incarnation of ``node`` if it has sent a frame recently, otherwise 0."""
-        link = self._links.get(node)
-        recent = link is not None and self.runtime.now() - link.last_received < LIVENESS_WINDOW_S
-        return link.incarnation if link is not None and recent else 0
+        recent = self.silence_s(node) < LIVENESS_WINDOW_S + self.slack_s
+        return self._links[node].incarnation if recent else 0
 
     def silence_s(self, node: str) -> float:
         """Return the time since data from ``node`` arrived, or infinity if disconnected."""
@@ -511,7 +518,7 @@ class Peers:
                 self._close_unresponsive(link)
             elif not link.live:
                 continue
-            elif now - link.last_received > READ_TIMEOUT_S:
+            elif now - link.last_received > READ_TIMEOUT_S + self.slack_s:
                 _logger.warning("closing connection to unresponsive peer", peer=link.node)
                 self._close_unresponsive(link)
             elif buggify("connection lost"):

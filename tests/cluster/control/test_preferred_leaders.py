@@ -201,7 +201,7 @@ def test_preferred_leader_is_advertised_during_claim() -> None:
 def test_node_is_flapping_after_losing_election() -> None:
     preferred = preferred_at("n1")
     assert not preferred.flapping("n2")
-    preferred.on_lost_leadership("n2")
+    preferred.mark_flapping("n2")
     for _ in range(FLAPPING_INTERVALS):
         assert preferred.flapping("n2") and not preferred.flapping("n3")
         preferred.on_interval(0, 0)

@@ -28,7 +28,7 @@ class StubPeers:
     def __init__(self) -> None:
         self.incarnations = {"b": 7}
         self.sent: list[tuple[str, wire.Message]] = []
-        self.silence = float("inf")
+        self.silence, self.slack_s = float("inf"), 0.0
 
     def silence_s(self, node: str) -> float:
         return self.silence

@@ -266,7 +266,10 @@ class FakeService:
 
     missing_replicas: str | None = None
 
-    def under_replication_reason(self) -> str | None:
+    def check_readiness(self) -> str | None:
+        return self.not_ready_reason()
+
+    def unsafe_to_stop_reason(self) -> str | None:
         return self.missing_replicas
 
     def bootstrap(self, deadline: float) -> asyncio.Future[BootstrapResult]:

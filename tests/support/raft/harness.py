@@ -149,6 +149,7 @@ class Member:
         self.incarnation = self.runtime.process.incarnation
         self.incarnations: dict[str, int] = {}
         self.incarnation_acked = self.may_bootstrap = self.id_stored = True
+        self.slack_s = 0.0
         self.first_term = 1
         self.other_members = tuple(other for other in cluster.names if other != name)
         self.batching = Batching(self.runtime)

@@ -197,7 +197,7 @@ class WaitQueues:
         If such a client is on another node, that node's other clients are removed too, or each
         would reserve the same elements in turn. A live node registers them again.
         """
-        cutoff = self._runtime.now() - GRACE_S
+        cutoff = self._runtime.now() - GRACE_S - self._replica.raft.network.slack_s
         while self._woken:
             client, woken_at = next(iter(self._woken.items()))
             if woken_at > cutoff:

@@ -114,11 +114,11 @@ class _SlowNode:
         if not self.probe:
             self.probe, self.probe_sent_at = number, now
 
-    def record_reply(self, number: int, now: float) -> bool:
+    def record_reply(self, number: int, cutoff: float) -> bool:
         """Record the reply to the request ``number``, and return whether the node has caught up."""
         if number == self.probe:
             self.probe = 0
-            if now - self.probe_sent_at < SLOW_NODE_TIMEOUT_S:
+            if self.probe_sent_at > cutoff:
                 return True
         return number == self.latest
 
@@ -139,7 +139,7 @@ class Channels:
 
     def __init__(self, runtime: Runtime, peers: Peers, topology: Topology) -> None:
         self._now, self._peers, self._topology = runtime.now, peers, topology
-        self._node = topology.node
+        self._node, self._timeout_s = topology.node, SLOW_NODE_TIMEOUT_S + peers.slack_s
         self.subscriptions = Subscriptions(runtime.tick)
         self.receivers = self.subscriptions.receivers
         self._number = 0
@@ -304,7 +304,7 @@ class Channels:
     def on_reply(self, node: str, reply: SubscriptionsReply) -> None:
         """Record a reply, which also frees the request's bytes in the flow-control window."""
         slow = self._slow_nodes.get(node)
-        if slow is not None and slow.record_reply(reply.round, self._now()):
+        if slow is not None and slow.record_reply(reply.round, self._now() - self._timeout_s):
             mark("slow Pub/Sub node caught up")
             del self._slow_nodes[node]
         pending = self._rounds.get(reply.round)
@@ -444,7 +444,7 @@ class Channels:
             if node != self._node and self._peers.incarnation_of(node) != sender.incarnation:
                 self._declare_lost(sender, sender.known)
         self._forget_removed()
-        cutoff = self._now() - SLOW_NODE_TIMEOUT_S
+        cutoff = self._now() - self._timeout_s
         for number, pending in [*self._rounds.items()]:
             if pending.started <= cutoff:
                 for node in pending.awaited:

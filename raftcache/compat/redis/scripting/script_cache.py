@@ -164,8 +164,8 @@ class ScriptStore:
             finish(None)
             return
         if (node, sha) not in self._fetches:
-            timeout = ScriptReply(sha, None)
-            timer = self._runtime.call_later(FETCH_TIMEOUT_S, self.on_reply, node, timeout)
+            timeout_s = FETCH_TIMEOUT_S + self._peers.slack_s
+            timer = self._runtime.call_later(timeout_s, self.on_reply, node, ScriptReply(sha, None))
             self._fetches[node, sha] = timer, []
             self._peers.send(node, payload(ScriptRequest(sha)))
         self._fetches[node, sha][1].append(finish)

@@ -370,9 +370,10 @@ async def ready(request: web.Request, query: ReadyQuery) -> web.Response:
     authentication.
     """
     server = server_of(request)
-    reason = "The node is shutting down." if server.draining else server.service.not_ready_reason()
+    reporter = server.service.reporter
+    reason = "The node is shutting down." if server.draining else reporter.check_readiness()
     if reason is None and query.replicated:
-        reason = server.service.reporter.under_replication_reason()
+        reason = reporter.unsafe_to_stop_reason()
     if reason is not None:
         raise ProblemError(ProblemType.NOT_READY, reason, headers={"Retry-After": "1"})
     return web.Response(headers=_TEXT, body=b"ready\n")

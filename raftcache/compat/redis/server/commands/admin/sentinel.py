@@ -111,7 +111,7 @@ class FailoverAnnouncer:
         if failed := self._missed & previous:
             arcs = service.topology.slots.arcs
             hosted = [arcs[x.id] for x in service.status().groups if x.id < len(arcs)] or arcs[:1]
-            deadline = service.now() + CHECK_INTERVAL_S
+            deadline = service.now() + self._backend.limits.default_timeout
             submit_to_arcs(
                 service, Count(), hosted, deadline, partial(self._on_quorum_check, failed)
             )

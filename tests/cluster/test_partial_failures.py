@@ -1,0 +1,177 @@
+"""A broken link, a slow link or a lost group affects only the requests that depend on it."""
+
+from __future__ import annotations
+
+from itertools import permutations
+from typing import Any
+
+import pytest
+
+from jepsen_like.faults.partitions import CutMode, bidirectional_links
+from raftcache.cache.ops import Get, Set, Status
+from raftcache.cluster.control.health import BROKEN_LINK
+from raftcache.cluster.control.leader_balancer import FLAPPING_INTERVALS
+from tests.support.cluster.stage import Stage
+from tests.support.logs import discard_logs, logs  # noqa: F401
+from tests.support.resp.simulated_client import Client
+
+
+def cut(stage: Stage, one: str, other: str, mode: CutMode = CutMode.STALL) -> None:
+    stage.cluster.network.block_all(bidirectional_links([one], [other]), mode)
+
+
+def delay(stage: Stage, seconds: float, node: str | None = None) -> None:
+    """Delay both directions of the links of ``node``, or of all links."""
+    network = stage.cluster.network
+    local = network.transit_time
+    links = {x for x in permutations(stage.cluster.names, 2) if node is None or node in x}
+    network.transit_time = lambda *link: local(*link) + seconds * (link in links)  # type: ignore
+
+
+def unready(stage: Stage) -> dict[str, str]:
+    nodes = stage.cluster.nodes.items()
+    return {name: reason for name, node in nodes if (reason := node.not_ready_reason())}
+
+
+def terms(stage: Stage) -> list[int]:
+    groups = range(stage.slots.groups)
+    return [stage.node(stage.leader(x)).replicas[x].raft.log.term for x in groups]
+
+
+def serves_all_groups(stage: Stage, node: str) -> bool:
+    keys = [stage.key_of(group) for group in range(stage.slots.groups)]
+    stage.batch([Set(key, node.encode()) for key in keys], node, atomic=True)
+    return {each.value for each in stage.batch([*map(Get, keys)], node)} == {node.encode()}
+
+
+@pytest.mark.parametrize(("size", "groups"), [(3, 2), (6, 2), (5, 4)])
+@pytest.mark.parametrize("fault", ["stall", "refuse", "one way"])
+def test_all_nodes_serve_despite_broken_link(size: int, groups: int, fault: str) -> None:
+    stage = Stage(size=size, groups=groups, replication=3)
+    ends = stage.leader(0), stage.leader(1)
+    if fault == "one way":
+        stage.cluster.network.block(*ends)
+    else:
+        cut(stage, *ends, CutMode(fault))
+    stage.wait(10)
+    assert not unready(stage)
+    assert all(serves_all_groups(stage, node) for node in stage.cluster.names)
+    observer = stage.node(stage.leader(0))
+    degraded = {x.id: x.degraded for x in observer.status().members if x.degraded}
+    assert degraded == dict.fromkeys(ends, BROKEN_LINK)
+    assert "is broken" in str(observer.reporter.unsafe_to_stop_reason())
+
+
+def test_flapping_link_moves_leaders_once() -> None:
+    stage = Stage()
+    ends, before = (stage.leader(0), stage.leader(1)), terms(stage)
+    for _ in range(3):
+        cut(stage, *ends, CutMode.REFUSE)
+        stage.wait(5)
+        stage.cluster.network.heal()
+        stage.wait(5)
+    assert terms(stage) == [term + 1 for term in before]
+    stage.wait(FLAPPING_INTERVALS)
+    assert (stage.leader(0), stage.leader(1)) == ends
+
+
+def test_leaders_follow_when_another_link_breaks() -> None:
+    stage = Stage()
+    for one, other, connected in ("n1", "n2", "n3"), ("n2", "n3", "n1"):
+        stage.cluster.network.heal()
+        cut(stage, one, other)
+        stage.wait(10)
+        assert stage.leader(0) == stage.leader(1) == connected
+
+
+def test_broken_link_overrides_operator_and_claim() -> None:
+    stage = Stage(leader_placement="first")
+    stage.result(stage.node().balancer.transfer(1, "n2", stage.node().now() + 5))
+    cut(stage, "n1", "n2")
+    stage.wait(10)
+    before = terms(stage)
+    stage.wait(FLAPPING_INTERVALS + 5)
+    assert (stage.leader(0), stage.leader(1), terms(stage)) == ("n3", "n3", before)
+
+
+def test_dead_follower_moves_no_leader() -> None:
+    stage = Stage()
+    (follower,) = {*stage.followers(0)} & {*stage.followers(1)}
+    before = terms(stage)
+    stage.isolate(follower)
+    stage.wait(10)
+    assert terms(stage) == before
+    assert [*unready(stage)] == [follower]
+
+
+def test_node_that_cannot_reach_a_leader_is_not_ready() -> None:
+    stage = Stage(replication=1)
+    ends = stage.leader(0), stage.leader(1)
+    cut(stage, *ends)
+    stage.wait(10)
+    assert {*unready(stage)} == {*ends}
+    (connected,) = {*stage.cluster.names} - {*ends}
+    assert serves_all_groups(stage, connected)
+
+
+@pytest.mark.parametrize("silently", [False, True])
+def test_lost_group_leaves_running_nodes_ready(silently: bool) -> None:
+    stage = Stage(size=4, groups=4, replication=3)
+    for name in "n3", "n4":
+        stage.cluster.crash(name, power=silently)
+    stage.wait(1)
+    for _ in range(50):
+        stage.wait(0.1)
+        assert not unready(stage)
+    statuses = {stage.read(stage.key_of(group)).status for group in range(4)}
+    assert statuses == {Status.NOT_FOUND, Status.UNAVAILABLE}
+    assert "no known leader" in str(stage.node().reporter.unsafe_to_stop_reason())
+
+    stage.cluster.crash("n2", power=False)  # a rollout must not continue with n1
+    stage.cluster.start("n2")
+    stage.wait(5)
+    assert [*unready(stage)] == ["n2"]
+
+
+@pytest.mark.parametrize(("round_trip_s", "election_timeout"), [(0.13, 0.3), (0.4, 2), (0.8, 4)])
+def test_node_recovers_over_slow_link(round_trip_s: float, election_timeout: float) -> None:
+    stage = Stage(durable=False, election_timeout=election_timeout)
+    stage.set(b"key", b"value")
+    delay(stage, round_trip_s / 2, "n3")
+    stage.cluster.crash("n2", power=False)
+    stage.cluster.start("n2")
+    stage.until(stage.ready, 30)
+    assert stage.stale(b"key", "n2").value == b"value"
+
+
+def test_publish_counts_subscriber_behind_slow_link() -> None:
+    stage = Stage(election_timeout=2)
+    Client(stage, "n3").pipeline(("SUBSCRIBE", "news"))
+    delay(stage, 0.2, "n3")
+    assert Client(stage, "n1").pipeline(("PUBLISH", "news", "text")) == [b":1\r\n"]
+
+
+def test_backup_begins_over_slow_links() -> None:
+    stage = Stage(election_timeout=2)
+    delay(stage, 0.2)
+    node = stage.node("n3")
+    backup = node.process.loop.create_task(node.backups.begin(node.now() + 5))
+    assert len(stage.result(backup).groups) == 2
+
+
+def test_elections_and_readiness_are_logged(logs: list[dict[str, Any]]) -> None:  # noqa: F811
+    def logged(event: str) -> list[dict[str, Any]]:
+        return [each for each in logs if each["event"] == event]
+
+    stage = Stage(groups=1)
+    stage.wait(1)
+    logs.clear()
+    stage.isolate(stage.leader(0))
+    stage.wait(5)
+    assert [each["leader"] for each in logged("leader elected")] == 2 * [stage.leader(0)]
+    assert len(logged("group has no reachable leader")) == 1
+    (change,) = logged("node is not ready")
+    assert change["reason"].startswith("group 0 has no known leader")
+    stage.cluster.network.heal()
+    stage.wait(5)
+    assert len(logged("node is ready")) == 1
