@@ -48,7 +48,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "Node {{ $labels.member }} is degraded: {{ $labels.cause }}"
-          description: "The node gives up its groups if a healthier replica exists, but its own clients are still delayed. Check its CPU limit and disk."
+          description: "The node gives up its groups if a healthier replica exists, but its own clients may still be delayed. Check its CPU limit, disk and network."
 
       - alert: RaftcacheDiskFull
         expr: raftcache_group_disk_writable == 0

@@ -182,7 +182,7 @@ tests:
           - exp_labels: { member: n2, cause: starved of CPU, severity: warning }
             exp_annotations:
               summary: "Node n2 is degraded: starved of CPU"
-              description: "The node gives up its groups if a healthier replica exists, but its own clients are still delayed. Check its CPU limit and disk."
+              description: "The node gives up its groups if a healthier replica exists, but its own clients may still be delayed. Check its CPU limit, disk and network."
 
   - name: multiple leaders, lagging replica and full disk
     interval: 5s
