@@ -25,9 +25,11 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import chain
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 Voters = tuple[str, ...]
+CROWDED: Final = 0.9
+"""Fraction of a node beyond which protected keys have little room to grow."""
 
 
 class NodeState(NamedTuple):
@@ -60,13 +62,13 @@ class ClusterState(NamedTuple):
         placement: The voters of each group, preferred leader first.
         nodes: The state of each node, including every node in ``placement``.
         sizes: The bytes stored by each group.
-        leaderless: Groups whose replicas must not be moved for now, because the group has no leader
-            or its previous move has stalled.
+        leaderless: Groups whose replicas cannot move for now, because they have no leader.
         pinned: The bytes of each group that cannot be evicted; empty if there are none.
         weights: The relative number of slots of each group; empty if all are equal.
         splitting: Groups that must not move until their split has finished.
         may_balance: Whether steps 5 and 6 apply.
         memory_limit: The capacity of every node as set by ``CONFIG SET maxmemory``, or 0.
+        stalled: The group and target of each move that has stalled and must not be planned.
     """
 
     placement: Sequence[Voters]
@@ -79,6 +81,7 @@ class ClusterState(NamedTuple):
     splitting: tuple[int, ...] = ()
     may_balance: bool = True
     memory_limit: int = 0
+    stalled: frozenset[tuple[int, str | None]] = frozenset()
 
     @property
     def target_replicas(self) -> int:
@@ -189,7 +192,9 @@ class _Planner:
         self._stored, self._stored_pinned = Counter[str](), Counter[str]()
         for group in range(len(self._placement)):
             self._count(group, 1)
-        fixed = cluster.leaderless.union(cluster.splitting)
+        self._stalled = cluster.stalled
+        lagging = (group for group, target in cluster.stalled if target is None)
+        fixed = cluster.leaderless.union(cluster.splitting, lagging)
         self._groups = [x for x in range(len(self._placement)) if x not in fixed]
         self._running = {name for name, node in nodes.items() if node.up and not node.draining}
         self._targets = [x for x, node in nodes.items() if x in self._running and not node.leaving]
@@ -206,12 +211,12 @@ class _Planner:
         balancing = self._spread_zones()
         if self._may_balance:
             balancing = chain(balancing, self._balance_memory(), self._balance_leaders())
-        return next(chain(self.repairs(), filter(self._keeps_majority, balancing)), None)
+        return next(chain(self.repairs(), filter(self._is_possible, balancing)), None)
 
     def repairs(self) -> Iterator[ReplicaMove]:
         """Return the candidate moves of steps 1 to 3 that keep a majority of live voters."""
         moves = chain(self._fix_replica_counts(), self._drain(), self._vacate())
-        return filter(self._keeps_majority, moves)
+        return filter(self._is_possible, moves)
 
     def lacks_capacity(self, group: int) -> bool:
         """Return whether nodes could host ``group``, but none can hold its protected keys."""
@@ -234,7 +239,9 @@ class _Planner:
         staying = tuple(node for node in self._placement[group] if node != source)
         return ReplicaMove(group, staying if target is None else (*staying, target), target, source)
 
-    def _keeps_majority(self, move: ReplicaMove) -> bool:
+    def _is_possible(self, move: ReplicaMove) -> bool:
+        if (move.group, move.target) in self._stalled:
+            return False
         return 2 * sum(self._nodes[node].up for node in move.voters) > len(move.voters)
 
     def _load(self, node: str, extra: int = 0) -> float:
@@ -252,9 +259,11 @@ class _Planner:
         targets = [node for node in self._targets if node not in self._placement[group]]
         targets.sort(key=lambda node: self._load(node, self._weights[group]))
         moves = [self._move(group, node, source) for node in targets]
-        return sorted(
-            moves, key=lambda move: (self._zone_conflicts(move.voters), not self._fits(move))
-        )
+        return sorted(moves, key=self._cost)
+
+    def _cost(self, move: ReplicaMove) -> tuple[int, bool, bool]:
+        crowded = not self._fits_pinned(move, CROWDED)
+        return self._zone_conflicts(move.voters), crowded, not self._fits(move)
 
     # -- planning steps, each of which yields candidate moves
 
@@ -336,10 +345,10 @@ class _Planner:
         free = self._capacity(move.target) - self._stored[move.target]
         return self._sizes[move.group] <= free
 
-    def _fits_pinned(self, move: ReplicaMove) -> bool:
-        """Return whether the group would fit on the target if only protected keys remained."""
+    def _fits_pinned(self, move: ReplicaMove, fraction: float = 1.0) -> bool:
+        """Return whether all protected keys would fit in ``fraction`` of the target's capacity."""
         assert move.target is not None
-        free = self._capacity(move.target) - self._stored_pinned[move.target]
+        free = fraction * self._capacity(move.target) - self._stored_pinned[move.target]
         return self._pinned[move.group] <= free
 
     def _spread_zones(self) -> Iterator[ReplicaMove]:

@@ -1,15 +1,18 @@
 """Sequencing of replica moves by the controller, and progress reporting.
 
 The controller runs the ``planner`` module again after every status report. It then instructs the
-leader of the affected group to execute the first move of the new plan. A move that fails to start
-is deferred so that it does not block the other moves.
+leader of the affected group to execute the first move of the new plan. A move that stalls is
+deferred, so that the group can use another target and does not block the other groups.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from itertools import islice
+from math import ceil
 from typing import Final, NamedTuple
+
+import structlog
 
 from raftcache.cluster.control import planner
 from raftcache.cluster.control.budgets import Budgets
@@ -25,7 +28,14 @@ SIZE_REFRESH_S: Final = 0.05
 """Seconds per group for which a cached plan ignores changes in group sizes."""
 STALL_TIMEOUT_S: Final = 10.0
 """Time without progress after which a move is reported, and deferred if nothing was copied."""
+COPY_TIMEOUT_S: Final = 60.0
+"""Time without progress after which a partial copy is given up if another move is possible."""
 DEFER_S: Final = 20.0
+"""Time after the last stall at which all deferrals end. If each ended separately, a few stalled
+moves could take turns forever.
+"""
+
+_log = structlog.get_logger()
 
 
 class _CachedPlan(NamedTuple):
@@ -51,11 +61,12 @@ class Rebalancer:
         self._reports = reports
         self._cached: _CachedPlan | None = None
         self._series: _Series | None = None
-        self._step: tuple[MoveOrder, int] | None = None
-        """The current move and its copied bytes, to detect a stall."""
-        self._step_at = 0.0
-        self._deferred: dict[int, tuple[float, str]] = {}
-        """For each group with a stalled move, the end of its deferral and the reason."""
+        self._order: MoveOrder | None = None
+        self._copied = self._excess = 0
+        """The highest percentage that an attempt of ``_order`` copied, and the bytes to evict."""
+        self._progress_at = self._retry_at = 0.0
+        self._deferred: dict[tuple[int, str | None], str] = {}
+        """The reason for each stalled move, by group and target."""
 
     def pending_moves(self, cluster: ClusterState, now: float) -> list[ReplicaMove]:
         """Return the replica moves that are currently possible, in execution order."""
@@ -65,12 +76,16 @@ class Rebalancer:
         awaited = cluster.leaderless.difference(cluster.splitting)
         if not all(map(self._reports.has_report, awaited)) and not lost_majority(cluster):
             return []  # after a full restart, wait for the leaders to report the placement
-        self._deferred = {group: each for group, each in self._deferred.items() if each[0] > now}
-        cluster = cluster._replace(leaderless=cluster.leaderless.union(self._deferred))
+        if now > self._retry_at and not (self._order and (self._copied or self._excess)):
+            self._deferred.clear()
+        cluster = cluster._replace(stalled=frozenset(self._deferred))
         if last is not None and len(last.cluster.sizes) != len(cluster.sizes):
             last = None
         if last is not None and now - last.at < SIZE_REFRESH_S * topology.groups:
             cluster = cluster._replace(sizes=last.cluster.sizes, pinned=last.cluster.pinned)
+        elif last is not None and last.moves and last.cluster.placement == cluster.placement:
+            # In a full cache, each write or eviction could otherwise redirect the running move.
+            cluster = cluster._replace(sizes=last.cluster.sizes)
         if last is None or cluster != last.cluster:
             moves = [*islice(planner.plan(cluster), PLANNING_BUDGET // topology.groups)]
             self._cached = last = _CachedPlan(cluster, moves, now)
@@ -85,27 +100,59 @@ class Rebalancer:
     ) -> RebalancePlan:
         """Return the plan for the first move. ``current_order`` was already broadcast."""
         revision = self._topology.member_list.revision
-        reason = next((reason for _, reason in self._deferred.values()), None)
+        reason = next(iter(self._deferred.values()), None) if now <= self._retry_at else None
         if not moves:
-            self._series = self._step = None
+            self._series = self._order = None
             reason = lost_majority(cluster) or reason or planner.blocked_reason(cluster)
             return RebalancePlan(revision, rebalance_blocked_reason=reason if revision else None)
         move, status = moves[0], self._status(cluster, moves, now)
         order = MoveOrder(
             move.group, self._topology.configurations[move.group].version, move.voters
         )
-        if self._step != (order, status.copied_bytes):
-            self._step, self._step_at = (order, status.copied_bytes), now
+        if order != self._order:
+            self._order, self._copied, self._progress_at = order, 0, now
+            if move.target is not None:
+                _log.info(
+                    "moving replica",
+                    group=move.group,
+                    source=move.source,
+                    target=move.target,
+                    moves_left=status.moves_left,
+                    bytes_to_evict=planner.bytes_to_evict(cluster, moves),
+                )
         started = current_order is not None and (current_order.group, current_order.voters) == (
             move.group,
             move.voters,
         )
         may_begin = started or move.target is None or self._has_reserved_memory(move)
-        if now - self._step_at > STALL_TIMEOUT_S:
+        excess = 0 if may_begin else self._bytes_over_budget(move)
+        # Writes change the estimate of the copied bytes slightly, which is not progress.
+        copied = ceil(100 * status.copied_bytes / max(1, status.bytes))
+        if copied > self._copied or excess < self._excess:
+            self._progress_at = now
+        self._copied, self._excess = max(self._copied, copied), excess
+        if (stalled_s := now - self._progress_at) > STALL_TIMEOUT_S:
             reason = _stall_reason(status, may_begin)
-            if move.target is None or not status.copied_bytes:
-                self._deferred[move.group], self._step = (now + DEFER_S, reason), None
+            if (move.target is None or not status.copied_bytes) or (
+                stalled_s > COPY_TIMEOUT_S and self._has_alternative(cluster, move)
+            ):
+                _log.warning("replica move deferred", reason=reason)
+                self._deferred[move.group, move.target] = reason
+                self._order, self._retry_at = None, now + DEFER_S
         return RebalancePlan(revision, order if may_begin else None, status, reason)
+
+    def _has_alternative(self, cluster: ClusterState, move: ReplicaMove) -> bool:
+        stalled = frozenset({*self._deferred, (move.group, move.target)})
+        return any(each.target for each in planner.plan(cluster._replace(stalled=stalled)))
+
+    def _bytes_over_budget(self, move: ReplicaMove) -> int:
+        """Return what the moving group and the groups on its target have yet to evict."""
+        return sum(
+            max(0, report.bytes - max(report.budget_bytes, report.demand.pinned))
+            for group, voters in enumerate(self._topology.placement)
+            if group == move.group or move.target in voters
+            if (report := self._reports.last(group)) is not None
+        )
 
     def _has_reserved_memory(self, move: ReplicaMove) -> bool:
         """Return whether the other groups on the target of ``move`` have lowered their budgets.

@@ -1,0 +1,199 @@
+"""Repairs and removals in a cache that writes keep full, on simulated nodes in virtual time."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from itertools import count
+from typing import Any
+
+import pytest
+from structlog.testing import capture_logs
+
+from raftcache.cache.ops import Delete, Get, Set, Status
+from raftcache.cluster.control import rebalance
+from raftcache.cluster.messages import RemoveRequest
+from raftcache.config.memory import capacity_bytes
+from tests.support.cluster.stage import Stage
+
+CAPACITY = 2**20
+SIZES = (300, 2_000, 5_000, 12_000)
+
+
+class FullCache(Stage):
+    """A cluster that checks memory and protected keys while a client writes through n1."""
+
+    def __init__(self, size: int = 4, **options: Any) -> None:
+        defaults = {"groups": 4, "replication": 3, "durable": False, "native": True}
+        memory = {"max_memory": 2 * CAPACITY, "max_batch_bytes": CAPACITY, "policy": "cache-lru"}
+        settings: dict[str, Any] = {**defaults, **memory, "dead_node_timeout": 2.0, **options}
+        super().__init__(size=size, **settings)
+        self.protected: dict[bytes, bytes] = {}
+        self._numbers = count()
+
+    def protect(self, keys: int, size: int = 5_000) -> None:
+        ops = [Set(b"lock:%d" % next(self._numbers), bytes(size)) for _ in range(keys)]
+        assert {each.status for each in self.batch(ops)} == {Status.CREATED}
+        self.protected |= {op.key: op.value for op in ops}
+
+    def cache(self, sizes: tuple[int, ...] = SIZES) -> None:
+        ops = [Set(b"page:%d" % next(self._numbers), bytes(x), ttl_ms=10**7) for x in sizes]
+        assert {each.status for each in self.batch(ops)} == {Status.CREATED}
+
+    def fill(self) -> FullCache:
+        self.protect(40)
+        for _ in range(3 * len(self.cluster.nodes)):
+            self.cache(SIZES * 10)
+            self.wait(0.25)  # budgets follow the idle times of the keys
+        self.wait(1.1)
+        return self
+
+    def stored_bytes(self) -> int:
+        return sum(group.bytes for group in self.node().status().placement)
+
+    def is_replicated(self, *without: str, replicas: int = 3) -> bool:
+        placement = self.node().topology.placement
+        return all(len(x) == replicas and {*x}.isdisjoint(without) for x in placement)
+
+    def remove(self, name: str) -> int:
+        node = self.node()
+        reply = self.result(node.removals.submit(RemoveRequest((name,)), node.now() + 5))
+        assert reply is not None and reply.rejection is None
+        return reply.bytes_to_evict
+
+    def _check_memory(self) -> bool:
+        for node in self.cluster.nodes.values():
+            used = sum(replica.machine.cache.table.used for replica in node.hosted.values())
+            assert used <= capacity_bytes(node.settings.max_memory), node.name
+        return False
+
+    def write_until(self, done: Callable[[], bool], limit_s: float = 9.0) -> None:
+        deadline = self.scheduler.now + limit_s
+        while not done():
+            assert self.scheduler.now < deadline, self.node().controller.plan
+            self.cache()
+            self.protect(1, 300)
+            self.scheduler.run_until(self._check_memory, self.scheduler.now + 0.1)
+        self.check_protected()
+
+    def check_protected(self) -> None:
+        found = self.batch([Get(key) for key in self.protected])
+        assert [each.status for each in found] == [Status.OK] * len(found)
+
+
+def test_dead_node_is_replaced_and_the_eviction_is_logged() -> None:
+    stage = FullCache().fill()
+    before = stage.stored_bytes()
+    with capture_logs() as logs:
+        stage.cluster.lose_permanently("n4", power=False)
+        stage.write_until(lambda: stage.is_replicated("n4"))
+    estimate = next(x["bytes_to_evict"] for x in logs if x["event"] == "moving replica")
+    assert estimate == pytest.approx(before - CAPACITY, rel=0.15)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "policy", ["cache-lfu", "allkeys-lru", "allkeys-random", "volatile-lru", "volatile-ttl"]
+)
+def test_dead_node_is_replaced_under_other_policies(policy: str) -> None:
+    stage = FullCache(policy=policy, durable=True).fill()
+    stage.cluster.lose_permanently("n4", power=True)
+    stage.write_until(lambda: stage.is_replicated("n4"))
+
+
+@pytest.mark.parametrize("policy", ["noeviction", "volatile-lru"])
+def test_repair_waits_until_the_protected_keys_fit(policy: str) -> None:
+    stage = FullCache(policy=policy)
+    keys = [stage.key_of(group, number) for number in range(10) for group in range(4)]
+    assert {stage.set(key, bytes(30_000)).status for key in keys} == {Status.CREATED}
+    stage.cluster.lose_permanently("n4", power=False)
+    stage.wait(4)
+    reason = str(stage.node().status().rebalance_blocked_reason)
+    assert reason.endswith("add a node, raise max_memory, or delete protected keys")
+    assert {x.status for x in stage.batch([*map(Delete, keys[:6])])} == {Status.OK}
+    stage.until(lambda: stage.is_replicated("n4"))
+    assert {stage.read(key).status for key in keys[6:]} == {Status.OK}
+
+
+@pytest.mark.slow
+def test_dead_zone_is_replaced_and_used_again_when_it_returns() -> None:
+    zones = {f"n{number}": zone for number, zone in enumerate("aabbcc", 1)}
+    stage = FullCache(6, zones=zones).fill()
+    for name in ("n5", "n6"):
+        stage.cluster.lose_permanently(name, power=False)
+    stage.write_until(lambda: stage.is_replicated("n5", "n6"))
+    stage.cluster.revive("n5", empty=True)
+    stage.write_until(lambda: not any(x.shares_zone for x in stage.node().status().placement))
+
+
+@pytest.mark.slow
+def test_smaller_node_replaces_a_dead_one() -> None:
+    stage = FullCache(3, dead_node_timeout=600.0).fill()
+    stage.cluster.lose_permanently("n3", power=False)
+    stage.cluster.setting_overrides["n4"]["max_memory"] = CAPACITY
+    stage.cluster.join("n4")
+    stage.write_until(lambda: stage.is_replicated("n3"))
+
+
+@pytest.mark.slow
+def test_raised_replication_factor_takes_effect() -> None:
+    stage = FullCache(5, durable=True, dead_node_timeout=600.0).fill()
+    for name in ("n2", "n3", "n4"):
+        stage.cluster.crash(name, power=False)
+        stage.cluster.setting_overrides[name]["replication"] = 5
+        stage.cluster.start(name)
+        stage.until(stage.ready)
+    stage.write_until(lambda: stage.is_replicated(replicas=5))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("size", "groups"), [(4, 4), (5, 8), (6, 2)])
+def test_removal_evicts_about_as_much_as_it_reports(size: int, groups: int) -> None:
+    stage = FullCache(size, groups=groups, dead_node_timeout=600.0).fill()
+    before, estimate = stage.stored_bytes(), stage.remove("n2")
+    stage.until(lambda: "n2" not in stage.cluster.member_list(), 9)
+    stage.wait(1.1)
+    print("EST", estimate, before - stage.stored_bytes())
+    assert estimate == pytest.approx(before - stage.stored_bytes(), rel=0.2)
+    stage.check_protected()
+
+
+@pytest.mark.slow
+def test_new_node_causes_no_eviction() -> None:
+    stage = FullCache(3).fill()
+    before = stage.stored_bytes()
+    stage.cluster.join("n4")
+    stage.until(lambda: sum("n4" in x for x in stage.node().topology.placement) == 3)
+    stage.wait(1.1)
+    assert stage.stored_bytes() == before
+
+
+@pytest.mark.slow
+def test_writes_do_not_redirect_a_move() -> None:
+    stage = FullCache(6, groups=8, dead_node_timeout=600.0).fill()
+    with capture_logs() as logs:
+        stage.remove("n6")
+        stage.write_until(lambda: stage.is_replicated("n6"))
+    moved = [x["group"] for x in logs if x["event"] == "moving replica" and x["source"] == "n6"]
+    assert len(moved) == len({*moved}) == 4
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("fault", ["link", "full disk", "nearly full disk", "no replies"])
+def test_repair_avoids_a_target_that_cannot_receive_the_replica(
+    fault: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(rebalance, "STALL_TIMEOUT_S", 2.0)
+    monkeypatch.setattr(rebalance, "COPY_TIMEOUT_S", 4.0)
+    stage = FullCache(3, groups=1, durable=True, dead_node_timeout=600.0).fill()
+    for name in ("n4", "n5"):
+        stage.cluster.join(name)
+        stage.wait(1.0)
+    if fault == "link":
+        stage.cluster.network.partition([[stage.leader(0)], ["n4"]])
+    elif fault != "no replies":
+        stage.cluster.disks["n4"].free_bytes = 0 if fault == "full disk" else CAPACITY // 4
+    stage.remove("n3")
+    if fault == "no replies":
+        stage.until(lambda: 0 in stage.node("n4").hosted)
+        stage.node("n4").peers.groups[0] = lambda *_: None
+    stage.write_until(lambda: stage.is_replicated("n3"), 20)
