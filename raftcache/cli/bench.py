@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 import re
 import sys
 from typing import TYPE_CHECKING, Annotated
@@ -115,8 +114,8 @@ def bench(
 def _resolve_addresses(protocol: str, explicit: list[str] | None) -> list[ServerAddress]:
     from raftcache.tools.loadgen.load import ServerAddress, parse_address
 
-    texts = explicit or [*filter(None, os.environ.get(_ENVIRONMENT[protocol], "").split(","))]
-    texts = [re.sub("^redis(s?)://", r"http\1://", text.strip()) for text in texts]
+    texts = http_client.split_addresses(explicit, _ENVIRONMENT[protocol])
+    texts = [re.sub("^redis(s?)://", r"http\1://", text) for text in texts]
     found = []
     for url in http_client.resolve_urls(protocol, texts, DEFAULT_ADDRESSES[protocol]):
         if url.startswith("unix:"):

@@ -18,8 +18,8 @@ UrlsOption = Annotated[
         "--url",
         "-u",
         metavar="URL",
-        help="Base URL of a node (http://, https:// or unix:/PATH). Repeat to add fallback nodes."
-        f" Defaults to RAFTCACHE_URLS (comma-separated), then to {DEFAULT_URL}.",
+        help="Base URL of a node (http://, https:// or unix:/PATH). Repeat it or use commas to"
+        f" add fallback nodes. Defaults to RAFTCACHE_URLS, then to {DEFAULT_URL}.",
         show_default=False,
     ),
 ]

@@ -171,9 +171,15 @@ def _build_ssl_context(
 
 def base_urls(addresses: Sequence[str] | None) -> list[str]:
     """Return URLs from ``--url``, ``RAFTCACHE_URLS``, the node's configuration or the default."""
-    from_environment = os.environ.get("RAFTCACHE_URLS", "").split(",")
-    urls = list(addresses or ()) or [url.strip() for url in from_environment if url.strip()]
+    urls = split_addresses(addresses, "RAFTCACHE_URLS")
     return resolve_urls("http", urls, DEFAULT_URL.removeprefix("http://"))
+
+
+def split_addresses(values: Sequence[str] | None, variable: str) -> list[str]:
+    """Split the comma-separated ``values``, or else the environment ``variable``."""
+    if values:
+        return [address.strip() for value in values for address in value.strip(", ").split(",")]
+    return [*filter(None, map(str.strip, os.environ.get(variable, "").split(",")))]
 
 
 def resolve_urls(protocol: str, addresses: Sequence[str], default: str) -> list[str]:

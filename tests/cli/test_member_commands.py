@@ -89,6 +89,11 @@ def test_remove_node_follows_progress_on_another_node_after_failure(nodes: FakeN
     assert nodes.changes == ["n2 DELETE /v1/cluster/members/n2?allow_under_replication=false"]
 
 
+def test_url_option_accepts_a_comma_separated_list(nodes: FakeNodes) -> None:
+    result = nodes.run("remove-node n2 --url n9:1,n1:1", n1=[four_node_view("n1"), ACCEPTED])
+    assert result.exit_code == 0 and "No keys will be evicted." in result.stdout
+
+
 def test_remove_node_ignores_membership_of_unready_node(nodes: FakeNodes) -> None:
     blank = view_of("n1", ready=False)
     result = nodes.run(
