@@ -30,6 +30,8 @@ Right after a node joins, the cluster appears balanced because rebalancing has n
 RECHECK_S = 1.0
 """How long to recheck an unhealthy cluster: a leadership transfer briefly leaves no leader."""
 MAX_CLOCK_SKEW_S = 1.0
+OVERLOAD = "starved of CPU"
+"""The cause of degradation that load alone can produce, and that must not block a procedure."""
 
 
 def status(
@@ -52,8 +54,9 @@ def status(
     The command fetches the membership list from one node, then queries each member. The cluster is
     healthy if every member is ready, every group has a leader and is fully replicated, no group is
     nearly full of keys that cannot be evicted or has rejected a write for lack of memory in the
-    last minute, no member is degraded, and rebalancing is not blocked. With --wait, rebalancing and
-    any splits that are due must also have finished.
+    last minute, no disk is unresponsive, and rebalancing is not blocked. With --wait, rebalancing
+    and any splits that are due must also have finished. A member that is starved of CPU is
+    reported, but does not affect the exit status.
 
     Exit status: 0 if the cluster is healthy; 1 if it is not; 3 if no node is reachable.
     """
@@ -87,7 +90,8 @@ def status(
 def is_healthy(queried: ClusterView, nodes: Mapping[str, ClusterView | None]) -> bool:
     """Return whether the cluster is healthy, as ``status`` defines it, and has no conflict."""
     has_leaders = all(group["leader"] is not None for group in queried["placement"])
-    if queried["under_replicated"] or any(x["degraded"] for x in queried["members"]):
+    faults = {member["degraded"] for member in queried["members"]} - {None, OVERLOAD}
+    if queried["under_replicated"] or faults:
         return False
     all_views = (queried, *nodes.values())
     if diverged_groups(nodes) or memory_of(queried, nodes)["alarm"]:
@@ -170,7 +174,7 @@ def print_status(
 
     console = Console(highlight=False)
     if not console.is_terminal:
-        console.width = 160
+        console.width = 10_000  # one line per row or message
     wide, memory = console.width >= 140, memory_of(queried, nodes)
     console.print(f"Cluster [bold]{queried['cluster']}[/bold], as reported by {queried['node']}\n")
     console.print(members_table(queried, nodes, wide=wide))
@@ -219,26 +223,36 @@ def print_status(
     for name, reason in errors.items():
         console.print(f"[red]{name} is unreachable[/red]: {escape(reason)}\n")
     console.print(groups_table(queried, nodes, wide=wide))
-    for note in (*memory_notes(memory), *placement_notes(queried)):
+    for note in (*memory_notes(memory, nodes), *placement_notes(queried)):
         console.print(note, markup=False, soft_wrap=True)
 
 
-def memory_notes(memory: ClusterView) -> list[str]:
-    """Return a summary of the fullest group, evictions and rejected writes."""
-    if not (groups := memory["groups"]):
+def memory_notes(memory: ClusterView, nodes: Mapping[str, ClusterView | None]) -> list[str]:
+    """Return a summary of the fullest node, evictions and rejected writes."""
+    views = [view for view in nodes.values() if view is not None]
+    if not ((groups := memory["groups"]) and views):
         return []
-    group = groups[memory["fullest_group"]]
-    limit, pinned = group["limit_bytes"], group["pinned_bytes"]
+    fullest = max(views, key=lambda view: _used_bytes(view) / max(1, view["capacity_bytes"]))
+    hosted, capacity = {group["id"] for group in _hosted(fullest)}, fullest["capacity_bytes"]
+    pinned = sum(group["pinned_bytes"] for group in groups if group["id"] in hosted)
     evicted, rejected = (
         sum(each[field] for each in groups)
         for field in ("recent_evictions", "recent_rejected_writes")
     )
     return [
-        f"Fullest group: {group['id']}, at {format_percent(group['bytes'], limit)} of its"
-        f" {format_bytes(limit)} memory limit ({format_bytes(pinned)} cannot be evicted).",
+        f"Fullest node: {fullest['node']}, at {format_percent(_used_bytes(fullest), capacity)} of"
+        f" its {format_bytes(capacity)} capacity ({format_bytes(pinned)} cannot be evicted).",
         f"Last minute: {pluralize(evicted, 'key')} evicted, {pluralize(rejected, 'write')} rejected"
         " for lack of memory.",
     ]
+
+
+def _hosted(view: ClusterView) -> list[ClusterView]:
+    return [group for group in view["groups"] if view["node"] in group["replicas"]]
+
+
+def _used_bytes(view: ClusterView) -> int:
+    return sum(group["bytes"] for group in _hosted(view))
 
 
 def placement_notes(queried: ClusterView) -> list[str]:
@@ -294,9 +308,9 @@ def new_table(title: str, left: Sequence[str], right: Sequence[str]) -> Table:
         padding=(0, 1, 0, 0),
     )
     for heading in left:
-        table.add_column(heading.upper(), no_wrap=True)
+        table.add_column(heading.upper(), overflow="fold")
     for heading in right:
-        table.add_column(heading.upper(), justify="right", no_wrap=True)
+        table.add_column(heading.upper(), justify="right", overflow="fold")
     return table
 
 
@@ -326,8 +340,7 @@ def members_table(
         if view is None:
             table.add_row(name, http, state, *details, leads)
             continue
-        hosted = [group for group in view["groups"] if name in group["replicas"]]
-        used = format_bytes(sum(group["bytes"] for group in hosted))
+        hosted, used = _hosted(view), format_bytes(_used_bytes(view))
         table.add_row(
             name,
             http,
@@ -382,13 +395,12 @@ def groups_table(
             table.add_row(*leading_cells)
             continue
         reads, usage = group["hits"] + group["misses"], memory[number]
-        limit = usage["limit_bytes"]
         table.add_row(
             *leading_cells,
             *([f"{group['commit_index']:,}", f"{group['slots']:,}"] if wide else ()),
             f"{group['entries']:,}",
-            f"{format_percent(group['bytes'], limit)} of {format_bytes(limit)}",
-            format_percent(usage["pinned_bytes"], limit),
+            format_bytes(group["bytes"]),
+            format_bytes(usage["pinned_bytes"]),
             _format_evictions(group),
             f"{usage['rejected_writes']:,}",
             *([f"{group['expirations']:,}", format_percent(group["hits"], reads)] if wide else ()),

@@ -18,6 +18,7 @@ from raftcache.cli.status import (
     placement_notes,
     print_status,
 )
+from raftcache.cluster.control.health import DISK_UNRESPONSIVE, STARVED
 from raftcache.cluster.status_schema import SplitStatus
 from raftcache.tools import http_client
 from tests.support.cli.cluster_views import MOVE, replica, view_of
@@ -155,6 +156,47 @@ def test_status_wait_continues_while_any_node_reports_a_change(change: dict[str,
     assert is_changing(nodes) and is_healthy(nodes["n1"], nodes)
 
 
+@pytest.mark.parametrize(("cause", "healthy"), [(STARVED, True), (DISK_UNRESPONSIVE, False)])
+def test_status_tolerates_overload_but_not_a_hung_disk(cause: str, healthy: bool) -> None:
+    view = view_of("n1", ["n1 n2 n3"])
+    view["members"][1]["degraded"] = cause
+    assert is_healthy(view, {"n1": view}) == healthy
+
+
+def test_status_reports_a_full_node_as_full(capsys: pytest.CaptureFixture[str]) -> None:
+    groups = [replica(group, "n1 n2", bytes=245) for group in range(4)]
+    views = {
+        name: view_of(name, ["n1 n2"] * 4, "n1 n2", groups=groups, capacity_bytes=capacity)
+        for name, capacity in (("n1", 4000), ("n2", 1000))
+    }
+    for group in views["n1"]["memory"]["groups"]:
+        group.update(bytes=245, pinned_bytes=10, limit_bytes=950)
+    print_status(views["n1"], views, {})
+    output = capsys.readouterr().out
+    assert "Fullest node: n2, at 98.0% of its 1000 B capacity (40 B cannot be evicted)." in output
+    assert output.count("%") == 1
+
+
+@pytest.mark.parametrize("columns", [None, 80, 140])
+def test_status_truncates_nothing_with_long_host_names(
+    columns: int | None, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    if columns:
+        monkeypatch.setattr(Console, "is_terminal", True)
+        monkeypatch.setenv("TERM", "xterm")
+        monkeypatch.setenv("COLUMNS", str(columns))
+    names = " ".join(f"production-raftcache-{number}" for number in range(3))
+    groups = [replica(0, names, entries=123_456, bytes=2**29)]
+    views = {name: view_of(name, [names], names, groups=groups) for name in names.split()}
+    queried = views["production-raftcache-0"]
+    for member in queried["members"]:
+        member["http"] = f"{member['id']}.production-raftcache-peers.default.svc.cluster.local:8000"
+    print_status(queried, views, {})
+    output = capsys.readouterr().out
+    assert "\N{HORIZONTAL ELLIPSIS}" not in output and output.count("123,456") == 4
+    assert columns or queried["members"][0]["http"] in output
+
+
 def test_status_fails_if_any_node_reports_memory_alarm(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
@@ -176,7 +218,6 @@ def test_status_fails_if_any_node_reports_memory_alarm(
     print_status(view, {"n1": view, "n2": other}, {})
     output = " ".join(capsys.readouterr().out.split())
     assert "Low memory: Group 0 is nearly full." in output
-    assert "Fullest group: 0, at 95.0% of its 1000 B memory limit (900 B cannot be" in output
     assert "Last minute: 2 keys evicted, 0 writes rejected" in output
     assert "n2 exceeds its memory bound: 2.0 KB of 1.0 KB" in output
     other["memory"]["groups"][0]["recent_rejected_writes"] = 1

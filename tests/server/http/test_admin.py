@@ -187,7 +187,7 @@ async def test_dashboard_renders_cluster_state_in_browser(
     assert f'<b id="summary">{summary}</b>' in dom.decode()
     assert (b'<span class="down">unreachable</span>' in dom) == dead
     assert (b"leads groups 0, 1, 2 and 3" in dom) != dead
-    assert b'id="fullest-now">Group 3</p>' in dom
+    assert b'id="fullest">n1 uses ' in dom
 
 
 async def test_metrics_page_is_cached_for_one_second(

@@ -256,12 +256,14 @@ const MEMORY_STATES = {
   rejecting: ["rejecting writes", "down"],
 };
 
-function renderMemory({memory: {groups, fullest_group}}) {
-  const fullest = groups[fullest_group], [label, className] = MEMORY_STATES[fullest.state];
-  setText(byId("fullest-now"), `Group ${fullest.id}` + (className ? `: ${label}` : ""));
-  byId("fullest-now").className = "stat " + className;
-  setText(byId("fullest"), `Uses ${formatUsage(fullest.bytes, fullest.limit_bytes)} that it can` +
-    ` get. ${formatBytes(fullest.pinned_bytes)} cannot be evicted.`);
+function renderMemory({nodes, groups: placement, memory: {groups}}) {
+  const fraction = node => node.connected ? node.bytes / (node.capacity_bytes || 1) : -1;
+  const fullest = nodes.reduce((best, node) => fraction(node) > fraction(best) ? node : best);
+  const hosted = groups.filter(({id}) => placement[id].replicas.includes(fullest.id));
+  setText(byId("fullest-now"), `${Math.round(100 * fraction(fullest))}%`);
+  setText(byId("fullest"),
+    `${fullest.id} uses ${formatUsage(fullest.bytes, fullest.capacity_bytes)}.` +
+    ` ${formatBytes(sum(hosted, "pinned_bytes"))} cannot be evicted.`);
   for (const [id, field] of [["evictions", "evictions"], ["rejected", "rejected_writes"]]) {
     setText(byId(id + "-now"), formatInteger(sum(groups, "recent_" + field)));
     setText(byId(id), `In the last minute. ${formatInteger(sum(groups, field))} in total.`);
@@ -308,7 +310,7 @@ function renderGroups({nodes, groups, move, memory}) {
     }));
     setText(cells.get(row + " keys"), formatInteger(group.entries));
     const usage = memory.groups[group.id], [label, className] = MEMORY_STATES[usage.state];
-    setText(cells.get(row + " memory"), formatUsage(usage.bytes, usage.limit_bytes));
+    setText(cells.get(row + " memory"), formatBytes(usage.bytes));
     setText(cells.get(row + " protected"), formatBytes(usage.pinned_bytes));
     setText(cells.get(row + " evictions"), formatInteger(usage.evictions));
     setText(cells.get(row + " rejected"), formatInteger(usage.rejected_writes));
