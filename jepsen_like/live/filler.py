@@ -5,6 +5,9 @@ To fill memory, the client writes many keys in the part of the keyspace that may
 A node whose disk is full can keep writing to files that it has preallocated. To exhaust that space,
 the client repeatedly overwrites a few keys in every group with large values, which does not
 increase memory usage.
+
+Before a soak test measures memory, the client overwrites these keys with small values. This fills
+the recent log and the watch history, whose slow growth under a light load would resemble a leak.
 """
 
 from __future__ import annotations
@@ -26,13 +29,17 @@ DISK_KEYS, DISK_BYTES = 40, 64 * 1024
 """Number and size of the values that exhaust preallocated files."""
 PRESSURE_PAUSE_S: Final = 0.02
 DISK_PAUSE_S: Final = 0.002
+WARM_UP_PAUSE_S: Final = 0.01
 ERROR_PAUSE_S: Final = 0.02
 IDLE_INTERVAL_S: Final = 0.1
 TIMEOUT_S: Final = 1.0
 
 
 class Filler:
-    def __init__(self, system: System, context: FaultContext, seed: int) -> None:
+    def __init__(
+        self, system: System, context: FaultContext, seed: int, warming_up: Callable[[], bool]
+    ) -> None:
+        self._warming_up = warming_up
         self._system = system
         self._context = context
         self._rng = random.Random(f"run/{seed}/filler")
@@ -57,6 +64,8 @@ class Filler:
                 keys, value, pause_s = self._memory_keys, small, PRESSURE_PAUSE_S
                 if context.some_disks_full:
                     keys, value, pause_s = self._disk_keys, large, DISK_PAUSE_S
+                elif self._warming_up():
+                    keys, value, pause_s = self._disk_keys, "x", WARM_UP_PAUSE_S
                 elif not context.pressure or not keys:
                     await asyncio.sleep(IDLE_INTERVAL_S)
                     continue

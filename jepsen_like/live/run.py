@@ -173,7 +173,7 @@ class LiveRun:
         self.phase = "load and faults" if self.plan.faults else "load"
         self.keys.fill(self.clock())
         self._workers = self._make_workers()
-        filler = Filler(self.system, self.faults, self.plan.seed)
+        filler = Filler(self.system, self.faults, self.plan.seed, self._is_warming_up)
         helpers = [asyncio.create_task(self._housekeeping()), asyncio.create_task(filler.run())]
         if self.usage is not None:
             helpers.append(asyncio.create_task(self._sample(self.usage)))
@@ -194,6 +194,9 @@ class LiveRun:
         for result in results:
             if isinstance(result, Exception):
                 raise result
+
+    def _is_warming_up(self) -> bool:
+        return self.usage is not None and self.usage.is_warming_up(self.clock())
 
     async def _phases(self) -> None:
         await self._inject()

@@ -97,6 +97,10 @@ class UsageLog:
     def interval_s(self) -> float:
         return 10.0 if self.seconds >= MIN_PHASE_S else 5.0
 
+    def is_warming_up(self, at_s: float) -> bool:
+        """Return whether ``at_s`` is in the first quarter of the phase without restarts."""
+        return 0 <= at_s / self.seconds - RESTART_SHARE < (1 - RESTART_SHARE) / 4
+
     def add(self, at_s: float, node: str, usage: Usage) -> None:
         self.samples.setdefault(node, {})[int(at_s / self.interval_s)] = usage
 
