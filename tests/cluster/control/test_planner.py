@@ -102,6 +102,36 @@ def test_plan_replaces_dead_node_with_one_that_has_capacity() -> None:
     assert next(plan(cluster)).target == "n5"
 
 
+def test_repair_prefers_a_node_on_which_protected_keys_can_grow() -> None:
+    placement = [("n1",), ("n2",), ("n3",), ("n3",)]
+    sizes, pinned = [100 * MB, 240 * MB, 120 * MB, 120 * MB], [100 * MB, 135 * MB, 0, 0]
+    cluster = ClusterState(placement, new_cluster(3).nodes, 1, sizes, pinned=pinned)
+    assert next(plan(with_nodes(cluster, n1=NodeState(240 * MB, leaving=True)))).target == "n3"
+
+
+@pytest.mark.parametrize(("absent", "disk_full"), [(False, False), (True, False), (False, True)])
+def test_removal_delays_eviction_only_for_a_restarting_node(absent: bool, disk_full: bool) -> None:
+    cluster = with_nodes(
+        new_cluster(4, 8, 40 * MB),
+        n4=NodeState(240 * MB, leaving=True),
+        n5=NodeState(240 * MB, up=False, absent=absent, disk_full=disk_full),
+    )
+    assert hosted(apply_plan(cluster)[0].placement)["n4"] == (0 if absent or disk_full else 6)
+
+
+def test_drain_evicts_instead_of_reducing_the_replicas() -> None:
+    draining = NodeState(240 * MB, draining=True)
+    cluster = with_nodes(new_cluster(4, 8, 40 * MB), n3=draining, n4=draining)
+    for voters in apply_plan(cluster)[0].placement:
+        assert len(voters) == 3 and {"n1", "n2"} < {*voters}
+
+
+def test_repair_ignores_a_maxmemory_that_protected_keys_already_exceed() -> None:
+    cluster = new_cluster(4, 8, 20 * MB)._replace(pinned=[20 * MB] * 8)
+    cluster = with_nodes(cluster, n2=NodeState(240 * MB, up=False, lost=True))
+    assert [len([*plan(cluster._replace(memory_limit=x * MB))]) for x in (130, 110)] == [0, 6]
+
+
 def test_plan_never_evicts_to_fill_a_smaller_node() -> None:
     nodes = {"n1": NodeState(240 * MB), "n2": NodeState(120 * MB)}
     cluster = ClusterState([("n1",)] * 3, nodes, 1, [MB, MB, 200 * MB])

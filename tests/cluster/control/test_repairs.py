@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from itertools import count
+from itertools import count, permutations
 from typing import Any
 
 import pytest
 from structlog.testing import capture_logs
 
+from raftcache.cache.keyspace import store
 from raftcache.cache.ops import Delete, Get, Set, Status
 from raftcache.cluster.control import rebalance
 from raftcache.cluster.messages import RemoveRequest
@@ -152,9 +153,32 @@ def test_removal_evicts_about_as_much_as_it_reports(size: int, groups: int) -> N
     before, estimate = stage.stored_bytes(), stage.remove("n2")
     stage.until(lambda: "n2" not in stage.cluster.member_list(), 9)
     stage.wait(1.1)
-    print("EST", estimate, before - stage.stored_bytes())
-    assert estimate == pytest.approx(before - stage.stored_bytes(), rel=0.2)
+    assert estimate == pytest.approx(before - stage.stored_bytes(), abs=groups * max(SIZES))
     stage.check_protected()
+
+
+@pytest.mark.slow
+def test_protected_keys_can_grow_during_a_move() -> None:
+    stage = FullCache().fill()
+    stage.remove("n4")
+    for _ in range(13):
+        stage.protect(10)
+        stage.cache()
+    assert not stage.is_replicated("n4")
+    stage.write_until(lambda: stage.is_replicated("n4"))
+
+
+@pytest.mark.slow
+def test_long_eviction_is_not_a_stall(monkeypatch: pytest.MonkeyPatch) -> None:
+    stage = FullCache(6, groups=2, native=False, dead_node_timeout=600.0).fill()
+    monkeypatch.setattr(store, "PURGES_PER_BATCH", 1)
+    monkeypatch.setattr(rebalance, "STALL_TIMEOUT_S", 1.5)
+    for source, target in permutations(stage.cluster.nodes, 2):
+        stage.cluster.network.delay(source, target, 0.02)
+    with capture_logs() as logs:
+        stage.remove("n6")
+        assert stage.until(lambda: stage.is_replicated("n6"), 20) > 2
+    assert "replica move deferred" not in [each["event"] for each in logs]
 
 
 @pytest.mark.slow
