@@ -54,9 +54,9 @@ def status(
     The command fetches the membership list from one node, then queries each member. The cluster is
     healthy if every member is ready, every group has a leader and is fully replicated, no group is
     nearly full of keys that cannot be evicted or has rejected a write for lack of memory in the
-    last minute, no disk is unresponsive, and rebalancing is not blocked. With --wait, rebalancing
-    and any splits that are due must also have finished. A member that is starved of CPU is
-    reported, but does not affect the exit status.
+    last minute, no disk is unresponsive, no link is broken, and rebalancing is not blocked. With
+    --wait, rebalancing and any splits that are due must also have finished. A member that is
+    starved of CPU is reported, but does not affect the exit status.
 
     Exit status: 0 if the cluster is healthy; 1 if it is not; 3 if no node is reachable.
     """

@@ -18,7 +18,7 @@ from raftcache.cli.status import (
     placement_notes,
     print_status,
 )
-from raftcache.cluster.control.health import DISK_UNRESPONSIVE, STARVED
+from raftcache.cluster.control.health import BROKEN_LINK, DISK_UNRESPONSIVE, STARVED
 from raftcache.cluster.status_schema import SplitStatus
 from raftcache.tools import http_client
 from tests.support.cli.cluster_views import MOVE, replica, view_of
@@ -156,8 +156,10 @@ def test_status_wait_continues_while_any_node_reports_a_change(change: dict[str,
     assert is_changing(nodes) and is_healthy(nodes["n1"], nodes)
 
 
-@pytest.mark.parametrize(("cause", "healthy"), [(STARVED, True), (DISK_UNRESPONSIVE, False)])
-def test_status_tolerates_overload_but_not_a_hung_disk(cause: str, healthy: bool) -> None:
+@pytest.mark.parametrize(
+    ("cause", "healthy"), [(STARVED, True), (DISK_UNRESPONSIVE, False), (BROKEN_LINK, False)]
+)
+def test_status_tolerates_overload_but_no_other_degradation(cause: str, healthy: bool) -> None:
     view = view_of("n1", ["n1 n2 n3"])
     view["members"][1]["degraded"] = cause
     assert is_healthy(view, {"n1": view}) == healthy

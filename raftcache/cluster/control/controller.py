@@ -189,7 +189,9 @@ class Controller:
 
     def _decide(self) -> None:
         before, situation = self._topology.member_list, self._situation()
-        self._moves = self._moves or Rebalancer(self._topology, self._reports, self.budgets)
+        self._moves = self._moves or Rebalancer(
+            self._topology, self._reports, self.budgets, self._peers.slack_s
+        )
         now = self._runtime.now()
         movable = situation._replace(
             splitting=self._topology.frozen if before.child else (),

@@ -55,7 +55,10 @@ class _Series(NamedTuple):
 class Rebalancer:
     """The controller's rebalancing state, which starts empty after each election."""
 
-    def __init__(self, topology: Topology, reports: Reports, budgets: Budgets) -> None:
+    def __init__(
+        self, topology: Topology, reports: Reports, budgets: Budgets, slack_s: float
+    ) -> None:
+        self._slack_s = 3 * slack_s  # a copy starts only after several commits and reports
         self._budgets = budgets
         self._topology = topology
         self._reports = reports
@@ -131,14 +134,14 @@ class Rebalancer:
         if copied > self._copied or excess < self._excess:
             self._progress_at = now
         self._copied, self._excess = max(self._copied, copied), excess
-        if (stalled_s := now - self._progress_at) > STALL_TIMEOUT_S:
+        if (stalled_s := now - self._progress_at - self._slack_s) > STALL_TIMEOUT_S:
             reason = _stall_reason(status, may_begin)
             if (move.target is None or not status.copied_bytes) or (
                 stalled_s > COPY_TIMEOUT_S and self._has_alternative(cluster, move)
             ):
                 _log.warning("replica move deferred", reason=reason)
                 self._deferred[move.group, move.target] = reason
-                self._order, self._retry_at = None, now + DEFER_S
+                self._order, self._retry_at = None, now + DEFER_S + self._slack_s
         return RebalancePlan(revision, order if may_begin else None, status, reason)
 
     def _has_alternative(self, cluster: ClusterState, move: ReplicaMove) -> bool:

@@ -48,6 +48,10 @@ class FullCache(Stage):
         self.wait(1.1)
         return self
 
+    def delay_links(self, seconds: float) -> None:
+        for source, target in permutations(self.cluster.nodes, 2):
+            self.cluster.network.delay(source, target, seconds)
+
     def stored_bytes(self) -> int:
         return sum(group.bytes for group in self.node().status().placement)
 
@@ -173,8 +177,7 @@ def test_long_eviction_is_not_a_stall(monkeypatch: pytest.MonkeyPatch) -> None:
     stage = FullCache(6, groups=2, native=False, dead_node_timeout=600.0).fill()
     monkeypatch.setattr(store, "PURGES_PER_BATCH", 1)
     monkeypatch.setattr(rebalance, "STALL_TIMEOUT_S", 1.5)
-    for source, target in permutations(stage.cluster.nodes, 2):
-        stage.cluster.network.delay(source, target, 0.02)
+    stage.delay_links(0.02)
     with capture_logs() as logs:
         stage.remove("n6")
         assert stage.until(lambda: stage.is_replicated("n6"), 20) > 2
@@ -192,13 +195,25 @@ def test_new_node_causes_no_eviction() -> None:
 
 
 @pytest.mark.slow
+def test_removal_finishes_if_the_controller_cannot_reach_the_only_target() -> None:
+    stage = FullCache().fill()
+    stage.lead(0, "n2")
+    stage.cluster.network.partition([["n2"], ["n4"]])
+    stage.until(lambda: {"n2", "n4"}.isdisjoint(map(stage.cluster.leader, range(4))), 15)
+    stage.remove("n3")
+    stage.until(lambda: stage.is_replicated("n3"), 20)
+    stage.check_protected()
+
+
+@pytest.mark.slow
 def test_writes_do_not_redirect_a_move() -> None:
-    stage = FullCache(6, groups=8, dead_node_timeout=600.0).fill()
+    stage = FullCache(6, groups=4, dead_node_timeout=600.0).fill()
+    stage.delay_links(0.025)
     with capture_logs() as logs:
         stage.remove("n6")
         stage.write_until(lambda: stage.is_replicated("n6"))
     moved = [x["group"] for x in logs if x["event"] == "moving replica" and x["source"] == "n6"]
-    assert len(moved) == len({*moved}) == 4
+    assert len(moved) == len({*moved}) == 2
 
 
 @pytest.mark.slow
