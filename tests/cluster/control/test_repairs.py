@@ -12,6 +12,7 @@ from structlog.testing import capture_logs
 from raftcache.cache.keyspace import store
 from raftcache.cache.ops import Delete, Get, Set, Status
 from raftcache.cluster.control import rebalance
+from raftcache.cluster.control.planner import ClusterState, NodeState
 from raftcache.cluster.messages import RemoveRequest
 from raftcache.config.memory import capacity_bytes
 from tests.support.cluster.stage import Stage
@@ -140,6 +141,15 @@ def test_smaller_node_replaces_a_dead_one() -> None:
 
 
 @pytest.mark.slow
+def test_draining_nodes_leave_each_group_a_majority() -> None:
+    stage = FullCache(dead_node_timeout=600.0).fill()
+    for name in ("n3", "n4"):
+        stage.cluster.stop(name, 10.0, stage.cluster.lost_nodes.add)
+    stage.write_until(lambda: len(stage.cluster.lost_nodes) == 2)
+    assert stage.is_replicated()
+
+
+@pytest.mark.slow
 def test_raised_replication_factor_takes_effect() -> None:
     stage = FullCache(5, durable=True, dead_node_timeout=600.0).fill()
     for name in ("n2", "n3", "n4"):
@@ -205,15 +215,13 @@ def test_removal_finishes_if_the_controller_cannot_reach_the_only_target() -> No
     stage.check_protected()
 
 
-@pytest.mark.slow
-def test_writes_do_not_redirect_a_move() -> None:
-    stage = FullCache(6, groups=4, dead_node_timeout=600.0).fill()
-    stage.delay_links(0.025)
-    with capture_logs() as logs:
-        stage.remove("n6")
-        stage.write_until(lambda: stage.is_replicated("n6"))
-    moved = [x["group"] for x in logs if x["event"] == "moving replica" and x["source"] == "n6"]
-    assert len(moved) == len({*moved}) == 2
+def test_changing_sizes_do_not_redirect_a_move() -> None:
+    node = Stage(size=1, groups=3).node()
+    rebalancer = rebalance.Rebalancer(node.topology, node.reports, node.budgets, 0.0)
+    nodes = {"n1": NodeState(100, leaving=True), "n2": NodeState(100), "n3": NodeState(100)}
+    for now, sizes in enumerate(([50, 50, 51], [50, 51, 50])):
+        cluster = ClusterState([("n1",), ("n2",), ("n3",)], nodes, 1, sizes)
+        assert rebalancer.pending_moves(cluster, now)[0].target == "n2"
 
 
 @pytest.mark.slow

@@ -15,8 +15,9 @@ from jepsen_like.simulation.cluster import Cluster
 from jepsen_like.simulation.env.scheduler import Scheduler
 from jepsen_like.simulation.invariants.raft import InvariantChecker
 from raftcache.cache.ops import Delete, Get, Result, Set, Status
-from raftcache.cluster.control import reports
+from raftcache.cluster.control import rebalance, reports
 from raftcache.cluster.messages import RemoveRequest
+from raftcache.cluster.replica.replica import Replica
 from raftcache.cluster.slots import SlotMap
 from tests.support.cluster.stage import Stage
 
@@ -332,18 +333,18 @@ def test_lost_empty_node_stays_while_replica_count_depends_on_it() -> None:
     assert stage.placement() == [{"n1", "n2"}]
 
 
-def test_blocked_move_is_reported_and_does_not_block_others() -> None:
-    stage = ElasticStage(groups=6, leader_placement="spread")
-    stage.cluster.network.partition([["n2"], ["n4"]])
+def test_blocked_moves_are_reported_and_do_not_block_others(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(rebalance, "STALL_TIMEOUT_S", 1.5)
+    monkeypatch.setattr(rebalance, "DEFER_S", 3.0)
+    monkeypatch.setattr(Replica, "_is_reserved", lambda replica: replica.id == 3)
+    stage = ElasticStage(groups=4)
+    stage.cluster.lose_permanently("n3", power=False)
     stage.cluster.join("n4")
-    stage.until(
-        lambda: (
-            "is waiting for n4 to copy it from n2"
-            in str(stage.node().status().rebalance_blocked_reason)
-        ),
-        20,
-    )
-    stage.until(lambda: len(stage.node("n4").replicas) >= 2, 30.0)
+    controller = stage.node().controller
+    stage.until(lambda: "waiting for n4 to copy" in str(controller.plan.rebalance_blocked_reason))
+    stage.until(lambda: 3 in stage.node("n4").replicas, 10.0)
 
 
 @pytest.mark.parametrize("change", [{"learner": "n4"}, {"settled": False}], ids=str)
