@@ -36,7 +36,7 @@ from jepsen_like.workloads.counters import CounterClient, WrongReplyError
 from raftcache.cluster.slots import SlotMap
 
 FAULTS: Final = {
-    "dead-node": 5,
+    "dead-node": 4,
     "dead-zone": 6,
     "link": 3,
     "one-way-link": 3,
@@ -44,7 +44,7 @@ FAULTS: Final = {
     "slow-node": 3,
     "full-disk": 3,
 }
-"""The number of nodes for each fault. With 5 and 6, the survivors must evict to add replicas."""
+"""The number of nodes for each fault. With 4 and 6, the survivors must evict to add replicas."""
 SETTINGS: Final = {"max_memory": "64mb", "dead_node_timeout": "10s"}
 ZONES: Final = 3
 DELAY_S: Final = 0.2
@@ -124,7 +124,7 @@ class FullCluster(RaftcacheSystem):
     def __init__(self, fault: str, checkout: Path | None) -> None:
         options = SystemOptions(
             nodes=FAULTS[fault],
-            groups=2 * FAULTS[fault] // 3,  # the number that automatic splits reach
+            groups=4 if FAULTS[fault] == 4 else 2,  # the number that automatic splits reach
             small_disks=fault == "full-disk",
             old_release=checkout and checkout.absolute(),
             tls=True,
@@ -207,6 +207,7 @@ class LastingRun(LiveRun):
         for request in (request for each in requests.values() for request in each.values()):
             with contextlib.suppress(Rejected, OutcomeUnknown):
                 await request()  # keeps the TLS handshakes out of the measurement
+        await asyncio.sleep(MAX_PAUSE_S)  # the history needs writes that precede the fault
         if not (leaders := await self._wait_for(self._two_leaders)):
             raise StartError("the groups do not have different leaders")
         async with self._cleanup, asyncio.TaskGroup() as tasks:
