@@ -447,7 +447,8 @@ class SnapshotTransfer:
             and incoming.received >= message.offset
         )
         busy = self.installing or self._runtime.now() - self._aborted_at <= RETRY_S
-        self._reply(node, message, 0, done=not in_progress and not busy)
+        missing = message.offset > 0 and not in_progress  # a keepalive can precede the first chunk
+        self._reply(node, message, 0, done=missing and not busy)
 
     def _is_redundant(self, message: wire.SnapshotChunk) -> bool:
         """Return whether the log has the snapshot's last entry and no repair needs it."""

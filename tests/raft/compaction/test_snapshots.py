@@ -136,6 +136,22 @@ def test_transfer_in_progress_is_not_restarted() -> None:
     assert (leader.group.snapshots.sent, c["a"].group.snapshots.received) == (1, 1)
 
 
+def test_keepalive_before_first_chunk_does_not_restart_transfer(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """On a busy leader, the heartbeat timer fires before the background work runs."""
+    c = RaftCluster(options=TINY_LOG)
+    leader, _ = make_far_behind(c)
+    runtime = leader.group.runtime
+    run = runtime.background.run
+    monkeypatch.setattr(
+        runtime.background, "run", lambda step: runtime.call_later(0.2, lambda: run(step))
+    )
+    c.reconnect("a")
+    c.converge()
+    assert (leader.group.snapshots.sent, c["a"].group.snapshots.received) == (1, 1)
+
+
 def test_new_leader_waits_for_previous_snapshot_install() -> None:
     """The follower cannot accept another snapshot yet, so resending it would be wasted."""
     c = RaftCluster(options=TINY_LOG)
