@@ -146,7 +146,7 @@ def in_steps(
     meter = Meter(_switch_to_parent)
     results: list[_T] = []
     stack, _thread.spare = _thread.spare, None
-    if stack is None:
+    if not stack:  # the simulator ends all greenlets after a run
         stack = greenlet(_run_calls)
         _below_gap(stack.switch)
     try:
