@@ -6,7 +6,7 @@ Each data set gets a new cluster of three nodes, which is measured while empty a
 full. The load is 50% ``GET`` and 50% ``PUT`` at a constant rate, and latency is measured from each
 request's scheduled time. A case lasts until its background work ends, but at most ``--seconds``.
 Only ``split``, which doubles the groups, has no such limit, because its pauses come last. It takes
-minutes, so it runs only if ``--cases`` names it.
+minutes, so it runs only if ``--cases`` names it. It makes the cache full, and mixes value sizes.
 """
 
 from __future__ import annotations
@@ -45,6 +45,10 @@ KEY = "key:{%06d}:%03d"
 PIPELINE = 1000
 """The keys of a pipeline share a hash tag, so that they need only one log entry."""
 CONNECTIONS = 6
+FULL_BYTES_PER_KEY = 130
+"""Slightly less than a string uses."""
+SPLIT_SIZES = {4000: 8 * 2**20, 1000: 2**20, 40: 10_000}
+"""Maps n to the value size of every nth request during a split."""
 NODE = Path(__file__).parent / "measuring" / "triggered_node.py"
 
 
@@ -55,6 +59,7 @@ class Benchmark:
         self, cluster: LocalCluster, session: aiohttp.ClientSession, options: argparse.Namespace
     ) -> None:
         self._cluster, self._session, self._options = cluster, session, options
+        self._sizes: dict[int, int] = {}
         self.results: dict[str, list[RunResult]] = {}
 
     async def run(self, kind: str, count: int) -> None:
@@ -84,7 +89,18 @@ class Benchmark:
                 await asyncio.sleep(remaining_s)
                 await self._probe(case, self._trigger(case))
             else:
+                if case == "split":
+                    await self._limit_memory(count * FULL_BYTES_PER_KEY)
                 await self._probe(case, self._trigger(case))
+
+    async def _limit_memory(self, size: int) -> None:
+        host, port = self._cluster.nodes[0].resp.split(":")
+        reader, writer = await asyncio.open_connection(host, port)
+        writer.write(b"CONFIG SET maxmemory %d\r\n" % size)
+        if (reply := await reader.readline()) != b"+OK\r\n":
+            sys.exit(reply.decode())
+        writer.close()
+        self._sizes = {n: min(each, size // 8) for n, each in SPLIT_SIZES.items()}
 
     async def _trigger(self, work: str) -> None:
         """Start ``work`` on all nodes, and wait until it has ended."""
@@ -141,7 +157,8 @@ class Benchmark:
 
         async def request(number: int, due: float) -> None:
             url = f"{self._cluster.urls[number % 3]}/v1/keys/probe{random.randrange(10_000)}"
-            method, body = ("GET", None) if number % 2 else ("PUT", bytes(100))
+            size = next((each for n, each in self._sizes.items() if number % n == 0), 100)
+            method, body = ("GET", None) if number % 2 else ("PUT", bytes(size))
             async with self._session.request(method, url, data=body) as response:
                 await response.read()
                 if not response.ok and response.status != 404:

@@ -377,7 +377,8 @@ class GroupReport(msgspec.Struct, array_like=True, gc=False):
     demand: Demand = Demand()
     commit_index: int = 0
     arc: tuple[int, int] = (0, 0)
-    split_progress: float = 0.0
+    split_progress: float | None = None
+    """See ``Split.progress``."""
     entries: int = 0
 
 

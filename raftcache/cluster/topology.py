@@ -20,7 +20,13 @@ from raftcache.cluster.placement import place_groups
 from raftcache.cluster.slots import SlotMap
 from raftcache.config import Member, split_address
 from raftcache.raft.log.configuration import Configuration
-from raftcache.raft.member_list import BootstrapConfig, MemberEntry, MemberList, NodeProfile
+from raftcache.raft.member_list import (
+    BootstrapConfig,
+    MemberEntry,
+    MemberList,
+    NodeProfile,
+    SplitStage,
+)
 from raftcache.runtime.checksums import crc32
 from raftcache.runtime.cluster_version import MIN_CLUSTER_VERSION
 
@@ -153,9 +159,9 @@ class Topology:
 
     @property
     def frozen(self) -> tuple[int, ...]:
-        """The parent and the child of the unfinished split, whose voters must not change."""
+        """The parent and the child of a split after its sweep, whose voters must not change."""
         child = self.member_list.owners
-        return (parent_of(child), child) if self.member_list.split else ()
+        return (parent_of(child), child) if self.member_list.split >= SplitStage.FREEZE else ()
 
     def grow(self, groups: int) -> None:
         """Add the unknown groups below ``groups``, assumed to have their parents' voters."""

@@ -83,9 +83,10 @@ class SplitStage(enum.IntEnum):
     """The stage of a split (see ``cluster.control.splitter``)."""
 
     NONE = 0
-    FREEZE = 1
-    CREATE = 2
-    DIVIDE = 3
+    SWEEP = 1
+    FREEZE = 2
+    CREATE = 3
+    DETACH = 4
 
 
 class MemberList(msgspec.Struct, array_like=True, frozen=True):
@@ -138,9 +139,9 @@ class MemberList(msgspec.Struct, array_like=True, frozen=True):
         """Return whether this list supersedes ``other``.
 
         Revisions can collide only if group 0 has lost its data. All nodes break the tie alike, and
-        never undo a stage of a split.
+        never undo a stage of a split that has a child.
         """
-        ours, theirs = ((x.groups, x.owners, x.split is SplitStage.DIVIDE) for x in (self, other))
+        ours, theirs = ((x.groups, x.owners, x.split is SplitStage.DETACH) for x in (self, other))
         if ours != theirs:
             return ours > theirs
         if self.revision != other.revision or not self.revision:

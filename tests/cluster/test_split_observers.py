@@ -184,8 +184,9 @@ def test_near_cache_lease_delays_writes_and_is_not_renewed(key: bytes) -> None:
         return results[0].parts[0]
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(stage.node().replicas[0].proposer, "reserve_split_step", lambda: None)
         stage.cluster.raise_groups(2)
+        stage.until(lambda: stage.node().topology.groups == 2)
+        patch.setattr(stage.node().replicas[0].proposer, "reserve_split_step", lambda: None)
         stage.wait(2.0)  # until the elections of both groups are more than one lease ago
         requested_at, grant = stage.scheduler.now, acquire(key)
     split(stage)
@@ -262,7 +263,7 @@ def test_backup_has_every_key_once(step: str, monkeypatch: pytest.MonkeyPatch) -
         split(stage)
     elif step != "before":
         stage.cluster.raise_groups(2)
-        stage.until(lambda: 0.2 < parent.progress < 1 if step == "sweep" else parent.generation > 1)
+        stage.until(lambda: 0.2 < (parent.progress or 0) < 1 if step == "sweep" else parent.generation > 1)
     backup = json.loads(http(stage, "POST", "/v1/backups"))
     assert len(backup["groups"]) == (1 if step in ("before", "sweep") else 2)
     split(stage)

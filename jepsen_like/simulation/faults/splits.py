@@ -3,17 +3,24 @@
 from __future__ import annotations
 
 import random
+from collections.abc import Callable
+from functools import partial
 from typing import Final
 
 from jepsen_like.simulation.faults import disk, force_recovery, membership, process, raft
 from jepsen_like.simulation.faults.context import FaultAction, FaultContext
 from jepsen_like.simulation.faults.triggered import FAULT_KINDS, inject_fault
 from raftcache.cache.keyspace.ring import parent_of
+from raftcache.raft.member_list import MemberList
 
 MAX_SPLITS: Final = 3
 """Limit on the explicit splits of a run, because each group costs CPU time."""
 STALL_PROBABILITY: Final = 0.4
+MOVE_PROBABILITY: Final = 0.5
+HOLD_S: Final = 0.6
+"""Exceeds the time until the controller learns of the move that a membership fault causes."""
 STEP_MARKS: Final = (
+    "split starts the sweep",
     "split freezes the parent's voters",
     "split creates the child",
     "split child has a leader",
@@ -24,6 +31,7 @@ STEP_MARKS: Final = (
 )
 _BASIC: Final = {**process.ACTIONS, **raft.ACTIONS, **membership.ACTIONS, **force_recovery.ACTIONS}
 _INTERRUPTIONS: Final = ("transfer-storm", "snapshot", "slow", "replace", "force-recovery")
+_MOVES: Final = ("replace", "replace", "move-stale-leader", "move-recovery")
 _DISK_INTERRUPTIONS: Final = ("crash-all", "crash-all", "disk-full", "disk-slow")
 
 
@@ -61,15 +69,35 @@ def _stall(context: FaultContext, rng: random.Random, seconds: float) -> None:
         node.stall(group, seconds, ended=lambda: context.ended)
 
 
+def _move_during_sweep(context: FaultContext, rng: random.Random, seconds: float) -> None:
+    """Replace a node, and delay the freeze until then, because few keys are swept too quickly."""
+    until = context.scheduler.now + HOLD_S
+
+    def held(advance: Callable[..., MemberList], members: MemberList, moving: bool) -> MemberList:
+        return advance(members, moving=moving or context.scheduler.now < until)
+
+    for node in context.cluster.nodes.values():
+        splitter = node.controller.splitter
+        splitter.advance = partial(held, splitter.advance)  # type: ignore[method-assign]
+    family = rng.choice(_MOVES)
+    context.log(f"{family} during the sweep")
+    context.after(0.0, lambda: membership.ACTIONS[family](context, rng, seconds))
+
+
 def _arm(context: FaultContext, rng: random.Random, seconds: float) -> None:
     """Interrupt the splits at one or two steps. A replica's step has a mark on every replica."""
     steps = rng.sample(STEP_MARKS, rng.choice((1, 2, 2)))
     countdowns = {mark: rng.randint(1, 3) if ":" in mark else 1 for mark in steps}
+    moves = rng.random() < MOVE_PROBABILITY
 
     def on_mark(mark: str) -> None:
+        nonlocal moves
         node = context.scheduler.current
         if node is None or context.ended:
             return
+        if mark == "split starts the sweep" and moves:
+            moves = False
+            _move_during_sweep(context, rng, seconds)
         if mark == "split child has a leader" and rng.random() < STALL_PROBABILITY:
             _stall(context, rng, rng.choice((0.05, seconds, 1.3)))
         if mark in countdowns:

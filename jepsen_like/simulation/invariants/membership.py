@@ -373,7 +373,7 @@ def unfinished_splits(cluster: Cluster) -> list[str]:
     status = controller.controller.splitter.status(moving=False)
     automatic = status is not None and controller.settings.dead_node_timeout < 60
     due = automatic or members.groups < cluster.min_groups
-    if members.child or (due and cluster.lost_nodes.isdisjoint(cluster.member_list())):
+    if members.split or (due and cluster.lost_nodes.isdisjoint(cluster.member_list())):
         return [f"a split has not finished: {members.split.name}, {status}"]
     return [
         f"{name} has the slot map of {node.topology.slots.groups} of {members.groups} groups"

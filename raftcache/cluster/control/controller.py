@@ -193,9 +193,10 @@ class Controller:
             self._topology, self._reports, self.budgets, self._peers.slack_s
         )
         now = self._runtime.now()
+        shrinking = any(self._planned_memory(x.profile.id) < x.memory_bytes for x in before.members)
         movable = situation._replace(
             splitting=self._topology.frozen if before.child else (),
-            may_balance=not self.splitter.postpones_balancing,
+            may_balance=shrinking or not self.splitter.postpones_balancing,
         )
         moves = self._moves.pending_moves(movable, now)
         if self._pending is None:

@@ -319,7 +319,7 @@ def _state(replica: Replica) -> tuple[object, ...]:
     change = configurations.committed.version, configurations.settled, raft.reconfiguration.learner
     settings = replica.machine.settings
     limits = settings.revision, settings.budget_bytes, settings.policy, settings.events
-    return replica.id, raft.log.term, replica.arc, *change, *limits
+    return replica.id, raft.log.term, replica.arc, replica.split.progress == 1, *change, *limits
 
 
 def _group_report(replica: Replica, live: tuple[str, ...]) -> GroupReport:

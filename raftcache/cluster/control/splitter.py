@@ -2,16 +2,28 @@
 
 One split runs at a time. The membership list records its stage, so a new controller resumes it.
 
-1. ``FREEZE``: the *parent* stops changing its voters. A leader changes them only under the list
-   revision that its group has logged, so logging this revision also binds all later leaders. This
-   is the only stage that can be canceled.
-2. ``CREATE``: the list names the *child*, a group without slots on the parent's voters (see
+1. ``SWEEP``: the *parent* sorts its keys into two tables (see ``replica.split``), which can take
+   minutes. Its replicas and its memory budget change as usual.
+2. ``FREEZE``: the parent stops changing its voters. A leader changes them only under the list
+   revision that its group has logged, so logging this revision also binds all later leaders. If a
+   move becomes necessary, the split returns to ``SWEEP``.
+3. ``CREATE``: the list names the *child*, a group without slots on the parent's voters (see
    ``replica.manager``). From now on, a majority of them can complete the split, and the two groups
    share the parent's memory grant, which does not change.
-3. ``DIVIDE``: the parent passes half of its arc to the child (see ``replica.split``).
+4. ``DETACH``: the parent passes half of its arc to the child.
 
 Replicas of both groups may move again once a majority has stored the child. Before that, the
 child's data can be rebuilt only from the parent's log on the same nodes.
+
+Moves during the sweep are safe because both tables are ordinary replicated state of the parent:
+snapshots include them, so a new replica derives the same handoff as an old one. Only ``Detach``
+ties the child's data to particular nodes. The parent logs it only at ``DETACH``, which follows the
+freeze and is never canceled.
+
+The last three stages delay repairs, so they begin only if they can end soon: the sweep is complete,
+no move is pending, a majority of the parent can store the child, and every group has a leader to
+decide the transactions whose locks delay ``Detach``. They do not wait for a node that cannot be
+replaced yet, because a parent with two tables is slower and cannot change its eviction policy.
 
 A split cannot be undone, so replacing a node must not cause one. The cluster therefore exceeds the
 ``groups`` setting only after its membership has been stable for ``dead_node_timeout``.
@@ -103,10 +115,21 @@ class Splitter:
         return self._target(automatic=self._is_stable) > self._topology.member_list.groups
 
     @property
+    def _progress(self) -> float | None:
+        """The last reported progress of the parent's sweep, if there is one."""
+        child = self._topology.member_list.owners
+        report = self._reports.last(parent := parent_of(child))
+        return report.split_progress if report and report.arc == arc_of(parent, child) else None
+
+    @property
+    def _has_begun(self) -> bool:
+        """Whether a split is running, even if the list that started its sweep was lost."""
+        return bool(self._topology.member_list.split) or self._progress is not None
+
+    @property
     def postpones_balancing(self) -> bool:
         """Whether a split is running or imminent, after which other moves would be best."""
-        running = self._topology.member_list.child is not None
-        return running or (self._is_due and self._missing_resource() is None)
+        return self._has_begun or (self._is_due and self._missing_resource() is None)
 
     def _missing_resource(self) -> str | None:
         """Describe a member, memory or disk space that the next split lacks."""
@@ -118,12 +141,19 @@ class Splitter:
         parent = parent_of(topology.member_list.groups)
         size = self._reports.size_of(parent)
         for node in filter(nodes.__contains__, topology.placement[parent]):
-            memory, disk = nodes[node].spare_bytes
+            memory = nodes[node].spare_bytes[0]
             if memory is not None and memory < (needed := int(MEMORY_OVERHEAD * size)):
                 return f"{node} needs {_megabytes(needed)} MB of free memory: raise max_memory"
-            # Both groups store a snapshot before the parent's previous one is deleted.
-            if not nodes[node].disk_writable or (disk is not None and disk < size):
-                return f"{node} needs {_megabytes(size)} MB of free disk space"
+            if reason := self._missing_disk(node, parent):
+                return reason
+        return None
+
+    def _missing_disk(self, node: str, parent: int) -> str | None:
+        """Both groups store a snapshot before the parent's previous one is deleted."""
+        report, size = self._reports.nodes[node], self._reports.size_of(parent)
+        disk = report.spare_bytes[1]
+        if not report.disk_writable or (disk is not None and disk < size):
+            return f"{node} needs {_megabytes(size)} MB of free disk space"
         return None
 
     def _obstacle(self, moving: bool) -> str | None:
@@ -140,6 +170,18 @@ class Splitter:
             return f"a replica of group {parent} has not caught up"
         return "replicas are moving" if moving else None
 
+    def _freeze_obstacle(self, moving: bool) -> str | None:
+        """Return why the parent cannot be frozen after its sweep, or None if it can."""
+        groups = self._topology.member_list.groups
+        for group in range(groups):
+            if self._reports.leader_report(group) is None:
+                return f"group {group} has no leader"
+        parent = parent_of(groups)
+        reasons = [self._missing_disk(node, parent) for node in self._reports.live(parent)]
+        if reasons.count(None) < self._topology.configurations[parent].majority:
+            return next(filter(None, reasons), f"a replica of group {parent} has not caught up")
+        return "replicas are moving" if moving else None
+
     def advance(self, members: MemberList, *, moving: bool) -> MemberList:
         """Return ``members`` with the next stage, if the current one is complete."""
         if (known := self._topology.groups) > members.groups:  # the newest list was lost
@@ -149,16 +191,20 @@ class Splitter:
         if members.split is SplitStage.CREATE:
             if self._reports.leader_report(child) and self._budgets.is_settled(parent_of(child)):
                 mark("split child has a leader")
-                return replace(members, split=SplitStage.DIVIDE)
+                return replace(members, split=SplitStage.DETACH)
         elif self._is_complete(child):
             mark("split finished")
             return replace(members, split=SplitStage.NONE)
         return members
 
     def _start(self, members: MemberList, moving: bool) -> MemberList:
-        if not members.revision or self._obstacle(moving):
-            return replace(members, split=SplitStage.NONE)
+        if not members.revision or (not self._has_begun and self._obstacle(moving)):
+            return members
         if members.split is SplitStage.NONE:
+            mark("split starts the sweep")
+        if self._progress != 1 or self._freeze_obstacle(moving):
+            return replace(members, split=SplitStage.SWEEP)
+        if members.split is not SplitStage.FREEZE:
             mark("split freezes the parent's voters")
             return replace(members, split=SplitStage.FREEZE)
         parent = self._reports.last(parent_of(members.groups))
@@ -181,19 +227,21 @@ class Splitter:
     def status(self, *, moving: bool) -> SplitStatus | None:
         """Describe the running or next split, or return None if there are enough groups."""
         members = self._topology.member_list
-        due, child = self._is_due or members.child is not None, members.owners
-        target = self._target(automatic=self._is_stable or not due)
+        begun, child = self._has_begun, members.owners
+        due = begun or self._is_due
+        target = max(child + begun, self._target(automatic=self._is_stable or not due))
         if not members.revision or target <= child:
             return None
-        parent, reason, progress = parent_of(child), None, 0.0
-        if members.child is None:
+        parent, progress = parent_of(child), 1.0 if members.child else self._progress or 0.0
+        if not begun:
             reason = self._obstacle(moving)
-        elif (led := self._reports.leader_report(parent)) and self._reports.leader_report(child):
-            detached = led.report.arc == arc_of(parent, child + 1)
-            progress = 1.0 if detached else round(led.report.split_progress, 2)
+        elif members.child is None and progress == 1:
+            reason = self._freeze_obstacle(moving)
         else:
-            reason = f"group {child if led else parent} has no leader"
-        return SplitStatus(parent, child, target, progress, reason, due)
+            groups = (parent, child) if members.child else (parent,)
+            leaderless = [x for x in groups if self._reports.leader_report(x) is None]
+            reason = f"group {leaderless[0]} has no leader" if leaderless else None
+        return SplitStatus(parent, child, target, round(progress, 2), reason, due)
 
 
 def _megabytes(size: int) -> int:

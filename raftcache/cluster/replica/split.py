@@ -1,12 +1,11 @@
 """A replica's part in a split: the *parent* passes half of its arc to the *child*.
 
-The controller creates the child without slots on the parent's voters, and keeps the voters of both
-unchanged until it *finishes* the split, when a majority has stored the child. In between:
-
 1. The parent logs ``Divide``. Each later entry moves some of the child's keys to a second table.
-   The parent serves all keys during this *sweep* (see ``cache.keyspace.divided``).
-2. Once no key is locked, the parent logs ``Detach`` and halves its arc. Each replica now has the
-   child's initial state, the *handoff*.
+   The parent serves all keys during this *sweep* (see ``cache.keyspace.divided``). The controller
+   then creates the child without slots on the parent's voters, and keeps the voters of both
+   unchanged until it *finishes* the split, when a majority has stored the child.
+2. Once the controller orders it and no key is locked, the parent logs ``Detach`` and halves its
+   arc. Each replica now has the child's initial state, the *handoff*.
 3. Every node with the handoff offers it to the child's leader, which logs ``Adopt``. Each replica
    installs its own node's handoff, so no data crosses the network.
 
@@ -93,11 +92,11 @@ class Split(StateGate):
         self._drain_started_at = -inf
 
     @property
-    def progress(self) -> float:
-        """The completed fraction of the sweep for the newest group."""
+    def progress(self) -> float | None:
+        """The completed fraction of the sweep, or None unless ``Detach`` has yet to follow it."""
         cache = self._replica.machine.cache
         if cache.outgoing is None:
-            return float(self.generation >= self._topology.groups)
+            return None
         return 1 - cache.table.unclassified / max(1, len(cache))
 
     @property
@@ -197,6 +196,8 @@ class Split(StateGate):
     def on_state(self) -> None:
         """Adapt to the state machine's arc."""
         self.empty = self._replica.clock.stopped = self._replica.machine.cache.arc == NO_ARC
+        if self.progress is not None:
+            mark("split: snapshot of a sweep installed")
         self.deferring, self._offer, self._waiting_since = False, None, inf
         self._replica.isolated(self._topology.advance_slots, self.generation)
 
@@ -237,33 +238,40 @@ class Split(StateGate):
 
     def next_step(self) -> Divide | Detach | Adopt | None:
         """Return the operation that this replica must propose as leader, if any."""
-        replica, members = self._replica, self._topology.member_list
-        cache = replica.machine.cache
+        replica, cache = self._replica, self._replica.machine.cache
         if not replica.raft.leader_ready:
             return None
         if self.empty:
             return self._next_adopt()
         if cache.table.unclassified:
             return None
-        child = next_child(replica.id, cache.arc)
+        if not self._has_reached(SplitStage.SWEEP if cache.outgoing is None else SplitStage.DETACH):
+            return None
         if cache.outgoing is None:
-            ordered = members.split is SplitStage.DIVIDE and members.child == child
-            lost = child < self._topology.slots.groups
-            return Divide(self._topology.colocate_prefixes) if ordered or lost else None
+            return Divide(self._topology.colocate_prefixes)
+        child = next_child(replica.id, cache.arc)
         if replica.locked:
             return None
         return Detach(self._host.runtime.random.randrange(1, 2**63), not self._is_finished(child))
 
     # -- the parent
 
+    def _has_reached(self, stage: SplitStage) -> bool:
+        """Return whether this group's next split has reached ``stage``, or must be repeated."""
+        members = self._topology.member_list
+        child = next_child(self._replica.id, self._replica.machine.cache.arc)
+        lost = child < self._topology.slots.groups
+        return lost or (child == members.owners and members.split >= stage)
+
     def _drain_locks(self) -> None:
         """Delay new votes while ``Detach`` is due, so that a moment without locks arrives."""
-        replica, cache, now = self._replica, self._replica.machine.cache, self._now()
-        due = cache.outgoing is not None and not cache.table.unclassified and replica.raft.is_leader
-        if due and replica.locked and now >= self._drain_started_at + DRAIN_INTERVAL_S:
+        replica, now = self._replica, self._now()
+        due = self.progress == 1 and replica.raft.is_leader and self._has_reached(SplitStage.DETACH)
+        stretch = 1 + self._host.peers.slack_s / DRAIN_S
+        if due and replica.locked and now >= self._drain_started_at + stretch * DRAIN_INTERVAL_S:
             mark("split: Detach waits for locks")
             self._drain_started_at = now
-        replica.locks.set_draining(due and now < self._drain_started_at + DRAIN_S)
+        replica.locks.set_draining(due and now < self._drain_started_at + stretch * DRAIN_S)
 
     # -- the child
 
@@ -299,6 +307,10 @@ class Split(StateGate):
             epoch = max(epoch, parent.epoch)
         return epoch > members.founders.epoch
 
+    @property
+    def _is_handoff_lost(self) -> bool:
+        return self._now() > self._lost_since + HANDOFF_LOST_S + self._host.peers.slack_s
+
     def _await_handoff(self) -> None:
         raft, handoff, now = self._replica.raft, self._handoff, self._now()
         if handoff is not None and raft.leader and not buggify("split: handoff offered late"):
@@ -309,14 +321,15 @@ class Split(StateGate):
             else:
                 self._host.peers.send(raft.leader, payload(offer))
         if self._waiting_since <= now:
+            timeout_s = HANDOFF_TIMEOUT_S + self._host.peers.slack_s
             if self.may_apply(raft.applied_index + 1):
                 raft.fail_stop.end_wait()
-            elif not self._expects_handoff or now > self._waiting_since + HANDOFF_TIMEOUT_S:
+            elif not self._expects_handoff or now > self._waiting_since + timeout_s:
                 raft.fail_stop.begin_wait()
         detached = raft.id < self._topology.slots.groups
         lost = raft.is_leader and self._was_forced and detached and not self._expects_handoff
         self._lost_since = min(self._lost_since, now) if lost else inf
-        if raft.fail_stop.waiting and now > self._lost_since + HANDOFF_LOST_S:
+        if raft.fail_stop.waiting and self._is_handoff_lost:
             self._skip_adopt(raft.applied_index + 1)
 
     def _skip_adopt(self, index: int) -> None:
@@ -348,4 +361,4 @@ class Split(StateGate):
             return Adopt(first_arc, offer.handoff, offer.elapsed_ms)
         if self._handoff is not None or self._expects_handoff:
             return None
-        return empty if finished or self._now() > self._lost_since + HANDOFF_LOST_S else None
+        return empty if finished or self._is_handoff_lost else None

@@ -186,9 +186,11 @@ def test_eviction_does_not_advance_sweep(table_type: type[AnyTable], shrinks: bo
     apply_ops(machine, Divide())
     assert usage(machine)[1] == pinned_bytes > 0
     apply_ops(machine, Set(old[-1], b"used"))
+    evicted = machine.cache.table.evicted = []
     grow = Set(old[700], bytes(100_000))
     apply_ops(machine, replace(settings, budget_bytes=100_000) if shrinks else grow)
     table = machine.cache.table
     assert table.budget - 200 < table.used <= table.budget
+    assert shrinks or old[700] not in evicted
     assert table.unclassified > len(table) - 10
     assert {b"lock:a", *old[900:]} <= {*contents(machine)}

@@ -53,7 +53,7 @@ def test_automatic_target_keeps_a_sufficient_count() -> None:
 
 
 def test_list_of_another_history_never_undoes_a_stage() -> None:
-    stages = [(2, "FREEZE"), (3, "CREATE"), (3, "DIVIDE"), (3, "NONE"), (4, "CREATE")]
+    stages = [(2, "FREEZE"), (3, "CREATE"), (3, "DETACH"), (3, "NONE"), (4, "CREATE")]
     lists = [MemberList(9 - n, groups=x, split=SplitStage[y]) for n, (x, y) in enumerate(stages)]
     for n, later in enumerate(lists):
         assert all(later.newer_than(x) and not x.newer_than(later) for x in lists[:n])
@@ -101,8 +101,10 @@ def test_restart_with_any_value_only_raises_groups(durable: bool) -> None:
 
 
 STEPS: dict[str, Callable[[Stage], bool]] = {
+    "sweep": lambda stage: members(stage).split is SplitStage.SWEEP,
+    "freeze": lambda stage: members(stage).split is SplitStage.FREEZE,
     "create": lambda stage: any(x.topology.groups == 2 for x in stage.cluster.nodes.values()),
-    "divide": lambda stage: members(stage).split is SplitStage.DIVIDE,
+    "order": lambda stage: members(stage).split is SplitStage.DETACH,
     "detach": lambda stage: stage.node().topology.slots.groups == 2,
 }
 
@@ -128,24 +130,13 @@ def test_split_resumes_after_power_failure(step: str) -> None:
     assert_reaches(stage, 2)
 
 
-def test_frozen_parent_is_released_if_a_voter_fails() -> None:
-    stage = filled(Stage(groups=1))
-    stage.cluster.raise_groups(2)
-    stage.until(lambda: members(stage).split is SplitStage.FREEZE)
-    stage.cluster.lose_permanently("n3", power=False)
-    stage.until(lambda: members(stage).split is SplitStage.NONE)
-    assert waiting_reason(stage).startswith("n3 is unavailable")
-    stage.cluster.join("n4")
-    stage.until(lambda: "n3" not in stage.node().topology.placement[0], 10.0)
-
-
 def test_replicas_move_only_after_a_majority_has_stored_the_child(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     stage = filled(Stage(groups=1))
     monkeypatch.setattr(stage.node("n2").reports, "_stored_child", lambda: None)
     stage.cluster.raise_groups(2)
-    stage.until(lambda: STEPS["divide"](stage))
+    stage.until(lambda: STEPS["order"](stage))
     stage.cluster.lose_permanently("n3", power=False)
     stage.cluster.join("n4")
     stage.wait(2.0)

@@ -36,14 +36,15 @@ def replica(stage: Stage, name: str, group: int) -> Replica:
 
 
 def splitting(*, durable: bool = True, groups: int = 2) -> Stage:
-    """Return a cluster with ``KEYS`` whose only group is about to log ``Divide``."""
+    """Return a cluster with ``KEYS`` whose only group is about to log ``Detach``."""
     stage = Stage(durable=durable, groups=1, real_retention=True, leader_placement="first")
     stage.batch([Set(key, key, ttl_ms=600_000) for key in KEYS])
     proposer = replica(stage, "n1", 0).proposer
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(proposer, "reserve_split_step", lambda: None)
         stage.cluster.raise_groups(groups)
-        stage.until(lambda: stage.node().topology.member_list.split is SplitStage.DIVIDE)
+        reach(stage, "divided")
+        patch.setattr(proposer, "reserve_split_step", lambda: None)
+        stage.until(lambda: stage.node().topology.member_list.split is SplitStage.DETACH)
         stage.wait(0.5)
     return stage
 
