@@ -80,7 +80,9 @@ class SimPubSubWorkload(PubSubWorkload):
             status, members = results[0].status, node.topology.listed.keys()
             for data in own:
                 self._outcomes[data], receivers = status, self._receivers[data]
-                minority = 2 * len(members & receivers) <= len(members)
+                minority = len(members & receivers) < len(members - receivers) + (
+                    node.topology.leaders[0] not in receivers
+                )
                 if (status is Status.OK and minority) or (
                     status is Status.UNAVAILABLE and receivers
                 ):

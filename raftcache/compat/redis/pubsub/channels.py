@@ -327,8 +327,12 @@ class Channels:
             self._rounds.pop(number).finish([*pending.replies.values()])
 
     def _is_majority(self, nodes: Sequence[str]) -> bool:
-        members = self._topology.listed
-        return 2 * sum(node in members for node in nodes) > len(members)
+        """Let group 0 break a tie, because one of three zones can have half of the members."""
+        topology = self._topology
+        if margin := 2 * sum(node in topology.listed for node in nodes) - len(topology.listed):
+            return margin > 0
+        voters = topology.placement[0]
+        return topology.leaders[0] in nodes and 2 * sum(x in nodes for x in voters) > len(voters)
 
     def _reaches_majority(self) -> bool:
         return self._peers.id_stored and self._is_majority(
