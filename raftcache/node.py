@@ -34,7 +34,7 @@ from raftcache.cluster.control.bootstrap import Bootstrap
 from raftcache.cluster.control.controller import Controller
 from raftcache.cluster.control.decommission import RemovalClient
 from raftcache.cluster.control.forced_recovery import ForcedRecovery
-from raftcache.cluster.control.health import Health
+from raftcache.cluster.control.health import HUNG_WRITE_S, Health
 from raftcache.cluster.control.leader_balancer import LeaderBalancer
 from raftcache.cluster.control.reports import Reports
 from raftcache.cluster.control.shutdown import GracefulStop
@@ -366,7 +366,9 @@ class Node:
         return _replica_options(self.settings, self.topology.max_hosted, native=self.native)
 
     def _disk_writable(self) -> bool:
-        return self.data is None or self.data.wal.disk_writable
+        if self.data is None:
+            return True
+        return self.data.wal.disk_writable and self.data.wal.write_age_s() < HUNG_WRITE_S
 
     def _spare_bytes(self) -> tuple[int | None, int | None]:
         resident, bound = self.memory_pressure.resident()

@@ -117,6 +117,7 @@ class WriteAheadLog:
         """Groups with pending writes, in request order."""
         self._in_flight: _Block | None = None
         self._submitted_at = 0.0
+        self._blocked_at: float | None = None
         self._scheduled = self._backing_off = self._closed = self._surplus_timer_armed = False
         self._failures = 0
         """Number of consecutive failed writes."""
@@ -187,7 +188,9 @@ class WriteAheadLog:
         return not self.segments.full and self._failures == 0
 
     def write_age_s(self) -> float:
-        """Return the age of the write in progress, or 0."""
+        """Return the age of the write in progress, including any wait for a segment, or 0."""
+        if self._blocked_at is not None and self.disk_writable:
+            return self._runtime.now() - self._blocked_at
         return 0.0 if self._in_flight is None else self._runtime.now() - self._submitted_at
 
     def request_write(self, group: LoggedGroup) -> None:
@@ -214,6 +217,8 @@ class WriteAheadLog:
                     self._rewrite_tail(self._unsynced_tail)
                 elif self._dirty:
                     self._write_next()
+                else:
+                    self._blocked_at = None
         finally:
             # Reset this last, so that a block that does not fit waits for space instead of being
             # retried immediately.
@@ -241,6 +246,7 @@ class WriteAheadLog:
         records = self._next_records()
         payload = encode_payload(BlockPayload(records))
         segment = self.segments.find_space(len(payload) + HEADER_BYTES, urgent=False)
+        self._blocked_at = (self._blocked_at or self._runtime.now()) if segment is None else None
         if segment is None:
             # The block does not fit until a new segment is allocated. Until then, write only what
             # groups need to elect leaders.

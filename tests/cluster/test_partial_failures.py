@@ -175,3 +175,37 @@ def test_elections_and_readiness_are_logged(logs: list[dict[str, Any]]) -> None:
     stage.cluster.network.heal()
     stage.wait(5)
     assert len(logged("node is ready")) == 1
+
+
+@pytest.mark.parametrize("fault", ["full", "hung"])
+def test_replicas_leave_failed_disk_until_it_works(fault: str) -> None:
+    stage = Stage(size=4, groups=4, replication=3, dead_node_timeout=5)
+    cluster, disk = stage.cluster, stage.cluster.disks["n1"]
+
+    def hosts_replica() -> bool:
+        return any("n1" in cluster.committed(group).voters for group in range(4))
+
+    if fault == "full":
+        disk.free_bytes = -(2**30)  # deleting files does not help
+    else:
+        disk.sync_seconds = 25, 25
+    for _ in range(20):
+        stage.set(stage.key_of(0), bytes(30_000), "n2")
+    stage.wait(3)
+    assert hosts_replica()
+    stage.wait(15)
+    assert not hosts_replica()
+    assert "n1" in cluster.member_list() and serves_all_groups(stage, "n1")
+    disk.free_bytes, disk.sync_seconds = None, disk.healthy_sync_seconds
+    stage.wait(30)
+    assert hosts_replica()
+
+
+def test_only_the_half_with_group_zero_publishes() -> None:
+    stage = Stage(size=4, replication=3)
+    half = stage.cluster.committed(0).voters[1:]
+    stage.cluster.network.partition([half, [x for x in stage.cluster.names if x not in half]])
+    stage.wait(5)
+    for name in stage.cluster.names:
+        (reply,) = Client(stage, name).pipeline(("PUBLISH", "news", "text"))
+        assert (reply == b":0\r\n") == (name in half)

@@ -164,7 +164,8 @@ class Budgets:
             replicas: list[dict[str, ReplicaBudget]] = [{} for _ in range(self._topology.groups)]
             for node, report in self._reports.nodes.items():
                 silent = self._runtime.now() - self._reports.received_at[node] > SILENCE_S
-                for each in () if silent else report.replicas:
+                # A replica that cannot write may never apply its grant, and must not block repairs.
+                for each in () if silent or not report.disk_writable else report.replicas:
                     replicas[each.group][node] = each
             move = self._current_move()
             self._views = [

@@ -99,6 +99,7 @@ class Controller:
         """The membership list proposed by this node, with the term in which it was proposed."""
         self._reports_seen = 0
         self._last_join_at = 0.0
+        self._unwritable_since: dict[str, float] = {}
         self._moves: Rebalancer | None = None
         self._accepted: RemoveReply | None = None
         """The reply to the last accepted removal, whose estimate precedes its evictions."""
@@ -124,6 +125,11 @@ class Controller:
         if group_zero is not None:
             self._read_log(group_zero.machine.settings)
         self.splitter.observe_members()
+        self._unwritable_since = {
+            node: self._unwritable_since.get(node, self._runtime.now())
+            for node, report in self._reports.nodes.items()
+            if not report.disk_writable
+        }
         if not self._is_active:
             self._moves = None
         elif self._reports_seen != self._reports.count:
@@ -369,6 +375,10 @@ class Controller:
     def _is_lost(self, node: str) -> bool:
         return self._peers.disconnected_s(node) > self._agreement.dead_node_timeout_s
 
+    def _has_lost_disk(self, node: str) -> bool:
+        now = self._runtime.now()
+        return now - self._unwritable_since.get(node, now) > self._agreement.dead_node_timeout_s
+
     def _situation(self) -> ClusterState:
         topology, reports = self._topology, self._reports
         nodes: dict[str, NodeState] = {}
@@ -382,7 +392,7 @@ class Controller:
                 "" if entry is None else entry.profile.zone,
                 up=alive and report is not None and report.disk_writable,
                 leaving=entry is None or entry.remove_up_to > 0,
-                lost=self._is_lost(name),
+                lost=self._is_lost(name) or self._has_lost_disk(name),
                 draining=lifecycle is Lifecycle.DRAINING,
                 absent=self._peers.disconnected_s(name) > ABSENT_S,
                 disk_full=alive and report is not None and not report.disk_writable,

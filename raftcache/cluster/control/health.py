@@ -27,6 +27,8 @@ DISK_UNRESPONSIVE: Final = "disk is unresponsive"
 BROKEN_LINK: Final = "link to a peer is broken"
 MAX_STALLED_FRACTION: Final = 0.4
 MAX_WRITE_S: Final = 0.5
+HUNG_WRITE_S: Final = 5.0
+"""Age of a WAL write from which the controller treats the disk like a full one."""
 WINDOW_INTERVALS: Final = 6
 BAD_INTERVALS: Final = 3
 """Balancing intervals within the window that make a node degraded. A pause counts only once."""

@@ -38,7 +38,7 @@ class NodeState(NamedTuple):
     Attributes:
         zone: The node's zone; empty if it has none.
         up: Whether the node is connected and its disk is writable.
-        lost: Whether the node has been unreachable for longer than ``dead_node_timeout``.
+        lost: Whether the node has been unreachable or ``disk_full`` for ``dead_node_timeout``.
     """
 
     memory_bytes: int
@@ -163,7 +163,8 @@ def blocked_reason(cluster: ClusterState) -> str | None:
             )
         if not unavailable:  # after a restart, nothing moves until every group has had a leader
             return f"group {min(cluster.leaderless, default=group)} is waiting for a leader"
-        if not lost or any(nodes[x].disk_full and x not in voters for x in unavailable):
+        spare = [name for name in unavailable if name not in voters]
+        if not lost or any(nodes[x].disk_full for x in (lost[0], *spare)):
             needs = (
                 f"{name} to {'have free disk space' if nodes[name].disk_full else 'return'}"
                 for name in unavailable
