@@ -38,8 +38,8 @@ from jepsen_like.simulation.run import UNDECIDED, RunResult, run
 from jepsen_like.simulation.shrink import ReducedRun, shrink
 from jepsen_like.simulation.soak import record_run, summarize
 
-DEFAULT_SEEDS: Final = 15
-"""Enough to cover every tester and topic, in about a minute on two cores."""
+DEFAULT_SEEDS: Final = 20
+"""Enough to cover every tester and topic, in about 90 s on two cores."""
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -191,6 +191,8 @@ def explicit_options(arguments: argparse.Namespace) -> dict[str, Any]:
             raise ValueError("--lasting cannot be combined with other faults or testers")
         if 1 in (arguments.nodes, arguments.replication):
             raise ValueError("--lasting requires at least 3 replicas")
+        if "disk" in arguments.lasting and arguments.durable is False:
+            raise ValueError(f"--lasting {arguments.lasting} cannot be combined with --memory")
     elif arguments.nodes not in (None, *REPLICATION):
         raise ValueError(f"--nodes {arguments.nodes} requires --lasting")
     return explicit

@@ -33,7 +33,7 @@ from jepsen_like.workloads.users import LEASE_S, AclWorkload
 if TYPE_CHECKING:
     from jepsen_like.simulation.run import SimRun
 
-CYCLE: Final = 10
+CYCLE: Final = 14
 """Number of consecutive seeds that cover every tester, every topic and splits."""
 TRIGGER_PROBABILITY: Final = 0.7
 """Fraction of runs that inject faults at the coverage marks of the features under test."""
@@ -313,7 +313,7 @@ _DEAL_RUNS: Final = 4
 
 
 def select_focus(number: int) -> set[str]:
-    """Return the keys of ``FOCUSES`` for the ``number``-th seed, not counting disaster runs."""
+    """Return the keys of ``FOCUSES`` for the ``number``-th seed that has a fault schedule."""
     deal, position = divmod(number, _DEAL_RUNS)
     dealer, topic = random.Random(f"{deal}/deal"), _MAIN_TOPICS[number % len(_MAIN_TOPICS)]
     names = {topic, "reads" * (number % 7 == 0)}

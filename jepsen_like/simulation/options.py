@@ -38,7 +38,7 @@ DISASTERS: Final = (
 )
 """Names of the scenarios in ``jepsen_like.simulation.disasters``."""
 DISASTER_INTERVAL: Final = 5
-"""One in this many seeds runs a disaster. ``focus.CYCLE`` depends on this."""
+"""One in this many seeds without a lasting fault runs a disaster (see ``focus.CYCLE``)."""
 LASTING_FAULTS: Final = (
     "link",
     "dead-node",
@@ -50,6 +50,8 @@ LASTING_FAULTS: Final = (
     "slow-disk",
 )
 """Names of the faults in ``jepsen_like.simulation.lasting``."""
+LASTING_INTERVAL: Final = 4
+"""One in this many seeds runs a lasting fault. ``focus.CYCLE`` depends on this."""
 LASTING_NODES: Final = (3, 3, 3, 3, 4, 4, 4, 5, 5, 6, 6, 7, 8, 9)
 STALL_FACTOR: Final = 10
 """A stall is a violation only if it lasts this many times as long as expected."""
@@ -131,7 +133,8 @@ class Options:
         args += [f"--setting {shlex.quote(f'{name}={value}')}" for name, value in overridden]
         for name, flag in FLAGS.items():
             value = getattr(self, name)
-            if value != getattr(options_for_seed(seed, explicit), name):
+            is_mode = name == "lasting" and value  # any other flag would deselect it
+            if is_mode or value != getattr(options_for_seed(seed, explicit), name):
                 explicit[name] = value
                 args.append(flag(value))
         if self.without:
@@ -190,7 +193,7 @@ def _lasting_options(seed: int, fault: str, explicit: Mapping[str, Any]) -> Opti
         nodes=nodes,
         replication=choice("replication", (3, 3, 3, 5 if nodes >= 5 else 3)),
         groups=choice("groups", (2, 2, 3, 4)),
-        durable=choice("durable", (True, fault.endswith("disk"))),
+        durable=choice("durable", (True, "disk" in fault)),
         # Only a small cluster is cheap enough to watch for slow oscillations.
         seconds=choice("seconds", (5.0, 5.0, 35.0 if nodes == 3 else 5.0)),
         clients=4,
@@ -201,11 +204,15 @@ def _lasting_options(seed: int, fault: str, explicit: Mapping[str, Any]) -> Opti
 
 def options_for_seed(seed: int, explicit: Mapping[str, Any]) -> Options:
     """Return the options for ``seed``, overridden by the user's ``explicit`` options."""
+    faults = [x for x in LASTING_FAULTS if explicit.get("durable", True) or "disk" not in x]
     if fault := explicit.get("lasting"):
-        fault = LASTING_FAULTS[seed % len(LASTING_FAULTS)] if fault == "any" else fault
+        fault = faults[seed % len(faults)] if fault == "any" else fault
         return _lasting_options(seed, fault, explicit)
-    number, remainder = divmod(seed, DISASTER_INTERVAL)
-    names = select_focus(seed - number)
+    lasting, remainder = divmod(seed, LASTING_INTERVAL)
+    if remainder == LASTING_INTERVAL - 1 and explicit.keys() <= {"durable", "settings"}:
+        return _lasting_options(seed, faults[lasting % len(faults)], explicit)
+    number, remainder = divmod(seed - lasting, DISASTER_INTERVAL)
+    names = select_focus(seed - lasting - number)
     if "testers" in explicit:
         names = (names & TOPICS.keys()) | {*explicit["testers"]}
     focus = explicit.get("focus", tuple(name for name in FOCUSES if name in names))

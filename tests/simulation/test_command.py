@@ -27,14 +27,14 @@ from tests.support.jepsen.simulator import parse_options
 
 def test_options_randomizes_only_unspecified_values() -> None:
     for seed in range(40):
-        randomized = command.options_for(seed, parse_options())
+        randomized = command.options_for(seed, parse_options("--lasting", "none"))
         explicit = command.options_for(
             seed, parse_options("--nodes", "3", "--memory", "--seconds", "4")
         )
         assert (explicit.nodes, explicit.durable, explicit.seconds) == (3, False, 4.0)
         assert (explicit.groups, explicit.clients) == (randomized.groups, randomized.clients)
         assert explicit.settings == randomized.settings
-    assert len({command.options_for(seed, parse_options()).nodes for seed in range(40)}) == 3
+    assert {command.options_for(seed, parse_options()).nodes for seed in range(40)} > {1, 3, 5}
 
 
 @pytest.mark.parametrize("faults", ["all", "none", "partition,loss", "disk"])

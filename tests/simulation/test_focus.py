@@ -10,17 +10,17 @@ import pytest
 from jepsen_like.faults.schedule import FAMILIES, expand
 from jepsen_like.simulation import command, knobs
 from jepsen_like.simulation.focus import COLLECTIONS, CYCLE, FOCUSES, TESTERS, TOPICS
-from jepsen_like.simulation.options import DISASTERS, options_for_seed
+from jepsen_like.simulation.options import DISASTERS, LASTING_FAULTS, options_for_seed
 from jepsen_like.simulation.run import generate_faults
 from raftcache.cluster.replica import proposer
 from tests.support.jepsen.simulator import parse_options
 
 
 def covered_by(seed: int) -> set[str]:
-    """Return the disaster of ``seed``, or each focus that runs with one of its own faults."""
+    """Return the scenario of ``seed``, or each focus that runs with one of its own faults."""
     options = options_for_seed(seed, {})
-    if options.disaster:
-        return {options.disaster}
+    if scenario := options.disaster or options.lasting:
+        return {scenario}
     families = {fault.family for fault in generate_faults(seed, options)}
     faults = {name: {*expand(FOCUSES[name].faults)} for name in options.focus}
     return {name for name in faults if families & faults[name] or not faults[name]}
@@ -29,7 +29,10 @@ def covered_by(seed: int) -> set[str]:
 @pytest.mark.parametrize("first", [0, 9_400_000])
 @pytest.mark.parametrize(
     ("seeds", "expected"),
-    [(CYCLE, {*TESTERS, *TOPICS, "splits", "alone"}), (3 * CYCLE, {*FOCUSES, *DISASTERS})],
+    [
+        (CYCLE, {*TESTERS, *TOPICS, "splits", "alone"}),
+        (3 * CYCLE, {*FOCUSES, *DISASTERS, *LASTING_FAULTS}),
+    ],
 )
 def test_consecutive_seeds_cover_every_focus_with_its_faults(
     first: int, seeds: int, expected: set[str]

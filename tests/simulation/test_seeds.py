@@ -17,8 +17,8 @@ from jepsen_like.simulation.coverage import COUNTERS
 from jepsen_like.simulation.options import DISASTERS, options_for_seed
 from jepsen_like.simulation.run import RunResult, run
 
-INTEGRATION_SEEDS = range(2, 14)
-MIXED_SEEDS = range(6, 42)
+INTEGRATION_SEEDS = range(2, 16)
+MIXED_SEEDS = range(8, 56)
 MAX_DIRECTED = 20
 DIRECTED = {"seconds": 4.0, "clients": 3, "testers": (), "settings": (("secret", SECRET),)}
 RARE_EFFECTS = {

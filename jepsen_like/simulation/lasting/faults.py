@@ -7,13 +7,14 @@ from itertools import permutations
 from typing import Final
 
 from jepsen_like.faults.partitions import CutMode, bidirectional_links
-from jepsen_like.simulation.cluster import Cluster
+from jepsen_like.simulation.cluster import CLIENTS, Cluster
 from jepsen_like.simulation.env.process import Process
 
 THROTTLED_S: Final = (0.08, 0.2)
 """Possible times for which a slow node waits for a CPU, as under a cgroup quota."""
 RUNNING_S: Final = 0.02
-SYNC_RANGES_S: Final = ((0.05, 0.4), (1.0, 3.0), (3600.0, 3600.0))
+HUNG_S: Final = 3600.0
+SYNC_RANGES_S: Final = ((0.05, 0.4), (1.0, 3.0), (HUNG_S, HUNG_S))
 WIPE_PROBABILITY: Final = 0.7
 
 
@@ -31,6 +32,7 @@ def inject(fault: str, cluster: Cluster, rng: random.Random, delay_s: float) -> 
                 dead += [name for name in others if cluster.zones[name] == cluster.zones[victim]]
             for name in dead:
                 cluster.lose_permanently(name, power=silent)
+                cluster.network.block(CLIENTS, name, CutMode.REFUSE)  # as a load balancer would
             return f"{', '.join(dead)} {'lost power' if silent else 'killed'}"
         case "link":
             cluster.network.block_all(link, cut := rng.choice((CutMode.STALL, CutMode.REFUSE)))
@@ -61,9 +63,19 @@ def inject(fault: str, cluster: Cluster, rng: random.Random, delay_s: float) -> 
             low, high = cluster.disks[victim].sync_seconds = rng.choice(SYNC_RANGES_S)
             return f"syncs of {victim} take {low} to {high} s"
         case "full-disk":
-            cluster.disks[victim].free_bytes = 0
+            _keep_full(cluster, victim)
             return f"disk of {victim} full"
     raise ValueError(f"unknown lasting fault: {fault}")
+
+
+def has_failed_disk(cluster: Cluster, name: str) -> bool:
+    disk = cluster.disks[name]
+    return disk.free_bytes is not None or HUNG_S in disk.sync_seconds
+
+
+def _keep_full(cluster: Cluster, name: str) -> None:
+    cluster.disks[name].free_bytes = 0
+    cluster.scheduler.call_later(0.01, _keep_full, cluster, name)
 
 
 def _throttle(process: Process, seconds: float) -> None:

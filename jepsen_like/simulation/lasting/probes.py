@@ -20,6 +20,7 @@ from jepsen_like.clients.http_connection import Response, ResponseParser
 from jepsen_like.clients.memcached_protocol import Frame, ReplyReader
 from jepsen_like.clients.resp import Error, RespReader, as_text, encode_command
 from jepsen_like.clients.target import OutcomeUnknown
+from jepsen_like.simulation.env.links import Links
 from jepsen_like.simulation.workloads.near import WebSocketParser
 from jepsen_like.simulation.workloads.target import SimTarget
 
@@ -57,8 +58,8 @@ def _http_request(line: str, body: str = "", header: str = "Accept: */*") -> byt
 class Probe:
     """One of ``KINDS`` at one node. Its connections stay open until a request fails."""
 
-    def __init__(self, target: SimTarget, node: str, kind: str) -> None:
-        self._target, self.node, self.kind = target, node, kind
+    def __init__(self, target: SimTarget, links: Links, node: str, kind: str) -> None:
+        self._target, self._links, self.node, self.kind = target, links, node, kind
         self._prefix = f"{PREFIX}{node}:{kind}:"
         self._rng = target.make_rng(self._prefix)
         self._connections: dict[tuple[str, str], PipelinedConnection] = {}
@@ -198,10 +199,17 @@ class Probe:
         await self._redis(f"SET {self._key} v", peer=True)
         async with asyncio.timeout(REPLY_TIMEOUT_S):
             while self._key.encode() not in (event := await _receive(stream)).changes:
+                if event.reason == "split":
+                    break
                 _require(event.kind != "resync", f"the stream had a gap: {event.reason}")
         stream.abort()
 
     async def pubsub(self) -> None:
+        """Publish at a node that reaches all subscribers, because nodes relay no messages."""
+        nodes, reaches = self._target.nodes, self._links.is_reachable
+        publishers = [x for x in nodes if all(reaches(x, y) and reaches(y, x) for y in nodes)]
+        if self._peer not in publishers:
+            self._peer = self._rng.choice(publishers)
         await self._redis(f"SUBSCRIBE {(channel := f'{self._key}{self._value}')}")
         await self._redis(f"PUBLISH {channel} v", peer=True)
         message = await _receive(self._connections[self.node, "resp"])

@@ -22,7 +22,7 @@ from jepsen_like.simulation.coverage import OUTAGE_MS, SLOW_RECOVERIES
 from jepsen_like.simulation.env.scheduler import Scheduler
 from jepsen_like.simulation.invariants.raft import InvariantChecker
 from jepsen_like.simulation.lasting import probes
-from jepsen_like.simulation.lasting.faults import inject
+from jepsen_like.simulation.lasting.faults import has_failed_disk, inject
 from jepsen_like.simulation.lasting.probes import REPLY_TIMEOUT_S, Probe
 from jepsen_like.simulation.marks import Marks
 from jepsen_like.simulation.options import STALL_FACTOR, Options
@@ -66,7 +66,9 @@ class _Target(SimTarget):
             name
             for name in self._cluster.names
             if name not in self._cluster.lost_nodes
-            and not (_has_bad_disk(self._cluster, name) and _not_ready_reason(self._cluster, name))
+            and not (
+                has_failed_disk(self._cluster, name) and _not_ready_reason(self._cluster, name)
+            )
         )
 
     def evicts(self, key: str) -> bool:
@@ -74,11 +76,6 @@ class _Target(SimTarget):
 
     def detect_hang(self, *_: object, **__: object) -> Any:
         return nullcontext()  # its limit assumes a reduced ``default_timeout``
-
-
-def _has_bad_disk(cluster: Cluster, name: str) -> bool:
-    disk = cluster.disks[name]
-    return disk.free_bytes is not None or disk.sync_seconds != disk.healthy_sync_seconds
 
 
 def _not_ready_reason(cluster: Cluster, name: str) -> str | None:
@@ -122,7 +119,7 @@ class LastingRun:
         self._fault, self._fault_at = "no fault", inf
         self._symptom_at = self._resumed_at = 0.0
         self._succeeded_at: dict[Probe, float] = {}
-        """The start of each probe's latest attempt, if that has succeeded."""
+        """The start of each probe's latest successful attempt."""
         self._leaders: dict[int, tuple[int, str | None]] = {}
         self._stopped = False
 
@@ -144,9 +141,13 @@ class LastingRun:
         self.clients.start()
         target.spawn(self._keep_evicting())
         await asyncio.sleep(self._rng.uniform(1.0, 2.0))
-        for node in cluster.names:
-            for kind in probes.KINDS:
-                target.spawn(self._keep_probing(Probe(target, node, kind)), sends_requests=False)
+        for kind in probes.KINDS:
+            # ACL changes take turns on one table, so many at once would time out over slow links.
+            is_single = kind == "acl" and self._delay_s
+            for node in [self._rng.choice(cluster.names)] if is_single else cluster.names:
+                probe = Probe(target, cluster.network, node, kind)
+                self._succeeded_at[probe] = 0.0
+                target.spawn(self._keep_probing(probe), sends_requests=False)
         await asyncio.sleep(self._rng.uniform(3, 30) * target.latency_s)  # transactions are open
         scheduler.call_later(0.0, self._inject)
         while not self._has_settled():
@@ -199,9 +200,9 @@ class LastingRun:
 
     async def _fill(self, keys: int) -> None:
         rng = self._rng
-        sizes = rng.choices(VALUE_BYTES, k=keys)
+        names = (f"filler{rng.getrandbits(32)}" for _ in range(keys))
         with suppress(Rejected, OutcomeUnknown):
-            await self._send([("SET", f"filler{rng.getrandbits(32)}", "x" * n) for n in sizes])
+            await self._send([("SET", name, "x" * rng.choice(VALUE_BYTES)) for name in names])
 
     async def _keep_evicting(self) -> None:
         while not self._stopped:
@@ -212,7 +213,7 @@ class LastingRun:
         scheduler, has_resumed = self.scheduler, False
         interval_s = len(self.cluster.names) * len(probes.KINDS) / PROBES_PER_S
         while not self._stopped and probe.node not in self.cluster.lost_nodes:
-            began, self._succeeded_at[probe] = scheduler.now, self._succeeded_at.get(probe, 0.0)
+            began = scheduler.now
             problem = await probe.attempt()
             if probe.node not in self._target.nodes:
                 await asyncio.sleep(1.0)
@@ -222,7 +223,6 @@ class LastingRun:
                 # Backing off saves CPU time, and overstates an outage by at most a quarter.
                 await asyncio.sleep(max(0.1, (began - self._fault_at) / 4))
             else:
-                self.cluster.counts["probes during a lasting fault"] += began > self._fault_at
                 self._succeeded_at[probe] = began
                 if not has_resumed and began > self._fault_at:
                     has_resumed, self._resumed_at = True, scheduler.now
@@ -250,12 +250,13 @@ class LastingRun:
         for name in self._target.nodes:
             if reason := _not_ready_reason(cluster, name):
                 self._symptom("node not ready", f"{name}: {reason}")
-            if name not in cluster.member_list() and not _has_bad_disk(cluster, name):
+            if name not in cluster.member_list():
                 self._violation("healthy node removed", f"{name} is not a member")
-        wanted = min(cluster.replication, len(cluster.names) - len(cluster.lost_nodes))
+        usable = [name for name in self._target.nodes if not has_failed_disk(cluster, name)]
         for group in range(cluster.slots.groups):
             voters = cluster.committed(group).voters
-            if len(intact := [x for x in voters if cluster.has_data(x, group)]) < wanted:
+            intact = [name for name in voters if name in usable and cluster.has_data(name, group)]
+            if len(intact) < min(cluster.replication, len(usable)):
                 self._symptom("no repair", f"group {group} is only on {intact}", REPAIR_S)
             term = max((x.raft.log.term for _, x in cluster.replicas(group)), default=0)
             leader = term, cluster.leader(group)
