@@ -87,7 +87,9 @@ def main() -> int:
     counts = [context.RawArray("q", 3) for _ in range(args.readers)]
 
     with contextlib.ExitStack() as stack:
-        cluster = stack.enter_context(Cluster(nodes=3, near_cache_prefixes="flags:"))
+        cluster = stack.enter_context(
+            Cluster(nodes=3, near_cache_prefixes="flags:", no_evict_prefixes="flags:")
+        )
         writer = Writer(cluster.client(timeout=20), acknowledged)
         writer.write()
 

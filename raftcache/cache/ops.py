@@ -297,11 +297,6 @@ class Configure(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=5):
     configured_memory: int = 0
     """In group 0, the capacity configured on a majority, or 0. A change resets ``memory_limit``."""
 
-    @property
-    def protected_prefixes(self) -> tuple[bytes, ...]:
-        """Includes near cache keys, because an eviction is too late to revoke their copies."""
-        return self.no_evict_prefixes + self.near_cache_prefixes
-
 
 class ConfigOverride(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=30):
     """Override settings until their configured values change. An empty policy changes nothing."""
@@ -565,6 +560,17 @@ class RaiseVersion(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=8
     """Raise the version counter, so that the versions in a restored backup are not reused."""
 
     version: int
+
+
+class Evict(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=103):
+    """Evict ``keys`` and touch ``held`` (see ``cluster.replica.near_eviction``).
+
+    A key is kept if it is locked, pinned or newer than ``version``.
+    """
+
+    keys: tuple[bytes, ...]
+    version: int
+    held: tuple[bytes, ...] = ()
 
 
 class Divide(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=100):
@@ -959,7 +965,7 @@ Write = (
     | TwoPhaseCommit
     | WriteUsers
 )
-Op = Read | Write | Configure | Stage | Divide | Detach | Adopt
+Op = Read | Write | Configure | Evict | Stage | Divide | Detach | Adopt
 
 
 class Result(msgspec.Struct, array_like=True, gc=False):

@@ -104,7 +104,7 @@ NoEvictPrefixesOption = Annotated[
     str | None,
     typer.Option(
         metavar="PREFIXES",
-        help="Additional key prefixes to exempt from eviction, for example rate:,flag:",
+        help="Key prefixes to exempt from eviction besides flags:, for example rate:,quota:",
         show_default=False,
     ),
 ]
@@ -149,7 +149,8 @@ def demo(
         raise typer.BadParameter("--memory and --data-dir are mutually exclusive")
     from raftcache.testing.local_cluster import ClusterSpec
 
-    settings = {"max_memory": max_memory, "policy": policy, "no_evict_prefixes": no_evict_prefixes}
+    protected = ",".join(filter(None, (NEAR_CACHE_PREFIX, no_evict_prefixes)))
+    settings = {"max_memory": max_memory, "policy": policy, "no_evict_prefixes": protected}
     overrides = {name: value for name, value in settings.items() if value is not None}
     if near_cache_prefixes:
         overrides["near_cache_prefixes"] = near_cache_prefixes

@@ -201,8 +201,8 @@ class SettingsSchema(BaseSettings, Limits):
     near_cache_prefixes: Prefixes = setting(
         "Cache",
         "Prefixes of keys that clients may keep in a near cache. A write to such a key waits until"
-        " the clients have dropped their copies. These keys are never evicted, and must not"
-        " include `lock:` keys.",
+        " the clients have dropped their copies. These keys can be evicted like any others, and"
+        " must not include `lock:` keys.",
         default=(),
         shown_default="none",
     )

@@ -263,7 +263,9 @@ def test_backup_has_every_key_once(step: str, monkeypatch: pytest.MonkeyPatch) -
         split(stage)
     elif step != "before":
         stage.cluster.raise_groups(2)
-        stage.until(lambda: 0.2 < (parent.progress or 0) < 1 if step == "sweep" else parent.generation > 1)
+        stage.until(
+            lambda: 0.2 < (parent.progress or 0) < 1 if step == "sweep" else parent.generation > 1
+        )
     backup = json.loads(http(stage, "POST", "/v1/backups"))
     assert len(backup["groups"]) == (1 if step in ("before", "sweep") else 2)
     split(stage)

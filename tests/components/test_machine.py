@@ -54,7 +54,9 @@ class Workload:
     def settings(self, *, evicts: bool) -> ops.LogCommand:
         rng = self._rng
         budget = len(self.keys) * rng.choice((60, 120, 300)) if evicts else 0
-        return self.entry(ops.Configure(budget, rng.choice([*RULES]), 50, rng.choice((1, 100))))
+        near = rng.choice(((), (), (b"k",), (*self.keys[::2],)))
+        policy, max_keys = rng.choice([*RULES]), rng.choice((1, 100))
+        return self.entry(ops.Configure(budget, policy, 50, max_keys, near_cache_prefixes=near))
 
     def _operation(self) -> Any:
         rng, machine = self._rng, self._machine
@@ -77,6 +79,8 @@ class Workload:
             case 4:
                 until_ms = machine.time_ms + 100
                 return ops.Prepare(rng.randbytes(8), ((0, until_ms),), until_ms, self._atomic())
+            case 7 if victims := [*dict(machine.cache.table.condemned(4))]:
+                return ops.Evict((*victims[1:],), machine.cache.table.version, (victims[0],))
         return self._write()
 
     def _atomic(self) -> ops.Atomic:

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from jepsen_like.simulation.knobs import randomized_knobs
 from raftcache.cache import Machine
 from raftcache.cache.engine import sessions
-from raftcache.cache.keyspace.table import DEFAULT_TABLE, Table
+from raftcache.cache.keyspace.table import DEFAULT_TABLE, AnyTable, Table
 from raftcache.cache.ops import (
     Atomic,
     Clear,
@@ -25,6 +25,7 @@ from raftcache.cache.ops import (
     Delete,
     Detach,
     Divide,
+    Evict,
     Execute,
     Expire,
     Idempotent,
@@ -58,7 +59,10 @@ from tests.support.reference.semantics import check_backup
 from tests.support.repetitions import EXAMPLES
 
 KEYS = [b"key-%03d" % number for number in range(200)]
-FILL = (Configure(15_000, "allkeys-lru", 1000, 10), *(Set(key, bytes(35)) for key in KEYS[:100]))
+FILL: tuple[Op, ...] = (
+    Configure(15_000, "allkeys-lru", 1000, 10),
+    *(Set(key, bytes(35)) for key in KEYS[:100]),
+)
 ENTRIES = 30
 
 
@@ -164,6 +168,22 @@ def test_command_in_wrong_operation_type_is_invalid(op: Execute | Query) -> None
     assert overlay_on(Machine(), 0).evaluate(op) == Result(Status.INVALID)
 
 
+@pytest.mark.parametrize(
+    "change",
+    [
+        Set(b"k", b"new"),
+        Prepare(b"txn", (), 100, Atomic((Delete(b"k"),))),
+        Configure(0, "noeviction", 50, 3),
+        Configure(0, "cache-lru", 50, 3, no_evict_prefixes=(b"k",)),
+    ],
+)
+def test_outdated_eviction_keeps_the_key(change: Op) -> None:
+    pair = Comparison()
+    (written,) = pair.apply(LogCommand(0, (), (Set(b"k", b"old"),)))
+    pair.apply(LogCommand(0, (), (change, Evict((b"k",), written.version))))
+    assert b"k" in pair.machine.cache.table
+
+
 def test_retry_is_not_applied_again_if_its_stored_result_was_evicted_earlier() -> None:
     pair = Comparison()
     settings = Configure(0, "cache-lru", idempotency_key_ttl_ms=50, max_idempotency_keys=1)
@@ -225,6 +245,21 @@ def test_sweep_must_evict_the_oldest_key_of_a_half(half: int) -> None:
     model.copy().apply(write, [oldest])
     with pytest.raises(EvictionError, match="wrong eviction order"):
         model.apply(write, [second])
+
+
+@pytest.mark.parametrize("policy", ["cache-lru", "cache-random"])
+@pytest.mark.parametrize("table_type", [DEFAULT_TABLE, Table])
+def test_key_condemned_ahead_of_the_sweep_ends_in_its_own_half(
+    policy: str, table_type: type[AnyTable]
+) -> None:
+    machine = Machine(table_type=table_type)
+    near = Configure(20_000, policy, 1000, 10, near_cache_prefixes=(b"key",))
+    machine.apply(LogCommand(0, (), (near, *FILL[1:], Divide(), Set(b"lock:a", bytes(15_000)))))
+    while machine.cache.table.unclassified:
+        machine.apply(LogCommand(0, (), ()))
+    tables = machine.detach(Detach(1)).cache.table, machine.cache.table
+    assert all(table.condemned_bytes for table in tables)
+    assert all(key in tables[1 - SlotMap(2).group_of(key)] for key in KEYS[:100])
 
 
 def test_model_accepts_the_evictions_of_a_slow_sweep(monkeypatch: pytest.MonkeyPatch) -> None:

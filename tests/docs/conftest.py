@@ -13,7 +13,7 @@ from raftcache.testing.local_cluster import ClusterSpec, LocalCluster
 @pytest.fixture(scope="package")
 def shared_cluster() -> Iterator[LocalCluster]:
     """Start three nodes, as ``make demo`` does."""
-    settings = {"near_cache_prefixes": "flags:"}
+    settings = {"near_cache_prefixes": "flags:", "no_evict_prefixes": "flags:"}
     with LocalCluster(ClusterSpec(port=0, memory=True, settings=settings)) as cluster:
         yield cluster
 

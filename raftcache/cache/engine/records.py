@@ -442,4 +442,5 @@ def _fits_without_eviction(cache: Cache, entries: dict[bytes, Entry | None]) -> 
             needed += cache.cost(key, length_of(new.value))
         if (old := table.find(key)) is not None:
             needed -= cache.cost(key, length_of(old.value))
-    return needed <= 0 or not table.budget or table.used + needed <= table.budget
+    headroom = cache.headroom + cache.headroom_for(needed)
+    return needed <= 0 or not table.budget or table.used + needed + headroom <= table.budget

@@ -14,7 +14,7 @@ with big-endian integers:
 Frame kinds and their payloads:
 
 1. Header, always first: [settings, time_ms, version, entries, split, ghosts, sessions, epoch_ms,
-   pinned, before, rule].
+   pinned, before, rule, condemned].
 
    - settings: the ``ops.Configure`` settings.
    - time_ms: the group clock (replicated, monotonic milliseconds since the group was created) at
@@ -29,6 +29,7 @@ Frame kinds and their payloads:
      ``table.Frozen``).
    - rule: the eviction policy and protected prefixes in effect, if they differ from ``settings``
      (see ``store.EvictionRule``).
+   - condemned: the number of condemned entries among ``entries``.
 
 2. Evictable entries in eviction order, as columns: [keys, values, versions, deadlines, marks,
    flags, dates, tokens]. Marks are the access counts of LFU and S3-FIFO, and empty for other
@@ -77,6 +78,7 @@ from raftcache.cache.keyspace.refresh_leases import RefreshLease
 from raftcache.cache.keyspace.ring import FULL_ARC, Arc
 from raftcache.cache.keyspace.store import Cache, EvictionRule
 from raftcache.cache.keyspace.table import (
+    CONDEMNED,
     DEFAULT_TABLE,
     OLDER,
     UNCLASSIFIED,
@@ -157,12 +159,13 @@ class _Header(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_field
     pinned: int
     before: tuple[int, int, int]
     rule: EvictionRule | None
+    condemned: int = 0
 
 
 def write(state: MachineState) -> Iterator[bytes]:
     """Capture the current state and return an iterator that encodes it lazily in chunks."""
     cache, table = state.cache, state.cache.tables[0]
-    configured_rule = state.settings.policy, state.settings.protected_prefixes
+    configured_rule = state.settings.policy, state.settings.no_evict_prefixes
     frozen = table.freeze()
     ghosts = [*table.ghosts.hashes] if table.policy == "s3fifo" else []
     sessions = [each.freeze() for each in state.sessions.tables]
@@ -178,6 +181,7 @@ def write(state: MachineState) -> Iterator[bytes]:
         frozen.pinned,
         (frozen.unclassified, frozen.unclassified_pinned, frozen.older),
         None if cache.rule == configured_rule else cache.rule,
+        frozen.condemned,
     )
     prepared = DictCopy(state.participant.prepared)
     outcomes = DictCopy(state.participant.outcomes)
@@ -401,14 +405,8 @@ class SnapshotReader:
         if kind == HEADER:
             head = _decode(payload, _Header)
             effective = head.settings
-            if head.rule and head.rule != (effective.policy, effective.protected_prefixes):
-                policy, prefixes = head.rule
-                effective = replace(  # split so that each list is within its limit
-                    effective,
-                    policy=policy,
-                    no_evict_prefixes=prefixes[: len(prefixes) // 2],
-                    near_cache_prefixes=prefixes[len(prefixes) // 2 :],
-                )
+            if head.rule:
+                effective = replace(effective, policy=head.rule[0], no_evict_prefixes=head.rule[1])
             if not self._valid_settings(head.settings) or not self._valid_settings(effective):
                 raise SnapshotError(
                     f"snapshot has settings that this release does not support: {head.settings}"
@@ -475,7 +473,7 @@ class SnapshotReader:
         cache = self._cache
         cache.configure(effective)
         if effective != head.settings:
-            cache.next_rule = head.settings.policy, head.settings.protected_prefixes
+            cache.next_rule = head.settings.policy, head.settings.no_evict_prefixes
         cache.epoch_ms = head.epoch_ms
         for each, (_, horizon) in zip(self._sessions.tables, head.sessions, strict=True):
             each.version = horizon
@@ -489,12 +487,14 @@ class SnapshotReader:
         head, table = self._head, self._cache.table
         assert head is not None
         added = self._added[pinned]
-        unclassified, older = head.before[pinned], 0 if pinned else head.before[2]
+        unclassified, older = head.before[pinned], 0 if pinned else head.condemned + head.before[2]
         first = unclassified + older + (head.split if table.policy == "s3fifo" else head.entries)
         """Index of the first entry in S3-FIFO's main queue."""
         for index, (key, entry, mark) in enumerate(entries_in(astuple(columns)), added):
-            if index < unclassified + older:
-                queue = UNCLASSIFIED if index < unclassified else OLDER
+            if index < unclassified:
+                queue = UNCLASSIFIED
+            elif index < unclassified + older:
+                queue = CONDEMNED if index < unclassified + head.condemned else OLDER
             else:
                 queue = int(not pinned and index >= first)
             table.add(key, entry, pinned, queue, mark)

@@ -46,7 +46,7 @@ from raftcache.cache.errors import LimitError
 from raftcache.cache.keyspace.eviction import DEFAULT_POLICY, RULES
 from raftcache.cache.keyspace.refresh_leases import LEASE_WORK
 from raftcache.cache.keyspace.ring import NO_ARC, Arc
-from raftcache.cache.keyspace.store import COUNTERS, Cache
+from raftcache.cache.keyspace.store import COUNTERS, PURGES_PER_BATCH, Cache
 from raftcache.cache.keyspace.table import DEFAULT_TABLE, AnyTable, Entry, Table, size_of
 from raftcache.cache.ops import (
     DIGEST_BYTES,
@@ -66,6 +66,7 @@ from raftcache.cache.ops import (
     Divide,
     Effects,
     EntryReceipts,
+    Evict,
     Expire,
     Export,
     Fence,
@@ -202,7 +203,7 @@ class Machine:
             table.evictions_early,
             table.expirations,
             len(table),
-            table.used,
+            table.used + table.condemned_bytes,
         )
 
     def replace(self, previous: Machine) -> None:
@@ -287,6 +288,7 @@ class Machine:
             batch_results.append(results)
             for receipt in receipts:
                 self.receipts.append((receipt, results))
+        self._end(first)
         if staged and staged is not self.cache.staged:
             staging.discard(staged)
         return batch_results if proposed else []
@@ -304,6 +306,7 @@ class Machine:
         yield from early
         for op in ops[len(early) :]:
             yield self._execute_or_postpone(op, needed=True)
+        self._end(first)
 
     def entry_start(self, now_ms: int, epoch_ms: int, min_version: int) -> tuple[int, int, int]:
         """Return the time, ``Cache.epoch_ms`` and version counter with which the next log entry
@@ -391,8 +394,15 @@ class Machine:
         if cache.outgoing is not None:
             cache.sweep(background=not size)
         self._expire_some(max_expired)
+        used = cache.table.used
         cache.touch(touched)
+        if cache.table.used > used:  # condemned entries were read
+            cache.table.evict(PURGES_PER_BATCH)
         return early
+
+    def _end(self, first: Any) -> None:
+        if self.cache.evicts_near_keys and type(first) is not Stage:
+            self.cache.evict_ahead()
 
     def _advance(self, now_ms: int) -> None:
         table = self.cache.table
@@ -552,6 +562,9 @@ class Machine:
                 return Result(Status.OK)
             case Divide() | Detach() | Adopt():
                 return Result(_OK if self._accept_split_step(op) else Status.PRECONDITION_FAILED)
+            case Evict():
+                self.cache.evict(op, self.participant.locks)
+                return Result(Status.OK)
             case RaiseVersion():
                 self.cache.raise_version(op.version)
                 return Result(Status.OK)

@@ -16,6 +16,7 @@ from raftcache.cache.ops import (
     Detach,
     Divide,
     Effects,
+    Evict,
     Execute,
     Fence,
     Forget,
@@ -54,7 +55,7 @@ def written_keys(
     """Return the keys with one of ``prefixes`` that ``op`` may change, given ``Cache.staged``.
 
     The result is ``[ALL_KEYS]`` for a ``Clear``, and for any unrecognized operation type. For a
-    script, it has only the declared keys. Expiration and eviction are ignored.
+    script, it has only the declared keys. Expirations and the policy's victims are ignored.
     """
     kind = type(op)
     if (spec := OPERATIONS.get(kind)) is not None:
@@ -62,6 +63,8 @@ def written_keys(
     if kind is Effects:
         parts = staged if op.staged is not None else (op,)
         return [x.key for part in parts for x in part.changes if x.key.startswith(prefixes)]
+    if kind is Evict:
+        return [key for key in op.keys if key.startswith(prefixes)]
     if kind is Atomic:
         return [key for each in op.ops for key in written_keys(each, prefixes)]
     if kind is Idempotent or kind is Prepare:

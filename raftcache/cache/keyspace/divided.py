@@ -59,6 +59,7 @@ class DividedTable:
     used, volatile, creations = map(_summed, ("used", "volatile", "creations"))
     evictions, evictions_early = map(_summed, ("evictions", "evictions_early"))
     expirations, held_for_snapshots = map(_summed, ("expirations", "held_for_snapshots"))
+    near_prefixes, condemned_bytes = _shared("near_prefixes"), _summed("condemned_bytes")
     unclassified_bytes = 0
     """Like ``is_unclassified``, this covers only entries that may or may not be pinned."""
 
@@ -75,6 +76,7 @@ class DividedTable:
         self._budget = kept.budget
         outgoing.time_ms, outgoing.evicted = kept.time_ms, kept.evicted
         outgoing.changed, outgoing.events = kept.changed, kept.events
+        outgoing.near_prefixes = kept.near_prefixes
 
     @property
     def budget(self) -> int:
@@ -120,13 +122,17 @@ class DividedTable:
         return key in self.kept or key in self.outgoing
 
     @property
+    def _unswept(self) -> int:
+        """Number of evictable entries that await the sweep."""
+        return self.kept.unclassified - self.kept.unclassified_pinned
+
+    @property
     def evictable(self) -> int:
-        unswept = self.kept.unclassified - self.kept.unclassified_pinned
-        return self.kept.evictable + self.outgoing.evictable + unswept
+        return self.kept.evictable + self.outgoing.evictable + self._unswept
 
     @property
     def pinned(self) -> int:
-        return len(self) - self.evictable
+        return self.kept.pinned + self.outgoing.pinned - self._unswept
 
     @property
     def pinned_bytes(self) -> int:
@@ -173,6 +179,9 @@ class DividedTable:
             totals[number] = number, entries + kept_entries, expiring + kept_expiring
         return sorted(totals.values())
 
+    def condemned(self, limit: int) -> list[tuple[bytes, int]]:
+        return (self.kept.condemned(limit) + self.outgoing.condemned(limit))[:limit]
+
     def next_deadline(self) -> int:
         return min(filter(None, (table.next_deadline() for table in self.halves)), default=0)
 
@@ -204,6 +213,9 @@ class DividedTable:
     def remove_expired(self, key: bytes) -> None:
         self._holder(key).remove_expired(key)
 
+    def remove_evicted(self, key: bytes) -> None:
+        self._holder(key).remove_evicted(key)
+
     def touch(self, keys: tuple[bytes, ...]) -> None:
         for table in self.halves:
             table.touch(keys)
@@ -217,9 +229,9 @@ class DividedTable:
             self._evict_to(max(self.budget, self.used) - needed, spared)
 
     def evict(self, limit: int) -> None:
-        end = self.evictions + limit
-        while 0 < self.budget < self.used and self.evictions < end and self.evictable:
-            size = max(1, (end - self.evictions) * self.entry_bytes)
+        end = max(0, self.evictable - limit)
+        while 0 < self.budget < self.used and self.evictable > end:
+            size = max(1, (self.evictable - end) * self.entry_bytes)
             self._evict_to(max(self.budget, self.used - size), ())
 
     def _evict_to(self, target: int, spared: tuple[bytes, ...]) -> None:
@@ -231,11 +243,17 @@ class DividedTable:
             if self.kept.is_unclassified(key) and (entry := self.kept.find(key)):
                 self._move(key, entry, self.halves[self._leaves(key)])
         self.touch(spared)  # so that ``older_bytes`` excludes them
-        for table in sorted(self.halves, key=lambda each: -each.older_bytes):
-            _free(table, min(table.older_bytes, self.used - target), spared)
+        self._evict_older(target, spared)
         self.kept.evict_unclassified(self.used - target)
+        if self.used > target and self._unswept:  # a near key must first reach its own table
+            self.sweep(self._unswept, self.used - target)
+            self._evict_older(target, spared)
         for table in sorted(self.halves, key=lambda each: -each.evictable):
             _free(table, self.used - target, spared)
+
+    def _evict_older(self, target: int, spared: tuple[bytes, ...]) -> None:
+        for table in sorted(self.halves, key=lambda each: -each.older_bytes):
+            _free(table, min(table.older_bytes, self.used - target), spared)
 
 
 def _free(table: AnyTable, size: int, spared: tuple[bytes, ...]) -> None:

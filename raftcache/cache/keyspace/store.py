@@ -3,7 +3,8 @@
 An entry whose TTL has ended in state machine time counts as missing, even if it is still in memory.
 Each log entry removes a bounded number of expired entries, so a mass expiration does not stall the
 log. After the budget is reduced, the excess entries are likewise evicted over several log entries.
-At all other times, memory usage is within the budget after every operation.
+At all other times, memory usage is within the budget after every operation, apart from condemned
+entries (see ``table.CONDEMNED``).
 
 *Pinned* entries are never evicted. A write that needs more memory than eviction can free is
 rejected. As in Redis, ``RENAME`` is exempt, unless longer key names would exceed the budget by more
@@ -14,7 +15,7 @@ from __future__ import annotations
 
 from array import array
 from collections import deque
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Final, Protocol, cast
 
 from raftcache.cache.keyspace.divided import SWEEP_BYTES, SWEEP_KEYS, DividedTable
@@ -32,7 +33,7 @@ from raftcache.cache.keyspace.table import (
     Entry,
     size_of,
 )
-from raftcache.cache.ops import MAX_RAISED_VERSION, Configure, Result, Stage, Status
+from raftcache.cache.ops import MAX_RAISED_VERSION, Configure, Evict, Result, Stage, Status
 from raftcache.cache.types.allowance import Allowance
 from raftcache.cache.types.collection import length_of
 from raftcache.cache.types.hashing import hash_of
@@ -58,12 +59,13 @@ to 32, the ordered index up to 20 and the eviction queue 8 to 16. A TTL adds 16.
 use the same value, or they would evict different entries.
 """
 RENAME_SLACK_DIVISOR: Final = 64
+HEADROOM_DIVISOR: Final = 16
 COUNTERS: Final = ("hits", "misses", "evictions", "evictions_early", "expirations")
 """Names of a table's statistics counters."""
 CARRIED_OVER: Final = (
     *COUNTERS,
     *("time_ms", "version", "cleared", "entry_bytes", "budget", "evicted"),
-    *("changed", "events"),
+    *("changed", "events", "near_prefixes"),
 )
 """Attributes that are copied to the new, empty ``Table`` when all entries are deleted."""
 _CHANGE_BUCKETS: Final = 4096
@@ -149,6 +151,13 @@ class Cache:
         self.protected: ProtectedKeys = protected_keys(
             prefixes, built_in=self.scope is EvictionScope.CACHE
         )
+        self._set_near_prefixes(self.table.near_prefixes)
+
+    def _set_near_prefixes(self, prefixes: tuple[bytes, ...]) -> None:
+        self.table.near_prefixes = prefixes
+        # The extra byte keeps a protected name from matching like a prefix.
+        unprotected = any(each + b"\0" not in self.protected for each in prefixes)
+        self.evicts_near_keys: bool = unprotected and self.scope is not EvictionScope.NOTHING
 
     def __len__(self) -> int:
         return len(self.table)
@@ -430,9 +439,43 @@ class Cache:
             self.classify(PURGES_PER_BATCH)
         self.table.evict(PURGES_PER_BATCH)
 
-    def over_budget(self) -> bool:
-        """Return whether memory usage exceeds the budget and an entry can be evicted."""
+    def headroom_for(self, size: int) -> int:
+        """Return the bytes of the budget that are kept free for ``size`` evictable bytes."""
+        return size // HEADROOM_DIVISOR if self.evicts_near_keys else 0
+
+    @property
+    def headroom(self) -> int:
+        """The part of the budget for condemned entries (see ``cluster.replica.near_eviction``)."""
         table = self.table
+        return self.headroom_for(table.used - table.pinned_bytes - table.unclassified_bytes)
+
+    def _lacks_headroom(self) -> bool:
+        """The last evictable entry is exempt, so that a value can use the whole budget."""
+        return 0 < self.table.budget < self.table.used + self.headroom and self.table.evictable > 1
+
+    def evict_ahead(self) -> None:
+        """Do a log entry's part of restoring the headroom."""
+        if self._lacks_headroom():
+            table, budget = self.table, self.table.budget
+            unpinned = max(0, budget - table.pinned_bytes - table.unclassified_bytes)
+            table.budget -= (unpinned + 1) // (HEADROOM_DIVISOR + 1)
+            table.evict(min(PURGES_PER_BATCH, table.evictable - 1))
+            table.budget = budget
+
+    def evict(self, op: Evict, locked: Collection[object]) -> None:
+        for key in op.keys:
+            entry = self.table.get(key)
+            if entry is None or entry.version > op.version:
+                continue
+            if key not in locked and not self.is_pinned(key, entry):
+                self.table.remove_evicted(key)
+        self.touch(op.held)
+
+    def over_budget(self) -> bool:
+        """Return whether usage and headroom exceed the budget, and an entry can be evicted."""
+        table = self.table
+        if self.evicts_near_keys and self._lacks_headroom():
+            return True
         return 0 < table.budget < table.used and table.evictable > 0
 
     @property
@@ -448,7 +491,8 @@ class Cache:
 
     def configure(self, settings: Configure) -> None:
         """Apply ``settings``. A new rule waits for the previous change, or for ``detach``."""
-        rule = settings.policy, settings.protected_prefixes
+        rule = settings.policy, settings.no_evict_prefixes
+        self._set_near_prefixes(settings.near_cache_prefixes)
         self.notifies = notifications_enabled(settings.events)
         self.next_rule = None
         if rule != self.rule:

@@ -43,6 +43,12 @@ UNCLASSIFIED: Final = 3
 *Unclassified* entries have not been checked against the new policy. *Older* entries are evictable
 and have not been accessed since the change, so they are evicted first.
 """
+CONDEMNED: Final = 4
+"""Value of ``queue`` for a *condemned* entry: a victim that a near cache may hold.
+
+It stays readable until the leader deletes it (see ``cluster.replica.near_eviction``), but counts
+neither as ``used`` nor as ``evictable``. An access or a policy change makes it count again.
+"""
 
 Columns = tuple[
     list[bytes],
@@ -138,15 +144,15 @@ class Frozen:
 
     def __init__(self, table: Table) -> None:
         evictable, pinned = table.unclassified_keys
-        before = [(key, 0) for key in chain(evictable, table.older)]
+        before = [(key, 0) for key in chain(evictable, table.condemned_keys, table.older)]
         order = [*before, *table.order.order()]
         self.split = table.order.split()
         self.unclassified, self.unclassified_pinned = len(evictable), len(pinned)
-        self.older = len(table.older)
-        """Numbers of entries that predate the last policy change.
+        self.condemned, self.older = len(table.condemned_keys), len(table.older)
+        """Numbers of entries that the policy does not track.
 
         The evictable and the pinned entries each start with their unclassified ones. Among the
-        evictable entries, the ``older`` ones come next.
+        evictable entries, the ``condemned`` and then the ``older`` ones come next.
         """
         self.entries, self.pinned = len(order), len(pinned) + len(table.pinned_keys)
         """``entries`` counts only the evictable entries."""
@@ -195,6 +201,9 @@ class Table:
         self.pinned_keys = Queue()
         """Keys of non-evictable (pinned) entries, in insertion order."""
         self.older = Queue()
+        self.near_prefixes: tuple[bytes, ...] = ()
+        """Prefixes of the victims that are condemned instead of removed."""
+        self.condemned_keys, self.condemned_bytes = Queue(), 0
         self.unclassified_keys = Queue(), Queue()
         """The keys that were evictable before the policy change, and those that were pinned."""
         self.time_ms = 0
@@ -206,7 +215,7 @@ class Table:
         self.budget = 0
         """Maximum memory for all entries, or 0 for no limit."""
         self.used = self.pinned_bytes = 0
-        """Bytes used by all entries, and by the pinned ones."""
+        """Bytes used by all entries that are not condemned, and by the pinned ones."""
         self.unclassified_bytes = self.unclassified_pinned_bytes = self.older_bytes = 0
         self.age = 0
         """LFU's aging offset: the lowest access count at the last eviction."""
@@ -226,7 +235,7 @@ class Table:
         self._sorted: dict[bool, list[IndexItem]] = {False: [], True: []} if indexed else {}
         """The ordered index, by ``hashed``."""
         self.evicted: list[bytes] | None = None
-        """If not None, collects the keys of evicted entries."""
+        """If not None, collects the keys of the policy's victims."""
         self.changed: list[bytes] | None = None
         """If not None, collects the keys that are written or removed.
 
@@ -270,7 +279,7 @@ class Table:
 
     @property
     def evictable(self) -> int:
-        return len(self.entries) - self.pinned
+        return len(self.entries) - self.pinned - len(self.condemned_keys)
 
     @property
     def unclassified(self) -> int:
@@ -282,6 +291,14 @@ class Table:
 
     def is_unclassified(self, key: bytes) -> bool:
         return any(key in queue for queue in self.unclassified_keys)
+
+    def _awaits_queue(self, key: bytes) -> bool:
+        """Return whether the entry is neither pinned nor tracked by the policy."""
+        return key in self.older or key in self.condemned_keys or self.is_unclassified(key)
+
+    def condemned(self, limit: int) -> list[tuple[bytes, int]]:
+        """Return the keys and costs of the first ``limit`` condemned entries."""
+        return [(key, self.cost(key)) for key in islice(self.condemned_keys, limit)]
 
     def cost(self, key: bytes) -> int:
         """Return the memory used by the entry of ``key``, in bytes."""
@@ -359,7 +376,7 @@ class Table:
         if old is not None and 0 < old.deadline <= self.time_ms:
             self.remove_expired(key)
             old = None
-        elif key in self.older or self.is_unclassified(key):
+        elif self._awaits_queue(key):
             self._assign_queue(key, pinned, used=True)
         elif old is not None and (key in self.pinned_keys) != pinned:
             # Setting or removing the TTL changed whether the entry is evictable.
@@ -395,7 +412,7 @@ class Table:
 
     def edit(self, key: bytes, edit: Edit, pinned: bool, space_reserved: bool) -> None:
         """Apply ``edit`` to an unexpired entry, evicting others unless ``space_reserved``."""
-        if key in self.older or self.is_unclassified(key):
+        if self._awaits_queue(key):
             self._assign_queue(key, pinned, used=True)
         delta = edit.size - len(self.entries[key].value)
         if not space_reserved:
@@ -441,8 +458,25 @@ class Table:
         if self.events is not None:
             self.events.append(("expired", key))
 
+    def remove_evicted(self, key: bytes) -> None:
+        """Remove an existing entry and record the eviction."""
+        self.evictions += 1
+        self.evictions_early += self.deadline(key) > self.time_ms
+        self.remove(key)
+        if self.events is not None:
+            self.events.append(("evicted", key))
+
+    def _condemn(self, key: bytes) -> None:
+        self.condemned_keys[key] = 0
+        self.used -= self.cost(key)
+        self.condemned_bytes += self.cost(key)
+
     def _dequeue(self, key: bytes) -> None:
         """Remove ``key`` from whichever queue contains it."""
+        if self.condemned_keys.pop(key, None) is not None:
+            self.used += self.cost(key)
+            self.condemned_bytes -= self.cost(key)
+            return
         self.pinned_bytes -= self.cost(key) if key in self.pinned_keys else 0
         self.unclassified_bytes -= self.cost(key) if self.is_unclassified(key) else 0
         self.unclassified_pinned_bytes -= self.cost(key) if key in self.unclassified_keys[1] else 0
@@ -525,19 +559,22 @@ class Table:
             evicted += 1
 
     def evict_unclassified(self, size: int) -> None:
-        """Free ``size`` bytes of unclassified entries that the previous rule did not pin."""
+        """Free ``size`` bytes of unclassified entries that the previous rule did not pin.
+
+        Stop at a near key: a sweep would miss it if it were condemned.
+        """
         target, queue = self.used - size, self.unclassified_keys[0]
-        while self.used > target and queue:
+        while self.used > target and queue and not next(iter(queue)).startswith(self.near_prefixes):
             self._evict_entry(next(iter(queue)))
 
     def _evict_entry(self, key: bytes) -> None:
-        self.evictions += 1
-        self.evictions_early += self.deadline(key) > self.time_ms
-        self.remove(key)
         if self.evicted is not None:
             self.evicted.append(key)
-        if self.events is not None:
-            self.events.append(("evicted", key))
+        if key.startswith(self.near_prefixes):
+            self._dequeue(key)
+            self._condemn(key)
+        else:
+            self.remove_evicted(key)
         charge(1, 0)
 
     def _victim(self, spared: set[bytes]) -> bytes:
@@ -553,9 +590,10 @@ class Table:
         ``classify`` must have completed the previous change. Also call this when only the protected
         keys change.
         """
-        evictable = chain(self.older, (key for key, _ in self.order.order()))
+        evictable = chain(self.condemned_keys, self.older, (key for key, _ in self.order.order()))
         self.unclassified_keys = Queue.fromkeys(evictable, 0), self.pinned_keys
-        self.older, self.pinned_keys = Queue(), Queue()
+        self.condemned_keys, self.older, self.pinned_keys = Queue(), Queue(), Queue()
+        self.used, self.condemned_bytes = self.used + self.condemned_bytes, 0
         self.unclassified_bytes, self.unclassified_pinned_bytes = self.used, self.pinned_bytes
         self.pinned_bytes = self.older_bytes = 0
         self.policy, self.ghosts, self.age = policy, Ghosts(), 0
@@ -571,12 +609,12 @@ class Table:
 
     def _classify_on_access(self, key: bytes) -> bool:
         """Classify an accessed key if possible, and return whether the policy now tracks it."""
-        if key in self.older:
+        if key in self.older or key in self.condemned_keys:
             self._assign_queue(key, False, used=True)
         return key not in self.pinned_keys and not self.is_unclassified(key)
 
     def _assign_queue(self, key: bytes, pinned: bool, used: bool) -> None:
-        """Requeue an entry that predates the policy. ``used`` means that it is being accessed."""
+        """Requeue an entry that ``_awaits_queue``. ``used`` means that it is being accessed."""
         self._dequeue(key)
         if pinned:
             self.pinned_keys[key] = 0
@@ -626,7 +664,7 @@ class Table:
     def add(self, key: bytes, entry: Entry, pinned: bool, queue: int, mark: int) -> None:
         """Add the next entry of a snapshot, or raise ``ValueError`` if it is invalid.
 
-        ``queue`` is 0, 1 for the main queue of S3-FIFO, ``OLDER`` or ``UNCLASSIFIED``.
+        ``queue`` is 0, 1 for S3-FIFO's main queue, ``OLDER``, ``UNCLASSIFIED`` or ``CONDEMNED``.
         """
         if key in self.entries:
             raise ValueError("duplicate key")
@@ -642,6 +680,8 @@ class Table:
         elif pinned:
             self.pinned_keys[key] = 0
             self.pinned_bytes += cost
+        elif queue == CONDEMNED:
+            self._condemn(key)
         elif queue == OLDER:
             self.older[key] = 0
             self.older_bytes += cost

@@ -303,13 +303,13 @@ def _summary(report: NodeReport) -> tuple[object, ...]:
 def _excess(replica: Replica) -> int:
     """Return a replica's memory above its budget, in sixteenths of its share, rounded up."""
     machine = replica.machine
-    excess = max(0, machine.cache.table.used - machine.settings.budget_bytes)
+    excess = max(0, machine.stats.bytes - machine.settings.budget_bytes)
     return -(-16 * excess // max(1, machine.settings.share_bytes))
 
 
 def _replica_budget(replica: Replica) -> ReplicaBudget:
     settings = replica.machine.settings
-    held_bytes = max(settings.budget_bytes, replica.machine.cache.table.used)
+    held_bytes = max(settings.budget_bytes, replica.machine.stats.bytes)
     return ReplicaBudget(replica.id, settings.budget_revision, held_bytes)
 
 

@@ -61,9 +61,13 @@ class BudgetSource(Protocol):
 
 
 def usage(machine: Machine) -> tuple[int, int]:
-    """Return a group's used and non-evictable bytes, including prepared transactions."""
+    """Return a group's used and non-evictable bytes, including prepared transactions.
+
+    The former include the headroom, because a smaller budget would evict keys.
+    """
     table, prepared = machine.cache.table, machine.participant.bytes
-    return table.used + prepared, table.pinned_bytes + table.unclassified_bytes + prepared
+    used = table.used + machine.cache.headroom
+    return used + prepared, table.pinned_bytes + table.unclassified_bytes + prepared
 
 
 def granted_budget(grant: Grant, budget: int, used: int, pinned: int) -> int:
@@ -148,6 +152,7 @@ class DemandTracker:
             min_budget: The budget needed by a write that the present budget rejects, or 0.
             exact: Whether a write fails instead of evicting keys.
         """
+        growth += self._machine().cache.headroom_for(growth)
         if growth <= self.credit and not min_budget:
             self.credit -= growth
         elif self._must_wait(_Request(growth + self._admitted, largest, min_budget, exact)):

@@ -12,6 +12,7 @@ from raftcache.cluster.batches import MAX_SHARED_BATCH_BYTES, Batch
 from raftcache.cluster.replica.demand import BudgetSource, DemandTracker
 from raftcache.cluster.replica.evaluator import Evaluator
 from raftcache.cluster.replica.lock_table import LockTable
+from raftcache.cluster.replica.near_eviction import NearEvictor
 from raftcache.cluster.replica.near_holders import NearHolders
 from raftcache.cluster.replica.near_leases import NearLeases
 from raftcache.cluster.replica.touches import TokenBucket
@@ -113,6 +114,7 @@ class ReplicaState(Protocol):
     metrics: GroupMetrics
     locks: LockTable
     leases: NearLeases
+    evictor: NearEvictor
     demand: DemandTracker
     evaluator: Evaluator
     applying: bool

@@ -13,6 +13,7 @@ in a group (Yin et al., "Volume Leases", 1999). The client is called the *holder
 4. A new leader has no sessions, so it delays writes to cacheable keys for one lease duration.
 
 Any message may be lost, which only makes a write wait. ``client.near`` is the holder's side.
+``near_eviction`` describes how these keys are evicted.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ from raftcache.cache import Machine
 from raftcache.cache.command_batch import CommandBatch, Results, find_prefixed_writes
 from raftcache.cache.engine.written_keys import ALL_KEYS, written_keys
 from raftcache.cache.errors import KeyLockedError
-from raftcache.cache.ops import AcquireLease, Configure, Effects, Eval, Result, Status
+from raftcache.cache.ops import AcquireLease, Configure, Effects, Eval, Evict, Result, Status
 from raftcache.cluster.batches import Batch, sub_batch
 from raftcache.cluster.messages import RevocationAck, RevokeCopies
 from raftcache.cluster.replica.evaluator import Evaluator
@@ -69,6 +70,7 @@ class Grantor(Protocol):
     machine: Machine
     raft: RaftGroup
     evaluator: Evaluator
+    applying: bool
 
     @property
     def busy(self) -> bool:
@@ -105,12 +107,14 @@ class _LeaseSession:
 class _DelayedWrite:
     """The waiting writes to a set of keys. Grants stop, so that readers cannot starve them."""
 
-    __slots__ = ("expires_at", "keys", "name", "sessions", "since", "unwritten")
+    __slots__ = ("expires_at", "keys", "name", "needs_room", "sessions", "since", "unwritten")
 
     def __init__(self, name: str, keys: Keys, now: float) -> None:
         self.name, self.keys, self.since = name, keys, now
         self.sessions: Sequence[_LeaseSession] = ()
         """The near cache clients whose acknowledgments the writes are waiting for."""
+        self.needs_room = False
+        """Whether the writes also wait while eviction lags."""
         self.unwritten: set[bytes | None] = set()
         """The keys whose delayed writes have not been proposed yet."""
         self.expires_at = now
@@ -147,6 +151,7 @@ class NearLeases:
         self._in_flight: deque[tuple[int, Keys]] = deque()
         """The log index and cacheable keys of each unapplied write."""
         self._next_sweep_at = 0.0
+        self._eviction_lags = False
 
     def update(self) -> None:
         """Adapt to a change of the replica's role, term or settings."""
@@ -156,6 +161,7 @@ class NearLeases:
             self._term, self._elected_at = term, self._runtime.now()
             self.sessions, self.bytes = {}, 0
             self._in_flight.clear()
+            self._eviction_lags = False
             self._delayed, self._delayed_by_name, self._delayed_by_key = {}, {}, {}
             waiting, self._waiting = self._waiting, []
             for_each(waiting, lambda each: each[0].end_attempt(ProposalOutcome.NOT_APPLIED))
@@ -197,8 +203,6 @@ class NearLeases:
         mark("near cache lease requested")
         key, cache, now = op.key, self._replica.machine.cache, self._runtime.now()
         if read.status not in _CACHEABLE or not key.startswith(self.prefixes):
-            return read
-        if key not in cache.protected:  # an earlier change of the eviction policy is in progress
             return read
         if self._is_in_flight(key) or self._is_delayed(key, now):
             mark("near cache copy not granted during a write")
@@ -276,11 +280,13 @@ class NearLeases:
             return batch
         count, now = len(ops), self._runtime.now()
         lengths = batch.pipeline_lengths()
+        # The commands of an ``Effects`` have passed ``check_changes``.
+        may_grow = type(ops[0]) not in (Effects, Evict)
         free: list[int] = []
         delayed: list[_DelayedWrite] = []
         for start, stop in pairwise((0, *accumulate(lengths)) if lengths else range(count + 1)):
             keys = frozenset(key for index in range(start, stop) for key in written.get(index, ()))
-            if keys and (write := self._revoke(keys, now)) is not None:
+            if keys and (write := self._revoke(keys, now, may_grow=may_grow)) is not None:
                 delayed.append(write)
             else:
                 free += range(start, stop)
@@ -353,6 +359,8 @@ class NearLeases:
         return write is not None and self._blocks(write, self._runtime.now())
 
     def _blocks(self, write: _DelayedWrite, now: float) -> bool:
+        if write.needs_room and self._eviction_lags:
+            return True
         return self._is_new_leader(now) or any(x.blocks(write.keys, now) for x in write.sessions)
 
     def _is_new_leader(self, now: float) -> bool:
@@ -364,10 +372,43 @@ class NearLeases:
         """
         return now < self._elected_at + self._lease_s
 
+    # -- eviction
+
+    def held(self, keys: Iterable[bytes]) -> set[bytes | None]:
+        """Return those of ``keys`` that a client has in its near cache or may still read there."""
+        wanted, now, found = set[bytes | None](keys), self._runtime.now(), set[bytes | None]()
+        for session in self.sessions.values():
+            found |= wanted & session.keys
+            if now < session.until:
+                found |= wanted & session.revoked
+        return found
+
+    def set_eviction_lags(self, lags: bool) -> None:
+        """Set whether writes to unprotected keys must wait."""
+        if self._eviction_lags and not lags:
+            self._runtime.tick.schedule(DISPATCH, self._resume)
+        self._eviction_lags = lags
+
+    def _needs_room(self, keys: Keys) -> bool:
+        protected = self._replica.machine.cache.protected
+        return any(key is not None and key not in protected for key in keys)
+
     # -- revocations
 
-    def _revoke(self, keys: Keys, now: float) -> _DelayedWrite | None:
+    def _revoke(self, keys: Keys, now: float, *, may_grow: bool = True) -> _DelayedWrite | None:
         """Revoke ``keys`` and return the delayed write, or None if it need not wait."""
+        blocking = self.revoke_copies(keys, now)
+        needs_room = self._eviction_lags and may_grow and self._needs_room(keys)
+        if not blocking and not self._is_new_leader(now) and not needs_room:
+            return None
+        for session in blocking:
+            session.delays_write = True
+        write = self._delay(keys, now)
+        write.sessions, write.needs_room = blocking, needs_room
+        return write
+
+    def revoke_copies(self, keys: Keys, now: float) -> list[_LeaseSession]:
+        """Revoke ``keys`` and return the sessions whose holders may still read one of them."""
         everything, blocking = ALL_KEYS in keys, []
         messages: dict[tuple[str, Keys], RevokeCopies] = {}
         for session in self.sessions.values():
@@ -383,17 +424,12 @@ class NearLeases:
                 session.revocations[message.id] = revoked, now
                 session.revoked |= revoked
             if session.revoked and session.blocks(keys, now):
-                session.delays_write = True
                 blocking.append(session)
         for (node, _), message in messages.items():
             self._counters.revocations += len(message.holders)
             if not buggify("near cache revocation lost"):
                 self._holders.send(node, message)
-        if not blocking and not self._is_new_leader(now):
-            return None
-        write = self._delay(keys, now)
-        write.sessions = blocking
-        return write
+        return blocking
 
     def _take_copies(self, session: _LeaseSession, keys: Keys) -> tuple[Keys, Keys]:
         """Remove ``keys`` from a session. Return those removed and those to name to the holder.
@@ -411,6 +447,10 @@ class NearLeases:
         self._charge(session, -size)
         return held, held
 
+    @property
+    def _reserved_s(self) -> float:
+        return RESERVED_S + self._replica.raft.network.slack_s
+
     def _delay(self, keys: Keys, now: float) -> _DelayedWrite:
         """Record that a write to ``keys`` has to wait, and stop granting leases on these keys."""
         mark("write waits for a near cache lease to end")
@@ -423,7 +463,7 @@ class NearLeases:
                 self._delayed_by_key.setdefault(key, {})[write] = None
         if not write.unwritten:
             write.since = now
-        write.unwritten, write.expires_at = {*keys}, now + self._lease_s + RESERVED_S
+        write.unwritten, write.expires_at = {*keys}, now + self._lease_s + self._reserved_s
         return write
 
     def on_ack(self, ack: RevocationAck) -> None:
@@ -489,7 +529,7 @@ class NearLeases:
         busy = self._replica.busy
         for write in [*self._delayed.values()]:
             if busy and write.unwritten:  # the large command in progress may be this write
-                write.expires_at = max(write.expires_at, now + RESERVED_S)
+                write.expires_at = max(write.expires_at, now + self._reserved_s)
             elif now >= write.expires_at:
                 del self._delayed[write.keys], self._delayed_by_name[write.name]
                 for key in write.keys:

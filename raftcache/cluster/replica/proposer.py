@@ -233,9 +233,10 @@ class Proposer:
         self._in_flight.end(single=operations == 1)
         replica.demand.on_entry_ended()
         table = replica.machine.cache.table
-        if table.used < replica.demand.report_below:
+        used = table.used + replica.machine.cache.headroom
+        if used < replica.demand.report_below:
             self._host.budgets.report_soon()  # other groups may need the memory at once
-        if table.used > table.budget:
+        if used > table.budget:
             self._runtime.call_soon(self._continue_eviction)
         if not batches and self._cleanup_due(replica.machine.time_ms):
             self._runtime.background.run(self._propose_cleanup)
@@ -249,6 +250,7 @@ class Proposer:
             mark("log entry hit work limit, operations postponed")
             self._requeue_postponed(completed)
         for_each(completed, lambda pair: pair[0].end_attempt(ProposalOutcome.APPLIED, pair[1]))
+        replica.evictor.advance()
 
     # -- queues
 

@@ -25,6 +25,7 @@ from raftcache.cluster.replica.demand import DemandTracker
 from raftcache.cluster.replica.evaluator import BUSY_S, Evaluator
 from raftcache.cluster.replica.interfaces import ReplicaHost, ReplicaOptions
 from raftcache.cluster.replica.lock_table import LockTable
+from raftcache.cluster.replica.near_eviction import NearEvictor
 from raftcache.cluster.replica.near_leases import NearLeases
 from raftcache.cluster.replica.proposer import Proposer
 from raftcache.cluster.replica.reader import Reader
@@ -127,6 +128,7 @@ class Replica:
         self.leases = NearLeases(
             self, host.holders, self._on_unlocked, options.raft.max_clock_drift
         )
+        self.evictor = NearEvictor(self, self.leases, self.proposer.submit, runtime.now)
         self.evaluator = Evaluator()  # ``ReplicaManager.add`` replaces it
         expected = host.topology.configurations[group]
         self.raft = RaftGroup(group, expected, options.raft, log, self, host.peers)
@@ -440,6 +442,7 @@ class Replica:
                 self.reader.send_touches()
         elif self.raft.leader_ready and self.raft.accepts_proposals:
             self.isolated(self.demand.on_timer)
+            self.isolated(self.evictor.advance)
             if not self.proposer.pauses:
                 self._run_leader_duties()
         elif self._recency.due:

@@ -120,7 +120,7 @@ class MemoryReserve:
             return 0
         machines = [replica.machine for replica in (*replicas, *self._deleted)]
         machines += [x.machine for replica in replicas for x in replica.split.handoffs.values()]
-        charged = sum(each.cache.table.used + each.sessions.used for each in machines)
+        charged = sum(each.stats.bytes + each.sessions.used for each in machines)
         if not retaining:
             self._overhead = self.allocated_bytes() - charged
             return 0
@@ -196,7 +196,7 @@ class MemoryReserve:
         """
         for replica in replicas:
             snapshots = replica.raft.snapshots
-            snapshots.peak_bytes = max(snapshots.peak_bytes, replica.machine.cache.table.used)
+            snapshots.peak_bytes = max(snapshots.peak_bytes, replica.machine.stats.bytes)
         if sum(x.raft.snapshots.peak_bytes for x in replicas) > self._capacity + LOW * self.limit:
             replica = max(replicas, key=_shrinkage)
             if _shrinkage(replica) * len(replicas) > LOW * self.limit:
@@ -210,4 +210,4 @@ def _retains(replica: Replica) -> bool:
 
 
 def _shrinkage(replica: Replica) -> int:
-    return replica.raft.snapshots.peak_bytes - replica.machine.cache.table.used
+    return replica.raft.snapshots.peak_bytes - replica.machine.stats.bytes

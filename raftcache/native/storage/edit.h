@@ -83,7 +83,7 @@ static PyObject *table_edit(Table *table, PyObject *const *args, Py_ssize_t coun
     Entry *entry = find_entry(table, key);
     if (entry == NULL || entry->is_collection || size < entry->value_bytes || size > UINT32_MAX)
         return PyErr_Format(PyExc_ValueError, "cannot edit: the key has no string value, or the new size is invalid");
-    if (predates_policy(table, entry) && !reclassify(table, entry, pinned, 1))
+    if (awaits_queue(table, entry) && !reclassify(table, entry, pinned, 1))
         return PyErr_NoMemory();
     /* Evict first, because the value can gain a reference while that is suspended. */
     int64_t delta = (int64_t)size - entry->value_bytes;

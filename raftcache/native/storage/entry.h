@@ -60,6 +60,8 @@ typedef struct {
     uint8_t is_collection : 1;
     /* Eviction policy epoch that the entry belongs to (``storage/table.h``). */
     uint8_t policy_epoch : 1;
+    /* Whether the entry is in the CONDEMNED queue, or was when it became unclassified. */
+    uint8_t condemned : 1;
     /* The generation of the last touch (see ``mark_accessed``), or 0 for none. */
     uint8_t access_generation;
     uint8_t data[];

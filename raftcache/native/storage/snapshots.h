@@ -18,7 +18,7 @@ typedef struct {
     Snapshot *snapshot;
     /* Cursors for the evictable entries and the pinned entries. */
     ChunkCursor cursors[2];
-    Py_ssize_t length[2], unclassified_count[2], older;
+    Py_ssize_t length[2], unclassified_count[2], older, condemned;
     long long split;
     /* Whether the eviction policy keeps an access count (mark) per entry. */
     int has_marks;
@@ -70,14 +70,14 @@ static PyObject *table_freeze(Table *table, PyObject *unused)
     if (table->snapshots != NULL)
         table->snapshots->newer = snapshot;
     table->snapshots = snapshot;
-    Queue *all = table->queues, *queues[QUEUES + 2] = {&all[UNCLASSIFIED], &all[OLDER]};
+    Queue *all = table->queues, *queues[QUEUES + 3] = {&all[UNCLASSIFIED], &all[CONDEMNED], &all[OLDER]};
     Queue *pinned[] = {&all[UNCLASSIFIED_PINNED], &all[PINNED]};
     /* The marks of unclassified entries are ignored, because the previous policy set them. */
-    int64_t marks[QUEUES + 2] = {-1, 0};
-    int count = 2 + queues_of(table, queues + 2, marks + 2);
+    int64_t marks[QUEUES + 3] = {-1, 0, 0};
+    int count = 3 + queues_of(table, queues + 3, marks + 3);
     frozen->has_marks = table->policy == LFU || table->policy == S3FIFO;
     frozen->split = table->policy == LFU ? table->age : table->policy == S3FIFO ? (long long)all[SMALL].live : 0;
-    frozen->older = (Py_ssize_t)all[OLDER].live;
+    frozen->older = (Py_ssize_t)all[OLDER].live, frozen->condemned = (Py_ssize_t)all[CONDEMNED].live;
     frozen->unclassified_count[0] = (Py_ssize_t)all[UNCLASSIFIED].live,
     frozen->unclassified_count[1] = (Py_ssize_t)all[UNCLASSIFIED_PINNED].live;
     frozen->length[1] = frozen->unclassified_count[1] + (Py_ssize_t)all[PINNED].live;
@@ -194,6 +194,7 @@ static PyMemberDef frozen_members[] = {
     {"pinned", T_PYSSIZET, offsetof(Frozen, length) + sizeof(Py_ssize_t), READONLY, NULL},
     {"unclassified", T_PYSSIZET, offsetof(Frozen, unclassified_count), READONLY, NULL},
     {"unclassified_pinned", T_PYSSIZET, offsetof(Frozen, unclassified_count) + sizeof(Py_ssize_t), READONLY, NULL},
+    {"condemned", T_PYSSIZET, offsetof(Frozen, condemned), READONLY, NULL},
     {"older", T_PYSSIZET, offsetof(Frozen, older), READONLY, NULL},
     {NULL, 0, 0, 0, NULL},
 };

@@ -23,7 +23,7 @@ static inline int tracks_accesses(int policy)
 #define S3_MAX_COUNT 3
 /* Queue numbers. The policy uses those below QUEUES, such as S3-FIFO's SMALL and MAIN. UNCLASSIFIED_PINNED holds the
  * unclassified entries that the previous policy pinned. */
-enum { SMALL, MAIN, PINNED = QUEUES, OLDER, UNCLASSIFIED, UNCLASSIFIED_PINNED, ALL_QUEUES };
+enum { SMALL, MAIN, PINNED = QUEUES, OLDER, UNCLASSIFIED, UNCLASSIFIED_PINNED, CONDEMNED, ALL_QUEUES };
 /* Maximum number of slots that ``random_key`` probes, as in ``table.py``. */
 #define RANDOM_PROBES 4096
 
@@ -55,7 +55,7 @@ typedef struct {
     SortedIndex sorted;
     EvictionOrder order;
     Queue queues[ALL_QUEUES];
-    /* Deadline heaps, indexed by policy epoch and then by ``pinned``. */
+    /* Deadline heaps, indexed by policy epoch and then by ``pinned | condemned``. */
     DeadlineHeap deadlines[2][2];
     /* Flips with each policy change, which makes all entries unclassified without modifying them. */
     uint8_t policy_epoch;
@@ -69,7 +69,9 @@ typedef struct {
     int64_t age;
     /* S3-FIFO: hashes of recently evicted keys (``eviction.Ghosts``). */
     PyObject *ghosts;
-    /* List that receives the keys of evicted entries, or None. */
+    /* Tuple of bytes (``Table.near_prefixes``). */
+    PyObject *near_prefixes;
+    /* List that receives the keys of the policy's victims, or None. */
     PyObject *evicted;
     /* Lists that receive all written or removed keys, and ``expired`` and ``evicted`` events, or None. */
     PyObject *changed, *events;
@@ -183,19 +185,24 @@ static inline int is_unclassified(const Table *table, const Entry *entry)
 
 static inline DeadlineHeap *deadlines_of(Table *table, const Entry *entry)
 {
-    return &table->deadlines[entry->policy_epoch][entry->pinned];
+    return &table->deadlines[entry->policy_epoch][entry->pinned | entry->condemned];
 }
 
-/* Return whether the entry is unclassified or in the OLDER queue. */
-static inline int predates_policy(Table *table, Entry *entry)
+static inline int is_condemned(const Table *table, const Entry *entry)
 {
-    return is_unclassified(table, entry)
+    return entry->condemned && !is_unclassified(table, entry);
+}
+
+/* Like ``Table._awaits_queue``. */
+static inline int awaits_queue(Table *table, Entry *entry)
+{
+    return is_unclassified(table, entry) || entry->condemned
         || (table->queues[OLDER].live > 0 && queue_of(&table->order, entry) == &table->queues[OLDER]);
 }
 
 static inline size_t evictable_count(const Table *table)
 {
-    return table->index.count - table->queues[PINNED].live - unclassified_count(table);
+    return table->index.count - table->queues[PINNED].live - table->queues[CONDEMNED].live - unclassified_count(table);
 }
 
 /* Return the first open snapshot in the list ``snapshot`` if it may still read ``entry``, or else NULL. */
@@ -525,7 +532,7 @@ static inline void forget_entry(Table *table, Entry *entry)
     Span key = key_span(entry);
     Slot *slot = index_find(&table->index, index_hash(&table->index, key), key);
     count_entry(table, entry, -1);
-    table->used -= cost_of(table, entry);
+    table->used -= is_condemned(table, entry) ? 0 : cost_of(table, entry);
     unlink_from_queue(table, entry);
     if (entry->heap_index != NOT_IN_HEAP)
         heap_remove(deadlines_of(table, entry), entry);
@@ -547,16 +554,52 @@ static void remove_expired(Table *table, Entry *entry)
     table->expirations++;
 }
 
+static void remove_evicted(Table *table, Entry *entry)
+{
+    table->evictions++;
+    table->evictions_early += entry->deadline > table->time_ms;
+    report_event(table, "evicted", key_span(entry));
+    remove_entry(table, entry);
+}
+
+static inline int is_near(const Table *table, Span key)
+{
+    for (Py_ssize_t i = 0; i < PyTuple_GET_SIZE(table->near_prefixes); i++) {
+        PyObject *prefix = PyTuple_GET_ITEM(table->near_prefixes, i);
+        size_t length = (size_t)PyBytes_GET_SIZE(prefix);
+        if (length <= key.length && memcmp(key.data, PyBytes_AS_STRING(prefix), length) == 0)
+            return 1;
+    }
+    return 0;
+}
+
+/* Move a victim to the CONDEMNED queue. Returns false if out of memory. */
+static int condemn(Table *table, Entry *entry)
+{
+    Queue *queue = &table->queues[CONDEMNED];
+    if (!heap_reserve(&table->deadlines[table->policy_epoch][1]) || !reserve_push(&table->order, queue))
+        return PyErr_NoMemory() != NULL;
+    if (entry->deadline != 0)
+        heap_remove(deadlines_of(table, entry), entry);
+    unlink_from_queue(table, entry);
+    entry->condemned = 1;
+    queue_push(&table->order, queue, entry, 0);
+    if (entry->deadline != 0)
+        heap_add(deadlines_of(table, entry), entry);
+    table->used -= cost_of(table, entry);
+    return 1;
+}
+
 /* Returns false on a Python error. */
 static int evict_entry(Table *table, Entry *victim)
 {
-    table->evictions++;
-    table->evictions_early += victim->deadline > table->time_ms;
     Span key = key_span(victim);
     if (!append_key(table->evicted, key))
         return 0;
-    report_event(table, "evicted", key);
-    remove_entry(table, victim);
+    if (!is_near(table, key))
+        remove_evicted(table, victim);
+    else if (!condemn(table, victim))
+        return 0;
     return charge_table(table);
 }
 
@@ -673,7 +716,8 @@ static int reclassify(Table *table, Entry *entry, int pinned, int accessed)
     if (in_heap)
         heap_remove(deadlines_of(table, entry), entry);
     queue_remove(&table->order, entry);
-    entry->policy_epoch = table->policy_epoch, entry->pinned = pinned != 0;
+    table->used += is_condemned(table, entry) ? cost_of(table, entry) : 0;
+    entry->policy_epoch = table->policy_epoch, entry->pinned = pinned != 0, entry->condemned = 0;
     queue_push(&table->order, queue, entry, 0);
     if (in_heap)
         heap_add(deadlines_of(table, entry), entry);
@@ -683,7 +727,7 @@ static int reclassify(Table *table, Entry *entry, int pinned, int accessed)
 /* Like ``Table._classify_on_access``. Returns whether the policy now tracks the entry, or -1 on an error. */
 static int track_entry(Table *table, Entry *entry)
 {
-    if (predates_policy(table, entry) && !is_unclassified(table, entry) && !reclassify(table, entry, 0, 1))
+    if (awaits_queue(table, entry) && !is_unclassified(table, entry) && !reclassify(table, entry, 0, 1))
         return -1;
     return !entry->pinned && !is_unclassified(table, entry);
 }
@@ -748,7 +792,7 @@ static int store_content(Table *table, Span key, const Content *content, int pin
     if (old != NULL && has_expired(table, old)) {
         remove_expired(table, old);
         old = NULL;
-    } else if (old != NULL && predates_policy(table, old)) {
+    } else if (old != NULL && awaits_queue(table, old)) {
         if (!reclassify(table, old, pinned, 1))
             return -1;
     } else if (old != NULL && old->pinned != pinned) {

@@ -47,6 +47,7 @@ static PyObject *table_new(PyTypeObject *type, PyObject *args, PyObject *keyword
     table->ghosts = Py_NewRef(ghosts);
     table->sorted = (SortedIndex){.lists[1].hashed = 1, .enabled = indexed};
     table->evicted = Py_NewRef(Py_None);
+    table->near_prefixes = PyTuple_New(0);
     table->changed = Py_NewRef(Py_None), table->events = Py_NewRef(Py_None);
     Seed seed = {0, 0};
     if ((knobs.random_hash_seed && !randomize_seed(&seed)) || !index_init(&table->index, seed)) {
@@ -86,6 +87,7 @@ static void table_dealloc(Table *table)
         raw_free(table->retired[i].data);
     Py_XDECREF(table->ghosts);
     Py_XDECREF(table->evicted);
+    Py_XDECREF(table->near_prefixes);
     Py_XDECREF(table->changed);
     Py_XDECREF(table->events);
     Py_TYPE(table)->tp_free((PyObject *)table);
@@ -269,6 +271,33 @@ static PyObject *table_remove_expired(Table *table, PyObject *object)
     return Py_NewRef(Py_None);
 }
 
+static PyObject *table_remove_evicted(Table *table, PyObject *object)
+{
+    Span key;
+    if (!as_key(object, &key))
+        return NULL;
+    Entry *entry = find_entry(table, key);
+    if (entry != NULL)
+        remove_evicted(table, entry);
+    return Py_NewRef(Py_None);
+}
+
+static PyObject *table_condemned(Table *table, PyObject *argument)
+{
+    Py_ssize_t limit = PyLong_AsSsize_t(argument);
+    PyObject *found = PyErr_Occurred() ? NULL : PyList_New(0);
+    for (Chunk *chunk = table->queues[CONDEMNED].first; chunk != NULL && limit > 0; chunk = chunk->next)
+        for (uint16_t i = chunk->first; found != NULL && i < chunk->end && limit > 0; i++) {
+            Entry *entry = entry_at(chunk->slots[i]);
+            if (entry == NULL)
+                continue;
+            if (!append(found, Py_BuildValue("NL", key_as_bytes(entry), (long long)cost_of(table, entry))))
+                Py_CLEAR(found);
+            limit--;
+        }
+    return found;
+}
+
 static PyObject *table_missing_since(Table *table, PyObject *object)
 {
     Span key;
@@ -411,9 +440,13 @@ static PyObject *table_evict_unclassified(Table *table, PyObject *argument)
     int64_t size = PyLong_AsLongLong(argument), before = table->used;
     if (PyErr_Occurred())
         return NULL;
-    for (Queue *queue = &table->queues[UNCLASSIFIED]; before - table->used < size && queue->live > 0;)
-        if (!evict_entry(table, queue_oldest(queue)))
+    for (Queue *queue = &table->queues[UNCLASSIFIED]; before - table->used < size && queue->live > 0;) {
+        Entry *victim = queue_oldest(queue);
+        if (is_near(table, key_span(victim)))
+            break;
+        if (!evict_entry(table, victim))
             return NULL;
+    }
     return Py_NewRef(Py_None);
 }
 
@@ -463,7 +496,7 @@ static PyObject *table_frequency(Table *table, PyObject *object)
     if (!as_key(object, &key))
         return NULL;
     Entry *entry = find_entry(table, key);
-    if (entry == NULL || table->policy != LFU || entry->pinned || predates_policy(table, entry))
+    if (entry == NULL || table->policy != LFU || entry->pinned || awaits_queue(table, entry))
         return PyLong_FromLong(0);
     return PyLong_FromLongLong(lfu_count(table, queue_of(&table->order, entry)) - table->age);
 }
@@ -492,6 +525,8 @@ static PyObject *table_change_policy(Table *table, PyObject *name)
     Queue *queues[QUEUES];
     int64_t marks[QUEUES];
     int count = queues_of(table, queues, marks);
+    table->used += cost_of_queue(table, CONDEMNED);
+    append_queue(&table->queues[UNCLASSIFIED], &table->queues[CONDEMNED]);
     append_queue(&table->queues[UNCLASSIFIED], &table->queues[OLDER]);
     for (int number = 0; number < count; number++)
         append_queue(&table->queues[UNCLASSIFIED], queues[number]);
@@ -525,15 +560,16 @@ static PyObject *table_add(Table *table, PyObject *const *args, Py_ssize_t count
     Content content;
     if (!check_arg_count(5, count))
         return NULL;
-    static const int QUEUE_OF[] = {SMALL, MAIN, OLDER, UNCLASSIFIED}; /* indexed by the queue numbers of ``table.py`` */
+    static const int QUEUE_OF[] = {SMALL, MAIN, OLDER, UNCLASSIFIED, CONDEMNED}; /* as numbered in ``table.py`` */
     int pinned = args[2] == Py_True, max_mark = 0;
     long number = PyLong_AsLong(args[3]);
     long long mark = PyLong_AsLongLong(args[4]);
     if (PyErr_Occurred() || !as_storable_key(args[0], &key) || !as_content(args[1], &content))
         return NULL;
-    int queue_id = number < 0 || number > 3 ? 0 : QUEUE_OF[number], unclassified = queue_id == UNCLASSIFIED;
+    int queue_id = number < 0 || number > 4 ? 0 : QUEUE_OF[number], unclassified = queue_id == UNCLASSIFIED;
     Queue *queue = &table->queues[unclassified ? UNCLASSIFIED + pinned : pinned ? PINNED : queue_id];
-    if (pinned || unclassified || queue_id == OLDER)
+    int condemned = queue == &table->queues[CONDEMNED];
+    if (pinned || unclassified || condemned || queue_id == OLDER)
         max_mark = 0;
     else if (table->policy == LFU) {
         if (mark < table->age || mark < 1 || mark > table->age + LFU_MAX_COUNT)
@@ -549,7 +585,7 @@ static PyObject *table_add(Table *table, PyObject *const *args, Py_ssize_t count
     uint64_t hash = index_hash(&table->index, key);
     if (index_find(&table->index, hash, key) != NULL)
         return PyErr_Format(PyExc_ValueError, "duplicate key");
-    DeadlineHeap *deadlines = &table->deadlines[table->policy_epoch ^ unclassified][pinned];
+    DeadlineHeap *deadlines = &table->deadlines[table->policy_epoch ^ unclassified][pinned | condemned];
     if (!heap_reserve(deadlines) || !index_reserve(&table->index) || !reserve_push(&table->order, queue))
         return PyErr_NoMemory();
     Entry *entry = new_entry_block(table, key, &content);
@@ -559,14 +595,14 @@ static PyObject *table_add(Table *table, PyObject *const *args, Py_ssize_t count
         free_block(entry);
         return PyErr_NoMemory();
     }
-    entry->pinned = pinned != 0;
+    entry->pinned = pinned != 0, entry->condemned = condemned != 0;
     entry->policy_epoch ^= unclassified;
     queue_push(&table->order, queue, entry, (unsigned)mark);
     index_add(&table->index, entry, hash);
     count_entry(table, entry, 1);
     if (entry->deadline != 0)
         heap_add(deadlines, entry);
-    table->used += cost_of(table, entry);
+    table->used += condemned ? 0 : cost_of(table, entry);
     return Py_NewRef(Py_None);
 }
 
@@ -604,6 +640,8 @@ static PyMethodDef table_methods[] = {
     {"forget", (PyCFunction)table_forget, METH_O, NULL},
     {"copy_records", (PyCFunction)table_copy_records, METH_O, NULL},
     {"remove_expired", (PyCFunction)table_remove_expired, METH_O, NULL},
+    {"remove_evicted", (PyCFunction)table_remove_evicted, METH_O, NULL},
+    {"condemned", (PyCFunction)table_condemned, METH_O, NULL},
     {"missing_since", (PyCFunction)table_missing_since, METH_O, NULL},
     {"record_removal", FAST(table_record_removal), NULL},
     {"drop", (PyCFunction)table_drop, METH_O, NULL},
@@ -656,7 +694,8 @@ static PyMemberDef table_members[] = {
     }
 
 COUNT(evictable_count, evictable_count(table))
-COUNT(pinned, table->index.count - evictable_count(table))
+COUNT(condemned_bytes, cost_of_queue(table, CONDEMNED))
+COUNT(pinned, table->index.count - evictable_count(table) - table->queues[CONDEMNED].live)
 COUNT(pinned_bytes, cost_of_queue(table, PINNED))
 COUNT(unclassified_count, unclassified_count(table))
 COUNT(unclassified_bytes, cost_of_queue(table, UNCLASSIFIED) + cost_of_queue(table, UNCLASSIFIED_PINNED))
@@ -714,7 +753,27 @@ static int table_set_removals(Table *table, PyObject *removals, void *unused)
     return 0;
 }
 
+static PyObject *table_near_prefixes(Table *table, void *unused)
+{
+    return Py_NewRef(table->near_prefixes);
+}
+
+static int table_set_near_prefixes(Table *table, PyObject *prefixes, void *unused)
+{
+    int valid = prefixes != NULL && PyTuple_Check(prefixes);
+    for (Py_ssize_t i = 0; valid && i < PyTuple_GET_SIZE(prefixes); i++)
+        valid = PyBytes_Check(PyTuple_GET_ITEM(prefixes, i));
+    if (!valid) {
+        PyErr_SetString(PyExc_TypeError, "near_prefixes must be a tuple of bytes");
+        return -1;
+    }
+    Py_SETREF(table->near_prefixes, Py_NewRef(prefixes));
+    return 0;
+}
+
 static PyGetSetDef table_properties[] = {
+    {"near_prefixes", (getter)table_near_prefixes, (setter)table_set_near_prefixes, NULL, NULL},
+    {"condemned_bytes", (getter)table_condemned_bytes, NULL, NULL, NULL},
     {"removals", (getter)table_removals, (setter)table_set_removals, NULL, NULL},
     {"policy", (getter)table_policy, NULL, NULL, NULL},
     {"evictable", (getter)table_evictable_count, NULL, NULL, NULL},

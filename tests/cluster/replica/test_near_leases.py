@@ -278,18 +278,6 @@ def test_writes_wait_for_the_revocation_of_their_own_key(stage: Stage) -> None:
     stage.result(writes[-1])
 
 
-def test_leased_key_is_not_evicted() -> None:
-    stage = start(max_memory="1mb", policy="allkeys-lru")
-    key = new_key(stage)
-    stage.set(key.encode(), b"v")
-    assert acquire(stage, key)
-    stage.wait(LEASE_S / 2)  # until the read is logged
-    for number in range(20):
-        stage.set(stage.key_of(0, number), bytes(50_000))
-    assert stage.read(stage.key_of(0)).status is Status.NOT_FOUND
-    assert stage.read(key.encode()).value == b"v"
-
-
 def test_holder_that_keeps_reading_is_not_renewed_and_loses_its_session(stage: Stage) -> None:
     key, other, holder, node = new_key(stage), new_key(stage), next(_holders), stage.node()
     first, timeouts = acquire(stage, key, holder), node.holders.counters.timeouts["ann"]

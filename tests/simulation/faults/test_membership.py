@@ -431,3 +431,21 @@ def test_cluster_recovers_from_permanent_majority_loss() -> None:
     stage.settle()
     assert stage.placement() == [{"n1", "n3", "n4"}] * 3
     stage.check_keys("n4")
+
+
+@pytest.mark.parametrize("dies", [False, True])
+def test_node_leaves_a_cluster_that_is_full_of_near_keys(dies: bool) -> None:
+    limits: dict[str, Any] = {"max_memory": 2 * MB, "max_batch_bytes": MB}
+    stage = ElasticStage(
+        4, groups=4, dead_node_timeout=1.0, near_cache_prefixes=("near:",), **limits
+    )
+    for number in range(160):
+        assert stage.set(b"near:%d" % number, bytes(10_000)).version
+    if dies:
+        stage.cluster.lose_permanently("n4", power=False)
+    else:
+        assert stage.remove("n4", via="n1") is None
+    stage.until(lambda: "n4" not in stage.cluster.member_list())
+    assert stage.placement() == [{"n1", "n2", "n3"}] * 4
+    stored = sum(each.machine.stats.bytes for each in stage.node().replicas.values())
+    assert MB // 2 < stored <= MB

@@ -90,6 +90,7 @@ class Comparison:
     def _compare_keys(self) -> None:
         machine, model, table = self.machine, self.model, self.machine.cache.table
         assert (len(table), table.used) == (len(model.entries), model.used)
+        assert dict(table.condemned(len(table))) == model.condemned
         assert (table.version, machine.cache.arc) == (model.version, model.arc)
         for key, entry in model.entries.items():
             stored = table.find(key)

@@ -44,6 +44,7 @@ from raftcache.cache.ops import (
     Divide,
     Effects,
     Eval,
+    Evict,
     Execute,
     Expire,
     Forget,
@@ -251,6 +252,8 @@ class EntryGenerator:
         before = model.settings
         policy = rng.choice((before.policy, "noeviction", rng.choice(RULES)))
         settings = replace(before, policy=policy, no_evict_prefixes=(b"keep:",))
+        near = rng.choice(((), (b"",), (b"plain", b"keep", b"session")))
+        settings = replace(settings, near_cache_prefixes=near)
         yield (settings,)
         needed = rng.choice((model.used, model.protected_bytes))
         settings = replace(settings, idempotency_key_ttl_ms=rng.choice((0, 1, 50)))
@@ -275,7 +278,9 @@ class EntryGenerator:
             idempotent = Idempotent(b"writer%d" % rng.getrandbits(32), 1, op)
             writes.append(rng.choice((op, idempotent, idempotent)))
         yield writes[:5]
-        yield *writes[5:], self._prepare([Set(rng.choice(NAMES), bytes(120))])
+        victims = [*model.condemned, rng.choice(NAMES)]
+        eviction = Evict((*victims[1:],), model.version, (victims[0],))
+        yield *writes[5:], self._prepare([Set(rng.choice(NAMES), bytes(120))]), eviction
         yield replace(settings, budget_bytes=before.budget_bytes), *writes[-3:]
 
     def _recipe(self, token: int) -> Sequence[Op]:

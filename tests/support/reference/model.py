@@ -61,6 +61,7 @@ from raftcache.cache.ops import (
     Divide,
     Effects,
     Eval,
+    Evict,
     Execute,
     Expire,
     Export,
@@ -140,7 +141,7 @@ _IDEMPOTENT_TYPES: Final = {*OPERATIONS, Atomic} - {Get, Query, Export, Inspect,
 _MAY_MISS: Final = (Get, Export, Inspect, Delete, Expire, Rewrite)
 """Operation types that do not abort an ``Atomic`` transaction when their key is missing."""
 _INHERITED: Final = (
-    *("entries", "used", "protected_bytes", "_protected", "_order", "_order_known"),
+    *("entries", "used", "protected_bytes", "condemned", "_protected", "_order", "_order_known"),
     *("time_ms", "epoch_ms", "_next_deadline", "removed_versions", "cleared", "refresh_leases"),
     *("sessions", "large_results", "horizons", "_unplaced"),
 )
@@ -224,7 +225,11 @@ class ReferenceModel(SessionModel):
         self._events: list[Event] = []
         """The keyspace notifications of the current operation."""
         self.used = 0
-        """Total size of all entries in bytes."""
+        """Total size of all entries that are not condemned, in bytes."""
+        self.condemned: dict[bytes, int] = {}
+        """The sizes of the near keys that were selected for eviction."""
+        self._revived = False
+        """Whether the current operation has used a condemned key."""
         self._protected: dict[bytes, bool] = {}
         """Protected keys in insertion order, and whether each was written during a sweep."""
         self.protected_bytes = 0
@@ -306,8 +311,13 @@ class ReferenceModel(SessionModel):
         self._evict()
         for key in command.touched:
             self._use(key)
+        self._writes = {}
+        self._evict()
         for each in ops:
             run(*each)
+        self._writes = {}
+        if not (ops and type(ops[-1][0]) in (Detach, Adopt) and results[-1].status is Status.OK):
+            self._evict(ahead=True)
         for victim in self._victims:
             raise EvictionError(
                 f"expected no further eviction, but {victim!r} was evicted:"
@@ -379,6 +389,7 @@ class ReferenceModel(SessionModel):
         match op:
             case Divide() if self._divided_with is None and end - start > 1:
                 self._divided_with = self.settings
+                self._revive_all()
             case Detach() if self._divided_with is not None and not locked:
                 self._detach(op, (start, middle), (middle, end))
             case Adopt() if self.arc == NO_ARC:
@@ -396,12 +407,19 @@ class ReferenceModel(SessionModel):
         for half, arc in ((self, lower), (child, upper)):
             half.arc, changed = arc, half.changed.copy()
             half.entries = {key: x for key, x in half.entries.items() if is_within(key, arc)}
+            half.condemned = {key: x for key, x in half.condemned.items() if key in half.entries}
             half._classify(rule)
             half.changed = changed
         share = child.used + (total - used) // 2 if used <= total else total * child.used // used
         share = total and max(1, min(share, total - 1))
         child.settings = replace(child.settings, budget_bytes=share, members=b"", allocation=b"")
         child.settings = replace(child.settings, memory_limit=0, configured_memory=0)
+        if rule.policy != self.settings.policy or (
+            rule.no_evict_prefixes != self.settings.no_evict_prefixes
+        ):
+            for half in (self, child):
+                half._revive_all()
+                half._classify(rule)
         if op.divides_budget:
             self.settings = replace(self.settings, budget_bytes=total - share)
 
@@ -431,9 +449,18 @@ class ReferenceModel(SessionModel):
         future_deadlines = [x.deadline for x in volatile.values() if x.deadline > self.time_ms]
         self._next_deadline = min(future_deadlines, default=0)
 
-    def _evict(self) -> None:
+    def _headroom(self, evictable: int) -> int:
+        expiring = ReferenceEntry(b"", 1, deadline=1)
+        keys = (prefix + b"\0" for prefix in self.settings.near_cache_prefixes)
+        return 0 if all(self._is_protected(key, expiring) for key in keys) else evictable // 16
+
+    def _must_evict(self, ahead: bool) -> bool:
+        headroom = self._headroom(self.used - self.protected_bytes) if ahead else 0
+        return 0 < self.settings.budget_bytes < self.used + headroom and len(self._order) > ahead
+
+    def _evict(self, *, ahead: bool = False) -> None:
         """Repeat the real state machine's evictions. Raise ``EvictionError`` if they are wrong."""
-        while 0 < self.settings.budget_bytes < self.used and self._order:
+        while self._must_evict(ahead):
             victim = next(self._victims, None)
             if victim is None:
                 raise EvictionError(
@@ -449,14 +476,40 @@ class ReferenceModel(SessionModel):
                 raise EvictionError(
                     f"wrong eviction order: expected {first!r} to be evicted, got {victim!r}"
                 )
-            self._account(victim, self.entries.pop(victim))
-            self._report([victim], [("evicted", victim)], written=False)
+            if victim.startswith(self.settings.near_cache_prefixes):
+                del self._order[victim]
+                self.condemned[victim] = self.entries[victim].size
+                self.used -= self.condemned[victim]
+            else:
+                self._remove_evicted(victim)
+        self._revived = False
+
+    def _remove_evicted(self, key: bytes) -> None:
+        self._account(key, self.entries.pop(key))
+        self._report([key], [("evicted", key)], written=False)
+
+    def _evict_named(self, op: Evict) -> Result:
+        for key in op.keys:
+            entry = self.entries.get(key)
+            locked = any(key in each.locked for each in self.prepared.values())
+            if entry and entry.version <= op.version and not locked and key not in self._protected:
+                self._remove_evicted(key)
+        for key in op.held:
+            self._use(key)
+        return Result(Status.OK)
+
+    def _revive(self, key: bytes) -> None:
+        if key in self.condemned:
+            self.used += self.condemned.pop(key)
+            self._order[key], self._revived = self._divided_with is not None, True
 
     def _expected_victim(self, victim: bytes) -> bytes:
         """Return the key that must be evicted next, which is ``victim`` if the model allows it."""
         policy = self._rule.policy.rpartition("-")[2]
         if policy in _MODELED and self._order_known:
             return next(key for key in self._order if self._place(key) == self._place(victim))
+        if self._revived:  # the key's old size is made up for after the write
+            return victim
         if victim in self._writes and len(self._order) > len(self._writes):
             return next(key for key in self._order if key not in self._writes)
         if policy == "ttl" and not self._divided_with:
@@ -495,7 +548,7 @@ class ReferenceModel(SessionModel):
 
     def _is_protected(self, key: bytes, entry: ReferenceEntry) -> bool:
         scope, name = self._rule.policy.partition("-")[0], name_of(key)
-        if scope == "noeviction" or name.startswith(_protected_prefixes(self._rule)):
+        if scope == "noeviction" or name.startswith(self._rule.no_evict_prefixes):
             return True
         if scope == "cache":
             kind = entry.value.name if isinstance(entry.value, Collection) else "string"
@@ -506,6 +559,7 @@ class ReferenceModel(SessionModel):
     def _account(self, key: bytes, old: ReferenceEntry | None) -> None:
         """Update memory usage, eviction order and expiration after ``key`` has changed."""
         self.changed[key] = None
+        self._revive(key)
         self._order.pop(key, None)
         new = self.entries.get(key)
         if old is None and new is None:
@@ -574,6 +628,8 @@ class ReferenceModel(SessionModel):
 
     def _use(self, key: bytes) -> None:
         """Mark ``key`` as most recently used."""
+        if not self._rule.policy.endswith(("random", "ttl")):
+            self._revive(key)
         if key in self._order:
             if not self._order.pop(key) and self._divided_with:
                 self._unplaced[key] = self.entries[key]
@@ -652,12 +708,14 @@ class ReferenceModel(SessionModel):
                 if op.database >= 0 and {*map(database_of, self.entries)} - {op.database}:
                     return Result(Status.PRECONDITION_FAILED)
                 self.changed.update(dict.fromkeys(self.entries))
-                self.entries, self._order, self._protected = {}, {}, {}
+                self.entries, self._order, self._protected, self.condemned = {}, {}, {}, {}
                 self.used = self.protected_bytes = self._next_deadline = 0
                 self.version += 1
                 self.cleared, self.refresh_leases = self.version, {}
                 self.prepared = {txn: x._replace(writes={}) for txn, x in self.prepared.items()}
                 return Result(Status.OK)
+            case Evict():
+                return self._evict_named(op)
             case RaiseVersion():
                 self.version = max(self.version, min(op.version, MAX_RAISED_VERSION))
                 return Result(Status.OK)
@@ -950,12 +1008,17 @@ class ReferenceModel(SessionModel):
 
     def _apply_settings(self, op: Configure) -> Result:
         old, self.settings = self.settings, op
-        differs = (old.policy, _protected_prefixes(old)) != (op.policy, _protected_prefixes(op))
+        differs = (old.policy, old.no_evict_prefixes) != (op.policy, op.no_evict_prefixes)
         if differs and self._divided_with is None:
+            self._revive_all()
             self._classify(old)
         self._drop_sessions()
         self._drop_outcomes()
         return Result(Status.OK)
+
+    def _revive_all(self) -> None:
+        self.used += sum(self.condemned.values())
+        self._order, self.condemned = dict.fromkeys(self.condemned, False) | self._order, {}
 
     def _classify(self, old: Configure) -> None:
         """Account for all entries again, in the eviction order that ``old`` has left."""
@@ -1249,7 +1312,8 @@ class ReferenceModel(SessionModel):
             return Result(Status.INVALID)
         needed = sum(entry_bytes(key, x) for key, (x, _) in restored.items() if x is not None)
         needed -= sum(self.entries[key].size for key in restored if key in self.entries)
-        if not op.evict and needed > 0 and 0 < self.settings.budget_bytes < self.used + needed:
+        used = self.used + self._headroom(self.used - self.protected_bytes) + self._headroom(needed)
+        if not op.evict and needed > 0 and 0 < self.settings.budget_bytes < used + needed:
             return Result(Status.OUT_OF_MEMORY)
         version = self.version
         for key, (value, record) in restored.items():
@@ -1426,7 +1490,7 @@ def locks_of(op: Any) -> set[bytes]:
             return {*keys_of(op), *(_SESSION_LOCK + use.session for use in op.sessions)}
         case Atomic():
             return {*keys_of(op), *(key for key, _ in op.watched)}
-        case WriteUsers() | RevokeRefreshLeases():
+        case WriteUsers() | RevokeRefreshLeases() | Evict():
             return set()
         case Clear() | RaiseVersion() | ConfigOverride() | Configure() | Count() | RandomKey():
             return set()
@@ -1519,7 +1583,3 @@ def condition_holds(
         Match.VOLATILE_SOONER: entry.deadline > 0 and difference < 0,
         Match.FENCING_TOKEN: (entry.token or entry.version) in versions,
     }[match]
-
-
-def _protected_prefixes(settings: Configure) -> tuple[bytes, ...]:
-    return (*settings.no_evict_prefixes, *settings.near_cache_prefixes)

@@ -1,0 +1,277 @@
+"""Tests for the eviction of near keys, in virtual time. Holders never acknowledge."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Iterable
+from typing import Any
+
+import msgspec
+import pytest
+from msgspec.structs import replace
+
+from raftcache.cache.engine.records import StringRecord
+from raftcache.cache.keyspace.table import AnyTable
+from raftcache.cache.ops import (
+    AcquireLease,
+    Atomic,
+    ConfigOverride,
+    Get,
+    Prepare,
+    Restore,
+    Result,
+    Set,
+    Status,
+)
+from raftcache.cluster.replica.replica import Replica
+from tests.support.cluster.stage import Stage
+from tests.support.resp.simulated_client import Client
+
+LEASE_S = 2.0
+PROMPT_S = 0.1
+VALUE = bytes(5_000)
+_numbers = itertools.count()
+
+
+class Scene(Stage):
+    """One group with room for about 100 values."""
+
+    def __init__(self, **settings: Any) -> None:
+        defaults = {"max_memory": "1mb", "policy": "cache-lru", "leader_placement": "first"}
+        super().__init__(
+            durable=False,
+            near_cache_prefixes=("near:", "django:"),
+            no_evict_prefixes=("near:keep:",),
+            near_cache_lease=LEASE_S,
+            default_timeout=5.0,
+            **{"groups": 1, **defaults, **settings},
+        )
+        self.lead(0, "n1")
+        self.wait(LEASE_S)
+        self.capacity = self.table.budget // (len(VALUE) + 120)
+
+    @property
+    def replica(self) -> Replica:
+        return self.node(self.leader(0)).replicas[0]
+
+    @property
+    def table(self) -> AnyTable:
+        return self.replica.machine.cache.table
+
+    def fill(self, fraction: float, prefix: bytes = b"near:", ttl_ms: int = 0) -> list[bytes]:
+        keys = [prefix + b"%d" % next(_numbers) for _ in range(int(fraction * self.capacity))]
+        for start in range(0, len(keys), 2):
+            ops = [Set(key, VALUE, ttl_ms) for key in keys[start : start + 2]]
+            assert {each.status for each in self.batch(ops)} == {Status.CREATED}
+        return keys
+
+    def hold(self, keys: Iterable[bytes], holder: int = 0) -> int:
+        """Request copies, and return how many were granted."""
+        node, results = self.node(), list[Result]()
+        ops = [AcquireLease(key, f"{holder:032x}.n1", "n1", f"user{holder}") for key in keys]
+        node.submit(ops, node.now() + 5, results.extend, group=0)
+        self.until(lambda: bool(results))
+        return sum(bool(each.parts) for each in results)
+
+    def present(self, keys: Iterable[bytes]) -> int:
+        return sum(key in self.table for key in keys)
+
+    def within_budget(self) -> bool:
+        return self.replica.machine.stats.bytes <= self.table.budget
+
+    def lag(self) -> tuple[list[bytes], float]:
+        """Make eviction wait for a holder. Return its keys and the end of its lease."""
+        keys, until = self.fill(0.9), self.scheduler.now + LEASE_S
+        assert self.hold(keys) == len(keys)
+        assert self.set(b"session:large", bytes(self.table.budget // 3)).status is Status.CREATED
+        return keys, until
+
+
+@pytest.mark.parametrize("policy", ["cache-lru", "allkeys-lfu", "cache-s3fifo", "volatile-ttl"])
+def test_near_keys_are_evicted_ahead_of_need(policy: str) -> None:
+    scene = Scene(policy=policy)
+    kept, keys = scene.fill(0.1, b"near:keep:", 10**6), list[bytes]()
+    for _ in range(100):
+        keys += scene.fill(0.02, ttl_ms=10**6)
+        assert scene.within_budget()
+    scene.wait(1)
+    assert scene.present(kept) == len(kept) and scene.present(keys) > 0.8 * scene.capacity
+    for node in scene.cluster.nodes.values():
+        assert node.replicas[0].machine.stats.evictions == len(keys) - scene.present(keys)
+    assert scene.replica.demand.report().pinned < 0.11 * scene.table.budget
+
+
+@pytest.mark.parametrize("policy", ["noeviction", "volatile-lru"])
+def test_policy_protects_near_keys(policy: str) -> None:
+    scene = Scene(policy=policy)
+    keys = scene.fill(1.0)
+    assert scene.set(b"near:more", 3 * VALUE).status is Status.OUT_OF_MEMORY
+    scene.wait(1)
+    assert scene.present(keys) == len(keys)
+
+
+def test_subscribers_see_evictions() -> None:
+    scene = Scene(notify_keyspace_events="Eeg")
+    client = Client(scene, "n2")
+    client.pipeline(("PSUBSCRIBE", "__keyevent@0__:*"))
+    first = scene.fill(1.1)[0]
+    scene.wait(0.5)
+    events = client.unread
+    assert b":evicted\r\n$%d\r\n%b\r\n" % (len(first), first) in events and b":del" not in events
+
+
+@pytest.mark.parametrize("native", [False, True])
+@pytest.mark.parametrize("failover", [False, True])
+def test_held_key_is_evicted_only_after_its_lease(failover: bool, native: bool) -> None:
+    scene = Scene(native=native)
+    keys, until = scene.lag()
+    if failover:
+        scene.isolate("n1")
+        scene.until(lambda: scene.cluster.leader(0) not in (None, "n1"))
+    table = scene.table
+    scene.until(lambda: not all(key in table for key in keys))
+    assert scene.scheduler.now >= until
+    scene.wait(0.5)
+    assert scene.within_budget()
+
+
+def test_only_unprotected_near_keys_wait_while_eviction_lags() -> None:
+    scene = Scene()
+    scene.set(b"session:source", b"v")
+    _, until = scene.lag()
+    writes: list[list[tuple[str, ...]]] = [
+        [("SET", "near:a", "v")],
+        [("APPEND", "near:b", "v")],
+        [("HSET", "near:c", "f", "v")],
+        [("MSET", "other", "v", "near:d", "v")],
+        [("MULTI",), ("SADD", "near:e", "v"), ("EXEC",)],
+        [("EVAL", "return redis.call('SET', 'near:f', 'v')", "0")],
+        [("COPY", "session:source", "near:g")],
+    ]
+    other, node = Client(scene, "n2"), scene.node()
+    clients = [other.another() for _ in writes]
+    for client, commands in zip(clients, writes, strict=True):
+        client.send(*commands)
+    page = msgspec.msgpack.encode([StringRecord(key=b"near:h", value=b"v", expires_ms=0, flags=0)])
+    restore = node.write(Restore(b"near:h", page, evict=True), node.now() + 5)
+    keys, rounds = [b"near:%c" % letter for letter in b"abcdefgh"], 0
+    while scene.scheduler.now < until - 0.5:
+        for key in ("session:a", "lock:a", "near:keep:a", "django::1:django.contrib.sessions.a"):
+            started = scene.scheduler.now
+            replies = other.pipeline(("SET", key, VALUE), ("SET", "page", VALUE), ("HLEN", "h"))
+            assert replies[:2] == [b"+OK\r\n"] * 2 and scene.scheduler.now - started < PROMPT_S
+        assert not scene.present(keys)
+        scene.wait(0.2)
+        rounds += 1
+    for client, commands in zip(clients, writes, strict=True):
+        assert not any(reply.startswith(b"-") for reply in client.replies(len(commands)))
+    assert scene.result(restore).status is Status.OK and rounds > 2
+
+
+def test_pipelined_writers_with_mixed_sizes_see_no_errors() -> None:
+    scene = Scene()
+    first, sizes = Client(scene, "n2"), itertools.cycle((10, 300, 60_000, 5_000, 40, 20_000, 1))
+    clients = {"SET": first, "APPEND": first.another(), "SADD": first.another()}
+    for name, client in clients.items():
+        client.send(*((name, f"near:{name}{n}", bytes(next(sizes))) for n in range(140)))
+    for client in clients.values():
+        assert not [reply for reply in client.replies(140) if reply.startswith(b"-")]
+    scene.wait(1)
+    assert scene.within_budget()
+
+
+@pytest.mark.parametrize(("hot", "cold"), [(b"near:", b"page:"), (b"page:", b"near:")])
+def test_near_and_other_keys_share_one_order(hot: bytes, cold: bytes) -> None:
+    scene = Scene()
+    unused, used = scene.fill(0.2, hot), scene.fill(0.5, hot)
+    for _ in range(6):
+        scene.wait(2.5)
+        scene.batch([*map(Get, used)])
+        scene.wait(0.5)
+        scene.fill(0.2, cold)
+    assert scene.present(used) == len(used) and scene.present(unused) <= 1
+
+
+def test_held_key_counts_as_recently_used() -> None:
+    scene = Scene()
+    keys = scene.fill(0.1)
+    assert scene.hold(keys) == len(keys)
+    scene.fill(3)
+    assert scene.present(keys) == len(keys) and not scene.node().holders.counters.revocations
+
+
+def test_copies_that_are_no_longer_read_do_not_displace_other_keys() -> None:
+    scene = Scene()
+    keys = scene.fill(0.5)
+    assert scene.hold(keys) == len(keys)
+    scene.wait(LEASE_S)
+    scene.fill(2, b"page:")
+    assert scene.present(keys) < 0.3 * scene.capacity
+
+
+def test_eviction_proceeds_although_every_key_is_held() -> None:
+    scene = Scene()
+    keys, _ = scene.lag()
+    for holder in range(1, 20):
+        scene.hold(keys, holder)
+        scene.wait(LEASE_S / 8)
+    assert scene.within_budget()
+
+
+def test_key_that_becomes_protected_while_its_eviction_waits_is_kept() -> None:
+    scene = Scene(policy="cache-random")
+    keys, until = scene.lag()
+    scene.wait(until - scene.scheduler.now - 0.03)
+    assert scene.submit(ConfigOverride(policy="noeviction"), 0).status is Status.OK
+    scene.wait(LEASE_S)
+    assert scene.present(keys) == len(keys)
+
+
+def test_locked_keys_are_kept_and_delay_no_write() -> None:
+    scene = Scene()
+    keys, until_ms = scene.fill(0.2), scene.replica.clock.now_ms() + 60_000
+    vote = Prepare(b"txn", ((0, until_ms),), until_ms, Atomic((*map(Get, keys),)), hold_ms=60_000)
+    assert scene.submit(vote, 0).status is Status.OK
+    scene.fill(1.5)
+    assert scene.present(keys) == len(keys) == len(scene.replica.machine.participant.locks)
+
+
+def test_budget_shrinks_below_the_near_keys() -> None:
+    scene = Scene()
+    scene.hold(scene.fill(1.0))
+    limit = scene.table.budget // 4
+    scene.submit(ConfigOverride(memory_limit=limit), 0)
+    machine = scene.replica.machine
+    scene.until(lambda: machine.stats.bytes <= limit)
+
+
+def test_budget_grows_before_near_keys_are_evicted() -> None:
+    scene = Scene(groups=2)
+    keys = scene.fill(1.5, b"near:{%b}" % scene.key_of(0))
+    assert scene.present(keys) == len(keys)
+
+
+def test_split_passes_on_the_eviction_and_its_wait() -> None:
+    scene = Scene()
+    keys, until = scene.lag()
+    scene.cluster.raise_groups(2)
+    replicas = scene.node().replicas
+    scene.until(lambda: 1 in replicas and not replicas[1].split.empty)
+    machines = [each.machine for each in replicas.values()]
+    assert scene.scheduler.now < until and all(x.cache.table.condemned_bytes for x in machines)
+    scene.until(lambda: sum(x.stats.entries for x in machines) <= len(keys))
+    assert scene.scheduler.now >= until
+    scene.until(lambda: all(x.stats.bytes <= x.settings.budget_bytes for x in machines))
+
+
+def test_removal_of_the_prefix_waits_for_the_holders_and_ends_the_lag() -> None:
+    scene = Scene()
+    keys, until = scene.lag()
+    for node in scene.cluster.nodes.values():
+        node.reports.settings = replace(node.reports.settings, near_cache_prefixes=())
+        node.reports.send_soon()
+    table = scene.table
+    scene.until(lambda: not table.near_prefixes or len(table) <= len(keys))
+    assert scene.scheduler.now >= until
+    scene.wait(1)
+    assert not table.near_prefixes and not table.condemned_bytes
