@@ -80,6 +80,7 @@ KNOBS: Final[dict[str, dict[str, float]]] = {
     "cluster.replica.receipts": {"MAX_REPLY_BYTES": 200, "MAX_RETAINED_BYTES": 1_000},
     "cluster.replica.reader": {"MAX_TICK_READ_WORK": 1},
     "cluster.replica.lock_table": {"LARGE_BATCH_OPERATIONS": 2},
+    "cluster.replica.near_eviction": {"MAX_FRUITLESS_STEPS": 1},
     "cluster.replica.near_leases": {"MAX_REVOKED_BYTES": 150},
     "cluster.replica.scans": {"KEYS_PER_TIME_CHECK": 1},
     "compat.redis.scripting.script_cache": {"MAX_BYTES": 1_000},

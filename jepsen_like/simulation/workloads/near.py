@@ -6,6 +6,8 @@ suspended, reconnect, or never acknowledge. Its reads must be linearizable. In a
 - After every log entry and every grant, each valid copy has the committed version of its key.
 - A copy ends before a leader with a faster clock could expire its key.
 - No copy of a key is granted while a write to that key is in flight.
+
+With little memory, each holder also fills a group with near keys, so that its copies are evicted.
 """
 
 from __future__ import annotations
@@ -14,6 +16,7 @@ import asyncio
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
+from itertools import count
 from typing import TYPE_CHECKING, Any, Final
 
 import cachetools
@@ -64,6 +67,8 @@ MIN_DRIFT: Final = 0.045
 """The lowest ``max_clock_drift`` that a simulated node uses."""
 CLOCK_BOOTTIME: Final = 7
 """The ID of Linux's clock that keeps running during a suspend."""
+FILL: Final = "redis.call('SETRANGE', KEYS[1], ARGV[1], '1') redis.call('EXPIRE', KEYS[1], 60)"
+FILLER_BYTES: Final = (2_000, 60_000, 100_000)
 MAX_READS_WITHOUT_HIT: Final = 60
 """Number of lease requests after which at least one read must have been a near cache hit.
 
@@ -229,6 +234,8 @@ class NearWorkload:
         rng, target = self._random, self._target
         nodes = [rng.choice(target.nodes)]
         client = target.python_client(nodes, target.process, configure, timeout=0.4)
+        if self._cluster.small_memory:
+            target.spawn(self._fill(client))
         while not self._stopped:
             await self._writers.think(0.04)
             if rng.random() < 0.06 and not self._writers.calm:
@@ -252,6 +259,21 @@ class NearWorkload:
             except (raftcache.NotApplied, raftcache.OutcomeUnknown):
                 self._requested = 0
             self._check_copies(holder)
+
+    async def _fill(self, client: raftcache.AsyncClient) -> None:
+        """Hold small keys, and write large ones to the same group."""
+        cluster, rng = self._cluster, self._random
+        tag = next(f"f{n}" for n in count() if self._target.evicts(f"f{n}"))
+        limit = cluster.settings(cluster.names[0]).max_value_bytes - 1
+        while not self._stopped:
+            await self._writers.think(0.02)
+            held, *large = (f"{NEAR_PREFIX}{{{tag}}}{n}" for n in rng.sample(range(1000), 4))
+            size = 1 if self._writers.calm else min(limit, rng.choice(FILLER_BYTES))
+            with suppress(raftcache.Error):
+                await client.set(held, "1", ttl=60)
+                await client.get(held)
+                writes = (client.command("EVAL", FILL, 1, key, size) for key in large)
+                await asyncio.gather(*writes, return_exceptions=True)
 
     async def _disturb(self, holder: _Holder) -> None:
         fault = self._random.choice(("pause", "configure", *2 * ["suspend", "reconnect"]))
