@@ -33,7 +33,8 @@ persistence:
   # replicas fails at once. If all pods restart together, run `raftcache bootstrap` again, or set
   # settings.fixed_membership.
   enabled: true
-  # Allow for at least four times max_memory, plus headroom.
+  # Allow for at least four times max_memory, plus headroom. Only the size at installation takes
+  # effect. To enlarge the volumes later, see docs/operate/kubernetes.md.
   size: 2Gi
   storageClass: ""
 
@@ -89,7 +90,7 @@ backup:
   # Name of a Secret whose keys are exposed as environment variables, such as AWS_ACCESS_KEY_ID.
   envSecret: ""
 
-# Resources for the bootstrap, scale-down and backup Jobs.
+# Resources for the rollout controller and the bootstrap, scale-down and backup Jobs.
 jobResources:
   requests: { cpu: 100m, memory: 128Mi }
   limits: { memory: 512Mi }

@@ -55,6 +55,11 @@ def render(values: Any, release: str = "cache") -> Objects:
     return {(each["kind"], each["metadata"]["name"]): each for each in found}
 
 
+def node_config(objects: Objects) -> dict[str, Any]:
+    pod = only(objects, "StatefulSet")["spec"]["template"]
+    return tomllib.loads(pod["metadata"]["annotations"]["raftcache/config"])
+
+
 @pytest.fixture(scope="module")
 def all_objects() -> Objects:
     return render(ALL_FEATURES)
@@ -90,7 +95,8 @@ def test_selectors_match_node_pods_but_not_jobs(all_objects: Objects) -> None:
         spread["topology.kubernetes.io/zone"]["matchLabels"],
     ):
         assert selector.items() <= pod["metadata"]["labels"].items()
-        assert not selector.items() <= job["metadata"]["labels"].items()
+        for other in (job, only(all_objects, "Deployment")["spec"]["template"]):
+            assert not selector.items() <= other["metadata"]["labels"].items()
     headless = all_objects["Service", nodes["serviceName"]]
     assert (headless["spec"]["clusterIP"], nodes["podManagementPolicy"]) == ("None", "Parallel")
     assert headless["spec"]["publishNotReadyAddresses"]
@@ -109,6 +115,19 @@ def test_settings_change_restarts_pods_but_scaling_does_not() -> None:
 
 
 @pytest.mark.e2e
+def test_settings_do_not_change_jobs(all_objects: Objects) -> None:
+    changed = render(ALL_FEATURES | {"settings": {"policy": "lfu"}})
+    assert all(only(changed, kind) == only(all_objects, kind) for kind in ("Job", "CronJob"))
+
+
+@pytest.mark.e2e
+def test_releases_own_nothing_that_pods_mount(all_objects: Objects) -> None:
+    mountable = [x for x in all_objects.values() if x["kind"] in ("ConfigMap", "Secret")]
+    hooks = [x["metadata"].get("annotations", {}).get("helm.sh/hook") for x in mountable]
+    assert hooks == ["pre-install,pre-upgrade"] * 2
+
+
+@pytest.mark.e2e
 def test_bootstrap_job_runs_only_at_installation() -> None:
     assert "annotations" not in only(render({}), "Job")["metadata"], (
         "the bootstrap job must not be a hook"
@@ -121,7 +140,7 @@ def test_bootstrap_job_runs_only_at_installation() -> None:
 def test_fixed_membership_lists_all_pods_and_needs_no_job() -> None:
     objects = render({"replicaCount": 5, "settings": {"fixed_membership": True}})
     assert "Job" not in {kind for kind, _ in objects}
-    assert len(tomllib.loads(only(objects, "ConfigMap")["data"]["node.toml"])["members"]) == 5
+    assert len(node_config(objects)["members"]) == 5
 
 
 @pytest.mark.e2e
@@ -140,7 +159,7 @@ def test_existing_secrets_suppress_generated_secrets() -> None:
 def test_longest_release_name_yields_valid_names() -> None:
     objects = render({"backup": {"enabled": True, "url": "s3://a"}} | SINGLE_NODE, "r" * 53)
     assert all(len(name) <= (63 if kind == "Service" else 52) for kind, name in objects)
-    config = tomllib.loads(only(objects, "ConfigMap")["data"]["node.toml"])
+    config = node_config(objects)
     assert Settings(**config, node=config["members"][0]["id"]).memory
 
 
@@ -150,6 +169,7 @@ def test_longest_release_name_yields_valid_names() -> None:
     [
         ({"replicas": 5}, "replicas"),
         ({"settings": {"password": "x"}}, "settings.password is managed by the chart"),
+        ({"podLabels": {"app.kubernetes.io/name": "x"}}, "remove it from podLabels"),
         ({"tls": {"authClients": "yes"}}, "requires tls.enabled=true"),
         ({"backup": {"enabled": True}}, "exactly one of backup.url and backup.existingClaim"),
     ],
@@ -176,7 +196,7 @@ def test_pods_form_cluster_with_tls_acls_probes_and_backups(
 ) -> None:
     users = {"data": {"users.acl": base64.b64encode(b"user ann on >sesame ~a* +get\n")}}
     with emulated_pods(all_objects | {("Secret", "users"): users}, tmp_path) as pods:
-        (container,) = pods.spec["containers"]
+        (container,) = pods.template["spec"]["containers"]
         liveness_probe, readiness_probe = (
             container[f"{x}nessProbe"]["exec"]["command"] for x in ("live", "readi")
         )
@@ -185,7 +205,7 @@ def test_pods_form_cluster_with_tls_acls_probes_and_backups(
         waiting = pods.exec(0, *readiness_probe)
         assert (waiting.returncode, "unreachable" in waiting.stdout) == (1, True)
         pods.start(1, 2, 3)
-        assert_success(pods.job(only(all_objects, "Job")["spec"]["template"]["spec"]))
+        assert_success(pods.job(only(all_objects, "Job")["spec"]["template"]))
         wait_until(
             lambda: pods.exec(3, *readiness_probe).returncode == 0, "the fourth pod has joined"
         )
@@ -194,7 +214,7 @@ def test_pods_form_cluster_with_tls_acls_probes_and_backups(
         as_ann = ["env", "RAFTCACHE_PASSWORD=sesame", "RAFTCACHE_USER=ann", "raftcache"]
         service = ["--url", "https://cache-raftcache.shop:8000"]
         assert assert_success(pods.exec(1, *as_ann, "get", "a", *service)).strip() == "b"
-        job = only(all_objects, "CronJob")["spec"]["jobTemplate"]["spec"]["template"]["spec"]
+        job = only(all_objects, "CronJob")["spec"]["jobTemplate"]["spec"]["template"]
         assert_success(pods.job(job))
         assert len([*(tmp_path / "job" / "backups").glob("cache-raftcache-2*Z.backup")]) == 1
 
@@ -207,7 +227,7 @@ def test_scale_from_one_pod_to_three(persistence: bool, tmp_path: Path) -> None:
     single_node = render(values | {"replicaCount": 1})
     with emulated_pods(single_node, tmp_path) as pods:
         pods.start(0)
-        assert_success(pods.job(only(single_node, "Job")["spec"]["template"]["spec"]))
+        assert_success(pods.job(only(single_node, "Job")["spec"]["template"]))
         members(pods)
         assert_success(pods.exec(0, "raftcache", "set", "a", "b"))
         pods.objects = render(values) | {x: single_node[x] for x in single_node if x[0] == "Secret"}

@@ -40,6 +40,11 @@ helm.sh/chart: {{ .Chart.Name }}-{{ .Chart.Version | replace "+" "_" }}
 app.kubernetes.io/component: node
 {{- end }}
 
+{{/* Identifies a revision of the release, also under `helm template`, where its number is always 1. */}}
+{{- define "raftcache.release" -}}
+{{ list .Release.Revision .Chart.Version .Values | toJson | sha256sum | trunc 16 }}
+{{- end }}
+
 {{/* "true" if settings.fixed_membership is set, otherwise empty. */}}
 {{- define "raftcache.fixedMembership" -}}
 {{- if has (.Values.settings.fixed_membership | toString | lower) (list "true" "yes" "on" "1") }}true{{ end }}
@@ -97,6 +102,19 @@ memcached = "{{ $host }}:11211"
 {{- end }}
 {{- end }}
 
+{{/*
+Each pod carries its configuration file, so a later release cannot change it. Environment variables
+would not do, because a node ignores those with a misspelled name.
+*/}}
+{{- define "raftcache.configAnnotation" -}}
+raftcache/config: | {{- include "raftcache.config" . | trim | nindent 2 }}
+{{- end }}
+
+{{/* A Job's template is immutable, so it omits the settings, which only nodes need. */}}
+{{- define "raftcache.jobAnnotations" -}}
+{{ include "raftcache.configAnnotation" (dict "Release" .Release "Values" (set (omit .Values "settings") "settings" dict)) }}
+{{- end }}
+
 {{/* Pod spec fields shared by nodes and Jobs. */}}
 {{- define "raftcache.podSpec" -}}
 # Service links would inject RAFTCACHE_* environment variables that are not valid settings.
@@ -135,7 +153,10 @@ name: settings
 projected:
   defaultMode: 0440
   sources:
-    - configMap: { name: {{ include "raftcache.fullname" . }} }
+    - downwardAPI:
+        items:
+          - path: node.toml
+            fieldRef: { fieldPath: "metadata.annotations['raftcache/config']" }
     - secret:
         name: {{ include "raftcache.authSecretName" . }}
         items:

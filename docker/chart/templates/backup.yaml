@@ -18,6 +18,7 @@ spec:
       template:
         metadata:
           labels: {{- include "raftcache.releaseLabels" . | nindent 12 }}
+          annotations: {{- include "raftcache.jobAnnotations" . | nindent 12 }}
         spec:
           {{- include "raftcache.podSpec" . | nindent 10 }}
           restartPolicy: Never

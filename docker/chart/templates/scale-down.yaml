@@ -20,6 +20,7 @@ spec:
   template:
     metadata:
       labels: {{- include "raftcache.releaseLabels" . | nindent 8 }}
+      annotations: {{- include "raftcache.jobAnnotations" . | nindent 8 }}
     spec:
       {{- include "raftcache.podSpec" . | nindent 6 }}
       restartPolicy: Never

@@ -1,15 +1,40 @@
-{{- $host := printf "$(RAFTCACHE_NODE).%s" (include "raftcache.podDomain" .) -}}
+{{- $host := printf "$(RAFTCACHE_NODE).%s" (include "raftcache.podDomain" .) }}
+{{- /* Kubernetes would reject a change to an immutable field only after Helm has applied other objects. */}}
+{{- $size := .Values.persistence.size }}
+{{- range (lookup "apps/v1" "StatefulSet" .Release.Namespace "").items }}
+{{- if deepEqual .spec.selector.matchLabels (include "raftcache.selectorLabels" $ | fromYaml) }}
+{{- if ne .metadata.name (include "raftcache.fullname" $) }}
+{{- fail "fullnameOverride cannot change after installation; install a new release and copy the data" }}
+{{- end }}
+{{- if eq (empty .spec.volumeClaimTemplates) $.Values.persistence.enabled }}
+{{- fail "persistence.enabled cannot change after installation; install a new release and copy the data" }}
+{{- end }}
+{{- range .spec.volumeClaimTemplates }}
+{{- if ne (.spec.storageClassName | default "") ($.Values.persistence.storageClass | default "") }}
+{{- fail "persistence.storageClass cannot change after installation; install a new release and copy the data" }}
+{{- end }}
+{{- $size = .spec.resources.requests.storage }}
+{{- end }}
+{{- end }}
+{{- end }}
+{{- range $key, $_ := include "raftcache.selectorLabels" . | fromYaml }}
+{{- if hasKey $.Values.podLabels $key }}
+{{- fail (printf "the label %s is managed by the chart; remove it from podLabels" $key) }}
+{{- end }}
+{{- end }}
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
   name: {{ include "raftcache.fullname" . }}
   namespace: {{ .Release.Namespace }}
   labels: {{- include "raftcache.labels" . | nindent 4 }}
+  annotations:
+    raftcache/release: {{ include "raftcache.release" . | quote }}
 spec:
+  # The rollout controller owns updateStrategy.
   serviceName: {{ include "raftcache.fullname" . }}-headless
   replicas: {{ .Values.replicaCount }}
-  # Start pods in parallel, because a node needs a quorum to become ready. Updates still roll one
-  # pod at a time.
+  # Start pods in parallel, because a node needs a quorum to become ready.
   podManagementPolicy: Parallel
   selector:
     matchLabels: {{- include "raftcache.selectorLabels" . | nindent 6 }}
@@ -18,7 +43,7 @@ spec:
       labels: {{- include "raftcache.selectorLabels" . | nindent 8 }}
         {{- with .Values.podLabels }}{{ toYaml . | nindent 8 }}{{ end }}
       annotations:
-        checksum/settings: {{ include "raftcache.config" . | sha256sum | quote }}
+        {{- include "raftcache.configAnnotation" . | nindent 8 }}
         {{- with .Values.podAnnotations }}{{ toYaml . | nindent 8 }}{{ end }}
     spec:
       {{- include "raftcache.podSpec" . | nindent 6 }}
@@ -83,5 +108,5 @@ spec:
         storageClassName: {{ . | quote }}
         {{- end }}
         resources:
-          requests: { storage: {{ .Values.persistence.size | quote }} }
+          requests: { storage: {{ $size | quote }} }
   {{- end }}

@@ -53,21 +53,22 @@ class Pods:
         command.chmod(0o755)
 
     @property
-    def spec(self) -> Any:
-        return only(self.objects, "StatefulSet")["spec"]["template"]["spec"]
+    def template(self) -> Any:
+        return only(self.objects, "StatefulSet")["spec"]["template"]
 
     def start(self, *numbers: int) -> None:
         for number in numbers:
-            command = self._command(self.spec, f"{self.name}-{number}", number + 1)
+            command = self._command(self.template, f"{self.name}-{number}", number + 1)
             self.running[number] = subprocess.Popen([*command, "raftcache", "serve"])
 
     def exec(self, number: int, *command: str) -> subprocess.CompletedProcess[str]:
         """Run a command in a pod, like ``kubectl exec``."""
-        return _run([*self._command(self.spec, f"{self.name}-{number}", number + 1), *command])
+        return _run([*self._command(self.template, f"{self.name}-{number}", number + 1), *command])
 
-    def job(self, spec: Any) -> subprocess.CompletedProcess[str]:
+    def job(self, template: Any) -> subprocess.CompletedProcess[str]:
         """Run the pod of a job to completion."""
-        return _run([*self._command(spec, "job", _MAX_PODS + 1), *spec["containers"][0]["command"]])
+        (container,) = template["spec"]["containers"]
+        return _run([*self._command(template, "job", _MAX_PODS + 1), *container["command"]])
 
     def kill(self, *numbers: int) -> None:
         for number in numbers:
@@ -75,8 +76,8 @@ class Pods:
             process.kill()
             process.wait()
 
-    def _command(self, spec: Any, pod: str, namespace_number: int) -> list[str]:
-        (container,) = spec["containers"]
+    def _command(self, template: Any, pod: str, namespace_number: int) -> list[str]:
+        (container,) = template["spec"]["containers"]
         command = [
             *self._namespaces.command_prefix(namespace_number),
             program("bwrap", "bubblewrap"),
@@ -89,7 +90,8 @@ class Pods:
         command += ["--ro-bind", str(self.directory / "hosts"), "/etc/hosts"]
         for mount in container["volumeMounts"]:
             bind_flag = "--ro-bind" if mount.get("readOnly") else "--bind"
-            command += [bind_flag, str(self._volume(spec, pod, mount["name"])), mount["mountPath"]]
+            volume = self._volume(template, pod, mount["name"])
+            command += [bind_flag, str(volume), mount["mountPath"]]
         command += ["--remount-ro", "/", "--chdir", "/", "--clearenv"]
         for name, value in self._variables(container, pod).items():
             command += ["--setenv", name, value]
@@ -107,14 +109,15 @@ class Pods:
                 found[each["name"]] = re.sub(r"\$\((\w+)\)", lambda x: found[x[1]], each["value"])
         return found
 
-    def _volume(self, spec: Any, pod: str, name: str) -> Path:
+    def _volume(self, template: Any, pod: str, name: str) -> Path:
         path = self.directory / pod / name
         path.mkdir(parents=True, exist_ok=True)
-        volume = next((each for each in spec["volumes"] if each["name"] == name), {})
+        volume = next((each for each in template["spec"]["volumes"] if each["name"] == name), {})
         for source in volume.get("projected", {}).get("sources", ()):
-            if "configMap" in source:
-                data = self.objects["ConfigMap", source["configMap"]["name"]]["data"]
-                files = {key: text.encode() for key, text in data.items()}
+            if "downwardAPI" in source:
+                (item,) = source["downwardAPI"]["items"]
+                annotation = item["fieldRef"]["fieldPath"].split("'")[1]
+                files = {item["path"]: template["metadata"]["annotations"][annotation].encode()}
             else:
                 data = self.objects["Secret", source["secret"]["name"]]["data"]
                 items = source["secret"]["items"]

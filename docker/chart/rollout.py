@@ -1,0 +1,157 @@
+"""The rollout controller, which replaces an outdated pod only while all other pods are ready.
+
+Kubernetes' own rolling update has two flaws. With ``podManagementPolicy: Parallel``, it ignores
+unready pods with lower ordinals, so it can break a majority. And it recreates every deleted pod
+from the newest revision, even if that revision cannot start.
+
+This controller therefore deletes the pods itself, and uses the update strategy only to select the
+revision from which Kubernetes recreates them. It is ready once all pods are updated, which is what
+``helm --wait`` waits for. It needs only the standard library, so it runs in any raftcache image.
+"""
+
+from __future__ import annotations
+
+import http.client
+import http.server
+import json
+import os
+import signal
+import socketserver
+import ssl
+import sys
+from pathlib import Path
+from typing import Any, Final
+from urllib.parse import quote
+
+OLD_REVISION: Final = {"type": "RollingUpdate", "rollingUpdate": {"partition": 1_000_000}}
+"""Recreates pods from ``currentRevision``, the last revision with which all pods were ready."""
+NEW_REVISION: Final = {"type": "OnDelete", "rollingUpdate": None}
+ACCOUNT: Final = Path("/var/run/secrets/kubernetes.io/serviceaccount")
+POLL_INTERVAL_S: Final = 1.0
+TIMEOUT_S: Final = 5.0
+
+
+def revision(pod: Any) -> str | None:
+    return pod["metadata"]["labels"]["controller-revision-hash"] if pod else None
+
+
+def is_present(pod: Any) -> bool:
+    return pod is not None and "deletionTimestamp" not in pod["metadata"]
+
+
+def is_ready(pod: Any) -> bool:
+    conditions = pod["status"].get("conditions", ()) if is_present(pod) else ()
+    return any((x["type"], x["status"]) == ("Ready", "True") for x in conditions)
+
+
+def plan(pods: list[Any], old: str, new: str) -> tuple[Any, list[Any]]:
+    """Return the update strategy and the pods to delete. ``pods`` has None for a missing pod."""
+    unready = [pod for pod in pods if not is_ready(pod)]
+    if len(unready) > 1:
+        # Replace only what a superseded release has left behind.
+        return OLD_REVISION, [pod for pod in unready if revision(pod) not in (old, new)]
+    outdated = [pod for pod in unready or pods if revision(pod) != new]
+    return NEW_REVISION if outdated else OLD_REVISION, outdated[-1:]
+
+
+def request(method: str, path: str, body: Any = None) -> Any:
+    """Send a request to the Kubernetes API. Raise ``OSError`` if it is rejected."""
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.load_verify_locations(ACCOUNT / "ca.crt")
+    host, port = (os.environ[f"KUBERNETES_SERVICE_{x}"] for x in ("HOST", "PORT"))
+    headers = {
+        "Authorization": f"Bearer {(ACCOUNT / 'token').read_text()}",
+        "Content-Type": "application/merge-patch+json" if method == "PATCH" else "application/json",
+    }
+    connection = http.client.HTTPSConnection(host, int(port), timeout=TIMEOUT_S, context=context)
+    try:
+        connection.request(method, path, body and json.dumps(body), headers)
+        response = connection.getresponse()
+        if response.status >= 300:
+            raise OSError(f"{method} {path}: {response.read().decode()}")
+        return json.load(response)
+    finally:
+        connection.close()
+
+
+class Controller:
+    """Updates the pods of the StatefulSet ``name`` while that is annotated with ``release``."""
+
+    def __init__(self, namespace: str, name: str, release: str) -> None:
+        self._name, self._release = name, release
+        self._path = f"/apis/apps/v1/namespaces/{namespace}/statefulsets/{name}"
+        self._pods_path = f"/api/v1/namespaces/{namespace}/pods"
+        self._active = False
+
+    def step(self) -> str | None:
+        """Advance the rollout. Return its state, or None if it is complete."""
+        nodes = request("GET", self._path)
+        metadata, spec, status = nodes["metadata"], nodes["spec"], nodes["status"]
+        if metadata["annotations"]["raftcache/release"] != self._release:
+            self.stop()
+            return "the StatefulSet belongs to another release"
+        self._active = True
+        if status.get("observedGeneration") != metadata["generation"]:
+            return "waiting for the StatefulSet's status"
+        selector = ",".join(map("=".join, spec["selector"]["matchLabels"].items()))
+        listed = request("GET", f"{self._pods_path}?labelSelector={quote(selector)}")["items"]
+        by_name = {pod["metadata"]["name"]: pod for pod in listed}
+        names = [f"{self._name}-{number}" for number in range(spec["replicas"])]
+        pods = [*map(by_name.get, names)]
+        old, new = status["currentRevision"], status["updateRevision"]
+        strategy, outdated = plan(pods, old, new)
+        if _partition(strategy) != _partition(spec["updateStrategy"]):
+            request("PATCH", self._path, {"spec": {"updateStrategy": strategy}})
+            return "waiting for the StatefulSet's status"
+        for pod in filter(is_present, outdated):
+            name, uid = pod["metadata"]["name"], pod["metadata"]["uid"]
+            request("DELETE", f"{self._pods_path}/{name}", {"preconditions": {"uid": uid}})
+            return f"replacing {name}"
+        if {old, *map(revision, pods)} == {new}:
+            return None
+        unready = ", ".join(x for x in names if not is_ready(by_name.get(x)))
+        return "waiting for " + (unready or "the StatefulSet's status")
+
+    def stop(self) -> None:
+        """Protect the old pods, because the next release's controller may never start."""
+        if self._active:
+            request("PATCH", self._path, {"spec": {"updateStrategy": OLD_REVISION}})
+            self._active = False
+
+
+def _partition(strategy: Any) -> int | None:
+    rolling = strategy.get("rollingUpdate") or {}
+    return None if strategy["type"] == "OnDelete" else rolling.get("partition", 0)
+
+
+def main() -> None:
+    controller = Controller(*sys.argv[1:])
+    state: str | None = "starting"
+
+    class Probe(http.server.BaseHTTPRequestHandler):
+        timeout = POLL_INTERVAL_S
+
+        def do_GET(self) -> None:
+            self.send_response_only(503 if state else 200)
+            self.end_headers()
+
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit())
+    socketserver.TCPServer.allow_reuse_address = True
+    server = socketserver.TCPServer(("", 8000), Probe)  # HTTPServer would wait for DNS
+    server.timeout = POLL_INTERVAL_S
+    try:
+        while True:
+            previous = state
+            try:
+                state = controller.step()
+            except (OSError, http.client.HTTPException) as error:
+                state = f"request to the Kubernetes API failed; retrying: {error}"
+            if state != previous:
+                print(state or "all pods are updated", flush=True)
+            server.handle_request()
+    finally:
+        controller.stop()
+
+
+if __name__ == "__main__":
+    main()
