@@ -1,7 +1,7 @@
 """A real single-node Kubernetes cluster, built from conda-forge binaries and Debian's containerd.
 
 The cluster runs in its own network, mount and PID namespaces, so it leaves the host unchanged and
-stops with its init process. There is no kube-proxy; pods are reached by DNS name. Requires root.
+stops with its init process. Services, RBAC and DNS caching work as with kubeadm. Requires root.
 """
 
 from __future__ import annotations
@@ -50,15 +50,17 @@ containerd --config containerd.toml 2>containerd.log &
 etcd --data-dir /var/lib/etcd 2>etcd.log &
 kube-apiserver --etcd-servers http://127.0.0.1:2379 --cert-dir /run/api --token-auth-file tokens \\
     --service-account-key-file accounts.key --service-account-signing-key-file accounts.key \\
-    --kubelet-preferred-address-types InternalIP \\
+    --kubelet-preferred-address-types InternalIP --authorization-mode RBAC \\
     --service-account-issuer https://localhost --service-cluster-ip-range 10.3.0.0/24 2>api.log &
 timeout 180 sh -c "until kubectl get --raw /readyz; do sleep 1; done" >/dev/null 2>&1
 ctr --namespace k8s.io images import images.tar
-for each in kube-controller-manager kube-scheduler; do
-    $each --kubeconfig $KUBECONFIG --leader-elect=false --secure-port 0 2>$each.log &
-done
+flags="--kubeconfig $KUBECONFIG --leader-elect=false --secure-port 0"
+kube-controller-manager $flags --root-ca-file /run/api/apiserver.crt 2>controller-manager.log &
+kube-scheduler $flags 2>scheduler.log &
 kubelet --kubeconfig $KUBECONFIG --config kubelet.json --hostname-override machine \\
     --node-ip 10.1.0.1 2>kubelet.log &
+kube-proxy --kubeconfig $KUBECONFIG --hostname-override machine --conntrack-max-per-core 0 \\
+    --oom-score-adj 0 --cluster-cidr 10.2.0.0/24 2>proxy.log &
 coredns -conf Corefile >coredns.log 2>&1 &
 touch started
 wait
@@ -76,7 +78,9 @@ _COREDNS = """
 . {{
     kubernetes cluster.local {{
         kubeconfig {directory}/kubeconfig a
+        ttl 30
     }}
+    cache 30
 }}
 """
 
@@ -86,6 +90,11 @@ class Kubernetes:
 
     def __init__(self, pid: int, environment: dict[str, str]) -> None:
         self._pid, self._environment = pid, environment
+
+    def start(self, *command: str) -> subprocess.Popen[bytes]:
+        """Start a program in the cluster's network namespace. It dies with this process."""
+        prefix = ["nsenter", f"--target={self._pid}", "--net", "setpriv", "--pdeathsig", "KILL"]
+        return subprocess.Popen([*prefix, *command], cwd=ROOT, env=self._environment)
 
     def run(self, line: str, stdin: str = "") -> subprocess.CompletedProcess[str]:
         """Run a shell command in the cluster's network namespace, from the repository root."""
@@ -106,13 +115,28 @@ class Kubernetes:
         assert result.returncode == 0, f"{line}\n{result.stdout}{result.stderr}"
         return result.stdout
 
+    def get(self, what: str) -> Any:
+        """Return the result of ``kubectl get``."""
+        return json.loads(self.output(f"kubectl get {what} --output json"))
+
     def add_volumes(self, count: int) -> None:
-        """Create ``count`` local persistent volumes."""
-        for number in range(count):
-            path = f"/var/lib/volume-{number}"
+        """Create ``count`` local persistent volumes in a default class that allows expansion."""
+        default = {"storageclass.kubernetes.io/is-default-class": "true"}
+        storage_class = {
+            "apiVersion": "storage.k8s.io/v1",
+            "kind": "StorageClass",
+            "metadata": {"name": "local", "annotations": default},
+            "provisioner": "kubernetes.io/no-provisioner",
+            "allowVolumeExpansion": True,
+        }
+        self.output("kubectl apply -f -", json.dumps(storage_class))
+        for _ in range(count):
+            name = f"volume-{secrets.token_hex(4)}"
+            path = f"/var/lib/{name}"
             self.output(f"nsenter --target={self._pid} --mount mkdir {path}")
             node_selector = {"key": "kubernetes.io/os", "operator": "Exists"}
             spec = {
+                "storageClassName": "local",
                 "capacity": {"storage": "2Gi"},
                 "accessModes": ["ReadWriteOnce"],
                 "local": {"path": path},
@@ -120,7 +144,7 @@ class Kubernetes:
                     "required": {"nodeSelectorTerms": [{"matchExpressions": [node_selector]}]}
                 },
             }
-            volume = {"kind": "PersistentVolume", "metadata": {"name": f"v{number}"}, "spec": spec}
+            volume = {"kind": "PersistentVolume", "metadata": {"name": name}, "spec": spec}
             self.output("kubectl create -f -", json.dumps({"apiVersion": "v1"} | volume))
 
 
@@ -172,6 +196,7 @@ def kubernetes(directory: Path) -> Iterator[Kubernetes]:
     if os.geteuid() != 0:
         pytest.skip("starting Kubernetes requires root")
     program("containerd", "containerd")
+    program("iptables", "iptables")
     paths = [os.path.dirname(from_conda_forge(*each)) for each in _PROGRAMS.items()]
     environment = {"PATH": os.pathsep.join([os.environ["PATH"], *paths]), "HOME": str(directory)}
     environment["KUBECONFIG"] = str(directory / "kubeconfig")
