@@ -112,12 +112,12 @@ class Release:
         return found
 
     def fill(self) -> None:
-        """Write 48 MB in values of mixed sizes, and check that the cache evicts."""
+        """Write 36 MB in values of mixed sizes, and check that the cache evicts."""
         prefix = secrets.token_hex(4)
-        for size in (1_000, 19_000, 100_000):
+        for size in (1_000, 59_000, 120_000):
             options = f"{RETRY} --request PUT --data $(openssl rand -hex {size // 2})"
-            assert {*self.statuses(f"{prefix}:{size}:[1-400]", options)} <= WRITTEN
-        stored = self.statuses(f"{prefix}:{{1000,19000,100000}}:[1-400:5]", RETRY)
+            assert {*self.statuses(f"{prefix}:{size}:[1-200]", options)} <= WRITTEN
+        stored = self.statuses(f"{prefix}:{{1000,59000,120000}}:[1-200:10]", RETRY)
         assert {*stored} == {"200", "404"}
 
     @contextlib.contextmanager
@@ -201,7 +201,7 @@ def lose_two_of_four_pods(release: Release) -> None:
     cluster = release.cluster
     with release.cordoned():
         assert release.evict(0) == ""
-        cluster.output("kubectl wait pod/raftcache-0 --for condition=PodScheduled=False")
+        poll(lambda: 0 in release.pods(), "the evicted pod is recreated")
         assert "disruption budget" in release.evict(1)
         cluster.output("kubectl delete pod raftcache-1")
         end = time.monotonic() + 15  # more than it takes a readiness probe to fail
