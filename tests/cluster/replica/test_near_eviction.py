@@ -154,13 +154,14 @@ def test_only_unprotected_near_keys_wait_while_eviction_lags() -> None:
         client.send(*commands)
     page = msgspec.msgpack.encode([StringRecord(key=b"near:h", value=b"v", expires_ms=0, flags=0)])
     restore = node.write(Restore(b"near:h", page, evict=True), node.now() + 5)
-    keys, rounds = [b"near:%c" % letter for letter in b"abcdefgh"], 0
+    rounds = 0
     while scene.scheduler.now < until - 0.5:
         for key in ("session:a", "lock:a", "near:keep:a", "django::1:django.contrib.sessions.a"):
             started = scene.scheduler.now
             replies = other.pipeline(("SET", key, VALUE), ("SET", "page", VALUE), ("HLEN", "h"))
             assert replies[:2] == [b"+OK\r\n"] * 2 and scene.scheduler.now - started < PROMPT_S
-        assert not scene.present(keys)
+        assert {each.unread for each in clients} <= {b"", b"+OK\r\n+QUEUED\r\n"}
+        assert not restore.done()
         scene.wait(0.2)
         rounds += 1
     for client, commands in zip(clients, writes, strict=True):
