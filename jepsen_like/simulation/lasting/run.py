@@ -122,6 +122,8 @@ class LastingRun:
         """The start of each probe's latest successful attempt."""
         self._leaders: dict[int, tuple[int, str | None]] = {}
         self._stopped = False
+        self._prefixes = rng.choice((("",), ("", probes.NEAR_PREFIX)))
+        """Prefixes of the keys that fill the cache."""
 
     def execute(self) -> None:
         scheduler, cluster = self.scheduler, self.cluster
@@ -142,8 +144,8 @@ class LastingRun:
         target.spawn(self._keep_evicting())
         await asyncio.sleep(self._rng.uniform(1.0, 2.0))
         for kind in probes.KINDS:
-            # ACL changes take turns on one table, so many at once would time out over slow links.
-            is_single = kind == "acl" and self._delay_s
+            # A group evaluates one transaction per round trip, so all at once would overload it.
+            is_single = self._delay_s and kind != "strings"
             for node in [self._rng.choice(cluster.names)] if is_single else cluster.names:
                 probe = Probe(target, cluster.network, node, kind)
                 self._succeeded_at[probe] = 0.0
@@ -200,7 +202,7 @@ class LastingRun:
 
     async def _fill(self, keys: int) -> None:
         rng = self._rng
-        names = (f"filler{rng.getrandbits(32)}" for _ in range(keys))
+        names = (f"{x}filler{rng.getrandbits(32)}" for x in rng.choices(self._prefixes, k=keys))
         with suppress(Rejected, OutcomeUnknown):
             await self._send([("SET", name, "x" * rng.choice(VALUE_BYTES)) for name in names])
 
