@@ -71,7 +71,7 @@ static PyObject *table_defragment(Table *table, PyObject *argument)
     if (PyErr_Occurred())
         return NULL;
     if (table->is_suspended)
-        Py_RETURN_FALSE;
+        Py_RETURN_TRUE;
     DefragmentCursor *cursor = &table->defragmented;
     const Slots *current = &table->index.current, *old = &table->index.old;
     size_t size = current->mask + 1, end = size + (old->slots != NULL ? old->mask + 1 : 0);

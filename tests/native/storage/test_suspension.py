@@ -35,7 +35,7 @@ def test_suspended_edit_tolerates_readers_and_defragmentation(policy: str) -> No
     def edited(table: AnyTable) -> object:
         edit, seen = Edit(((16_999, b"x"),), 17_000, 2), []
         for _ in in_steps(lambda _: table.edit(b"k", edit, False, False), None):
-            assert not table.defragment(1000)
+            assert table.defragment(10**9) is (type(table) is not Table), "the pass must continue"
             seen.append((len(table), table.find(b"k")))
         assert [entry.value for _, entry in seen] == [bytes(5000)] * 2
         return seen, [*rows(table)]
