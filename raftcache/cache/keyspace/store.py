@@ -211,10 +211,10 @@ class Cache:
         for key, size in paced(changed.items()):
             if size is not None:
                 after += self.cost(key, size)
-        if table.pinned_bytes + table.unclassified_bytes + after <= table.budget:
+        if (excess := table.pinned_bytes + table.unclassified_bytes + after - table.budget) <= 0:
             return True
         if table.unclassified_bytes:
-            table.classify(after // ENTRY_BYTES + 1, self.is_pinned)
+            table.classify(max(after, excess) // ENTRY_BYTES + 1, self.is_pinned)
         pinned_bytes = table.pinned_bytes + table.unclassified_bytes
         for key in paced(changed):
             old = table.find(key)

@@ -801,12 +801,13 @@ static int store_content(Table *table, Span key, const Content *content, int pin
     }
     int64_t cost = cost_for(table, key, content->value.length);
     int64_t delta = cost - (old == NULL ? 0 : cost_of(table, old));
+    /* Evict first, because condemned victims would use up the reserved room in the heap. */
+    if (!space_reserved && !evict_for_entry(table, old, delta))
+        return -1;
     if (!heap_reserve(&table->deadlines[table->policy_epoch][pinned]) || !index_reserve(&table->index)) {
         PyErr_NoMemory();
         return -1;
     }
-    if (!space_reserved && !evict_for_entry(table, old, delta))
-        return -1;
     report_changed(table, key);
     if (old != NULL && can_overwrite(table, old, content)) {
         count_entry(table, old, -1);
