@@ -103,6 +103,7 @@ class RaftGroup:
         self.proposals = Proposals()
         self._decoded: Any = None
         """The decoded command of the entry being applied, if this node proposed it."""
+        self._apply_paused = False
         self.engine = Engine(self)
         self.followers = Followers(log, self.engine)
         self.fail_stop = FailStop(self)
@@ -458,13 +459,14 @@ class RaftGroup:
         self._notify_leadership()
 
     def _apply(self) -> None:
+        if self._apply_paused:
+            return
         log, now, max_entries = self.log, self.runtime.now, MAX_APPLY_ENTRIES
         if buggify("entries applied later"):
             self._store_snapshot_if_due()  # the timer could do this during the delay
             self.runtime.call_later(0.02, self.schedule)
             return
-        # Reads and snapshots have waited for a partly applied entry, so they precede the next one.
-        if self.machine.applying or buggify("one entry applied per tick"):
+        if (resumed := self.machine.applying) or buggify("one entry applied per tick"):
             max_entries = 1
         last_index = min(self.commit_index, self.applied_index + max_entries)
         bytes_left = MAX_APPLY_BYTES
@@ -493,6 +495,16 @@ class RaftGroup:
             assert self.applied_index == index, "the engine must apply exactly the next entry"
             if index == self.state_check.pending_index:
                 self.state_check.begin()
+        if resumed:
+            # Reads and snapshots have waited for this entry, so the next one queues behind them.
+            self._apply_paused = True
+            self._store_snapshot_if_due()
+            self.runtime.call_soon(self.runtime.tick.defer, self._resume_apply)
+        else:
+            self._resume_apply()
+
+    def _resume_apply(self) -> None:
+        self._apply_paused = False
         if self.applied_index < self.commit_index:
             self.schedule()
 

@@ -36,7 +36,7 @@ class Reader:
     ) -> None:
         self._replica, self._recency, self._proposer = replica, recency, proposer
         self._runtime, self._topology, self._peers = host.runtime, host.topology, host.peers
-        self._scans = Scans(replica, host)
+        self._scans = Scans(replica, host, self._hold)
         self._read_work = 0
         """Cost of the reads served so far in this tick."""
         self._held_reads: list[Callable[[], None]] = []
@@ -78,8 +78,7 @@ class Reader:
         if not replica.passes_fence(batch):
             return
         if replica.applying:
-            mark("read waits until a large log entry is fully applied")
-            self._held_reads.append(partial(self._resume_reads, batch, now_ms))
+            self._hold(partial(self._resume_reads, batch, now_ms))
             return
         if self._read_work >= MAX_TICK_READ_WORK and batch.ops.heavy:
             mark("reads wait for the next event-loop iteration")
@@ -137,6 +136,10 @@ class Reader:
             batch.end_attempt(outcome)
 
     # -- delayed reads
+
+    def _hold(self, read: Callable[[], None]) -> None:
+        mark("read waits until a large log entry is fully applied")
+        self._held_reads.append(read)
 
     def release(self) -> None:
         """Resume the reads that have waited for a large log entry to be applied."""

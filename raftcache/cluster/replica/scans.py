@@ -25,9 +25,12 @@ KEYS_PER_TIME_CHECK: Final = 8
 
 
 class Scans:
-    """The handler of one replica's ``Scan`` operations."""
+    """The handler of one replica's ``Scan`` operations. ``hold`` is ``Reader._hold``."""
 
-    def __init__(self, replica: ReplicaState, host: ReplicaHost) -> None:
+    def __init__(
+        self, replica: ReplicaState, host: ReplicaHost, hold: Callable[[Callable[[], None]], None]
+    ) -> None:
+        self._hold = hold
         self._replica, self._runtime, self._topology = replica, host.runtime, host.topology
 
     def serve(self, batch: Batch) -> None:
@@ -43,8 +46,11 @@ class Scans:
             return
         if not self._replica.passes_fence(batch):
             return
-        while self._replica.applying or (result := next(steps)) is None:
-            if self._replica.applying or self._runtime.tick.exhausted:
+        if self._replica.applying:
+            self._hold(partial(self._resume, batch, steps))
+            return
+        while (result := next(steps)) is None:
+            if self._runtime.tick.exhausted:
                 self._runtime.tick.defer(partial(self._resume, batch, steps), long=True)
                 return
         batch.end_attempt(ProposalOutcome.APPLIED, Results([result]))

@@ -3,13 +3,28 @@
 from __future__ import annotations
 
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
+from raftcache.cache.command_batch import CommandBatch, encode_entry
 from raftcache.cache.keyspace.store import Cache
-from raftcache.cache.ops import Atomic, ConfigOverride, Eval, Idempotent, Result, Scan, Set, Status
+from raftcache.cache.ops import (
+    Atomic,
+    ConfigOverride,
+    Eval,
+    Get,
+    Idempotent,
+    Result,
+    Scan,
+    Set,
+    Status,
+)
 from raftcache.cache.types.meter import PAUSE_WORK, STEP_WORK
+from raftcache.cluster.batches import Batch
+from raftcache.cluster.messages import BatchKind
 from raftcache.cluster.replica import replica
+from raftcache.runtime.tick import SEND
 from tests.support.cache.overlay import call
 from tests.support.cluster.stage import Stage
 
@@ -41,11 +56,11 @@ def steps(monkeypatch: pytest.MonkeyPatch) -> list[int]:
     return found
 
 
-def full_stage() -> Stage:
+def full_stage(durable: bool = False) -> Stage:
     stage = Stage(
         size=1,
         groups=1,
-        durable=False,
+        durable=durable,
         max_memory="16mb",
         max_value_bytes=700_000,
         real_retention=True,
@@ -93,10 +108,40 @@ def test_scan_waits_for_partly_applied_entry(
     node.write(Set(b"k", LARGE), node.now() + 5)
     stage.until(lambda: local.applying)
     resume(*scans.pop())
-    assert not results
-    stage.until(lambda: not local.applying)
+    stage.until(lambda: bool(scans))
+    assert not results and not local.applying, "polling would use up every tick's budget"
     resume(*scans.pop())
     assert results
+
+
+@pytest.mark.parametrize("waiter", ["read", "scan", "snapshot"])
+def test_backlog_of_large_entries_starves_nothing(waiter: str, steps: list[int]) -> None:
+    stage = full_stage(durable=True)
+    node, local = stage.node(), stage.node().replicas[0]
+    raft, results = local.raft, list[Result]()
+    stage.wait(1)
+    for entry in range(4):
+        ops = [CommandBatch([Set(b"%d:%d" % (entry, n), b"") for n in range(3 * STEP_ENTRIES)])]
+        raft.propose(encode_entry(local.clock.now_ms(), (), ops, 0, 0), ops, lambda *_: None)
+
+    def other_traffic() -> None:
+        if raft.applied_index < raft.log.last_index:
+            node.runtime.tick.schedule(SEND, other_traffic)
+
+    with patch.object(raft, "_apply"):
+        stage.until(lambda: raft.commit_index == raft.log.last_index)
+    stage.until(lambda: local.applying)
+    other_traffic()
+    if waiter == "snapshot":
+        raft.log.request_snapshot()
+        stage.until(lambda: raft.snapshots.storing > 0)
+    else:
+        kind = BatchKind.SCAN if waiter == "scan" else BatchKind.STALE_READ
+        batch = Batch(0, kind, lambda _batch, _outcome, found: results.extend(found))
+        batch.ops = CommandBatch([Scan(0, 10) if waiter == "scan" else Get(b"k")])
+        local.reader.serve(batch, local.clock.now_ms())
+        stage.until(lambda: bool(results))
+    assert raft.applied_index < raft.commit_index
 
 
 def test_detach_copies_sessions_in_steps(steps: list[int]) -> None:
