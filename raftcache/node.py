@@ -640,7 +640,8 @@ class Node:
 
     def is_isolated(self) -> bool:
         groups = self.replicas or range(self.topology.groups)
-        return all(map(self.router.leaders.no_leader_expected, groups))
+        leaderless = all(map(self.router.leaders.no_leader_expected, groups))
+        return leaderless and self.not_ready_reason() is not None  # it may serve remote groups
 
     def status(self) -> ClusterStatus:
         return self.reporter.status()

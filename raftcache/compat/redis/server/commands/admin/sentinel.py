@@ -71,7 +71,7 @@ class FailoverAnnouncer:
     announced only if both of these conditions hold:
 
     - The peer was disconnected at two consecutive checks, and this node was ready at both.
-    - After the second check, this node has reached a majority in each group that it hosts.
+    - After the second check, this node has reached a majority of some group. Others may be lost.
     """
 
     def __init__(self, backend: Backend) -> None:
@@ -110,15 +110,12 @@ class FailoverAnnouncer:
         self._missed = missed if service.not_ready_reason() is None else frozenset()
         if failed := self._missed & previous:
             arcs = service.topology.slots.arcs
-            hosted = [arcs[x.id] for x in service.status().groups if x.id < len(arcs)] or arcs[:1]
             deadline = service.now() + self._backend.limits.default_timeout
-            submit_to_arcs(
-                service, Count(), hosted, deadline, partial(self._on_quorum_check, failed)
-            )
+            submit_to_arcs(service, Count(), arcs, deadline, partial(self._on_quorum_check, failed))
 
     def _on_quorum_check(self, failed: frozenset[str], results: Sequence[Result]) -> None:
-        """Announce the failures, unless a failed read shows that this node may be partitioned."""
-        if all(result.status is Status.OK for result in results):
+        """Announce the failures, unless the reads show that this node is isolated."""
+        if any(result.status is Status.OK for result in results):
             for tls in (False, True):
                 self._announce(failed & self._known, tls)
             self._known -= failed
