@@ -166,7 +166,9 @@ class GracefulStop:
         majority = (len(others) + 1) // 2 + 1
         intact = [node for node in others if node in self._have_data]
         majority_stopping = 1 + len(self._leaving.intersection(others)) >= majority
-        return len(intact) < majority and not (majority_stopping and self._cluster_stopping())
+        report_of = self._balancer.preferred.report_of
+        can_elect = any(len({*intact} - {*report_of(x).broken_links}) >= majority for x in intact)
+        return not can_elect and not (majority_stopping and self._cluster_stopping())
 
     def _cluster_stopping(self) -> bool:
         """Return whether the whole cluster is being stopped, so that no member can take over a
@@ -186,6 +188,8 @@ class GracefulStop:
         others = self._replicas[group].raft.other_voters
         if lacking := sorted({*others} - self._have_data):
             return f"group {group} has no usable replica on {' and '.join(lacking)}"
+        if ends := [*filter(self._balancer.preferred.has_broken_links, others)]:
+            return f"group {group} has a broken link on {' and '.join(ends)}"
         return f"group {group} must first move to other nodes"
 
     def _announce(self) -> None:
