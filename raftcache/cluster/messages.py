@@ -157,7 +157,7 @@ class LoadReport(Message, tag=3):
         routed: Operations from Redis Cluster clients.
         ready: Whether the sender could take over leadership immediately.
         speed, degraded, broken_links: See ``control.health``.
-        reachable: The members from which the sender has recently received data.
+        reachable: The members and joining nodes from which the sender has recently received data.
     """
 
     plain: int

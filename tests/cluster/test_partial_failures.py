@@ -75,6 +75,48 @@ def test_flapping_link_moves_leaders_once() -> None:
     assert (stage.leader(0), stage.leader(1)) == ends
 
 
+@pytest.mark.parametrize(("mode", "down_s"), [(CutMode.REFUSE, 1), (CutMode.STALL, 3)])
+def test_leaders_leave_link_with_short_outages(mode: CutMode, down_s: float) -> None:
+    stage = Stage()
+    before = terms(stage)
+    for _ in range(5):
+        cut(stage, "n1", "n2", mode)
+        stage.wait(down_s)
+        stage.cluster.network.heal()
+        stage.wait(1)
+    assert stage.leader(0) == stage.leader(1) == "n3"
+    assert terms(stage) == [term + 1 for term in before]
+
+
+def test_crash_loop_is_not_a_broken_link(logs: list[dict[str, Any]]) -> None:  # noqa: F811
+    stage = Stage()
+    for _ in range(4):
+        stage.wait(2)
+        stage.cluster.crash("n3", power=False)
+        stage.wait(1)
+        stage.cluster.start("n3")
+    assert not [each for each in logs if each["event"].startswith("cannot reach peers")]
+
+
+def test_node_joins_despite_broken_link_to_controller() -> None:
+    stage = Stage(replication=3)
+    cut(stage, stage.leader(0), "n4")
+    stage.cluster.join("n4")
+    stage.wait(12)
+    assert not unready(stage) and serves_all_groups(stage, "n4")
+
+
+def test_in_memory_node_that_bridges_broken_link_delays_its_stop() -> None:
+    stage, exited = Stage(durable=False), list[str]()
+    cut(stage, "n1", "n2", CutMode.REFUSE)
+    stage.wait(5)
+    stage.cluster.stop("n3", 30, exited.append)
+    stage.wait(3)
+    assert not exited and serves_all_groups(stage, "n1")
+    stage.cluster.network.heal()
+    stage.until(lambda: bool(exited))
+
+
 def test_leaders_follow_when_another_link_breaks() -> None:
     stage = Stage()
     for one, other, connected in ("n1", "n2", "n3"), ("n2", "n3", "n1"):
@@ -131,6 +173,19 @@ def test_lost_group_leaves_running_nodes_ready(silently: bool) -> None:
     stage.cluster.start("n2")
     stage.wait(5)
     assert [*unready(stage)] == ["n2"]
+
+
+def test_node_that_hosts_only_a_lost_group_is_a_redis_master() -> None:
+    stage = Stage(size=6, replication=3)
+    survivor, *dead = stage.cluster.committed(1).voters
+    subscriber = Client(stage, survivor)
+    subscriber.pipeline(("SUBSCRIBE", "+switch-master"))
+    for name in dead:
+        stage.cluster.crash(name, power=False)
+    stage.wait(7)
+    role, time = subscriber.another().pipeline(("ROLE",), ("TIME",))
+    announced = [name for name in dead if f"mymaster {name} ".encode() in subscriber.unread]
+    assert (b"master" in role, time[:2], announced) == (True, b"*2", dead)
 
 
 @pytest.mark.parametrize(("round_trip_s", "election_timeout"), [(0.13, 0.3), (0.4, 2), (0.8, 4)])

@@ -7,14 +7,14 @@ it gets. A healthy node has speed 1, and a node with an unresponsive disk has sp
 A starved node may look healthy once it leads nothing. It therefore keeps reporting its speed for
 ``PROBATION_S`` after it gives up a group. Equally overloaded nodes would otherwise take turns.
 
-A node has a *broken link* to a member that it cannot reach but one of its peers can. Such a partial
+A node has a *broken link* to a node that it cannot reach but one of its peers can. Such a partial
 partition causes no election, because a leader needs only a majority.
 """
 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Final
 
 import structlog
@@ -32,6 +32,7 @@ HUNG_WRITE_S: Final = 5.0
 WINDOW_INTERVALS: Final = 6
 BAD_INTERVALS: Final = 3
 """Balancing intervals within the window that make a node degraded. A pause counts only once."""
+LINK_WINDOW_INTERVALS: Final = 30
 DEGRADED_S: Final = 20.0
 """Time for which a node stays degraded after its last bad interval."""
 PROBATION_S: Final = 300.0
@@ -49,6 +50,7 @@ class Health:
         self.speed = 1.0
         self.broken_links: tuple[str, ...] = ()
         self._missed = deque([set[str]()], maxlen=BAD_INTERVALS)
+        self._flaps: deque[set[str]] = deque(maxlen=LINK_WINDOW_INTERVALS)
         self._stalled_s = self._degraded_until = self._probation_until = 0.0
         self._timer_due_at = self._interval_at = self._now()
         self._timer_cpu = self._interval_cpu = self._cpu_time()
@@ -80,13 +82,20 @@ class Health:
         else:
             self.speed = 1.0
 
-    def update_links(self, missed: set[str]) -> None:
-        """Update ``broken_links`` from the members that only peers reached in this interval.
+    def update_links(self, reached: set[str], by_peers: Sequence[set[str]]) -> None:
+        """Update ``broken_links`` from the nodes that this node and each peer have just reached.
 
         One interval is not enough, because nodes detect a crash or restart at different times.
+        The intervals need not be consecutive if no peer has lost contact with the node in between.
         """
+        missed = set[str]().union(*by_peers) - reached
         self._missed.append(missed)
-        before, self.broken_links = self.broken_links, (*sorted(set.intersection(*self._missed)),)
+        self._flaps.append({*missed})
+        for nodes in self._flaps:
+            nodes.intersection_update(*by_peers)
+        broken = set.intersection(*self._missed)
+        broken.update(x for x in missed if sum(x in each for each in self._flaps) >= BAD_INTERVALS)
+        before, self.broken_links = self.broken_links, (*sorted(broken),)
         if self.broken_links and self.broken_links != before:
             mark("broken link detected")
             _log.warning("cannot reach peers that other nodes reach", peers=self.broken_links)

@@ -256,11 +256,14 @@ class LeaderBalancer:
             self._transfer_next()
 
     def _add_health(self, load: LoadReport) -> None:
-        health, members = self._health, self._peers.other_members
-        load.reachable = (*filter(self._peers.live_incarnation, members),)
-        by_peers = {x for peer in load.reachable for x in self.preferred.report_of(peer).reachable}
+        health, peers, removed = self._health, self._peers, dict(self._topology.member_list.removed)
+        # A node that has yet to join counts too, because it must reach the controller.
+        load.reachable = tuple(
+            x for x in peers.connected_nodes if peers.live_incarnation(x) > removed.get(x, 0)
+        )
+        by_peers = [{x, *self.preferred.report_of(x).reachable} for x in load.reachable]
         health.on_interval()
-        health.update_links(by_peers.intersection(members).difference(load.reachable))
+        health.update_links({peers.node, *load.reachable}, by_peers)
         load.speed, load.broken_links = health.speed, health.broken_links
         load.degraded = BROKEN_LINK if load.broken_links else health.degraded
 
