@@ -113,8 +113,8 @@ def test_serving_nodes_stay_ready_during_replacement() -> None:
     assert reasons == {None}
 
 
-@pytest.mark.parametrize(("memory", "remaining"), [(2 * MB, 0), (MB, 2)])
-def test_new_node_takes_the_full_groups_that_fit(memory: int, remaining: int) -> None:
+@pytest.mark.parametrize("memory", [2 * MB, MB])
+def test_new_node_takes_all_full_groups(memory: int) -> None:
     stage = Stage(durable=False, groups=3, max_memory=2 * MB)
     for number in range(40):
         stage.batch([Set(stage.key_of(group, number), bytes(20_000)) for group in range(3)])
@@ -122,4 +122,4 @@ def test_new_node_takes_the_full_groups_that_fit(memory: int, remaining: int) ->
     stage.wait(2.0)
     stage.cluster.join("n4", {"max_memory": memory})
     until_ready(stage, "n4")
-    assert len(groups_on(stage, "n3")) == len(stage.node().status().under_replicated) == remaining
+    assert len(groups_on(stage, "n3")) == len(stage.node().status().under_replicated) == 0
