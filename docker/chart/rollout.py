@@ -11,6 +11,7 @@ revision from which Kubernetes recreates them. It is ready once all pods are upd
 
 from __future__ import annotations
 
+import contextlib
 import http.client
 import http.server
 import json
@@ -52,6 +53,25 @@ def plan(pods: list[Any], old: str, new: str) -> tuple[Any, list[Any]]:
         return OLD_REVISION, [pod for pod in unready if revision(pod) not in (old, new)]
     outdated = [pod for pod in unready or pods if revision(pod) != new]
     return NEW_REVISION if outdated else OLD_REVISION, outdated[-1:]
+
+
+def broken_link(pod: Any, port: int = 8000) -> str | None:
+    """Return a ready pod's report of a broken link, whose groups cannot spare a replica.
+
+    The request has no credentials, so it finds nothing if the node requires a client certificate.
+    """
+    address = pod["status"]["podIP"], port
+    probe = pod["spec"]["containers"][0]["readinessProbe"].get("httpGet", {})
+    connection = http.client.HTTPConnection(*address, timeout=TIMEOUT_S)
+    if probe.get("scheme") != "HTTP":
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        context.check_hostname, context.verify_mode = False, ssl.CERT_NONE  # as for the probe
+        connection = http.client.HTTPSConnection(*address, timeout=TIMEOUT_S, context=context)
+    with contextlib.closing(connection), contextlib.suppress(OSError):
+        connection.request("GET", "/readyz?replicated=true")
+        if b"the link between" in (body := connection.getresponse().read()):
+            return str(json.loads(body)["detail"])
+    return None
 
 
 def request(method: str, path: str, body: Any = None) -> Any:
@@ -104,6 +124,8 @@ class Controller:
             request("PATCH", self._path, {"spec": {"updateStrategy": strategy}})
             return "waiting for the StatefulSet's status"
         for pod in filter(is_present, outdated):
+            if is_ready(pod) and (reason := broken_link(pod)):
+                return f"waiting, because {reason}"
             name, uid = pod["metadata"]["name"], pod["metadata"]["uid"]
             request("DELETE", f"{self._pods_path}/{name}", {"preconditions": {"uid": uid}})
             return f"replacing {name}"

@@ -7,7 +7,9 @@ from typing import Any
 
 import pytest
 
+from raftcache.testing.cluster import Cluster
 from tests.support.paths import ROOT
+from tests.support.waiting import wait_until
 
 ROLLOUT = runpy.run_path(str(ROOT / "docker" / "chart" / "rollout.py"))
 
@@ -45,3 +47,14 @@ def test_plan_never_stops_a_second_pod(pods: str, recreated_from: str, deleted: 
     strategy, found = ROLLOUT["plan"]([pod(*x) for x in enumerate(pods.split())], "old", "new")
     assert strategy == ROLLOUT[f"{recreated_from}_REVISION"]
     assert [x["metadata"]["name"] for x in filter(ROLLOUT["is_present"], found)] == deleted
+
+
+@pytest.mark.integration
+def test_broken_link_is_found_at_the_connected_node() -> None:
+    container = {"readinessProbe": {"httpGet": {"scheme": "HTTP"}}}
+    connected = {"status": {"podIP": "127.0.0.1"}, "spec": {"containers": [container]}}
+    with Cluster(3, memory=True) as cluster:
+        port = int(cluster.nodes[2].http_url.rpartition(":")[2])
+        assert ROLLOUT["broken_link"](connected, port) is None
+        cluster._relays.route({cluster._links[1, 2]: None, cluster._links[2, 1]: None})
+        wait_until(lambda: ROLLOUT["broken_link"](connected, port), "the link is reported")
