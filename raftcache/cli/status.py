@@ -96,9 +96,9 @@ def is_healthy(queried: ClusterView, nodes: Mapping[str, ClusterView | None]) ->
     all_views = (queried, *nodes.values())
     if diverged_groups(nodes) or memory_of(queried, nodes)["alarm"]:
         return False
+    problems = "rebalance_blocked_reason", "conflict", "lost_group_reason"
     return has_leaders and all(
-        x is not None and x["ready"] and not (x["rebalance_blocked_reason"] or x.get("conflict"))
-        for x in all_views
+        x is not None and x["ready"] and not any(map(x.get, problems)) for x in all_views
     )
 
 
@@ -184,6 +184,8 @@ def print_status(
             console.print(f"[yellow]{name} is not ready[/yellow]: {reason}\n")
         elif view is not None and view.get("conflict"):
             console.print(f"[red]{name} reports a conflict[/red]: {escape(view['conflict'])}\n")
+        elif view is not None and (lost := view.get("lost_group_reason")):
+            console.print(f"[red]{name} serves only some groups[/red]: {escape(lost)}\n")
         elif view is not None and (missing := unreachable_peers(view)):
             reason = escape("; ".join(missing))
             console.print(f"[yellow]{name} cannot reach[/yellow] {reason}\n")

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Container, Iterable
-from typing import Protocol
+from typing import Final, Protocol
 
 import structlog
 from msgspec.structs import replace
@@ -45,6 +45,9 @@ from raftcache.cluster.status_schema import (
 from raftcache.config import Settings
 from raftcache.raft.repair.fail_stop import describe_stop
 
+RECONNECT_S: Final = 5.0
+"""Time after isolation in which a leaderless group may only await a connection to its leader."""
+
 _log = structlog.get_logger()
 
 
@@ -79,6 +82,7 @@ class StatusReporter:
         self._clock = node.clock
         self._started_at = node.runtime.now()
         self._was_ready = False
+        self._reconnecting_until = -math.inf
         self._last_serving: dict[int, tuple[int, float]] = {}
         """The last term in which each replica had a leader and was caught up, and until when."""
         self._logged_terms: dict[int, int] = {}
@@ -88,7 +92,11 @@ class StatusReporter:
     @handles(NodeEvent.CONTROL)
     def on_timer(self) -> None:
         """Record which replicas can serve requests."""
-        previous_tick = self._node.runtime.now() - self._node.settings.heartbeat_interval / 2
+        now = self._node.runtime.now()
+        leaderless = all(replica.raft.no_leader_expected for replica in self._replicas.values())
+        if self._was_ready and leaderless and not self._node.reports.led_groups():
+            self._reconnecting_until = now + RECONNECT_S + self._peers.slack_s
+        previous_tick = now - self._node.settings.heartbeat_interval / 2
         for group, replica in self._replicas.items():
             self._log_leader(replica)
             if replica.raft.has_leader and replica.raft.caught_up:
@@ -167,17 +175,20 @@ class StatusReporter:
         led = self._node.reports.led_groups()
         if not (self._was_ready and led) or self._node.health.broken_links:
             return set()
+        if self._node.runtime.now() < self._reconnecting_until:
+            return set()
         return {*range(self._topology.groups)} - led
 
     def unavailable_reason(self, ignored: Container[int] = ()) -> str | None:
         """Describe a group outside ``ignored`` that this node cannot serve, if there is one."""
-        reports = self._node.reports
+        reports, topology = self._node.reports, self._topology
         for group, replica in self._node.replica_manager.replicas.items():
             stop = replica.raft.fail_stop.stop
-            if stop and not (group in ignored or self._is_new_child(group)):
+            is_arriving = self._was_ready and topology.node not in topology.placement[group]
+            if stop and not (group in ignored or is_arriving or self._is_new_child(group)):
                 return describe_stop(group, stop) + _restart_hint(replica)
         # The first replica of a split's child looks like the only survivor of its group.
-        child = self._topology.frozen[1:]
+        child = topology.frozen[1:]
         pending = self._node.bootstrapper.pending_reason or reports.needs_forced_recovery(child)
         for group, replica in self._replicas.items():
             if group in ignored or self._in_leadership_transfer(group) or self._is_new_child(group):
@@ -186,11 +197,11 @@ class StatusReporter:
                 return pending
             if reason := self._replica_reason(replica):
                 return reason
-        for group, nodes in enumerate(self._topology.placement):
+        for group, nodes in enumerate(topology.placement[: topology.slots.groups]):
             cut_off = ", ".join(x for x in nodes if x in self._node.health.broken_links)
             if cut_off and group not in self._replicas and not reports.leader_report(group):
                 return f"group {group} has no known leader, and the link to {cut_off} is broken"
-        if not (self._replicas or any(map(reports.leader_report, range(self._topology.groups)))):
+        if not (self._replicas or any(map(reports.leader_report, range(topology.groups)))):
             missing = self._unreachable_suffix(self._peers.other_members)
             return pending or f"the node hosts no group and has no contact with any leader{missing}"
         return None
@@ -338,6 +349,7 @@ class StatusReporter:
             version=__version__,
             ready=reason is None,
             not_ready_reason=reason,
+            lost_group_reason=None if reason else self.unavailable_reason(),
             members=members,
             groups=tuple(self._group_status(group) for group in self._node.replica_manager.voters),
             clock_error_s=round(self._clock.error_s(), 3),

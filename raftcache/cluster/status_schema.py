@@ -264,6 +264,8 @@ class ClusterStatus(msgspec.Struct, frozen=True):
     """A warning that another cluster with the same name lists this node as a member; ``null`` if
     there is no such cluster.
     """
+    lost_group_reason: str | None = None
+    """Why this node, although ready, cannot serve one of its groups; otherwise ``null``."""
     stopped: tuple[StoppedReplica, ...] = ()
     """The replicas on this node that have stopped applying log entries after an error. In
     ``groups`` they have the role ``stopped``.

@@ -146,6 +146,16 @@ def test_dead_follower_moves_no_leader() -> None:
     assert [*unready(stage)] == [follower]
 
 
+def test_reconnecting_node_is_ready_only_with_all_leaders() -> None:
+    stage = Stage()
+    (follower,) = {*stage.followers(0)} & {*stage.followers(1)}
+    stage.isolate(follower)
+    stage.wait(6)
+    stage.cluster.network.unblock(*bidirectional_links([follower], [stage.leader(0)]))
+    stage.until(lambda: not unready(stage), 15)
+    assert serves_all_groups(stage, follower)
+
+
 def test_node_that_cannot_reach_a_leader_is_not_ready() -> None:
     stage = Stage(replication=1)
     ends = stage.leader(0), stage.leader(1)
@@ -168,6 +178,7 @@ def test_lost_group_leaves_running_nodes_ready(silently: bool) -> None:
     statuses = {stage.read(stage.key_of(group)).status for group in range(4)}
     assert statuses == {Status.NOT_FOUND, Status.UNAVAILABLE}
     assert "no known leader" in str(stage.node().reporter.unsafe_to_stop_reason())
+    assert "no known leader" in str(stage.node().status().lost_group_reason)
 
     stage.cluster.crash("n2", power=False)  # a rollout must not continue with n1
     stage.cluster.start("n2")

@@ -82,7 +82,7 @@ def test_skip_entry_recovers_from_a_poison_entry(tmp_path: Path, memory: bool) -
         assert wrong.returncode == 1 and f"stopped at entry {index}" in wrong.stderr
         done = raftcache(cluster, *skip, f"--index={index}")
         assert done.returncode == 0, done.stderr
-        cluster.wait_until_ready()
+        assert raftcache(cluster, "status", "--wait=30").returncode == 0
         expected |= write(cluster, "later")
         for url in cluster.urls:
             assert missing(url, expected) == []
