@@ -89,13 +89,6 @@ MAX_SCRIPT_STEPS: Final = 2_000_000
 MAX_VALUE_BYTES: Final = 64 * 1024
 RECOVERY_GRACE_S: Final = 3600.0
 """Longer than any run, so a diskless node never completes a shutdown that would lose data."""
-TEST_SETTINGS: Final = {
-    "default_timeout": REQUEST_TIMEOUT_S,
-    "recovery_grace": RECOVERY_GRACE_S,
-    "max_script_steps": MAX_SCRIPT_STEPS,
-    "max_value_bytes": MAX_VALUE_BYTES,
-    "readonly_staleness": READONLY_STALENESS_S,
-}
 _PRODUCTION_LIMITS: Final = (
     durable.SNAPSHOT_AFTER_BYTES,
     raft_group.MAX_APPLY_ENTRIES,
@@ -109,6 +102,16 @@ LATE_STEPS: Final[dict[type | None, float]] = {Decide: 0.05, QueryVote: 0.05, Fe
 COMMIT_STEP_DELAY_S: Final = 0.1
 DUPLICATE_DELAYS_S: Final = (0.0, 0.001, 0.02, 0.3, 2.0)
 """Possible delivery delays of a duplicated message."""
+
+
+def _reduced_limits() -> dict[str, Any]:
+    return {
+        "default_timeout": REQUEST_TIMEOUT_S,
+        "recovery_grace": RECOVERY_GRACE_S,
+        "max_script_steps": MAX_SCRIPT_STEPS,
+        "max_value_bytes": MAX_VALUE_BYTES,
+        "readonly_staleness": READONLY_STALENESS_S,
+    }
 
 
 @lru_cache(maxsize=64)
@@ -127,7 +130,7 @@ def node_settings(
         if node in initial_members
         else "/".join(f"{node}:{port}" for port in _ALL_PORTS),
         "replication": replication,
-        **TEST_SETTINGS,
+        **_reduced_limits(),
         "max_memory": SMALL_MEMORY if small_memory else DEFAULT_MEMORY,
         "no_evict_prefixes": (KeyKind.PROTECTED.prefix,) if small_memory else (),
         **dict(overrides),
@@ -715,7 +718,7 @@ class Cluster:
 
     def use_production_limits(self) -> None:
         """Undo the reduced limits and timeouts. WAL segments stay small, like the memory."""
-        defaults = ((name, Settings.model_fields[name].default) for name in TEST_SETTINGS)
+        defaults = ((name, Settings.model_fields[name].default) for name in _reduced_limits())
         self._settings = (*defaults, *self._settings)
         self._snapshot_bytes, self.apply_entries, high_water_bytes = _PRODUCTION_LIMITS
         self.network.window = 4 * high_water_bytes

@@ -80,6 +80,7 @@ class Node:
             connected=lambda name: True,
             connected_nodes=(),
             membership=SimpleNamespace(cluster_id="cluster"),
+            slack_s=0.0,
         )
         topology = SimpleNamespace(
             slots=SLOTS,
