@@ -61,6 +61,7 @@ STATE = {
 """The state that any operation or command on a collection may use."""
 KNOWN_TO_C = {
     "colocate_prefixes": "Cache.divide",
+    "evicts_near_keys": "Cache._set_near_prefixes",
     "max_value_bytes": "_execute _execute_many",
     "policy": "Cache.clear Cache.uses_recency",
     "reply_bytes": "charge_entry entry_has_capacity",
