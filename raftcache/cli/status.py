@@ -275,10 +275,9 @@ def placement_notes(queried: ClusterView) -> list[str]:
         )
     if missing := [x["id"] for x in queried["members"] if not (x["connected"] or x["leaving"])]:
         add = "add a replacement and " if nodes - len(missing) < queried["replication"] else ""
-        found.append(
-            f"Restart or reconnect {format_list(missing)}, or {add}run"
-            f" `raftcache remove-node {' '.join(missing)}`."
-        )
+        removal = f", or {add}run `raftcache remove-node {' '.join(missing)}`"
+        can_remove = all(group["leader"] for group in queried["placement"])
+        found.append(f"Restart or reconnect {format_list(missing)}{removal * can_remove}.")
     if nodes < queried["replication"]:
         found.append(
             f"The cluster has {pluralize(nodes, 'member')}, but the replication factor is"

@@ -119,6 +119,7 @@ class Rebalancer:
                     "moving replica",
                     group=move.group,
                     source=move.source,
+                    source_failed=move.source is not None and not cluster.nodes[move.source].up,
                     target=move.target,
                     moves_left=status.moves_left,
                     bytes_to_evict=planner.bytes_to_evict(cluster, moves),

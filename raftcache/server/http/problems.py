@@ -333,7 +333,7 @@ _FAILURES: Final[dict[Status, tuple[ProblemType, str]]] = {
     Status.UNAVAILABLE: (
         ProblemType.UNAVAILABLE,
         "The operation was not applied and is safe to retry on this or another node. The usual"
-        " causes are a group without a reachable leader (see /readyz), locked keys and overload.",
+        " causes are a group without a leader (see `raftcache status`), locked keys and overload.",
     ),
     Status.STORAGE_FULL: (
         ProblemType.STORAGE_FULL,
