@@ -77,7 +77,6 @@ from raftcache.cluster.txn.sequencer import Sequencer
 from raftcache.cluster.watch.watchers import Watches
 from raftcache.config import Settings, split_address
 from raftcache.config.memory import capacity_bytes, reserve_bytes
-from raftcache.config.tuning import DEFAULT_ELECTION_TIMEOUT_S
 from raftcache.config.types import LOCK_PREFIX
 from raftcache.native import ENABLED
 from raftcache.raft.log.log import Log
@@ -683,7 +682,7 @@ def _peer_options(settings: Settings, config: BootstrapConfig, tls: Tls) -> Peer
         settings.member_ids if settings.fixed_membership else (),
         config.colocate_prefixes,
         settings.peer_allowed_names,
-        max(0.0, settings.election_timeout - DEFAULT_ELECTION_TIMEOUT_S),
+        settings.slack_s,
     )
 
 

@@ -60,6 +60,7 @@ from raftcache.storage import segments
 from raftcache.storage.data_directory import StorageError
 
 _T = TypeVar("_T")
+_UNSET: Final = object()
 
 CLIENTS: Final = "clients"
 """Host name shared by all clients."""
@@ -153,7 +154,7 @@ def node_settings(
         allow_unauthenticated=True,
         memory=not durable_mode,
         data_dir=Path("/data") if durable_mode else None,
-        **values,
+        **{name: value for name, value in values.items() if value is not _UNSET},
     )
     # Validation requires a secret except on loopback, so bypass it to simulate a loopback cluster.
     return settings.model_copy(update={"secret": secret})
@@ -718,8 +719,7 @@ class Cluster:
 
     def use_production_limits(self) -> None:
         """Undo the reduced limits and timeouts. WAL segments stay small, like the memory."""
-        defaults = ((name, Settings.model_fields[name].default) for name in _reduced_limits())
-        self._settings = (*defaults, *self._settings)
+        self._settings = (*((name, _UNSET) for name in _reduced_limits()), *self._settings)
         self._snapshot_bytes, self.apply_entries, high_water_bytes = _PRODUCTION_LIMITS
         self.network.window = 4 * high_water_bytes
         self._retention_bytes, self._segment_bytes = None, 256 * 1024

@@ -68,7 +68,8 @@ class Limits(Tuning):
     )
     default_timeout: Duration = setting(
         "Limits",
-        "Timeout for requests that do not specify one.",
+        "Timeout for requests that do not specify one. Unless it is set, it grows by 10 times any"
+        " increase of `election_timeout`.",
         default=5.0,
         gt=0,
     )

@@ -117,8 +117,8 @@ class SettingsSchema(BaseSettings, Limits):
     )
     dead_node_timeout: Duration = setting(
         "Cluster",
-        "Time after which the replicas of an unreachable node are rebuilt on other nodes with"
-        " enough free memory, and for which the membership must be stable before groups split"
+        "Time after which the replicas of an unreachable node are rebuilt on other nodes, which"
+        " evict keys as needed, and for which the membership must be stable before groups split"
         " automatically. 0 disables both.",
         default=600.0,
         ge=0,

@@ -13,7 +13,7 @@ from pydantic_settings import BaseSettings, PydanticBaseSettingsSource, Settings
 
 from raftcache.config.limits import FRAME_OVERHEAD_BYTES
 from raftcache.config.schema import SettingsSchema
-from raftcache.config.tuning import MAX_LEASE_S
+from raftcache.config.tuning import DEFAULT_ELECTION_TIMEOUT_S, MAX_LEASE_S
 from raftcache.config.types import (
     DURATION,
     LOCK_PREFIX,
@@ -31,6 +31,8 @@ _DEFAULT_PORTS: Final = {"peer": 7000, "http": 8000, "resp": 6379, "memcached": 
 PROTOCOLS: Final = ("http", "resp", "memcached")
 """The client protocols, as they appear in setting names."""
 _LOOPBACK: Final = re.compile(r"127\.\d+\.\d+\.\d+|::1|localhost")
+REQUEST_SLACKS: Final = 10
+"""A request can span an election, or dozens of round trips if it contends for several groups."""
 
 
 class Settings(SettingsSchema):
@@ -42,9 +44,15 @@ class Settings(SettingsSchema):
     model_config = SettingsConfigDict(env_prefix=ENV_PREFIX, env_ignore_empty=True)
 
     def model_post_init(self, context: object, /) -> None:
-        """Derive a lease that ends well before an election timeout, even with clock drift."""
+        self._derive("default_timeout", self.default_timeout + REQUEST_SLACKS * self.slack_s)
         super().model_post_init(context)
+        # A lease ends well before an election timeout, even with clock drift.
         self._derive("lease_duration", min(MAX_LEASE_S, 0.75 * _lease_bound_s(self)))
+
+    @property
+    def slack_s(self) -> float:
+        """The amount by which ``election_timeout`` exceeds its default."""
+        return max(0.0, self.election_timeout - DEFAULT_ELECTION_TIMEOUT_S)
 
     @model_validator(mode="after")
     def _check_consistency(self) -> Settings:

@@ -21,7 +21,7 @@ ENDLESS = "local s = string.rep('a', 300) for i = 1, 1e9 do redis.call('GET', i)
 
 
 def test_writes_of_all_clients_outlast_a_series_of_endless_scripts() -> None:
-    settings = {"max_command_time": 6, "election_timeout": 2}  # beyond ``default_timeout``
+    settings = {"max_command_time": 6, "default_timeout": 5, "election_timeout": 2}
     with LocalCluster(ClusterSpec(2, 1, port=0, memory=True, settings=settings)) as cluster:
         cluster.wait_until_ready()
 

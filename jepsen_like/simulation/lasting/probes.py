@@ -27,7 +27,7 @@ from jepsen_like.simulation.workloads.target import SimTarget
 PREFIX: Final = "probe:"
 NEAR_PREFIX: Final = "near:"
 USER, PASSWORD = "app", "password"
-REPLY_TIMEOUT_S: Final = 30.0
+REPLY_TIMEOUT_S: Final = 60.0
 """Far above ``default_timeout``, so that the node decides when a request has failed."""
 _BEARER: Final = f"Bearer {USER}:{PASSWORD}"
 _SCRIPT: Final = "for _, key in ipairs(KEYS) do redis.call('INCR', key) end".replace(" ", "\t")

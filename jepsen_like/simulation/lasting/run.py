@@ -144,9 +144,7 @@ class LastingRun:
         target.spawn(self._keep_evicting())
         await asyncio.sleep(self._rng.uniform(1.0, 2.0))
         for kind in probes.KINDS:
-            # A group evaluates one transaction per round trip, so all at once would overload it.
-            is_single = self._delay_s and kind != "strings"
-            for node in [self._rng.choice(cluster.names)] if is_single else cluster.names:
+            for node in cluster.names:
                 probe = Probe(target, cluster.network, node, kind)
                 self._succeeded_at[probe] = 0.0
                 target.spawn(self._keep_probing(probe), sends_requests=False)
