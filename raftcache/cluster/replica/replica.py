@@ -8,7 +8,6 @@ replica of the group. Redis commands and scripts go through the ``Evaluator`` fi
 from __future__ import annotations
 
 from collections.abc import Callable, Generator, Iterator
-from functools import partial
 from typing import Final, Protocol
 
 from raftcache import __version__
@@ -17,7 +16,6 @@ from raftcache.cache.command_batch import CommandBatch, Results
 from raftcache.cache.engine.fiber import in_steps
 from raftcache.cache.keyspace.ring import NO_ARC, Arc
 from raftcache.cache.ops import Detach, Result, Status, TwoPhaseCommit
-from raftcache.cache.types.meter import Meter
 from raftcache.cluster.batches import MUTATING_KINDS, Batch
 from raftcache.cluster.dispatch import CONTROL_INTERVAL_S
 from raftcache.cluster.messages import BatchKind
@@ -270,7 +268,11 @@ class Replica:
         if self._steps is None:
             if self.machine.settings.cluster_version > CLUSTER_VERSION:
                 return True
-            self._steps = in_steps(partial(self._change_state, data, decoded), None)
+            if self.machine.is_cheap(data, decoded):
+                self._change_state(data, decoded)
+                self._steps_s = now() - started_at
+                return True
+            self._steps = in_steps(lambda _: self._change_state(data, decoded), None)
             self.applying, self._steps_since, self._steps_s = True, started_at, 0.0
         try:
             for _ in self._steps:
@@ -282,9 +284,7 @@ class Replica:
         self._steps_s += now() - started_at
         return self._advanced is not None
 
-    def _change_state(
-        self, data: bytes | memoryview, decoded: list[CommandBatch] | None, _meter: Meter
-    ) -> None:
+    def _change_state(self, data: bytes | memoryview, decoded: list[CommandBatch] | None) -> None:
         machine, cleared = self.machine, self.machine.cache.table.cleared
         results = machine.apply_payload(data, decoded)
         if type(machine.arc_change) is Detach:
@@ -296,7 +296,7 @@ class Replica:
         steps, self._steps, self._advanced, self.applying = self._steps, None, None, False
         if steps is not None:
             steps.close()
-        self.reader.release()
+            self.reader.release()
 
     def listen(self, listener: ChangeListener) -> None:
         """Register ``listener`` for subsequent log entries. Idempotent."""
