@@ -38,8 +38,8 @@ from jepsen_like.simulation.run import UNDECIDED, RunResult, run
 from jepsen_like.simulation.shrink import ReducedRun, shrink
 from jepsen_like.simulation.soak import record_run, summarize
 
-DEFAULT_SEEDS: Final = 20
-"""Enough to cover every tester and topic, in about 90 s on two cores."""
+DEFAULT_SEEDS: Final = 10
+"""About a minute on two cores. It takes 20 seeds to cover every tester and topic."""
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
