@@ -177,6 +177,8 @@ def base_urls(addresses: Sequence[str] | None) -> list[str]:
 
 def split_addresses(values: Sequence[str] | None, variable: str) -> list[str]:
     """Split the comma-separated ``values``, or else the environment ``variable``."""
+    if values and any("@" in value for value in values):
+        return [*values]  # an error message would show part of a password that has a comma
     if values:
         return [address.strip() for value in values for address in value.strip(", ").split(",")]
     return [*filter(None, map(str.strip, os.environ.get(variable, "").split(",")))]
