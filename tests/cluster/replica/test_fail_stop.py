@@ -92,7 +92,7 @@ def test_undecodable_entry_stops_the_replica() -> None:
 def test_stopped_replica_serves_no_reads_and_takes_no_snapshots() -> None:
     stage, index = poisoned_cluster(durable=False)
     for name, node in stage.cluster.nodes.items():
-        assert f"group 1 is stopped at entry {index}" in (node.not_ready_reason() or "")
+        assert f"group 1 is stopped at entry {index}" in (node.status().lost_group_reason or "")
         assert [(each.group, each.index) for each in node.status().stopped] == [(1, index)]
         assert stage.stale(stage.key_of(1), name).status is Status.UNAVAILABLE
         assert not node.replica_manager.replicas[1].raft.fail_stop.may_snapshot
