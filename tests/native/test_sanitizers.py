@@ -53,7 +53,8 @@ def test_sanitizers_report_no_errors(tmp_path: Path, examples: int, selection: s
     subprocess.run([*compile_command, native / "module.c", "-o", extension_path], check=True)
     environment = os.environ | {
         "LD_PRELOAD": preloaded,
-        "ASAN_OPTIONS": "detect_leaks=0:handle_abort=1",
+        # The last option moves variables and their red zones off the stack, which greenlet copies.
+        "ASAN_OPTIONS": "detect_leaks=0:handle_abort=1:detect_stack_use_after_return=1",
         "PYTHONMALLOC": "malloc",  # lets ASan track every allocation
         "PYTHONPATH": str(tmp_path),
         "PYTHONSAFEPATH": "1",
