@@ -206,6 +206,8 @@ def test_subscribers_are_disconnected_if_flags_are_cleared_during_gap(has_replic
     client, writer = subscribe(stage, node), Client(stage, leader)
     if not has_replica:  # as if a report with the new flags had overtaken the feed
         stage.node(node).redis.feeds.flags = lambda group: ""  # type: ignore[method-assign]
+    # A better connected leader would close the gap from its log.
+    stage.node(leader).health.update_links = lambda *_: None  # type: ignore[method-assign,assignment]
     stage.cluster.network.partition([[leader], [node]])
     writer.pipeline(("SET", "missed", "v"))
     writer.pipeline(("CONFIG", "SET", "notify-keyspace-events", ""))
