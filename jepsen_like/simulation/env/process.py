@@ -232,6 +232,9 @@ class SimServer:
     def dup(self) -> SimServer:
         return self
 
+    def accept(self) -> None:
+        raise BlockingIOError
+
     def close(self) -> None:
         self._listener.close()
 
@@ -302,10 +305,9 @@ class SimLoop(asyncio.AbstractEventLoop):
         protocol_factory: Callable[[], asyncio.Protocol],
         host: str = "",
         port: int = 0,
-        sock: SimServer | None = None,
         **_: Any,
     ) -> SimServer:
-        return sock or SimServer(self.network.listen(self._process, host, port, protocol_factory))
+        return SimServer(self.network.listen(self._process, host, port, protocol_factory))
 
     def add_reader(self, fd: Any, callback: Any, *args: Any, write: bool = False) -> None:  # type: ignore[override]
         """Wait for the ``SimSocket`` ``fd``, which has one reader or writer at a time."""

@@ -8,8 +8,7 @@ import errno
 import os
 import socket
 import stat
-from collections.abc import Awaitable, Callable
-from functools import partial
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
 from weakref import WeakKeyDictionary
 
@@ -31,12 +30,40 @@ KEEPALIVE_PROBES: Final = 3
 BACKLOG: Final = 16_384
 """The kernel caps this at ``net.core.somaxconn``. A client beyond it retries only after 1 s."""
 ACCEPT_BATCH: Final = 48
-"""Connections accepted per socket and tick.
+"""Connections accepted per socket and tick."""
 
-uvloop accepts only one per descriptor, so each listening socket is duplicated.
-"""
-CLIENTS_PER_DUPLICATE: Final = 32
-"""Limits the duplicates if ``max_clients`` is low, because descriptors may then be scarce."""
+
+class _Listener:
+    """A listening address. uvloop accepts one connection per tick, so this accepts the rest."""
+
+    def __init__(self, protocol: Callable[[], Any]) -> None:
+        self._protocol = protocol
+        self._sockets: list[socket.socket] = []
+        self._tasks: set[asyncio.Task[None]] = set()
+
+    def attach(self, server: asyncio.Server) -> None:
+        self._server, self._sockets = server, [sock.dup() for sock in server.sockets]
+
+    def on_accept(self) -> Any:
+        """Accept the backlog, and return the protocol for the connection that the loop accepted."""
+        for sock in self._sockets:
+            with contextlib.suppress(OSError):  # the loop handles errors that persist
+                for _ in range(ACCEPT_BATCH - 1):
+                    task = asyncio.create_task(self._serve(sock.accept()[0]))
+                    self._tasks.add(task)
+                    task.add_done_callback(self._tasks.discard)
+        return self._protocol()
+
+    async def _serve(self, sock: socket.socket) -> None:
+        try:
+            await asyncio.get_running_loop().connect_accepted_socket(self._protocol, sock)
+        except OSError:
+            sock.close()
+
+    def close(self) -> None:
+        self._server.close()
+        for sock in self._sockets:
+            sock.close()
 
 
 class Server(Generic[C]):
@@ -51,7 +78,7 @@ class Server(Generic[C]):
         self.fastpath: core.FastPath | None = None
         context.access.listeners.append(self._on_users_changed)
         self.draining = False
-        self._listeners: list[asyncio.Server] = []
+        self._listeners: list[_Listener] = []
         self._paths: list[str] = []
         """Paths of the bound Unix sockets."""
         self._sweeper: asyncio.TimerHandle | None = None
@@ -65,38 +92,33 @@ class Server(Generic[C]):
 
     async def start(self, host: str, port: int, tls: TlsManager | None = None) -> int:
         """Listen on an additional TCP address and return the bound port."""
-        # ``Client`` implements ``asyncio.Protocol`` without inheriting from it.
-        protocol: Any = self.connection if tls is None else lambda: tls.wrap(self.connection())
-        loop = asyncio.get_running_loop()
-        server: Any = await loop.create_server(protocol, host, port, backlog=BACKLOG)
+        protocol = self.connection if tls is None else lambda: tls.wrap(self.connection())
+        listener, loop = _Listener(protocol), asyncio.get_running_loop()
+        server: Any = await loop.create_server(listener.on_accept, host, port, backlog=BACKLOG)
         # Typed as ``Any`` because ``sockets`` is a tuple in asyncio but a list in uvloop.
         port = int(server.sockets[0].getsockname()[1])
         self.traffic.port = self.traffic.port or port
         self.traffic.addresses.setdefault("plain" if tls is None else "tls", str(port))
         for sock in server.sockets:
             _enable_keepalive(sock, self.context.tcp_keepalive_s)
-        await self._listen(server, partial(loop.create_server, protocol))
+        self._add(listener, server)
         return port
 
     async def start_unix(self, path: str, mode: int) -> None:
         """Listen on a Unix socket with the file permissions ``mode``."""
-        protocol: Any = self.connection
         sock = _bind_unix_socket(path, mode)
         self._paths.append(path)
         self.traffic.addresses.setdefault("unix", path)
-        serve = partial(asyncio.get_running_loop().create_unix_server, protocol)
-        await self._listen(await serve(sock=sock, backlog=BACKLOG), serve)
+        listener, loop = _Listener(self.connection), asyncio.get_running_loop()
+        server = await loop.create_unix_server(listener.on_accept, sock=sock, backlog=BACKLOG)
+        self._add(listener, server)
 
-    async def _listen(
-        self, server: asyncio.Server, serve: Callable[..., Awaitable[asyncio.Server]]
-    ) -> None:
-        self._listeners.append(server)
+    def _add(self, listener: _Listener, server: asyncio.Server) -> None:
+        listener.attach(server)
+        self._listeners.append(listener)
         if len(self._listeners) == 1:
             self.context.clients.start()
             self._sweep()
-        duplicates = self.context.clients.max_clients // CLIENTS_PER_DUPLICATE
-        for sock in [*server.sockets] * min(duplicates, ACCEPT_BATCH - 1):
-            self._listeners.append(await serve(sock=sock.dup(), backlog=BACKLOG))
 
     def admit(self, connection: C) -> bool:
         """Register a new connection, and return whether it got a regular slot."""

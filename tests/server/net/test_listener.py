@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import socket
 from contextlib import ExitStack
 
@@ -32,20 +33,24 @@ def test_listener_accepts_a_batch_per_tick_and_closes_every_descriptor() -> None
     uvloop.run(connect())
 
 
-def test_accepted_connection_has_keepalive() -> None:
+def test_accepted_connections_have_socket_options() -> None:
     async def connect() -> None:
         server = http_server(FakeService())
         address = "127.0.0.1", await server.start("127.0.0.1", 0)
         with ExitStack() as stack:
             stack.callback(server.close)
-            stack.enter_context(socket.create_connection(address))
+            for _ in range(2):  # the loop accepts the first, and the listener the second
+                stack.enter_context(socket.create_connection(address))
             for _ in range(6):
                 await asyncio.sleep(0)
-            (connection,) = server.connections
-            assert connection.transport is not None
-            sock = connection.transport.get_extra_info("socket")
-            assert sock.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE)
-            assert sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE) == 300
-            assert sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL) == 100
+            assert len(server.connections) == 2
+            for connection in server.connections:
+                assert connection.transport is not None
+                sock = connection.transport.get_extra_info("socket")
+                assert connection.host == "127.0.0.1" and not os.get_blocking(sock.fileno())
+                assert sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY)
+                assert sock.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE)
+                assert sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE) == 300
+                assert sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL) == 100
 
     uvloop.run(connect())
