@@ -124,7 +124,10 @@ def measure(args: argparse.Namespace) -> Runs:
         raise prerequisites.PrerequisiteError("CPU quotas require root")
     settings = {"max_memory": args.max_memory, "leader_placement": "spread"}
     runs: Runs = {labels.KEYS_HELD: {}}
-    with LocalCluster(ClusterSpec(groups=GROUPS[3], port=0, settings=settings)) as cluster:
+    with LocalCluster(ClusterSpec(2, GROUPS[3], port=0, settings=settings)) as cluster:
+        cluster.wait_until_ready()
+        # With the new half of the nodes, this one forms the majority that raises ``groups``.
+        cluster.add_node({"groups": max(GROUPS.values())})
         cluster.wait_until_ready()
         for nodes in GROUPS:
             grow(cluster, nodes)

@@ -134,8 +134,6 @@ services:
     environment:
       <<: *environment
       RAFTCACHE_LEAVE_ON_STOP: "true"
-      # The highest value of any node applies.
-      RAFTCACHE_GROUPS: ${RAFTCACHE_EXTRA_GROUPS:-1}
     networks: { clients: { aliases: [extra.clients] }, peers: {} }
 
   # docker compose --profile monitoring up

@@ -65,7 +65,7 @@ RESUME_LIMIT_S: Final = 15.0
 WAIT_LIMIT_S: Final = 90.0
 """Time allowed for filling the cache or a disk, and for restoring redundancy."""
 TIMEOUT_S: Final = 12.0
-"""Longer than two requests take to reach the nodes' ``default_timeout``."""
+"""Longer than two requests take to reach the nodes' ``default_timeout``, unless links are slow."""
 PAUSE_S: Final = 0.2
 MAX_PAUSE_S: Final = 1.0
 

@@ -93,8 +93,8 @@ class SettingsSchema(BaseSettings, Limits):
     )
     groups: Integer = setting(
         "Cluster",
-        "Minimum number of Raft groups (shards). The highest value of any member applies. Groups"
-        " also split as the cluster grows, and never merge.",
+        "Minimum number of Raft groups (shards). A value applies once a majority of the members has"
+        " at least that value. Groups also split as the cluster grows, and never merge.",
         default=2,
         ge=1,
         le=MAX_GROUPS,

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import enum
 import hashlib
+from statistics import median_low
 from typing import Final
 
 import msgspec
@@ -129,6 +130,11 @@ class MemberList(msgspec.Struct, array_like=True, frozen=True):
         count = 1 + sum(other.memory_bytes == profile.memory_bytes for other in others)
         return profile.memory_confirmed or 2 * count > len(self.members)
 
+    def requested_groups(self) -> int:
+        """Return the number of groups once the splits that ``groups`` settings request are done."""
+        staying = [each.profile for each in self.members if not each.remove_up_to]
+        return max(self.groups, majority_groups(staying))
+
     def majority_memory(self) -> int:
         """Return the effective memory limit that a majority of the members has, or 0 if none."""
         limits = sorted(each.memory_bytes for each in self.members)
@@ -147,6 +153,11 @@ class MemberList(msgspec.Struct, array_like=True, frozen=True):
         if self.revision != other.revision or not self.revision:
             return self.revision > other.revision
         return self != other and self.encode() > other.encode()
+
+
+def majority_groups(profiles: list[NodeProfile]) -> int:
+    """Return the highest ``groups`` value that a majority of ``profiles`` has or exceeds."""
+    return median_low([each.groups for each in profiles] or [1])
 
 
 def decode_member_list(data: bytes) -> MemberList:

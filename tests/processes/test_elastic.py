@@ -336,9 +336,14 @@ class RebalancedCluster:
 @pytest.fixture(scope="module")
 def moved(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RebalancedCluster]:
     plan = ClusterSpec(
-        port=0, directory=tmp_path_factory.mktemp("moved"), settings={"leader_placement": "spread"}
+        2,
+        port=0,
+        directory=tmp_path_factory.mktemp("moved"),
+        settings={"leader_placement": "spread"},
     )
     with LocalCluster(plan) as cluster, contextlib.ExitStack() as stack:
+        cluster.wait_until_ready()
+        cluster.add_node({"groups": 8})  # a majority with n4 and n5
         cluster.wait_until_ready()
         yield RebalancedCluster(cluster, Clients(cluster, stack))
 

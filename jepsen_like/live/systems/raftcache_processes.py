@@ -162,7 +162,7 @@ class RaftcacheSystem(ProcessSystem):
             }
             if node not in self.initial_members:
                 settings["address"] = "/".join(self._member(ANY_NODE, node)[1:])
-                settings["groups"] = 2 * (self.machines.index(node) + 1) // 3
+                settings["groups"] = 2 * len(self.machines) // 3
             members = [self._member(node, other) for other in self._seeds(node)]
             write_private(self.directory / f"{node}.toml", settings_toml(settings, members))
 

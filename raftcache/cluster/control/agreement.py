@@ -8,6 +8,7 @@ A wrong setting on one node must not remove data. Each node therefore reports it
 - The controller (the node that manages membership and rebalancing) applies a node's lower
   ``max_memory`` to the memory budgets of the node's groups only if
   ``MemberList.allows_memory_reduction`` approves.
+- Groups split only up to a ``groups`` value that a majority has or exceeds.
 - A node is declared dead only when it has been unreachable for longer than the
   ``dead_node_timeout`` values of a majority of the connected members.
 """
@@ -117,6 +118,8 @@ class SettingsAgreement:
                 yield _SETTING_NAMES.get(name, name)
         if topology.me.replication != topology.member_list.replication:
             yield "replication"
+        if topology.me.groups > topology.member_list.requested_groups():
+            yield "groups"
         if (self._reports.dead_node_timeout_s or math.inf) != self.dead_node_timeout_s:
             yield "dead_node_timeout"
 

@@ -38,7 +38,7 @@ from raftcache.cluster.control.reports import Reports
 from raftcache.cluster.dispatch import NodeEvent, handles
 from raftcache.cluster.messages import BootstrapQuery, BootstrapReply, ListConfirmed, payload
 from raftcache.cluster.topology import Topology
-from raftcache.raft.member_list import MemberList
+from raftcache.raft.member_list import MemberList, majority_groups
 from raftcache.raft.transport.peers import Peers
 from raftcache.runtime.buggify import buggify, mark
 from raftcache.runtime.callbacks import set_result_if_pending
@@ -270,7 +270,7 @@ class Bootstrap:
         profiles = [replies[node].profile for node in self._topology.listed]
         zones = [each.zone for each in profiles]
         numbers = tuple(zones.index(zone) if zone else n for n, zone in enumerate(zones))
-        return MemberList(groups=max(each.groups for each in profiles), initial_zones=numbers)
+        return MemberList(groups=majority_groups(profiles), initial_zones=numbers)
 
 
 _UNCONFIRMED: Final = (

@@ -101,9 +101,8 @@ class Splitter:
 
     def _target(self, *, automatic: bool) -> int:
         members = self._topology.member_list
-        staying = [each for each in members.members if not each.remove_up_to]
-        minimum = max([members.groups, *(each.profile.groups for each in staying)])
-        memories = tuple(each.memory_bytes for each in staying)
+        minimum = members.requested_groups()
+        memories = tuple(each.memory_bytes for each in members.members if not each.remove_up_to)
         return automatic_target(minimum, memories, members.replication) if automatic else minimum
 
     @property

@@ -90,14 +90,27 @@ def test_sweep_does_not_report_keys_as_protected(monkeypatch: pytest.MonkeyPatch
 
 
 @pytest.mark.parametrize("durable", [False, True])
-def test_restart_with_any_value_only_raises_groups(durable: bool) -> None:
+def test_groups_are_raised_only_by_a_majority(durable: bool) -> None:
     stage = filled(Stage(durable=durable))
-    for groups in (3, 1):
-        stage.cluster.crash("n2", power=False)
-        stage.cluster.setting_overrides["n2"]["groups"] = groups
-        stage.cluster.start("n2")
+    for name, groups, expected in (("n2", 256, 2), ("n3", 3, 3), ("n2", 1, 3)):
+        stage.cluster.crash(name, power=False)
+        stage.cluster.setting_overrides[name]["groups"] = groups
+        stage.cluster.start(name)
         stage.until(stage.ready, 10.0)
-        assert_reaches(stage, 3)
+        stage.wait(3.0)
+        assert_reaches(stage, expected)
+        assert stage.node(name).status().pending_settings == ("groups",) * (groups > expected)
+
+
+def test_bootstrap_ignores_groups_of_a_minority() -> None:
+    stage = Stage(durable=False, fixed_membership=True)
+    stage.cluster.setting_overrides["n1"]["groups"] = 8
+    for name in (names := [*stage.cluster.nodes]):
+        stage.cluster.crash(name, power=False)
+    for name in names:
+        stage.cluster.start(name)
+    stage.until(stage.ready, 20.0)
+    assert has_groups(stage, 2)
 
 
 STEPS: dict[str, Callable[[Stage], bool]] = {
@@ -148,9 +161,10 @@ def test_replicas_move_only_after_a_majority_has_stored_the_child(
 
 def test_group_count_survives_loss_of_group_zero() -> None:
     stage = filled(Stage(durable=False, size=3, groups=2, replication=1))
-    stage.cluster.join("n4", {"groups": 3})
+    stage.cluster.join("n4")
+    stage.cluster.raise_groups(3)
     stage.until(lambda: has_groups(stage, 3))
-    stage.cluster.setting_overrides["n4"].clear()
+    stage.cluster.raise_groups(2)
     before = members(stage).revision
     for name in ("n4", stage.leader(0)):
         stage.cluster.crash(name, power=False)
