@@ -27,6 +27,9 @@ from raftcache.runtime.buggify import mark
 MAX_TTL_MS: Final = 2**53
 """Maximum TTL, about 285,000 years. The protocol servers reject larger values."""
 
+MAX_TIME_MS: Final = 2**62
+"""Bounds the state machine time, so that every expiration time fits in 64 bits."""
+
 MAX_RAISED_VERSION: Final = 2**53 - 2**49
 """Leaves 2**49 writes before 2**53, above which JSON and Lua numbers are inexact.
 
@@ -600,10 +603,12 @@ class Clear(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=12):
     """Delete every entry in the group.
 
     If ``database`` is not -1, all of the group's keys must belong to that Redis database. Otherwise
-    nothing is deleted, and the result is ``PRECONDITION_FAILED``.
+    nothing is deleted, and the result is ``PRECONDITION_FAILED``. ``keep_locks`` spares the keys
+    whose names start with ``lock:``.
     """
 
     database: int = -1
+    keep_locks: bool = False
 
 
 class Count(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=13):

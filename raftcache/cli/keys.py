@@ -287,7 +287,7 @@ def flush(
     url: UrlsOption = None,
     timeout: TimeoutOption = DEFAULT_TIMEOUT,
 ) -> None:
-    """Delete all keys in the cluster. Prompts for confirmation on a terminal."""
+    """Delete all keys in the cluster, except locks. Prompts for confirmation on a terminal."""
     with _connect(url, timeout) as client:
         if not yes and sys.stdin.isatty():
             name = client.get_json("/v1/cluster")["cluster"]

@@ -224,7 +224,7 @@ def test_restore_retries_a_flush_only_if_it_was_not_applied(
     send = FailoverClient._send
 
     def fail_once(client: FailoverClient, url: str, method: str, path: str, *rest: Any) -> Any:
-        if path != "/v1/flush":
+        if not path.startswith("/v1/flush"):
             return send(client, url, method, path, *rest)
         monkeypatch.setattr(FailoverClient, "_send", send)
         if status is None:

@@ -376,4 +376,4 @@ def _writes(op: Any, key: bytes) -> bool:
             return key in dict(op.items)
         case Set() | Delete() | Incr() | Append() | Rewrite() | Expire():
             return op.key == key
-    return bool(op == Clear())
+    return type(op) is Clear and op.database < 0

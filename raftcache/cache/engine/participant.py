@@ -26,6 +26,7 @@ from raftcache.cache.engine.sessions import Sessions
 from raftcache.cache.engine.transaction import Transaction, apply_changes, evaluate, sizes_of
 from raftcache.cache.engine.vote_receipts import VoteReceipt, VoteReceipts, encode_retained
 from raftcache.cache.keyspace.notifications import Event
+from raftcache.cache.keyspace.protection import is_lock
 from raftcache.cache.keyspace.store import Cache
 from raftcache.cache.keyspace.table import Entry
 from raftcache.cache.ops import (
@@ -40,6 +41,7 @@ from raftcache.cache.ops import (
     Result,
     Status,
 )
+from raftcache.cache.types.runs import paced
 from raftcache.native import core
 
 MAX_PREPARED: Final = 4096
@@ -266,10 +268,11 @@ class Participant:
                 self.outcomes[txn] = transaction.until_ms, True
         return Result(Status.OK, number=now_ms)
 
-    def clear(self) -> None:
+    def clear(self, *, keep_locks: bool) -> None:
         """Discard pending writes, since prepared transactions are serialized before a ``Clear``."""
         for txn, transaction in self.prepared.items():
-            self.prepared[txn] = replace(transaction, changes=())
+            kept = [x for x in paced(transaction.changes) if is_lock(x[0])] if keep_locks else ()
+            self.prepared[txn] = replace(transaction, changes=tuple(kept))
 
     def expire(self, now_ms: int) -> None:
         """Drop the expired outcomes. A ``Prepare`` after the voting deadline fails anyway."""

@@ -65,7 +65,7 @@ import struct
 from collections.abc import Callable, Generator, Iterator
 from contextlib import contextmanager
 from itertools import chain
-from typing import Any, Final, Generic, NamedTuple, TypeVar
+from typing import Annotated, Any, Final, Generic, NamedTuple, TypeVar
 
 import msgspec
 from msgspec.structs import astuple, replace
@@ -86,7 +86,7 @@ from raftcache.cache.keyspace.table import (
     Entry,
     entries_in,
 )
-from raftcache.cache.ops import Configure, Stage
+from raftcache.cache.ops import MAX_TIME_MS, MAX_TTL_MS, Configure, Stage
 from raftcache.cache.types.collection import Chunk, Collection, Value, append_chunk, chunks_of
 from raftcache.cache.types.packed import from_inline_form, inline_form
 from raftcache.native import ENABLED, core
@@ -115,6 +115,10 @@ _FRAME_HEAD_BYTES: Final = _frame_head.size + _checksum.size
 _encoder = msgspec.msgpack.Encoder()
 
 Row = TypeVar("Row")
+# C adds times in 64 bits, so they must have the ranges that the state machine ensures.
+_Time = Annotated[int, msgspec.Meta(ge=0, le=MAX_TIME_MS)]
+_Epoch = Annotated[int, msgspec.Meta(ge=0, le=MAX_TTL_MS)]
+_Deadline = Annotated[int, msgspec.Meta(ge=0, le=MAX_TIME_MS + MAX_TTL_MS)]
 _SessionColumns = tuple[int, list[bytes], list[bytes], list[int]]
 _TransactionRows = tuple[list[tuple[bytes, PreparedTransaction]], list[tuple[bytes, int, bool]]]
 _ReceiptRows = tuple[int, int, list[VoteReceipt]]
@@ -140,7 +144,7 @@ class _Columns(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fiel
     keys: list[bytes]
     values: list[bytes]
     versions: list[int]
-    deadlines: list[int]
+    deadlines: list[_Deadline]
     marks: list[int]
     flags: list[tuple[int, int]]
     dates: list[tuple[int, int]]
@@ -149,13 +153,13 @@ class _Columns(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fiel
 
 class _Header(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
     settings: Configure
-    time_ms: int
+    time_ms: _Time
     version: int
     entries: int
     split: int
     ghosts: int
     sessions: list[tuple[int, int]]
-    epoch_ms: int
+    epoch_ms: _Epoch
     pinned: int
     before: tuple[int, int, int]
     rule: EvictionRule | None

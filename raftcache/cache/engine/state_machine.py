@@ -52,6 +52,7 @@ from raftcache.cache.ops import (
     DIGEST_BYTES,
     INT64_MAX,
     MAX_RAISED_VERSION,
+    MAX_TIME_MS,
     MAX_TTL_MS,
     POSTPONED,
     AcquireLease,
@@ -97,8 +98,6 @@ from raftcache.native import ENABLED, core
 
 MAX_CHEAP_BYTES: Final = 32 * 1024
 """Light operations of this total size evict at most a few thousand keys."""
-MAX_TIME_MS: Final = 2**62
-"""Bounds the state machine time, so that every expiration time fits in 64 bits."""
 EPOCH_SLACK_MS: Final = 10
 """Smaller changes of ``Cache.epoch_ms`` are ignored, so that expiration times do not jitter."""
 EXPIRY_PENDING: Final = Result(Status.UNAVAILABLE)
@@ -569,8 +568,8 @@ class Machine:
             case Clear():
                 if op.database >= 0 and self.cache.size_of(op.database) < len(self.cache):
                     return Result(Status.PRECONDITION_FAILED)
-                self.cache.clear()
-                self.participant.clear()
+                self.cache.clear(keep_locks=op.keep_locks)
+                self.participant.clear(keep_locks=op.keep_locks)
                 return Result(Status.OK)
             case Divide() | Detach() | Adopt():
                 return Result(_OK if self._accept_split_step(op) else Status.PRECONDITION_FAILED)

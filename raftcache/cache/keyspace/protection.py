@@ -72,6 +72,10 @@ ByFirstByte = tuple[tuple[bytes, ...], ...]
 """Item n holds the strings that can match a name whose first byte is n (0 for an empty name)."""
 
 
+def is_lock(key: bytes) -> bool:
+    return name_of(key).startswith(LOCK_PREFIX)
+
+
 class ProtectedKeys:
     """Protected prefixes and names in every database. ``native/shortcuts/apply.h`` reads them."""
 

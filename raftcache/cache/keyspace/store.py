@@ -22,9 +22,10 @@ from raftcache.cache.keyspace.divided import SWEEP_BYTES, SWEEP_KEYS, DividedTab
 from raftcache.cache.keyspace.eviction import DEFAULT_POLICY, ORDERS, RULES, EvictionScope, Ghosts
 from raftcache.cache.keyspace.hash_slots import ColocationRules
 from raftcache.cache.keyspace.notifications import Event, notifications_enabled
-from raftcache.cache.keyspace.protection import ProtectedKeys, protected_keys
+from raftcache.cache.keyspace.protection import LOCK_PREFIX, ProtectedKeys, protected_keys
 from raftcache.cache.keyspace.refresh_leases import RefreshLeases
 from raftcache.cache.keyspace.ring import FULL_ARC, POINT_OF_SLOT
+from raftcache.cache.keyspace.scan import candidates
 from raftcache.cache.keyspace.table import (
     DEFAULT_TABLE,
     MAX_KEY_BYTES,
@@ -33,7 +34,7 @@ from raftcache.cache.keyspace.table import (
     Entry,
     size_of,
 )
-from raftcache.cache.ops import MAX_RAISED_VERSION, Configure, Evict, Result, Stage, Status
+from raftcache.cache.ops import MAX_RAISED_VERSION, Configure, Evict, Result, Scan, Stage, Status
 from raftcache.cache.types.allowance import Allowance
 from raftcache.cache.types.collection import length_of
 from raftcache.cache.types.hashing import hash_of
@@ -68,6 +69,7 @@ CARRIED_OVER: Final = (
     *("changed", "events", "near_prefixes"),
 )
 """Attributes that are copied to the new, empty ``Table`` when all entries are deleted."""
+_STEPS_PER_MOVE: Final = 8
 _CHANGE_BUCKETS: Final = 4096
 _CACHE: Final = EvictionScope.CACHE  # faster than looking up the member on every write
 
@@ -317,11 +319,9 @@ class Cache:
                 return True
         return False
 
-    def clear(self) -> None:
-        """Delete every entry as a single change."""
-        for table in self.tables:
-            self.discarded += table, table.ghosts
-        outgoing = self._end_sweep()
+    def clear(self, *, keep_locks: bool = False) -> None:
+        """Delete the entries as a single change."""
+        tables, outgoing = self.tables, self._end_sweep()
         self.table = self._new_table(self.table.policy)
         self.table.version += 1
         self.table.cleared = self.changes_known_from = self.table.version
@@ -329,6 +329,20 @@ class Cache:
         self.refresh_leases = RefreshLeases()
         if outgoing is not None:
             self.divide()
+        for table in tables:
+            if keep_locks:
+                self._take_locks(table)
+            self.discarded += table, table.ghosts
+
+    def _take_locks(self, table: AnyTable) -> None:
+        """Move the locks out of a flushed table, with their versions and fencing tokens."""
+        for database, _, _ in table.databases():
+            scan = Scan(0, 0, database=database, prefix=LOCK_PREFIX, in_key_order=True)
+            for _, key in candidates(lambda: table, scan):
+                if (entry := table.get(key)) is not None:
+                    table.forget(key)
+                    self.store(key, entry, space_reserved=True)
+                charge(_STEPS_PER_MOVE, len(key))
 
     def divide(self, outgoing: Cache | None = None) -> None:
         """Start the sweep, or continue it with the ``outgoing`` of a snapshot."""

@@ -243,7 +243,7 @@ def _write_to_cluster(
         nodes.request_ok("PUT", f"/v1/restore/version?version={reader.header.version}")
         if options.replace:
             # An abandoned attempt to flush could take effect later and delete the restored data.
-            check_response(nodes.request("POST", "/v1/flush", at_most_once=True))
+            check_response(nodes.request("POST", "/v1/flush?locks=true", at_most_once=True))
         restorer = Restorer(nodes, options.evict)
         for page, _ in reader.pages(page_limit):
             restorer.store(page)

@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 
 from raftcache.cache import Machine, SnapshotError, SnapshotRestorer
 from raftcache.cache.engine.snapshot import CHUNK_BYTES, FRAME_ENTRIES, MAGIC
-from raftcache.cache.keyspace.table import DEFAULT_TABLE, AnyTable, Table, rows
+from raftcache.cache.keyspace.table import DEFAULT_TABLE, AnyTable, Entry, Table, rows
 from raftcache.cache.ops import Delete, Idempotent, Incr, LogCommand, Set
 from tests.support.cache.snapshots import restore_machine
 from tests.support.cache.strategies import (
@@ -194,6 +194,18 @@ def test_any_flipped_bit_is_detected(policy: str) -> None:
         corrupted[offset] ^= 1 << rng.randrange(8)
         with pytest.raises(SnapshotError):
             restore_machine(bytes(corrupted))
+
+
+@pytest.mark.parametrize("value", [-1, 2**63 - 1])
+@pytest.mark.parametrize("field", ["time_ms", "epoch_ms", "deadline"])
+def test_time_out_of_range_is_rejected(field: str, value: int) -> None:
+    machine = Machine(table_type=Table)
+    if field == "deadline":
+        machine.cache.store(b"key", Entry(b"value", 1, value))
+    else:
+        setattr(machine.cache if field == "epoch_ms" else machine.cache.table, field, value)
+    with pytest.raises(SnapshotError, match="Expected `int`"):
+        restore_machine(snapshot_of(machine))
 
 
 @each_policy

@@ -206,9 +206,11 @@ async def test_long_prefix_deletion_responds_at_shutdown(
     assert (response.problem, response.json()["deleted"]) == ("outcome-unknown", 0)
 
 
-async def test_flush_deletes_all_keys(http: RunningServer) -> None:
-    fill(http, b"a", b"b")
+async def test_flush_deletes_locks_only_on_request(http: RunningServer) -> None:
+    fill(http, b"a", b"lock:a", b"locks")
     assert (await http.send("POST", "/v1/flush")).code == 204
+    assert [page["keys"] for page in await list_pages(http)] == [["lock:a"]]
+    assert (await http.send("POST", "/v1/flush?locks=true")).code == 204
     assert await list_pages(http) == [{"keys": [], "keys_base64": [], "cursor": None}]
 
 

@@ -104,6 +104,12 @@ class DeleteQuery(TimeoutQuery, frozen=True, kw_only=True):
     ] = None
 
 
+class FlushQuery(TimeoutQuery, frozen=True):
+    locks: Annotated[bool, Meta(description="Also delete the keys that start with `lock:`.")] = (
+        False
+    )
+
+
 class KeyEntry(msgspec.Struct, omit_defaults=True, kw_only=True):
     """A listed key with its value. Fields that do not apply are omitted."""
 
@@ -387,18 +393,19 @@ def _parse_prefix(text: str) -> bytes:
     acl_command="flushall",
     all_keys=WRITE,
     audited=True,
-    responses={204: Content(None, "All keys were deleted")},
+    responses={204: Content(None, "The keys were deleted")},
     problems=OPERATION_PROBLEMS,
 )
-async def flush(request: web.Request, query: TimeoutQuery) -> web.Response:
+async def flush(request: web.Request, query: FlushQuery) -> web.Response:
     """Delete all keys.
 
-    Deletes the keys of all databases in all groups.
+    Deletes the keys of all databases in all groups. By default, keys that start with `lock:`
+    remain, so that no lock gets a second holder.
     """
     service = server_of(request).service
-    arcs = service.topology.slots.arcs
+    op, arcs = Clear(keep_locks=not query.locks), service.topology.slots.arcs
     results = await results_from_arcs(
-        service, Clear(), arcs, deadline_of(request, query), caller_of(request)
+        service, op, arcs, deadline_of(request, query), caller_of(request)
     )
     failed = [result for result in results if result.status is not Status.OK]
     if not failed:
