@@ -264,6 +264,7 @@ def randomized_knobs(
         def set_native_knob(limit: str, value: int) -> None:
             restore.callback(core.set_knob, limit, core.set_knob(limit, value))
 
+        set_knob("client.locks", "MIN_TTL_FACTOR", 0)  # locks must be able to expire within a run
         for name, limits in KNOBS.items():
             if name == "cache.engine.staging" and not small_stages:
                 continue

@@ -134,7 +134,8 @@ class AsyncNamespace(Operations[V]):
 
         Args:
             key: The lock's name. Its key is `lock:`, the namespace's prefix and the name.
-            ttl: Time after which the lock expires if this process stops renewing it.
+            ttl: Time after which the lock expires if this process stops renewing it. It must be at
+                least twice the nodes' `max_command_time`: 10 seconds by default.
             timeout: Maximum time to acquire the lock. A request may exceed it by up to 1 second. 0
                 tries once, within the client's timeout. None has no limit.
 
@@ -243,7 +244,7 @@ class AsyncClient(AsyncNamespace[bytes]):
         return _reply((await self._send(request)).json()["result"])
 
     async def flush(self) -> None:
-        """Delete all keys of the cluster, including locks, sessions and queues.
+        """Delete all keys of the cluster, including sessions and queues, but not locks.
 
         Sends `POST /v1/flush`.
 

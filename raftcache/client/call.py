@@ -299,7 +299,8 @@ class Call:
             head, has_timeout = node.head, request.accepts_timeout
             response = await self._exchange(driver, node)
             time_us = response.accepted_time_us(is_batch=request.is_batch) if request.session else 0
-            pool.adjust_clock(node, response, time_us)
+            if time_us:
+                pool.set_time(time_us)
             node.reached = True
             if response.status == 401:
                 pool.update_credentials(node)
@@ -325,6 +326,10 @@ class Call:
         is_complete = sent_on is not None
         try:
             if sent_on is None:
+                if request.needs_date:
+                    if request.validate is not None:
+                        request.validate()
+                    request.session = pool.take_session(self._process)
                 # The doubt also remains if the caller is interrupted from here on.
                 request.doubts += 1
                 data = request.encode(node, request.node_timeout or self._node_timeout())
@@ -360,7 +365,9 @@ class Call:
         # Whatever has silenced another attempt, such as a firewall, may affect idle connections.
         used_since = self.started_at if len(self._attempts) > 1 else 0.0
         connection = await pool.take_connection(driver, node, self.deadline, renewer, used_since)
-        if (
+        if self._request.needs_date and pool.needs_synchronization:
+            await pool.synchronize(driver, connection, self.deadline)
+        elif (
             self._request.retry is Retry.NEVER
             and len(pool.nodes) > 1
             and len(self._attempts) == 1  # otherwise, the cause of the silence may be latency
@@ -368,9 +375,11 @@ class Call:
             and (connection.used_at or node.tls is None)  # a handshake is as good as a check
         ):
             await get(driver, connection, node, b"/healthz", self.deadline)
-            if not connection.reusable:
-                connection.close()
-                connection = await pool.connect(driver, node, self.deadline)
+        else:
+            return connection
+        if not connection.reusable:
+            connection.close()
+            connection = await pool.connect(driver, node, self.deadline)
         return connection
 
     def _node_timeout(self) -> float:

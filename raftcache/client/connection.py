@@ -133,18 +133,6 @@ class Response:
         """Whether a node has rejected the request because of its ``timeout`` parameter."""
         return self.status == 400 and b'"max_timeout_ms":' in self.body
 
-    @property
-    def date(self) -> float:
-        """The Unix time in the ``Date`` header (RFC 9110, section 5.6.7), or 0."""
-        from datetime import datetime  # ``email.utils`` takes much longer to import
-
-        try:
-            _, day, name, year, time, _ = self.headers[b"date"].decode().split()
-            month = "JanFebMarAprMayJunJulAugSepOctNovDec".index(name) // 3 + 1
-            return datetime.fromisoformat(f"{year}-{month:02}-{day}T{time}+00:00").timestamp()
-        except (KeyError, ValueError):
-            return 0.0
-
     def accepted_time_us(self, *, is_batch: bool) -> int:
         """Return the cluster time if a node has rejected the date of a write, otherwise 0."""
         if self.status != (200 if is_batch else 409) or b'"time_us":' not in self.body:

@@ -20,7 +20,7 @@ from raftcache.client.drivers import BACKGROUND, Driver
 from raftcache.client.errors import Error
 from raftcache.client.options import Options
 from raftcache.client.pool import Pool, ProcessState
-from raftcache.client.request import Request, Retry
+from raftcache.client.request import Request
 
 if TYPE_CHECKING:
     from raftcache.client.near_listener import NearListener
@@ -86,8 +86,6 @@ class Dispatcher(Pool):
                 if release is None:
                     raise request.failure("All max_connections are busy waiting for the cluster.")
             try:
-                if request.retry is Retry.WITH_KEY and request.session is None:
-                    request.session = self.take_session(process)
                 if not (request.is_follow_up or request.is_essential or request.sent_on):
                     await self._wait_for_idle(driver, process, call, request)
                 node, response = await call.run()

@@ -69,7 +69,7 @@ def _send(dispatcher: Dispatcher, request: Request) -> Connection | None:
         return None
     try:
         if request.body is not None:
-            if len(request.body) > MAX_REQUEST_BYTES:
+            if len(request.body) > MAX_REQUEST_BYTES or dispatcher.needs_synchronization:
                 return None
             request.session = request.session or dispatcher.take_session(process)
         node = dispatcher.route(request)

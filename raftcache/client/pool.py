@@ -24,7 +24,7 @@ from raftcache.client.options import (
     parse_urls,
     seconds,
 )
-from raftcache.client.request import MAX_CLOCK_ERROR_S, Request, get
+from raftcache.client.request import Request, get
 from raftcache.client.routes import Routes
 from raftcache.client.subtasks import Subtask
 
@@ -33,6 +33,7 @@ MAX_IDLE_S: Final = 50.0
 DISCOVERY_INTERVAL_S: Final = 15.0
 MIN_DISCOVERY_INTERVAL_S: Final = 1.0
 DENIED_DISCOVERY_INTERVAL_S: Final = 600.0
+SYNCHRONIZATION_INTERVAL_S: Final = 60.0
 UNROUTED_REQUESTS: Final = 20
 """Requests before routing begins, so that a short-lived client opens only one connection."""
 VERIFY_INTERVAL_S: Final = 5.0
@@ -100,6 +101,9 @@ class Pool:
         """
         self._epoch_s = self.background.time() - self.monotonic()
         """The estimated cluster time at which the monotonic clock read 0."""
+        self._synchronized_at = -math.inf
+        self.max_command_time = 0.0
+        """The nodes' setting in seconds, or 0 if it is unknown."""
         self._discovered_at = -DISCOVERY_INTERVAL_S
         self._discover_at = 0.0 if options.get("discover", True) else float("inf")
         self._process = ProcessState()
@@ -184,14 +188,29 @@ class Pool:
                 log_warning("cluster available again after %.1f s", self.served_at - since)
         self.is_healthy = self.outage_since is None
 
-    def adjust_clock(self, node: Node, response: Response, time_us: int) -> None:
-        """Learn the cluster time from a rejected date, or roughly from a node's first response."""
-        if time_us:
-            self._epoch_s = time_us / 1e6 - self.monotonic()
-        elif not node.reached and (date := response.date):
-            epoch_s = date - self.monotonic()
-            if abs(epoch_s - self._epoch_s) > MAX_CLOCK_ERROR_S:
-                self._epoch_s = epoch_s
+    @property
+    def needs_synchronization(self) -> bool:
+        """Uses the wall clock, because the monotonic one can stop while the host is suspended."""
+        return abs(self.background.time() - self._synchronized_at) > SYNCHRONIZATION_INTERVAL_S
+
+    async def synchronize(self, driver: Driver, connection: Connection, deadline: float) -> None:
+        """Learn the cluster time and ``max_command_time``, or raise ``AttemptError``.
+
+        This precedes a write, whose date cannot be corrected once it may have been applied. Unlike
+        discovery, it needs no permission.
+        """
+        headers = b"Cache-Control: no-cache\r\n"
+        response = await get(driver, connection, connection.node, b"/healthz", deadline, headers)
+        if response.status >= 500:
+            connection.close()
+            raise AttemptError(str(response.error()), problem=response.error().problem)
+        with contextlib.suppress(KeyError, ValueError):  # a proxy may have responded
+            self.set_time(int(response.headers[b"raftcache-time"]))
+            self.max_command_time = float(response.headers[b"raftcache-max-command-time"])
+        self._synchronized_at = self.background.time()
+
+    def set_time(self, time_us: int) -> None:
+        self._epoch_s = time_us / 1e6 - self.monotonic()
 
     async def connect(self, driver: Driver, node: Node, deadline: float) -> Connection:
         """Connect to ``node``, or raise ``AttemptError``.

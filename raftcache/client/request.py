@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import enum
 import re
+from collections.abc import Callable
 from typing import Final
 
 from raftcache.client.connection import AttemptError, Connection, Node, Response, describe
@@ -19,7 +20,7 @@ from raftcache.client.errors import CommandFailed, Error, NotApplied, OutcomeUnk
 MAX_NODE_TIMEOUT_S: Final = 60.0
 """Maximum ``timeout`` parameter that the client sends, the nodes' default ``max_timeout``."""
 MAX_CLOCK_ERROR_S: Final = 2.0
-"""Deviation from the cluster time above which the local wall clock is ignored."""
+"""A retry waits for a date that is at most this far in the future."""
 _RETRY_STATUSES: Final = (408, 429, 500, 502, 503, 504)
 _STATUSES_OF_ANY_ATTEMPT: Final = (404, 409, 412)
 """Final even after an attempt in doubt: every attempt receives them, or they are stored results."""
@@ -72,6 +73,8 @@ class Request:
     """If nonzero, the ``timeout`` parameter of every attempt."""
     renewer = 0
     """If nonzero, the connection is then reserved for the essential requests with this value."""
+    validate: Callable[[], None] | None = None
+    """Called before a write is dated, when ``Pool.synchronize`` has run."""
     first_key = b""
     """The key by which to route a request whose target has none."""
     node: Node | None = None
@@ -122,6 +125,10 @@ class Request:
             read = Request(Retry.READ, b"GET", target, b"If-None-Match: *\r\n")
         read.is_follow_up, read.node = True, self.node
         return read
+
+    @property
+    def needs_date(self) -> bool:
+        return self.retry is Retry.WITH_KEY and self.session is None
 
     @property
     def in_doubt(self) -> bool:
@@ -187,11 +194,17 @@ class Request:
 
 
 async def get(
-    driver: Driver, connection: Connection, node: Node, target: bytes, deadline: float
+    driver: Driver,
+    connection: Connection,
+    node: Node,
+    target: bytes,
+    deadline: float,
+    headers: bytes = b"",
 ) -> Response:
     """Send one ``GET`` with the credentials of ``node``, or raise ``AttemptError``."""
+    request = Request(Retry.READ, b"GET", target, headers)
     try:
-        await connection.send(driver, Request(Retry.READ, b"GET", target).encode(node), deadline)
+        await connection.send(driver, request.encode(node), deadline)
         return await connection.receive(driver, deadline)
     except BaseException as error:
         connection.close()

@@ -7,10 +7,12 @@ import json
 import time
 from collections.abc import Iterator
 from http.client import HTTPConnection
+from typing import Any
 
 import pytest
 
 from raftcache import AsyncClient, Client, OutcomeUnknown
+from raftcache.client.connection import Connection, Response
 from raftcache.client.drivers import System
 from raftcache.testing.cluster import Cluster
 from tests.support.cli.stub import StubFactory
@@ -44,16 +46,40 @@ def key(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> str:
     return str(request.node.name)
 
 
-def test_wrong_clock_is_corrected_by_first_write(url: str, key: str) -> None:
-    assert Client(url).incr(key) == 1
-    assert asyncio.run(AsyncClient(url).incr(key)) == 2
+def lose_next_result(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Fail the connection instead of returning the next response to a write."""
+    receive = Connection.receive
+
+    async def lose(*args: Any, **kwargs: Any) -> Response:
+        response = await receive(*args, **kwargs)
+        if b"raftcache-time" in response.headers:
+            return response
+        monkeypatch.setattr(Connection, "receive", receive)
+        raise ConnectionResetError
+
+    monkeypatch.setattr(Connection, "receive", lose)
 
 
-def test_wrong_clock_is_corrected_by_first_read(key: str, stub: StubFactory) -> None:
+@pytest.mark.parametrize("discover", [False, True])
+def test_first_write_survives_lost_response_despite_wrong_clock(
+    url: str, key: str, discover: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    lose_next_result(monkeypatch)
+    assert Client(url, discover=discover).incr(key) == 1
+    lose_next_result(monkeypatch)
+    assert asyncio.run(AsyncClient(url, discover=discover).incr(key)) == 2
+
+
+def test_time_is_requested_again_after_suspension(
+    stub: StubFactory, monkeypatch: pytest.MonkeyPatch
+) -> None:
     client = Client((node := stub(200, ETag='"1"')).url, discover=False)
-    client.get(key)
-    client.set(key, "v")
-    assert abs(int(node.requests[1].headers["Idempotency-Time"]) / 1e6 - time.time()) < 3600
+    client.set("k", "v")
+    later = int(time.time()) + 36_000
+    monkeypatch.setattr(System, "time", lambda _: later)
+    monkeypatch.setattr(time, "time_ns", lambda: later * 10**9)
+    client.set("k", "v")
+    assert int(node.requests[1].headers["Idempotency-Time"]) / 1e6 > later - 1
 
 
 def test_batch_that_displaces_its_own_records_is_completed(url: str, key: str) -> None:

@@ -59,6 +59,8 @@ class Node:
         return self.rng.uniform(0, 1.5 * TTL_S) if self.fails() else 0.0
 
     def respond(self, method: str, target: str, headers: dict[str, str], body: str) -> bytes:
+        if target == "/healthz":
+            return response(200)
         if method == "POST":
             codes = map(self.renew, json.loads(body))
             return response(200, results=[{"code": x, "status": PROBLEMS.get(x)} for x in codes])

@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import contextlib
 import threading
+import time
 from collections.abc import Callable
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import NamedTuple
+
+_TIME_RESPONSE = b"HTTP/1.0 200 OK\r\nRaftcache-Time: %d\r\nContent-Length: 0\r\n\r\n"
 
 
 class RecordedRequest(NamedTuple):
@@ -22,7 +25,8 @@ class Stub:
     """An HTTP server that records requests and returns the same response to each.
 
     With status 0, it closes the connection without responding. ``before_response`` may delay a
-    response. ``status`` and ``body`` may be changed.
+    response. ``status`` and ``body`` may be changed. A request for the time always succeeds, and
+    is not recorded.
     """
 
     def __init__(self, status: int = 200, body: bytes = b"", **headers: str) -> None:
@@ -37,6 +41,9 @@ class Stub:
                     super().handle()
 
             def respond(self) -> None:
+                if self.path.endswith("/healthz") and "Cache-Control" in self.headers:
+                    self.wfile.write(_TIME_RESPONSE % (time.time_ns() // 1000))
+                    return
                 content = self.rfile.read(int(self.headers.get("Content-Length", 0)))
                 stub.requests.append(
                     RecordedRequest(self.command, self.path, dict(self.headers), content)
