@@ -19,7 +19,7 @@ WAIVERS: Final = {
     # Keys
     "group clock behind": "concepts/eviction.md#expiration",
     # Clients' observations
-    "message of a script lost": _WEAKER,
+    "message of a script lost": "reference/redis-compatibility.md#exceptions",
     "revoked permission within its lease": _WEAKER,
     # Membership and repair
     "voter removed for a shutdown": "operate/rolling-upgrades.md#shutdown-of-an-in-memory-node",

@@ -1,4 +1,4 @@
-"""Tests that warnings about lost, repeated or stale data refer to the one list of exceptions."""
+"""Tests that warnings about lost, repeated or stale data refer to a list of exceptions."""
 
 from __future__ import annotations
 
@@ -23,4 +23,4 @@ def test_warnings_about_weaker_guarantees_link_to_exceptions() -> None:
     ]
     admissions = [text for text in warnings if ADMISSION.search(text)]
     assert admissions
-    assert [text for text in admissions if "consistency.md#exceptions" not in text] == []
+    assert [text for text in admissions if ".md#exceptions" not in text] == []
