@@ -701,6 +701,7 @@ def _replica_options(settings: Settings, hosted: int, *, native: bool) -> Replic
     raft = RaftOptions(
         heartbeat_s=settings.heartbeat_interval,
         election_timeout_s=settings.election_timeout,
+        restart_wait_s=settings.restart_wait,
         lease_s=settings.lease_duration,
         lease_reads=settings.reads == "lease",
         max_clock_drift=settings.max_clock_drift,

@@ -82,6 +82,8 @@ SETTINGS: Final[Mapping[str, tuple[Any, ...]]] = {
     # The cost of an idle cluster is inversely proportional to the interval.
     "heartbeat_interval": (0.02, 0.05, 0.05, 0.05, 0.05, 0.09, 0.09, 0.09, 0.09, 0.09),
     "lease_duration": (0.05, 0.2, 0.2, 0.26),
+    # With the default, few waits would expire during a fault.
+    "restart_wait": (0.3, 0.3, 1.0, 1.0, 10.0),
     # Clients must retry a plain key within this time. Random log entries test its expiration.
     "idempotency_key_ttl": (600.0,),
     "state_check_interval": (0.3, 1.0),

@@ -213,11 +213,16 @@ class StatusReporter:
                 f"group {group} is recovering its state from other replicas: it"
                 f" {raft.recovery.pending_reason}{self._unreachable_suffix(nodes)}"
             )
+        restart = raft.restart_check.pending_reason
         if not raft.has_leader:
             blank = raft.recovery.recovering_voters if raft.no_leader_expected else ()
             lost = " and ".join(sorted({*self._peers.membership.members_without_data, *blank}))
             hint = lost and _force_recovery_hint(lost)
+            if restart and not hint:
+                hint = f"; after its restart, this node {restart}"
             return f"group {group} has no known leader{self._unreachable_suffix(nodes)}{hint}"
+        if restart and raft.restart_check.waiting:
+            return f"group {group} has restarted, and {restart}{self._unreachable_suffix(nodes)}"
         if raft.is_leader and not raft.leader_ready:
             return f"group {group} has a new leader that is not ready"
         return None if raft.caught_up else f"group {group} has not caught up"

@@ -164,6 +164,14 @@ class SettingsSchema(BaseSettings, Limits):
         " replicas stop, the group loses its data.",
         default=False,
     )
+    restart_wait: Duration = setting(
+        "Storage",
+        "Maximum time that a restarted node waits for an unreachable replica before it trusts its"
+        " own disk, which may be damaged or outdated. A group that needs the node for a majority"
+        " is unavailable meanwhile. 0 disables the check.",
+        default=10.0,
+        ge=0,
+    )
 
     max_memory: Size = setting(
         "Cache",

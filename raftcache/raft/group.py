@@ -35,6 +35,7 @@ from raftcache.raft.reads.read_index import LeaderReads, ReadCallback
 from raftcache.raft.reconfiguration import Reconfiguration
 from raftcache.raft.repair.fail_stop import FailStop
 from raftcache.raft.repair.recovery import Recovery
+from raftcache.raft.repair.restart_check import RestartCheck
 from raftcache.raft.repair.state_check import StateCheck
 from raftcache.raft.replication.progress import Followers
 from raftcache.raft.replication.quiescence import Quiescence
@@ -108,6 +109,7 @@ class RaftGroup:
         self.followers = Followers(log, self.engine)
         self.fail_stop = FailStop(self)
         self.state_check = StateCheck(self)
+        self.restart_check = RestartCheck(self)
         self.election = Election(self)
         self.replication = Replication(self)
         self.reads = LeaderReads(self)
@@ -146,6 +148,8 @@ class RaftGroup:
         self.on_configuration()
         if log.may_have_lost_state:
             self.recovery.begin()
+        else:
+            self.restart_check.begin()
 
     def _restore(self) -> int:
         """Restore the stored snapshot, if any, and return the index from which to resume."""
@@ -220,15 +224,18 @@ class RaftGroup:
 
     @property
     def may_vote(self) -> bool:
-        return not self.recovery.active and not self.closed
+        return not (self.recovery.active or self.restart_check.waiting or self.closed)
 
     @property
     def hard_state_durable(self) -> bool:
         """Whether a vote or acknowledgment may be sent.
 
         The term and vote must be on disk. Peers must also have recorded this incarnation, so that
-        they can detect a later rollback of the data directory.
+        they can detect a later rollback of the data directory, and ``restart_check`` must have
+        accounted for an earlier one.
         """
+        if self.restart_check.waiting:
+            return False
         return self.log.vote_durable and self.network.incarnation_acked
 
     @property
@@ -241,6 +248,8 @@ class RaftGroup:
         """Whether this follower lags little enough for local reads to be fast."""
         if self.recovery.active or self.fail_stop.stop or self.replication.leader_commit is None:
             return False
+        if self.restart_check.waiting:
+            return False  # the leader sends no more entries without an acknowledgment
         return self.leader is not None and not self.no_leader_expected and self.lag <= MAX_READ_LAG
 
     @property
@@ -355,6 +364,7 @@ class RaftGroup:
     def on_up(self, node: str) -> None:
         """Handle a new connection to ``node``."""
         self.recovery.send_last_acknowledged(node)
+        self.restart_check.query(node)
         self.election.drop_held(node)
         self.replication.on_up(node)
         self.recovery.on_connection_change()
@@ -391,6 +401,8 @@ class RaftGroup:
     def on_timer(self) -> None:
         """Run periodic tasks. Call every half heartbeat interval, or less often if quiescent."""
         self.recovery.on_timer()
+        if self.restart_check.active:
+            self.restart_check.on_timer()
         self.election.on_timer()
         if self.is_leader:
             self.snapshots.keep_alive()

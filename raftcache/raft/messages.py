@@ -173,7 +173,7 @@ class TimeoutNow(GroupMessage, tag=10):
 
 
 class ReadIndex(GroupMessage, tag=11):
-    """A follower's request for a read index. ``term`` is -1 while it is recovering."""
+    """A follower's request for a read index. ``term`` is -1 while it may not vote."""
 
     id: int
     term: int = -1
@@ -228,8 +228,12 @@ class SnapshotReply(GroupMessage, tag=14):
     done: bool
 
 
+RESTART_ROUND: Final = -1
+"""The ``round`` of a restart check, whose sender is not known to have lost anything."""
+
+
 class RecoveryRequest(GroupMessage, tag=16):
-    """Request for a replica's status, sent by a replica that has lost its state."""
+    """Request for a replica's status, sent by a replica that has restarted or lost its state."""
 
     round: int
 
@@ -244,6 +248,7 @@ class RecoveryReply(GroupMessage, tag=17):
     last_index: int
     committed: Configuration = Configuration()
     latest: Configuration = Configuration()
+    last_term: int = 0
 
 
 @final

@@ -16,6 +16,8 @@ class RaftOptions(msgspec.Struct, frozen=True):
     """Maximum interval between messages from the leader to a follower."""
     election_timeout_s: float = 0.4
     """The actual timeout is randomized between 1 and 2 times this value."""
+    restart_wait_s: float = 10.0
+    """Silence after which a restarted replica disregards a peer (see ``restart_check``)."""
     lease_s: float = 0.2
     lease_reads: bool = False
     """Whether the leader may serve every linearizable read under its lease, without ReadIndex."""

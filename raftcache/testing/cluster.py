@@ -257,6 +257,7 @@ class Cluster:
         """Restart the given nodes, with their data and addresses, if they are not running.
 
         Wait until they are ready or, if they cannot reach a majority, until they are listening.
+        While another node is unreachable, readiness can take ``restart_wait`` (10 seconds).
 
         Raises:
             RuntimeError: A node failed to start. The message includes the end of its log.

@@ -3,10 +3,13 @@
 A cluster needs seconds to produce one divergent log or failed write, so such events rarely
 coincide in one. The modeled peers form a majority on their own, and can therefore change leaders
 or commit entries in a single step. The node must keep every guarantee that it has sent them.
+
+Runs with rollbacks test the restart check. The others disable it, because it would mask lost state.
 """
 
 from __future__ import annotations
 
+import math
 import random
 from dataclasses import dataclass
 from functools import partial
@@ -40,7 +43,7 @@ from tests.support.logs import discard_logs  # noqa: F401
 STEPS: Final = 300
 PEERS: Final = ("a", "b", "c", "d")
 INITIAL: Final = Configuration(1, ("node", *PEERS))
-OPTIONS: Final = RaftOptions(election_timeout_s=0.2, log_retention_bytes=2000)
+OPTIONS: Final = RaftOptions(election_timeout_s=0.2, log_retention_bytes=2000, restart_wait_s=0)
 PROPOSALS: Final = (b"1st!", b"2nd!", b"3rd!")
 
 Entries = list[tuple[bytes, int]]
@@ -54,6 +57,10 @@ def _state(log: Entries) -> bytes:
 def _configuration(log: Entries) -> Configuration:
     found = (decode_configuration(x) for x, _ in reversed(log) if x[:1] == CONFIGURATION)
     return next(found, INITIAL)
+
+
+def _common_prefix(first: Entries, second: Entries) -> Entries:
+    return [x for x, _ in takewhile(lambda x: x[0] == x[1], zip(first, second, strict=False))]
 
 
 @dataclass
@@ -89,8 +96,10 @@ class _Machine:
 class _Group:
     """A replica, the leaders of all terms, and the guarantees that the replica has sent."""
 
-    def __init__(self, number: int, rng: random.Random) -> None:
-        self.id, self.rng = number, rng
+    def __init__(self, number: int, rng: random.Random, rollbacks: bool) -> None:
+        self.id, self.rng, self.rollbacks = number, rng, rollbacks
+        self.forgotten = (0, 0)
+        """Term and index of the last committed entry that was acknowledged before a rollback."""
         self.leaders = [_Leader("a", 1, [(NO_OP, 0), (NO_OP, 1)], 2)]
         self.acknowledged: Entries = []
         self.term = 0
@@ -119,7 +128,14 @@ class _Group:
         """The end of the last lease that this process has granted to a leader."""
         self.machine = cast(Any, _Machine(runtime))
         log = GroupLog.open(runtime, wal, self.id, f"/group-{self.id}")
-        self.raft = RaftGroup(self.id, INITIAL, OPTIONS, log, self.machine, network)
+        options = replace(OPTIONS, restart_wait_s=math.inf) if self.rollbacks else OPTIONS
+        self.raft = RaftGroup(self.id, INITIAL, options, log, self.machine, network)
+
+    def on_rollback(self) -> None:
+        committed = self.leaders[-1].log[: self.leaders[-1].commit]
+        if kept := _common_prefix(self.acknowledged, committed):
+            self.forgotten = max(self.forgotten, (kept[-1][1], len(kept)))
+        self.acknowledged = []
 
     def _on_send(self, name: str, message: Any) -> bool:
         if not self.process.alive:
@@ -156,8 +172,8 @@ class _Group:
         if not raft.recovery.active:
             assert not self.lost, "recovery ended without a confirmed leader"
             assert self._has(self.acknowledged), "acknowledged entry lost"
-            assert log.term >= self.term, "term lost"
-            assert log.voted_for or log.term not in self.votes, "vote lost"
+            assert log.term >= self.term or raft.restart_check.waiting, "term lost"
+            assert log.voted_for or log.term not in self.votes or self.rollbacks, "vote lost"
             entries = self.leaders[log.last_term - 1].log[: log.last_index]
             # A recovery can store a committed configuration whose entry is not durable yet.
             known = newest.log[: min(newest.commit, log.configurations.committed.version + 1)]
@@ -183,6 +199,7 @@ class _Group:
         self.raft.on_message(name, wire.RequestVote(self.id, term, end[1], end[0], True))
         if pre_vote or (log.term, log.voted_for) == (term, name) != before:
             assert end >= (log.last_term, log.last_index), "vote for an outdated log"
+            assert end >= self.forgotten, "vote for a log that lacks a forgotten entry"
 
     def _leader(self, commit_probability: float) -> _Leader:
         """Return the current leader or a deposed one, after extending its log."""
@@ -200,8 +217,7 @@ class _Group:
 
     def _deliver(self, leader: _Leader, message: wire.GroupMessage) -> None:
         if leader.term >= self.term:  # this leader may replace entries that it lacks
-            pairs = zip(self.acknowledged, leader.log, strict=False)
-            self.acknowledged = [x for x, _ in takewhile(lambda x: x[0] == x[1], pairs)]
+            self.acknowledged = _common_prefix(self.acknowledged, leader.log)
         self.raft.on_message(leader.name, message)
 
     def append(self) -> None:
@@ -255,6 +271,14 @@ class _Group:
         if valid:
             self.lost, self.acknowledged, self.term = False, [*leader.log], leader.term
 
+    def reply_to_restart(self) -> None:
+        """Send replies from some peers, of which only the first has the latest term and log."""
+        leader = self.leaders[-1]
+        for name in self.rng.sample(PEERS, self.rng.randint(2, len(PEERS))):
+            term, index = (leader.term, len(leader.log)) if name == PEERS[0] else (1, 2)
+            fields = RecoveryPhase.INTACT, term, False, index, INITIAL, INITIAL, term
+            self.raft.on_message(name, wire.RecoveryReply(self.id, wire.RESTART_ROUND, *fields))
+
     def check_outdated_heartbeats(self) -> None:
         """Check that a heartbeat of an earlier term or index does not set the group clock."""
         raft, log = self.raft, self.raft.log
@@ -276,6 +300,8 @@ class _Group:
         self.check_outdated_heartbeats()
         if raft.recovery.ignores_messages and self.rng.random() < 0.7:
             self.reply_to_recovery()
+        if raft.restart_check.waiting and self.rng.random() < 0.5:
+            self.reply_to_restart()
         weights = {
             self.append: 12,
             self.elect: 1 if raft.recovery.active else 3,
@@ -357,9 +383,10 @@ class _Group:
             assert completed == [*PROPOSALS], f"expected one outcome per proposal: {self.outcomes}"
 
 
-def _fuzz(scheduler: Scheduler, marks: Marks) -> None:
+def _fuzz(scheduler: Scheduler, marks: Marks, rollbacks: bool) -> None:
     rng, disk = scheduler.make_rng("steps"), SimDisk(scheduler.make_rng("disk"))
-    groups = [_Group(number, rng) for number in range(rng.randint(1, 2))]
+    groups = [_Group(number, rng, rollbacks) for number in range(rng.randint(1, 2))]
+    copies: list[dict[str, bytes]] = []
 
     def start() -> SimRuntime:
         disk.heal()
@@ -395,12 +422,19 @@ def _fuzz(scheduler: Scheduler, marks: Marks) -> None:
             disk.errors[rng.choice([x for x in FAILING_CALLS if x != "read"])] += 1
         elif rng.random() < 0.01:
             disk.free_bytes = 0
+        if rollbacks and rng.random() < 0.1:
+            copies.append(disk.contents())
         if rng.random() < risk:
             runtime.process.crash(rng.random() < 0.6)
             if rng.random() < 0.05:
                 disk.wipe()
+                copies.clear()
                 for group in groups:
                     group.lost = True
+            elif copies and rng.random() < 0.5:
+                disk.restore(rng.choice(copies[-3:]))
+                for group in groups:
+                    group.on_rollback()
             runtime, risk = start(), 0.0
     disk.heal()
     marks.suspended = True
@@ -408,17 +442,22 @@ def _fuzz(scheduler: Scheduler, marks: Marks) -> None:
     for group in groups:
         log = group.raft.log
         assert log.disk_writable and log.durable_index == log.last_index, "the WAL did not resume"
-        if not group.raft.recovery.active:
+        if not (group.raft.recovery.active or rollbacks):
             group.lead_minority(scheduler)
 
 
-def test_replica_keeps_its_guarantees_under_dense_faults() -> None:
-    def case(rng: random.Random) -> None:
-        scheduler = Scheduler(rng.getrandbits(32))
-        marks = Marks(rng.getrandbits(32), 0.3, lambda: scheduler.now)
-        marks.boosted = {"segment ended early": 0.2, "block of one entry": 0.3}
-        with simulated(marks):
-            _fuzz(scheduler, marks)
-        assert_no_violation(scheduler)
+def _case(rng: random.Random, rollbacks: bool = False) -> None:
+    scheduler = Scheduler(rng.getrandbits(32))
+    marks = Marks(rng.getrandbits(32), 0.3, lambda: scheduler.now)
+    marks.boosted = {"segment ended early": 0.2, "block of one entry": 0.3}
+    with simulated(marks):
+        _fuzz(scheduler, marks, rollbacks)
+    assert_no_violation(scheduler)
 
-    run_cases(case, 50)
+
+def test_replica_keeps_its_guarantees_under_dense_faults() -> None:
+    run_cases(_case, 50)
+
+
+def test_replica_keeps_its_guarantees_if_its_disk_is_rolled_back() -> None:
+    run_cases(partial(_case, rollbacks=True), 20)

@@ -13,6 +13,7 @@ from tests.support.raft.scenario import (
     scenario,
     slow_disk,
     wait_for_new_leader,
+    without_restart_check,
 )
 
 
@@ -116,6 +117,7 @@ def test_acknowledgment_delayed_by_disk_is_dropped_in_later_term(
 
 
 @scenario("ack-durability")
+@without_restart_check
 def test_follower_power_failure_loses_no_acknowledged_entry(guarded: bool) -> None:
     """Raft figure 2: "updated on stable storage before responding to RPCs".
 
@@ -146,6 +148,7 @@ def test_follower_power_failure_loses_no_acknowledged_entry(guarded: bool) -> No
 
 
 @scenario("leader-durability")
+@without_restart_check
 def test_leader_power_failure_loses_no_committed_entry(guarded: bool) -> None:
     """The leader must count itself only for durable entries.
 

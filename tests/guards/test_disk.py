@@ -27,6 +27,7 @@ from tests.support.raft.scenario import (
     slow_disk,
     tear_last_write,
     wait_for_new_leader,
+    without_restart_check,
 )
 from tests.support.storage import NodeStorageHost, StorageHost, commands, fill, fill_segments
 
@@ -88,6 +89,7 @@ def test_torn_write_is_discarded(guarded: bool) -> None:
 
 
 @scenario("corruption-check")
+@without_restart_check
 def test_node_with_corrupt_wal_does_not_start(guarded: bool) -> None:
     """PySyncObj logs a corrupt dump and continues without it.
 
@@ -206,6 +208,7 @@ def copy_disk(c: RaftCluster, source: str, target: str) -> None:
 
 
 @scenario("data-directory")
+@without_restart_check
 def test_node_does_not_start_with_log_of_other_node(guarded: bool) -> None:
     """Nodes a and b acknowledge x while c is isolated. Then a gets c's data directory.
 

@@ -22,6 +22,7 @@ from tests.support.raft.scenario import (
     partition,
     scenario,
     wait_for_new_leader,
+    without_restart_check,
 )
 
 ELECTION_WAIT_S = 2.0
@@ -105,6 +106,7 @@ def test_new_leader_commits_before_changing_configuration(guarded: bool) -> None
 
 
 @scenario("config-on-append")
+@without_restart_check
 def test_configuration_takes_effect_on_append(guarded: bool) -> None:
     """Nodes d and e are added while c is partitioned. Then b restarts and has applied nothing."""
     c = cluster("abcde", voters="abc", guarded=guarded, durable=True)
@@ -379,6 +381,7 @@ def test_crashed_voter_is_removed_after_replacement_is_added() -> None:
     assert logged_configurations(finish_with_voters(c, "abd")) == ["abcd", "abd"]
 
 
+@without_restart_check
 def test_leader_loss_at_first_step_is_survivable_if_old_voter_restarts() -> None:
     """If c had been removed first, b would be left without a quorum."""
     c, _ = start_replacement(durable=True)
@@ -487,6 +490,7 @@ def test_survivor_continues_after_permanent_quorum_loss() -> None:
 
 
 @pytest.mark.parametrize("durable", [False, True])
+@without_restart_check
 def test_group_grows_from_one_voter_and_shrinks_to_another(durable: bool) -> None:
     c = RaftCluster("abc", voters="a", durable=durable)
     written = []

@@ -8,7 +8,7 @@ from raftcache.raft import messages as wire
 from raftcache.raft.log.proposals import ProposalOutcome
 from raftcache.raft.options import RaftOptions
 from tests.support.raft.harness import Member, RaftCluster, Read
-from tests.support.raft.scenario import campaign, cluster, scenario
+from tests.support.raft.scenario import campaign, cluster, scenario, without_restart_check
 
 LEASE = RaftOptions(lease_s=0.2, max_clock_drift=0.05)
 LONG_LEASE = RaftOptions(lease_s=10.0, max_clock_drift=0.05)
@@ -152,6 +152,7 @@ def test_no_leader_is_elected_during_lease(guarded: bool) -> None:
 
 
 @scenario("lease-restart")
+@without_restart_check
 def test_restarted_node_honors_possible_lease(guarded: bool) -> None:
     """Promises are not persisted, so a starting node assumes that it has just made one.
 

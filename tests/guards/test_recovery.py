@@ -26,6 +26,7 @@ from tests.support.raft.scenario import (
     scenario,
     slow_disk,
     wait_for_new_leader,
+    without_restart_check,
 )
 
 # -- guards
@@ -195,6 +196,7 @@ def test_vote_from_dead_incarnation_does_not_count(guarded: bool) -> None:
 
 
 @scenario("recovered-vote")
+@without_restart_check
 def test_recovered_node_does_not_vote_in_recovered_term(guarded: bool) -> None:
     """A durable node recovers after a disk replacement and then restarts normally.
 
@@ -266,6 +268,7 @@ def test_interrupted_recovery_is_restarted(guarded: bool) -> None:
 
 
 @scenario("acked-log-check")
+@without_restart_check
 def test_node_restored_from_backup_does_not_help_lose_writes(guarded: bool) -> None:
     """Node b acknowledges x while c is isolated, and is then restored from an earlier live backup.
 
@@ -317,6 +320,7 @@ def test_recording_of_lost_state_is_retried() -> None:
 
 
 @pytest.mark.parametrize("restarts", [False, True])
+@without_restart_check
 def test_lost_entries_are_reported_until_the_loss_is_recorded(restarts: bool) -> None:
     """Node b is restored from a live backup that lacks x, and cannot write its ``state`` file."""
     c = cluster("abc", guarded=True, durable=True)
@@ -496,6 +500,7 @@ def test_recovery_restarts_after_leader_change() -> None:
     assert not lost_writes(proposals, c["c"].state)
 
 
+@without_restart_check
 def test_durable_node_with_wiped_disk_recovers_from_peers() -> None:
     for seed in range(5):
         c = RaftCluster("abc", durable=True, seed=seed)

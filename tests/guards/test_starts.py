@@ -14,7 +14,7 @@ import pytest
 from jepsen_like.simulation.cluster import Cluster
 from jepsen_like.simulation.env.scheduler import Scheduler
 from raftcache.cache.ops import Set, Status
-from tests.support.raft.scenario import lose_unsynced_data, scenario
+from tests.support.raft.scenario import lose_unsynced_data, scenario, without_restart_check
 
 T = TypeVar("T")
 SLOW_S = (0.2, 0.2)
@@ -109,6 +109,7 @@ class ThreeNodes:
 
 @pytest.mark.slow
 @scenario("incarnation-ack")
+@without_restart_check
 def test_node_waits_until_peers_record_its_incarnation(guarded: bool) -> None:
     kept = [ThreeNodes(seed).run_rollback() for seed in range(4)]
     assert all(kept) is guarded
@@ -116,6 +117,7 @@ def test_node_waits_until_peers_record_its_incarnation(guarded: bool) -> None:
 
 @pytest.mark.slow
 @scenario("incarnation-fsync")
+@without_restart_check
 def test_peer_persists_incarnation_before_acknowledging(guarded: bool) -> None:
     kept = [ThreeNodes(seed).run_rollback(slow=True) for seed in range(4)]
     assert all(kept) is guarded

@@ -16,6 +16,7 @@ from tests.support.raft.scenario import (
     partition,
     scenario,
     slow_disk,
+    without_restart_check,
 )
 
 
@@ -75,6 +76,7 @@ def vote_and_lose_power(guarded: bool, disk_s: float, crash_delay_s: float) -> R
 
 
 @scenario("vote-durability")
+@without_restart_check
 def test_vote_is_sent_only_when_durable(guarded: bool) -> None:
     """With c's slow disk and no guard, its vote for b is sent before it is durable."""
     c = vote_and_lose_power(guarded, disk_s=0.2, crash_delay_s=0.05)
@@ -83,6 +85,7 @@ def test_vote_is_sent_only_when_durable(guarded: bool) -> None:
 
 
 @scenario("hard-state-durability")
+@without_restart_check
 def test_vote_survives_restart(guarded: bool) -> None:
     """With c's fast disk, the vote for b is durable in time, provided that it is written at all."""
     c = vote_and_lose_power(guarded, disk_s=0.001, crash_delay_s=0.05)

@@ -12,6 +12,7 @@ from raftcache.raft import messages as wire
 from raftcache.raft.clock import MAX_READING_MS, GroupClock
 from raftcache.raft.options import RaftOptions
 from tests.support.raft.harness import GROUP
+from tests.support.raft.scenario import without_restart_check
 from tests.support.raft.timestamps import DRIFT, TICK_MS, timestamp_cluster
 
 # -- single replica
@@ -106,6 +107,7 @@ def test_followers_track_time_in_idle_group() -> None:
     assert min(readings) >= 8000
 
 
+@without_restart_check
 def test_leader_with_delayed_clock_does_not_cause_jump_in_successor() -> None:
     """Timestamps continue from the last log entry, even if that entry is not applied yet.
 

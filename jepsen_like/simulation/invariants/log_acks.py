@@ -64,7 +64,7 @@ class LogAckChecker:
 
     def on_message(self, node: SimNode, sender: str, message: wire.GroupMessage) -> None:
         """Record an acknowledgment, or check a recovery reply, that ``node`` received."""
-        if type(message) is wire.RecoveryReply:
+        if type(message) is wire.RecoveryReply and message.round != wire.RESTART_ROUND:
             self._on_recovery_reply(node, sender, message)
         if type(message) is not wire.AppendReply or not message.success:
             return

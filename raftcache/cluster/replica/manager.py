@@ -8,7 +8,9 @@ for groups without a local replica.
 The child of a split needs no recovery, which would wait for every member. A voter that first learns
 of the child while its replica of the parent is intact cannot have voted or acknowledged entries in
 it: after a loss of state, the quorum that restored the parent would have sent the membership list.
-The node stores this fact with the list, because it may crash before it has stored the replica.
+The node stores this fact with the list, because it may crash before it has stored the replica. A
+child that it learns of while the parent's restart check waits may be one that an outdated disk has
+forgotten, so that child runs the check too (see ``raft.repair.restart_check``).
 
 A node deletes a replica only when the group's leader reports that no membership change is in
 progress and that the node is neither a voter nor a learner. A lack of messages from the group never
@@ -69,6 +71,8 @@ class ReplicaManager:
         """Whether the node started blank or during bootstrap, so the initial placement applies."""
         self.replicas: dict[int, Replica] = {}
         """All replicas by group: voters, learners, and those awaiting deletion."""
+        self._child_at_restart = 0
+        """The child that needs a restart check, even if an I/O error delays its creation."""
         self.deleted: list[Replica] = []
         """Deleted replicas whose memory ``MemoryReserve`` has yet to free."""
 
@@ -107,11 +111,16 @@ class ReplicaManager:
 
     def add_child(self, group: int) -> None:
         """Create a founding replica of ``group``."""
+        parent = self.replicas.get(parent_of(group))
+        if parent is not None and parent.raft.restart_check.waiting:
+            self._child_at_restart = group
         if group not in self.replicas:
             self._try_add(group)
         if group in self.replicas and self.may_found(group):
             mark("split child founded")
             self.update(group)
+            if group == self._child_at_restart:
+                self.replicas[group].raft.restart_check.begin()
             self.replicas[group].raft.recovery.skip()
 
     def resume_founding(self) -> None:

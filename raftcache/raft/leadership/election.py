@@ -234,7 +234,9 @@ class Election:
         self._count_votes()
 
     def _can_win(self) -> bool:
-        group = self._group
+        group, log = self._group, self._log
+        if not group.restart_check.may_elect(log.term + 1, log.last_term, log.last_index):
+            return False
         can_campaign = (
             any(map(self._connected, group.other_voters))
             if group.other_voters
@@ -255,11 +257,11 @@ class Election:
         elif not self._leader_lost():
             mark("pre-vote denied because leader is alive")
         elif not self._lease_promised:
-            last = (log.last_term, log.last_index)
-            if (message.last_term, message.last_index) >= last:
-                self._send(node, wire.PreVoteGranted(self._group.id, message.term))
-            else:
+            end = (message.last_term, message.last_index)
+            if end < (log.last_term, log.last_index):
                 self._campaign_instead()
+            elif self._group.restart_check.may_elect(message.term + 1, *end):
+                self._send(node, wire.PreVoteGranted(self._group.id, message.term))
 
     def _campaign_instead(self) -> None:
         """Start an election after denying a pre-vote to a candidate with an outdated log.
@@ -305,7 +307,10 @@ class Election:
         if message.term < self._log.term:
             self._send(node, wire.TermNotice(self._group.id, self._log.term))
             return
-        if self._engine.grant_vote(node, message.term, message.last_index, message.last_term):
+        end = (message.last_term, message.last_index)
+        if not self._group.restart_check.may_elect(message.term, *end):
+            self.on_higher_term(message.term)
+        elif self._engine.grant_vote(node, message.term, message.last_index, message.last_term):
             self.send_vote(node)
 
     def send_vote(self, node: str) -> None:

@@ -139,7 +139,7 @@ class FollowerReads:
         )
 
     def _confirming_term(self) -> int:
-        """Return the term, or -1 while recovering, so as not to confirm the leadership."""
+        """Return the term, or -1 if it may be outdated, so as not to confirm the leadership."""
         return self._log.term if self._group.may_vote else -1
 
     def _finish(self, started: float, waiting: list[ReadCallback], ok: bool) -> None:

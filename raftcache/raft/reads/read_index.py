@@ -269,6 +269,8 @@ class LeaderReads:
         if message.term < self._log.term:
             self._send(node, wire.TermNotice(self._group.id, self._log.term))
             return
+        if self._group.restart_check.waiting:
+            return
         election = self._group.election
         self._group.replication.follow(node, message.term)
         election.reset_timer()

@@ -38,6 +38,7 @@ could learn the survivor's term and win the next one. Therefore, once an epoch i
 from __future__ import annotations
 
 import enum
+from collections.abc import Mapping
 from typing import TYPE_CHECKING, Final
 
 import structlog
@@ -104,6 +105,13 @@ def reply_without_replica(
         configuration,
         configuration,
     )
+
+
+def is_confirmed(leader: wire.RecoveryReply, replies: Mapping[str, wire.RecoveryReply]) -> bool:
+    """Return whether a quorum of the leader's voters is intact, with no later term."""
+    voters = [replies[node] for node in leader.latest.voters if node in replies]
+    terms = [each.term for each in voters if each.phase in _INTACT_PHASES]
+    return len(terms) >= leader.latest.majority and max(terms) == leader.term
 
 
 class Recovery:
@@ -186,6 +194,7 @@ class Recovery:
 
     def begin(self) -> None:
         """Start recovery by querying the other nodes for their state."""
+        self._group.restart_check.end()
         self.active = self._querying = True
         self._started_empty = self._log.last_index <= 1
         self._followed_term = 0
@@ -314,6 +323,7 @@ class Recovery:
         if self._group.has_leader:
             return False
         assert self._group.network.id_stored
+        self._group.restart_check.end()
         self.survivor, self._campaigned_at = len(configuration.voters) > 1, -1e18
         if self.active:
             self._forcing = True
@@ -343,7 +353,10 @@ class Recovery:
                 self._campaigned_at = now
 
     def on_request(self, node: str, message: wire.RecoveryRequest) -> None:
-        """Reply with this replica's status, once this node has verified its own state."""
+        """Reply with this replica's status. A recovery waits until this node has verified it."""
+        if message.round == wire.RESTART_ROUND:
+            self._reply(node, message)
+            return
         requests = {**self._requested_at, node: self._runtime.now()}
         self._requested_at = {x: requests[x] for x in self._group.other_voters if x in requests}
         if (follower := self._group.followers.get(node)) is not None:
@@ -352,6 +365,9 @@ class Recovery:
         if not (self._group.network.incarnation_acked and self._group.network.id_stored):
             return
         self._campaign_if_due()  # so that the reply carries a term in which the sender can vote
+        self._reply(node, message)
+
+    def _reply(self, node: str, message: wire.RecoveryRequest) -> None:
         reply = wire.RecoveryReply(
             self._group.id,
             message.round,
@@ -361,10 +377,14 @@ class Recovery:
             self._log.last_index,
             self._log.configurations.committed,
             self._log.configurations.latest,
+            self._log.last_term,
         )
         self._send(node, reply)
 
     def on_reply(self, node: str, message: wire.RecoveryReply) -> None:
+        if message.round == wire.RESTART_ROUND:
+            self._group.restart_check.on_reply(node, message)
+            return
         if not (self._querying or self.survivor) or message.round != self._round:
             return
         if self._skipped and self._bootstrapping:
@@ -387,18 +407,13 @@ class Recovery:
             self._finish(bootstrap=True)
             return
         for leader, reply in self._replies.items():
-            if not reply.leader or not self._is_confirmed(reply):
+            if not reply.leader or not is_confirmed(reply, self._replies):
                 continue
             if reply.term >= self._log.term:
                 self._follow(leader, reply.term, reply.last_index)
             else:  # force an election in a later term
                 self._send(leader, wire.TermNotice(self._group.id, self._log.term))
             return
-
-    def _is_confirmed(self, leader: wire.RecoveryReply) -> bool:
-        """Return whether a quorum of the leader's voters is intact, with no later term."""
-        terms = [self._replies[node].term for node in self._intact_voters(leader.latest.voters)]
-        return len(terms) >= leader.latest.majority and max(terms) == leader.term
 
     def _follow(self, leader: str, term: int, last_index: int, *, elect: bool = False) -> None:
         """Enter ``term`` and start catching up with ``leader``, up to ``last_index``.

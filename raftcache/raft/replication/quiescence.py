@@ -70,7 +70,7 @@ class Quiescence:
         if group.snapshots.active or group.transfers.active or not self._log.disk_writable:
             return False
         if not group.is_leader:
-            return self.follows(now)
+            return self.follows(now) and not group.restart_check.active
         for each in group.followers.values():
             ready = each.state is REPLICATE and each.healthy and each.disk_writable
             current = each.match == each.commit_sent == last and each.last_reply_at > since

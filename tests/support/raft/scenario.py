@@ -10,6 +10,7 @@ from __future__ import annotations
 import random
 from collections.abc import Callable, Sequence
 from typing import Any, TypeVar
+from unittest.mock import patch
 
 import pytest
 
@@ -17,12 +18,16 @@ from jepsen_like.simulation.cluster import Cluster as WholeNodes
 from raftcache.raft import messages as wire
 from raftcache.raft.log.proposals import ProposalOutcome
 from raftcache.raft.options import RaftOptions
+from raftcache.raft.repair.restart_check import RestartCheck
 from tests.support.raft.harness import Proposal, RaftCluster
 
 Test = TypeVar("Test", bound=Callable[..., Any])
 
 TINY_LOG = RaftOptions(log_retention_bytes=200)
 SMALL_MESSAGES = RaftOptions(max_append_bytes=30)
+
+without_restart_check = patch.object(RestartCheck, "begin", lambda self: None)
+"""Decorator for a test of a rule that must also hold after ``restart_wait`` has expired."""
 
 
 def scenario(*guards: str) -> Callable[[Test], Test]:

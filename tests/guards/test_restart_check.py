@@ -1,0 +1,194 @@
+"""A replica whose disk has lost its last writes unnoticed erases nothing on the others."""
+
+from __future__ import annotations
+
+import pytest
+from structlog.testing import capture_logs
+
+from raftcache.raft import messages as wire
+from raftcache.raft.log.configuration import Configuration
+from raftcache.raft.options import RaftOptions
+from tests.support.raft.harness import RaftCluster
+from tests.support.raft.scenario import campaign, partition
+
+WAIT_S = 2.0
+
+
+def started(names: str = "abc", voters: str = "") -> tuple[RaftCluster, dict[str, bytes]]:
+    """Return a cluster that is led by its first voter, and a copy of the disk of b."""
+    c = RaftCluster(names, voters=voters, durable=True, options=RaftOptions(restart_wait_s=WAIT_S))
+    c.elect(c.voters[0])
+    return c, c.disks["b"].contents()
+
+
+def forget(c: RaftCluster, copy: dict[str, bytes], holders: str) -> None:
+    """Commit x on b and ``holders``, the first of which leads. Crash them, and roll b back."""
+    partition(c, "b", *holders)
+    c.write(holders[0], b"x")
+    for name in "b" + holders:
+        c.crash(name, power=True)
+    c.held.clear()
+    c.disks["b"].restore(copy)
+
+
+def assert_waits_for(c: RaftCluster, holder: str) -> None:
+    c.run_for(0.8 * WAIT_S)
+    assert c.leader is None
+    c.start(holder)
+    assert c.elect().state == [b"x"]
+
+
+def run_without(c: RaftCluster, name: str, kind: type, seconds: float) -> None:
+    """Run while dropping the messages of type ``kind`` from ``name``."""
+    post = c.post
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(c, "post", lambda s, t, m: (s, type(m)) == (name, kind) or post(s, t, m))
+        c.run_for(seconds)
+
+
+@pytest.mark.parametrize(("names", "holders"), [("abc", "a"), ("abcde", "ac")])
+def test_restarted_replica_waits_for_late_holder(names: str, holders: str) -> None:
+    c, copy = started(names)
+    forget(c, copy, holders)
+    c.start("b")
+    assert_waits_for(c, holders[-1])
+
+
+def test_outdated_log_is_not_elected_while_holder_responds() -> None:
+    """The holder cannot campaign for longer than the wait, during which b restarts again."""
+    c, copy = started()
+    forget(c, copy, "a")
+    c.start("a")
+    for _ in range(2):
+        c.start("b")
+        run_without(c, "a", wire.PreVote, 1.5 * WAIT_S)
+        campaign(c, "c")
+        run_without(c, "a", wire.PreVote, 0.1)
+        assert c.leader is None
+        c.crash("b")
+    assert c.elect().state == [b"x"]
+
+
+@pytest.mark.parametrize("responded", [False, True])
+def test_wait_for_dead_holder_expires_and_is_logged(responded: bool) -> None:
+    c, copy = started()
+    forget(c, copy, "a")
+    c.allow_violations = True
+    c.start("b")
+    if responded:
+        c.start("a")
+        run_without(c, "a", wire.PreVote, 0.5 * WAIT_S)
+        c.crash("a")
+    with capture_logs() as events:
+        assert c.until(lambda: c.leader is not None) == pytest.approx(WAIT_S, abs=0.3)
+    assert [x["unreachable"] for x in events if "restart_wait expired" in x["event"]] == [["a"]]
+
+
+@pytest.mark.parametrize("cause", ["network", "pause"])
+def test_wait_excludes_time_in_which_no_reply_could_arrive(cause: str) -> None:
+    c, copy = started()
+    forget(c, copy, "a")
+    process = c.start("b", connect=cause == "pause").runtime.process
+    if cause == "pause":
+        process.pause()
+    c.pass_time(2 * WAIT_S)
+    process.resume()
+    c.heal()
+    c.run_for(0.5 * WAIT_S)
+    c.start("a")
+    assert c.elect().state == [b"x"]
+
+
+def test_restarted_replica_does_not_support_deposed_leader() -> None:
+    c, copy = started()
+    c.isolate("a")
+    campaign(c, "c")
+    c.until(lambda: c["c"].group.leader_ready)
+    c.write("c", b"x")
+    c.crash("b")
+    c.disks["b"].restore(copy)
+    partition(c, "c")
+    c.start("b")
+    c.run_for(0.06)
+    assert c["a"].is_leader and c["b"].group.leader == "a"
+    reads = [c["a"].read(), c["a"].read(lease=True), c["b"].read_local()]
+    c["a"].propose(b"y")
+    c.run_for(0.1)
+    c.deliver("b", "c")
+    c.queues["c", "b"].extendleft(c.drop("c", "b", wire.RecoveryReply))
+    c.deliver("c", "b", 1)
+    c.run_for(0.1)
+    assert not c["b"].group.restart_check.waiting
+    assert not any(read.confirmed for read in reads) and not c["a"].state
+
+
+def test_forgotten_vote_is_not_cast_again() -> None:
+    c, copy = started()
+    c.isolate("a")
+    term = campaign(c, "c")
+    c.until(lambda: bool(c.pending("b", "c", wire.Vote)))
+    c.crash("b")
+    c.disks["b"].restore(copy)
+    c.held = {("a", "c"), ("c", "a")}
+    b = c.start("b")
+    c.until(lambda: b.group.may_vote)
+    b.receive("a", wire.RequestVote(b.group.id, term, 99, term, True))
+    assert b.raft_log.voted_for is None
+
+
+@pytest.mark.parametrize("voters", ["b", "ab", "abc"])
+def test_copy_with_older_voters_waits_for_current_ones(voters: str) -> None:
+    c, copy = started("abcde", voters)
+    c.change_voters("bde")
+    c.elect("d")
+    for name in voters.replace("b", ""):
+        c[name].delete_replica()
+    forget(c, copy, "d")
+    c.start("b", connect=False)
+    for name in "ace":
+        c.connect("b", name)
+        c.run_for(0.02)
+    assert_waits_for(c, "d")
+
+
+def test_voters_that_a_peer_reports_are_awaited() -> None:
+    c, copy = started("abcd", "abc")
+    c.change_voters("bcd")
+    c.elect("d")
+    forget(c, copy, "d")
+    c.start("b")
+    assert_waits_for(c, "d")
+
+
+@pytest.mark.parametrize("voters", ["abc", "abcde"])
+def test_follower_of_confirmed_leader_waits_for_one_round_trip(voters: str) -> None:
+    c, _ = started("abcde", voters)
+    c.crash("e")
+    c.crash("b")
+    c.start("b")
+    c.hop()
+    c.hop()
+    assert c["b"].group.may_vote
+
+
+def test_log_of_recovering_replica_does_not_block_election() -> None:
+    c, _ = started()
+    c.isolate("a")
+    c["a"].propose(b"uncommitted")
+    c.run_for(0.02)
+    for name in "abc":
+        c.crash(name)
+    c.held.clear()
+    for name in "abc":
+        c.start(name)
+    c.run_for(0.02)
+    c["a"].group.recovery.recover()
+    c.until(lambda: c.leader is not None, 0.5 * WAIT_S)
+
+
+def test_forced_recovery_ends_the_wait() -> None:
+    c, copy = started()
+    forget(c, copy, "a")
+    c.crash("c")
+    assert c.start("b").group.recovery.force_recovery(Configuration(1, ("b",)))
+    c.until(lambda: c["b"].is_leader, 0.5 * WAIT_S)
