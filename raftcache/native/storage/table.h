@@ -98,8 +98,8 @@ static int charge(uint64_t steps, uint64_t bytes);
 
 /* Charge the active meter for visiting one entry, which may suspend the change. Returns false on a Python error.
  *
- * Pointers to entries stay valid: only log entries change a table, and ``defragment`` and ``shrink`` do nothing
- * meanwhile. The table can be read, so it must be consistent. */
+ * Pointers to entries stay valid: only log entries change a table, and ``defragment``, ``shrink`` and ``drop`` do
+ * nothing meanwhile. The table can be read, so it must be consistent. */
 static int charge_table(Table *table)
 {
     table->is_suspended = 1;

@@ -349,6 +349,8 @@ static PyObject *table_drop(Table *table, PyObject *argument)
     int64_t limit = PyLong_AsLongLong(argument);
     if (PyErr_Occurred())
         return NULL;
+    if (table->is_suspended) /* an abandoned change uses its entries until it has unwound */
+        return Py_NewRef(Py_None);
     if (!table->is_retired && !retire(table))
         return PyErr_NoMemory();
     int left = sorted_drop(&table->sorted, limit);

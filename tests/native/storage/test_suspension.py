@@ -43,6 +43,15 @@ def test_suspended_edit_tolerates_readers_and_defragmentation(policy: str) -> No
     assert edited(full(core.Table, policy)) == edited(full(Table, policy))
 
 
+def test_table_is_not_freed_before_a_suspended_change_has_unwound() -> None:
+    table, edit = full(core.Table, "lru"), Edit(((16_999, b"x"),), 17_000, 2)
+    steps = in_steps(lambda _: table.edit(b"k", edit, False, False), None)
+    next(steps)
+    assert table.drop(10**9) is None and table.find(b"k") is not None
+    steps.close()
+    assert table.drop(10**9) is not None
+
+
 @pytest.mark.parametrize("table_type", [Table, core.Table])
 def test_s3fifo_searches_for_victim_in_steps(table_type: type[AnyTable]) -> None:
     table = full(table_type, "s3fifo")
