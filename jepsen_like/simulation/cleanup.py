@@ -52,6 +52,7 @@ def _end_processes() -> None:
     for stack in [x for x in gc.get_objects() if type(x) in (Fiber, greenlet)]:
         if isinstance(stack, Fiber):
             stack.cancel()
+            stack._enter()  # noqa: SLF001  # a dead process has no ticks
         elif stack and stack.parent is not None:
             stack.parent = getcurrent()
             stack.throw()

@@ -27,7 +27,7 @@ START_TIMEOUT_S: Final = 10.0
 POLL_TIMEOUT_MS: Final = 1
 """Maximum time for which the event loop blocks on the child's next message."""
 MAX_BLOCKING_S: Final = 0.002
-"""Maximum time spent on consecutive messages before yielding to the event loop."""
+"""Maximum time spent on the chunks of a message before yielding to the event loop."""
 _CHUNK_BYTES: Final = 256 * 1024
 
 _log = structlog.get_logger("raftcache.worker")
@@ -54,6 +54,10 @@ class Worker(Protocol):
 
     def reply(self, message: bytes) -> None:
         """Reply to the latest query. Do nothing if the request has failed in the meantime."""
+        ...
+
+    def poll(self) -> None:
+        """Block briefly for the next message, which is cheaper than a tick for each query."""
         ...
 
     def cancel(self) -> None:
@@ -98,6 +102,13 @@ class ProcessWorker:
     def reply(self, message: bytes) -> None:
         if self._on_message is not None:
             self._send(message)
+
+    def poll(self) -> None:
+        deadline = time.monotonic() + MAX_BLOCKING_S
+        while self._deadline is not None and not self._unsent and time.monotonic() < deadline:
+            if not self._poll.poll(POLL_TIMEOUT_MS):
+                break
+            self._read_some()
 
     def cancel(self) -> None:
         if self._on_message is not None and self._request is None:
@@ -196,13 +207,8 @@ class ProcessWorker:
             self._loop.remove_writer(self._socket)
 
     def _read(self) -> None:
-        """Handle a message and block briefly for more, as scripts send one per command."""
-        deadline = time.monotonic() + MAX_BLOCKING_S
         self._read_some()
-        while self._deadline is not None and not self._unsent and time.monotonic() < deadline:
-            if not self._poll.poll(POLL_TIMEOUT_MS):
-                break
-            self._read_some()
+        self.poll()
 
     def _read_some(self) -> None:
         try:

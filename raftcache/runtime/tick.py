@@ -18,6 +18,7 @@ from __future__ import annotations
 import asyncio
 import math
 import operator
+import threading
 from collections import deque
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -26,9 +27,10 @@ from typing import Any, Final
 from raftcache.runtime.buggify import buggify
 from raftcache.runtime.callbacks import for_each
 
-GATHER, DISPATCH, PROPOSE, SEND, WRITE, APPLY = range(6)
+RESUME, GATHER, DISPATCH, PROPOSE, SEND, WRITE, APPLY = range(7)
 """The phases that run, in this order, at the end of an event-loop iteration:
 
+- ``RESUME``: ``cache.engine.fiber`` continues the fibers that were woken or canceled.
 - ``GATHER``: ``server.net.fastpath`` collects a listener's commands into batches.
 - ``DISPATCH``: ``cluster.routing.router`` routes batches to replicas and other nodes.
 - ``PROPOSE``: ``cluster.replica.proposer`` turns write batches into a log entry.
@@ -43,8 +45,23 @@ TICK_BUDGET_S: Final = 0.005
 """Time for client requests per tick. A step in progress may exceed it by a few milliseconds."""
 
 
+class _Thread(threading.local):
+    tick: Tick | None = None
+
+
+_thread: Final = _Thread()
+
+
+def current_tick() -> Tick | None:
+    """Return the ``Tick`` whose scheduled or deferred callback this thread is running, if any."""
+    return _thread.tick
+
+
 class Tick:
-    """A node's scheduler for the work within each tick."""
+    """A node's scheduler for the work within each tick.
+
+    Its callbacks must only ever run from ``call_soon`` (see ``cache.engine.fiber``).
+    """
 
     def __init__(
         self,
@@ -69,7 +86,12 @@ class Tick:
 
     def _end(self) -> None:
         steps, self._steps = self._steps, {}
-        for_each(sorted(steps, key=steps.__getitem__) if len(steps) > 1 else steps, operator.call)
+        ordered = sorted(steps, key=steps.__getitem__) if len(steps) > 1 else steps
+        _thread.tick = self
+        try:
+            for_each(ordered, operator.call)
+        finally:
+            _thread.tick = None
 
     @property
     def exhausted(self) -> bool:
@@ -131,4 +153,8 @@ class Tick:
         queues = (self._waiting, self._long)
         for queue in queues[::-1] if self._long_first else queues:
             while queue and not self.exhausted:
-                queue.popleft()()
+                _thread.tick = self
+                try:
+                    queue.popleft()()
+                finally:
+                    _thread.tick = None

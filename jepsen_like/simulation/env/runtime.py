@@ -66,6 +66,9 @@ class SimWorker:
             self._running.parent = getcurrent()
             self._delivery = self._process.call_soon(self._deliver, self._running.switch(message))
 
+    def poll(self) -> None:
+        pass
+
     def _deliver(self, message: bytes) -> None:
         on_message = self._on_message
         assert on_message is not None

@@ -6,10 +6,26 @@ greenlet), and returns to the event loop at each ``wait`` or ``checkpoint``.
 
 Threads are unsuitable. The event loop would have to reacquire the GIL after every system call,
 which takes 5 ms each time, and the simulator could not reproduce the interleaving.
+
+**While an event loop runs, only a callback of** ``Tick`` **may resume or unwind a greenlet.**
+A greenlet always runs at the stack address where it started. Resuming it moves the frames at and
+below that address to the heap, and invalidates pointers to them. Such pointers exist during:
+
+- I/O callbacks: libuv's loop points to the events in ``uv__io_poll``, and accesses them when a
+  descriptor is removed. Signals and wakeups from other threads arrive there too.
+- Timer callbacks: due timers are linked to a list head in ``uv__run_timers``.
+- Finalizers: garbage is linked to list heads in the collector's frame.
+
+A tick runs from uvloop's only idle handle, so no other handle is linked to ``uv__run_idle``.
+
+Starting a fiber moves nothing, and is allowed anywhere. So are waking it, canceling it and closing
+``in_steps``, which only schedule the switch. A suspended greenlet references itself from its stack,
+because freeing it would unwind it on the spot.
 """
 
 from __future__ import annotations
 
+import asyncio
 import threading
 from collections.abc import Callable, Collection, Generator, Iterable, Iterator
 from contextlib import suppress
@@ -20,19 +36,12 @@ from typing import Any, Final, TypeVar
 from greenlet import getcurrent, greenlet
 
 from raftcache.cache.types.meter import Meter
-from raftcache.runtime.tick import Tick
+from raftcache.runtime.tick import RESUME, Tick, current_tick
 
 _T = TypeVar("_T")
 _Mark = TypeVar("_Mark")
 
 _CHECKPOINT_ITEMS: Final = 1024
-_STACK_GAP_LEVELS: Final = 8
-"""Depth in the C stack at which a fiber starts, in nested ``sorted`` calls of about 5 KB each.
-
-greenlet runs a fiber where it started, and moves out whatever occupies that part of the stack.
-During I/O callbacks, libuv keeps 16 KB of events on the stack, and accesses them when a descriptor
-is added, removed or closed. A fiber that overlapped them would crash the process.
-"""
 
 _keep_meter: Final = Meter().run
 """Restores the active ``Meter`` after a stack switch, because each fiber has its own."""
@@ -45,7 +54,7 @@ class FiberCanceledError(BaseException):
 class Fiber(greenlet):  # type: ignore[misc]  # greenlet has no type information
     """One call of ``function`` that may be suspended.
 
-    An exception from ``function`` propagates to the caller of ``start``, or to the callback that
+    An exception from ``function`` propagates to the caller of ``start``, or to the tick that
     last resumed the fiber.
     """
 
@@ -53,6 +62,7 @@ class Fiber(greenlet):  # type: ignore[misc]  # greenlet has no type information
         super().__init__()
         self.tick = tick
         self._function: Callable[[], object] | None = function
+        self._on_unwound: Callable[[], object] | None = None
         self.canceled = False
         self.suspended = False
         self.idle = False
@@ -69,31 +79,57 @@ class Fiber(greenlet):  # type: ignore[misc]  # greenlet has no type information
 
     def start(self) -> None:
         """Run the function until it returns or is first suspended."""
-        _below_gap(self._enter)
+        self.parent = getcurrent()
+        _keep_meter(self.switch)
 
-    def cancel(self) -> None:
+    def cancel(self, then: Callable[[], object] | None = None) -> None:
         """Make the pending or next ``wait`` raise ``FiberCanceledError``.
+
+        A suspended fiber unwinds at the end of the tick. In ``checkpointed``, it first runs on, so
+        whatever it uses must be reset by ``then``. That is called once the fiber has ended, or at
+        once if it is not suspended, and replaces the ``then`` of an earlier call.
 
         The owner must cancel a suspended fiber that it no longer needs. The garbage collector
         cannot free the objects on its stack.
         """
         self.canceled = True
-        self.resume()
+        if self.suspended:
+            self._on_unwound = then
+            self.resume()
+        elif then is not None:
+            then()
 
     def resume(self) -> None:
-        """Continue the fiber if it is suspended."""
+        """Continue the fiber at the end of the tick, if it is suspended."""
         if self.suspended:
-            self._enter()
+            self.tick.schedule(RESUME, self._enter)
 
     def _enter(self) -> None:
-        self.parent, self.suspended = getcurrent(), False
-        _keep_meter(self.switch)
+        if not self.suspended:
+            return
+        try:
+            _switch(self, self.switch)
+        finally:
+            then, self._on_unwound = self._on_unwound, None
+            if then is not None:
+                then()
+
+    def _suspend(self, idle: bool) -> None:
+        self.suspended, self.idle = True, idle
+        _switch_to_parent()
+        self.suspended = False
 
 
-def _below_gap(start: Callable[[], object], levels: int = _STACK_GAP_LEVELS) -> Any:
-    if levels and not isinstance(getcurrent(), Fiber):
-        return sorted((levels - 1,), key=partial(_below_gap, start))
-    return start()
+def _switch(stack: greenlet, method: Callable[..., object], *args: object) -> None:
+    """Call ``switch`` or ``throw`` of a suspended greenlet."""
+    assert current_tick() or not asyncio._get_running_loop(), "only a tick may resume a greenlet"
+    stack.parent = getcurrent()
+    _keep_meter(method, *args)
+
+
+def _switch_to_parent() -> None:
+    stack = getcurrent()  # this reference keeps it alive
+    _keep_meter(stack.parent.switch)
 
 
 def wait(begin: Callable[[Callable[[_T], None]], object], *, idle: bool = False) -> _T:
@@ -112,9 +148,7 @@ def wait(begin: Callable[[Callable[[_T], None]], object], *, idle: bool = False)
     if not fiber.canceled:
         _keep_meter(begin, finish)
     while not (results or fiber.canceled):
-        fiber.suspended, fiber.idle = True, idle
-        assert fiber.parent is not None
-        _keep_meter(fiber.parent.switch)
+        fiber._suspend(idle)
     if fiber.canceled:
         raise FiberCanceledError
     return results[0]
@@ -139,38 +173,32 @@ def in_steps(
 ) -> Generator[_Mark, Any, _T]:
     """Return the result of ``function`` under a new meter, yielding ``mark`` about every 1 ms.
 
-    Unlike a ``Fiber``, the function continues only when the caller advances the generator. It must
-    not call ``wait``. Closing the generator raises ``GreenletExit`` in the function. ``check`` is
-    called before each further step, and may abort the function by raising an exception.
+    Unlike a ``Fiber``, the function continues only when the caller advances the generator, which it
+    must do from a callback of ``Tick``. The function must not call ``wait``. Closing the generator
+    raises ``GreenletExit`` in the function at the end of the tick. ``check`` is called before each
+    further step, and may abort the function by raising an exception.
     """
-    meter = Meter(_switch_to_parent)
+    meter, tick = Meter(_switch_to_parent), current_tick()
     results: list[_T] = []
     stack, _thread.spare = _thread.spare, None
     if not stack:  # the simulator ends all greenlets after a run
         stack = greenlet(_run_calls)
-        _below_gap(stack.switch)
+        stack.switch()
     try:
-        stack.parent = getcurrent()
-        _keep_meter(stack.switch, lambda: results.append(meter.run(function, meter)))
+        _switch(stack, stack.switch, lambda: results.append(meter.run(function, meter)))
         while not results:
             yield mark
             check()
-            stack.parent = getcurrent()
-            _keep_meter(stack.switch)
+            _switch(stack, stack.switch)
     except BaseException:
-        if stack:
-            stack.parent = getcurrent()
-            _keep_meter(stack.throw)
+        if stack and tick:
+            with suppress(RuntimeError):  # the event loop has been closed
+                tick.schedule(RESUME, partial(_switch, stack, stack.throw))
+        elif stack:
+            _switch(stack, stack.throw)
         raise
-    if not isinstance(stack.parent, Fiber):  # which the spare would keep alive
-        _thread.spare = stack
+    _thread.spare = stack
     return results.pop()
-
-
-def _switch_to_parent() -> None:
-    parent = getcurrent().parent
-    assert parent is not None
-    _keep_meter(parent.switch)
 
 
 def checkpointed(items: Collection[_T]) -> Iterable[_T]:
@@ -189,8 +217,8 @@ def checkpoint() -> None:
     """Suspend the current fiber, if any, when the tick has used up its time budget."""
     fiber = getcurrent()
     if isinstance(fiber, Fiber) and (fiber.canceled or fiber.tick.exhausted):
-        wait(partial(_defer, fiber.tick))
-
-
-def _defer(tick: Tick, finish: Callable[[None], None]) -> None:
-    tick.defer(partial(finish, None), long=True)
+        if not fiber.canceled:
+            fiber.tick.defer(fiber._enter, long=True)
+            fiber._suspend(idle=False)
+        if fiber.canceled:
+            raise FiberCanceledError

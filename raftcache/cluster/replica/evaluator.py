@@ -100,7 +100,10 @@ class Evaluator:
         """End the batches that have waited too long."""
 
     def cancel(self, outcome: ProposalOutcome | None = None) -> None:
-        """Discard an unproposed evaluation. Its batches end with ``outcome``, or are retried."""
+        """Discard an unproposed evaluation. Its batches end with ``outcome``, or are retried.
+
+        A suspended evaluation remains ``started`` until it has unwound, at the end of the tick.
+        """
 
     def reject(self, outcome: ProposalOutcome) -> None:
         """End all waiting batches, because this replica cannot propose their effects.

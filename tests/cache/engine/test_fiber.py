@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import itertools
 import socket
 from collections.abc import Callable, Iterator
@@ -10,11 +11,10 @@ from typing import Any
 
 import pytest
 import uvloop
-from greenlet import getcurrent
 
 from raftcache.cache.engine.fiber import Fiber, checkpoint, in_steps, wait
 from raftcache.cache.types.meter import PAUSE_WORK, Meter, charge
-from raftcache.runtime.tick import Tick
+from raftcache.runtime.tick import APPLY, Tick
 
 
 @pytest.fixture
@@ -34,45 +34,97 @@ def test_wait_returns_immediate_and_later_results(tick: Tick, calls: list[Any]) 
     Fiber(tick, lambda: results.extend([wait(lambda done: done(1)), wait(calls.append)])).start()
     assert results == []
     calls.pop()(2)
+    calls.pop()()
     assert results == [1, 2]
 
 
-@pytest.mark.parametrize("nested", [False, True])
-def test_fiber_leaves_the_stack_of_an_io_callback_in_place(tick: Tick, nested: bool) -> None:
-    async def moved_bytes(readable: socket.socket) -> int:
-        loop, main = asyncio.get_running_loop(), getcurrent()
-        moved: asyncio.Future[int] = loop.create_future()
+def suspend(tick: Tick, action: str, on_exit: Callable[[], object]) -> Callable[[], object]:
+    """Suspend a greenlet, and return a function that makes it end."""
+    held: list[Any] = []
 
-        def run() -> None:
-            wait(lambda finish: loop.add_reader(readable, finish, None))
-            moved.set_result(main._stack_saved)
+    def run(pause: Callable[[], object]) -> None:
+        try:
+            pause()
+        finally:
+            on_exit()
 
-        Fiber(tick, Fiber(tick, run).start if nested else run).start()
-        return await moved
+    if action in ("wake", "cancel"):
+        fiber = Fiber(tick, lambda: run(lambda: wait(held.append)))
+        fiber.start()
+        return fiber.cancel if action == "cancel" else lambda: held[0](None)
+    held.append(in_steps(lambda _: run(lambda: charge(0, PAUSE_WORK)), None))
+    next(held[0])
+    return held.clear if action == "drop" else lambda: held[0].close()
+
+
+class Garbage:
+    def __init__(self, finalizer: Callable[[], object]) -> None:
+        self.cycle, self.finalizer = self, finalizer
+
+    def __del__(self) -> None:
+        self.finalizer()
+
+
+@pytest.mark.parametrize("action", ["wake", "cancel", "close", "drop"])
+@pytest.mark.parametrize("frame", ["reader", "timer", "collector"])
+def test_greenlet_never_runs_inside_a_foreign_frame(frame: str, action: str) -> None:
+    async def main(readable: socket.socket) -> list[str]:
+        loop, events = asyncio.get_running_loop(), list[str]()
+        tick, called = Tick(loop.time, loop.call_soon, loop.create_future), asyncio.Event()
+
+        def begin() -> None:
+            end = suspend(tick, action, lambda: events.append("greenlet"))
+
+            def callback() -> None:
+                called.set()
+                loop.remove_reader(readable)
+                end()
+                events.append("callback")
+
+            if frame == "reader":
+                loop.add_reader(readable, callback)
+            elif frame == "timer":
+                loop.call_later(0.002, callback)
+            else:
+                Garbage(callback)
+                gc.collect()
+
+        tick.schedule(APPLY, begin)
+        await called.wait()
+        await asyncio.sleep(0)
+        return events
 
     readable, other = socket.socketpair()
     other.close()
     with readable:
-        assert uvloop.run(moved_bytes(readable)) == 0
+        assert uvloop.run(main(readable)) == ["callback", "greenlet"]
 
 
-def test_in_steps_leaves_the_stack_of_an_io_callback_in_place() -> None:
-    async def moved_bytes(readable: socket.socket) -> int:
-        loop, main = asyncio.get_running_loop(), getcurrent()
-        moved: asyncio.Future[int] = loop.create_future()
+@pytest.mark.parametrize("started", [False, True])
+async def test_in_steps_cannot_be_advanced_outside_a_tick(
+    tick: Tick, calls: list[Any], started: bool
+) -> None:
+    steps = in_steps(lambda _: charge(0, PAUSE_WORK), None)
+    if started:
+        tick.schedule(APPLY, steps.__next__)
+        calls.pop()()
+    with pytest.raises(AssertionError, match="only a tick"):
+        next(steps)
 
-        def run(meter: Meter) -> None:
-            charge(PAUSE_WORK, 0)
-            moved.set_result(main._stack_saved)
 
-        next(steps := in_steps(run, None))
-        loop.add_reader(readable, next, steps, None)
-        return await moved
+def test_greenlet_of_a_closed_loop_is_not_unwound_by_the_collector() -> None:
+    held, events = list[object](), list[str]()
 
-    readable, other = socket.socketpair()
-    other.close()
-    with readable:
-        assert uvloop.run(moved_bytes(readable)) == 0
+    async def main() -> None:
+        loop = asyncio.get_running_loop()
+        tick = Tick(loop.time, loop.call_soon, loop.create_future)
+        tick.schedule(APPLY, lambda: held.append(suspend(tick, "drop", lambda: events.append(""))))
+        await asyncio.sleep(0)
+
+    uvloop.run(main())
+    held.pop()
+    gc.collect()
+    assert not events
 
 
 def test_checkpoint_spreads_work_over_iterations(tick: Tick, calls: list[Any]) -> None:
@@ -101,9 +153,10 @@ def test_cancel_unwinds_the_stack_and_ignores_a_late_result(tick: Tick, calls: l
 
     fiber = Fiber(tick, function)
     fiber.start()
-    fiber.cancel()
-    calls.pop()("late")
-    assert events == ["unwound"]
+    fiber.cancel(then=lambda: events.append("then"))
+    calls.pop(0)("late")
+    calls.pop()()
+    assert events == ["unwound", "then"]
 
 
 def test_meter_of_a_suspended_fiber_is_inactive(tick: Tick, calls: list[Any]) -> None:
@@ -115,7 +168,7 @@ def test_meter_of_a_suspended_fiber_is_inactive(tick: Tick, calls: list[Any]) ->
 
     Fiber(tick, lambda: inner.run(function)).start()
     charge(100, 0)
-    outer.run(lambda: (calls.pop()(None), charge(5, 0)))
+    outer.run(lambda: (calls.pop()(None), calls.pop()(), charge(5, 0)))
     assert (inner.steps, outer.steps) == (3, 5)
 
 

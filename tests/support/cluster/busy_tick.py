@@ -20,6 +20,9 @@ class BusyTick(Tick):
     def defer(self, work: Callable[[], object], *, long: bool = False) -> None:
         self.deferred.append(work)
 
+    def schedule(self, phase: int, step: Callable[[], object]) -> None:
+        self.deferred.append(step)
+
     def run(self) -> None:
         """Run the work deferred so far, as one event-loop tick would."""
         deferred, self.deferred = self.deferred, []

@@ -949,12 +949,14 @@ class CommandEvaluator(Evaluator):
             self.release()
 
     def cancel(self, outcome: ProposalOutcome | None = None) -> None:
-        evaluation, self._evaluation = self._evaluation, None
-        if evaluation is not None:
-            evaluation.fiber.cancel()
-            evaluation.end_serving(_NOT_APPLIED)
-            self._discard([*evaluation.pipelines], outcome)
-            for_each(evaluation.prepared, lambda x: x.end_attempt(outcome or _NOT_APPLIED))
+        if (evaluation := self._evaluation) is not None:
+            evaluation.fiber.cancel(then=partial(self._on_canceled, evaluation, outcome))
+
+    def _on_canceled(self, evaluation: _Evaluation, outcome: ProposalOutcome | None) -> None:
+        self._evaluation = None
+        evaluation.end_serving(_NOT_APPLIED)
+        self._discard([*evaluation.pipelines], outcome)
+        for_each(evaluation.prepared, lambda x: x.end_attempt(outcome or _NOT_APPLIED))
 
     def reject(self, outcome: ProposalOutcome) -> None:
         self.cancel(outcome)

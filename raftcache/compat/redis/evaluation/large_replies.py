@@ -16,7 +16,7 @@ from raftcache.cache.errors import RedisError
 from raftcache.cache.ops import Result, Status
 from raftcache.cluster.batches import MAX_BATCH_REPLY_FACTOR
 from raftcache.compat.redis.evaluation.execute import HANDLER_BUGS, result_of_error
-from raftcache.runtime.tick import Tick
+from raftcache.runtime.tick import RESUME, Tick
 
 ENCODING_FACTOR: Final = 3
 """Upper bound on the size of a collection's RESP encoding, as a multiple of its stored size."""
@@ -54,7 +54,8 @@ class ReplyBuilder:
         results: list[Result] = []
         steps = _steps(replies, max_bytes, results)
         self._sizes[steps] = 0
-        self._resume(steps, partial(finish, results))
+        # A reply may use ``in_steps``, which only a tick may advance.
+        self._tick.schedule(RESUME, partial(self._resume, steps, partial(finish, results)))
 
     def _resume(self, steps: Iterator[int], finish: Callable[[], None]) -> None:
         unfinished = False

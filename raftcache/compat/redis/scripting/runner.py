@@ -226,9 +226,11 @@ class LuaRunner:
     def _run_in_worker(self, request: bytes, host: ScriptHost, needs_main: bool = False) -> bytes:
         """Run an encoded request (see ``lua.Program``), and return the script's reply."""
         runtime, poll = self._backend.service.runtime, partial(host.call, POLL, [])
+        checkpoint()  # ``Worker.poll`` blocks
         worker, inbox = self._workers.acquire(poll, needs_main), _Inbox[bytes](runtime, poll)
         try:
             worker.start(request, inbox.put)
+            worker.poll()
             while (message := inbox.take()).startswith(lua.QUERY):
                 try:
                     reply = _reply_to(message, host)
@@ -240,6 +242,7 @@ class LuaRunner:
                     inbox.take()
                     raise
                 worker.reply(reply)
+                worker.poll()
         except WorkerTimeoutError:
             limit = self._backend.limits.max_command_time
             raise lua.ScriptLimitError(f"max_command_time ({limit:g} s)") from None
@@ -366,7 +369,8 @@ class _WorkerPool:
         try:
             return inbox.take()
         except BaseException:
-            del self._waiters[inbox]
+            if self._waiters.pop(inbox, None) is None:  # a worker was assigned in the meantime
+                self.release(inbox.take())
             raise
         finally:
             inbox.close()

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import weakref
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from typing import Any
 
 import msgspec
 import pytest
 
-from raftcache.cache.engine.fiber import wait
+from raftcache.cache.engine.fiber import FiberCanceledError, wait
 from raftcache.cache.engine.records import StringRecord
 from raftcache.cache.ops import (
     Atomic,
@@ -217,6 +218,21 @@ def test_evaluation_is_canceled_at_its_deadline(stage: Stage) -> None:
     results = script.start(timeout_s=0.2)
     assert stage.write(Incr(script.key), script.leader).number == 1
     assert script.unwound and results == [Result(Status.UNAVAILABLE)]
+
+
+def test_canceled_evaluation_that_runs_on_acknowledges_nothing(stage: Stage) -> None:
+    script = SuspendedScript(stage)
+
+    def run_on(op: Eval, overlay: Overlay) -> Result:
+        with suppress(FiberCanceledError):  # as ``checkpointed`` does
+            script._run(op, overlay)
+        return OK
+
+    stage.node(script.leader).redis.run_script = run_on
+    results = script.start()
+    leader_of(stage).evaluator.cancel()
+    stage.until(lambda: bool(results))
+    assert results == [OK] and script.runs == 2 and stage.read(script.key).value == b"1"
 
 
 def test_evaluation_is_repeated_by_the_next_leader(stage: Stage) -> None:

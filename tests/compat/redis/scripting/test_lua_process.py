@@ -90,6 +90,16 @@ async def test_worker_is_reused_after_an_aborted_or_canceled_script(lua: Lua) ->
     assert len(lua.workers) == 1
 
 
+async def test_worker_assigned_to_a_canceled_script_is_released(lua: Lua) -> None:
+    pool = lua.runner._workers
+    worker = pool.acquire(list, True)
+    lua.run("return 1")
+    pool.release(worker)
+    lua.fiber.cancel()
+    assert await lua.run("return 2") == b":2\r\n"
+    assert worker in pool._idle
+
+
 async def test_long_script_does_not_block_other_scripts(lua: Lua) -> None:
     long, host = lua.run("return redis.call('BLOCK')"), lua.host
     first, second = await asyncio.gather(lua.run("return 1"), lua.run("return 2"))

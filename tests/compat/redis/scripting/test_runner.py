@@ -170,6 +170,7 @@ async def test_canceled_script_cannot_continue(lua: Lua) -> None:
         await asyncio.sleep(0)
         assert lua.fiber.suspended
         lua.fiber.cancel()
+        await asyncio.sleep(0)
         assert lua.fiber.dead
     assert await lua.run("return 1") == b":1\r\n"
     assert lua.workers[0].process is None
