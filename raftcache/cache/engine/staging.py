@@ -33,6 +33,8 @@ def is_large(op: Effects) -> bool:
     if len(op.changes) + len(op.reads) + len(op.missed) + len(op.events) > STAGE_ITEMS:
         return True
     spliced = written = 0
+    if op.missed or op.events:
+        written = sum(map(len, op.missed)) + sum(len(key) for _, key in op.events)
     for change in op.changes:
         if change.kind:
             spliced += sum(map(len, change.splices))

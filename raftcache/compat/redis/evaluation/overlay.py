@@ -11,9 +11,10 @@ been installed, even if the operations only read.
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from collections.abc import Callable, Container, Iterable, Sequence
 from functools import partial
-from itertools import chain, islice
+from itertools import accumulate, chain, islice
 from typing import Any, Final, cast
 
 import msgspec
@@ -74,7 +75,8 @@ from raftcache.compat.redis.commands import COMMANDS_BY_NAME
 from raftcache.native import core
 
 MAX_LISTED_READS: Final = 4096
-"""With more unmodified keys than this, validation requires the whole group to be unchanged."""
+MAX_LISTED_BYTES: Final = 2 * 1024 * 1024
+"""With more or longer unmodified keys, validation requires the whole group to be unchanged."""
 MIN_SHARED_BYTES: Final = 128
 """Length from which a string is logged by reference if only its key or expiration changes."""
 _EDIT_BYTES: Final = 64
@@ -789,6 +791,9 @@ class Overlay(Transaction):
         )
         complete = list_reads or len(self._stored) - len(pending) <= MAX_LISTED_READS
         listed = [*islice(reads, None if complete else MAX_LISTED_READS)]
+        if not list_reads and self._key_bytes > MAX_LISTED_BYTES:
+            fitting = bisect_right([*accumulate(len(key) for key, _ in listed)], MAX_LISTED_BYTES)
+            listed, complete = listed[:fitting], complete and fitting == len(listed)
         entries = -1 if complete else self._stored_entries
         effects = Effects(
             self._base,

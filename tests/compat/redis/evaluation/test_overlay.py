@@ -113,10 +113,11 @@ def test_effects_after_an_unrelated_write_get_later_versions() -> None:
 
 
 @pytest.mark.parametrize("change", [None, Set(b"c", b"1"), Configure(150, "allkeys-lru", 1, 1)])
+@pytest.mark.parametrize("limit", ["MAX_LISTED_READS", "MAX_LISTED_BYTES"])
 def test_large_read_set_requires_an_unchanged_group(
-    change: Any, monkeypatch: pytest.MonkeyPatch
+    change: Any, limit: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(overlay_module, "MAX_LISTED_READS", 1)
+    monkeypatch.setattr(overlay_module, limit, 1)
     machine = Machine()
     apply_ops(machine, Set(b"gone", b"", 1), Set(b"b", b""), Set(b"a", b""))
     entry = entry_for(machine, Get(b"a"), Get(b"b"), Get(b"c"), now_ms=0 if change else 5)
