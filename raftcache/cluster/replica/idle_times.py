@@ -16,6 +16,8 @@ from raftcache.cache.keyspace.store import Cache
 SAMPLES_PER_TURNOVER: Final = 256
 """Number of keys to sample per complete turnover of the group's keys."""
 MAX_SAMPLES: Final = 192
+MAX_SAMPLE_BYTES: Final = 256 * 1024
+"""Limits on the number and the total size of the sampled keys."""
 MIN_SAMPLES: Final = 48
 """Sample size below which each call of ``IdleTimes.quantiles`` adds keys."""
 MAX_DRAWS: Final = 32
@@ -69,6 +71,8 @@ class IdleTimes:
             if len(keys) > MAX_SAMPLES * 3 // 4:
                 for key in [*keys][1::4]:
                     del keys[key]
+        while sum(map(len, keys)) > MAX_SAMPLE_BYTES:
+            del keys[max(reversed(keys), key=len)]
 
     def _is_unused(self, key: bytes) -> bool:
         """Return whether ``key`` is unchanged. If not, update or remove its sample."""

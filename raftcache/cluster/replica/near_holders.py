@@ -26,6 +26,8 @@ from raftcache.runtime.counters import NearCacheCounters
 
 MAX_UNACKNOWLEDGED_BYTES: Final = 4 * 1024 * 1024
 """Size of a near cache client's unacknowledged revocations above which it is disconnected."""
+MAX_UNSENT_BYTES: Final = 64 * 1024
+"""Size of the keys in a holder's unsent revocations. Further ones revoke all keys."""
 REVOCATION_BYTES: Final = 200
 """Estimated memory of one queued near cache revocation, excluding its keys."""
 SUSPENDED_LEASES: Final = 4
@@ -63,6 +65,7 @@ class Holder:
         self.id = holder_id
         """The client's ID: a random string, a period, and the ID of this node."""
         self._unsent: list[Revocation] = []
+        self._unsent_bytes = 0
         self._waiter: asyncio.Future[None] | None = None
         self._number = 0
         self._unacknowledged: dict[int, tuple[str, RevocationAck, int]] = {}
@@ -84,7 +87,9 @@ class Holder:
         self.bytes += size
         ack = RevocationAck(message.group, message.id, self.id)
         self._unacknowledged[self._number] = leader, ack, size
-        self._unsent.append((self._number, message.keys))
+        self._unsent_bytes += size - REVOCATION_BYTES
+        fits = self._unsent_bytes <= MAX_UNSENT_BYTES
+        self._unsent.append((self._number, message.keys if fits else None))
         if self._waiter is not None and not self._waiter.done():
             self._waiter.set_result(None)
 
@@ -93,7 +98,7 @@ class Holder:
         if not self._unsent:
             self._waiter = self._owner.runtime.future()
             await self._waiter
-        unsent, self._unsent = self._unsent, []
+        unsent, self._unsent, self._unsent_bytes = self._unsent, [], 0
         return unsent
 
     def acknowledge(self, number: int) -> bool:

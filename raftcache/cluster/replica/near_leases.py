@@ -89,8 +89,8 @@ class _LeaseSession:
         """The keys that the client may have in its near cache, and that have not been revoked."""
         self.revoked: set[bytes | None] = set()
         """The keys of the unacknowledged revocations."""
-        self.revocations: dict[int, tuple[Keys, float]] = {}
-        """The keys and send time of each unacknowledged revocation, oldest first."""
+        self.revocations: dict[int, tuple[Keys, float, int]] = {}
+        """The keys, send time and size of each unacknowledged revocation, oldest first."""
         self.bytes = 0
         self.retired = False
         """Whether grants have stopped, so that the session can be freed when it expires."""
@@ -413,7 +413,7 @@ class NearLeases:
         messages: dict[tuple[str, Keys], RevokeCopies] = {}
         for session in self.sessions.values():
             if session.keys and (everything or not keys.isdisjoint(session.keys)):
-                revoked, sent = self._take_copies(session, keys)
+                revoked, sent, size = self._take_copies(session, keys)
                 message = messages.get((session.node, sent))
                 if message is None:
                     listed = None if ALL_KEYS in sent else sorted(x or b"" for x in sent)
@@ -421,7 +421,7 @@ class NearLeases:
                         self._replica.id, self._runtime.random.getrandbits(63), listed, []
                     )
                 message.holders.append(session.holder)
-                session.revocations[message.id] = revoked, now
+                session.revocations[message.id] = revoked, now, size
                 session.revoked |= revoked
             if session.revoked and session.blocks(keys, now):
                 blocking.append(session)
@@ -431,21 +431,20 @@ class NearLeases:
                 self._holders.send(node, message)
         return blocking
 
-    def _take_copies(self, session: _LeaseSession, keys: Keys) -> tuple[Keys, Keys]:
-        """Remove ``keys`` from a session. Return those removed and those to name to the holder.
+    def _take_copies(self, session: _LeaseSession, keys: Keys) -> tuple[Keys, Keys, int]:
+        """Remove ``keys`` from a session. Return those removed, those to send, and the size.
 
         The former are never ``ALL_KEYS``, so a holder cannot delay writes to keys that it never
-        had.
+        had. They stay in memory, and charged, until the acknowledgment.
         """
         held = keys.intersection(session.keys)
         size = sum(COPY_BYTES + len(key or b"") for key in held)
         if ALL_KEYS in keys or size > MAX_REVOKED_BYTES or buggify("whole near cache revoked"):
             held, session.keys = frozenset(session.keys), set()
-            self._charge(session, SESSION_BYTES - session.bytes)
-            return held, frozenset((ALL_KEYS,))
+            pending = sum(each[2] for each in session.revocations.values())
+            return held, frozenset((ALL_KEYS,)), session.bytes - SESSION_BYTES - pending
         session.keys -= held
-        self._charge(session, -size)
-        return held, held
+        return held, held, size
 
     @property
     def _reserved_s(self) -> float:
@@ -470,7 +469,9 @@ class NearLeases:
         mark("near cache revocation acknowledged")
         session = self.sessions.get(ack.holder)
         if session is not None and ack.id in session.revocations:
-            session.revoked -= session.revocations.pop(ack.id)[0]
+            keys, _, size = session.revocations.pop(ack.id)
+            session.revoked -= keys
+            self._charge(session, -size)
             if not session.revocations:
                 self._count_timeout(session)
             self._runtime.tick.schedule(DISPATCH, self._resume)
@@ -546,7 +547,7 @@ class NearLeases:
         )
         idle_s = lease_s * (1 if full else IDLE_LEASES)
         for session in [each for each in self.sessions.values() if now >= each.until]:
-            revoked_at = next((at for _, at in session.revocations.values()), now)
+            revoked_at = next((at for _, at, _ in session.revocations.values()), now)
             unresponsive = now - revoked_at >= ACK_LEASES * lease_s
             if unresponsive or session.retired or now - session.until >= idle_s:
                 self._drop(session)

@@ -47,7 +47,8 @@ from raftcache.runtime.cluster_version import (
 APPLY_STEP_S: Final = 0.005
 """Time per event-loop iteration that is spent on applying a large log entry."""
 MAX_REPORTED_KEYS: Final = 32_768
-"""An entry that changes more keys is reported as a gap, so as not to block the event loop."""
+MAX_REPORTED_BYTES: Final = 8 * 1024 * 1024
+"""An entry with more changed keys or bytes of keys is reported as a gap, so as not to block."""
 RESIZE_S_PER_KEY: Final = 3e-7
 """Time for which resizing a dict blocks the event loop: twice the measured value."""
 
@@ -313,6 +314,8 @@ class Replica:
         table = self.machine.cache.table
         keys, table.changed = table.changed, []
         if keys and (len(keys) > MAX_REPORTED_KEYS or buggify("too many changes to report")):
+            keys = None
+        if keys and sum(map(len, keys)) > MAX_REPORTED_BYTES:
             keys = None
         if keys is None:
             mark("key changes of a log entry not reported to listeners")

@@ -86,7 +86,11 @@ class Recency:
         """Queue touches that the caller has already recorded in the key table."""
         if not self.waiting:
             self._since = self._now()
-        self._bucket.tokens -= max(len(keys), sum(map(len, keys)) // BYTES_PER_TOKEN)
+        size, room = sum(map(len, keys)), self._bucket.tokens * BYTES_PER_TOKEN
+        if size > room:
+            keys = keys[: bisect_right([*accumulate(map(len, keys))], room) + 1]
+            size = sum(map(len, keys))
+        self._bucket.tokens -= max(len(keys), size // BYTES_PER_TOKEN)
         self.waiting.update(dict.fromkeys(keys))
 
     def age(self, table: AnyTable) -> None:

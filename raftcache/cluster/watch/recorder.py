@@ -44,7 +44,7 @@ from raftcache.cluster.messages import (
     payload,
 )
 from raftcache.cluster.replica.manager import ReplicaOwner
-from raftcache.cluster.replica.replica import Replica
+from raftcache.cluster.replica.replica import MAX_REPORTED_BYTES, Replica
 from raftcache.cluster.watch.history import (
     MULTIPLE_VERSIONS,
     ChangeHistory,
@@ -643,6 +643,8 @@ def _encode_events(replica: Replica, collected: bool) -> bytes | None:
     if not collected and notifications_enabled(flags):
         return None
     events = [each for each in table.events or () if is_event_enabled(each[0], flags)]
+    if sum(len(key) for _, key in events) > MAX_REPORTED_BYTES:  # one key can have many events
+        return None
     return encode((flags, events)) if events else b""
 
 

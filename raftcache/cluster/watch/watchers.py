@@ -320,8 +320,12 @@ class Watcher:
                 if changes := [each for each in versions if _includes(topic, each[0])]:
                     mark("watcher replayed a change")
                     cursor = encode_cursor(topic.context, encode_positions(positions))
-                    events.append(WatchEvent("change", cursor, changes))
-                    size += _size_of(events[-1])
+                    event = WatchEvent("change", cursor, changes)
+                    if _size_of(event) > self._owner.max_event_bytes:
+                        self._resync = ResyncReason.SLOW
+                        break
+                    events.append(event)
+                    size += _size_of(event)
         if positions[offset] == last:
             self._replay.pop()
         return events
@@ -355,6 +359,7 @@ class Watches:
         self.recorder = Recorder(host, settings, self)
         self.counters = WatchCounters(self.recorder.used_bytes)
         self.max_stale_s = max(MIN_STALE_S, STALE_ELECTION_TIMEOUTS * settings.election_timeout)
+        self.max_event_bytes = settings.max_watch_buffer
         self.checked_at = -math.inf
         """Monotonic time of the last periodic staleness check of all watch streams."""
         self.queued_bytes = 0

@@ -26,6 +26,7 @@ from raftcache.server.http.request import connection_of, execute, long_lived, se
 PING_INTERVAL_S: Final = 4.0
 """Idle time after which the node sends a ping. The client must reply in half that time."""
 MAX_MESSAGE_BYTES: Final = 256
+_SEND_COST_S: Final = 0.00005
 LEASE: Final = "Raftcache-Lease"
 LEASE_HEADER: Final[Json] = {
     LEASE: {
@@ -125,9 +126,12 @@ async def leases(request: web.Request, query: Query) -> web.WebSocketResponse:
 
 
 async def _send(request: web.Request, socket: web.WebSocketResponse, holder: Holder) -> None:
+    tick = server_of(request).service.tick
     with contextlib.suppress(ConnectionError):
         while not holder.overflowed:
             for number, keys in await holder.take():
+                if tick.exhausted:  # one write can revoke long keys of thousands of holders
+                    await tick.pause(_SEND_COST_S)
                 await socket.send_frame(_encode({"revoke": number, "keys": keys}), WSMsgType.TEXT)
         connection_of(request).abort()
 
