@@ -516,8 +516,11 @@ def _list_in_chunks(session: Session, clients: list[Session]) -> Steps:
     lines: list[str] = []
     for start in range(0, len(clients), CLIENTS_PER_TICK):
         chunk = clients[start : start + CLIENTS_PER_TICK]
-        lines += [describe(each) + "\n" for each in chunk if each.connection is not None]
+        lines.append("".join([describe(x) + "\n" for x in chunk if x.connection is not None]))
+        session.charge(len(lines[-1]))
         yield None
+        if session.connection is None or session.connection.transport is None:
+            return b""
     return _list_reply(session, lines)
 
 

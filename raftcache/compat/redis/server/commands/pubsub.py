@@ -58,7 +58,8 @@ from raftcache.server.acl import RequiredPermissions
 _command = partial(CommandSpec, "pubsub")
 
 MAX_SUBSCRIPTIONS: Final = 32_768
-"""Maximum number of channels and patterns per client."""
+MAX_SUBSCRIBED_BYTES: Final = 16 * 1024 * 1024
+"""Limits on a client's channels and patterns, all of which ``UNSUBSCRIBE`` returns at once."""
 MAX_PATTERNS_PER_COMMAND: Final = 64
 """Bounds the time that one ``PSUBSCRIBE`` spends compiling patterns."""
 SUBSCRIPTION_BYTES: Final = {Topic.CHANNEL: 450, Topic.PATTERN: 900, Topic.SHARD_CHANNEL: 450}
@@ -123,6 +124,7 @@ class Subscriber:
         """The subscribed channels and patterns, each mapped to the name of the subscribing user."""
         self.bytes = 0
         """Memory used by the subscriptions."""
+        self.name_bytes = 0
 
     def __len__(self) -> int:
         return sum(map(len, self.names.values()))
@@ -138,6 +140,7 @@ class Subscriber:
             user = self.names[topic][name] = self._session.user.name
             self._registry.add(topic, name, self)
             self.bytes += self._size_of(topic, name)
+            self.name_bytes += len(name)
             if topic is Topic.PATTERN:
                 self._quotas.add(user, name)
             self._session.subscriber = self
@@ -149,6 +152,7 @@ class Subscriber:
             if topic is Topic.PATTERN:
                 self._quotas.remove(user, name)
             self.bytes -= self._size_of(topic, name)
+            self.name_bytes -= len(name)
             self._registry.remove(topic, name, self)
             if not self.bytes:
                 self._session.subscriber = None
@@ -229,7 +233,12 @@ def _subscribe(topic: Topic, session: Session, args: list[bytes]) -> Steps:
     if not session.user.unrestricted:  # permissions may have changed while waiting
         permissions.check(session, TABLE[args[0].upper()], args)
     subscriber = session.subscriber or Subscriber(session)
-    if len(subscriber) + len({*names} - subscriber.names[topic].keys()) > MAX_SUBSCRIPTIONS:
+    new = {*names} - subscriber.names[topic].keys()
+    if subscriber.name_bytes + sum(map(len, new)) > MAX_SUBSCRIBED_BYTES:
+        raise LimitError(
+            f"ERR the client's channel names would exceed the limit of {MAX_SUBSCRIBED_BYTES} bytes"
+        )
+    if len(subscriber) + len(new) > MAX_SUBSCRIPTIONS:
         raise RedisError(f"ERR too many subscriptions; the limit is {MAX_SUBSCRIPTIONS} per client")
     if topic is Topic.PATTERN:
         backend.shared(PatternQuotas).check(session.user.name, names)
@@ -389,6 +398,10 @@ def pubsub(session: Session, args: list[bytes]) -> Steps:
         names = [_checked_name(backend, topic, name) for name in args[2:]]
         if not names:
             return EMPTY
+        if sum(map(len, names)) > MAX_LISTED_BYTES:  # every node receives them
+            raise LimitError(
+                f"ERR the channel names exceed the limit of {MAX_LISTED_BYTES} bytes; request fewer"
+            )
         counts = yield from _query_nodes(partial(backend.redis.channels.count, topic, names))
         return array(
             part

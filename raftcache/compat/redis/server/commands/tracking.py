@@ -67,6 +67,8 @@ from raftcache.runtime.buggify import buggify
 
 MAX_TRACKED_BYTES: Final = 32 * 1024 * 1024
 """Beyond this memory, or 25% of ``max_memory_clients``, the oldest keys are invalidated."""
+MAX_INVALIDATED_BYTES: Final = 16 * 1024 * 1024
+"""Size of the keys in a node's invalidations per tick. Further ones invalidate all keys."""
 KEY_BYTES: Final = 350
 READER_BYTES: Final = 50
 """Memory overheads per tracked key and per client that tracks it."""
@@ -107,6 +109,17 @@ class TrackingTable:
         backend.service.client_memory.sources.append(lambda: self._bytes)
         self.prefixes: PrefixIndex[Tracker] = PrefixIndex()
         """The clients that track each prefix."""
+        self._call_soon, self._sent_bytes = backend.call_soon, 0
+
+    def may_send(self, names: Sequence[bytes]) -> bool:
+        """Count ``names`` toward ``MAX_INVALIDATED_BYTES``, and return whether they fit."""
+        if not self._sent_bytes:
+            self._call_soon(self._reset_sent_bytes)
+        self._sent_bytes += sum(map(len, names))
+        return self._sent_bytes <= MAX_INVALIDATED_BYTES
+
+    def _reset_sent_bytes(self) -> None:
+        self._sent_bytes = 0
 
     def add(self, tracker: Tracker) -> None:
         """Register a tracking client, or add the new prefixes of a registered one."""
@@ -154,20 +167,20 @@ class TrackingTable:
         return [self.trackers[client_id] for client_id in readers if client_id in self.trackers]
 
     def on_keys(self, versions: Versions) -> None:
-        matched: dict[bytes, list[bytes]] = {}
+        matched: dict[bytes, dict[bytes, bytes]] = {}
         for key in versions:
             name = name_of(key)
             for tracker in self._take_readers(name) if name in self.readers else ():
                 hidden = not tracker.session.user.can_see(name, database_of(key))
-                if hidden or (tracker.no_loop and tracker.is_own_write(key, versions[key])):
+                if hidden or (tracker.no_loop and tracker.is_own_write(name, versions[key])):
                     self.track(name, tracker.session.client_id)
                 else:
                     tracker.invalidate([name])
             for prefix in self.prefixes.prefixes_of(name):
-                matched.setdefault(prefix, []).append(key)
+                matched.setdefault(prefix, {})[key] = name
         self._broadcast(matched, versions)
 
-    def _broadcast(self, matched: dict[bytes, list[bytes]], versions: Versions) -> None:
+    def _broadcast(self, matched: dict[bytes, dict[bytes, bytes]], versions: Versions) -> None:
         """Invalidate the keys of each ``BCAST`` prefix, checking permissions once per user."""
         broadcast: dict[Tracker, list[bytes]] = {}
         for prefix, keys in matched.items():
@@ -175,12 +188,10 @@ class TrackingTable:
             for tracker in self.prefixes[prefix]:
                 user = tracker.session.user
                 if id(user) not in visible:
-                    visible[id(user)] = [
-                        x for x in keys if user.can_see(name_of(x), database_of(x))
-                    ]
+                    visible[id(user)] = [x for x in keys if user.can_see(keys[x], database_of(x))]
                 for key in visible[id(user)]:
-                    if not (tracker.no_loop and tracker.is_own_write(key, versions[key])):
-                        broadcast.setdefault(tracker, []).append(name_of(key))
+                    if not (tracker.no_loop and tracker.is_own_write(keys[key], versions[key])):
+                        broadcast.setdefault(tracker, []).append(keys[key])
         for tracker, names in broadcast.items():
             tracker.invalidate(names)
 
@@ -320,7 +331,7 @@ class Tracker:
                 del self._own_versions[next(iter(self._own_versions))]
         observed, untracked = self._observed, self._untracked
         self._reading, self._writing, self._observed, self._untracked = {}, {}, [], False
-        names += [name_of(key) for key, version in observed if not self.is_own_write(key, version)]
+        names += [name for name, version in observed if not self.is_own_write(name, version)]
         overwritten, self._overwritten = self._overwritten, {}
         inline = self.session.resp3 and self.redirect in (None, self.session)
         if not inline:
@@ -335,20 +346,20 @@ class Tracker:
 
     # -- invalidation
 
-    def is_own_write(self, key: bytes, version: int) -> bool:
+    def is_own_write(self, name: bytes, version: int) -> bool:
         """Return whether to suppress the invalidation because this client made the change.
 
         While its write is in progress, the decision is deferred until the result is known.
         """
-        if name_of(key) in self._writing:
-            self._observed.append((key, version))
-            self._defer(name_of(key))
+        if name in self._writing:
+            self._observed.append((name, version))
+            self._defer(name)
             return True
-        versions = self._own_versions.pop(name_of(key), [])
+        versions = self._own_versions.pop(name, [])
         if version not in versions:
             return False
         if later := versions[versions.index(version) + 1 :]:
-            self._own_versions[name_of(key)] = later
+            self._own_versions[name] = later
         return True
 
     def invalidate(self, names: Sequence[bytes]) -> None:
@@ -391,6 +402,8 @@ class Tracker:
     def _send(self, names: Sequence[bytes] | None, after_replies: bool = False) -> None:
         source, target = self.session, self.redirect or self.session
         assert source.connection is not None
+        if names and not self._tracking.may_send(names):
+            names = None
         if target.connection is None or not (target is source or _may_redirect(source, target)):
             self.broken = True
             if source.resp3:
