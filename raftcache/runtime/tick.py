@@ -99,6 +99,11 @@ class Tick:
         now = self._now()
         return now > (self._begin(now) if self._deadline is None else self._deadline)
 
+    def spend(self, cost_s: float) -> None:
+        """Charge this tick's budget for work that a task will do without checking it."""
+        begun = self._begin(self._now()) if self._deadline is None else self._deadline
+        self._deadline = begun - cost_s
+
     def _begin(self, now: float) -> float:
         """Start this tick's budget and return its deadline."""
         self._deadline = deadline = (
@@ -140,8 +145,7 @@ class Tick:
         def resume() -> None:
             if not resumed.done():
                 resumed.set_result(None)
-                assert self._deadline is not None
-                self._deadline -= cost_s
+                self.spend(cost_s)
 
         self.defer(resume)
         await resumed

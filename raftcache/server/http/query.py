@@ -10,7 +10,6 @@ from __future__ import annotations
 import functools
 import re
 from typing import Annotated, Any, Final, TypeVar
-from urllib.parse import unquote, unquote_plus, unquote_to_bytes
 
 import msgspec
 from msgspec import Meta
@@ -64,7 +63,7 @@ def parse_query(raw: str, kind: type[QueryT]) -> QueryT:
     found: dict[str, str] = {}
     for part in filter(None, () if kind is AnyQuery else raw.split("&")):
         name, _, value = part.partition("=")
-        name = unquote(name, errors="surrogateescape")
+        name = _unquote(name)
         if name not in kind.__struct_fields__:
             known = ", ".join(kind.__struct_fields__) or "none"
             raise bad_request(
@@ -72,7 +71,7 @@ def parse_query(raw: str, kind: type[QueryT]) -> QueryT:
             )
         if name in found:
             raise bad_request(f"The query parameter {name!r} is given more than once.")
-        found[name] = unquote_plus(value, errors="surrogateescape")
+        found[name] = _unquote(value.replace("+", " "))
     try:
         query = msgspec.convert(found, kind, strict=False, dec_hook=_convert)
     except (msgspec.ValidationError, UnicodeError) as error:
@@ -85,6 +84,20 @@ def parse_query(raw: str, kind: type[QueryT]) -> QueryT:
         if name not in _BINARY_PARAMETERS and not found[name].isprintable():
             raise bad_request(f"The query parameter {name!r} must be printable UTF-8 text.")
     return query
+
+
+def _unescape(raw: bytes) -> bytes:
+    """Decode well-formed percent escapes. ``urllib`` needs 20 ms for the longest key."""
+    escaped = raw.replace(b"\\", b"%5C").replace(b"%", b"\\x")
+    return escaped.decode("unicode_escape").encode("latin-1")
+
+
+def _unquote(text: str) -> str:
+    """Decode part of a query, in which a malformed escape stands for itself."""
+    if "%" not in text:
+        return text
+    raw = _BAD_ESCAPE.sub(b"%25", text.encode(errors="surrogateescape"))
+    return _unescape(raw).decode(errors="surrogateescape")
 
 
 @functools.cache
@@ -144,7 +157,7 @@ def parse_key(raw: str, limits: Limits) -> bytes:
                 "The key contains a '%' that is not followed by two hexadecimal digits. Encode a"
                 " percent sign as %25."
             )
-        key = unquote_to_bytes(key)
+        key = _unescape(key)
     check_key(key, limits)
     return key
 

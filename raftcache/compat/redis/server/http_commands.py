@@ -20,7 +20,12 @@ from raftcache.compat.redis.server.replies import OUT_OF_MEMORY, bulk, exec_abor
 from raftcache.compat.redis.server.server import RespServer
 from raftcache.runtime.tick import Tick
 from raftcache.server.acl.categories import COMMAND_CATEGORIES
-from raftcache.server.http.api.batch import TRANSACTION_PERMISSIONS, read_json
+from raftcache.server.http.api.batch import (
+    SMALL_TEXT_BYTES,
+    TRANSACTION_PERMISSIONS,
+    grows_in_json,
+    read_json,
+)
 from raftcache.server.http.api.operations import Base64
 from raftcache.server.http.endpoint import AUTHORIZED_BY_HANDLER, EXAMPLE_KEY, Content, endpoint
 from raftcache.server.http.problems import (
@@ -140,7 +145,8 @@ async def commands(request: web.Request, query: TimeoutQuery) -> web.Response:
 
     In replies, maps become objects and sets become arrays. Strings that are not valid UTF-8 become
     `{{"$base64": "..."}}`, or `"$base64:..."` when used as an object key. An object key that
-    starts with `$base64` is encoded too.
+    starts with `$base64` is encoded too, and so are strings with many control characters if the
+    replies exceed 64 KB.
 
     `Idempotency-Key` is not supported. Once the replies exceed {max_response_bytes} bytes, the
     remaining commands fail without effect; a write that was already applied still returns its
@@ -161,7 +167,8 @@ async def commands(request: web.Request, query: TimeoutQuery) -> web.Response:
             f"The request has more than {limit} commands. Nothing was applied.",
         )
     atomic = isinstance(parsed, _RawRequest) and parsed.atomic
-    data = await _encode_commands(calls, tick)
+    data, count = await _encode_commands(calls, tick), len(calls)
+    del parsed, calls  # they refer to the body, of which only one copy is charged
     if atomic:
         require(request, *TRANSACTION_PERMISSIONS)  # or the commands would run non-atomically
         data = [b"MULTI\r\n", *data, b"EXEC\r\n"]
@@ -172,14 +179,15 @@ async def commands(request: web.Request, query: TimeoutQuery) -> web.Response:
     connection_of(request).on_disconnect = client.half_close
     replies = await client.execute(data, handler.received_at, handler.timeout_s)
     connection_of(request).on_disconnect = None
+    connection_of(request).charge(len(replies))
     reader = ReplyConverter(replies)
     if atomic:
-        await _open_transaction(reader, len(calls), tick)
+        await _open_transaction(reader, count, tick)
     elif not is_list:
         reader.raise_if_error(is_script=client.session.has_applied_script)
     async with server.encode_lock:
         chunks = [b'{"results":[' if is_list else b""]
-        for index in range(len(calls)):
+        for index in range(count):
             chunks.append(b"," * (index > 0))
             for chunk in reader.convert_next():
                 chunks.append(chunk)
@@ -320,7 +328,7 @@ class ReplyConverter:
                 parts.append(b"{" if type_byte == b"%" else b"[")
             else:
                 parts.append(self._scalar(type_byte, text, bool(is_key)))
-            if len(parts) >= _CHUNK_ELEMENTS:
+            if len(parts) >= _CHUNK_ELEMENTS or len(parts[-1]) > SMALL_TEXT_BYTES:
                 yield b"".join(parts)
                 parts = []
         yield b"".join(parts)
@@ -343,8 +351,9 @@ class ReplyConverter:
             return {b"": b"null", b"t": b"true", b"f": b"false"}[text]
         elif type_byte in b":," and text[-1:].isdigit():  # infinity is encoded as a string
             return text
+        binary = is_key and text.startswith(b"$base64")  # a client would decode such a key
         try:
-            if not (is_key and text.startswith(b"$base64")):  # a client would decode such a key
+            if not (binary or (len(self._data) > SMALL_BYTES and grows_in_json(text))):
                 return _encode(text.decode())
         except UnicodeDecodeError:
             pass

@@ -6,7 +6,6 @@ It uses the regular RESP connection, so commands behave identically over HTTP an
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable
 from typing import Any, Final
 
 from raftcache.compat.redis.commands.spec import TABLE
@@ -43,14 +42,13 @@ class InternalClient(asyncio.Transport):
         self.session = connection.session
         self.session.resp3 = True
 
-    async def execute(
-        self, requests: Iterable[bytes], received_at: float, timeout_s: float
-    ) -> bytes:
+    async def execute(self, requests: list[bytes], received_at: float, timeout_s: float) -> bytes:
         """Run ``requests`` and ``QUIT``. The replies are incomplete after an early disconnect."""
         self.session.timeout_s, server = timeout_s, self._connection.server
         try:
             self._connection.arrival.record(received_at)
             self._connection.receive(b"".join([*requests, _QUIT]))
+            requests.clear()  # no client is charged for this copy
             if self._client.disconnected:
                 self.half_close()
             elif server.draining and not self.is_closing():
@@ -58,7 +56,8 @@ class InternalClient(asyncio.Transport):
             await asyncio.shield(self._closed)
         finally:
             self.close()
-        return b"".join(self._replies)
+        replies, self._replies = self._replies, []
+        return b"".join(replies)
 
     def half_close(self) -> None:
         """Signal that the caller may have disconnected, so that blocked commands stop waiting."""

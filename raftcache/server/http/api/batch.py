@@ -209,6 +209,8 @@ async def batch(request: web.Request, query: BatchQuery) -> web.Response:
     service, deadline = server.service, deadline_of(request, query)
     body = await read_json(request, query, (each.acl_command for each in Operation.__args__))
     operations, atomic = parse(body, limits.max_batch_operations)
+    is_large = len(body) > SMALL_BYTES
+    del body  # the client is charged for only one copy of the keys and values
     if atomic and len(operations) > MAX_ATOMIC_OPERATIONS:
         raise ProblemError(
             ProblemType.BATCH_TOO_LARGE,
@@ -222,6 +224,10 @@ async def batch(request: web.Request, query: BatchQuery) -> web.Response:
         ops += convert(operations[chunk], limits, chunk.start)
         if not user_of(request).unrestricted:
             _require_permissions(request, operations[chunk], ops[chunk])
+    kinds = [*map(type, operations)]
+    del operations
+    if is_large:
+        await service.tick.pause()
     if session is not None:
         ops = make_idempotent(ops, session, sequence_of(request))
     results: list[Result] = []
@@ -239,12 +245,12 @@ async def batch(request: web.Request, query: BatchQuery) -> web.Response:
                 break
     handler_of(request).reports_timeout = any(each.status in TIMEOUTS for each in results)
     # An atomic batch that writes has already checked the response size before committing.
-    committed = atomic and any(isinstance(each, Write) for each in operations)
+    committed = atomic and any(issubclass(each, Write) for each in kinds)
     returned = results if committed else trim_results(results, limits.max_response_bytes)
     async with server.encode_lock:  # a response is charged to the client only once it is written
         encoded = [b'{"results":[']
         async for chunk in _chunks(len(returned), service.tick):
-            for each in _render(operations[chunk], returned[chunk], query.encoding == "base64"):
+            for each in _render(kinds[chunk], returned[chunk], query.encoding == "base64"):
                 encoded += _encode(each), b","
                 if service.tick.exhausted:
                     await service.tick.pause()
@@ -304,13 +310,12 @@ async def read_json(request: web.Request, query: TimeoutQuery, commands: Iterabl
 
 
 def _render(
-    operations: Sequence[Operation], results: Sequence[Result], binary: bool
+    kinds: Sequence[type[Operation]], results: Sequence[Result], binary: bool
 ) -> Iterator[BatchResult]:
-    for operation, result in zip(operations, results, strict=True):
+    for kind, result in zip(kinds, results, strict=True):
         status, code = _STATUS_NAMES_AND_CODES[result.status]
         output = BatchResult(status, code, result.version)
         if code < 300:
-            kind = type(operation)
             if kind is IncrOperation:
                 output.value, output.ttl_ms = result.number, result.ttl_ms
             elif kind is DeleteOperation:
@@ -333,15 +338,14 @@ def _fill_entry(output: BatchResult, result: Result, binary: bool) -> None:
     output.flags = flags_of(result)
 
 
-def text_or_binary(value: bytes, binary: bool) -> tuple[str, None] | tuple[None, bytes]:
-    """Return the fields ``value`` and ``value_base64``.
+def grows_in_json(value: bytes) -> bool:
+    """Return whether ``value`` has many control characters, each of which takes 6 bytes."""
+    return len(value) - len(value.translate(None, _CONTROL_CHARACTERS)) > len(value) // 8
 
-    A long value with many control characters uses base64, because each takes 6 bytes in JSON.
-    """
-    if len(value) > SMALL_TEXT_BYTES:
-        printable = len(value.translate(None, _CONTROL_CHARACTERS))
-        binary = binary or len(value) - printable > len(value) // 8
-    if not binary:
+
+def text_or_binary(value: bytes, binary: bool) -> tuple[str, None] | tuple[None, bytes]:
+    """Return the fields ``value`` and ``value_base64``."""
+    if not (binary or (len(value) > SMALL_TEXT_BYTES and grows_in_json(value))):
         try:
             return value.decode(), None
         except UnicodeDecodeError:

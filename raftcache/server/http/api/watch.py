@@ -14,6 +14,7 @@ from aiohttp import web
 from msgspec import Meta
 
 from raftcache.cache.databases import database_of, name_of
+from raftcache.cache.keyspace.glob import MAX_PREFIX_BYTES
 from raftcache.cache.ops import Get, Result, Status
 from raftcache.cluster.watch.cursors import MalformedCursorError
 from raftcache.cluster.watch.watchers import Scope, TooManyWatchersError, Watcher, WatchEvent
@@ -61,7 +62,7 @@ class WatchQuery(TimeoutQuery, frozen=True):
     ] = None
     prefix: Annotated[
         str | None,
-        Meta(description="Watch all keys with this prefix, which may be empty."),
+        Meta(description=f"Watch all keys with this prefix, of 0 to {MAX_PREFIX_BYTES} bytes."),
     ] = None
     cursor: Annotated[
         str,
@@ -107,8 +108,11 @@ async def watch(request: web.Request, query: WatchQuery) -> web.StreamResponse:
         async with long_lived(request):
             while not watcher.ended:
                 await watcher.wait()
-                if events := watcher.take():
-                    await response.write(b"".join(map(encode_event, events)))
+                if data := b"".join(map(encode_event, watcher.take())):
+                    connection.charge(len(data))  # the write buffer holds a copy
+                    await response.write(data)
+                    connection.charge(-len(data))
+                    del data
     if not connection.keeps_up:
         connection.abort()  # the client would delay a shutdown by not reading the end
     return response
@@ -124,6 +128,8 @@ def _open(request: web.Request, query: WatchQuery) -> Watcher:
         check_key(name, server.limits)
     if query.key is not None:
         require_on_keys(request, "get", (name,))
+    elif len(name) > MAX_PREFIX_BYTES:  # a lookup in ``PrefixIndex`` can take quadratic time
+        raise bad_request(f"The prefix has {len(name)} bytes; the limit is {MAX_PREFIX_BYTES}.")
     else:
         prefixes, databases = ((READ, name_of(name)),), (database_of(name),)
         require(request, RequiredPermissions("get", databases=databases, key_prefixes=prefixes))

@@ -22,7 +22,7 @@ from raftcache.server.http.transport.protocol import SingleRequestHandler
 from raftcache.server.net.connection import MAX_BACKLOG_BYTES, ClientConnection, DisconnectReason
 from raftcache.server.net.cross_protocol import NEEDS_TLS
 from raftcache.server.net.fastpath import HTTP
-from raftcache.server.net.limits import EVICTION_MESSAGE
+from raftcache.server.net.limits import ACCOUNTING_BYTES, EVICTION_MESSAGE
 from raftcache.server.net.output_buffer import Rendered
 
 if TYPE_CHECKING:
@@ -38,6 +38,9 @@ _DISCONNECT_PROBLEMS: Final = {
     DisconnectReason.TLS_REQUIRED: (ProblemType.BAD_REQUEST, f"{NEEDS_TLS}: use https://."),
 }
 _REQUEST_START: Final = re.compile(rb"[^\r\n]")
+_SHORT_TARGET_BYTES: Final = 512
+_DECODING_S_PER_BYTE: Final = 1e-7
+"""Time that a handler needs to route and decode a percent-encoded request target."""
 _TIMEOUT_STATUSES: Final = (503, 504)
 """Statuses that may indicate a timeout, and so do not restart that of pipelined requests."""
 
@@ -69,6 +72,7 @@ class HttpConnection(ClientConnection):
         self._last_address = "unknown"
         """The client's address, saved when the connection is lost."""
         self._close_after_request = False
+        self._charged_bytes = 0
 
     # -- authentication
 
@@ -117,7 +121,18 @@ class HttpConnection(ClientConnection):
             or self._close_after_request
             or (handler.head is not None and not self.busy)
         )
-        return self.backlog + (0 if dropped or handler is None else handler.size)
+        size = self.backlog + self._charged_bytes
+        return size + (0 if dropped or handler is None else handler.size)
+
+    def charge(self, size: int) -> None:
+        """Charge ``size`` bytes until the request ends, which may evict the client.
+
+        A negative size reverses a charge.
+        """
+        if self.busy:
+            self._charged_bytes += size
+            if self._charged_bytes >= ACCOUNTING_BYTES or self.memory_bytes:
+                self.account_memory()
 
     def discard_input(self) -> None:
         handler, self._handler, self._input = self._handler, None, bytearray()
@@ -157,6 +172,8 @@ class HttpConnection(ClientConnection):
                 self.busy, self.has_sent_request = True, True
                 handler.started_at = self.now()
                 handler.received_at = self.arrival.begin(handler.started_at)
+                if (length := len(handler.head.path)) > _SHORT_TARGET_BYTES:
+                    self._tick.spend(length * _DECODING_S_PER_BYTE)
             elif not self.busy and handler.complete:  # the rest of the body has been discarded
                 self._release_handler(handler)
             if self.backlog == size:
@@ -249,6 +266,7 @@ class HttpConnection(ClientConnection):
         """Queue the unsent ``output`` of the current response, and start the next request."""
         handler = self._handler
         assert handler is not None
+        self._charged_bytes = 0
         # A stream may have begun before the node started to drain.
         self._close_after_request |= not keep_alive or self.server.draining
         if status not in _TIMEOUT_STATUSES and not self._timed_out(handler):
