@@ -121,7 +121,11 @@ _CONSTANTS: Final = {
         "server.http.problems:MAX_DETAIL_LENGTH": "Characters in the `detail` of an error",
         "server.http.conditions:MAX_TAGS": "ETags in `If-Match` or `If-None-Match`",
         "server.http.api.keyspace:MAX_LIMIT": "Keys in a page of `GET /v1/keys`",
-        "server.http.api.keyspace:MAX_PREFIX_BYTES": "Length of `prefix` in `/v1/keys`",
+        "cache.ops:MAX_SCAN_BYTES": "Total size of the keys in a page of `GET /v1/keys`",
+        "server.http.api.keyspace:MAX_PREFIX_BYTES": "Length of `prefix` in `/v1/keys` or"
+        " `/v1/watch`",
+        "server.http.api.keyspace:MAX_DELETIONS": "Concurrent deletions by prefix per node"
+        " (`max_prefix_deletions`). Further ones get status 503.",
         "server.http.json_limits:MAX_ELEMENTS": "JSON elements in the body of `/v1/batch` or"
         " `/v1/commands`",
     },
@@ -152,6 +156,15 @@ _CONSTANTS: Final = {
         "cache.types.streams:MAX_ENTRY_FIELDS": "Fields of a stream entry",
         "cache.types.streams:MAX_NAME_BYTES": "Length of the name of a consumer or consumer group",
         "compat.redis.server.commands.pubsub:MAX_SUBSCRIPTIONS": "Channels and patterns per client",
+        "compat.redis.server.commands.pubsub:MAX_SUBSCRIBED_BYTES": (
+            "Total length of a client's channels and patterns"
+        ),
+        "compat.redis.pubsub.channels:MAX_LISTED_BYTES": (
+            "Total length of the channels in `PUBSUB NUMSUB`, or of one node in `PUBSUB CHANNELS`"
+        ),
+        "compat.redis.server.commands.keyspace.scan:FULL_REPLY_BYTES": (
+            "Total size of the keys after which `SCAN` reads no further page, regardless of `COUNT`"
+        ),
         "compat.redis.server.commands.pubsub:MAX_PATTERNS_PER_COMMAND": (
             "Patterns in one `PSUBSCRIBE`"
         ),

@@ -24,6 +24,8 @@ import msgspec
 
 from raftcache.runtime.buggify import mark
 
+MAX_SCAN_BYTES: Final = 256 * 1024
+"""Total size of the keys in the result of a ``Scan``, or in a page of ``GET /v1/keys``."""
 MAX_TTL_MS: Final = 2**53
 """Maximum TTL, about 285,000 years. The protocol servers reject larger values."""
 
@@ -639,6 +641,8 @@ class Scan(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=15):
     start: bytes = b""
     """The lowest key to return. Like ``prefix``, it excludes the database prefix."""
     in_key_order: bool = False
+    max_bytes: int = MAX_SCAN_BYTES
+    """Limits the total size of the returned keys, unless there is only one."""
 
 
 class RandomKey(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=16):

@@ -12,7 +12,7 @@ Concurrent writes cannot keep it from ending (see ``FullScan``).
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from typing import Final
 
 from raftcache.cache.keyspace.protection import LOCK_PREFIX
@@ -39,7 +39,7 @@ SCAN_KEYS: Final = 5000
 MAX_CHUNK_KEYS: Final = 500
 """Maximum number of keys deleted by one transaction, which takes a few milliseconds to apply."""
 MAX_CHUNK_BYTES: Final = 64 * 1024
-"""Limit on the total size of the keys deleted by one transaction, in bytes."""
+"""Limits the total size of the keys of one scan operation, and thus of one transaction."""
 BLOCKED_ATTEMPTS: Final = 2
 """A failover and the wait for the old leader's leases can together outlast one step's timeout."""
 
@@ -91,7 +91,7 @@ class PrefixDeletion:
         return next((each.status for each in results if each.status is not Status.OK), Status.OK)
 
     async def _delete_keys(self, arcs: Sequence[Arc]) -> Status:
-        scan = FullScan(Scan(0, SCAN_KEYS, prefix=self._prefix), arcs)
+        scan = FullScan(Scan(0, SCAN_KEYS, prefix=self._prefix, max_bytes=MAX_CHUNK_BYTES), arcs)
         for op, arc in scan:
             page = await self._step(op, arc)
             if page.status is not Status.OK and page != ARC_SPLIT:
@@ -99,7 +99,7 @@ class PrefixDeletion:
             keys = decode_keys(page.value)
             if not self._prefix.startswith(LOCK_PREFIX):
                 keys = [key for key in keys if not key.startswith(LOCK_PREFIX)]
-            for chunk in _chunks(keys):
+            for chunk in in_chunks(keys, lambda _: 1, MAX_CHUNK_KEYS):
                 result = await self._step(DeleteMany(tuple(chunk)), arc)
                 if result == ARC_SPLIT:
                     page = result  # the halves list the remaining keys again
@@ -119,9 +119,3 @@ class PrefixDeletion:
             if result != BLOCKED:
                 break
         return result
-
-
-def _chunks(keys: Sequence[bytes]) -> Iterator[list[bytes]]:
-    """Split ``keys`` into lists that are each small enough for one transaction."""
-    min_size = MAX_CHUNK_BYTES // MAX_CHUNK_KEYS
-    return in_chunks(keys, lambda key: max(len(key), min_size), MAX_CHUNK_BYTES)

@@ -52,7 +52,8 @@ class Limits(Tuning):
         "Limits",
         "Maximum total size of the values in the response to one batch, transaction or MGET."
         " Beyond this size, reads omit the remaining values and a transaction is aborted. A"
-        " single value is always returned, regardless of its size.",
+        " single value is always returned, regardless of its size. It also limits the names that"
+        " KEYS returns.",
         default=32 * 1024**2,
         ge=1,
         le=2**30,

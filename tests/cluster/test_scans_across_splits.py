@@ -115,6 +115,7 @@ def test_scan_of_one_node_covers_children_that_others_lead(
 
 def test_keys_reads_both_tables_during_sweep(stage: Stage, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("raftcache.cache.keyspace.scan.FETCHED_KEYS", 3)
+    monkeypatch.setattr("raftcache.cache.keyspace.scan.FEW_KEYS", 3)
     monkeypatch.setattr("raftcache.cache.keyspace.store.SWEEP_KEYS", 1)
     cache, replica = stage.node().replicas[0].machine.cache, stage.node().replicas[0]
     stage.cluster.raise_groups(2)

@@ -24,8 +24,10 @@ from raftcache.cache.keyspace.table import HASH_BITS, AnyTable, IndexItem, index
 from raftcache.cache.ops import ARC_SPLIT, Result, Scan, decode_keys
 
 MAX_POSITION: Final = 1 << HASH_BITS
-FETCHED_KEYS: Final = 64
-"""Number of keys that are copied from the index at a time."""
+FETCHED_KEYS: Final = 16
+"""Number of keys that are copied from the index at a time. Each can have 32 KB."""
+FEW_KEYS: Final = 64
+"""Fewer keys with a prefix are read in key order and sorted, to skip all other keys."""
 
 
 def scan_position(key: bytes) -> int:
@@ -64,7 +66,7 @@ def candidates(table: Callable[[], AnyTable], op: Scan) -> Iterator[IndexItem]:
     if op.in_key_order:
         return with_prefix
     first = (op.database << HASH_BITS) + max(0, op.cursor - 1)
-    if prefix and len(few := [*islice(with_prefix, FETCHED_KEYS)]) < FETCHED_KEYS:
+    if prefix and len(few := [*islice(with_prefix, FEW_KEYS)]) < FEW_KEYS:
         return (x for x in sorted(index_item(key, True) for _, key in few) if x[0] >= first)
     return walk(True, first, b"", b"")
 

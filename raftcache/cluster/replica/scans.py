@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable, Iterator
-from functools import partial
 from typing import Final
 
 from raftcache.cache import Machine
@@ -25,35 +25,53 @@ KEYS_PER_TIME_CHECK: Final = 8
 
 
 class Scans:
-    """The handler of one replica's ``Scan`` operations. ``hold`` is ``Reader._hold``."""
+    """The handler of one replica's ``Scan`` operations. ``hold`` is ``Reader._hold``.
+
+    They run one at a time, because no client is charged for the keys that a paused scan holds.
+    """
 
     def __init__(
         self, replica: ReplicaState, host: ReplicaHost, hold: Callable[[Callable[[], None]], None]
     ) -> None:
         self._hold = hold
         self._replica, self._runtime, self._topology = replica, host.runtime, host.topology
+        self._queue: deque[tuple[Batch, Iterator[Result | None]]] = deque()
 
     def serve(self, batch: Batch) -> None:
         op = batch.ops[0]
         assert isinstance(op, Scan)
         steps = scan_steps(lambda: self._replica.machine, op, self._topology.slots)
-        self._runtime.tick.defer(partial(self._resume, batch, steps), long=True)
+        self._queue.append((batch, steps))
+        if len(self._queue) == 1:
+            self._runtime.tick.defer(self._resume, long=True)
 
-    def _resume(self, batch: Batch, steps: Iterator[Result | None]) -> None:
-        raft = self._replica.raft
-        if raft.closed or raft.fail_stop.stop is not None:  # the keys may be gone
-            batch.end_attempt(ProposalOutcome.NOT_APPLIED)
-            return
-        if not self._replica.passes_fence(batch):
-            return
+    def _resume(self) -> None:
         if self._replica.applying:
-            self._hold(partial(self._resume, batch, steps))
+            self._hold(self._resume)
             return
+        ended = True  # also after an exception
+        try:
+            ended = self._advance(*self._queue[0])
+        finally:
+            if ended:
+                self._queue.popleft()
+            if self._queue:
+                self._runtime.tick.defer(self._resume, long=True)
+
+    def _advance(self, batch: Batch, steps: Iterator[Result | None]) -> bool:
+        """Scan for the rest of the tick, and return whether the attempt has ended."""
+        raft = self._replica.raft
+        stopped = raft.closed or raft.fail_stop.stop is not None  # the keys may be gone
+        if stopped or batch.is_abandoned(self._runtime.now()):
+            batch.end_attempt(ProposalOutcome.NOT_APPLIED)
+            return True
+        if not self._replica.passes_fence(batch):
+            return True
         while (result := next(steps)) is None:
             if self._runtime.tick.exhausted:
-                self._runtime.tick.defer(partial(self._resume, batch, steps), long=True)
-                return
+                return False
         batch.end_attempt(ProposalOutcome.APPLIED, Results([result]))
+        return True
 
 
 def scan_steps(machine: Callable[[], Machine], op: Scan, slots: SlotMap) -> Iterator[Result | None]:
@@ -63,9 +81,9 @@ def scan_steps(machine: Callable[[], Machine], op: Scan, slots: SlotMap) -> Iter
     prefix, start = PREFIXES[op.database] + op.prefix, PREFIXES[op.database] + op.start
     kind = op.kind.decode("latin-1")
     result = Result(Status.OK, machine().cache.size_of(op.database))
-    keys, size, last_rank = list[bytes](), 0, -1
+    keys, size, room, last_rank = list[bytes](), 0, op.max_bytes, -1
     for examined, (rank, key) in enumerate(candidates(lambda: machine().cache.table, op)):
-        if examined >= count or size >= MAX_BYTES:
+        if examined >= count or size >= MAX_BYTES or (keys and len(key) > room):
             if op.in_key_order:
                 result.number, result.parts = examined, (Result(Status.OK, value=name_of(key)),)
                 break
@@ -77,6 +95,7 @@ def scan_steps(machine: Callable[[], Machine], op: Scan, slots: SlotMap) -> Iter
             entry = machine().cache.table.get(key)
             if entry is not None and (not kind or kind == getattr(entry.value, "name", "string")):
                 keys.append(key)
+                room -= len(key)
         if (examined + 1) % KEYS_PER_TIME_CHECK == 0:
             yield None
     result.value = encode_keys(keys)

@@ -27,6 +27,7 @@ from typing import Final, NamedTuple
 from raftcache.cache.command_batch import Results
 from raftcache.cache.ops import Atomic, Call, Eval, Export, ReadUnchanged, Result, Scan, Status
 from raftcache.cluster.batches import MUTATING_KINDS, Batch, ClientRequest
+from raftcache.cluster.messages import BatchKind
 from raftcache.runtime.buggify import buggify, mark
 
 MIN_COPY_BYTES: Final = 4096
@@ -35,7 +36,7 @@ LARGE_RESULT_BYTES: Final = 16 * 1024
 LARGE_BATCH_BYTES: Final = 4 * 1024 * 1024
 """A batch's results count if they exceed this in total, or ``LARGE_RESULT_BYTES`` on average."""
 MIN_WAITING_BYTES: Final = 256 * 1024
-"""Smaller results never wait for memory."""
+"""Smaller results do not wait for memory, except for the pages of a scan."""
 STALL_S: Final = 0.5
 """Time without progress after which slow clients are disconnected and one read resumes."""
 MAX_AGE_S: Final = 30.0
@@ -112,7 +113,8 @@ class ClientMemory:
     def postpone(self, batch: Batch, size: int, retry: Callable[[Batch], object]) -> bool:
         """Queue ``batch`` for ``retry`` and return True if its results must wait for memory."""
         requests = [request for request, _, _ in batch.parts]
-        if size < MIN_WAITING_BYTES or self._favored in requests:
+        is_small = size < MIN_WAITING_BYTES and batch.kind is not BatchKind.SCAN
+        if is_small or self._favored in requests:
             return False
         if self._available_bytes() > 0 and not buggify("no memory for large results"):
             return False
@@ -175,3 +177,5 @@ def _copies(ops: Iterable[object], results: Iterable[Result], forwarded: bool) -
             or (type(op) is Export and result.status is Status.WRONG_TYPE)
         ):
             yield result.value
+            if type(op) is Scan:
+                yield from (part.value for part in result.parts if part.value)

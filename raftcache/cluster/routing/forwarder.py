@@ -477,6 +477,8 @@ class Forwarder:
         if not self._memory.admit(batch, results, self._execute):
             return
         chunk_bytes = -1 if len(results) > 1 and buggify("reply in chunks") else MAX_CHUNK_BYTES
+        if batch.kind is BatchKind.SCAN and results and self._peers.congested(node):
+            chunk_bytes = 0  # the queue counts as client memory, unlike the send buffer
         if results.size > chunk_bytes and outcome is ProposalOutcome.UNKNOWN:
             results = Results()  # chunks imply ``APPLIED``, so the sender resolves the whole batch
         elif results.size > chunk_bytes:

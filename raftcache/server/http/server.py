@@ -42,6 +42,8 @@ class HttpServer(Server[HttpConnection]):
         self.counters = counters
         self.encode_lock = asyncio.Lock()
         """Bounds the memory of responses being encoded, which no client is charged for."""
+        self.deletions = 0
+        """Number of prefix deletions in progress."""
         self.application = _shared_application()
         """The aiohttp application. It can be replaced until the first request."""
         self._metrics_page, self._metrics_expiry = (b"", ""), -math.inf

@@ -12,18 +12,19 @@ of keys, rounded to a power of two.
 from __future__ import annotations
 
 from bisect import bisect_left
+from itertools import accumulate
 
 from raftcache.cache.databases import name_of
 from raftcache.cache.keyspace.scan import MAX_POSITION, scan_position, span
-from raftcache.cache.ops import Result, decode_keys
+from raftcache.cache.ops import MAX_SCAN_BYTES, Result, decode_keys
 from raftcache.server.acl import User
 
 
 class VisibleScan:
     """One page of a group's keys, filtered by the user's permissions.
 
-    The page ends after ``limit`` keys (at least 1), or when the position has advanced as far as
-    expected for ``count`` keys.
+    The page ends after ``limit`` keys (at least 1) or about ``MAX_SCAN_BYTES``, or when the
+    position has advanced as far as expected for ``count`` keys.
     """
 
     def __init__(self, user: User, database: int, start: int, limit: int, count: int) -> None:
@@ -32,6 +33,8 @@ class VisibleScan:
         self._end = 0
         """The exclusive end position of the page, or 0 before the first result."""
         self.names: list[bytes] = []
+        self.size = 0
+        """Total length of the visible keys in the results so far."""
         self.position = start
         """The next cursor, or 0 at the end. Do not reveal it before ``add`` returns True."""
 
@@ -46,6 +49,9 @@ class VisibleScan:
             return scan_position(keys[name])
 
         remaining = self._limit - len(self.names)
+        sizes = [*accumulate(map(len, visible), initial=self.size)]
+        remaining = min(remaining, max(1, bisect_left(sizes, MAX_SCAN_BYTES)))
+        self.size = sizes[-1]
         if len(visible) >= remaining:
             self._end = min(self._end, position_of(visible[remaining - 1]) + 1)
         self.names += visible[: bisect_left(visible, self._end, key=position_of)]

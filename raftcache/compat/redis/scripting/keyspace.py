@@ -16,14 +16,18 @@ from raftcache.cache.engine.fiber import checkpoint, wait
 from raftcache.cache.errors import LimitError, RedisError
 from raftcache.cache.keyspace.ring import Arc
 from raftcache.cache.keyspace.scan import FullScan, matcher
-from raftcache.cache.ops import Count, Delete, RandomKey, Read, Result, Scan, Status
+from raftcache.cache.ops import MAX_SCAN_BYTES, Count, Delete, RandomKey, Read, Result, Scan, Status
+from raftcache.cache.types.meter import charge
+from raftcache.cluster.packing import in_chunks
 from raftcache.compat.redis.commands.arguments import check_flush
 from raftcache.compat.redis.commands.sampling import cursor_argument, pattern_argument
 from raftcache.compat.redis.evaluation.overlay import Overlay
 from raftcache.compat.redis.server.commands.keyspace.scan import (
     PAGE_SIZE,
+    KeyList,
     checked_or_split,
     scan_options,
+    visible_names,
 )
 from raftcache.compat.redis.server.replies import NULL, OK, bulk, checked, integer
 from raftcache.compat.redis.server.session import Session
@@ -71,7 +75,7 @@ class KeyspaceView:
             entry = self._overlay.live(key) if exists and matches(key) else None
             if entry is not None and kind in (b"", getattr(entry.value, "name", "string").encode()):
                 page.append(key)
-        yield page
+        yield from in_chunks(page, len, MAX_SCAN_BYTES)
         arcs = self._backend.topology.slots.arcs
         scan = FullScan(Scan(0, PAGE_SIZE, pattern, -1, database, kind), arcs)
         for op, arc in scan:
@@ -80,17 +84,12 @@ class KeyspaceView:
 
     def _list(self, pattern: bytes | None, kind: bytes = b"") -> bytes:
         """Return the names of the matching keys that the user may see, as a RESP array."""
-        user, database = self._session.user, self._session.database
-        limit, chunks, count, size = self._backend.limits.max_script_memory, list[bytes](), 0, 0
-        for page in self._pages(database, pattern, kind):
-            names = user.visible_keys([*map(name_of, page)], database)
-            chunks.append(b"".join(map(bulk, names)))
-            count, size = count + len(names), size + len(chunks[-1])
-            if size > limit:
-                raise LimitError(
-                    f"ERR the names of the matching keys exceed max_script_memory ({limit} bytes)"
-                )
-        return b"*%d\r\n%b" % (count, b"".join(chunks))
+        found = KeyList(self._session)
+        for page in self._pages(self._session.database, pattern, kind):
+            found.add(visible_names(self._session, page))
+            found.check_size()
+            charge(0, len(found.chunks[-1]))
+        return b"".join(found.as_array())
 
     # -- commands
 

@@ -29,6 +29,7 @@ from raftcache.cache.ops import (
     Packed,
     Read,
     Result,
+    Scan,
     Write,
     mark_indeterminate,
 )
@@ -309,6 +310,8 @@ class Connection(ClientConnection):
         """Whether an earlier step may have written, which makes a failure's outcome unknown."""
         self._replies: list[bytes | OpsPlan] = []
         """The reply or the plan of each command of the current batch."""
+        self._scanning: Steps | None = None
+        """The command that waits for a ``Scan``. Its keys are freed if the connection is lost."""
         self.allowance: ReplyAllowance | None = None
         self._muted = False
         """Whether ``CLIENT REPLY`` suppresses the reply to the most recently dispatched command."""
@@ -332,6 +335,8 @@ class Connection(ClientConnection):
             self._backend.pause.cancel_wait(self._resume_after_pause)
         for callback in self._backend.on_disconnect:
             callback(self.session)
+        if self._scanning is not None:
+            self._scanning.close()
         super().connection_lost(exc)
 
     def on_client_eof(self) -> None:
@@ -738,7 +743,7 @@ class Connection(ClientConnection):
             return
 
         def finish(results: Sequence[Result]) -> None:
-            self.pending_finish = None
+            self.pending_finish = self._scanning = None
             if isinstance(step, AcrossGroups):
                 record_outcomes(session, (step.op,), results)
             elif not (reads or isinstance(step, InArcs)):
@@ -776,6 +781,10 @@ class Connection(ClientConnection):
                 backend.service.atomically(step.op, self._deadline, finish, self)
         elif isinstance(step, InArcs):
             reads = isinstance(step.op, Read)
+            if type(step.op) is Scan:
+                self._scanning = steps
+                if self.transport is None:
+                    steps.close()
             backend.submit_to_arcs(
                 step.op, step.arcs, self._deadline, finish, session.read_only, self, step.halve
             )

@@ -7,16 +7,23 @@ no other key.
 
 from __future__ import annotations
 
+import asyncio
 from base64 import urlsafe_b64decode, urlsafe_b64encode
+from bisect import bisect_right
+from collections.abc import Sequence
+from itertools import accumulate
 from typing import Annotated, Any, Final
 
 import msgspec
 from aiohttp import web
 from msgspec import Meta
+from msgspec.structs import replace
 
+from raftcache.cache.command_batch import total_value_bytes
 from raftcache.cache.databases import database_of
 from raftcache.cache.keyspace.glob import MAX_PREFIX_BYTES
-from raftcache.cache.ops import Clear, Get, Result, Scan, Status, decode_keys
+from raftcache.cache.keyspace.ring import Arc
+from raftcache.cache.ops import MAX_SCAN_BYTES, Clear, Get, Result, Scan, Status, decode_keys
 from raftcache.cluster.batches import ExtensibleDeadline
 from raftcache.cluster.prefix_deletion import PrefixDeletion
 from raftcache.cluster.service import results_from_arcs
@@ -26,6 +33,7 @@ from raftcache.server.http.api.operations import Base64
 from raftcache.server.http.endpoint import CACHE_CONTROL, EXAMPLE_KEY, Content, endpoint
 from raftcache.server.http.problems import (
     OPERATION_PROBLEMS,
+    RETRY_AFTER_S,
     ProblemError,
     ProblemType,
     bad_request,
@@ -34,6 +42,7 @@ from raftcache.server.http.problems import (
 from raftcache.server.http.query import Duration, TimeoutQuery
 from raftcache.server.http.request import (
     caller_of,
+    connection_of,
     deadline_of,
     require,
     server_of,
@@ -53,6 +62,8 @@ SPARE_KEYS: Final = 16
 """Keys that a step examines beyond each group's share, because keys are not spread evenly."""
 SEARCH_TIME_FRACTION: Final = 0.5
 """Fraction of the timeout after which a listing that skips hidden keys returns a short page."""
+MAX_DELETIONS: Final = 512
+"""Concurrent deletions by prefix per node. Each holds about 256 KB, even after an eviction."""
 SHORT_DELETION_S: Final = 1.0
 """A shutdown ends a longer deletion by prefix, so that the client receives its progress."""
 
@@ -180,10 +191,11 @@ class PrefixDeleted(msgspec.Struct):
 async def list_(request: web.Request, query: ListQuery) -> web.Response:
     """List keys.
 
-    Returns keys in ascending order of their bytes. Request pages until `cursor` is null. Every page
-    but the last has `limit` keys. Keys that exist throughout the listing are returned exactly
-    once, and keys that are created or deleted meanwhile may be. Keys on which the user has no
-    permission are omitted; if skipping them takes half of the timeout, the page ends early.
+    Returns keys in ascending order of their bytes. Request pages until `cursor` is null. A page
+    ends after `limit` keys, or before its keys exceed 256 KB. Keys that exist throughout the
+    listing are returned exactly once, and keys that are created or deleted meanwhile may be. Keys
+    on which the user has no permission are omitted; if skipping them takes half of the timeout,
+    the page ends early.
 
     With `values=true`, the user also needs the ACL rule `+get`, and keys that the user may not
     read are omitted. Each key is read linearizably, but a page is not a snapshot. A page ends
@@ -197,16 +209,18 @@ async def list_(request: web.Request, query: ListQuery) -> web.Response:
     while merged.prefixes and not more:
         # One additional key shows whether there is another page.
         found = await merged.step(query.limit - len(keys) + 1)
-        while found and (missing := query.limit - len(keys)) and not reader.is_full:
-            taken, found = found[:missing], found[missing:]
+        while not reader.is_full and (count := merged.fitting(keys, found)):
+            taken, found = found[:count], found[count:]
             keys += await reader.read(taken, merged.deadline) if query.values else taken
         more = bool(found or reader.is_full or (keys and merged.prefixes and merged.is_slow))
     cursor = urlsafe_b64encode(keys[-1] + b"\0").decode().rstrip("=") if more else None
-    listing = _page(keys, cursor)
-    if not query.values:
-        return json_response(listing)
     # A response is charged to the client only once it is written.
     async with server_of(request).encode_lock:
+        if service.tick.exhausted:
+            await service.tick.pause()
+        listing = _page(keys, cursor)
+        if not query.values:
+            return json_response(listing)
         entries: list[Any] = []
         for key, result in zip(keys, reader.results, strict=True):
             entry = _entry(key, result, binary=query.encoding == "base64")
@@ -230,6 +244,26 @@ class _MergedKeys:
         self._search_until = self.deadline - (1 - SEARCH_TIME_FRACTION) * self._timeout_s
         self.is_slow = False
         """Whether hidden keys were still being skipped after ``SEARCH_TIME_FRACTION``."""
+        self._max_bytes = min(MAX_SCAN_BYTES, server_of(request).limits.max_response_bytes)
+
+    def fitting(self, page: list[bytes], keys: list[bytes]) -> int:
+        """Return how many of ``keys`` can be added to ``page``."""
+        sizes = [*accumulate(map(len, page + keys[: self._query.limit - len(page)]))]
+        return min(len(sizes), max(1, bisect_right(sizes, self._max_bytes))) - len(page)
+
+    async def _scan(self, op: Scan, arcs: Sequence[Arc]) -> list[Result]:
+        """Return the results of all groups, which are charged while others are outstanding."""
+        service, caller = server_of(self._request).service, caller_of(self._request)
+        results: list[Result] = []
+
+        async def read(arc: Arc) -> None:
+            received = await results_from_arcs(service, op, (arc,), self.deadline, caller)
+            results.extend(received)
+            caller.charge(total_value_bytes(received))
+
+        await asyncio.gather(*map(read, arcs))
+        caller.charge(-total_value_bytes(results))
+        return results
 
     async def step(self, needed: int) -> list[bytes]:
         """Read from every group once. Return the next keys, which may be any number."""
@@ -239,7 +273,8 @@ class _MergedKeys:
         self._count = min(max(needed + needed // 4, 2 * self._count), STEP)
         count = self._count // len(arcs) + SPARE_KEYS
         op = Scan(0, count, prefix=self.prefixes[0], start=self._start, in_key_order=True)
-        results = await results_from_arcs(service, op, arcs, self.deadline, caller_of(request))
+        share = (self._max_bytes + self._max_bytes // 4) // len(arcs)
+        results = await self._scan(replace(op, max_bytes=share), arcs)
         for result in results:
             if result.status is not Status.OK:
                 raise problem_for_result(result)
@@ -258,6 +293,7 @@ class _MergedKeys:
             self.is_slow = True
             if self._query.timeout is None and not (server.draining or _is_disconnected(request)):
                 self.deadline = service.now() + self._timeout_s
+        connection_of(request).charge(sum(map(len, visible)))
         return visible
 
 
@@ -345,8 +381,8 @@ async def delete_prefix(request: web.Request, query: DeleteQuery) -> web.Respons
     def next_deadline() -> float:
         """Return the deadline of the next step.
 
-        The deletion stops if the connection is lost, so that ``max_clients`` limits the number
-        of deletions in progress. The default timeout restarts with each step after the first.
+        The deletion stops if the connection is lost. The default timeout restarts with each step
+        after the first.
         """
         nonlocal restarts_timeout
         stopping = server_of(request).draining and service.now() > started + SHORT_DELETION_S
@@ -361,12 +397,22 @@ async def delete_prefix(request: web.Request, query: DeleteQuery) -> web.Respons
         return deadline
 
     deletion = PrefixDeletion(service, prefix, next_deadline, caller_of(request))
+    if (server := server_of(request)).deletions >= MAX_DELETIONS:
+        raise ProblemError(
+            ProblemType.UNAVAILABLE,
+            f"This node has reached max_prefix_deletions ({MAX_DELETIONS}). Nothing was deleted."
+            " Retry later.",
+            headers={"Retry-After": str(RETRY_AFTER_S)},
+        )
+    server.deletions += 1
     try:
         status = await deletion.run()
     except ProblemError:
         if not deletion.maybe_applied:
             raise
         status = Status.UNKNOWN
+    finally:
+        server.deletions -= 1
     if status is Status.OK:
         return json_response(PrefixDeleted(deletion.deleted))
     if status is not Status.UNKNOWN:

@@ -21,9 +21,11 @@ from typing import Final
 from msgspec.structs import replace
 
 from raftcache.cache.databases import database_of, name_of
+from raftcache.cache.errors import LimitError
 from raftcache.cache.keyspace.ring import POINT_OF_SLOT, POINTS, Arc, owner_of
 from raftcache.cache.keyspace.scan import FullScan
 from raftcache.cache.ops import ARC_SPLIT, Delete, RandomKey, Result, Scan, Status, decode_keys
+from raftcache.cluster.prefix_deletion import MAX_CHUNK_BYTES
 from raftcache.cluster.replica.scans import MAX_COUNT
 from raftcache.compat.redis.commands.arguments import SYNTAX, integer_argument, options
 from raftcache.compat.redis.commands.sampling import cursor_argument, pattern_argument
@@ -48,6 +50,32 @@ MAX_STEPS: Final = 10
 """Maximum number of reads per ``SCAN`` call, even if few keys match."""
 PAGE_SIZE: Final = 5_000
 """Number of keys that ``KEYS`` examines in one read of a group."""
+FULL_REPLY_BYTES: Final = 512 * 1024
+"""Total size of the keys after which a ``SCAN`` call starts no further read."""
+
+
+class KeyList:
+    """The keys in a reply, encoded page by page so that other clients are served in between."""
+
+    def __init__(self, session: Session) -> None:
+        self._session = session
+        self.chunks: list[bytes] = []
+        self.count = self.size = 0
+
+    def add(self, names: list[bytes]) -> None:
+        self.chunks.append(b"".join(map(bulk, names)))
+        self.count, self.size = self.count + len(names), self.size + sum(map(len, names))
+        self._session.charge(2 * len(self.chunks[-1]))  # the reply will be a copy
+
+    def check_size(self) -> None:
+        if self.count > 1 and self.size > (limit := self._session.limits.max_response_bytes):
+            raise LimitError(
+                f"ERR the names of the matching keys exceed max_response_bytes ({limit}); use a"
+                " more specific pattern, or SCAN outside of scripts and transactions"
+            )
+
+    def as_array(self) -> list[bytes]:
+        return [b"*%d\r\n" % self.count, *self.chunks]
 
 
 @_command(
@@ -116,31 +144,29 @@ def _scan(session: Session, op: Scan, point: int, initial_groups: int, can_match
     Each read restarts the timeout, so none starts once 25% of it has elapsed since the command
     arrived. ``can_match`` is False for an empty ``TYPE``.
     """
-    found: list[bytes] = []
-    total = steps = 0
-    backend = session.backend
+    found, steps, backend = KeyList(session), 0, session.backend
+    full_bytes = min(FULL_REPLY_BYTES, session.limits.max_response_bytes // 2)
+    op = replace(op, max_bytes=min(op.max_bytes, full_bytes))
     arrived = (session.connection and session.connection.arrival.since) or backend.now()
     cutoff = arrived + session.timeout_s / 4
-    while point < POINTS and total < op.count and not (steps and backend.now() > cutoff):
+
+    def must_end() -> bool:
+        return steps > 0 and (found.size >= full_bytes or backend.now() > cutoff)
+
+    while point < POINTS and found.count < op.count and not must_end():
         keep_scanning = session.user.unrestricted
         if not keep_scanning:
-            visible = yield from _visible_page(session, op, point, op.count - total)
-            page = visible.names if can_match else []
-            total, steps = total + len(page), steps + 1
-            found.append(b"".join(map(bulk, page)))
-            session.charge(len(found[-1]))
-            op = replace(op, cursor=visible.position)
+            visible = yield from _visible_page(session, op, point, op.count - found.count)
+            found.add(visible.names if can_match else [])
+            op, steps = replace(op, cursor=visible.position), steps + 1
         while keep_scanning:
             result = yield from _read_at(session, op, point)
-            page = _visible_names(session, decode_keys(result.value)) if can_match else []
-            total, steps, position = total + len(page), steps + 1, result.number
-            found.append(b"".join(map(bulk, page)))
-            session.charge(len(found[-1]))
-            op = replace(op, cursor=position)
+            found.add(visible_names(session, decode_keys(result.value)) if can_match else [])
+            op, steps = replace(op, cursor=result.number), steps + 1
             # Without a filter, a short page means that the step examined expired or long keys.
-            more = op.pattern is None and not op.kind and can_match and total < op.count
+            more = op.pattern is None and not op.kind and can_match and found.count < op.count
             more = more or op.count > steps * MAX_COUNT
-            keep_scanning = position > 0 and more and steps < MAX_STEPS and backend.now() <= cutoff
+            keep_scanning = op.cursor > 0 and more and steps < MAX_STEPS and not must_end()
         if op.cursor:
             break
         point = _arc_at(session, point)[1]
@@ -148,7 +174,7 @@ def _scan(session: Session, op: Scan, point: int, initial_groups: int, can_match
             point = _next_local_point(session, point)
     place = initial_groups * POINTS + point
     cursor = place << POSITION_BITS | op.cursor if point < POINTS else 0
-    return b"*2\r\n%b*%d\r\n%b" % (bulk(b"%d" % cursor), total, b"".join(found))
+    return b"".join((b"*2\r\n", bulk(b"%d" % cursor), *found.as_array()))
 
 
 def _visible_page(
@@ -158,12 +184,14 @@ def _visible_page(
     examined = MAX_STEPS * min(op.count, MAX_COUNT)
     page = VisibleScan(session.user, op.database, op.cursor, min(limit, MAX_COUNT), examined)
     while True:
+        charged = page.size
         if page.add((yield from _read_at(session, op, point))):
             return page
+        session.charge(page.size - charged)
         op = replace(op, cursor=page.position, count=min(2 * op.count, MAX_COUNT))
 
 
-def _visible_names(session: Session, keys: list[bytes]) -> list[bytes]:
+def visible_names(session: Session, keys: list[bytes]) -> list[bytes]:
     """Return the key names that the user may access. Redis would return all of them."""
     return session.user.visible_keys([*map(name_of, keys)], session.database)
 
@@ -174,22 +202,24 @@ def _collect_keys(
     pattern: bytes | None = None,
     slot: int = -1,
     limit: int = 2**63,
-) -> Generator[InArcs, Sequence[Result], tuple[int, bytes]]:
-    """Return the number of matching keys in ``arcs``, up to ``limit``, and their bulk strings.
-
-    Keys are encoded page by page, because encoding a million at once would stall other clients.
-    """
-    found: list[bytes] = []
-    total, scan = 0, FullScan(Scan(0, PAGE_SIZE, pattern, slot, session.database), arcs)
+) -> Generator[InArcs, Sequence[Result], KeyList]:
+    """Return up to ``limit`` matching keys in ``arcs``."""
+    found = KeyList(session)
+    scan = FullScan(Scan(0, PAGE_SIZE, pattern, slot, session.database), arcs)
     for op, arc in scan:
-        (result,) = yield InArcs(op, (arc,), halve=False)
-        page = _visible_names(session, scan.advance(checked_or_split(result)))[: limit - total]
-        total += len(page)
-        found.append(b"".join(map(bulk, page)))
-        session.charge(len(found[-1]))
-        if total >= limit:
+        found.add((yield from _next_names(session, scan, op, arc))[: limit - found.count])
+        found.check_size()
+        if found.count >= limit:
             break
-    return total, b"".join(found)
+    return found
+
+
+def _next_names(
+    session: Session, scan: FullScan, op: Scan, arc: Arc
+) -> Generator[InArcs, Sequence[Result], list[bytes]]:
+    """Run a step of ``scan``. No variable may retain its uncharged result during the next step."""
+    (result,) = yield InArcs(op, (arc,), halve=False)
+    return visible_names(session, scan.advance(checked_or_split(result)))
 
 
 @_command("keys", 2, "readonly", acl="+dangerous", summary="Returns the keys that match a pattern.")
@@ -204,13 +234,12 @@ def _keys(
     slot: int = -1,
     limit: int = 2**63,
 ) -> Steps:
-    total, found = yield from _collect_keys(session, arcs, pattern, slot, limit)
-    return b"*%d\r\n%b" % (total, found)
+    return b"".join((yield from _collect_keys(session, arcs, pattern, slot, limit)).as_array())
 
 
 def delete_all(arc: Arc, database: int) -> Steps:
     """Delete all keys of ``database`` in one arc, key by key."""
-    scan = FullScan(Scan(0, PAGE_SIZE, database=database), (arc,))
+    scan = FullScan(Scan(0, PAGE_SIZE, database=database, max_bytes=MAX_CHUNK_BYTES), (arc,))
     for op, part in scan:
         (page,) = yield InArcs(op, (part,), halve=False)
         keys = scan.advance(checked_or_split(page))
@@ -222,7 +251,10 @@ def delete_all(arc: Arc, database: int) -> Steps:
 
 def count_in_slot(session: Session, slot: int) -> Steps:
     """Handle ``CLUSTER COUNTKEYSINSLOT``."""
-    total, _ = yield from _collect_keys(session, [_arc_at(session, POINT_OF_SLOT[slot])], slot=slot)
+    first = Scan(0, PAGE_SIZE, None, slot, session.database)
+    total, scan = 0, FullScan(first, [_arc_at(session, POINT_OF_SLOT[slot])])
+    for op, arc in scan:
+        total += len((yield from _next_names(session, scan, op, arc)))
     return integer(total)
 
 
@@ -244,5 +276,5 @@ def random_key(session: Session, args: list[bytes]) -> Steps:
         result, *_ = yield InArcs(RandomKey(draw), (arc,))
         if checked(result).status is Status.OK and database_of(result.value or b"") == database:
             return bulk(name_of(result.value or b""))
-    _, found = yield from _collect_keys(session, arcs, limit=1)
-    return found or NULL[resp3]
+    found = yield from _collect_keys(session, arcs, limit=1)
+    return b"".join(found.chunks) or NULL[resp3]
