@@ -10,6 +10,8 @@ from __future__ import annotations
 from array import array
 from collections import defaultdict
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
+from functools import partial
+from hashlib import blake2b
 from itertools import starmap
 from typing import Final
 
@@ -29,9 +31,9 @@ from raftcache.cache.ops import (
     Simple,
     Status,
 )
-from raftcache.cache.types.hashing import hash_of
 from raftcache.cluster.batches import size_of
 from raftcache.config.limits import MAX_ATOMIC_OPERATIONS
+from raftcache.runtime.checksums import crc32
 
 SLICE_KEYS: Final = 1024
 SLICE_BYTES: Final = 1024 * 1024
@@ -40,6 +42,12 @@ KEYS_PER_STEP: Final = 4096
 """Number of keys that ``split_into_slices`` assigns before it yields."""
 _BUCKETS: Final = 256
 """Hash buckets per group. Slices lock them in order, which prevents deadlock."""
+BUCKET_SLICES: Final = 5
+"""A bucket that exceeds this many full slices is subdivided, because a client can choose buckets.
+
+Each level uses the next byte of a cryptographic hash, so all transactions still lock in one order.
+"""
+_MAX_LEVELS: Final = 6
 
 SINGLE_KEY: Final = LIGHT | {Append, Execute, Export, Frequency, Inspect}
 """The types of the operations that use exactly one key."""
@@ -77,13 +85,59 @@ def split_into_slices(
 
     ``long`` allows several slices per group.
     """
-    buckets: dict[int, Slice] = _Buckets()
 
     def bucket_of(key: bytes) -> int:
-        return group_of(key) * _BUCKETS + (hash_of(key) % _BUCKETS if long else 0)
+        return group_of(key) * _BUCKETS + (crc32(key) % _BUCKETS if long else 0)
 
-    count = 0
-    for index, each in enumerate(op.ops):
+    def sub_bucket_of(group: int, level: int, key: bytes) -> int:
+        return group * _BUCKETS + blake2b(key).digest()[level] % _BUCKETS
+
+    expands = long and not op.independent
+    buckets = yield from _fill_buckets(enumerate(op.ops), op.watched, bucket_of, expands)
+    if not long:
+        return buckets
+    pending, slices = [(bucket, 0) for bucket in reversed(buckets)], list[Slice]()
+    keys = size = 0
+    while pending:
+        bucket, level = pending.pop()
+        more_keys = more_size = 0
+        for start in range(0, len(bucket.ops), KEYS_PER_STEP):
+            if start:
+                yield
+            ops = bucket.ops[start : start + KEYS_PER_STEP]
+            more_keys, more_size = more_keys + count_keys(ops), more_size + sum(map(size_of, ops))
+        fullness = max(more_keys / SLICE_KEYS, more_size / SLICE_BYTES)
+        if fullness > BUCKET_SLICES and level < _MAX_LEVELS and _is_divisible(bucket.ops):
+            indexed = zip(bucket.indexes, bucket.ops, strict=True)
+            choose = partial(sub_bucket_of, bucket.group, level)
+            buckets = yield from _fill_buckets(indexed, bucket.watched, choose, expands)
+            pending += [(each, level + 1) for each in reversed(buckets)]
+            continue
+        full = keys >= SLICE_KEYS or size >= SLICE_BYTES
+        if slices and slices[-1].group == bucket.group and not full:
+            slices[-1].extend(bucket)
+        else:
+            slices.append(bucket)
+            keys = size = 0
+        keys, size = keys + more_keys, size + more_size
+        if len(pending) % 16 == 0 or keys > SLICE_KEYS:
+            yield
+    return slices
+
+
+def _is_divisible(ops: Sequence[Simple]) -> bool:
+    return any(type(op) is SetMany or op.key != ops[0].key for op in ops)
+
+
+def _fill_buckets(
+    indexed: Iterable[tuple[int, Simple]],
+    watches: Iterable[tuple[bytes, int]],
+    bucket_of: Callable[[bytes], int],
+    expands: bool,
+) -> Generator[None, None, list[Slice]]:
+    """Return the nonempty buckets in order. ``expands`` allows a ``Set`` per ``SetMany`` item."""
+    buckets, count = _Buckets(), 0
+    for index, each in indexed:
         parts: dict[int, list[tuple[bytes, bytes]]] = defaultdict(list)
         for item in each.items if type(each) is SetMany else ((each.key, b""),):
             parts[bucket_of(item[0])].append(item)
@@ -92,7 +146,7 @@ def split_into_slices(
                 yield
         for number, items in parts.items():
             ops: list[Simple] = [each]
-            if type(each) is SetMany and long and not (each.only_new or op.independent):
+            if type(each) is SetMany and expands and not each.only_new:
                 ops = [*starmap(Set, items)]  # the C extension prepares only these
             elif type(each) is SetMany:
                 ops = [SetMany(tuple(items), each.only_new)]
@@ -100,23 +154,9 @@ def split_into_slices(
             buckets[number].ops += ops
             if len(items) > SLICE_KEYS:
                 yield
-    for watched in op.watched:
+    for watched in watches:
         buckets[bucket_of(watched[0])].watched.append(watched)
-    slices: list[Slice] = []
-    keys = size = 0
-    for number, bucket in sorted(buckets.items()):
-        full = keys >= SLICE_KEYS or size >= SLICE_BYTES
-        if slices and slices[-1].group == bucket.group and not full:
-            slices[-1].extend(bucket)
-        else:
-            slices.append(bucket)
-            keys = size = 0
-        if long:
-            keys += count_keys(bucket.ops)
-            size += sum(map(size_of, bucket.ops))
-            if number % 16 == 0 or keys > SLICE_KEYS:
-                yield
-    return slices
+    return [buckets[number] for number in sorted(buckets)]
 
 
 def split_by_group(
