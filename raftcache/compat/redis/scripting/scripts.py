@@ -116,6 +116,8 @@ def _load(session: Session, code: bytes) -> Waiting[Source]:
     check_size(session.backend, code)
     store = session.backend.redis.scripts
     source = store.source_of(code)
+    if source.code != code:
+        raise RedisError("ERR another script has the same SHA-1 digest; change the script's text")
     if store.find(source.sha) is None:
         yield from _compile(session, parse_script(code, source.sha))
         store.add(source)
@@ -226,7 +228,7 @@ def _eval(by_sha: bool, read_only: bool, session: Session, args: list[bytes]) ->
     if not by_sha:
         check_size(session.backend, text)
     source = session.backend.redis.scripts.find(text.lower() if by_sha else sha_of(text))
-    if source is not None:
+    if source is not None and (by_sha or source.code == text):
         return plan_eval(session, source, args, count, read_only)
     return PendingPlan(_eval_uncached(by_sha, read_only, session, args, count))
 
