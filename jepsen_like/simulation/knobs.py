@@ -47,6 +47,7 @@ KNOBS: Final[dict[str, dict[str, float]]] = {
     "cache.keyspace.eviction": {"_SLACK": 0},
     "cache.engine.vote_receipts": {"MAX_BYTES": 4_000, "MAX_RESULT_BYTES": 100},
     "cache.engine.records": {"PAGE_ROWS": 16},
+    "cache.engine.horizons": {"MAX_SPANS": 3},
     "cache.engine.sessions": {"MAX_INLINE_BYTES": 64},
     "cache.engine.state_machine": {"MAX_APPLIED_WORK": 500, "MAX_READ_WORK": 1},
     "cache.keyspace.scan": {"FETCHED_KEYS": 2, "FEW_KEYS": 2},
@@ -86,7 +87,13 @@ KNOBS: Final[dict[str, dict[str, float]]] = {
     "compat.redis.scripting.script_cache": {"MAX_BYTES": 1_000},
     "compat.redis.evaluation.cross_group_overlay": {"READ_KEYS": 1},
     "cluster.txn.sequencer": {"EPOCH_BYTES": 100, "EPOCH_KEYS": 6, "SMALL_EPOCH_KEYS": 2},
-    "cluster.txn.slices": {"KEYS_PER_STEP": 2, "MAX_ATOMIC_OPERATIONS": 5, "SLICE_KEYS": 1},
+    "cluster.txn.slices": {
+        "KEYS_PER_STEP": 2,
+        "MAX_ATOMIC_OPERATIONS": 5,
+        "SLICE_KEYS": 1,
+        "BUCKET_SLICES": 1,
+        "_BUCKETS": 2,
+    },
     "cluster.replica.touches": {
         "MAX_MESSAGE_BYTES": 20,
         "MAX_TOUCHES_PER_ENTRY": 2,

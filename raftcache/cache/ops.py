@@ -592,6 +592,9 @@ class Detach(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=101):
     """False if the child already has a budget, because this repeats a lost ``Detach``."""
 
 
+HashSeed = Annotated[int, msgspec.Meta(ge=0, le=INT64_MAX)]
+
+
 class Adopt(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=102):
     """Give a group without slots its arc, and the state of ``handoff`` or, for 0, an empty one."""
 
@@ -599,6 +602,8 @@ class Adopt(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=102):
     handoff: int = 0
     elapsed_ms: int = 0
     """A lower bound on the time since ``Detach``."""
+    seed: HashSeed = 0
+    """The hash seed of an empty state (see ``types.hashing``)."""
 
 
 class Clear(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=12):
@@ -626,6 +631,7 @@ class Scan(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=15):
     ``version`` is the number of keys in the database, and its ``number`` is 0 at the end.
 
     In hash order, the scan begins at the position ``cursor``, and ``number`` is the next position.
+    The ``number`` of the only part is the group's hash seed, which must not reach a client.
     In key order, it begins at ``start``, ``number`` counts the examined keys, and the ``value`` of
     the only part is the next ``start``.
     """

@@ -145,6 +145,8 @@ class Pool:
             key, last_us = process.sessions.pop()
         except IndexError:
             return self.new_key(), now_us
+        if last_us > now_us + 1_000_000:  # the cluster time has moved back
+            return self.new_key(), now_us
         return key, max(now_us, last_us + 1)
 
     def new_key(self) -> bytes:

@@ -66,6 +66,7 @@ static PyMethodDef functions[] = {
     {"set_knob", set_knob, METH_VARARGS, NULL},
     {"combine", combine, METH_VARARGS, NULL},
     {"count_bits", count_bits, METH_VARARGS, NULL},
+    {"hash_of", hash_of, METH_VARARGS, NULL},
     {"crc64", crc64, METH_VARARGS, NULL},
     {"count_blocks", count_blocks, METH_NOARGS, NULL},
     {"allocated_bytes", allocated_bytes, METH_NOARGS, NULL},

@@ -105,6 +105,13 @@ def test_cross_group_batch_reports_an_acceptable_date(url: str) -> None:
     assert send(time_us)["value"] == 1
 
 
+def test_key_with_a_future_date_is_not_reused(stub: StubFactory) -> None:
+    client = Client((node := stub(200, ETag='"1"')).url, discover=False)
+    client._pool._process.sessions.append((b"excursion", 2**60))
+    client.set("k", "v")
+    assert int(node.requests[-1].headers["Idempotency-Time"]) < 2**60
+
+
 def test_write_in_doubt_is_not_redated(stub: StubFactory) -> None:
     rejection = {
         "type": "urn:raftcache:problem:idempotency-time-rejected",

@@ -11,13 +11,14 @@ import pytest
 from jepsen_like.simulation.cluster import HTTP_PORT, MEMCACHED_PORT, RESP_PORT
 from raftcache.cache import Machine
 from raftcache.cache.keyspace.refresh_leases import MAX_LEASES, RefreshLeases
-from raftcache.cache.ops import TakeRefreshLease
+from raftcache.cache.ops import Atomic, Incr, Prepare, Status, TakeRefreshLease
 from raftcache.compat.redis.scripting import script_cache
 from raftcache.compat.redis.server.replies import FAILURES
 from raftcache.runtime.counters import MAX_ERROR_CODES, RespCounters
 from raftcache.server.acl import Access, LoginFailure, User, audit
 from raftcache.server.acl.rules import MAX_PASSWORD_BYTES, PasswordHasher, RuleError, with_rules
 from tests.support.acl.simulated_client import OK, Client, set_user
+from tests.support.cache.operations import apply_ops
 from tests.support.cluster.stage import Stage
 from tests.support.resp.wire import command
 
@@ -137,3 +138,11 @@ def test_displaced_refresh_lease_loses_its_token() -> None:
         leases.acquire(table, TakeRefreshLease(b"%d" % number, 0, 1000))
     assert len(leases.table) == MAX_LEASES
     assert leases.token(b"0", 0) is None and leases.token(b"1", 0) is not None
+
+
+def test_full_table_of_prepared_transactions_declines_votes(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("raftcache.cache.engine.participant.MAX_PREPARED", 1)
+    votes = apply_ops(Machine(), *(Prepare(x, (), 100, Atomic((Incr(x),))) for x in (b"a", b"b")))
+    assert [each.status for each in votes] == [Status.OK, Status.ABORTED]

@@ -9,6 +9,7 @@ from urllib.parse import quote, urlencode
 from jepsen_like.clients.connection import REQUEST_TIMEOUT_S
 from jepsen_like.clients.http_connection import Response
 from jepsen_like.simulation.commands.generator import RequestGenerator
+from raftcache.cache.engine.sessions import SPARE_OFFSET_US
 from raftcache.server.http.endpoint import ENDPOINTS
 
 EXCLUDED: Final = {
@@ -181,9 +182,10 @@ class HttpGenerator(RequestGenerator[HttpRequest]):
         """Generate idempotency headers. The sequenced requests of a ``scope`` share their key."""
         number = next(self._serial)
         unique, shared = f"Idempotency-Key: http-{number}", f"Idempotency-Key: {scope.hex()}"
+        date = int(self._unix() * 1e6) + self._rng.choice((0, 0, SPARE_OFFSET_US))
         variants = [
             (unique,),
-            (unique, f"Idempotency-Time: {int(self._unix() * 1e6)}"),
+            (unique, f"Idempotency-Time: {date}"),
             (shared, f"Idempotency-Sequence: {number}"),
         ]
         return self._rng.choice(variants) if self._rng.random() < 0.5 else ()

@@ -89,7 +89,7 @@ class Shadow:
             previous, self.machine = self.machine, self._handoffs.pop(op.handoff)
             self.machine.succeed(previous, self.index)
         else:
-            self.machine.start_empty(op.arc)
+            self.machine.start_empty(op)
 
 
 def point_of(key: bytes) -> int:

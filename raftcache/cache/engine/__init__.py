@@ -5,6 +5,7 @@
 - ``written_keys``: the keys that an operation may change.
 - ``cost``: estimates of the time to apply operations, used to limit the size of a log entry.
 - ``sessions``: cached results of earlier writes, for idempotent retries.
+- ``horizons``: the dates of writes whose results were dropped.
 - ``apply``: single-key operations.
 - ``export``: reads of whole collections.
 - ``transaction``: atomic operations within one group.

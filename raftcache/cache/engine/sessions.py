@@ -9,10 +9,14 @@ A missing record must not be mistaken for a new write. There are two kinds of se
 - A *plain* session carries no age, so its record is never dropped before ``idempotency_key_ttl``
   has elapsed. While the table is full, new plain sessions are rejected.
 - The sequence number of a *dated* session is the cluster time of the write's first attempt, in
-  microseconds. Its record may be dropped at any time, which raises the table's *horizon* to that
-  date. A write without a record is executed only if it is dated after the horizon (Liskov, Shrira
-  and Wroclawski, "Efficient at-most-once messages based on synchronized clocks", 1991). Safety does
-  not depend on any clock. Future dates are rejected, so that the horizon stays behind new writes.
+  microseconds. Its record may be dropped at any time, which closes that date and earlier ones for
+  its user (see ``horizons``). A new write is executed only if its date is open (Liskov, Shrira and
+  Wroclawski, "Efficient at-most-once messages based on synchronized clocks", 1991). Safety does not
+  depend on any clock. Future dates are rejected, so that the present stays open.
+
+After the cluster time has moved back, it can pass through closed dates again. A rejection then
+offers a *spare date*, the time plus ``SPARE_OFFSET_US``. Every group accepts spare dates and they
+advance with the time, so a client can derive all its dates from one, also for transactions.
 
 Plain sessions, dated sessions of clients and those of restores have separate tables, so that
 none displaces another. The prefix of a session's name selects its table.
@@ -27,11 +31,14 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Iterator
+from hashlib import sha256
 from typing import Any, Final
 
 import mmh3
 import msgspec
 
+from raftcache.cache.command_batch import LIGHT
+from raftcache.cache.engine.horizons import MARGIN_US, MIN_GAP_US, Horizons
 from raftcache.cache.engine.registry import OPERATIONS
 from raftcache.cache.keyspace.eviction import Ghosts
 from raftcache.cache.keyspace.store import Cache
@@ -55,8 +62,10 @@ RESTORE_PREFIX: Final = b"\0r"
 CLIENT_TTL_MS: Final = 600_000
 RESTORE_TTL_MS: Final = 600_000
 CLIENT_AHEAD_US: Final = 50_000
-"""Tolerance for future dates. It is below the time that a client needs to replace all records."""
+"""Tolerance for future dates."""
 RESTORE_AHEAD_US: Final = 60_000_000
+SPARE_OFFSET_US: Final = 2**52
+"""About 140 years."""
 MAX_DATE_MS: Final = 2**52
 """Bounds the time with which dates are compared, so that they fit in 64 bits."""
 UNITS_PER_SHARE: Final = 64
@@ -98,14 +107,18 @@ def fingerprint(op: msgspec.Struct) -> bytes:
 
     The hash ignores ``Atomic.max_reply_bytes``, because a retry may come through a node with a
     different limit.
+
+    A client can choose the hash of a single-key write, but then only receives its own earlier
+    result. The first byte is the operation's type, so that result has the expected shape.
     """
     if type(op) is Atomic:
         op = msgspec.structs.replace(op, max_reply_bytes=0)
     elif type(op) is Restore and op.whole:
         op = Restore(b"", b"", op.evict, op.whole)
-    encoded = _encode((op.__struct_config__.tag, *_significant_fields(op)))
-    digest: bytes = mmh3.mmh3_x64_128_digest(encoded)
-    return digest
+    tag: Any = op.__struct_config__.tag
+    encoded = _encode((tag, *_significant_fields(op)))
+    digest = mmh3.mmh3_x64_128_digest(encoded) if type(op) in LIGHT else sha256(encoded).digest()
+    return bytes((tag,)) + digest[1:16]
 
 
 def is_repeatable(op: Any) -> bool:
@@ -116,6 +129,14 @@ def is_repeatable(op: Any) -> bool:
 
 def encode_result(result: Result) -> bytes:
     return _encode(_significant_fields(result, min_count=2))
+
+
+def _now_us(cache: Cache) -> int:
+    return 1000 * min(cache.time_ms + cache.epoch_ms, MAX_DATE_MS)
+
+
+def _date_of(record: bytes) -> int:
+    return int.from_bytes(record[:8], "little")
 
 
 def _store(cache: Cache, table: AnyTable, session: bytes, value: bytes, until_ms: int) -> None:
@@ -130,7 +151,8 @@ class SessionTable:
 
     def __init__(self, table_type: type[AnyTable], ahead_us: int = 0) -> None:
         self.records = table_type("lru", Ghosts(), indexed=False)
-        """Its ``version`` is the horizon."""
+        """Its ``version`` is the date at which the group started (see ``Sessions.start_at``)."""
+        self.horizons = Horizons()
         self.results = table_type("lru", Ghosts(), indexed=False)
         """The large results. One is meaningful only if its session's record has no result."""
         self.records.entry_bytes = self.results.entry_bytes = SESSION_ENTRY_BYTES
@@ -140,7 +162,8 @@ class SessionTable:
         """Allow ``units`` for the records, and one more for large results."""
         self.ttl_ms, self.max_count = ttl_ms, max_count
         self.max_bytes, self.max_results_bytes = units * unit_bytes, unit_bytes
-        self.native = self.records, ttl_ms, max_count, self.max_bytes, self.ahead_us
+        spans = self.horizons.spans
+        self.native = self.records, spans, ttl_ms, max_count, self.max_bytes, self.ahead_us
 
     @property
     def usage(self) -> float:
@@ -155,17 +178,24 @@ class SessionTable:
         )
 
     # native="admits"
-    def rejection(self, cache: Cache, seq: int, *, has_record: bool) -> Result | None:
+    def rejection(self, cache: Cache, use: SessionUse, *, has_record: bool) -> Result | None:
         """Return why a write that is not a known retry must not be executed, or None."""
         if not self.is_dated:
             return Result(Status.SESSIONS_FULL) if not has_record and self.is_full else None
-        horizon = self.records.version
-        # Some dates must be acceptable even if the time has moved back behind the horizon.
-        now_us = max(1000 * min(cache.time_ms + cache.epoch_ms, MAX_DATE_MS), horizon + 1)
-        # A record is later than all dropped records of its session, so it overrides the horizon.
-        if seq > now_us + self.ahead_us or (seq <= horizon and not has_record):
-            return Result(Status.DATE_REJECTED, number=now_us)
-        return None
+        now_us, started_us = _now_us(cache), self.records.version
+        if started_us > now_us + MIN_GAP_US:  # the clocks were ahead at the time
+            started_us = 1000 * cache.epoch_ms
+
+        def next_open(date: int, offset: int) -> int:
+            return self.horizons.next_open(use.session, max(date, started_us + offset + 1))
+
+        spare_us, latest_us = now_us + SPARE_OFFSET_US, now_us + self.ahead_us
+        offset = SPARE_OFFSET_US if use.seq >= spare_us - 1000 * self.ttl_ms else 0
+        if use.seq <= latest_us + offset and use.seq == next_open(use.seq, offset):
+            return None
+        if (offered := next_open(now_us, 0)) > latest_us + MARGIN_US:
+            offered = next_open(spare_us, SPARE_OFFSET_US)
+        return None if use.seq == offered else Result(Status.DATE_REJECTED, number=offered)
 
     def is_oversized(self, encoded: bytes) -> bool:
         """Return whether a result is never stored, because it would displace most others."""
@@ -198,6 +228,9 @@ class SessionTable:
             _store(cache, self.results, session, encoded, until_ms)
             self.drop_some(self.results)
             encoded = b""
+        if self.is_dated:
+            replaced = _date_of(old.value) if (old := self.records.find(session)) else 0
+            self.horizons.add(session, _date_of(head), replaced, _now_us(cache))
         _store(cache, self.records, session, head + encoded, until_ms)
         self.drop_some(self.records)
 
@@ -222,7 +255,7 @@ class SessionTable:
             oldest = table.oldest()
             assert oldest is not None
             if self.is_dated and table is self.records and (record := table.find(oldest[0])):
-                table.version = max(table.version, _RECORD_HEAD.unpack_from(record.value)[0])
+                self.horizons.close(oldest[0], _date_of(record.value))
             table.remove(oldest[0])
 
 
@@ -262,7 +295,11 @@ class Sessions:
         for source, target in zip(self.tables, copy.tables, strict=True):
             target.version = source.version
             source.copy_records(target)
+        copy.clients.horizons, copy.restores.horizons = self.copy_horizons()
         return copy
+
+    def copy_horizons(self) -> tuple[Horizons, Horizons]:
+        return self.clients.horizons.copy(), self.restores.horizons.copy()
 
     def start_at(self, epoch_ms: int) -> None:
         """Reject writes that predate the group, since a lost predecessor may have applied them."""
@@ -301,10 +338,10 @@ class Sessions:
         elif (entry := table.records.find(use.session)) is not None:
             record = entry.value
         else:
-            return table.rejection(cache, use.seq, has_record=False)
+            return table.rejection(cache, use, has_record=False)
         last_seq, last_digest = _RECORD_HEAD.unpack_from(record)
         if use.seq > last_seq:
-            return table.rejection(cache, use.seq, has_record=True)
+            return table.rejection(cache, use, has_record=True)
         if use.seq < last_seq:
             return Result(Status.STALE_SEQUENCE)
         if use.digest != last_digest:

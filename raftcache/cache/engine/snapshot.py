@@ -14,7 +14,7 @@ with big-endian integers:
 Frame kinds and their payloads:
 
 1. Header, always first: [settings, time_ms, version, entries, split, ghosts, sessions, epoch_ms,
-   pinned, before, rule, condemned].
+   pinned, before, rule, condemned, seed].
 
    - settings: the ``ops.Configure`` settings.
    - time_ms: the group clock (replicated, monotonic milliseconds since the group was created) at
@@ -23,13 +23,14 @@ Frame kinds and their payloads:
    - entries, pinned: the numbers of evictable and of non-evictable entries.
    - split: the length of S3-FIFO's small queue, or LFU's aging offset.
    - ghosts: the number of S3-FIFO ghost hashes.
-   - sessions: [number of entries, horizon] for each of ``Sessions.tables``.
+   - sessions: [number of entries, start date] for each of ``Sessions.tables``.
    - epoch_ms: the Unix time at which the group clock was 0.
    - before: three counts of entries that predate the last eviction policy change (see
      ``table.Frozen``).
    - rule: the eviction policy and protected prefixes in effect, if they differ from ``settings``
      (see ``store.EvictionRule``).
    - condemned: the number of condemned entries among ``entries``.
+   - seed: the hash seed.
 
 2. Evictable entries in eviction order, as columns: [keys, values, versions, deadlines, marks,
    flags, dates, tokens]. Marks are the access counts of LFU and S3-FIFO, and empty for other
@@ -54,6 +55,7 @@ Frame kinds and their payloads:
 13. [``Cache.arc``, ``adopted_at``, ``colocate_prefixes``], unless the group has never had to share
     the ring.
 14. During a sweep, one chunk of a nested snapshot of ``Cache.outgoing``.
+15. The ``Horizons`` of clients and of restores, unless both are empty.
 
 Later releases must be able to read this version, and any format change requires a new version
 number. Entries are stored as columns so that the per-entry work happens in MessagePack's C code.
@@ -70,6 +72,7 @@ from typing import Annotated, Any, Final, Generic, NamedTuple, TypeVar
 import msgspec
 from msgspec.structs import astuple, replace
 
+from raftcache.cache.engine.horizons import Horizons
 from raftcache.cache.engine.participant import Participant, PreparedTransaction
 from raftcache.cache.engine.sessions import Sessions
 from raftcache.cache.engine.vote_receipts import VoteReceipt
@@ -86,7 +89,7 @@ from raftcache.cache.keyspace.table import (
     Entry,
     entries_in,
 )
-from raftcache.cache.ops import MAX_TIME_MS, MAX_TTL_MS, Configure, Stage
+from raftcache.cache.ops import MAX_TIME_MS, MAX_TTL_MS, Configure, HashSeed, Stage
 from raftcache.cache.types.collection import Chunk, Collection, Value, append_chunk, chunks_of
 from raftcache.cache.types.packed import from_inline_form, inline_form
 from raftcache.native import ENABLED, core
@@ -100,6 +103,7 @@ STAGED: Final = 11
 VOTE_RECEIPTS: Final = 12
 ARC: Final = 13
 OUTGOING: Final = 14
+HORIZONS: Final = 15
 CHUNK_BYTES: Final = 256 * 1024
 
 _FRAME_BYTES: Final = 128 * 1024
@@ -164,6 +168,7 @@ class _Header(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_field
     before: tuple[int, int, int]
     rule: EvictionRule | None
     condemned: int = 0
+    seed: HashSeed = 0
 
 
 def write(state: MachineState) -> Iterator[bytes]:
@@ -186,7 +191,9 @@ def write(state: MachineState) -> Iterator[bytes]:
         (frozen.unclassified, frozen.unclassified_pinned, frozen.older),
         None if cache.rule == configured_rule else cache.rule,
         frozen.condemned,
+        table.seed,
     )
+    horizons = state.sessions.copy_horizons()
     prepared = DictCopy(state.participant.prepared)
     outcomes = DictCopy(state.participant.outcomes)
     receipts = state.participant.vote_receipts
@@ -214,6 +221,8 @@ def write(state: MachineState) -> Iterator[bytes]:
         for index, each in enumerate(sessions):
             while (columns := each.read(False, _FRAME_SESSIONS, _FRAME_BYTES))[0]:
                 yield SESSIONS, (index, *columns[:3])
+        if any(each.spans for each in horizons):
+            yield HORIZONS, horizons
         for ((txn, transaction),) in prepared.chunks(1):
             values = yield from _elements(whole := _values_of(transaction))
             stored = transaction if values is whole else _with_values(transaction, values)
@@ -442,6 +451,9 @@ class SnapshotReader:
             index, names, records, times = _decode(payload, _SessionColumns)
             for name, record, until_ms in zip(names, records, times, strict=True):
                 self._sessions.tables[index].add(name, Entry(record, until_ms), False, 0, 0)
+        elif kind == HORIZONS:
+            clients, restores = self._sessions.clients, self._sessions.restores
+            clients.horizons, restores.horizons = _decode(payload, tuple[Horizons, Horizons])
         elif kind == TRANSACTIONS:
             prepared, outcomes = _decode(payload, _TransactionRows)
             for txn, transaction in prepared:
@@ -475,12 +487,13 @@ class SnapshotReader:
     def _begin(self, head: _Header, effective: Configure) -> None:
         """Apply the header. ``effective`` omits a policy change that was still waiting."""
         cache = self._cache
+        cache.set_seed(head.seed)
         cache.configure(effective)
         if effective != head.settings:
             cache.next_rule = head.settings.policy, head.settings.no_evict_prefixes
         cache.epoch_ms = head.epoch_ms
-        for each, (_, horizon) in zip(self._sessions.tables, head.sessions, strict=True):
-            each.version = horizon
+        for each, (_, started_us) in zip(self._sessions.tables, head.sessions, strict=True):
+            each.version = started_us
         table = cache.table
         table.time_ms, table.version = head.time_ms, head.version
         if table.policy == "lfu":

@@ -45,7 +45,7 @@ from raftcache.cache.engine.transaction import Transaction, limit_result, run_at
 from raftcache.cache.errors import LimitError
 from raftcache.cache.keyspace.eviction import DEFAULT_POLICY, RULES
 from raftcache.cache.keyspace.refresh_leases import LEASE_WORK
-from raftcache.cache.keyspace.ring import NO_ARC, Arc
+from raftcache.cache.keyspace.ring import NO_ARC
 from raftcache.cache.keyspace.store import COUNTERS, PURGES_PER_BATCH, Cache
 from raftcache.cache.keyspace.table import DEFAULT_TABLE, AnyTable, Entry, Table, size_of
 from raftcache.cache.ops import (
@@ -646,11 +646,12 @@ class Machine:
             budget_revision=own.budget_revision,
         )
 
-    def start_empty(self, arc: Arc) -> None:
+    def start_empty(self, op: Adopt) -> None:
         """Complete an ``Adopt`` without a handoff."""
-        self.cache.arc = arc
+        self.cache.arc = op.arc
         if self.cache or self.participant.locks:  # written after an ``Adopt`` that was skipped
             self._execute(Clear())
+        self.cache.set_seed(op.seed)
 
     def _count_read(self, result: Result) -> None:
         if result.version:

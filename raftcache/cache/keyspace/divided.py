@@ -52,7 +52,7 @@ def _summed(name: str) -> Any:
 class DividedTable:
     """Two tables with the interface of one. ``leaves`` selects the keys of ``outgoing``."""
 
-    version, cleared, policy = map(_kept, ("version", "cleared", "policy"))
+    version, cleared, policy, seed = map(_kept, ("version", "cleared", "policy", "seed"))
     entry_bytes, hits, misses = map(_kept, ("entry_bytes", "hits", "misses"))
     unclassified, record_removal = map(_kept, ("unclassified", "record_removal"))
     time_ms, changed, events, evicted = map(_shared, ("time_ms", "changed", "events", "evicted"))

@@ -39,6 +39,7 @@ class PolicyTable(Protocol):
     """LFU's aging offset: the lowest access count at the last eviction."""
     ghosts: Ghosts
     budget: int
+    seed: int
 
     @property
     def evictable(self) -> int:
@@ -216,7 +217,7 @@ class S3Fifo(Lru):
         return self.queues[key not in self.queues[0]]
 
     def add(self, key: bytes) -> None:
-        if self.table.ghosts.remove(hash_of(key)):
+        if self.table.ghosts.remove(hash_of(key, self.table.seed)):
             self.queues[1][key] = 0
         else:
             self.queues[0][key] = 0
@@ -246,7 +247,9 @@ class S3Fifo(Lru):
         while small:
             key, uses = next(iter(small.items()))
             if key not in spared and uses <= 1:
-                self.table.ghosts.add(hash_of(key), self.table.evictable, self.table.budget)
+                self.table.ghosts.add(
+                    hash_of(key, self.table.seed), self.table.evictable, self.table.budget
+                )
                 return key
             self.small_bytes -= self.table.cost(key)
             del small[key]
@@ -284,6 +287,7 @@ class Random(Lru):
 
     def __init__(self, table: PolicyTable) -> None:
         super().__init__(table)
+        self.table = table
         self.keys: list[bytes] = []
         self.indexes: dict[bytes, int] = {}
 
@@ -301,7 +305,7 @@ class Random(Lru):
             self.indexes[last] = index
 
     def victim(self, spared: Collection[bytes]) -> bytes:
-        index = hash_of(self.keys[-1]) % len(self.keys)
+        index = hash_of(self.keys[-1], self.table.seed) % len(self.keys)
         while self.keys[index] in spared:
             index = (index + 1) % len(self.keys)
         return self.keys[index]

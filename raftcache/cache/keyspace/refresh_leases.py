@@ -47,7 +47,8 @@ class RefreshLeases:
     A collision can delay a recomputation, but never lets a lease outlive an invalidation.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, seed: int = 0) -> None:
+        self._seed = seed
         self.table: dict[int, RefreshLease] = {}
 
     def acquire(self, table: AnyTable, op: TakeRefreshLease) -> Result:
@@ -61,7 +62,7 @@ class RefreshLeases:
         current = self.token(op.key, table.time_ms) or 0
         if current or not (version == op.version or expired):
             return Result(Status.PRECONDITION_FAILED, number=current)
-        key_hash = hash_of(op.key)
+        key_hash = hash_of(op.key, self._seed)
         self.table.pop(key_hash, None)
         if len(self.table) >= MAX_LEASES:
             del self.table[next(iter(self.table))]
@@ -72,7 +73,7 @@ class RefreshLeases:
 
     def token(self, key: bytes, now_ms: int) -> int | None:
         """Return the token of the unexpired lease on ``key``, if any."""
-        lease = self.table.get(hash_of(key))
+        lease = self.table.get(hash_of(key, self._seed))
         return lease.token if lease is not None and now_ms < lease.until_ms else None
 
     def release(self, key: bytes, token: int, now_ms: int) -> None:
@@ -83,7 +84,7 @@ class RefreshLeases:
     def revoke(self, key: bytes) -> None:
         """End the lease on a key that a client has modified or deleted, if there is one."""
         if self.table:
-            self.table.pop(hash_of(key), None)
+            self.table.pop(hash_of(key, self._seed), None)
 
     def revoke_prefix(self, prefix: bytes) -> None:
         """End the leases on all keys of database 0 that start with ``prefix``."""

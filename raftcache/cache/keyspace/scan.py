@@ -1,6 +1,6 @@
 """Iteration over the keys of a database, with the *ordered index* of the table.
 
-The index has two orders, which are the same on every replica and in every group. An iteration can
+The index has two orders, which are the same on all replicas and after a split. An iteration can
 therefore continue on another leader, and returns every key that exists throughout.
 
 - *Key order* is bytewise, so the keys with a prefix are adjacent. A cursor is a key.
@@ -30,9 +30,9 @@ FEW_KEYS: Final = 64
 """Fewer keys with a prefix are read in key order and sorted, to skip all other keys."""
 
 
-def scan_position(key: bytes) -> int:
+def scan_position(key: bytes, seed: int) -> int:
     """Return the position of ``key`` in hash order, from 1 to ``MAX_POSITION``."""
-    return index_item(key, True)[0] % MAX_POSITION + 1
+    return index_item(key, True, seed)[0] % MAX_POSITION + 1
 
 
 def span(count: int, keys: int) -> int:
@@ -67,7 +67,8 @@ def candidates(table: Callable[[], AnyTable], op: Scan) -> Iterator[IndexItem]:
         return with_prefix
     first = (op.database << HASH_BITS) + max(0, op.cursor - 1)
     if prefix and len(few := [*islice(with_prefix, FEW_KEYS)]) < FEW_KEYS:
-        return (x for x in sorted(index_item(key, True) for _, key in few) if x[0] >= first)
+        seed = table().seed
+        return (x for x in sorted(index_item(key, True, seed) for _, key in few) if x[0] >= first)
     return walk(True, first, b"", b"")
 
 

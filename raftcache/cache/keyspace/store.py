@@ -66,7 +66,7 @@ COUNTERS: Final = ("hits", "misses", "evictions", "evictions_early", "expiration
 CARRIED_OVER: Final = (
     *COUNTERS,
     *("time_ms", "version", "cleared", "entry_bytes", "budget", "evicted"),
-    *("changed", "events", "near_prefixes"),
+    *("changed", "events", "near_prefixes", "seed"),
 )
 """Attributes that are copied to the new, empty ``Table`` when all entries are deleted."""
 _STEPS_PER_MOVE: Final = 8
@@ -136,6 +136,12 @@ class Cache:
     def tables(self) -> tuple[AnyTable, ...]:
         """The tables that hold the entries: this group's and, during a sweep, the child's."""
         return (self.table,) if self.outgoing is None else cast(DividedTable, self.table).halves
+
+    def set_seed(self, seed: int) -> None:
+        """Set the hash seed of an empty cache."""
+        self.tables[0].seed, self.refresh_leases = seed, RefreshLeases(seed)
+        if self.outgoing is not None:
+            self.outgoing.set_seed(seed)
 
     def allow(self, meter: Meter) -> None:
         """Allow ``meter`` the work of one more command, transaction or script."""
@@ -302,7 +308,7 @@ class Cache:
     # native="record_change"
     def record_change(self, key: bytes) -> None:
         """Record a change that no entry's version reveals, such as a deletion."""
-        self.changes[hash_of(key) % _CHANGE_BUCKETS] = self.table.version
+        self.changes[hash_of(key, self.table.seed) % _CHANGE_BUCKETS] = self.table.version
 
     # native="changed_since"
     def changed_since(self, version: int, keys: Iterable[bytes]) -> bool:
@@ -315,7 +321,10 @@ class Cache:
         for key in keys:
             entry = self.table.find(key)
             written = 0 if entry is None else entry.version
-            if max(written, self.changes[hash_of(key) % _CHANGE_BUCKETS]) > version:
+            if (
+                max(written, self.changes[hash_of(key, self.table.seed) % _CHANGE_BUCKETS])
+                > version
+            ):
                 return True
         return False
 
@@ -326,7 +335,7 @@ class Cache:
         self.table.version += 1
         self.table.cleared = self.changes_known_from = self.table.version
         self.table.removals = {}
-        self.refresh_leases = RefreshLeases()
+        self.refresh_leases = RefreshLeases(self.table.seed)
         if outgoing is not None:
             self.divide()
         for table in tables:
@@ -349,6 +358,7 @@ class Cache:
         if outgoing is None:
             self.switch_rule(self.rule)
             outgoing = Cache(type(self.table))
+            outgoing.set_seed(self.table.seed)
             outgoing.switch_rule(self.rule)
         middle, slot_of = sum(self.arc) // 2, ColocationRules(self.colocate_prefixes).slot_of
         self.outgoing, outgoing.arc = outgoing, (middle, self.arc[1])

@@ -97,10 +97,11 @@ IndexItem = tuple[int, bytes]
 """A rank and a key, by which the ordered index is sorted (see ``scan``)."""
 
 
-def index_item(key: bytes, hashed: bool) -> IndexItem:
+def index_item(key: bytes, hashed: bool, seed: int) -> IndexItem:
     """Return the item of ``key``. Its rank is the database, followed by a hash if ``hashed``."""
     database = database_of(key)
-    return (database << HASH_BITS | hash_of(key) >> 64 - HASH_BITS if hashed else database), key
+    rank = database << HASH_BITS | hash_of(key, seed) >> 64 - HASH_BITS if hashed else database
+    return rank, key
 
 
 def size_of(new: Entry | Edit) -> int:
@@ -206,6 +207,8 @@ class Table:
         self.condemned_keys, self.condemned_bytes = Queue(), 0
         self.unclassified_keys = Queue(), Queue()
         """The keys that were evictable before the policy change, and those that were pinned."""
+        self.seed = 0
+        """The hash seed. It can change only while the table is empty."""
         self.time_ms = 0
         """The timestamp of the last applied log entry, in milliseconds."""
         self.version = 0
@@ -341,7 +344,7 @@ class Table:
 
     def _index(self, key: bytes) -> None:
         for hashed, items in self._sorted.items():
-            insort(items, index_item(key, hashed))
+            insort(items, index_item(key, hashed, self.seed))
 
     def oldest(self) -> tuple[bytes, int] | None:
         """Return the key and version of the LRU entry, in a table that has only used ``lru``."""
@@ -355,7 +358,8 @@ class Table:
         """
         entry = self.entries.get(key)
         expired = 0 if entry is None else entry.version
-        return max(self.cleared, self.removals.get(hash_of(key) % REMOVAL_BUCKETS, 0), expired)
+        removed = self.removals.get(hash_of(key, self.seed) % REMOVAL_BUCKETS, 0)
+        return max(self.cleared, removed, expired)
 
     def record_removal(self, key: bytes, version: int) -> None:
         """Record that ``key`` was removed at ``version``, and add the key to ``changed``.
@@ -363,7 +367,7 @@ class Table:
         This includes keys that were created and deleted within one commit, because a read in the
         same batch may have returned the value to a caching client.
         """
-        bucket = hash_of(key) % REMOVAL_BUCKETS
+        bucket = hash_of(key, self.seed) % REMOVAL_BUCKETS
         self.removals[bucket] = max(version, self.removals.get(bucket, 0))
         if self.changed is not None:
             self.changed.append(key)
@@ -442,7 +446,7 @@ class Table:
         self._count(key, -1)
         del self.entries[key]
         for hashed, items in self._sorted.items():
-            del items[bisect_left(items, index_item(key, hashed))]
+            del items[bisect_left(items, index_item(key, hashed, self.seed))]
         self._access_generations.pop(key, None)
 
     def copy_records(self, target: Any) -> None:

@@ -5,19 +5,23 @@ A small collection of short members keeps insertion order, as in Redis, because 
 implicitly rely on it. Other collections are ordered by the hashes of their members. That order is
 the same on every replica regardless of concurrent writes, so a scan cursor is just a hash and is
 valid on any node.
+
+A page cannot end between equal hashes. Collections move between groups and clusters, so the hash
+has no seed. It is cryptographic instead: each member with a given hash takes 2**48 attempts.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
+from hashlib import blake2b
 from itertools import chain
 from typing import ClassVar, Final
 
 from raftcache.cache.types.btree import Element, Elements, walk
-from raftcache.cache.types.hashing import hash_of
 from raftcache.cache.types.runs import append_in_runs, paced, sort_in_runs
 
-HASH_BYTES: Final = 4
+HASH_BYTES: Final = 6
+"""Cursors must be exact as Lua and JavaScript numbers."""
 SMALL_BYTES: Final = 64
 """Maximum length of a member or value in a small collection (``hash-max-listpack-value``)."""
 PAGE_MEMBERS: Final = 1000
@@ -27,7 +31,7 @@ PAGE_BYTES: Final = 64 * 1024
 
 def scan_key(member: bytes) -> bytes:
     """Return the storage key of a member in scan order: its hash, followed by the member."""
-    return (hash_of(member) >> 32).to_bytes(HASH_BYTES) + member
+    return blake2b(member).digest()[:HASH_BYTES] + member
 
 
 def page(elements: Elements, cursor: int, count: int) -> tuple[list[Element], int]:

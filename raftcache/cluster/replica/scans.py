@@ -81,6 +81,9 @@ def scan_steps(machine: Callable[[], Machine], op: Scan, slots: SlotMap) -> Iter
     prefix, start = PREFIXES[op.database] + op.prefix, PREFIXES[op.database] + op.start
     kind = op.kind.decode("latin-1")
     result = Result(Status.OK, machine().cache.size_of(op.database))
+    seed = machine().cache.table.seed
+    if not op.in_key_order:
+        result.parts = (Result(Status.OK, number=seed),)
     keys, size, room, last_rank = list[bytes](), 0, op.max_bytes, -1
     for examined, (rank, key) in enumerate(candidates(lambda: machine().cache.table, op)):
         if examined >= count or size >= MAX_BYTES or (keys and len(key) > room):
@@ -88,7 +91,7 @@ def scan_steps(machine: Callable[[], Machine], op: Scan, slots: SlotMap) -> Iter
                 result.number, result.parts = examined, (Result(Status.OK, value=name_of(key)),)
                 break
             if rank != last_rank:  # a cursor cannot point between keys with the same position
-                result.number = scan_position(key)
+                result.number = scan_position(key, seed)
                 break
         size, last_rank = size + len(key), rank
         if matches(key) and key.startswith(prefix) and key >= start:

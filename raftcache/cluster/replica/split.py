@@ -40,6 +40,7 @@ from raftcache.cache import Machine
 from raftcache.cache.command_batch import decode_entry
 from raftcache.cache.keyspace.ring import NO_ARC, arc_of, groups_for, next_child, parent_of
 from raftcache.cache.ops import Adopt, Detach, Divide
+from raftcache.cache.types.hashing import SEED_BITS
 from raftcache.cluster.messages import HandoffOffer, payload
 from raftcache.cluster.replica.interfaces import ReplicaHost, ReplicaState
 from raftcache.cluster.replica.proposer import Proposer
@@ -186,7 +187,7 @@ class Split(StateGate):
             replica.install(adopted, 0 if later else op.elapsed_ms)
             _log.info("split: adopted slots", group=replica.id, index=index)
         else:
-            machine.start_empty(op.arc)
+            machine.start_empty(op)
             replica.clock.start(machine.time_ms)
         self.on_state()
         replica.isolated(replica.leases.reset)
@@ -354,7 +355,8 @@ class Split(StateGate):
     def _next_adopt(self) -> Adopt | None:
         group, offer = self._replica.id, self._offer
         finished, first_arc = self._is_finished(group), arc_of(group, group + 1)
-        empty = Adopt(arc_of(group, self._topology.member_list.owners) if finished else first_arc)
+        arc = arc_of(group, self._topology.member_list.owners) if finished else first_arc
+        empty = Adopt(arc, seed=self._host.runtime.random.getrandbits(SEED_BITS))
         if finished and not self._was_forced:
             return empty  # a handoff from a lagging parent would restore overwritten values
         if offer is not None:

@@ -92,8 +92,46 @@ static Hash128 murmur_hash128(const uint8_t *data, size_t length)
     return (Hash128){h1 + h2, h1 + 2 * h2};
 }
 
-/* Like ``mmh3.hash64``. The seed is fixed because all replicas must choose the same keys to evict. */
-static inline uint64_t murmur_hash(const uint8_t *data, size_t length)
+static inline void blake_mix(uint64_t v[16], int a, int b, int c, int d, uint64_t x, uint64_t y)
 {
-    return murmur_hash128(data, length).low;
+    v[a] += v[b] + x, v[d] = rotl64(v[d] ^ v[a], 32);
+    v[c] += v[d], v[b] = rotl64(v[b] ^ v[c], 40);
+    v[a] += v[b] + y, v[d] = rotl64(v[d] ^ v[a], 48);
+    v[c] += v[d], v[b] = rotl64(v[b] ^ v[c], 1);
+}
+
+/* Return the first 8 bytes of BLAKE2b-512 (RFC 7693). */
+static uint64_t blake_hash(const uint8_t *data, size_t length)
+{
+    static const uint64_t iv[8] = {
+        0x6a09e667f3bcc908, 0xbb67ae8584caa73b, 0x3c6ef372fe94f82b, 0xa54ff53a5f1d36f1,
+        0x510e527fade682d1, 0x9b05688c2b3e6c1f, 0x1f83d9abfb41bd6b, 0x5be0cd19137e2179,
+    };
+    /* The message schedule of each round, with one index per hexadecimal digit. */
+    static const uint64_t sigma[10] = {
+        0x0123456789abcdef, 0xea489fd61c02b753, 0xb8c052fdae367194, 0x7931dcbe265a40f8, 0x905724afe1bc683d,
+        0x2c6a0b834d75fe19, 0xc51fed4a0763928b, 0xdb7ec13950f4862a, 0x6fe9b308c2d714a5, 0xa2847615fb9e3cd0,
+    };
+    uint64_t h[8], v[16];
+    memcpy(h, iv, sizeof h);
+    h[0] ^= 0x01010040;
+    size_t done = 0;
+    do {
+        uint64_t block[16] = {0};
+        size_t size = length - done < sizeof block ? length - done : sizeof block;
+        memcpy(block, data + done, size);
+        done += size;
+        memcpy(v, h, sizeof h), memcpy(v + 8, iv, sizeof iv);
+        v[12] ^= done, v[14] ^= done == length ? UINT64_MAX : 0;
+#pragma GCC unroll 96
+        for (int step = 0; step < 96; step++) { /* 12 rounds of 4 columns and 4 diagonals */
+            int i = step % 4, slope = step / 4 % 2;
+            uint64_t pair = sigma[step / 8 % 10] >> (56 - step % 8 * 8);
+            blake_mix(v, i, 4 + (i + slope) % 4, 8 + (i + 2 * slope) % 4, 12 + (i + 3 * slope) % 4,
+                      block[pair >> 4 & 15], block[pair & 15]);
+        }
+        for (int i = 0; i < 8; i++)
+            h[i] ^= v[i] ^ v[i + 8];
+    } while (done < length);
+    return h[0];
 }

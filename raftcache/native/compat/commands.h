@@ -62,14 +62,13 @@ static Span prefixed_key(Call *call, const void *head, size_t length, Span membe
         : (Span){NULL, 0};
 }
 
-#define HASH_BYTES 4
+#define HASH_BYTES 6
 
 /* Return a ``prefixed_key`` that starts with the member's hash. */
 static Span hashed_key(Call *call, Span member)
 {
-    char hash[HASH_BYTES];
-    write_big_endian(hash, murmur_hash(member.data, member.length) >> 32, sizeof hash);
-    return prefixed_key(call, hash, sizeof hash, member);
+    uint64_t hash = blake_hash(member.data, member.length);
+    return prefixed_key(call, &hash, HASH_BYTES, member);
 }
 
 /* Replace [start, stop) with ``new``, which may be NULL, and record the splice. Returns false on a Python error. */

@@ -566,7 +566,7 @@ static PyObject *step_move(Step *step, const OpLayout *layout, PyObject *op, PyO
     Span other_name;
     if (from_left < 0 || to_left < 0 || !PyBytes_CheckExact(other) || !as_key(other, &other_name)
         || PyObject_RichCompareBool(first, key, Py_EQ) != 1 || PyObject_RichCompareBool(other, key, Py_NE) != 1
-        || may_have_refresh_lease(native_item(step, NATIVE_LEASES), other_name))
+        || may_have_refresh_lease(step->table, native_item(step, NATIVE_LEASES), other_name))
         return NULL;
     PyObject *none = PyTuple_New(0), *pushed = NULL, *element = NULL, *result = NULL;
     PyObject *reply = none == NULL ? NULL : step_list_command(step, from_left ? "lpop" : "rpop", none, key, &source);
@@ -694,7 +694,7 @@ static PyObject *step_single(Step *step, PyObject *op)
     const CallSpec *spec = is_call(layout->code) ? find_call(text_span(command_name(op_field(layout, op, OP_NAME))))
                                                  : NULL;
     if ((is_call(layout->code) && (spec == NULL || (spec->effect == WRITES) != (layout->code == EXECUTE)))
-        || may_have_refresh_lease(native_item(step, NATIVE_LEASES), name)
+        || may_have_refresh_lease(step->table, native_item(step, NATIVE_LEASES), name)
         || (entry = live_entry(step, key, name)) == NULL)
         return NULL;
     if (read_fields(entry, &fields))

@@ -11,6 +11,8 @@ enum { SCOPE_ALL = 1, SCOPE_VOLATILE, SCOPE_NOTHING, SCOPE_CACHE };
 /* The records of a ``SessionTable`` and its limits (``SessionTable.native``). */
 typedef struct {
     Table *table;
+    /* ``Horizons.spans``. */
+    PyObject *spans;
     long long ttl_ms, max_count, max_bytes, ahead_us;
 } Sessions;
 
@@ -123,15 +125,15 @@ static inline int has_capacity(Table *table, const Span *keys, size_t count, int
 }
 
 /* Return the item of ``Cache.changes`` for ``key``. */
-static inline uint64_t *last_change(const Py_buffer *changes, Span key)
+static inline uint64_t *last_change(const Table *table, const Py_buffer *changes, Span key)
 {
     uint64_t *buckets = changes->buf;
-    return &buckets[murmur_hash(key.data, key.length) & ((size_t)changes->len / sizeof *buckets - 1)];
+    return &buckets[hash_key(table, key) & ((size_t)changes->len / sizeof *buckets - 1)];
 }
 
 static void record_change(const Table *table, const ApplyContext *ctx, Span key)
 {
-    *last_change(&ctx->changes, key) = table->version;
+    *last_change(table, &ctx->changes, key) = table->version;
 }
 
 /* Report a read to the eviction policy. Returns false on a Python error or if out of memory. */
@@ -224,11 +226,11 @@ static int needs_collection_value(Table *table, const CommandBatch *batch, const
 }
 
 /* Return whether ``key`` has a refresh lease in ``leases`` (``RefreshLeases.table``). Also returns true on an error. */
-static int may_have_refresh_lease(PyObject *leases, Span key)
+static int may_have_refresh_lease(const Table *table, PyObject *leases, Span key)
 {
     if (PyDict_GET_SIZE(leases) == 0)
         return 0;
-    PyObject *hash = PyLong_FromUnsignedLongLong(murmur_hash(key.data, key.length));
+    PyObject *hash = PyLong_FromUnsignedLongLong(hash_key(table, key));
     int found = hash == NULL ? -1 : PyDict_Contains(leases, hash);
     Py_XDECREF(hash);
     if (found < 0)
@@ -246,7 +248,8 @@ static int may_end_refresh_lease(const ApplyContext *ctx, const CommandBatch *ba
         return 0;
     }
     return !reads_keys(record->code) && record->code != EXPIRE
-        && may_have_refresh_lease(ctx->refresh_leases, span_in(batch, record->key_offset, record->key_bytes));
+        && may_have_refresh_lease(ctx->table, ctx->refresh_leases,
+                                  span_in(batch, record->key_offset, record->key_bytes));
 }
 
 /* Return whether the state of a command's keys requires Python. */

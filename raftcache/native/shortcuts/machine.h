@@ -13,8 +13,8 @@
 static int as_sessions(PyObject *native, void *out)
 {
     Sessions *sessions = out;
-    return PyArg_ParseTuple(native, "O!LLLL", &TableType, &sessions->table, &sessions->ttl_ms, &sessions->max_count,
-                            &sessions->max_bytes, &sessions->ahead_us);
+    return PyArg_ParseTuple(native, "O!O!LLLL", &TableType, &sessions->table, &PyDict_Type, &sessions->spans,
+                            &sessions->ttl_ms, &sessions->max_count, &sessions->max_bytes, &sessions->ahead_us);
 }
 
 /* Apply the commands in [start, stop), and return the index of the first one that is unsupported, needs one of
@@ -77,9 +77,11 @@ static Span key_of_read(const CommandBatch *batch, const Record *record)
 }
 
 /* Like ``Cache.changed_since``. ``entry`` is the key's entry, even if it has expired, or NULL. */
-static int changed_since(uint64_t version, Span key, const Entry *entry, const Py_buffer *changes, uint64_t known_from)
+static int changed_since(const Table *table, uint64_t version, Span key, const Entry *entry, const Py_buffer *changes,
+                         uint64_t known_from)
 {
-    return version < known_from || (entry != NULL && entry->version > version) || *last_change(changes, key) > version;
+    return version < known_from || (entry != NULL && entry->version > version)
+        || *last_change(table, changes, key) > version;
 }
 
 /* Append the result of a ``Get`` that found ``entry`` at ``now_ms`` to ``array``. Returns false if out of memory. */
@@ -155,7 +157,7 @@ static PyObject *serve_reads(PyObject *module, PyObject *args)
         OpResultArray *target = &results->all;
         if (record->code == READ_UNCHANGED) {
             int changed = record->version > table->version
-                || changed_since(record->version, key, entry, &changes, known_from);
+                || changed_since(table, record->version, key, entry, &changes, known_from);
             if (!(ok = add_unchanged(table, results, changed)))
                 break;
             target = &results->parts;

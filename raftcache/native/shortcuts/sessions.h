@@ -8,6 +8,9 @@
 #define SMALL_RECORD_BYTES 256
 #define MAX_SESSION_DROPS 1024
 #define MAX_DATE_MS (1LL << 52)
+/* Must match ``horizons.py``. */
+#define MIN_GAP_US 60000000
+enum { SPAN_FIRST, SPAN_HORIZON, SPAN_LAST, SPAN_FIELDS };
 
 /* The header of an idempotency session's record, which is followed by the encoded result. */
 typedef struct {
@@ -23,6 +26,7 @@ static int fingerprint(const CommandBatch *batch, const Record *record, Buffer *
     if (!pack_single(scratch, &op, NULL))
         return 0;
     *hash = murmur_hash128((const uint8_t *)scratch->bytes, scratch->used);
+    hash->low = hash->low >> 8 << 8 | record->code;
     scratch->used = 0;
     return 1;
 }
@@ -32,6 +36,8 @@ typedef struct {
     const Sessions *sessions;
     Span name;
     int64_t until_ms;
+    /* The span of a new dated write, which ``admits`` sets. */
+    PyObject *span;
 } SessionUse;
 
 /* Store a session's record as the most recently used. Returns false on a Python error. */
@@ -41,32 +47,70 @@ static int store_session(const SessionUse *use, Span record)
     return store_content(use->sessions->table, use->name, &content, 0, 1) >= 0;
 }
 
-/* Return true only if ``SessionTable.rejection`` returns None. */
-static int admits(const Sessions *sessions, int64_t seq, int has_record, int64_t unix_ms)
+static inline int64_t date_in(PyObject *span, int field)
 {
-    const Table *records = sessions->table;
-    if (sessions->ahead_us == 0)
-        return has_record
-            || ((int64_t)records->index.count < sessions->max_count && records->used < sessions->max_bytes);
-    return unix_ms <= MAX_DATE_MS && seq <= 1000 * unix_ms + sessions->ahead_us
-        && (has_record || (uint64_t)seq > records->version);
+    return PyLong_AsLongLong(PyList_GET_ITEM(span, field));
 }
 
-/* Like ``SessionTable.drop_some`` for dated records that exceed a limit. */
-static void drop_dated(const Sessions *sessions)
+/* Raise a field of a span to ``date``. Returns false on a Python error. */
+static int raise_date(PyObject *span, int field, int64_t date)
+{
+    if (date <= date_in(span, field))
+        return 1;
+    PyObject *number = PyLong_FromLongLong(date);
+    return number != NULL && PyList_SetItem(span, field, number) == 0;
+}
+
+/* Like ``Horizons._span_at``. Returns a borrowed reference, or NULL if there is none or on a Python error. */
+static PyObject *find_span(const Sessions *sessions, Span name, int64_t date)
+{
+    const uint8_t *end = name.data;
+    for (const uint8_t *space; (space = memchr(end, ' ', name.length - (size_t)(end - name.data))) != NULL;)
+        end = space + 1;
+    PyObject *user = PyBytes_FromStringAndSize((const char *)name.data, end - name.data);
+    PyObject *spans = user == NULL ? NULL : PyDict_GetItemWithError(sessions->spans, user);
+    Py_XDECREF(user);
+    for (Py_ssize_t i = spans != NULL && PyList_Check(spans) ? PyList_GET_SIZE(spans) : 0; i-- > 0;) {
+        PyObject *span = PyList_GET_ITEM(spans, i);
+        if (PyList_Check(span) && PyList_GET_SIZE(span) == SPAN_FIELDS && date_in(span, SPAN_FIRST) <= date)
+            return span;
+    }
+    return NULL;
+}
+
+/* Return true only if ``SessionTable.rejection`` returns None, and ``Horizons.add`` at most extends a span.
+ * ``last_seq`` is -1 without a record. May set a Python error. */
+static int admits(SessionUse *use, int64_t seq, int64_t last_seq, int64_t unix_ms)
+{
+    const Sessions *sessions = use->sessions;
+    const Table *records = sessions->table;
+    if (sessions->ahead_us == 0)
+        return last_seq >= 0
+            || ((int64_t)records->index.count < sessions->max_count && records->used < sessions->max_bytes);
+    if (unix_ms > MAX_DATE_MS || seq > 1000 * unix_ms + sessions->ahead_us || (uint64_t)seq <= records->version)
+        return 0;
+    PyObject *span = use->span = find_span(sessions, use->name, seq);
+    return span != NULL && seq > date_in(span, SPAN_HORIZON) && seq - MIN_GAP_US <= date_in(span, SPAN_LAST)
+        && (last_seq < 0 || last_seq >= date_in(span, SPAN_FIRST));
+}
+
+/* Like ``SessionTable.drop_some`` for dated records that exceed a limit. Returns false on a Python error. */
+static int drop_dated(const Sessions *sessions)
 {
     Table *records = sessions->table;
     for (int drops = 0; drops < MAX_SESSION_DROPS; drops++) {
         if ((int64_t)records->index.count <= sessions->max_count && records->used <= sessions->max_bytes)
             break;
         Entry *oldest = queue_oldest(&records->queues[0]);
-        uint64_t date = 0;
+        int64_t date = 0;
         if (oldest->value_bytes >= sizeof date)
             memcpy(&date, bytes_of(oldest).data, sizeof date);
-        if (date > records->version)
-            records->version = date;
+        PyObject *span = find_span(sessions, key_span(oldest), date);
+        if (span == NULL ? PyErr_Occurred() != NULL : !raise_date(span, SPAN_HORIZON, date))
+            return 0;
         remove_entry(records, oldest);
     }
+    return 1;
 }
 
 /* Append the stored result of a retry, and extend the session. Returns the same as ``apply_idempotent``. */
@@ -100,9 +144,7 @@ static int apply_and_remember(Table *table, const CommandBatch *batch, const Rec
     if (!put_bytes(scratch, head, sizeof *head) || !pack_result(scratch, inner.results, res)
         || !store_session(use, span_of(scratch)))
         return 0;
-    if (use->sessions == &ctx->dated)
-        drop_dated(use->sessions);
-    return 1;
+    return use->span == NULL || (raise_date(use->span, SPAN_LAST, head->seq) && drop_dated(use->sessions));
 }
 
 /* Returns 1 on success, 0 on a Python error or if out of memory, and -1 to fall back to Python. */
@@ -118,7 +160,7 @@ static int apply_idempotent(Table *table, const CommandBatch *batch, const Recor
             return -1;
         sessions = &ctx->dated;
     }
-    SessionUse use = {sessions, name, table->time_ms + sessions->ttl_ms};
+    SessionUse use = {sessions, name, table->time_ms + sessions->ttl_ms, NULL};
     Entry *entry = find_entry(sessions->table, name);
     if (entry != NULL) {
         if (entry->value_bytes < sizeof last)
@@ -129,8 +171,8 @@ static int apply_idempotent(Table *table, const CommandBatch *batch, const Recor
     }
     if (head.seq < last.seq)
         return add_status(ctx, STALE_SEQUENCE);
-    if (head.seq > last.seq && !admits(sessions, head.seq, entry != NULL, table->time_ms + ctx->epoch_ms))
-        return -1;
+    if (head.seq > last.seq && !admits(&use, head.seq, last.seq, table->time_ms + ctx->epoch_ms))
+        return PyErr_Occurred() ? 0 : -1;
     Buffer scratch = {0};
     int outcome = fingerprint(batch, record, &scratch, &head.fingerprint);
     if (outcome && head.seq > last.seq)

@@ -31,6 +31,8 @@ typedef struct {
     SortedPage *pages;
     size_t count;
     int hashed;
+    /* ``Table.seed``, in hash order. */
+    Seed seed;
 } SortedList;
 
 typedef struct {
@@ -56,7 +58,7 @@ static inline SortedItem item_for(const SortedList *list, Entry *entry)
 {
     uint32_t rank = (uint32_t)database_of(key_of(entry), entry->key_bytes);
     if (list->hashed)
-        rank = rank << SCAN_HASH_BITS | murmur_hash(key_of(entry), entry->key_bytes) >> (64 - SCAN_HASH_BITS);
+        rank = rank << SCAN_HASH_BITS | sip_hash(&list->seed, key_of(entry), entry->key_bytes) >> (64 - SCAN_HASH_BITS);
     return (SortedItem){(uintptr_t)entry, rank};
 }
 

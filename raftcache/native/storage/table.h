@@ -94,6 +94,12 @@ typedef struct {
     int is_suspended;
 } Table;
 
+/* Like ``hash_of`` with ``Table.seed``. Unlike ``index_hash``, it is the same on all replicas. */
+static inline uint64_t hash_key(const Table *table, Span key)
+{
+    return sip_hash(&table->sorted.lists[1].seed, key.data, key.length);
+}
+
 static int charge(uint64_t steps, uint64_t bytes);
 
 /* Charge the active meter for visiting one entry, which may suspend the change. Returns false on a Python error.
@@ -281,8 +287,7 @@ static Queue *queue_for_new(Table *table, Span key)
     case LFU:
         return lfu_queue(table, table->age + 1);
     case S3FIFO: {
-        PyObject *removed = PyObject_CallMethod(table->ghosts, "remove", "K",
-                                                (unsigned long long)murmur_hash(key.data, key.length));
+        PyObject *removed = PyObject_CallMethod(table->ghosts, "remove", "K", (unsigned long long)hash_key(table, key));
         if (removed == NULL)
             return NULL;
         int was_ghost = removed == Py_True;
@@ -361,7 +366,7 @@ static Entry *victim_of_small(Table *table)
         Entry *entry = queue_oldest(small);
         if (!entry->spared && mark_at(*slot_of(order, entry)) <= 1) {
             PyObject *result = PyObject_CallMethod(table->ghosts, "add", "KnL",
-                                                   (unsigned long long)murmur_hash(key_of(entry), entry->key_bytes),
+                                                   (unsigned long long)hash_key(table, key_span(entry)),
                                                    (Py_ssize_t)evictable_count(table), (long long)table->budget);
             Py_XDECREF(result);
             return result == NULL ? NULL : entry;
@@ -395,7 +400,7 @@ static Entry *victim_of_random(Table *table)
     Entry *entry = entry_at_position(table, count - 1);
     if (entry == NULL)
         return NULL;
-    size_t position = murmur_hash(key_of(entry), entry->key_bytes) % count;
+    size_t position = hash_key(table, key_span(entry)) % count;
     while ((entry = entry_at_position(table, position)) != NULL && entry->spared)
         position = (position + 1) % count;
     return entry;
@@ -468,7 +473,7 @@ static inline void count_entry(Table *table, Entry *entry, int number)
 
 static inline uint64_t *removal_of(Table *table, Span key)
 {
-    return &table->removals[murmur_hash(key.data, key.length) & (knobs.removal_cells - 1)];
+    return &table->removals[hash_key(table, key) & (knobs.removal_cells - 1)];
 }
 
 /* Like ``Table.missing_since``. */

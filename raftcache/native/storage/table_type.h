@@ -773,7 +773,33 @@ static int table_set_near_prefixes(Table *table, PyObject *prefixes, void *unuse
     return 0;
 }
 
+static PyObject *table_seed(Table *table, void *unused)
+{
+    return PyLong_FromUnsignedLongLong(table->sorted.lists[1].seed.k0);
+}
+
+static int table_set_seed(Table *table, PyObject *number, void *unused)
+{
+    if (number == NULL || table->index.count > 0) {
+        PyErr_SetString(PyExc_ValueError, "the seed can be replaced only while the table is empty");
+        return -1;
+    }
+    table->sorted.lists[1].seed.k0 = PyLong_AsUnsignedLongLong(number);
+    return PyErr_Occurred() ? -1 : 0;
+}
+
+static PyObject *hash_of(PyObject *module, PyObject *args)
+{
+    const uint8_t *key;
+    Py_ssize_t length;
+    unsigned long long seed;
+    if (!PyArg_ParseTuple(args, "y#K", &key, &length, &seed))
+        return NULL;
+    return PyLong_FromUnsignedLongLong(sip_hash(&(Seed){seed, 0}, key, (size_t)length));
+}
+
 static PyGetSetDef table_properties[] = {
+    {"seed", (getter)table_seed, (setter)table_set_seed, NULL, NULL},
     {"near_prefixes", (getter)table_near_prefixes, (setter)table_set_near_prefixes, NULL, NULL},
     {"condemned_bytes", (getter)table_condemned_bytes, NULL, NULL, NULL},
     {"removals", (getter)table_removals, (setter)table_set_removals, NULL, NULL},

@@ -174,7 +174,7 @@ class ProblemDocument(msgspec.Struct, omit_defaults=True):
     time_us: Annotated[
         int,
         Meta(
-            description="The cluster time in microseconds. Present only if `Idempotency-Time` was"
+            description="An acceptable time in microseconds. Present only if `Idempotency-Time` was"
             " rejected."
         ),
     ] = 0

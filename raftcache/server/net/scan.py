@@ -46,7 +46,7 @@ class VisibleScan:
         visible = self._user.visible_keys([*keys], self._database)
 
         def position_of(name: bytes) -> int:
-            return scan_position(keys[name])
+            return scan_position(keys[name], result.parts[0].number)
 
         remaining = self._limit - len(self.names)
         sizes = [*accumulate(map(len, visible), initial=self.size)]

@@ -62,6 +62,8 @@ def test_replicas_stay_identical(
     settings: Configure, before: list[LogCommand], during: list[LogCommand]
 ) -> None:
     machines = [Machine(), Machine(table_type=Table)]
+    for machine in machines:
+        machine.cache.set_seed(7)
     fill = LogCommand(0, (), (settings, *(Set(key, key) for key in KEYS[:30])))
     for command in (fill, *before, LogCommand(0, (), ()), LogCommand(0, (), (Divide(),))):
         apply(machines[0], command, encoded=True, followers=machines[1:])

@@ -114,7 +114,7 @@ def test_lease_outlasts_ttl_changes_and_expiration(exists: bool) -> None:
 
 def test_lease_on_missing_key_ignores_removals_of_other_keys() -> None:
     keys = (b"%d" % number for number in range(10**6))
-    other = next(key for key in keys if (hash_of(key) - hash_of(b"k")) % REMOVAL_BUCKETS == 0)
+    other = next(key for key in keys if (hash_of(key, 0) - hash_of(b"k", 0)) % REMOVAL_BUCKETS == 0)
     assert is_stored_after(False, Set(other, b"1"), Delete(other))
 
 

@@ -124,8 +124,8 @@ def test_scan_pauses_when_the_tick_is_exhausted(monkeypatch: pytest.MonkeyPatch)
 def test_scan_returns_keys_with_same_position_together() -> None:
     seen: dict[int, bytes] = {}
     keys = (b"%d" % number for number in count())
-    second = next(key for key in keys if seen.setdefault(scan_position(key), key) != key)
-    pair = sorted((seen[scan_position(second)], second))
+    second = next(key for key in keys if seen.setdefault(scan_position(key, 0), key) != key)
+    pair = sorted((seen[scan_position(second, 0)], second))
     assert decode_keys(run(machine_with(pair), Scan(0, 1)).value) == pair
 
 

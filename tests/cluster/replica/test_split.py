@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from unittest.mock import ANY
 
 import pytest
 
@@ -339,7 +340,7 @@ def test_inherited_epoch_does_not_admit_a_stale_handoff() -> None:
     for group in (1, 2):
         split = replica(stage, "n3", group).split
         split._offer = HandoffOffer(group, 7, 0)
-        assert split._next_adopt() == Adopt(arc_of(group, 3))
+        assert split._next_adopt() == Adopt(arc_of(group, 3), seed=ANY)
 
 
 def test_child_waits_for_handoff_of_forced_parent(monkeypatch: pytest.MonkeyPatch) -> None:

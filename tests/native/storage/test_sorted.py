@@ -28,7 +28,7 @@ def small_pages() -> Iterator[None]:
 
 def assert_indexed(table: AnyTable) -> None:
     for hashed in (False, True):
-        expected = sorted(index_item(key, hashed) for key, _ in rows(table))
+        expected = sorted(index_item(key, hashed, 0) for key, _ in rows(table))
         assert table.walk(hashed, 0, b"", 10**6) == expected
 
 
@@ -55,7 +55,7 @@ def test_index_equals_python_specification() -> None:
             assert_indexed(native)
             _frozen = native.freeze()  # makes writes replace the entries
         for hashed in (False, True):
-            query = hashed, *index_item(key, hashed), rng.randrange(50)
+            query = hashed, *index_item(key, hashed, 0), rng.randrange(50)
             assert native.walk(*query) == python.walk(*query)
 
 

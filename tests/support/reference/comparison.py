@@ -25,6 +25,8 @@ class Comparison:
 
     def __init__(self, *, encoded: bool = False) -> None:
         self.machine, self.model, self._encoded = Machine(), ReferenceModel(), encoded
+        self.model.seed = 2**62 + 1
+        self.machine.cache.set_seed(self.model.seed)
 
     def apply(
         self, command: LogCommand, *, late: bool = False, staged: bool = False
@@ -101,7 +103,7 @@ class Comparison:
             if key in model.changed and not 0 < deadline <= model.time_ms:
                 assert machine.read(key) == model.read(key), key
         for hashed in (False, True):
-            items = sorted(index_item(key, hashed) for key in model.entries)
+            items = sorted(index_item(key, hashed, model.seed) for key in model.entries)
             assert table.walk(hashed, 0, b"", INDEX_PAGE) == items[:INDEX_PAGE]
         if not machine.cache.changing_policy:
             assert table.pinned_bytes == model.protected_bytes
@@ -112,7 +114,7 @@ class Comparison:
         machine, model, participant = self.machine, self.model, self.machine.participant
         assert (machine.settings, machine.cache.users) == (model.settings, model.users)
         assert machine.sessions.count == len(model.sessions)
-        assert machine.sessions.clients.records.version == model.horizons[CLIENT_PREFIX]
+        assert machine.sessions.clients.horizons == model.horizons[CLIENT_PREFIX]
         assert len(participant.locks) == sum(len(each.locked) for each in model.prepared.values())
         assert participant.prepared.keys() == model.prepared.keys()
         assert participant.outcomes == model.outcomes

@@ -27,6 +27,7 @@ from jepsen_like.clients.collections import (
 from jepsen_like.clients.keys import COLLECTIONS
 from raftcache.cache.databases import PREFIXES
 from raftcache.cache.engine.records import pages
+from raftcache.cache.engine.sessions import SPARE_OFFSET_US
 from raftcache.cache.errors import RedisError
 from raftcache.cache.ops import (
     Adopt,
@@ -190,7 +191,10 @@ class EntryGenerator:
         writes = rng.choice((pushes, (Incr(name), Delete(name))))
         prefix, model = rng.choice(SESSION_KINDS), self._model
         now_us = 1000 * (model.time_ms + model.epoch_ms)
-        base = rng.choice((now_us, now_us, 2 * now_us, model.horizons[prefix])) if prefix else 1
+        edges = [date for own in model.horizons[prefix].spans.values() for date in own[-1]]
+        unusual = 2 * now_us, now_us + SPARE_OFFSET_US, rng.randint(0, now_us), model.started_us
+        base = rng.choice((now_us, rng.choice((*unusual, *edges)))) if prefix else 1
+        prefix += rng.choice((b"", b"user 1 "))
         return [
             Idempotent(prefix + name, min(base, 2**62) + rng.randint(0, 1), op)
             for op in rng.choices(writes, (3, 1), k=4)

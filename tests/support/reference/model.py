@@ -22,7 +22,6 @@ from contextlib import suppress
 from itertools import chain, repeat
 from typing import Any, Final, NamedTuple
 
-import mmh3
 from msgspec import msgpack
 from msgspec.structs import astuple, replace
 
@@ -92,6 +91,7 @@ from raftcache.cache.ops import (
     WriteUsers,
 )
 from raftcache.cache.types.collection import Collection, pack
+from raftcache.cache.types.hashing import hash_in_python
 from raftcache.compat.redis.commands import COMMANDS_BY_NAME, Expiry, StringUpdate
 from raftcache.compat.redis.commands.replies import encode_reply
 from raftcache.compat.redis.evaluation.execute import HANDLER_BUGS
@@ -143,7 +143,7 @@ _MAY_MISS: Final = (Get, Export, Inspect, Delete, Expire, Rewrite)
 _INHERITED: Final = (
     *("entries", "used", "protected_bytes", "condemned", "_protected", "_order", "_order_known"),
     *("time_ms", "epoch_ms", "_next_deadline", "removed_versions", "cleared", "refresh_leases"),
-    *("sessions", "large_results", "horizons", "_unplaced"),
+    *("sessions", "large_results", "horizons", "started_us", "seed", "_unplaced"),
 )
 """The attributes of ``ReferenceModel`` that a child takes unchanged from the handoff."""
 
@@ -210,6 +210,7 @@ class ReferenceModel(SessionModel):
         """``(until_ms, committed)`` of each transaction that aborted or committed in all groups."""
         self.vote_receipts: dict[bytes, vote_receipts.VoteReceipt] = {}
         """Vote receipts, oldest first. Their encoding is taken from the production code."""
+        self.seed = 0
         self.fence = self.receipt_horizon = 0
         self.removed_versions: dict[int, int] = {}
         """Highest version of any removed entry, by ``cell_of`` its key. See ``absent_since``."""
@@ -395,6 +396,8 @@ class ReferenceModel(SessionModel):
             case Adopt() if self.arc == NO_ARC:
                 if op.handoff:
                     self._adopt(self.handoffs.pop(op.handoff))
+                else:
+                    self.seed = op.seed
                 self.arc = op.arc
             case _:
                 return Result(Status.PRECONDITION_FAILED)
@@ -588,15 +591,15 @@ class ReferenceModel(SessionModel):
         if self._evaluated is not None:  # an evaluation tracks removals by key, not by bucket
             self._evaluated.add(key)
             return
-        self.removed_versions[cell_of(key)] = max(
-            version, self.removed_versions.get(cell_of(key), 0)
+        self.removed_versions[cell_of(key, self.seed)] = max(
+            version, self.removed_versions.get(cell_of(key, self.seed), 0)
         )
 
     def absent_since(self, key: bytes) -> int:
         """Return a version since which the missing ``key`` has certainly been absent."""
         if key in (self._evaluated or ()):
             return self.version
-        return max(self.cleared, self.removed_versions.get(cell_of(key), 0))
+        return max(self.cleared, self.removed_versions.get(cell_of(key, self.seed), 0))
 
     def _is_unchanged(self, key: bytes, mark: int) -> bool:
         """Return whether ``key`` has version ``mark``, or is missing since version ``~mark``."""
@@ -1452,10 +1455,9 @@ def _grows(op: Any) -> bool:
     return op.copy if type(op) is Move else type(op) in _GROWING_TYPES
 
 
-def cell_of(key: bytes) -> int:
+def cell_of(key: bytes, seed: int) -> int:
     """Return the hash bucket of ``key`` in ``ReferenceModel.removed_versions``."""
-    hashed: int = mmh3.hash64(key, signed=False)[0]
-    return hashed % removal_cells()
+    return hash_in_python(key, seed) % removal_cells()
 
 
 def keys_of(op: Any) -> list[bytes]:

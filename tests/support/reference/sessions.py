@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any, Final, NamedTuple
 
 from raftcache.cache.engine import sessions as real
+from raftcache.cache.engine.horizons import MARGIN_US, MIN_GAP_US, Horizons
 from raftcache.cache.ops import INT64_MAX, Configure, Result, Status
 
 PLAIN: Final = b""
@@ -67,13 +68,20 @@ class SessionModel:
         self.sessions: dict[bytes, ReferenceSession] = {}
         """The records by name, least recently used first."""
         self.large_results: dict[bytes, ReferenceSession] = {}
-        self.horizons = dict.fromkeys(KINDS, 0)
+        self.horizons = {kind: Horizons() for kind in KINDS}
+        self.started_us = 0
 
     def _start_sessions(self, epoch_ms: int) -> None:
-        self._raise_horizon(real.CLIENT_PREFIX, 1000 * min(epoch_ms, real.MAX_DATE_MS))
+        self.started_us = 1000 * min(epoch_ms, real.MAX_DATE_MS)
 
-    def _raise_horizon(self, kind: bytes, date: int) -> None:
-        self.horizons[kind] = max(self.horizons[kind], date)
+    def _own_horizons(self, kind: bytes) -> Horizons:
+        """Return horizons that no copy of the model shares."""
+        self.horizons[kind] = self.horizons[kind].copy()
+        return self.horizons[kind]
+
+    @property
+    def _now_us(self) -> int:
+        return 1000 * min(self.time_ms + self.epoch_ms, real.MAX_DATE_MS)
 
     def _is_full(self) -> bool:
         plain, limits = of_kind(self.sessions, PLAIN), limits_of(PLAIN, self.settings)
@@ -84,11 +92,19 @@ class SessionModel:
         kind, is_new = kind_of(name), name not in self.sessions
         if kind == PLAIN:
             return Result(Status.SESSIONS_FULL) if is_new and self._is_full() else None
-        first = self.horizons[kind] + 1
-        now_us = max(first, 1000 * min(self.time_ms + self.epoch_ms, real.MAX_DATE_MS))
-        if first * is_new <= seq <= now_us + limits_of(kind, self.settings).ahead_us:
+        limits, now_us = limits_of(kind, self.settings), self._now_us
+        first = 1 + self.started_us * (kind == real.CLIENT_PREFIX)
+        if first - 1 > now_us + MIN_GAP_US:
+            first = 1 + 1000 * self.epoch_ms
+        next_open, last = self.horizons[kind].next_open, now_us + limits.ahead_us
+        offered = next_open(name, max(first, now_us))
+        if offered > last + MARGIN_US:
+            offered = next_open(name, max(first, now_us) + real.SPARE_OFFSET_US)
+        first_spare = now_us - 1000 * limits.ttl_ms + real.SPARE_OFFSET_US
+        date = seq - real.SPARE_OFFSET_US * (seq >= first_spare)
+        if seq == offered or (first <= date <= last and next_open(name, seq) == seq):
             return None
-        return Result(Status.DATE_REJECTED, number=now_us)
+        return Result(Status.DATE_REJECTED, number=offered)
 
     def _until_ms(self, name: bytes) -> int:
         until_ms = self.time_ms + limits_of(kind_of(name), self.settings).ttl_ms
@@ -120,7 +136,9 @@ class SessionModel:
             self.large_results.pop(name, None)
             self.large_results[name] = session
             session = session._replace(result=None, size=overhead)
-        self.sessions.pop(name, None)
+        old = self.sessions.pop(name, None)
+        if kind_of(name) != PLAIN:
+            self._own_horizons(kind_of(name)).add(name, seq, old.seq if old else 0, self._now_us)
         self.sessions[name] = session._replace(size=session.size + HEAD_BYTES)
 
     def _drop_sessions(self, *, expired: bool = True) -> None:
@@ -136,7 +154,7 @@ class SessionModel:
                 if fits and oldest.until_ms > now_ms:
                     break
                 del records[name], self.sessions[name]
-                self._raise_horizon(kind, oldest.seq)
+                self._own_horizons(kind).close(name, oldest.seq)
             for name, oldest in [*results.items()]:
                 if size_of(results) <= limits.max_results_bytes and oldest.until_ms > now_ms:
                     break

@@ -277,7 +277,7 @@ class ClusterOverlay(Overlay):
             settings, _NO_SESSIONS, (), now_ms, 0, UNCOMMITTED, lambda key: True, claim
         )
         self.deferred = None
-        self._dates: set[int] = set()
+        self._dates: set[str] = set()
         """The Unix expiration times of the stored keys that the commands have accessed."""
 
     @property
@@ -302,7 +302,7 @@ class ClusterOverlay(Overlay):
         if value is None:
             return None
         deadline = self.cache.time_ms + max(read.ttl_ms, 1) if read.number else 0
-        self._dates.add(read.number)
+        self._dates.add(str(read.number))  # clients could choose integers that collide
         flags = read.flags if type(value) is bytes else 0
         return Entry(value, read.version, deadline, flags, read.number, read.token)
 
@@ -323,7 +323,8 @@ class ClusterOverlay(Overlay):
             return replace(change, ttl_ms=KEEP_TTL)
         # An expiration that was inherited, as by a rename, keeps its remaining TTL, because groups
         # may convert the same Unix time differently.
-        return change if not new.date or new.date in self._dates else replace(change, ttl_ms=0)
+        keeps_ttl = not new.date or str(new.date) in self._dates
+        return change if keeps_ttl else replace(change, ttl_ms=0)
 
     def parts(self) -> list[tuple[int, Effects]]:
         """Split the effects into slices, in group order."""

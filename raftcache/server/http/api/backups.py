@@ -11,9 +11,9 @@ import contextlib
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
+from hashlib import sha256
 from typing import Annotated, Final
 
-import mmh3
 import msgspec
 from aiohttp import web
 from msgspec import Meta
@@ -561,7 +561,7 @@ async def restore(request: web.Request, query: RestoreQuery) -> web.Response:
     session = scope_to_user(request, b"restore\1" + query.session.encode())
     if query.dated:  # a partly stored page cannot be redated, so clients must not displace it
         session = RESTORE_PREFIX + session
-    whole = mmh3.mmh3_x64_128_digest(body)
+    whole = sha256(body).digest()
     deadline, results = deadline_of(request, query), [ARC_SPLIT]
     while ARC_SPLIT in results:
         slots, parts, ops = service.topology.slots, dict[int, list[Record]](), {}

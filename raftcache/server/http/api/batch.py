@@ -130,7 +130,7 @@ class BatchResult(msgspec.Struct, omit_defaults=True):
         ),
     ] = ""
     time_us: Annotated[
-        int, Meta(description="For `date_rejected`, the cluster time in microseconds.")
+        int, Meta(description="For `date_rejected`, an acceptable `Idempotency-Time`.")
     ] = 0
 
 

@@ -74,7 +74,7 @@ def test_sscan_continues_on_another_replica_despite_writes() -> None:
 def test_scan_page_never_splits_equal_hashes() -> None:
     elements = Elements()
     for key in (b"\0\0\0\1a", b"\0\0\0\1b", b"\0\0\0\2c"):
-        elements.put(key)
+        elements.put(bytes(2) + key)
     assert page(elements, 0, 1) == ([(b"a", b""), (b"b", b"")], 2)
     assert page(elements, 2, 1) == ([(b"c", b"")], 0)
     assert page(elements, 2**64 - 1, 1) == ([], 0)
