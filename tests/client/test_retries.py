@@ -13,7 +13,9 @@ import pytest
 
 from raftcache import AsyncClient, Client, OutcomeUnknown
 from raftcache.client.connection import Connection, Response
+from raftcache.client.dispatcher import Dispatcher
 from raftcache.client.drivers import System
+from raftcache.client.pool import ProcessState
 from raftcache.testing.cluster import Cluster
 from tests.support.cli.stub import StubFactory
 
@@ -105,11 +107,11 @@ def test_cross_group_batch_reports_an_acceptable_date(url: str) -> None:
     assert send(time_us)["value"] == 1
 
 
-def test_key_with_a_future_date_is_not_reused(stub: StubFactory) -> None:
-    client = Client((node := stub(200, ETag='"1"')).url, discover=False)
-    client._pool._process.sessions.append((b"excursion", 2**60))
-    client.set("k", "v")
-    assert int(node.requests[-1].headers["Idempotency-Time"]) < 2**60
+def test_key_with_a_future_date_is_not_reused() -> None:
+    process = ProcessState()
+    process.sessions.append((b"excursion", 2**60))
+    key, date = Dispatcher("http://localhost:1", {}).take_session(process)
+    assert key != b"excursion" and date < 2**60
 
 
 def test_write_in_doubt_is_not_redated(stub: StubFactory) -> None:
