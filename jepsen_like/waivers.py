@@ -18,6 +18,8 @@ WAIVERS: Final = {
     "timeout extended": "reference/redis-compatibility.md#large-commands",
     # Keys
     "group clock behind": "concepts/eviction.md#expiration",
+    "downtime unknown with a wrong clock": _INTOLERABLE,
+    "majority of the wall clocks stepped": _INTOLERABLE,
     # Clients' observations
     "message of a script lost": "reference/redis-compatibility.md#exceptions",
     "revoked permission within its lease": _WEAKER,

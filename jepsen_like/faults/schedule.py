@@ -40,11 +40,13 @@ FAMILIES: Final = (
     "crash-kill",
     "crash-power",
     "crash-all",
+    "crash-outage",
     "crash-loop",
     "stop",
     "pause",
     "slow",
     "clock-jump",
+    "clock-excursion",
     "clock-drift",
     "transfer",
     "transfer-storm",
@@ -95,6 +97,8 @@ NEEDS_PEERS: Final = (
 """Families that affect peer traffic, or cause damage that only another replica can repair."""
 
 MIN_DURATION_S: Final = {
+    "crash-outage": 4.0,
+    "clock-excursion": 1.5,
     "snapshot": 1.0,
     "amnesia": 2.0,
     "triggered": 1.0,

@@ -196,6 +196,10 @@ class Observer:
     def on_member_list(self, node: SimNode, before: dict[str, MemberEntry]) -> None:
         """Handle a membership list update on ``node``. ``before`` is the previous list."""
 
+    def may_count_downtime(self) -> bool:
+        """Return whether a new leader's ``GroupClock.skip`` takes effect."""
+        return True
+
     def on_dispensable(self, node: SimNode) -> None:
         """Handle a stopping ``node`` determining that its exit will not lose data."""
 
@@ -422,6 +426,14 @@ class SimNode(Node):
         reconfigure, applied = raft.replication.reconfigure, journal.configurations.on_applied
         append, transfer = journal.append, raft.transfers.begin
 
+        clock, skip = raft.machine.clock, raft.machine.clock.skip
+
+        def traced_skip(lost_ms: int) -> None:
+            if self._sim.observer.may_count_downtime():
+                skip(lost_ms)
+
+        clock.skip = traced_skip  # type: ignore[method-assign]
+
         def traced_append(command: bytes, term: int) -> int:
             index = append(command, term)
             if raft.is_leader:
@@ -641,6 +653,8 @@ class Cluster:
         """The process that runs all clients, if there are any."""
         self.wall_offsets = dict.fromkeys(machines, 0.0)
         """Wall-clock offset of each machine in seconds. It persists across restarts."""
+        self.stepped_clocks: set[str] = set()
+        """The machines whose wall clock has ever been stepped."""
         self._cpu_costs = dict.fromkeys(machines, (0.0, 0.0))
         self.observer = Observer()
         self.counts: Counter[str] = Counter()
@@ -689,7 +703,7 @@ class Cluster:
         """Nodes without the C extension. Both implementations must produce identical replicas."""
         drift = rng.choice((0.0, 0.01))
         self._rates = {name: 1.0 + rng.uniform(-drift, drift) for name in self.names}
-        self.max_clock_rate = max(self._rates.values())
+        self.max_clock_rate = max(1.0, *self._rates.values())
         """Highest clock rate so far, in local seconds per simulated second."""
         self.small_memory = groups > 1 and rng.random() < 0.3
         """Whether nodes have ``SMALL_MEMORY``, so that groups from ``first_filled_group`` evict."""
@@ -754,6 +768,14 @@ class Cluster:
         if isinstance(error, InjectedError):
             self.crash(name, power=False)
             self.scheduler.call_later(ABORT_RESTART_S, self.start, name)
+
+    def step_clock(self, name: str, seconds: float) -> None:
+        """Step a machine's wall clock, even if its node is down."""
+        self.scheduler.log(name, f"wall clock jumps by {seconds:g} s")
+        self.wall_offsets[name] += seconds
+        self.stepped_clocks.add(name)
+        if (process := self.process(name)) is not None:
+            process.clock.jump(seconds)
 
     def slow(self, name: str, seconds: float, entry_seconds: float = 0.0) -> None:
         """Charge ``seconds`` per callback and ``entry_seconds`` per entry, even after restarts."""

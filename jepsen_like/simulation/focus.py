@@ -136,7 +136,7 @@ TESTERS: Final[Mapping[str, Focus]] = {
     ),
     "ttl": Focus(
         clients=lambda run: [SimTtlClient(run.cluster, run.target)],
-        faults=("clock", "crash-all", "partition-leader", "snapshot"),
+        faults=("clock", "crash-all", "crash-outage", "partition-leader", "snapshot"),
         rate=0.0,
     ),
     "ledgers": Focus(

@@ -41,6 +41,10 @@ SLACK_MS: Final = 2.0
 """Timing tolerance for the millisecond resolution of clocks."""
 PROMPT_REPLY_S: Final = 0.05
 """A slower ``PTTL`` reply may be too high, because a slow node may lag behind the group clock."""
+ELECTION_LAG_MS: Final = 1000.0
+"""How much one election or restart may extend a TTL."""
+RESTART_INTERVAL_S: Final = 5.0
+"""Assumed time between the restarts of a group whose terms are not observable."""
 MAX_CLOCK_LAG_MS: Final = 200.0
 """How much too high a TTL may be, because a follower's group clock lags behind the leader's.
 
@@ -150,6 +154,11 @@ class TtlClient(SelfCheckingClient):
         del key
         return None
 
+    def _max_extension_ms(self, key: str, term: object, age_s: float) -> float:
+        """Return by how much the elections since ``term`` may have extended a TTL."""
+        del key, term
+        return ELECTION_LAG_MS * (1 + age_s // RESTART_INTERVAL_S)
+
     async def _step(self) -> None:
         key, ttl_ms = next(self._names), self._random.randint(*TTL_MS)
         began, term = self._host.time_s, self._term(key)
@@ -179,7 +188,8 @@ class TtlClient(SelfCheckingClient):
         stable = term is not None and self._term(key) == term and now - began < PROMPT_REPLY_S
         max_ms = max(max_ms, MAX_CLOCK_LAG_MS)
         if remaining_ms > max_ms and waive(self._host.counts, "group clock behind", not stable):
-            max_ms = ttl_ms + SLACK_MS  # the clock can pause, but never precedes a log entry
+            max_ms += self._max_extension_ms(key, term, now - earliest)
+            max_ms = min(max_ms, ttl_ms + SLACK_MS)  # the clock never precedes a log entry
         self._host.counts["TTL checks"] += 1
         if not min_ms <= remaining_ms <= max_ms:
             self._host.violation(

@@ -567,6 +567,12 @@ class RaiseVersion(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=8
     version: int
 
 
+class BoundEpoch(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=104):
+    """Set ``Cache.max_epoch_ms`` (see ``cluster.replica.downtime``)."""
+
+    max_epoch_ms: int
+
+
 class Evict(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=103):
     """Evict ``keys`` and touch ``held`` (see ``cluster.replica.near_eviction``).
 
@@ -969,6 +975,7 @@ Write = (
     Simple
     | Clear
     | RaiseVersion
+    | BoundEpoch
     | ConfigOverride
     | TakeRefreshLease
     | ReleaseRefreshLease

@@ -46,7 +46,7 @@ class Ticket(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """The identity of one attempt to forward a ``SEQUENCE`` batch (see ``txn.resolver``)."""
 
     stamp: int
-    """The cluster time in microseconds, strictly increasing per sender."""
+    """From ``ClusterClock.stamp_us``, and strictly increasing per sender."""
     sender: int
     """A random ID of the sending process."""
 
@@ -259,6 +259,8 @@ class TimeRequest(Message, tag=10):
     sent: float
     wall: float
     time: float
+    stamp_us: int = 0
+    """A lower bound for the receiver's stamps."""
 
 
 class TimeReply(Message, tag=11):

@@ -1,7 +1,7 @@
 """The group clock, which drives key expiration and is preserved across leader changes.
 
 Each Raft group has its own replicated monotonic clock, which counts milliseconds since the group
-was created. It does not advance while all replicas are down.
+was created. A new leader adds the time that it has lost in a restart (``skip``).
 
 The leader includes its reading of the group clock in every log entry (the entry's timestamp) and in
 every AppendEntries message. The state machine expires keys by *state machine time*, the highest log
@@ -55,6 +55,8 @@ class GroupClock:
         self._term = _NO_TERM
         self._applied_ms = 0
         self.stopped = False
+        self.unverified = False
+        """Whether the clock may have lost time. A leader then confirms no reads."""
         self._synced_ms, self._synced_at = self._base_ms, self._base_at
         """The reading that the last ``sync`` used, and its local monotonic time."""
 
@@ -64,6 +66,11 @@ class GroupClock:
     def at_ms(self, now: float) -> int:
         """Return the group clock's reading at the local monotonic time ``now``."""
         return 0 if self.stopped else int(self._base_ms + (now - self._base_at) * 1000.0)
+
+    @property
+    def is_synced(self) -> bool:
+        """Whether a leader's reading has arrived since the last ``reset``."""
+        return self._term != _NO_TERM
 
     def sync(self, term: int, reading_ms: int) -> None:
         """Adopt a reading from the leader of ``term``.
@@ -88,9 +95,13 @@ class GroupClock:
         if time_ms > self.at_ms(now):
             self._base_ms, self._base_at = float(time_ms), now
 
+    def skip(self, lost_ms: int) -> None:
+        """Add time that has certainly passed without being counted."""
+        self._base_ms += lost_ms
+
     def start(self, time_ms: int) -> None:
         """Run from ``time_ms``, unless a leader's reading has arrived while ``stopped``."""
-        if self._term == _NO_TERM:
+        if not self.is_synced:
             self.reset(max(1, time_ms))
 
     def reset(self, time_ms: int, elapsed_ms: int = 0) -> None:

@@ -25,8 +25,9 @@ EPOCH: Final = 1_700_000_000.0
 class Clock:
     """The monotonic clock (``now``) and the wall clock (``wall``) of a process.
 
-    Both advance by ``rate`` seconds per simulated second. A timer's deadline is converted to
-    simulated time when it is set, so later rate changes do not affect it.
+    The former advances by ``rate`` seconds per simulated second. As under NTP, the latter does not
+    drift. A timer's deadline is converted to simulated time when it is set, so later rate changes
+    do not affect it.
     """
 
     def __init__(self, scheduler: Scheduler, offset: float, rate: float = 1.0) -> None:
@@ -34,17 +35,17 @@ class Clock:
         self._base = offset
         self._since = scheduler.now
         self.rate = rate
-        self._wall_offset = EPOCH + scheduler.now - offset
+        self._wall_offset = EPOCH
 
     def now(self) -> float:
         return self._base + (self._scheduler.now - self._since) * self.rate
 
     def wall(self) -> float:
         """Return the wall-clock time in Unix seconds."""
-        return self.now() + self._wall_offset
+        return self._scheduler.now + self._wall_offset
 
     def set_rate(self, rate: float) -> None:
-        """Change the rate of the monotonic clock and the wall clock without making either jump."""
+        """Change the rate of the monotonic clock without making it jump."""
         self._base = self.now()
         self._since = self._scheduler.now
         self.rate = rate

@@ -88,16 +88,20 @@ def _slow(context: FaultContext, rng: random.Random, seconds: float, victim: str
 
 def _jump(context: FaultContext, rng: random.Random, seconds: float) -> None:
     """Step a node's wall clock. The offset persists across restarts."""
-    process = context.cluster.process(context.victim(rng))
-    if process is not None:
-        seconds = rng.choice((-3600.0, -1.0, 1.0, 3600.0))
-        process.clock.jump(seconds)
-        context.cluster.wall_offsets[process.name] += seconds
-        context.log(f"wall clock of {process.name} jumps by {seconds:g} s")
+    del seconds
+    context.cluster.step_clock(context.victim(rng), rng.choice((-3600.0, -1.0, 1.0, 3600.0)))
+
+
+def _excursion(context: FaultContext, rng: random.Random, seconds: float) -> None:
+    """Step all wall clocks and later correct them, as a bad NTP source does."""
+    error_s = rng.choice((-3600.0, 3600.0, 3600.0))
+    for name in context.cluster.names:
+        context.cluster.step_clock(name, error_s)
+        context.after(seconds, partial(context.cluster.step_clock, name, -error_s))
 
 
 def _drift(context: FaultContext, rng: random.Random, seconds: float) -> None:
-    """Make a node's clocks drift by up to 2% until it exits or its drift is changed again."""
+    """Make a node's monotonic clock drift by up to 2% until it exits or drifts anew."""
     del seconds
     process = context.cluster.process(context.victim(rng))
     if process is not None:
@@ -110,10 +114,12 @@ ACTIONS: Final[dict[str, FaultAction]] = {
     "crash-kill": partial(_crash_some, power=False),
     "crash-power": partial(_crash_some, power=True),
     "crash-all": _crash_all,
+    "crash-outage": _crash_all,
     "crash-loop": _crash_loop,
     "stop": _stop,
     "pause": _pause,
     "slow": _slow,
     "clock-jump": _jump,
+    "clock-excursion": _excursion,
     "clock-drift": _drift,
 }

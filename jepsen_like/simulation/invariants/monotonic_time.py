@@ -1,7 +1,8 @@
 """Checker that cluster time, the Unix time that all nodes share, is nearly monotonic.
 
 A client that switches between nodes must never see cluster time decrease by more than
-``MAX_REGRESSION_S``, regardless of wall-clock faults. See ``raftcache.cluster.metadata.clock``.
+``MAX_REGRESSION_S``, unless a majority of the wall clocks has been stepped. See
+``raftcache.cluster.metadata.clock``.
 """
 
 from __future__ import annotations
@@ -9,9 +10,11 @@ from __future__ import annotations
 from typing import Final
 
 from jepsen_like.simulation.cluster import Cluster
+from jepsen_like.waivers import waive
 from raftcache.cluster.metadata.clock import (
     POLL_INTERVAL_S,
     SLEW_RATE,
+    STEP_BACK_THRESHOLD_S,
     STEP_THRESHOLD_S,
     TARGET_UNCERTAINTY_S,
 )
@@ -34,6 +37,21 @@ class MonotonicTimeChecker:
         self._checked_at = self._settled_at = 0.0
         self._time_lost = False
         """Whether no running node knew the cluster time at the last check."""
+        self._majority_stepped = False
+
+    def waives_step(self) -> bool:
+        """Return whether the stepped wall clocks have ever been enough for a group's majority."""
+        return waive(
+            self._cluster.counts,
+            "majority of the wall clocks stepped",
+            self._has_majority_stepped(),
+        )
+
+    def _has_majority_stepped(self) -> bool:
+        if (count := len(self._cluster.stepped_clocks)) and not self._majority_stepped:
+            rafts = (x.raft for node in self._cluster.nodes.values() for x in node.hosted.values())
+            self._majority_stepped = any(x.is_leader and x.majority <= count for x in rafts)
+        return self._majority_stepped
 
     def check(self) -> None:
         """Check that no node's cluster time is too far behind the highest value so far."""
@@ -41,6 +59,7 @@ class MonotonicTimeChecker:
         now, latest = scheduler.now, self._latest
         expected = latest + 2 * (now - self._checked_at)
         self._checked_at = now
+        self._has_majority_stepped()
         if not any(node.clock.known for node in self._cluster.nodes.values()):
             self._time_lost = True
             return
@@ -52,6 +71,9 @@ class MonotonicTimeChecker:
                 continue
             reported = node.wall()
             if reported > expected + STEP_THRESHOLD_S / 2:
+                self._settled_at = now + JUMP_PROPAGATION_S
+            elif reported < latest - STEP_BACK_THRESHOLD_S / 2 and self.waives_step():
+                self._latest = latest = reported
                 self._settled_at = now + JUMP_PROPAGATION_S
             elif reported < latest - MAX_REGRESSION_S and now >= self._settled_at:
                 scheduler.violation(

@@ -111,6 +111,10 @@ class InvariantChecker(Observer):
         if self._durability is not None:
             self._durability.on_message(node, sender, message)
 
+    def may_count_downtime(self) -> bool:
+        """Suppress the documented early expiration, which all checkers would have to allow for."""
+        return not self._monotonic_time.waives_step()
+
     def on_forwarding(
         self, node: SimNode, sender: str, message: Forward | Resolve | ForwardReply
     ) -> None:

@@ -14,7 +14,7 @@ with big-endian integers:
 Frame kinds and their payloads:
 
 1. Header, always first: [settings, time_ms, version, entries, split, ghosts, sessions, epoch_ms,
-   pinned, before, rule, condemned, seed].
+   pinned, before, rule, condemned, seed, max_epoch_ms].
 
    - settings: the ``ops.Configure`` settings.
    - time_ms: the group clock (replicated, monotonic milliseconds since the group was created) at
@@ -31,6 +31,7 @@ Frame kinds and their payloads:
      (see ``store.EvictionRule``).
    - condemned: the number of condemned entries among ``entries``.
    - seed: the hash seed.
+   - max_epoch_ms: an upper bound for the true ``epoch_ms``, or 0.
 
 2. Evictable entries in eviction order, as columns: [keys, values, versions, deadlines, marks,
    flags, dates, tokens]. Marks are the access counts of LFU and S3-FIFO, and empty for other
@@ -169,6 +170,7 @@ class _Header(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_field
     rule: EvictionRule | None
     condemned: int = 0
     seed: HashSeed = 0
+    max_epoch_ms: _Epoch = 0
 
 
 def write(state: MachineState) -> Iterator[bytes]:
@@ -192,6 +194,7 @@ def write(state: MachineState) -> Iterator[bytes]:
         None if cache.rule == configured_rule else cache.rule,
         frozen.condemned,
         table.seed,
+        cache.max_epoch_ms,
     )
     horizons = state.sessions.copy_horizons()
     prepared = DictCopy(state.participant.prepared)
@@ -491,7 +494,7 @@ class SnapshotReader:
         cache.configure(effective)
         if effective != head.settings:
             cache.next_rule = head.settings.policy, head.settings.no_evict_prefixes
-        cache.epoch_ms = head.epoch_ms
+        cache.epoch_ms, cache.max_epoch_ms = head.epoch_ms, head.max_epoch_ms
         for each, (_, started_us) in zip(self._sessions.tables, head.sessions, strict=True):
             each.version = started_us
         table = cache.table

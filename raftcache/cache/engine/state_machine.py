@@ -58,6 +58,7 @@ from raftcache.cache.ops import (
     AcquireLease,
     Adopt,
     Atomic,
+    BoundEpoch,
     Clear,
     ConfigOverride,
     Configure,
@@ -578,6 +579,9 @@ class Machine:
                 return Result(Status.OK)
             case RaiseVersion():
                 self.cache.raise_version(op.version)
+                return Result(Status.OK)
+            case BoundEpoch():
+                self.cache.max_epoch_ms = min(max(0, op.max_epoch_ms), MAX_TTL_MS)
                 return Result(Status.OK)
             case WriteUsers():
                 if op.known != self.cache.users[:DIGEST_BYTES]:

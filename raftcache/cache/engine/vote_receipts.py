@@ -79,6 +79,11 @@ class VoteReceipts:
         self.horizon = 0
         """The highest stamp of any discarded receipt."""
 
+    @property
+    def last_stamp(self) -> int:
+        """The highest stamp that the group has seen."""
+        return max(self.fence, self.horizon, *[each.stamps[1] for each in self.table.values()])
+
     def add(self, receipt: VoteReceipt) -> None:
         """Store ``receipt`` unless its vote has one. The next log entry enforces the limits."""
         if receipt.txn not in self.table:

@@ -100,6 +100,8 @@ class Cache:
         """A change that waits until ``classify`` has completed the previous one."""
         self.epoch_ms = 0
         """The Unix time at which the group clock was 0."""
+        self.max_epoch_ms = 0
+        """The latest that this time can be while the wall clocks disagree, otherwise 0."""
         self.discarded: deque[IncrementallyFreed] = deque()
         """Discarded objects whose memory ``reclaim`` has not freed yet."""
         self._blocked = 0
@@ -392,6 +394,7 @@ class Cache:
         child = self._end_sweep()
         assert child is not None
         self.arc, child.epoch_ms = (self.arc[0], child.arc[0]), self.epoch_ms
+        child.max_epoch_ms = self.max_epoch_ms
         child.table.version, child.table.cleared = self.table.version, self.table.cleared
         removals = child.table.removals
         for bucket, version in self.table.removals.items():

@@ -5,13 +5,17 @@ and in expiration times. Wall clocks differ between hosts and can jump. The lead
 therefore the time source, and the other nodes poll it every ``POLL_INTERVAL_S``. As in NTP, half of
 the round trip is attributed to the reply.
 
-- **Cluster time never goes backward**, on any node or across leader changes. A new leader continues
+- **Cluster time follows a majority of the wall clocks**, so one wrong clock has no effect. Polls go
+  to all nodes and carry the sender's wall clock. The time is slewed toward the majority, and is
+  stepped when that is far ahead, for example after all hosts were suspended.
+- **Cluster time goes backward only if a majority stays far behind** for ``STEP_BACK_DELAY_S``.
+  Every node measures that delay, so a leader change does not restart it. A new leader continues
   from the cluster time that it has received or, after a full restart, from the time in the log of
   group 0. Nodes differ by at most half a round trip, plus ``SLEW_RATE`` times the age of their last
   poll.
-- **Cluster time follows a majority of the wall clocks** of group 0's nodes, so one wrong clock has
-  no effect. It is slewed toward those clocks, and is stepped only when they are far ahead, for
-  example after all hosts were suspended.
+- **Stamps never go backward.** A *stamp* is the cluster time, except that it absorbs a step back at
+  ``SLEW_RATE``. Versions and tickets derive from stamps. Polls spread the highest one, and after a
+  full restart, leaders recover it from their groups' state.
 
 Keys expire by a different clock: each group's replicated monotonic clock, which counts milliseconds
 since the group was created. To convert between the two, the group's log records the cluster time at
@@ -21,15 +25,18 @@ which that clock read 0 (see ``Cache.epoch_ms``).
 from __future__ import annotations
 
 from collections.abc import Mapping
+from math import inf
 from typing import Final
 
 import structlog
 
 from raftcache.cluster.dispatch import NodeEvent, handles, next_multiple
 from raftcache.cluster.messages import TimeReply, TimeRequest, broadcast, payload
+from raftcache.cluster.replica.interfaces import TimeBounds
 from raftcache.cluster.replica.replica import Replica
 from raftcache.cluster.topology import Topology
 from raftcache.raft.transport.peers import Peers
+from raftcache.runtime.buggify import mark
 from raftcache.runtime.effects import Runtime
 
 POLL_INTERVAL_S: Final = 0.5
@@ -42,10 +49,16 @@ TOLERANCE_S: Final = 0.02
 """Smaller offsets are not corrected, because network delay makes the samples imprecise."""
 STEP_THRESHOLD_S: Final = 1.0
 """If a majority of the wall clocks is further ahead, the time is stepped instead of slewed."""
+STEP_BACK_THRESHOLD_S: Final = 2.0
+STEP_BACK_DELAY_S: Final = 60.0
+"""The time steps back once a majority has been more than the threshold behind for this long."""
+START_DELAY_S: Final = 5.0
+"""Replaces that delay at startup, so that restarts do not keep postponing the step."""
 WARN_OFFSET_S: Final = 1.0
 """Wall clock offset above which a node logs a warning and ``raftcache status`` flags it."""
 TARGET_UNCERTAINTY_S: Final = 0.1
 """While its estimate is less certain than this, a node polls every half heartbeat."""
+MAX_STAMP_US: Final = 2**62
 DRIFT: Final = 0.02
 """Assumed maximum drift between two nodes' clocks, as a fraction."""
 
@@ -76,6 +89,10 @@ class ClusterClock:
 
         The offsets are relative to the local monotonic clock.
         """
+        self._max_lag_s = inf
+        """The least by which the cluster time has been behind the latest time of a majority."""
+        self._step_back_at = runtime.now() + START_DELAY_S
+        self._stamp_us, self._stamp_at = 0, runtime.now()
         self._next_poll_at = runtime.now()
         self._warned = False
 
@@ -89,6 +106,39 @@ class ClusterClock:
     def now_us(self) -> int:
         """Return the cluster time in microseconds, clamped to be non-negative."""
         return max(0, int(self.now() * 1_000_000))
+
+    def stamp_us(self) -> int:
+        """See ``EpochSource.stamp_us``."""
+        return max(self.now_us(), self._min_stamp_us())
+
+    def raise_stamp(self, stamp_us: int) -> None:
+        if stamp_us > self._min_stamp_us():
+            self._stamp_us, self._stamp_at = min(stamp_us, MAX_STAMP_US), self._now()
+
+    def _min_stamp_us(self) -> int:
+        return self._stamp_us + int((self._now() - self._stamp_at) * (1 - SLEW_RATE) * 1_000_000)
+
+    def _wall_bounds(self) -> tuple[float, float, int, bool]:
+        """Return the fields of ``TimeBounds`` from the wall clocks alone, in seconds."""
+        now, samples = self._now(), self._samples
+        others = (wall + now for at, wall, _ in samples.values() if now - at < SAMPLE_TTL_S)
+        walls = sorted([self._runtime.wall(), *others])
+        majority = max(len(walls), len(self._peers.other_members) + 1) // 2 + 1
+        count = min(majority, len(walls))
+        return walls[-count], walls[count - 1], len(walls), count == majority
+
+    def bounds(self, logged_ms: int) -> TimeBounds:
+        """See ``EpochSource.bounds``. The cluster time narrows the range of the wall clocks."""
+        earliest, latest, clocks, has_majority = self._wall_bounds()
+        if self.known:
+            time = self._estimate()
+            if not has_majority and self._max_lag_s < inf:
+                earliest = min(earliest, time)
+            # A time beyond the wall clocks is comparable only with a log that precedes the step.
+            limit = inf if logged_ms / 1000 > latest + STEP_BACK_THRESHOLD_S else latest
+            latest = max(earliest, time, min(latest, time + self._max_lag_s))
+            earliest = max(earliest, min(time - self._uncertainty_s, limit))
+        return TimeBounds(int(1000 * earliest), int(1000 * latest), clocks, has_majority)
 
     def _estimate(self) -> float:
         return self._base + self._now() - self._at
@@ -119,12 +169,18 @@ class ClusterClock:
         return self._uncertainty_s + (self._now() - self._at) * (DRIFT + SLEW_RATE)
 
     def _set(self, time: float, uncertainty_s: float) -> None:
+        self._step(time)
         self._base, self._at, self._uncertainty_s = time, self._now(), uncertainty_s
         self.known = True
+        for replica in [*self._replicas.values()]:
+            replica.update_time()
+
+    def _step(self, time: float) -> None:
+        """Move the estimate to ``time`` without making it more certain."""
+        self.raise_stamp(int(self._last_returned * 1_000_000))
         if self._last_returned - time > STEP_THRESHOLD_S:
             self._last_returned = time  # stalling for that long would be worse than stepping back
-        for replica in self._replicas.values():
-            replica.proposer.update_epoch()
+        self._base += time - self._estimate()
 
     @property
     def _is_source(self) -> bool:
@@ -138,40 +194,47 @@ class ClusterClock:
             self._topology.changing = True
         elif now < self._next_poll_at:
             return
+        if now - self._next_poll_at > POLL_INTERVAL_S:  # samples that waited in a pause seem behind
+            self._step_back_at = max(self._step_back_at, now + START_DELAY_S)
         self._next_poll_at = next_multiple(now, POLL_INTERVAL_S)
         self._samples = {
             node: each for node, each in self._samples.items() if now - each[0] < SAMPLE_TTL_S
         }
+        earliest, latest, clocks, has_majority = self._wall_bounds()
+        if self.known and has_majority:
+            self._max_lag_s = min(self._max_lag_s, latest - self._estimate())
+        if self._max_lag_s < inf and self._estimate() - latest <= STEP_BACK_THRESHOLD_S:
+            self._step_back_at = now + STEP_BACK_DELAY_S
         if self._is_source:
-            self._correct(now)
-        elif self.known:  # any voter may become the source, and then needs the samples
-            for node in self._topology.placement[0]:
-                self._peers.send(node, payload(self._request(now)))
-        else:
-            broadcast(self._peers, self._request(now))
+            if clocks >= self._replicas[0].raft.majority:
+                self._correct(now, earliest, latest)
+        elif self.known and has_majority and now - self._at > SAMPLE_TTL_S:  # there is no source
+            self._step(self._due_step(earliest, latest) or self._estimate())
+        broadcast(self._peers, self._request(now))
         self._warn()
 
-    def _correct(self, now: float) -> None:
-        """Adjust the cluster time toward the wall clocks of a majority of group 0's voters."""
-        samples = self._samples.items()
-        voters = self._replicas[0].raft.voters
-        others = (wall + now for node, (_, wall, _) in samples if node in voters)
-        walls = sorted([self._runtime.wall(), *others])
-        majority = len(voters) // 2 + 1
-        if len(walls) < majority:
-            return
-        latest, earliest = walls[-majority], walls[majority - 1]
+    def _due_step(self, earliest: float, latest: float) -> float | None:
+        """Return the time to step to, if any, given the range of a majority's wall clocks."""
+        time = self._estimate()
+        if time - latest > STEP_BACK_THRESHOLD_S and self._now() >= self._step_back_at:
+            mark("cluster time stepped back")
+            _log.warning("cluster time stepped back", by_s=round(time - latest, 3))
+            return latest
+        return earliest if earliest - time > STEP_THRESHOLD_S else None
+
+    def _correct(self, now: float, earliest: float, latest: float) -> None:
+        """Adjust the cluster time toward the range of a majority's wall clocks."""
         if not self.known:
-            peer_times = [time + now for _, (_, _, time) in samples if time]
-            self._set(max(peer_times, default=max(latest, self._logged_time())), 0.0)
+            peer_times = [time + now for _, _, time in self._samples.values() if time]
+            self._set(max(peer_times, default=max(earliest, self._logged_time())), 0.0)
         time, max_slew_s = self._estimate(), SLEW_RATE * min(now - self._at, POLL_INTERVAL_S)
-        if latest - time > STEP_THRESHOLD_S:
-            time = latest
+        if (stepped := self._due_step(earliest, latest)) is not None:
+            time = stepped
             broadcast(self._peers, TimeReply(0.0, time, True))
-        elif latest - time > TOLERANCE_S:
-            time = min(latest, time + max_slew_s)
-        elif earliest - time < -TOLERANCE_S:
-            time = max(earliest, time - max_slew_s)
+        elif earliest - time > TOLERANCE_S:
+            time = min(earliest, time + max_slew_s)
+        elif time - latest > TOLERANCE_S:
+            time = max(latest, time - max_slew_s)
         self._set(time, 0.0)
 
     def _logged_time(self) -> float:
@@ -181,7 +244,8 @@ class ClusterClock:
         return (epoch_ms + replica.clock.now_ms()) / 1000 if epoch_ms else 0.0
 
     def _request(self, now: float) -> TimeRequest:
-        return TimeRequest(now, self._runtime.wall(), self.now() if self.known else 0.0)
+        time = self.now() if self.known else 0.0
+        return TimeRequest(now, self._runtime.wall(), time, self._min_stamp_us())
 
     @handles(NodeEvent.PEER_UP)
     def on_up(self, node: str) -> None:
@@ -194,6 +258,7 @@ class ClusterClock:
         now = self._now()
         time = message.time and message.time - now
         self._samples[node] = now, message.wall - now, time
+        self.raise_stamp(message.stamp_us)
         if self.known and (self._is_source or not message.time):
             self._peers.send(node, payload(TimeReply(message.sent, self.now(), self._is_source)))
 

@@ -78,7 +78,7 @@ class UserTable(NamedTuple):
     """One version of the ACL user table. The default instance means that no version is known."""
 
     version: int = 0
-    """Cluster time of the last change in microseconds, or ``NO_USERS``. It always increases."""
+    """Stamp of the last change, or ``NO_USERS``. It always increases."""
     term: int = 0
     """The term in which a leader last verified that no member had a newer table."""
     value: bytes = b""
@@ -457,7 +457,7 @@ class UserStore:
             return Result(Status.TOO_LARGE)
         if value == before.value:
             return Result(Status.OK)
-        version = max(before.version + 1, self._clock.now_us())
+        version = max(before.version + 1, self._clock.stamp_us())
         op = WriteUsers(before.digest, UserTable.create(version, before.term, value).encode())
         future: asyncio.Future[Sequence[Result]] = self._runtime.future()
         self._router.submit((op,), deadline, partial(set_result_if_pending, future), GROUP)

@@ -51,11 +51,32 @@ class ReplicaOptions(NamedTuple):
     """Above this size, an idle leader appends empty entries, as a log keeps its last two."""
 
 
+class TimeBounds(NamedTuple):
+    """The range of the true Unix time, unless a majority of the wall clocks is wrong."""
+
+    earliest_ms: int
+    latest_ms: int
+    clocks: int
+    """Number of nodes whose wall clock is known."""
+    has_majority: bool
+    """Whether they are a majority of the members. If not, one of them must be correct."""
+
+
 class EpochSource(Protocol):
     """A replica's source of cluster time."""
 
-    def now_us(self) -> int:
-        """Return the cluster time."""
+    known: bool
+
+    def stamp_us(self) -> int:
+        """Return the cluster time, or more if that has stepped back."""
+        ...
+
+    def raise_stamp(self, stamp_us: int) -> None:
+        """Make later stamps at least ``stamp_us``."""
+        ...
+
+    def bounds(self, logged_ms: int) -> TimeBounds:
+        """Return the time to compare with ``logged_ms``, the Unix time by a group's log."""
         ...
 
     def epoch_ms(self, now_ms: int, logged_ms: int) -> int:

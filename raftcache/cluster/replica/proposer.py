@@ -21,6 +21,7 @@ from raftcache.cache.keyspace.store import ENTRY_BYTES
 from raftcache.cache.ops import (
     POSTPONED,
     Adopt,
+    BoundEpoch,
     Effects,
     Idempotent,
     Op,
@@ -53,7 +54,7 @@ MAX_ENTRY_BYTES: Final = 4 * 1024 * 1024
 MIXED_ENTRY_FACTOR: Final = 16
 """Entry size limit while small writes wait, as a multiple of ``ReplicaOptions.large_bytes``."""
 CLUSTER_TIME_TIMEOUT_S: Final = 1.0
-"""Time that a new leader waits for the cluster time before it uses ``Cache.epoch_ms``."""
+"""Time that a new leader waits for the cluster time, and for the clocks of further nodes."""
 PAUSE_POLL_S: Final = 0.01
 """Interval at which a ``Stage`` is retried while a backup has paused proposals."""
 
@@ -128,7 +129,9 @@ class Proposer:
                 return
             if not replica.raft.leader_ready:
                 return  # entries of earlier terms may lock keys; ``Replica`` resumes
-            if not self._epoch_ms and not self._must_use_logged_epoch:
+            if self._awaits_clock:
+                return  # ``Downtime`` resumes
+            if not (self._epoch_ms or (replica.machine.cache.epoch_ms and self.has_awaited_time)):
                 return  # expiration times need the epoch; ``update_epoch`` resumes
             if self.pauses or replica.raft.throttled:
                 return
@@ -191,11 +194,10 @@ class Proposer:
         ops = [batch.ops for batch in batches]
         term = replica.raft.log.term
         # A leader cannot know which versions were issued by log entries that the group has lost.
-        # They are below the cluster time in microseconds, unless the group made over 1,000,000
-        # changes per second. Until the cluster time is known, only writes use the wall clock, which
-        # may be wrong.
-        raise_version = term != self._raised_term and (epoch_ms or batches)
-        min_version = self._host.clock.now_us() if raise_version else 0
+        # They are below the current stamp, unless the group made over 900,000 changes per second.
+        # Until the cluster time is known, only writes use the wall clock, which may be wrong.
+        raise_version = term != self._raised_term and (epoch_ms or any(map(_is_write, ops)))
+        min_version = self._host.clock.stamp_us() if raise_version else 0
         entry = encode_entry(now_ms, touched, ops, epoch_ms, min_version, _receipts_of(batches))
         if len(entry) > self._options.max_frame and self._reject_oversized(batches):
             return
@@ -489,7 +491,7 @@ class Proposer:
         replica = self._replica
         if not replica.raft.accepts_proposals:
             return  # a leadership transfer is in progress
-        if self._split_due:
+        if self._split_due or self._awaits_clock:
             return
         if replica.evaluator.started:
             return  # any log entry could invalidate the evaluation
@@ -508,7 +510,8 @@ class Proposer:
 
     def _propose_cleanup(self) -> None:
         """Propose an empty entry, unless another entry is about to do the same bounded cleanup."""
-        if self.idle and self.may_lead and not self._replica.evaluator.started:
+        is_blocked = self._replica.evaluator.started or self._awaits_clock
+        if self.idle and self.may_lead and not is_blocked:
             # Followers cannot postpone the entry, so the leader is charged for all replicas.
             self._runtime.background.charge(self.cleanup_s * len(self._replica.raft.voters))
             self._propose(())
@@ -546,10 +549,20 @@ class Proposer:
         return known_ms if known_ms and abs(known_ms - logged_ms) > EPOCH_SLACK_MS else logged_ms
 
     @property
-    def _must_use_logged_epoch(self) -> bool:
-        """Whether a new leader must fall back to ``Cache.epoch_ms``, which omits downtime."""
+    def has_awaited_time(self) -> bool:
+        """Whether ``CLUSTER_TIME_TIMEOUT_S`` has passed since the election."""
         waited_s = self._runtime.now() - self._leader_since - self._replica.raft.network.slack_s
-        return self._replica.machine.cache.epoch_ms > 0 and waited_s > CLUSTER_TIME_TIMEOUT_S
+        return waited_s > CLUSTER_TIME_TIMEOUT_S
+
+    @property
+    def _awaits_clock(self) -> bool:
+        """Whether the epoch of an entry could hide downtime that has not been counted yet."""
+        clock = self._replica.clock
+        return clock.unverified and not clock.stopped
+
+    def propose_now(self, batch: Batch) -> None:
+        """Propose a batch that uses no key, ahead of the queues."""
+        self._propose([batch])
 
     def on_peer_connected(self) -> None:
         """After a forced recovery, raise the key version counter again.
@@ -566,6 +579,10 @@ def _receipts_of(batches: Sequence[Batch]) -> bytes:
         if batch.receipts:
             return encode_receipts([(len(each.ops), each.receipts) for each in batches])
     return b""
+
+
+def _is_write(ops: CommandBatch) -> bool:
+    return bool(ops) and type(ops[0]) is not BoundEpoch
 
 
 def _is_evaluated(op: object) -> bool:

@@ -63,6 +63,9 @@ class Reader:
             batch.end_attempt(ProposalOutcome.NOT_APPLIED)
             return
         if batch.kind is not BatchKind.STALE_READ:
+            if not (replica.raft.is_leader or replica.clock.is_synced):
+                batch.end_attempt(ProposalOutcome.AT_LEADER)
+                return
             count = len(batch.ops)
             replica.metrics.read_seconds.observe(self._runtime.now() - started, count)
             if not replica.raft.is_leader:

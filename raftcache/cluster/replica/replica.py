@@ -20,6 +20,7 @@ from raftcache.cluster.batches import MUTATING_KINDS, Batch
 from raftcache.cluster.dispatch import CONTROL_INTERVAL_S
 from raftcache.cluster.messages import BatchKind
 from raftcache.cluster.replica.demand import DemandTracker
+from raftcache.cluster.replica.downtime import Downtime
 from raftcache.cluster.replica.evaluator import BUSY_S, Evaluator
 from raftcache.cluster.replica.interfaces import ReplicaHost, ReplicaOptions
 from raftcache.cluster.replica.lock_table import LockTable
@@ -94,7 +95,7 @@ class Replica:
         self.options = options
         self._transfers: list[Batch] = []
         self.clock = GroupClock(runtime.now, options.raft.max_clock_drift)
-        self.clock.stopped = True
+        self.clock.stopped = self.clock.unverified = True
         self.applying = False
         """Whether a large log entry is partly applied. The state must not be read in the meantime.
         """
@@ -114,6 +115,7 @@ class Replica:
         self.proposer = Proposer(
             self, host, self._recency, self._settings_writer, self.split.next_step
         )
+        self._downtime = Downtime(self, host, self.proposer)
         self.reader = Reader(self, host, self._recency, self.proposer)
         self.demand = DemandTracker(
             group,
@@ -243,6 +245,7 @@ class Replica:
         if machine.arc_change is not None:
             change, machine.arc_change = machine.arc_change, None
             self.split.on_applied(index, change)
+            self.runtime.call_soon(self.update_time)
             if self.machine is not machine:
                 return results
         elif machine.cache.outgoing is not None:
@@ -356,6 +359,7 @@ class Replica:
         restored.replace(self.machine)
         self.machine = restored
         self.clock.reset(restored.time_ms, elapsed_ms)
+        self.clock.unverified = True
         self.split.on_state()
         self.demand.reset()
         self._on_settings()
@@ -393,7 +397,10 @@ class Replica:
             self.proposer.on_elected()
         self._publish_leader()
         self.leases.update()
-        self.proposer.update_epoch()
+        if self.raft.leader_ready:
+            receipts, table = self.machine.participant.vote_receipts, self.machine.cache.table
+            self._host.clock.raise_stamp(max(table.version, receipts.last_stamp))
+        self.update_time()
         if not self.raft.is_leader:
             self._recency.clear()
             self.demand.reset()
@@ -423,7 +430,8 @@ class Replica:
         """Run the Raft timers and periodic maintenance, every half heartbeat unless ``idle``."""
         if control_due := self.topology.control_due:
             self.receipts.expire()
-            self.proposer.update_epoch()
+        if control_due or (self.raft.is_leader and self.clock.unverified):
+            self.update_time()
         if buggify("entries moved in memory"):
             self.machine.cache.tables[0].defragment(256)
         self.proposer.schedule()
@@ -451,6 +459,11 @@ class Replica:
         elif self._recency.due:
             self._recency.clear()
         self.idle = self._is_idle()
+
+    def update_time(self) -> None:
+        """Compare the group clock with the cluster time."""
+        self.proposer.update_epoch()
+        self._downtime.check()
 
     def _is_idle(self) -> bool:
         raft = self.raft

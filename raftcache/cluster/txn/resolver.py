@@ -1,6 +1,6 @@
 """Resolution of transactions whose results did not come back from another node's sequencer.
 
-1. Each attempt to forward a batch has a ``Ticket``, whose *stamp* is the cluster time.
+1. Each attempt to forward a batch has a ``Ticket``, with a stamp (see ``metadata.clock``).
 2. A ``Prepare`` with forwarded transactions carries the range of their stamps and a manifest. A
    group that votes yes retains both with its results (see ``cache.engine.vote_receipts``).
 3. If the reply is lost, the sender logs a ``Fence`` in every group, because a script may have used
@@ -64,7 +64,7 @@ class Clock(Protocol):
 
     known: bool
 
-    def now_us(self) -> int: ...
+    def stamp_us(self) -> int: ...
 
 
 class _Attempt:
@@ -117,7 +117,7 @@ class Resolver:
         """Return a ticket, or None while the cluster time is unknown."""
         if not self._clock.known:
             return None
-        self._last_stamp = max(self._last_stamp + 1, self._clock.now_us())
+        self._last_stamp = max(self._last_stamp + 1, self._clock.stamp_us())
         return Ticket(self._last_stamp, self._sender)
 
     def resolve(self, batch: Batch, reported: Sequence[Result]) -> None:

@@ -117,7 +117,7 @@ class LeaderReads:
         neither was in a later term when the request was sent or handled.
         """
         group = self._group
-        if group.majority > 2 or node not in group.other_voters or not self._own_term_committed():
+        if group.majority > 2 or node not in group.other_voters or not self._may_confirm():
             return False
         self._confirm_applied(callback)
         return True
@@ -149,6 +149,9 @@ class LeaderReads:
             return False
         return True
 
+    def _may_confirm(self) -> bool:
+        return self._own_term_committed() and not self._group.machine.clock.unverified
+
     # -- rounds
 
     def _wait(self, callback: ReadCallback) -> None:
@@ -169,11 +172,7 @@ class LeaderReads:
         term = self._log.term
         while self._rounds and self._rounds[0].term != term:
             self._reject(self._pop_round().waiting)
-        if (
-            not self._waiting
-            or not self._own_term_committed()
-            or not self._in_flight.may_dispatch()
-        ):
+        if not self._waiting or not self._may_confirm() or not self._in_flight.may_dispatch():
             return
         self._start(term)
         # In a single-replica group, the round is already confirmed.

@@ -19,8 +19,7 @@ def time_offsets(stage: Stage) -> list[float]:
 
 
 def jump(stage: Stage, name: str, seconds: float) -> None:
-    stage.node(name).process.clock.jump(seconds)
-    stage.cluster.wall_offsets[name] += seconds
+    stage.cluster.step_clock(name, seconds)
 
 
 @pytest.mark.slow
@@ -111,7 +110,6 @@ def test_cluster_time_resumes_from_log_after_full_restart() -> None:
 
 
 def test_cluster_time_is_accurate_after_short_outage() -> None:
-    """The group's clock does not advance during the outage."""
     stage = Stage()
     for name in stage.cluster.names:
         stage.cluster.crash(name, power=False)

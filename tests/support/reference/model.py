@@ -46,6 +46,7 @@ from raftcache.cache.ops import (
     Adopt,
     Append,
     Atomic,
+    BoundEpoch,
     Call,
     Check,
     Clear,
@@ -719,6 +720,8 @@ class ReferenceModel(SessionModel):
                 return Result(Status.OK)
             case Evict():
                 return self._evict_named(op)
+            case BoundEpoch():
+                return Result(Status.OK)
             case RaiseVersion():
                 self.version = max(self.version, min(op.version, MAX_RAISED_VERSION))
                 return Result(Status.OK)
@@ -1494,7 +1497,15 @@ def locks_of(op: Any) -> set[bytes]:
             return {*keys_of(op), *(key for key, _ in op.watched)}
         case WriteUsers() | RevokeRefreshLeases() | Evict():
             return set()
-        case Clear() | RaiseVersion() | ConfigOverride() | Configure() | Count() | RandomKey():
+        case (
+            Clear()
+            | RaiseVersion()
+            | BoundEpoch()
+            | ConfigOverride()
+            | Configure()
+            | Count()
+            | RandomKey()
+        ):
             return set()
     return set(keys_of(op))
 

@@ -1,0 +1,107 @@
+"""Adds to the group clock the time that it has lost in a restart or an outage.
+
+A restarted replica resumes its group clock at the last log entry, so it omits the downtime and the
+idle time before it. The log also has the *epoch*, the Unix time at which that clock read 0.
+
+1. A leader keeps the logged epoch accurate, even in an idle group, so that a step of the wall
+   clocks is not mistaken for downtime later. If the clocks disagree, it also logs the latest epoch
+   that is possible (``BoundEpoch``).
+2. A new leader whose group clock has run without interruption keeps it. Any other advances it to
+   the earliest possible time, less the latest possible epoch and ``MARGIN_MS``. A wrong clock on a
+   minority of the nodes therefore shortens no TTL.
+3. Until an entry with the result is applied, the clock is ``unverified``. The leader proposes no
+   write and confirms no read, not even for a follower.
+"""
+
+from __future__ import annotations
+
+from math import inf
+from typing import Final
+
+from raftcache.cache.command_batch import CommandBatch, Results
+from raftcache.cache.ops import BoundEpoch
+from raftcache.cluster.batches import Batch
+from raftcache.cluster.messages import BatchKind
+from raftcache.cluster.replica.interfaces import ReplicaHost, ReplicaState, TimeBounds
+from raftcache.cluster.replica.proposer import Proposer
+from raftcache.raft.log.proposals import ProposalOutcome
+from raftcache.runtime.buggify import mark
+
+MAX_EPOCH_ERROR_MS: Final = 100
+"""A larger error of the logged epoch is corrected by an entry of its own."""
+MARGIN_MS: Final = 250
+"""Downtime that is not counted, to allow for that error and for the spread of correct clocks."""
+
+
+class Downtime:
+    """The verification of one replica's group clock."""
+
+    def __init__(self, replica: ReplicaState, host: ReplicaHost, proposer: Proposer) -> None:
+        self._replica, self._host, self._proposer = replica, host, proposer
+        self._offset_ms = inf
+        """The group clock minus the monotonic clock, when the former was last found accurate."""
+        self._skipped_to_ms = 0
+        self._in_flight = False
+
+    def check(self) -> None:
+        """Take the next step. ``Proposer.update_epoch`` must have seen the current cluster time."""
+        replica = self._replica
+        clock, cache, raft = replica.clock, replica.machine.cache, replica.raft
+        if not raft.leader_ready:
+            clock.unverified, self._skipped_to_ms = True, 0
+        if clock.stopped or self._in_flight:
+            return
+        if not cache.epoch_ms:  # nothing has been written yet
+            self._resume()
+            return
+        logged_ms = max(cache.epoch_ms, cache.max_epoch_ms)
+        time_ms = logged_ms + clock.now_ms()
+        bounds = self._host.clock.bounds(time_ms)
+        if self._host.clock.known and abs(bounds.latest_ms - time_ms) <= MARGIN_MS:
+            self._offset_ms = self._current_offset_ms()
+        if not raft.leader_ready or (clock.unverified and not self._catch_up(bounds, time_ms)):
+            return
+        epoch_ms, latest_ms = self._proposer.epoch_ms, bounds.latest_ms - clock.now_ms()
+        is_accurate = abs(max(epoch_ms, latest_ms) - logged_ms) <= MAX_EPOCH_ERROR_MS
+        if (is_accurate and cache.time_ms >= self._skipped_to_ms) or raft.followers.disks_full:
+            self._resume()
+        elif self._proposer.may_lead and not replica.evaluator.started:
+            self._log(latest_ms if latest_ms > epoch_ms + MAX_EPOCH_ERROR_MS // 2 else 0)
+
+    def _current_offset_ms(self) -> float:
+        return self._replica.clock.now_ms() - 1000 * self._host.runtime.now()
+
+    def _catch_up(self, bounds: TimeBounds, time_ms: int) -> bool:
+        """Advance a clock that shows the Unix time ``time_ms``, or return False to wait."""
+        if self._current_offset_ms() >= self._offset_ms - MARGIN_MS:
+            return True
+        if not bounds.has_majority or bounds.latest_ms - bounds.earliest_ms > MARGIN_MS:
+            needed = max(self._replica.raft.majority, 1 if self._host.clock.known else 2)
+            if bounds.clocks < needed or not self._proposer.has_awaited_time:
+                return False
+        if (lost_ms := bounds.earliest_ms - time_ms - MARGIN_MS) > 0:
+            mark("group clock advanced by the downtime")
+            self._replica.clock.skip(lost_ms)
+            self._skipped_to_ms = self._replica.clock.now_ms()
+            self._proposer.update_epoch()
+        self._offset_ms = self._current_offset_ms()
+        return True
+
+    def _log(self, max_epoch_ms: int) -> None:
+        term = self._replica.raft.log.term
+
+        def ended(_batch: Batch, outcome: ProposalOutcome, _results: Results) -> None:
+            self._in_flight = False
+            if outcome is ProposalOutcome.APPLIED and term == self._replica.raft.log.term:
+                self._resume()
+
+        batch = Batch(self._replica.id, BatchKind.WRITE, ended)
+        batch.ops, self._in_flight = CommandBatch([BoundEpoch(max_epoch_ms)]), True
+        self._proposer.propose_now(batch)
+
+    def _resume(self) -> None:
+        replica = self._replica
+        if replica.clock.unverified and replica.raft.leader_ready:
+            replica.clock.unverified = False
+            replica.raft.schedule()
+            self._proposer.schedule()
