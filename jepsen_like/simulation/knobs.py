@@ -2,8 +2,8 @@
 
 Batches, replies, snapshots and scans are processed in chunks to bound latency. With production
 limits, the small values of a simulated run fit in the first chunk, so chunk boundaries are never
-exercised. Some runs therefore shrink a random subset of these limits. Timeouts keep their values,
-because the guarantees depend on them. Settings are randomized in the ``options`` module instead.
+exercised. Some runs therefore shrink a random subset of these limits. Timeouts on which a guarantee
+depends keep their values. Settings are randomized in the ``options`` module instead.
 
 The state machine's fuzzers use the same knobs. A limit is therefore never reduced if their
 reference model does the limited work in a single step, as it does for ``PURGES_PER_BATCH``.

@@ -91,6 +91,16 @@ def test_ttl_ignores_wrong_minority_in_outage(wrong: str, error_s: float) -> Non
     key.check()
 
 
+def test_ttl_ignores_wrong_clock_while_node_is_missing() -> None:
+    stage = Stage(groups=1)
+    key = TimedKey(stage)
+    stage.cluster.crash("n3", power=False)
+    stage.cluster.step_clock("n2", DAY_S)
+    restart(stage, 100, ["n1", "n2"])
+    await_leader(stage)
+    key.check()
+
+
 @pytest.mark.parametrize("operation", ["get", "add"])
 def test_operation_waits_while_leader_awaits_further_clocks(operation: str) -> None:
     stage = Stage(groups=1)
