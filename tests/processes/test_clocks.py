@@ -10,7 +10,7 @@ import redis
 
 from jepsen_like.live.system import FaultKind
 from jepsen_like.live.systems.machine_faults import MachineFaults
-from raftcache.testing import Cluster
+from raftcache.testing.cluster import Cluster
 from tests.support.cluster.clocks import DAY_S
 
 TTL_S = 1000
@@ -18,7 +18,7 @@ TTL_S = 1000
 
 @pytest.mark.integration
 def test_ttl_counts_idle_time_and_outages() -> None:
-    with Cluster() as cluster:
+    with Cluster(replication=3) as cluster:
         for down, idle_s, down_s in (((1, 2, 3), 3, 0), ((1, 2, 3), 0, 3), ((1, 2), 0, 3)):
             with redis.Redis.from_url(cluster.redis_url) as client:
                 client.set("session", "alice", px=3100)
@@ -48,7 +48,7 @@ def test_cluster_time_returns_after_excursion(
     for name, value in faults.environment("all").items():
         monkeypatch.setenv(name, value)
     with (
-        Cluster(max_idempotency_keys=4) as cluster,
+        Cluster(replication=3, max_idempotency_keys=4) as cluster,
         redis.Redis.from_url(cluster.redis_url) as resp,
         cluster.client() as client,
     ):

@@ -155,6 +155,7 @@ def test_ttl_counts_outage_without_group_0() -> None:
     home = stage.leader(1)
     stage.cluster.crash(lost, power=False)
     restart(stage, 100, [name for name in stage.cluster.names if name != lost])
+    await_leader(stage, 1)
     key.check(via=home)
     assert not stage.node(home).clock.known
 
