@@ -20,6 +20,8 @@ static PyTypeObject FastPathType, CallersType;
 
 /* Weight of an operation toward ``max_tick_operations`` if its pipeline has a planned command. */
 #define PLANNED_WEIGHT 8
+/* The lowest possible ``max_command_bytes``. A longer command or transaction seems incomplete, and goes to Python. */
+#define MAX_REDIS_INPUT_BYTES (512 * 1024)
 
 /* Return whether the lowercase ``name`` names a list, sorted set or stream command. */
 static int is_queue_command(const char *name)
@@ -34,6 +36,8 @@ static int parse_pipeline(const FastPath *fastpath, PyObject *data, Pipeline *pi
     const Client *client = pipeline->client;
     pipeline->begin = pipeline->end = (const uint8_t *)PyBytes_AS_STRING(data);
     Input input = {pipeline->begin, pipeline->begin + PyBytes_GET_SIZE(data)};
+    if (client->protocol == REDIS && PyBytes_GET_SIZE(data) > MAX_REDIS_INPUT_BYTES)
+        input.end = pipeline->begin + MAX_REDIS_INPUT_BYTES;
     if ((client->protocol == HTTP || client->database) && !reserve_keys(pipeline, (size_t)PyBytes_GET_SIZE(data)))
         return FALLBACK;
     uint32_t commands = 0, operations = 0, same_group = 0;
