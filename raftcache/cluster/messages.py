@@ -110,7 +110,10 @@ class ForwardReply(Message, tag=1):
     leader: str = ""
     no_leader_expected: bool = False
     fragments: int = 0
-    """Number of ``Fragment`` messages that were sent ahead with the first part of ``results``."""
+    """Number of ``Fragment`` messages that were sent ahead.
+
+    They hold ``results`` if that is empty, and otherwise the value of its only result.
+    """
     position: tuple[int, int] | None = None
     """The leader's term and commit index, for a recipient that may have no replica."""
 

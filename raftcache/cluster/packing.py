@@ -33,6 +33,7 @@ from raftcache.cache.ops import (
     Status,
 )
 from raftcache.cache.types.collection import array_header
+from raftcache.cache.types.meter import Meter
 from raftcache.cluster.batches import size_of
 
 CHUNK_ITEMS: Final = 2048
@@ -242,4 +243,8 @@ def attach(op: Any, chunks: Sequence[bytes]) -> Any:
         return replace(op, chunks=tuple(chunks))
     if type(op) is not Prepare or type(op.part) is not Effects:
         raise ValueError("the operation has no chunks")
-    return replace(op, part=staging.combine(op.part, [*map(_decode_stage, chunks)]))
+    stages = []
+    for chunk in chunks:
+        stages.append(_decode_stage(chunk))
+        checkpoint()
+    return replace(op, part=Meter(checkpoint).run(staging.combine, op.part, stages))

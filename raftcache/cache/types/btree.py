@@ -176,11 +176,13 @@ class PythonElements:
         if origin is None or origin != self.origin:
             elements = enumerate(self.between(0, maxsize))
             inserts = [_encode_splice(rank, 0, element) for rank, element in elements]
+            charge(0, sum(map(len, inserts)))
             return b"".join((_encode_splice(0, ALL_ELEMENTS, None), *inserts))
         latest_first, journal = [], self._journal
         while journal is not None:
             journal, splice, _ = journal
             latest_first.append(splice)
+        charge(0, sum(map(len, latest_first)))
         return b"".join(reversed(latest_first))
 
     def patch(self, splices: bytes, offset: int = 0, limit: int = maxsize, /) -> int:

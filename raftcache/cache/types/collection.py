@@ -148,10 +148,11 @@ class Collection:
     def patch(self, splices: Sequence[bytes]) -> None:
         """Apply the result of ``splices``, or raise ``ValueError`` if it is malformed."""
         for slot, each in zip(self.__slots__, splices, strict=True):
-            offset = getattr(self, slot).patch(each, 0, _PATCHED_SPLICES) if each else 0
+            count = _PATCHED_SPLICES if len(each) <= _PACKED_BYTES else 4  # elements may be large
+            start, offset = 0, getattr(self, slot).patch(each, 0, count) if each else 0
             while offset < len(each):
-                charge(_PATCHED_SPLICES, 0)
-                offset = getattr(self, slot).patch(each, offset, _PATCHED_SPLICES)
+                charge(count, offset - start)
+                start, offset = offset, getattr(self, slot).patch(each, offset, count)
 
     def convert_to_python(self) -> None:
         """Convert the parts to ``PythonElements``."""

@@ -110,7 +110,7 @@ def join_in_steps(chunks: Sequence[bytes]) -> bytes:
     if size <= PAUSE_WORK:
         charge(0, size)
         return b"".join(chunks)
-    buffer = BytesIO()
+    buffer = BytesIO(bytes(size))  # growing it could copy all data in one step
     for chunk in chunks:
         charge(0, len(chunk))
         buffer.write(chunk)

@@ -42,6 +42,14 @@ def release(items: list[Any]) -> None:
     items.clear()
 
 
+def drained(items: list[_T]) -> Iterable[_T]:
+    """Iterate once over ``items``. A long list is emptied meanwhile (see ``release``)."""
+    if len(items) <= RUN_ITEMS:
+        return items
+    items.reverse()
+    return (items.pop() for _ in range(len(items)))
+
+
 def append_in_runs(elements: Elements, keys: Iterable[bytes], values: Iterable[bytes]) -> None:
     rest, values = iter(keys), iter(values)
     while run := [*islice(rest, RUN_ITEMS)]:

@@ -17,6 +17,8 @@ from functools import partial
 from io import BytesIO
 from typing import Final
 
+from msgspec.structs import replace
+
 from raftcache.cache.command_batch import (
     CommandBatch,
     Results,
@@ -24,6 +26,7 @@ from raftcache.cache.command_batch import (
     decode_results,
     total_value_bytes,
 )
+from raftcache.cache.engine.fiber import Fiber
 from raftcache.cache.engine.registry import spec_of
 from raftcache.cache.ops import Atomic, Attempt, Prepare, Read, Result, Set, Status, WriteReceipt
 from raftcache.cache.result_size import trim_results
@@ -265,8 +268,11 @@ class Forwarder:
 
     def on_reply(self, node: str, message: ForwardReply) -> None:
         """Process a reply or a chunk of one. Raises ``WireError`` if it is invalid."""
+        value = b""
         if message.fragments:
-            message.results = self._reassemble(node, message.fragments).reply.getvalue()
+            value = self._reassemble(node, message.fragments).reply.getvalue()
+            if not message.results:
+                message.results, value = value, b""
         batch = self._sent.get(message.id)
         if batch is None or batch.sent_to != node:
             return  # timed out, or addressed to an earlier incarnation of this node
@@ -276,6 +282,9 @@ class Forwarder:
             raise WireError(f"invalid outcome {message.outcome}") from None
         try:
             results = decode_results(message.results)
+            if value:
+                (result,) = results
+                results = Results([replace(result, value=value)])
         except ValueError as error:
             raise WireError(f"invalid results from {node!r}: {error}") from None
         if message.position is not None:
@@ -383,9 +392,6 @@ class Forwarder:
             batch.extensible_until = batch.deadline + message.extension_ms / 1000
         try:
             batch.ops = decode_commands(message.ops)
-            if chunks:
-                *others, last = batch.ops
-                batch.ops = CommandBatch([*others, packing.attach(last, chunks)])
         except ValueError as error:
             raise WireError(f"invalid operations from {node!r}: {error}") from None
         batch.size, batch.pipelines = sum(map(len, chunks), len(message.ops)), message.pipelines
@@ -397,7 +403,20 @@ class Forwarder:
         if message.attempt is not None:
             batch.receipts = (WriteReceipt(message.attempt),)
             self._running.add(message.attempt)
-        self._execute(batch)
+        if chunks:
+            Fiber(self._runtime.tick, partial(self._attach, batch, chunks)).start()
+        else:
+            self._execute(batch)
+
+    def _attach(self, batch: Batch, chunks: Sequence[bytes]) -> None:
+        """Complete the last operation of ``batch`` over several ticks, and execute the batch."""
+        try:
+            *others, last = batch.ops
+            batch.ops = CommandBatch([*others, packing.attach(last, chunks)])
+        except ValueError:
+            self._runtime.call_soon(batch.end_attempt, ProposalOutcome.NOT_APPLIED)
+        else:
+            self._runtime.call_soon(self._execute, batch)
 
     @handles(Resolve)
     def on_resolve(self, node: str, message: Resolve) -> None:
@@ -568,7 +587,12 @@ def _reply_in_chunks(
     for chunk in packing.in_chunks(results, lambda each: total_value_bytes((each,)), max_bytes):
         reply = ForwardReply(message_id, ProposalOutcome.APPLIED.value, b"")
         if total_value_bytes(chunk) > _MIN_FRAGMENTS * FRAGMENT_BYTES:
-            for fragment in _numbered(packing.encode_results(chunk, FRAGMENT_BYTES), message_id):
+            if len(chunk) == 1 and chunk[0].value and not chunk[0].parts:
+                fragments = _split(chunk[0].value)  # decoding would copy it in one step
+                reply.results = Results([replace(chunk[0], value=None)]).encode()
+            else:
+                fragments = packing.encode_results(chunk, FRAGMENT_BYTES)
+            for fragment in _numbered(fragments, message_id):
                 yield fragment
                 reply.fragments += 1
         else:

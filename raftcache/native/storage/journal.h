@@ -8,12 +8,14 @@
 
 #include "../base/msgpack.h"
 #include "btree.h"
+#include "meter.h"
 
 /* Must match ``ALL_ELEMENTS`` and ``_SPLICE_BYTES`` in ``btree.py``. */
 #define ALL_ELEMENTS ((uint64_t)1 << 32)
 #define SPLICE_BYTES 6
 /* Maximum size of a splice's header, which consists of up to four LEB128 numbers. */
 #define MAX_SPLICE_HEADER 40
+#define COPY_STEP_BYTES ((size_t)256 * 1024)
 
 typedef struct {
     /* The last segment, or NULL if the journal is empty. */
@@ -109,8 +111,13 @@ static PyObject *journal_bytes(const Journal *journal)
 {
     PyObject *all = PyBytes_FromStringAndSize(NULL, (Py_ssize_t)journal->bytes);
     for (; all != NULL && journal->last != NULL; journal = &journal->last->before) {
-        size_t offset = journal->last->before.bytes;
-        memcpy(PyBytes_AS_STRING(all) + offset, journal->last->data.bytes, journal->bytes - offset);
+        size_t start = journal->last->before.bytes, step;
+        for (size_t offset = start; all != NULL && offset < journal->bytes; offset += step) {
+            step = Py_MIN(journal->bytes - offset, COPY_STEP_BYTES);
+            memcpy(PyBytes_AS_STRING(all) + offset, journal->last->data.bytes + (offset - start), step);
+            if (!charge(0, step))
+                Py_CLEAR(all);
+        }
     }
     return all;
 }
@@ -127,11 +134,16 @@ static PyObject *tree_as_splices(const Tree *tree)
     for (size_t rank = 0; rank < tree->count;) {
         size_t i = rank;
         const Leaf *leaf = leaf_containing(tree, &i);
+        const uint8_t *start = out;
         for (; i < leaf->node.count; i++, rank++) {
             Element element = element_in(leaf, i);
             out += write_splice_header(out, rank, 0, &element);
             out = (uint8_t *)memcpy(out, element.key.data, element.key.length) + element.key.length;
             out = (uint8_t *)memcpy(out, element.value.data, element.value.length) + element.value.length;
+        }
+        if (!charge(0, (uint64_t)(out - start))) {
+            Py_DECREF(all);
+            return NULL;
         }
     }
     return _PyBytes_Resize(&all, out - begin) < 0 ? NULL : all;

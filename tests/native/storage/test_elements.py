@@ -171,7 +171,10 @@ def test_journal_matches_python_and_reproduces_changes(seed: int) -> None:
             with suppress(IndexError, ValueError):
                 getattr(each, name)(*args)
         assert pair[0].origin == pair[1].origin
-        assert pair[0].splices(b"key") == pair[1].splices(b"key")
+        for origin in (b"key", None):
+            c, python = Meter(), Meter()
+            assert c.run(pair[0].splices, origin) == python.run(pair[1].splices, origin)
+            assert c.work == python.work
         versions.append(pair)
     for splices in map(versions[-1][0].splices, (b"key", None)):
         for patched in (each.copy() for each in originals):

@@ -45,13 +45,14 @@ def value_or_null(value: bytes | None, resp3: bool) -> Rendered:
 
 
 def join_chunks(reply: Rendered) -> bytes:
-    return reply if isinstance(reply, bytes) else b"".join(reply)
+    """Return the reply as bytes. A single non-empty chunk is not copied."""
+    return reply if isinstance(reply, bytes) else b"".join(filter(None, reply))
 
 
 def array(parts: Iterable[bytes]) -> bytes:
     """Encode an array of encoded replies."""
     parts = list(parts)
-    return b"*%d\r\n" % len(parts) + b"".join(parts)
+    return b"".join([b"*%d\r\n" % len(parts), *parts])
 
 
 def array_of(parts: Iterable[Rendered]) -> Rendered:

@@ -356,7 +356,11 @@ class _Evaluation:
     ) -> Sequence[Result] | None:
         """Commit ``parts``, or return None on a conflict."""
         transactions, groups = self._transactions, [group for group, _ in parts]
-        size = max((size_of(part) for _, part in checkpointed(parts)), default=0)
+        size = 0
+        for _, part in parts:
+            size = max(size, size_of(part))
+            if len(self._keys) > SLICE_KEYS:
+                checkpoint()
         if extra_s := extra_time_s(groups, size, len(self._keys)):
             self._extend(extra_s)
         if self._runtime.now() >= self._deadline:  # a read may have outlasted the clients

@@ -333,7 +333,10 @@ def deferred_query(
     def chunks() -> Iterator[bytes]:
         try:
             reply, args, _ = yield from in_steps(evaluate, b"", claim.check)
-            yield from encode_chunks(reply, args.resp3)
+            if type(reply) is bytes:  # avoid copying a large ``DUMP`` payload
+                yield from (b"$%d\r\n" % len(reply), reply, b"\r\n")
+            else:
+                yield from encode_chunks(reply, args.resp3)
         finally:
             claim.release()
 

@@ -22,6 +22,8 @@ ENCODING_FACTOR: Final = 3
 """Upper bound on the size of a collection's RESP encoding, as a multiple of its stored size."""
 EVALUATION_BYTES: Final = 64 * 1024
 """Estimated temporary memory that a read allocates in 1 ms of evaluation."""
+PREALLOCATE_BYTES: Final = 16 * 1024 * 1024
+"""Size at which a reply gets room for its whole collection, because growing can copy all data."""
 SMALL_BYTES: Final = 256 * 1024
 """Size up to which the replies of a batch are exempt from ``ReplyBuilder``'s memory limit."""
 
@@ -104,10 +106,15 @@ def _steps(
     remaining = MAX_BATCH_REPLY_FACTOR * max_bytes
     for chunks in replies:
         buffer, limit = BytesIO(), min(max_bytes, remaining)
+        expected = 0
         if type(chunks) is CollectionReply and remaining > 0:
+            expected = chunks.stored_bytes + chunks.stored_bytes // 4
             limit = max(limit, ENCODING_FACTOR * chunks.stored_bytes)
         try:
             for chunk in chain.from_iterable(map(_split, chunks)):
+                if buffer.tell() < PREALLOCATE_BYTES <= buffer.tell() + len(chunk):
+                    start, buffer = buffer.getvalue(), BytesIO(bytes(expected))
+                    buffer.write(start)
                 buffer.write(chunk)
                 if buffer.tell() > limit and type(chunks) is not ReservedReply:
                     message = b"ERR reply exceeds max_response_bytes (%d); request a smaller range"
@@ -115,7 +122,7 @@ def _steps(
                     break
                 yield len(chunk) or EVALUATION_BYTES
             else:
-                remaining -= buffer.tell()
+                remaining -= buffer.truncate()
                 results.append(Result(Status.OK, value=buffer.getvalue()))
         except (
             RedisError,

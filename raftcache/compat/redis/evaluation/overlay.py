@@ -830,7 +830,7 @@ class Overlay(Transaction):
             source = value.origin
             if source is not None and not self._can_refer(key, source):
                 source = None
-            kind, splices = value.number, value.splices(source)
+            kind, splices = value.number, Meter(checkpoint).run(value.splices, source)
             value = b""
         elif source is not None and self._can_refer(key, source):
             value, edits = b"", _chunks_of(pending.edits)

@@ -10,7 +10,7 @@ from typing import Final, NamedTuple
 
 from raftcache.cache.errors import RedisError
 from raftcache.cache.types.member_map import page
-from raftcache.cache.types.runs import paced, release
+from raftcache.cache.types.runs import drained, paced, release
 from raftcache.cache.types.sorted_sets import SCORE_BYTES, Scored, SortedSet, unpack_score
 from raftcache.compat.redis.commands import Args, Keys, sampling
 from raftcache.compat.redis.commands.arguments import SYNTAX, double_argument, integer_at_least
@@ -226,7 +226,7 @@ _pop_command = partial(command, key_flags="RW access delete")
 )
 def zpop(zset: SortedSet, args: Args, count: int) -> Reply:
     popped = pop(zset, args, count, highest=args.name == "zpopmax")
-    return popped[0] if popped and not args else Pairs(len(popped), popped)
+    return popped[0] if popped and not args else Pairs(len(popped), drained(popped))
 
 
 class SortedSetPopArgs(NamedTuple):
@@ -265,7 +265,7 @@ def zmpop(keys: Keys, args: Args) -> Reply:
     names, highest, limit = SortedSetPopArgs.parse(args)
     for name in names:
         if popped := pop(keys.change(name, SortedSet), args, limit, highest, name):
-            return [name, popped]
+            return [name, Array(len(popped), drained(popped))]
     return NULL_ARRAY
 
 
