@@ -119,7 +119,7 @@ KNOBS: Final[dict[str, dict[str, float]]] = {
         "MAX_OWN_CHANGES": 1,
         "MAX_OWN_VERSIONS": 2,
     },
-    "compat.redis.server.commands.transactions": {"LARGE_BYTES": 500},
+    "compat.redis.server.commands.transactions": {"LARGE_BYTES": 500, "MAX_SLICED": 1},
     "compat.redis.server.connection": {"MAX_BATCH_EDITS": 1, "MAX_BATCH_OPERATIONS": 2},
     "compat.redis.server.fastpath": {"DEFERRED_BYTES": 4},
     "compat.redis.server.parser": {

@@ -189,10 +189,15 @@ class Service(Protocol):
         deadline: float,
         finish: FinishCallback,
         caller: Caller | None = None,
+        fall_back: bool = True,
     ) -> None:
         """Apply ``op`` atomically, even across groups. ``finish`` receives one result.
 
         An ``Idempotent`` may contain only the operations of an HTTP batch.
+
+        Args:
+            fall_back: Whether a transaction that is too slow for the groups' leaders goes to the
+                sequencer. Otherwise it is not applied, and ends as ``CROSS_GROUP``.
         """
         ...
 

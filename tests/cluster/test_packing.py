@@ -13,11 +13,13 @@ from hypothesis import strategies as st
 
 from raftcache.cache.command_batch import Results
 from raftcache.cache.engine import sessions, staging
+from raftcache.cache.errors import TrialExpiredError
 from raftcache.cache.ops import Atomic, Delete, Execute, Idempotent, Packed, Result, SetMany, Status
 from raftcache.cluster import packing
 from raftcache.cluster.routing import forwarder
 from raftcache.cluster.txn import coordinator, slices
 from raftcache.compat.redis.blocking import wait_queues
+from raftcache.compat.redis.evaluation import evaluator
 from raftcache.compat.redis.server import dispatch
 from raftcache.compat.redis.server.commands import transactions
 from raftcache.config.limits import Limits
@@ -182,3 +184,60 @@ def test_large_reply_is_not_copied_as_a_whole() -> None:
     finally:
         tracemalloc.stop()
     assert count > 32 and peak < len(value) / 4
+
+
+def test_large_value_of_reply_is_not_encoded() -> None:
+    result = Result(Status.OK, value=bytes(11 * forwarder.FRAGMENT_BYTES))
+    messages: list[Any] = [*forwarder._reply_in_chunks(1, [result], forwarder.MAX_CHUNK_BYTES)]
+    assert b"".join(each.data for each in messages[:-1]) == result.value
+
+
+def send_sliced(stage: Stage, count: int) -> list[Client]:
+    """Send a sliced ``MSET`` of 15 distinct keys from each of ``count`` clients of one node."""
+    server = front_end(stage, "n1", native=False)
+    clients = [Client(stage, "n1", server) for _ in range(count)]
+    for index, client in enumerate(clients):
+        client.send(("MSET", *(f"{index}:{number}" for number in NUMBERS)))
+    return clients
+
+
+def test_sliced_transactions_take_turns(monkeypatch: pytest.MonkeyPatch) -> None:
+    stage = Stage(durable=False)
+    use_small_chunks(monkeypatch)
+    node = stage.node("n1")
+    execute = node.atomically
+    monkeypatch.setattr(node, "atomically", held := Mock())
+    *clients, gone = send_sliced(stage, 6)
+    stage.wait(0.5)
+    assert held.call_count == transactions.MAX_SLICED
+    gone.close()
+    monkeypatch.setattr(node, "atomically", execute)
+    for call in held.call_args_list:
+        execute(*call.args)
+    assert [client.replies(1) for client in clients] == [[b"+OK\r\n"]] * 5
+    stage.wait(1)
+    assert clients[0].pipeline(("DBSIZE",)) == [b":75\r\n"]
+
+
+def test_timeouts_of_sliced_transactions_do_not_add_up(monkeypatch: pytest.MonkeyPatch) -> None:
+    stage = Stage(durable=False)
+    use_small_chunks(monkeypatch)
+    monkeypatch.setattr(stage.node("n1"), "atomically", held := Mock())
+    send_sliced(stage, 6)
+    stage.wait(0.5)
+    _, _, finish, *_ = held.call_args.args
+    finish([Result(Status.UNAVAILABLE)])
+    stage.wait(0.5)
+    assert held.call_count == 6
+
+
+def test_slow_sliced_transaction_reaches_sequencer_packed(monkeypatch: pytest.MonkeyPatch) -> None:
+    stage = Stage(durable=False)
+    client = Client(stage, "n1", front_end(stage, "n1", native=False))
+    use_small_chunks(monkeypatch)
+    slow = Mock(side_effect=TrialExpiredError(b""))
+    monkeypatch.setattr(evaluator, "evaluate_prepare", slow)
+    monkeypatch.setattr(packing, "unpack", unpack := Mock(wraps=packing.unpack))
+    replies = client.pipeline(("MULTI",), *(("RPUSH", key, "v") for key in NUMBERS), ("EXEC",))
+    assert replies[-1] == b"*30\r\n" + b":1\r\n" * 30
+    assert slow.called and unpack.call_count == 1

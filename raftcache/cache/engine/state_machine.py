@@ -94,7 +94,7 @@ from raftcache.cache.ops import (
     WriteUsers,
     decode_receipts,
 )
-from raftcache.cache.types.meter import UNLIMITED, Meter
+from raftcache.cache.types.meter import UNLIMITED, Meter, charge
 from raftcache.native import ENABLED, core
 
 MAX_CHEAP_BYTES: Final = 32 * 1024
@@ -118,6 +118,8 @@ The entry is never cut off before a ``LIGHT`` operation, which may be part of a 
 """
 MAX_READ_WORK: Final = 4 * 1024 * 1024
 """The work budget of one read batch."""
+_READ_STEPS: Final = 16
+"""The fixed cost of a read that is served in Python."""
 MIN_EDIT_BYTES: Final = 16 * 1024
 """Minimum string length at which an edit is charged for copying the whole string."""
 MAX_NO_EVICT_PREFIXES: Final = 65  # the setting's limit, plus ``lock:``
@@ -764,6 +766,7 @@ class Machine:
         self, op: Any, now_ms: int, accesses: AccessRecorder | None
     ) -> tuple[Result, bool]:
         if type(op) is ReadUnchanged:
+            self._charge_read(_READ_STEPS + len(op.keys))
             parts, expiry_pending = self._query(
                 CommandBatch([Get(key) for key in op.keys]), now_ms, accesses
             )
@@ -796,7 +799,10 @@ class Machine:
         table, now_ms = self.cache.table, max(now_ms, self.cache.time_ms)
         live: dict[bytes, Entry] = {}
         expiry_pending = False
-        for key in keys_used(op):
+        keys = keys_used(op)
+        if len(op.args) > _READ_STEPS:  # a deferred read is not otherwise charged
+            self._charge_read(4 * len(keys) + len(op.args) // 4)
+        for key in keys:
             if (entry := table.get(key)) is None:
                 continue
             if 0 < entry.deadline <= now_ms:
@@ -810,6 +816,10 @@ class Machine:
         )
         self._count_read(result)
         return result, expiry_pending
+
+    def _charge_read(self, steps: int) -> None:
+        self.read_meter.allow(UNLIMITED, UNLIMITED)
+        self.read_meter.run(charge, steps, 0)
 
     def _unchanged(self, op: ReadUnchanged, parts: Sequence[Result]) -> Result:
         changed = self.cache.changed_since(op.version, op.keys)

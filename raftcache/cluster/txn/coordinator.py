@@ -383,7 +383,7 @@ class Coordinator:
         except StopIteration as done:
             self._slices = done.value
         else:
-            owner.runtime.call_soon(self._split, steps, started)
+            owner.runtime.tick.defer(partial(self._split, steps, started), long=True)
             return
         keys = sum(len(each.ops) for each in self._slices) if self._long else 0
         self._extra_s = extra_time_s([each.group for each in self._slices], keys=keys)

@@ -212,6 +212,7 @@ class Sequencer:
         deadline: float,
         finish: FinishCallback,
         caller: Caller | None = None,
+        fall_back: bool = True,
     ) -> None:
         """See ``Service.atomically``.
 
@@ -231,7 +232,7 @@ class Sequencer:
                 finish = self._router.revocations.track(caller, finish)
 
             def deliver(results: Sequence[Result]) -> None:
-                if results[0].status is Status.CROSS_GROUP:  # too slow for the groups' leaders
+                if fall_back and results[0].status is Status.CROSS_GROUP:
                     self._router.sequence((op,), deadline, finish, caller)
                 else:
                     self._router.rejections.deliver(finish, results)

@@ -58,6 +58,8 @@ class Backend:
         self._max_staleness_s = max_staleness_s
         self._shared: dict[Any, Any] = {}
         self._last_client_id = 0
+        self.sliced: dict[object, None] = {}
+        """The running and waiting sliced transactions, in order of arrival."""
         self.monitors: Any = None
         """The ``Monitors``, or None if no client is monitoring."""
         self.pause: Any = None

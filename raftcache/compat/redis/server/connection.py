@@ -30,6 +30,7 @@ from raftcache.cache.ops import (
     Read,
     Result,
     Scan,
+    Status,
     Write,
     mark_indeterminate,
 )
@@ -101,6 +102,7 @@ REJECTIONS: Final = {
 _OVER_REPLY_LIMIT: Final = error(
     "ERR the total reply size exceeds max_response_bytes; this command was not applied"
 )
+_WITHOUT_EFFECT: Final = NOT_APPLIED | {Status.CROSS_GROUP}
 _EVALSHA: Final = (b"EVALSHA", b"evalsha")
 TIMEOUT_ERRORS: Final = (b"-CLUSTERDOWN ", b"-UNCERTAIN ", b"-TRYAGAIN ")
 """The prefixes of the replies with which a command can time out."""
@@ -751,11 +753,11 @@ class Connection(ClientConnection):
             if self._maybe_applied or not reads:
                 results = mark_indeterminate(results, self._maybe_applied)
                 self._maybe_applied = self._maybe_applied or any(
-                    each.status not in NOT_APPLIED for each in results
+                    each.status not in _WITHOUT_EFFECT for each in results
                 )
             # A write continues to its next step even if the client has disconnected.
             if self.transport is not None or not reads:
-                backend.call_soon(self._step, session, steps, results)
+                self._tick.defer(partial(self._step, session, steps, results))
 
         if isinstance(step, RestartTimeout):
             limit = self._started_at + backend.limits.max_extension_s
@@ -778,7 +780,7 @@ class Connection(ClientConnection):
             if isinstance(step.op, Packed):
                 backend.service.sequence((step.op,), self._deadline, finish, self)
             else:
-                backend.service.atomically(step.op, self._deadline, finish, self)
+                backend.service.atomically(step.op, self._deadline, finish, self, step.fall_back)
         elif isinstance(step, InArcs):
             reads = isinstance(step.op, Read)
             if type(step.op) is Scan:

@@ -223,7 +223,7 @@ def _to_bytes(raw: Raw) -> bytes:
 
 async def _encode_commands(calls: list[Raw], tick: Tick) -> list[bytes]:
     """Encode ``calls`` as the chunks of RESP requests."""
-    requests = []
+    requests, size = [], 0
     for index, call in enumerate(calls):
         args: list[bytes] = []
         if len(call) > SMALL_BYTES:
@@ -234,7 +234,10 @@ async def _encode_commands(calls: list[Raw], tick: Tick) -> list[bytes]:
                 if not args:
                     _require_supported(argument)
                 args.append(bulk(argument))
-                if tick.exhausted or len(raw) > SMALL_BYTES:
+                # ``tick.exhausted`` would allow one argument per tick while others pause too.
+                size += len(raw) + 16
+                if size > SMALL_BYTES:
+                    size = 0
                     await tick.pause()
         except _DECODE_ERRORS as error:
             reason = describe_json_error(error, b"", "")

@@ -32,6 +32,8 @@ class AcrossGroups(NamedTuple):
     """A step that applies ``op`` atomically, although its keys may be in several groups."""
 
     op: Atomic | Packed
+    fall_back: bool = True
+    """See ``Service.atomically``."""
 
 
 class SequencedPlan(NamedTuple):

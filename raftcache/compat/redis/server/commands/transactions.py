@@ -39,7 +39,7 @@ from raftcache.cluster import packing
 from raftcache.cluster.batches import keys_and_size
 from raftcache.cluster.txn.coordinator import failed_part, split_result
 from raftcache.cluster.txn.evaluator import needs_all_groups
-from raftcache.cluster.txn.sequencer import suits_sequencer
+from raftcache.cluster.txn.sequencer import TIMEOUTS, suits_sequencer
 from raftcache.cluster.txn.slices import SINGLE_KEY, can_be_split
 from raftcache.compat.redis.commands.spec import (
     ALL_KEYS,
@@ -84,6 +84,7 @@ from raftcache.compat.redis.server.replies import (
 )
 from raftcache.compat.redis.server.session import Session, commands_in
 from raftcache.config.limits import MAX_ATOMIC_OPERATIONS
+from raftcache.runtime.buggify import buggify
 from raftcache.server.acl import User
 
 Commands = Iterable[tuple[CommandSpec, list[bytes]]]
@@ -94,11 +95,17 @@ CHUNK_ARGS: Final = 2048
 """Number of arguments that a large command processes before it yields to other clients."""
 LARGE_BYTES: Final = 16 * 1024 * 1024
 """Total argument memory above which a write command or a transaction is executed in chunks."""
+LARGE_ARGS: Final = 32 * 1024
+"""Number of arguments above which a write command is executed in chunks."""
+MAX_SLICED: Final = 2
+"""Sliced transactions that a node runs at once. Many would share the CPU until all time out."""
+TURN_POLL_S: Final = 0.02
 MAX_COSTLY_OPERATIONS: Final = 32_768
 """Limit on the operations that repeat a key or can have several, in a sliced transaction.
 
 Above it, a slice could be too large, so the sequencer evaluates the transaction instead.
 """
+WATCH_CHUNK_KEYS: Final = 128
 WATCHED_KEY_BYTES: Final = 128
 """Memory overhead of a watched key and its version, excluding the length of the key."""
 _NO_MEMORY: Final = exec_abort_error(OUT_OF_MEMORY)
@@ -168,8 +175,8 @@ def watch(session: Session, args: list[bytes]) -> Plan:
 
 
 def _watch(session: Session, keys: Sequence[bytes]) -> Steps:
-    for start in range(0, len(keys), CHUNK_KEYS):
-        chunk = keys[start : start + CHUNK_KEYS]
+    for start in range(0, len(keys), WATCH_CHUNK_KEYS):
+        chunk = keys[start : start + WATCH_CHUNK_KEYS]
         results = yield [ReadUnchanged((key,), 0) for key in chunk]
         for key, result in zip(chunk, results, strict=True):
             session.watched.setdefault(key, watch_token(checked(result)))
@@ -340,7 +347,7 @@ def _results_of(
 
 def is_large(args: list[bytes]) -> bool:
     overhead = ARGUMENT_BYTES * len(args)
-    return overhead > LARGE_BYTES or overhead + sum(map(len, args)) > LARGE_BYTES
+    return len(args) > LARGE_ARGS or overhead + sum(map(len, args)) > LARGE_BYTES
 
 
 def run_large_command(session: Session, command: CommandSpec, args: list[bytes]) -> Steps:
@@ -495,23 +502,21 @@ class _LargeTransaction:
         empty = Atomic((), self._independent, watched, self._session.limits.max_response_bytes)
         key = next(iter(keys), b"") if self._key is None else self._key
         packed = Packed(key, empty, self._packer.finish())
-        has_many_keys = self._keys > MAX_ATOMIC_OPERATIONS
+        has_many_keys = self._keys > MAX_ATOMIC_OPERATIONS or buggify("transaction has many keys")
         # One evaluation is cheaper than one for each slice. Other slices are applied in C.
         in_slices = has_many_keys and (len(groups) > 1 or not self._evaluated)
         is_small = not has_many_keys and self.count >= CHUNK_KEYS and len(packed.chunks) <= 2
+        result = None
         if not self._dependent and (
             is_small or (in_slices and self._costly <= MAX_COSTLY_OPERATIONS)
         ):
-            ops: list[Simple] = []
-            yield from self._paced(packing.read_operations(packed.chunks, ops))
-            del packed
+            queue = self._session.backend.sliced if in_slices else {}
+            result = yield from self._execute_unpacked(packed, queue)
+        # The sequencer examines an unpacked transaction without yielding, so it gets ``packed``.
+        if result is None or result.status is Status.CROSS_GROUP:
+            self.results.clear()
             yield RestartTimeout()
-            (result,) = yield AcrossGroups(replace(empty, ops=tuple(ops)))
-            self.results += result.parts
-            self._tick.release(ops)
-        else:
-            yield RestartTimeout()
-            crosses = len(groups) > 1 or self._crosses_groups
+            crosses = len(groups) > 1 or self._crosses_groups or result is not None
             (result,) = yield AcrossGroups(packed) if crosses else (packed,)
             yield from self._paced(packing.read_results(result, self.results))
         if result.status is not Status.OK:
@@ -522,6 +527,37 @@ class _LargeTransaction:
             if self._tick.exhausted:
                 yield None
         return replace(result, parts=())
+
+    def _execute_unpacked(
+        self, packed: Packed, queue: dict[object, None]
+    ) -> Generator[Any, Sequence[Result], Result]:
+        ops: list[Simple] = []
+        queue[self] = None
+        try:
+            if not (yield from self._wait_for_turn(queue)):
+                return Result(Status.UNAVAILABLE)
+            yield from self._paced(packing.read_operations(packed.chunks, ops))
+            yield RestartTimeout()
+            (result,) = yield AcrossGroups(replace(packed.empty, ops=tuple(ops)), fall_back=False)
+        finally:
+            queue.pop(self, None)
+        if result.status in TIMEOUTS:
+            queue.clear()  # during an outage, the timeouts must not add up
+        self.results += result.parts
+        self._tick.release(ops)
+        return result
+
+    def _wait_for_turn(self, queue: dict[object, None]) -> Generator[float, Any, bool]:
+        """Return False if the wait is too long, or if the client may have retried elsewhere."""
+        session, client = self._session, self._session.connection
+        deadline = session.deadline()
+        if session.timeout_s == session.limits.default_timeout:
+            deadline += session.limits.max_extension_s
+        while self in queue and self not in islice(queue, MAX_SLICED):
+            yield TURN_POLL_S
+            if session.backend.now() > deadline or (client is not None and client.disconnected):
+                return False
+        return True
 
     def raise_limit_error(self) -> Waiting[None]:
         """Raise the error of the command that has exceeded a limit, if ``results`` identify it."""
