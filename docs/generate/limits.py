@@ -131,6 +131,14 @@ _CONSTANTS: Final = {
     },
     "Redis protocol": {
         "compat.redis.commands.spec:MAX_ELEMENT_ARGS": "Arguments of a command such as `HSET`",
+        "compat.redis.commands.spec:MAX_KEYS": "Keys of a command such as `MGET`, `MSET` or `DEL`",
+        "compat.redis.commands.spec:MAX_ATOMIC_KEYS": (
+            "Keys of a command that combines values, such as `SUNION` or `PFCOUNT`"
+        ),
+        "compat.redis.commands.spec:MAX_DECLARED_KEYS": "Keys that a script declares",
+        "compat.redis.commands.rdb.values:MAX_DUMP_BYTES": (
+            "Size of the `DUMP` payload of a collection (`max_dump_bytes`)"
+        ),
         "compat.redis.server.parser:MAX_REQUEST_BYTES": (
             "Size of a request above which the connection is closed"
         ),

@@ -14,7 +14,7 @@ MAX_ATOMIC_OPERATIONS: Final = 4096
 A longer transaction is split into slices.
 """
 
-MAX_TRANSACTION_KEYS: Final = 1024 * 1024
+MAX_TRANSACTION_KEYS: Final = 128 * 1024
 """Maximum keys in one transaction, or in a multi-key command that is executed in chunks."""
 
 FRAME_OVERHEAD_BYTES: Final = 1024 * 1024

@@ -22,8 +22,8 @@ from raftcache.tools.errors import EXIT_UNKNOWN, BackupError
 from tests.support.cli.runner import raftcache
 from tests.support.waiting import wait_until
 
-ELEMENTS = 30_000
-"""More elements than a single command may copy."""
+ELEMENTS = 270_000
+"""More elements than a single command can add."""
 MAX_VALUE_BYTES = 8 * 1024 * 1024
 QUIET = BackupProgress(quiet=True)
 

@@ -36,14 +36,19 @@ from raftcache.config.limits import MAX_ATOMIC_OPERATIONS, MAX_TRANSACTION_KEYS
 
 MAX_OPTIONS: Final = 32
 """Default limit on the number of arguments of a variadic command (``CommandSpec.max_args``)."""
-MAX_ELEMENT_ARGS: Final = 4 * 1024 * 1024
-"""Limit on the number of arguments of a command that takes a list of elements, such as ``HSET``."""
+MAX_ELEMENT_ARGS: Final = 256 * 1024
+"""Limit on the number of arguments of a command that takes a list of elements, such as ``HSET``.
+
+Copying, freeing and garbage collection each visit all arguments without yielding.
+"""
 MAX_NAMES: Final = 1024
 """Maximum number of arguments of a command that takes names, such as ``SUBSCRIBE``."""
 MAX_KEYS: Final = MAX_TRANSACTION_KEYS
 """Maximum number of keys for a command that can run in chunks, such as ``MGET``."""
 MAX_ATOMIC_KEYS: Final = MAX_ATOMIC_OPERATIONS
 """Maximum number of keys for a command that processes all of its keys atomically."""
+MAX_DECLARED_KEYS: Final = 16 * 1024
+"""Maximum ``numkeys`` of a script."""
 MAX_OPTION_BYTES: Final = MAX_PATTERN_BYTES
 """Limits the size of a command's options, together with ``NAME_BYTES`` per option."""
 NAME_BYTES: Final = 16
@@ -263,6 +268,13 @@ class CommandSpec:
         """Return the keys, or raise ``LimitError`` if an option, key or channel is too long."""
         self.check_size(args)
         keys, limit = self.keys(args), caller.limits.max_key_bytes
+        if len(keys) > MAX_ATOMIC_KEYS and (self.find_keys or self.numkeys_at):
+            max_keys = MAX_ATOMIC_KEYS if self.find_keys else MAX_DECLARED_KEYS
+            if len(keys) > max_keys:
+                raise LimitError(
+                    f"ERR '{self.name}' takes at most {max_keys} keys, got {len(keys)};"
+                    " split it into several commands"
+                )
         for key in keys:
             if len(key) > limit:
                 raise LimitError(f"ERR key of {len(key)} bytes exceeds max_key_bytes ({limit})")

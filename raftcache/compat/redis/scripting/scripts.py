@@ -16,7 +16,7 @@ from raftcache.cache.ops import Eval, Result, Status
 from raftcache.cluster.batches import FinishCallback
 from raftcache.compat.redis.commands.arguments import check_flush, integer_argument
 from raftcache.compat.redis.commands.plans import stored_key
-from raftcache.compat.redis.commands.spec import MAX_ELEMENT_ARGS, MAX_KEYS, MAX_NAMES, CommandSpec
+from raftcache.compat.redis.commands.spec import MAX_ELEMENT_ARGS, MAX_NAMES, CommandSpec
 from raftcache.compat.redis.scripting.declared_keys import uses_only_declared_keys
 from raftcache.compat.redis.scripting.runner import LuaRunner, Script
 from raftcache.compat.redis.scripting.script_cache import Source, sha_of
@@ -216,10 +216,6 @@ def _check_numkeys(count: int, args: list[bytes]) -> int:
         raise RedisError("ERR Number of keys can't be greater than number of args")
     if count < 0:
         raise RedisError("ERR Number of keys can't be negative")
-    if count > MAX_KEYS:
-        raise LimitError(
-            f"ERR a script can declare at most {MAX_KEYS} keys, got {count}; pass the rest in ARGV"
-        )
     return count
 
 

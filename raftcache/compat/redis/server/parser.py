@@ -12,11 +12,12 @@ import re
 from typing import Final
 
 from raftcache.cache.types.integers import parse_integer
+from raftcache.compat.redis.commands.spec import MAX_ELEMENT_ARGS
 from raftcache.compat.redis.server.replies import ProtocolError, RedisError
 from raftcache.server.net import cross_protocol
 
 MAX_ARGUMENTS: Final = 8 * 1024 * 1024
-"""Limits the declared number of arguments. ``max_memory_clients`` limits their memory."""
+"""Declared number of arguments above which the connection is closed."""
 MAX_LINE_BYTES: Final = 64 * 1024
 """Maximum length of an inline command or a length header."""
 MAX_REQUEST_BYTES: Final = 512 * 1024 * 1024
@@ -204,6 +205,11 @@ class Parser:
             if count <= 0:
                 return True
             self._missing, self._size = count, 0
+            if count > MAX_ELEMENT_ARGS + 1:
+                self._too_long = (
+                    f"ERR a command takes at most {MAX_ELEMENT_ARGS} arguments, got {count - 1};"
+                    " split it into several commands"
+                )
         if not self._read_arguments(unauthenticated):
             return False
         arguments, self._arguments = self._arguments, []

@@ -22,7 +22,13 @@ import pytest
 from raftcache.compat.memcached import MemcachedServer
 from raftcache.compat.memcached.connection import COMMANDS
 from raftcache.compat.memcached.parser import length_of_value
-from raftcache.compat.redis.commands.spec import MAX_OPTION_BYTES, TABLE, CommandSpec
+from raftcache.compat.redis.commands.spec import (
+    MAX_ATOMIC_KEYS,
+    MAX_DECLARED_KEYS,
+    MAX_OPTION_BYTES,
+    TABLE,
+    CommandSpec,
+)
 from raftcache.compat.redis.server.server import RespServer
 from raftcache.config.limits import Limits
 from raftcache.server.http import HttpServer
@@ -121,6 +127,10 @@ def shapes(command: CommandSpec) -> Iterator[Shape]:
         head = (name, subcommand.encode()) if subcommand else (name,)
         min_args = abs(arity) - len(head)
         max_args = min_args if arity > 0 else min(command.max_args, 40_000) + 1 - len(head)
+        if command.find_keys and command.keys_at[1] < 0:
+            max_args = min(max_args, MAX_ATOMIC_KEYS)
+        elif command.numkeys_at:
+            max_args = min(max_args, 2 * (MAX_ATOMIC_KEYS if command.kind else MAX_DECLARED_KEYS))
         for filler in FILLERS:
             yield _build_args(command, head, max_args, filler, b"v")
         yield _build_args(command, head, min_args, b"1", b"v" * 1_000_000)
@@ -302,44 +312,15 @@ def check(found: list[Measurement], tolerance: float = TOLERANCE) -> None:
     assert found[0].bytes < MAX_MEMORY_BYTES, f"highest memory peaks:\n{worst}"
 
 
-OVER_BUDGET: Final = {
-    hostile: [],
-    all_shapes: b"""
-        DEL EXISTS MGET MSET MSETNX PFCOUNT SDIFF SINTER SUNION SUNIONSTORE TOUCH UNLINK WATCH
-    """.split(),
-}
-"""Known defects: these commands block the event loop for 100 to 900 ms, mostly when many clients
-each name thousands of keys. The cause is the size of the request, not the stored data. Remove a
-command from its list when it stays within the budget."""
-
-
-async def measure(
-    client: ThreadedClient, shapes_of: Shapes, over_budget: bool
-) -> AsyncIterator[list[Measurement]]:
-    """Measure the commands that are in ``OVER_BUDGET``, or those that are not.
-
-    The remaining commands are sent once, because later commands depend on the keys that they write.
-    """
-    for shape in shapes_of():
-        if any(arg in shape for arg in SKIPPED):
-            continue
-        data = encoded(*shape)
-        if (shape[0] in OVER_BUDGET[shapes_of]) == over_budget:
-            description = f"{b' '.join(shape)[:60]!r} ({len(shape)} arguments)"
-            yield await measure_all_modes(client, description, data, pipeline_and_transaction)
-        else:
-            await client.send(data)
-
-
 @pytest.mark.parametrize("shapes_of", [hostile, all_shapes])
 async def test_redis_commands_stay_within_budget(ports: Ports, shapes_of: Shapes) -> None:
-    check([each async for found in measure(ports.redis, shapes_of, False) for each in found])
-
-
-@pytest.mark.xfail(raises=AssertionError, strict=True, reason="known defects: see OVER_BUDGET")
-async def test_known_slow_commands_stay_within_budget(ports: Ports) -> None:
-    async for found in measure(ports.redis, all_shapes, True):
-        check(found)
+    found: list[Measurement] = []
+    for shape in shapes_of():
+        if not any(arg in shape for arg in SKIPPED):
+            label = f"{b' '.join(shape)[:60]!r} ({len(shape)} arguments)"
+            data = encoded(*shape)
+            found += await measure_all_modes(ports.redis, label, data, pipeline_and_transaction)
+    check(found)
 
 
 def memcached_commands() -> Iterator[bytes]:
@@ -366,6 +347,7 @@ def http_requests() -> Iterator[bytes]:
     reads = b"[%b]" % b",".join([b'{"op":"get","key":"long"}'] * 10_000)
     yield request("POST", "/v1/batch", reads, json)
     yield request("POST", "/v1/batch", b"[%b]" % b",".join([reads[1:-1]] * 10), json)
+    yield request("POST", "/v1/commands", b'["MGET"%b]' % (b',"{t}1"' * 10_000), json)
     yield request("GET", "/v1/keys/long", None, {})
     head = b"PUT /v1/keys/new HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\n"
     yield head + b"1\r\nx\r\n" * 200_000 + b"0\r\n\r\n"

@@ -9,12 +9,23 @@ from typing import Any
 import pytest
 
 from raftcache.cache.ops import Clear, Result, Status
-from raftcache.compat.redis.commands.spec import MAX_ATOMIC_KEYS, MAX_KEYS, MAX_OPTION_BYTES, TABLE
+from raftcache.compat.redis.commands.rdb import values as rdb_values
+from raftcache.compat.redis.commands.spec import (
+    MAX_ATOMIC_KEYS,
+    MAX_DECLARED_KEYS,
+    MAX_ELEMENT_ARGS,
+    MAX_KEYS,
+    MAX_OPTION_BYTES,
+    TABLE,
+)
 from raftcache.compat.redis.server import dispatch
+from raftcache.compat.redis.server.parser import Parser
 from raftcache.compat.redis.server.plans import CHUNK_KEYS
 from raftcache.compat.redis.server.replies import RedisError
-from raftcache.config.limits import MAX_ATOMIC_OPERATIONS
+from raftcache.config.limits import MAX_ATOMIC_OPERATIONS, Limits
+from tests.support.cluster.stage import Stage
 from tests.support.resp.server import SMALL, Served
+from tests.support.resp.simulated_client import Client, front_end
 
 MANY = 4 * CHUNK_KEYS + 10
 
@@ -190,3 +201,61 @@ async def test_transaction_key_count_is_limited(
     assert replies[-1].startswith(b"-EXECABORT")
     replies = await wire.pipeline(("MULTI",), *[("DEL", *keys)] * 4, ("EXEC",))
     assert replies[-1] == b"*4\r\n" + b":0\r\n" * 4
+
+
+@pytest.mark.parametrize("tag", ["", "{t}"], ids=["all groups", "one group"])
+def test_mget_and_del_accept_10000_keys(tag: str) -> None:
+    client = Client(Stage(durable=False, size=1, groups=4), "n1")
+    keys = [f"{tag}{number}" for number in range(10_000)]
+    client.pipeline(("MSET", keys[0], "a", keys[-1], "b"))
+    values = b"*10000\r\n$1\r\na\r\n" + b"$-1\r\n" * 9998 + b"$1\r\nb\r\n"
+    assert client.pipeline(("MGET", *keys), ("DEL", *keys)) == [values, b":2\r\n"]
+
+
+def test_excess_arguments_are_discarded_on_arrival() -> None:
+    parser = Parser(2**30, 2**30)
+    parser.feed(b"*%d\r\n" % (MAX_ELEMENT_ARGS + 2) + b"$1\r\na\r\n" * (MAX_ELEMENT_ARGS + 1))
+    while parser.has_input:
+        assert not parser.commands()
+    assert not parser.buffered_bytes
+    parser.feed(b"$1\r\na\r\nPING\r\n")
+    with pytest.raises(RedisError, match=f"at most {MAX_ELEMENT_ARGS} arguments"):
+        parser.commands()
+    assert parser.commands() == [[b"PING"]]
+
+
+def test_keys_of_indivisible_command_are_limited() -> None:
+    client, keys = Client(Stage(durable=False, size=1), "n1"), ["k"] * MAX_ATOMIC_KEYS
+    script = "redis.call('SET', 'k', 1) return redis.pcall(unpack(ARGV))"
+    assert client.pipeline(("SUNION", *keys)) == [b"*0\r\n"]
+    for args in (
+        ("PFCOUNT", "k", *keys),
+        ("ZUNIONSTORE", "k", str(len(keys)), *keys),
+        ("EVAL", script, "1", "k", "SUNION", "k", *keys),
+        ("EVAL", script, str(MAX_DECLARED_KEYS + 1), *["k"] * (MAX_DECLARED_KEYS + 1)),
+    ):
+        replies = client.pipeline(args, ("MULTI",), ("SET", "k", "1"), args, ("EXEC",), ("DBSIZE",))
+        assert b" keys, got " in replies[0] and replies[-2].startswith(b"-EXECABORT")
+        assert replies[-1] == b":0\r\n"
+
+
+@pytest.mark.parametrize("native", [False, True])
+def test_command_size_is_limited_on_both_paths(native: bool) -> None:
+    stage, value = Stage(durable=False, size=1, groups=1), "v" * 50_000
+    limits = Limits(max_memory_clients=1024**2)
+    client = Client(stage, "n1", front_end(stage, "n1", native, limits))
+    for commands in (
+        [("MULTI",), *[("SET", "k", value)] * 11, ("EXEC",)],
+        [("MSET", *["k", value] * 11)],
+        [("RPUSH", "k", *[value] * 11)],
+    ):
+        assert b"50% of max_memory_clients" in b"".join(client.pipeline(*commands))
+        assert client.pipeline(("DBSIZE",)) == [b":0\r\n"]
+
+
+async def test_dump_size_is_limited(served: Served, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(rdb_values, "MAX_DUMP_BYTES", 100)
+    await served.call("RPUSH", "k", "v" * 60)
+    assert (await served.call("DUMP", "k")).startswith(b"$")
+    await served.call("RPUSH", "k", "v" * 60)
+    assert b"max_dump_bytes" in await served.call("DUMP", "k")

@@ -46,7 +46,7 @@ def memory(served: Served) -> PeakMemory:
         # sent.
         (1, command("MULTI") + command("SET", "{k}", VALUE[: VALUE_BYTES // 2]) + SET * 60),
         (30, SET[:-3]),
-        (3, b"*1000000\r\n" + b"$2\r\nab\r\n" * 100_000),
+        (3, b"*200000\r\n" + b"$2\r\nab\r\n" * 100_000),
     ],
     ids=["transaction", "unfinished commands", "many small arguments"],
 )

@@ -91,7 +91,7 @@ def test_parser_does_not_preallocate_declared_length() -> None:
     parser = Parser(2**30, 2**30)
     tracemalloc.start()
     try:
-        parser.feed(b"*1048576\r\n$500000000\r\nabc")
+        parser.feed(b"*262144\r\n$500000000\r\nabc")
         assert parser.commands() == []
         assert tracemalloc.get_traced_memory()[1] < 10_000
     finally:

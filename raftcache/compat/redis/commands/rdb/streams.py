@@ -55,7 +55,7 @@ StreamEntry = tuple[int, list[bytes]]
 # -- writing
 
 
-def encode_stream(stream: Stream) -> bytes:
+def encode_stream(stream: Stream) -> list[bytes]:
     """Encode a stream in the RDB format of Redis 7.0 (type ``WITH_COUNTS``)."""
     nodes = [
         string(pack_id(node[0][0])) + string(_encode_node(node))
@@ -69,11 +69,8 @@ def encode_stream(stream: Stream) -> bytes:
         _encode_id(deleted),
         length(added),
     )
-    return (
-        _with_count(nodes)
-        + b"".join(header)
-        + _with_count([*map(_encode_group, stream.all_groups())])
-    )
+    groups = [*map(_encode_group, stream.all_groups())]
+    return [length(len(nodes)), *nodes, *header, length(len(groups)), *groups]
 
 
 def _with_count(parts: Sequence[bytes]) -> bytes:

@@ -8,16 +8,18 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Callable, Iterable, Sequence
+from io import BytesIO
 from itertools import chain, repeat
 from math import isnan
 from typing import Final
 
-from raftcache.cache.errors import RedisError
+from raftcache.cache.errors import LimitError, RedisError
 from raftcache.cache.types.btree import walk_keys
 from raftcache.cache.types.collection import Collection
 from raftcache.cache.types.hashes import Hash
 from raftcache.cache.types.lists import List
-from raftcache.cache.types.runs import append_in_runs, paced, runs
+from raftcache.cache.types.meter import charge
+from raftcache.cache.types.runs import RUN_ITEMS, append_in_runs, paced
 from raftcache.cache.types.sets import Set
 from raftcache.cache.types.sorted_sets import SortedSet
 from raftcache.cache.types.streams import Stream
@@ -32,6 +34,8 @@ from raftcache.compat.redis.commands.rdb.payload import (
     string,
 )
 
+MAX_DUMP_BYTES: Final = 64 * 1024 * 1024
+"""Limits a collection's payload to the default ``max_frame``, above which ``RESTORE`` fails."""
 LIST, SET, HASH, SORTED_SET = 1, 2, 4, 5
 """The RDB types that raftcache writes."""
 VALKEY_VERSION: Final = 80
@@ -46,16 +50,27 @@ _PLAIN_NODE: Final = 1
 
 
 def dump_collection(value: Collection) -> bytes:
-    rdb_type, version, body = _encode(value)
-    head = bytes([rdb_type])
-    return head + body + footer(version, head, body)
+    rdb_type, version, chunks = _encode(value)
+    output = BytesIO()
+    size = output.write(bytes([rdb_type]))
+    for count, chunk in enumerate(chunks, 1):
+        size += output.write(chunk)
+        if size > MAX_DUMP_BYTES:
+            raise LimitError(
+                f"ERR the payload of DUMP exceeds {MAX_DUMP_BYTES} bytes (max_dump_bytes); read"
+                " the collection in ranges"
+            )
+        if not count % RUN_ITEMS:
+            charge(RUN_ITEMS, 0)
+    output.write(footer(version, output.getvalue()))  # ``getvalue`` does not copy
+    return output.getvalue()
 
 
-def _encode(value: Collection) -> tuple[int, int, bytes]:
-    """Return the RDB type, the oldest RDB version that has it, and the encoded value."""
+def _encode(value: Collection) -> tuple[int, int, Iterable[bytes]]:
+    """Return the RDB type, the oldest RDB version that has it, and the encoded value in chunks."""
 
-    def with_count(elements: Iterable[bytes]) -> bytes:
-        return length(len(value)) + b"".join(map(b"".join, runs(elements)))
+    def with_count(elements: Iterable[bytes]) -> Iterable[bytes]:
+        return chain((length(len(value)),), elements)
 
     match value:
         case List():
