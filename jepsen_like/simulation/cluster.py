@@ -687,9 +687,9 @@ class Cluster:
         self._stopping: dict[str, None] = {}
         self._failed_to_start: dict[str, None] = {}
         self.unaware_of_restore: set[str] = set()
-        """Nodes that have not yet detected that their disk was restored from an older copy."""
-        self._catch_up_index: dict[str, dict[int, int]] = {}
-        """The log index in each group that a restored node must reach to count as recovered."""
+        """Nodes whose disk has lost writes, until they detect that or have caught up."""
+        self.faults_end_at = 0.0
+        """Time from which all nodes are reachable, except for permanently lost ones."""
         self.replaces_disks = False
         """Whether an operator immediately replaces a disk that is found corrupt at startup."""
         rng = scheduler.make_rng("sizes")
@@ -785,6 +785,12 @@ class Cluster:
             process.slow(seconds, entry_seconds)
 
     def settings(self, name: str) -> Settings:
+        overrides = self.setting_overrides[name]
+        if name in self.unaware_of_restore and self.faults_end_at:
+            # The guarantee requires that another holder responds within the wait.
+            faults_s = max(0.0, self.faults_end_at - self.scheduler.now)
+            wait_s = faults_s + Settings.model_fields["restart_wait"].default
+            overrides = {**overrides, "restart_wait": wait_s}
         return node_settings(
             name,
             self.initial_members,
@@ -795,7 +801,7 @@ class Cluster:
             (
                 *self._settings,
                 ("zone", self.zones.get(name)),
-                *self.setting_overrides[name].items(),
+                *overrides.items(),
             ),
         )
 
@@ -981,14 +987,12 @@ class Cluster:
 
     def damaged(self) -> dict[str, bool]:
         """Update and return ``_damaged``."""
-        for name in list(self._damaged):
-            if (
-                name in self.nodes
-                and not self._recovering(name)
-                and not self._is_behind_after_restore(name)
-            ):
+        for name in [each for each in self._damaged if each in self.nodes]:
+            if name in self.unaware_of_restore and self._has_caught_up(name):
+                self.unaware_of_restore.remove(name)
+                self.counts["undetected rollbacks repaired"] += 1
+            if not (name in self.unaware_of_restore or self._recovering(name)):
                 del self._damaged[name]
-                self._catch_up_index.pop(name, None)
         return self._damaged
 
     def may_lose_data(self, name: str, *, permanently: bool = False) -> bool:
@@ -1006,10 +1010,7 @@ class Cluster:
         """Record in the ``FaultAtlas`` which groups' data the running node ``name`` holds."""
         node, groups = self.nodes[name], list[int]()
         if name not in self.unaware_of_restore:
-            targets = self._catch_up_index.get(name, {})
-            for group, replica in node.hosted.items():
-                if _has_state(replica) and replica.raft.log.last_index >= targets.get(group, 0):
-                    groups.append(group)
+            groups += [group for group, replica in node.hosted.items() if _has_state(replica)]
         if node.peers.membership.cluster_id:
             groups.append(CLUSTER_ID)
         self._atlas.record(name, groups)
@@ -1031,46 +1032,28 @@ class Cluster:
         self.disks[name].wipe()
         self.counts["disks wiped"] += 1
 
-    def incarnation_is_known(self, name: str) -> bool:
-        """Return whether all nodes are up and know the current incarnation of ``name``."""
-        node = self.nodes.get(name)
-        if node is None or len(self.nodes) < len(self.names):
-            return False
-        incarnation = node.peers.membership.incarnation
-        return all(
-            other.peers.incarnations.get(name) == incarnation
-            for other in self.nodes.values()
-            if other != node
-        )
-
     def restore(self, name: str, contents: dict[str, bytes]) -> None:
         """Power off a node and restore its disk from an older copy. The node stays down."""
         self.scheduler.log(name, "has its disk restored from a copy")
-        self._catch_up_index[name] = {
-            group: max(
-                node.replicas[group].raft.log.last_index
-                for node in self.nodes.values()
-                if group in node.replicas
-            )
-            for group in self.nodes[name].replicas
-        }
-        self.unaware_of_restore.add(name)
         self.crash(name, power=True)
+        self.unaware_of_restore.add(name)
         self._damaged[name] = False
         self._atlas.record(name, ())
         self.disks[name].restore(contents)
 
-    def _is_behind_after_restore(self, name: str) -> bool:
-        """Return whether a restored node has yet to detect the rollback or to catch up.
+    def _has_caught_up(self, name: str) -> bool:
+        """Return whether a node has durably regained whatever its disk may have lost.
 
-        Complete logs alone are not enough, because the rollback may also have erased a vote.
+        A peer that has not connected yet could still reveal the loss, which starts a recovery.
         """
-        if name in self.unaware_of_restore:
-            return True
-        replicas = self.nodes[name].replicas
-        targets = self._catch_up_index.get(name, {})
-        return any(
-            each.raft.log.last_index < targets.get(group, 0) for group, each in replicas.items()
+        node = self.nodes[name]
+        peers = {*node.peers.other_members} - self.lost_nodes
+        return all(map(node.peers.connected, peers)) and all(
+            raft.caught_up
+            and not raft.restart_check.active
+            and raft.log.vote_durable
+            and raft.log.durable_index == raft.log.last_index
+            for raft in (replica.raft for replica in node.hosted.values())
         )
 
     def _recovering(self, name: str) -> bool:

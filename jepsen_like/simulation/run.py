@@ -271,6 +271,7 @@ class SimRun:
         """Execute all phases of the run except the history check."""
         scheduler, cluster = self.scheduler, self.cluster
         self.target.last_reached_at = self.marks.last_reached_at
+        cluster.faults_end_at = self.options.seconds
         injector = Injector(cluster, self.faults, self.marks)
         cluster.start_all()
         self._check()

@@ -182,7 +182,7 @@ def test_lost_group_leaves_running_nodes_ready(silently: bool) -> None:
 
     stage.cluster.crash("n2", power=False)  # a rollout must not continue with n1
     stage.cluster.start("n2")
-    stage.wait(5)
+    stage.wait(stage.node().settings.restart_wait + 5)
     assert [*unready(stage)] == ["n2"]
 
 

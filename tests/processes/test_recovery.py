@@ -9,6 +9,7 @@ import subprocess
 import sys
 import time
 from pathlib import Path
+from urllib.request import Request, urlopen
 
 import pytest
 
@@ -113,6 +114,39 @@ def test_stale_data_directory_loses_no_writes(
     for url in (cluster.urls[0], cluster.urls[2]):
         assert missing(url, expected) == []
     assert "data directory is stale" in cluster.nodes[0].log.read_text()
+
+
+@pytest.mark.parametrize("fault", ["flipped bit", "older copy"])
+def test_undetected_disk_fault_loses_no_write_if_holder_is_late(fault: str, tmp_path: Path) -> None:
+    """Only n1 and n2 have a write. All nodes crash, n2 loses it, and n1 starts last."""
+    settings = {"restart_wait": "60s"}  # a busy machine may start n1 slowly
+    spec = ClusterSpec(NODES, groups=1, port=0, directory=tmp_path / "data", settings=settings)
+    with LocalCluster(spec) as cluster:
+        cluster.wait_until_ready()
+        data, copy, value = cluster.directory / "n2", tmp_path / "copy", b"acknowledged"
+        kill(cluster, 2)
+        write(cluster, "earlier")
+        cluster.nodes[1].process.send_signal(signal.SIGSTOP)
+        shutil.copytree(data, copy)
+        cluster.nodes[1].process.send_signal(signal.SIGCONT)
+        with urlopen(Request(f"{cluster.urls[0]}/v1/keys/key", value, method="PUT"), timeout=20):
+            kill(cluster, 1)
+        kill(cluster, 0)
+        if fault == "older copy":
+            shutil.rmtree(data)
+            copy.rename(data)
+        else:
+            segment = next(x for x in data.rglob("journal-*") if value in x.read_bytes())
+            before, _, after = segment.read_bytes().rpartition(value)
+            # Zeros ensure that no later block reveals the corruption.
+            segment.write_bytes(before + value.capitalize() + bytes(len(after)))
+        for position in (1, 2):
+            cluster.restart(position)
+        wait_until(lambda: all(map(cluster_status, cluster.urls[1:])), "n2 and n3 have started")
+        time.sleep(3)
+        cluster.restart(0)
+        until_ready(cluster)
+        assert missing(cluster.urls[1], {"key": value.decode()}) == []
 
 
 def test_node_is_ready_only_after_peers_record_its_start(

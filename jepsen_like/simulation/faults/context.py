@@ -31,6 +31,7 @@ class FaultContext:
         """Whether a fault is isolating a leader to force an election. Only one may at a time."""
         self.busy_leader: str | None = None
         """The leader that has just replicated a command, if the starting fault waited for that."""
+        self.disk_copies: dict[str, list[dict[str, bytes]]] = {}
         self.ended = False
         """Whether the fault injection phase has ended. No new fault may start afterward."""
 
@@ -120,6 +121,8 @@ class FaultContext:
         """Return whether a fault may destroy the data of ``name``, or the whole node."""
         if self.cluster.poisoned:
             return False  # stopped replicas cannot send snapshots
+        if self.cluster.unaware_of_restore - {name}:
+            return False  # an undetected loss is tolerated only as the sole one
         return (
             self.cluster.may_lose_data(name, permanently=permanently)
             and not self.cluster.force_recovering

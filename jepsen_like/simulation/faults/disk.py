@@ -3,21 +3,20 @@
 After a bit flip, either the node must fail to start or the flip must be harmless. A node that fails
 to start gets an empty disk, as it would from an operator, and recovers from its peers.
 
-The last complete block of the newest WAL segment is never corrupted. Nothing after it proves that
-it was ever complete, so corruption there is indistinguishable from a torn write and is truncated
-like one. No log can do better without a second copy of its tail.
+An older copy and a corrupt last WAL block may go undetected, so they affect one disk at a time.
+That node's ``restart_wait`` outlasts the other faults (see ``Cluster.settings``).
 """
 
 from __future__ import annotations
 
 import random
+from collections.abc import Callable
 from typing import Final
 
 import msgspec
 
 from jepsen_like.simulation.env.disk import SimDisk
 from jepsen_like.simulation.faults.context import POLL_S, FaultAction, FaultContext
-from raftcache.raft.transport.peers import INCARNATION_ACK_TIMEOUT_S
 from raftcache.storage.data_directory import IdentityFile
 from raftcache.storage.format import read_blocks
 
@@ -101,6 +100,17 @@ def _crash_before_change(context: FaultContext, rng: random.Random, seconds: flo
 def _flip(context: FaultContext, rng: random.Random, seconds: float) -> None:
     """Flip bits on the disk of a crashed node, and replace the disk if it fails to start."""
     victim, cluster = context.victim(rng), context.cluster
+
+    def flip_tail() -> None:
+        if flip_last_block(cluster.disks[victim], rng):
+            context.log(f"bit flipped in the last WAL block on {victim}")
+            cluster.damage(victim)
+            cluster.unaware_of_restore.add(victim)
+            context.after(seconds, lambda: cluster.replace_disk(victim))
+
+    if rng.random() < 0.5:
+        _lose_writes(context, rng, seconds, victim, flip_tail)
+        return
     if not context.may_damage(victim) or cluster.process(victim) is None:
         return
     cluster.crash(victim, power=rng.random() < 0.5)
@@ -131,71 +141,60 @@ def _wipe(context: FaultContext, rng: random.Random, seconds: float) -> None:
 
 
 def _restore(context: FaultContext, rng: random.Random, seconds: float) -> None:
-    """Restore a node's disk from a copy taken before its last start.
-
-    This waits until the peers have recorded the newer incarnation, which reveals the rollback.
-    """
+    """Copy a node's disk, and later restore that copy or the one from an earlier fault."""
     victim, cluster = context.victim(rng), context.cluster
-    if cluster.membership_changed:
-        return  # restored nodes could form a majority of an old configuration
-    if not context.may_crash(victim):
-        return  # the copy is undetectable without an intervening restart
-    if cluster.damaged().get(victim):
-        return  # the copy would include the flipped bits
-    copy = cluster.disks[victim].contents()
+    node = cluster.last_incarnation.get(victim)
+    if node is None or not node.peers.other_members or cluster.damaged().get(victim):
+        return  # the copy would name no peer to query, or include the flipped bits
+    copies = context.disk_copies.setdefault(victim, [])
+    copies.append(cluster.disks[victim].contents())
     context.log(f"disk of {victim} is copied")
-    context.crash_action(victim, True, 0.05)()
-    if rng.random() < 0.5:
-        _restore_with_stale_minority(context, rng, seconds, victim, copy)
-        return
-
-    def restore() -> None:
-        if (
-            context.may_damage(victim)
-            and cluster.incarnation_is_known(victim)
-            and not cluster.membership_changed
-        ):
-            cluster.restore(victim, copy)
-            cluster.start(victim)
-
-    context.after(seconds * rng.uniform(0.5, 0.9), restore)
+    if rng.random() < 0.4:  # the peers can then detect the rollback
+        context.crash_action(victim, True, 0.05)()
+    _lose_writes(context, rng, seconds, victim, lambda: cluster.restore(victim, rng.choice(copies)))
 
 
-def _restore_with_stale_minority(
-    context: FaultContext, rng: random.Random, seconds: float, victim: str, copy: dict[str, bytes]
+def _lose_writes(
+    context: FaultContext,
+    rng: random.Random,
+    seconds: float,
+    victim: str,
+    damage: Callable[[], None],
 ) -> None:
-    """Restart the restored ``victim`` with a stale minority, while the other nodes are down."""
-    cluster, started = context.cluster, context.scheduler.now
-    others = rng.sample(context.others(victim), len(cluster.names) - 1)
-    minority, rest = others[: context.minority], others[context.minority :]
+    """Cut the power of ``victim``, often with that of the other holders, and call ``damage``.
 
-    def poll() -> None:
-        node = cluster.nodes.get(victim)
-        if context.scheduler.now - started > 0.9 * INCARNATION_ACK_TIMEOUT_S:
-            # after this time, it may be ready without its peers having recorded its incarnation
+    A minority may lack the last writes. It is back with the victim, before the other holders.
+    """
+    cluster, delay_s = context.cluster, seconds * rng.uniform(0.2, 0.6)
+    minority = rng.sample(context.others(victim), context.minority)
+    lags = rng.random() < 0.6
+    for name in minority if lags else ():
+        context.after(delay_s / 2, context.crash_action(name, True, delay_s / 2))
+
+    def fail() -> None:
+        if cluster.damaged() or victim in cluster.lost_nodes or not context.may_damage(victim):
             return
-        if node is None or node.not_ready_reason() is not None:
-            context.after(POLL_S, poll)
-            return
-        for name in minority:
-            cluster.crash(name, power=True)
-            context.start_after(seconds, name)
-        context.after(seconds * rng.uniform(0.2, 0.5), restore)
+        cluster.crash(victim, power=True)
+        damage()
+        cluster.start(victim)
+        late_s = rng.choice((0.0, 0.5, 1.5))
+        holders = [name for name in context.others(victim) if name not in minority]
+        for name in rng.choice(([], holders, holders + minority, holders + minority)):
+            context.crash_action(name, True, late_s * (name in holders))()
 
-    def restore() -> None:
-        if (
-            victim in cluster.nodes
-            and context.may_damage(victim)
-            and not cluster.membership_changed
-        ):
-            cluster.restore(victim, copy)
-            for name in rest:
-                cluster.crash(name, power=False)
-                context.start_after(seconds * 0.5, name)
-            for name in (victim, *minority):
-                cluster.start(name)
+    context.after(delay_s, fail)
 
-    poll()
+
+def flip_last_block(disk: SimDisk, rng: random.Random) -> bool:
+    """Flip a bit in the last complete WAL block. Return False if there is none."""
+    contents = disk.contents()
+    seed = _checksum_seed(contents.get("/data/identity.json", b""))
+    for path in sorted((each for each in contents if "/journal-" in each), reverse=True):
+        start, end = _block_ends(path, contents[path], seed)[-2:]
+        if end:
+            disk.flip(path, rng.randrange(start, end), rng.randrange(8))
+            return True
+    return False
 
 
 def flip_bit(disk: SimDisk, rng: random.Random) -> str | None:

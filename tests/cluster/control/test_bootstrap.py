@@ -318,7 +318,7 @@ def test_node_with_stale_data_does_not_confirm_the_membership_list() -> None:
     copy = cluster.disks["n2"].contents()
     cluster.crash("n2", power=False)
     cluster.start("n2")
-    stage.until(lambda: stage.ready() and cluster.incarnation_is_known("n2"))
+    stage.until(stage.ready)
     stage.wait(0.5)
     cluster.crash("n3", power=False)
     cluster.join("n4")

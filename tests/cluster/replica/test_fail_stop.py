@@ -239,7 +239,7 @@ def test_skip_entry_in_memory_mode_copies_the_state_of_the_leader(size: int) -> 
 
 
 def test_forced_recovery_continues_with_a_diverged_survivor() -> None:
-    stage = Stage()
+    stage = Stage(restart_wait=0.3)
     stage.set(stage.key_of(1), b"old")
     stage.wait(0.2)
     for name in ("n2", "n3"):

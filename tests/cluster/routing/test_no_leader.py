@@ -91,7 +91,7 @@ def test_without_majority_only_first_requests_wait(via_leader: bool, partitioned
 
 
 def test_requests_wait_again_once_majority_returns() -> None:
-    stage = Stage()
+    stage = Stage(restart_wait=0.3)
     via, other = stage.followers(0)
     for name in stage.cluster.names:
         if name != via:
