@@ -26,7 +26,7 @@ If {they} can be restarted, start {them} instead. After recovery, delete {their}
 restart. Otherwise, while cut off from the recovered nodes, {they} may serve stale data and accept
 writes that will be lost.
 """
-ELECTION_WAIT_S: Final = 5.0
+ELECTION_WAIT_S: Final = 15.0  # exceeds the default ``restart_wait``
 """Time for groups with a quorum to elect a leader, and for leaders without one to step down."""
 
 

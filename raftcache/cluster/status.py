@@ -237,9 +237,15 @@ class StatusReporter:
     def can_become_ready(self) -> bool:
         """Return whether this node is expected to become ready without operator action."""
         replicas = self._replicas.values()
-        have_leaders = bool(replicas) and all(x.raft.has_leader for x in replicas)
+        have_leaders = bool(replicas) and all(map(self._expects_leader, replicas))
         moving = self._node.controller.plan.move is not None
         return (have_leaders or moving) and self._node.agreement.memory_conflict() is None
+
+    def _expects_leader(self, replica: Replica) -> bool:
+        """Return whether the group has a leader, or can elect one after ``restart_wait``."""
+        raft = replica.raft
+        has_majority = sum(map(self._peers.connected, raft.other_voters)) + 1 >= raft.majority
+        return raft.has_leader or (has_majority and raft.restart_check.waiting)
 
     def no_cluster_reason(self) -> str | None:
         """Return why this node has no cluster ID yet, or None if it has one."""

@@ -34,6 +34,7 @@ def test_node_reports_the_holder_that_it_waits_for() -> None:
     roll_back_n2(stage, stage.cluster.disks["n2"].contents())
     stage.wait(9)
     assert "waits up to restart_wait (10 s) for n1" in str(stage.node("n2").not_ready_reason())
+    assert stage.node("n2").reporter.can_become_ready()
     assert_kept_when_n1_returns(stage)
 
 

@@ -115,10 +115,9 @@ def test_restarted_replica_does_not_support_deposed_leader() -> None:
     c["a"].propose(b"y")
     c.run_for(0.1)
     c.deliver("b", "c")
-    c.queues["c", "b"].extendleft(c.drop("c", "b", wire.RecoveryReply))
-    c.deliver("c", "b", 1)
+    c["b"].receive("c", c.pending("c", "b", wire.RecoveryReply)[0])
     c.run_for(0.1)
-    assert not c["b"].group.restart_check.waiting
+    assert c["b"].group.may_vote
     assert not any(read.confirmed for read in reads) and not c["a"].state
 
 

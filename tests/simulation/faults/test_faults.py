@@ -132,11 +132,20 @@ def test_bit_flip_is_detected_at_startup(disk: dict[str, bytes]) -> None:
 
 def test_corrupt_disk_is_replaced_and_node_recovers() -> None:
     options = Options(seconds=6.0, groups=1, testers=())
-    faults = [Fault(2.0, 1.0, "disk-flip", seed) for seed in range(5)]
+    faults = [Fault(2.0 + seed / 4, 0.5, "disk-flip", seed) for seed in range(12)]
     outcome = run(1, options, faults=faults)
     assert outcome.violations == []
     assert outcome.counts["corrupt disks detected"] > 0
     assert outcome.counts["diskless recoveries"] > 0
+
+
+@pytest.mark.parametrize("family", ["disk-flip", "disk-restore"])
+def test_undetected_loss_of_writes_is_repaired(family: str) -> None:
+    options = Options(seconds=6.0, groups=1, clients=1, testers=())
+    faults = [Fault(1.5 + seed / 2, 0.5, family, seed) for seed in range(8)]
+    outcome = run(1, options, faults=faults)
+    assert outcome.violations == []
+    assert outcome.counts["undetected rollbacks repaired"] > 0
 
 
 def test_disk_faults_damage_at_most_a_minority() -> None:

@@ -211,7 +211,7 @@ def assert_converges(stage: Stage, keys: list[bytes], value: bytes) -> None:
 @pytest.mark.parametrize("placement_lost", [False, True])
 def test_forced_recovery_prevails_over_restarted_majority(placement_lost: bool) -> None:
     """The survivor also restarts, so it does not know which of its entries are committed."""
-    stage = Stage()
+    stage = Stage(restart_wait=0.3)
     cluster, keys = stage.cluster, [stage.key_of(0), stage.key_of(1)]
     if placement_lost:
         stage.node("n1").topology._file = None
@@ -317,7 +317,7 @@ def test_discarded_survivor_recovers_after_restart(durable: bool, already_forced
 
 
 def test_skip_entry_rejects_discarded_state_that_is_on_disk() -> None:
-    stage = Stage(groups=1)
+    stage = Stage(groups=1, restart_wait=0.3)
     key = leave_only_discarded_replica(stage)
     node = stage.node(SURVIVOR)
     node.forced_recovery.force(("n1", "n2"))
