@@ -363,7 +363,7 @@ def test_move_waits_while_another_group_can_take_the_share(
 
 
 def test_lost_majority_is_reported_after_full_restart() -> None:
-    stage = ElasticStage(1, groups=2, replication=1, dead_node_timeout=1.0)
+    stage = ElasticStage(1, groups=2, replication=1, dead_node_timeout=1.0, restart_wait=0.3)
     stage.cluster.join("n2")
     stage.settle()
     stage.wait(1.0)

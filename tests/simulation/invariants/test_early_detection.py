@@ -55,7 +55,8 @@ def test_reply_to_wrong_incarnation_is_detected(
         original(self, node, self._peers.incarnation_of(node), *rest)
 
     monkeypatch.setattr(Forwarder, "_send_reply", reply_to_current_incarnation)
-    cluster = Cluster(scheduler := Scheduler(1), 3, 1, durable_mode=True)
+    settings = (("restart_wait", 0.3),)
+    cluster = Cluster(scheduler := Scheduler(1), 3, 1, durable_mode=True, settings=settings)
     InvariantChecker(cluster)
     cluster.start_all()
     scheduler.run(2.0)
