@@ -759,6 +759,7 @@ class Cluster:
         self.runtimes[name] = runtime
         runtime.tick_overruns = self.tick_overruns
         runtime.on_abort = partial(self._on_abort, name)
+        runtime.process.clock.has_ntp = True
         runtime.process.clock.jump(self.wall_offsets[name])
         runtime.process.slow(*self._cpu_costs[name])
         runtime.call_soon(self._boot, name, runtime)

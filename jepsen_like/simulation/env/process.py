@@ -25,9 +25,8 @@ EPOCH: Final = 1_700_000_000.0
 class Clock:
     """The monotonic clock (``now``) and the wall clock (``wall``) of a process.
 
-    The former advances by ``rate`` seconds per simulated second. As under NTP, the latter does not
-    drift. A timer's deadline is converted to simulated time when it is set, so later rate changes
-    do not affect it.
+    Both advance by ``rate`` seconds per simulated second. A timer's deadline is converted to
+    simulated time when it is set, so later rate changes do not affect it.
     """
 
     def __init__(self, scheduler: Scheduler, offset: float, rate: float = 1.0) -> None:
@@ -36,16 +35,20 @@ class Clock:
         self._since = scheduler.now
         self.rate = rate
         self._wall_offset = EPOCH
+        self._origin = offset - scheduler.now
+        self.has_ntp = False
+        """Whether the wall clock is exempt from ``rate``."""
 
     def now(self) -> float:
         return self._base + (self._scheduler.now - self._since) * self.rate
 
     def wall(self) -> float:
         """Return the wall-clock time in Unix seconds."""
-        return self._scheduler.now + self._wall_offset
+        elapsed = self._scheduler.now if self.has_ntp else self.now() - self._origin
+        return elapsed + self._wall_offset
 
     def set_rate(self, rate: float) -> None:
-        """Change the rate of the monotonic clock without making it jump."""
+        """Change the rate without making either clock jump."""
         self._base = self.now()
         self._since = self._scheduler.now
         self.rate = rate
