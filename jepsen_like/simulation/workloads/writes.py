@@ -221,7 +221,8 @@ class Writers:
             if rng.random() < 0.75:  # on the other keys, collections do not last long
                 a, b = rng.sample([f"{PREFIX}:type{kind}{name}" for name in "ab"], 2)
         replaced = [key for key, field in ((a, "{A}"), (b, "{B}")) if field in template]
-        replaced = self.keys if "flush" in template.lower() else replaced
+        if "flush" in template.lower():
+            replaced = [x for x in self.keys if "FLUSHALL" in template or not x.startswith("lock:")]
         refill = await self._lease(node, rng.choice(replaced)) if replaced else None
         value = self.new_value(size * ("{v}" in template))
         fields = {"n": value.number, "v": value.text, "size": len(value.text)}
