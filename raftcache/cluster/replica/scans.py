@@ -49,12 +49,16 @@ class Scans:
         if self._replica.applying:
             self._hold(self._resume)
             return
-        ended = True  # also after an exception
         try:
-            ended = self._advance(*self._queue[0])
-        finally:
-            if ended:
+            # Short scans share a turn, because the next one follows all other long work.
+            while self._queue and self._advance(*self._queue[0]):
                 self._queue.popleft()
+                if self._runtime.tick.exhausted or self._replica.applying:
+                    break
+        except Exception:
+            self._queue.popleft()
+            raise
+        finally:
             if self._queue:
                 self._runtime.tick.defer(self._resume, long=True)
 

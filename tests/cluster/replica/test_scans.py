@@ -162,3 +162,24 @@ def test_flush_memory_is_freed_without_writes(stage: Stage) -> None:
     for replica in replicas:
         assert not replica.machine.cache.discarded
         assert replica.raft.applied_index == last
+
+
+def test_short_scans_share_a_turn_beside_long_work() -> None:
+    stage, results = Stage(size=1, groups=1, durable=False), list[Result]()
+    node, answered = stage.node(), set[int]()
+
+    def long_work() -> None:
+        answered.add(len(results))
+        node.tick.spend(1.0)
+        if len(results) < 50:
+            node.tick.defer(long_work, long=True)
+
+    def finish(each: Iterable[Result]) -> None:
+        if not results:
+            node.tick.defer(long_work, long=True)
+        results.extend(each)
+
+    for _ in range(50):
+        node.submit((Scan(0, 10),), node.now() + 5, finish, group=GROUP)
+    stage.until(lambda: 50 in answered)
+    assert answered == {50}
