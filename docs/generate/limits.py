@@ -93,7 +93,7 @@ _CONSTANTS: Final = {
             "Server commands, such as `INFO`, in a transaction"
         ),
         "cache.engine.participant:MAX_PREPARED": "Prepared cross-group transactions per group",
-        "cache.engine.participant:MAX_PREPARED_BYTES": "Pending writes of prepared transactions per"
+        "cache.engine.participant:MAX_PREPARED_BYTES": "Size of the prepared transactions per"
         " group, unless the group's memory budget is larger",
     },
     "Receipts": {

@@ -5,13 +5,30 @@ from __future__ import annotations
 import json
 import tracemalloc
 from typing import Any
+from unittest.mock import Mock
 from urllib.parse import quote
 
 import pytest
 
 from jepsen_like.simulation import cluster
-from raftcache.cache.ops import MAX_SCAN_BYTES, AcquireLease, DeleteMany, Scan, Set
+from raftcache.cache import Machine
+from raftcache.cache.keyspace.table import CONDEMNED, Entry
+from raftcache.cache.ops import (
+    MAX_SCAN_BYTES,
+    AcquireLease,
+    Atomic,
+    Decide,
+    Delete,
+    DeleteMany,
+    Get,
+    LogCommand,
+    Prepare,
+    Scan,
+    Set,
+    Status,
+)
 from raftcache.cluster.replica import idle_times, touches
+from raftcache.cluster.replica.near_eviction import NearEvictor
 from raftcache.cluster.watch.watchers import Scope
 from raftcache.config.limits import Limits
 from raftcache.runtime.tick import Tick
@@ -285,3 +302,30 @@ def test_long_keys_are_stored_and_scanned_in_bounded_pages() -> None:
     assert replies[1] == b":1\r\n" and b"exceeds max_key_bytes" in replies[2]
     first, cursor = stage.page(0, count=10_000)
     assert cursor and sorted(first + stage.scan(0, cursor)) == sorted(keys)
+
+
+def test_log_entry_expires_a_bounded_size_of_keys() -> None:
+    machine = Machine()
+    machine.apply(LogCommand(1, (), tuple(Set(key, b"", ttl_ms=1) for key in KEYS)))
+    while stored := len(machine.cache.table):
+        machine.apply(LogCommand(5, (), ()))
+        assert 0 < (stored - len(machine.cache.table)) * LIMIT <= 2 * MB
+
+
+@pytest.mark.parametrize("kind", [Get, Delete])
+def test_locked_keys_count_as_prepared_bytes(kind: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("raftcache.cache.engine.participant.MAX_PREPARED_BYTES", LIMIT)
+    first, second, third = (Prepare(key[:5], (), 100, Atomic((kind(key),))) for key in KEYS[:3])
+    ops = first, second, Decide(first.txn, 100, False), third
+    statuses = [each.status for each in Machine().apply(LogCommand(1, (), ops))]
+    assert statuses == [Status.OK, Status.ABORTED, Status.OK, Status.OK]
+
+
+def test_near_eviction_copies_a_bounded_size_of_keys() -> None:
+    machine, submit = Machine(), Mock()
+    for key in KEYS:
+        machine.cache.table.add(key, Entry(b"", 1), False, CONDEMNED, 0)
+    replica, leases = Mock(machine=machine, applying=False, id=0), Mock()
+    leases.held.return_value = ()
+    NearEvictor(replica, leases, submit, float).advance()
+    assert submit.called and sum(map(len, leases.held.call_args.args[0])) < MB

@@ -47,7 +47,7 @@ from raftcache.native import core
 MAX_PREPARED: Final = 4096
 """Maximum number of prepared transactions in a group."""
 MAX_PREPARED_BYTES: Final = 64 * 1024 * 1024
-"""Memory for the writes of all prepared transactions, unless the memory budget is larger."""
+"""Memory for all prepared transactions, unless the memory budget is larger."""
 MAX_AHEAD_MS: Final = 120_000
 """The group votes no on a transaction whose voting deadline is further in the future."""
 _UNRECORDED: Final = (Status.INVALID, Status.OUT_OF_MEMORY, Status.LIMIT_EXCEEDED)
@@ -81,7 +81,7 @@ class PreparedTransaction(msgspec.Struct, array_like=True, frozen=True):
     The record is kept until a ``Forget``, because recovery may still query this group's vote.
     """
     cost: int = 0
-    """Memory used by ``changes``, in bytes."""
+    """Memory used by ``changes`` or, if that is more, by ``locked``, in bytes."""
     events: tuple[Event, ...] = ()
     """The keyspace notifications to emit at commit, if they were enabled when the group voted."""
 
@@ -105,7 +105,7 @@ class Participant:
         The record is kept until the deadline, to recognize a delayed ``Prepare``.
         """
         self.bytes = 0
-        """Memory used by the pending writes of prepared transactions."""
+        """Memory used by the pending writes and locked keys of prepared transactions."""
         self.locks: dict[Lockable, bytes] = {}
         """Maps each locked key or idempotency session to the transaction that holds the lock."""
         self.vote_receipts = VoteReceipts()
@@ -163,6 +163,7 @@ class Participant:
                 sessions.remember(cache, *session, result)
             return self._vote_no(op, result)
         locked = tuple(dict.fromkeys(all_keys(op.part)))
+        cost = max(cost, sum(map(len, locked)))
         since_ms = now_ms + min(max(op.hold_ms, 0), MAX_AHEAD_MS)
         transaction = self.prepared[op.txn] = PreparedTransaction(
             op.groups, op.until_ms, since_ms, locked, result, changes, session, False, cost, events

@@ -400,7 +400,7 @@ class Machine:
         if type(effects) is Effects:
             self._advance(now_ms if effects.time_ms is None else min(now_ms, effects.time_ms))
             stored = len(cache.table)
-            cache.table.expire(max_expired)
+            cache.expire(max_expired)
             if type(first) is Effects and first.entries >= 0:  # it counts the expired entries
                 first = replace(first, entries=max(0, first.entries - stored + len(cache.table)))
             early.append(self._execute_or_postpone(first, needed=True))

@@ -52,6 +52,9 @@ BYTES_PER_PURGE: Final = 8
 """Less than a new key with a TTL takes in a log entry (see ``Cache.expiry_limit``)."""
 PURGES_PER_BATCH: Final = 1024
 """Maximum number of entries that each step of ``expire_some`` processes per log entry."""
+EXPIRED_BYTES: Final = 2 * 1024 * 1024
+EXPIRED_PER_CHECK: Final = 64
+"""Expiration ends early once it has freed ``EXPIRED_BYTES``, because it hashes every key."""
 ENTRY_BYTES: Final = 108
 """Memory overhead of an entry beyond its key and value, in bytes.
 
@@ -456,10 +459,19 @@ class Cache:
         limit = MIN_PURGES + size // BYTES_PER_PURGE if size else BACKGROUND_PURGES
         return min(limit, PURGES_PER_BATCH)
 
+    def expire(self, limit: int) -> None:
+        """Remove up to ``limit`` expired entries (see ``EXPIRED_BYTES``)."""
+        table, freed = self.table, 0
+        while limit > 0 and freed < EXPIRED_BYTES and 0 < table.next_deadline() <= table.time_ms:
+            before = table.used + table.condemned_bytes
+            table.expire(min(limit, EXPIRED_PER_CHECK))
+            freed += before - table.used - table.condemned_bytes
+            limit -= EXPIRED_PER_CHECK
+
     def expire_some(self, max_expired: int) -> None:
         """Do the bounded cleanup that precedes each log entry."""
         self.reclaim(PURGES_PER_BATCH)
-        self.table.expire(max_expired)
+        self.expire(max_expired)
         if self.refresh_leases.table:
             self.refresh_leases.expire(self.time_ms, PURGES_PER_BATCH)
         if self.outgoing is None:

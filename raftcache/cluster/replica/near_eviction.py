@@ -68,20 +68,29 @@ class NearEvictor:
         if self._replica.applying:
             return
         cache, locks = self._replica.machine.cache, self._replica.machine.participant.locks
-        backlog, limit = cache.table.condemned_bytes, MAX_KEYS + min(len(locks), MAX_LOCKED_KEYS)
+        backlog = cache.table.condemned_bytes
         # Less than the headroom is free if the state machine has yet to select more victims.
         room = backlog and max(0, min(cache.headroom, cache.table.budget - cache.table.used))
         if locks and backlog > room // 4:
-            backlog -= sum(cost for key, cost in cache.table.condemned(limit) if key in locks)
+            backlog -= sum(cost for key, cost in self._candidates() if key in locks)
         self._leases.set_eviction_lags(backlog > room // 2)
         if backlog <= room // 4:
             self._fruitless = 0
         elif not self._pending:
-            victims = [each for each in cache.table.condemned(limit) if each[0] not in locks]
+            victims = [each for each in self._candidates() if each[0] not in locks]
             if victims:
                 batch = Batch(self._replica.id, BatchKind.WRITE, self._on_ended)
                 batch.ops, self._pending = CommandBatch([self._step(victims[:MAX_KEYS])]), True
                 self._submit(batch)
+
+    def _candidates(self) -> list[tuple[bytes, int]]:
+        """Return enough condemned keys for a step, with their costs. Each key is a copy."""
+        table, locks = self._replica.machine.cache.table, self._replica.machine.participant.locks
+        for limit in (MAX_KEYS // 64, MAX_KEYS // 8):
+            found = table.condemned(limit)
+            if sum(len(key) for key, _ in found if key not in locks) > MAX_KEY_BYTES:
+                return found
+        return table.condemned(MAX_KEYS + min(len(locks), MAX_LOCKED_KEYS))
 
     def _on_ended(self, _batch: Batch, _outcome: ProposalOutcome, _results: Results) -> None:
         self._pending = False
