@@ -89,7 +89,7 @@ class AppendReply(GroupMessage, tag=2):
     Attributes:
         success: The follower's log matches the leader's below ``next_index``.
         reset: The logs do not match, and the leader should resend from ``next_index``.
-        healthy: The follower is neither recovering nor stopped, and ``StateGate.has_state``.
+        healthy: The follower may vote, is not stopped, and ``StateGate.has_state``.
     """
 
     term: int

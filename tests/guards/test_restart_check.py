@@ -9,7 +9,7 @@ from raftcache.raft import messages as wire
 from raftcache.raft.log.configuration import Configuration
 from raftcache.raft.options import RaftOptions
 from tests.support.raft.harness import RaftCluster
-from tests.support.raft.scenario import campaign, partition
+from tests.support.raft.scenario import campaign, partition, slow_disk
 
 WAIT_S = 2.0
 
@@ -191,3 +191,39 @@ def test_forced_recovery_ends_the_wait() -> None:
     c.crash("c")
     assert c.start("b").group.recovery.force_recovery(Configuration(1, ("b",)))
     c.until(lambda: c["b"].is_leader, 0.5 * WAIT_S)
+
+
+def test_unwritten_entries_on_hung_disk_do_not_block_election() -> None:
+    c, _ = started()
+    slow_disk(c, "c", 1000)
+    partition(c, "a", "c")
+    copy = c.disks["a"].contents()
+    c["a"].propose(b"uncommitted")
+    c.until(lambda: c["c"].raft_log.last_index == c["a"].raft_log.last_index)
+    c.crash("a", power=True)
+    c.disks["a"].restore(copy)
+    c.held.clear()
+    c.start("a")
+    c.until(lambda: c.leader is not None, 5 * WAIT_S)
+
+
+def test_restarted_holder_reports_entries_that_it_has_yet_to_sync_again() -> None:
+    c, copy = started()
+    forget(c, copy, "a")
+    slow_disk(c, "a")
+    log = c.start("a").raft_log
+    assert log.durable_index < log.last_index
+    c.start("b")
+    run_without(c, "a", wire.PreVote, WAIT_S)
+    assert c.elect().state == [b"x"]
+
+
+def test_leader_does_not_count_waiting_replica_as_healthy() -> None:
+    c, _ = started()
+    c.crash("b")
+    c.write("a", b"x")
+    c.elect("c")
+    c.start("b")
+    run_without(c, "a", wire.RecoveryReply, 0.5 * WAIT_S)
+    assert not c["c"].group.followers["b"].healthy
+    c.until(lambda: c["c"].group.followers["b"].healthy)

@@ -152,6 +152,8 @@ class Recovery:
         """
         self._campaigned_at = -1e18
         self._started_empty = False
+        self._loaded_index = self._log.last_index
+        """An earlier process may have acknowledged up to here, even beyond ``durable_index``."""
         self._loss_recorded = True
         """Whether the state loss that started this recovery is recorded on disk."""
         self._record_again_at = 0.0
@@ -368,16 +370,20 @@ class Recovery:
         self._reply(node, message)
 
     def _reply(self, node: str, message: wire.RecoveryRequest) -> None:
+        log, index = self._log, self._log.last_index
+        if message.round == wire.RESTART_ROUND:
+            # Omit entries that were never acknowledged: if the disk hangs, this log cannot win.
+            index = min(index, max(log.durable_index, self._loaded_index, self._group.commit_index))
         reply = wire.RecoveryReply(
             self._group.id,
             message.round,
             int(self._phase()),
-            self._log.term,
+            log.term,
             self._group.is_leader,
-            self._log.last_index,
-            self._log.configurations.committed,
-            self._log.configurations.latest,
-            self._log.last_term,
+            index,
+            log.configurations.committed,
+            log.configurations.latest,
+            log.term_at(index) or log.last_term,
         )
         self._send(node, reply)
 

@@ -52,7 +52,7 @@ class Progress:
         """Whether new entries for this follower are delayed (see ``thrifty``)."""
         self.disk_writable = True
         self.healthy = False
-        """Whether the follower last reported that it is neither recovering nor stopped."""
+        """Whether the follower last reported that it may vote and is not stopped."""
         self.stop: ReplicaStop | None = None
         self.sent_at = NEVER
         """Time of the last AppendEntries. ``NEVER`` makes the next one due immediately."""

@@ -434,7 +434,7 @@ class Replication:
 
     def _reply(self, node: str, next_index: int, *, success: bool, reset: bool = False) -> None:
         term, stop = self._log.term, self._group.fail_stop.stop
-        healthy = stop is None and not self._group.recovery.active and self._group.gate.has_state
+        healthy = stop is None and self._group.may_vote and self._group.gate.has_state
         state = self._log.disk_writable, healthy, stop
         self._send(node, wire.AppendReply(self._id, term, next_index, success, reset, *state))
 
