@@ -104,7 +104,7 @@ class Cache:
         self.epoch_ms = 0
         """The Unix time at which the group clock was 0."""
         self.max_epoch_ms = 0
-        """The latest that this time can be while the wall clocks disagree, otherwise 0."""
+        """The latest that this time can be by the wall clocks, or 0 if they agree with it."""
         self.discarded: deque[IncrementallyFreed] = deque()
         """Discarded objects whose memory ``reclaim`` has not freed yet."""
         self._blocked = 0

@@ -58,6 +58,8 @@ WARN_OFFSET_S: Final = 1.0
 """Wall clock offset above which a node logs a warning and ``raftcache status`` flags it."""
 TARGET_UNCERTAINTY_S: Final = 0.1
 """While its estimate is less certain than this, a node polls every half heartbeat."""
+MAX_SPREAD_S: Final = 0.25
+"""Wall clocks that differ by at most this agree."""
 MAX_STAMP_US: Final = 2**62
 DRIFT: Final = 0.02
 """Assumed maximum drift between two nodes' clocks, as a fraction."""
@@ -127,18 +129,18 @@ class ClusterClock:
         count = min(majority, len(walls))
         return walls[-count], walls[count - 1], len(walls), count == majority
 
-    def bounds(self, logged_ms: int) -> TimeBounds:
+    def bounds(self) -> TimeBounds:
         """See ``EpochSource.bounds``. The cluster time narrows the range of the wall clocks."""
         earliest, latest, clocks, has_majority = self._wall_bounds()
-        if self.known:
-            time = self._estimate()
+        wall = self._runtime.wall()
+        is_exact = has_majority and max(wall, latest) - min(wall, earliest) <= MAX_SPREAD_S
+        if self.known and not is_exact:
+            time, limit = self._estimate(), latest
             if not has_majority and self._max_lag_s < inf:
                 earliest = min(earliest, time)
-            # A time beyond the wall clocks is comparable only with a log that precedes the step.
-            limit = inf if logged_ms / 1000 > latest + STEP_BACK_THRESHOLD_S else latest
             latest = max(earliest, time, min(latest, time + self._max_lag_s))
             earliest = max(earliest, min(time - self._uncertainty_s, limit))
-        return TimeBounds(int(1000 * earliest), int(1000 * latest), clocks, has_majority)
+        return TimeBounds(int(1000 * earliest), int(1000 * latest), clocks, has_majority, is_exact)
 
     def _estimate(self) -> float:
         return self._base + self._now() - self._at

@@ -4,8 +4,8 @@ A restarted replica resumes its group clock at the last log entry, so it omits t
 idle time before it. The log also has the *epoch*, the Unix time at which that clock read 0.
 
 1. A leader keeps the logged epoch accurate, even in an idle group, so that a step of the wall
-   clocks is not mistaken for downtime later. If the clocks disagree, it also logs the latest epoch
-   that is possible (``BoundEpoch``).
+   clocks is not mistaken for downtime later. If they disagree with each other or with the cluster
+   time, it also logs the latest epoch that is possible by the wall clocks (``BoundEpoch``).
 2. A new leader whose group clock has run without interruption keeps it. Any other advances it to
    the earliest possible time, less the latest possible epoch and ``MARGIN_MS``. A wrong clock on a
    minority of the nodes therefore shortens no TTL.
@@ -54,19 +54,22 @@ class Downtime:
         if not cache.epoch_ms:  # nothing has been written yet
             self._resume()
             return
-        logged_ms = max(cache.epoch_ms, cache.max_epoch_ms)
+        logged_ms = cache.max_epoch_ms or cache.epoch_ms
         time_ms = logged_ms + clock.now_ms()
-        bounds = self._host.clock.bounds(time_ms)
+        bounds = self._host.clock.bounds()
         if self._host.clock.known and abs(bounds.latest_ms - time_ms) <= MARGIN_MS:
             self._offset_ms = self._current_offset_ms()
         if not raft.leader_ready or (clock.unverified and not self._catch_up(bounds, time_ms)):
             return
         epoch_ms, latest_ms = self._proposer.epoch_ms, bounds.latest_ms - clock.now_ms()
-        is_accurate = abs(max(epoch_ms, latest_ms) - logged_ms) <= MAX_EPOCH_ERROR_MS
+        if not bounds.is_exact or latest_ms <= 0:
+            latest_ms = max(latest_ms, epoch_ms)
+        error_ms = max(abs(latest_ms - logged_ms), abs(epoch_ms - cache.epoch_ms))
+        is_accurate = error_ms <= MAX_EPOCH_ERROR_MS
         if (is_accurate and cache.time_ms >= self._skipped_to_ms) or raft.followers.disks_full:
             self._resume()
         elif self._proposer.may_lead and not replica.evaluator.started:
-            self._log(latest_ms if latest_ms > epoch_ms + MAX_EPOCH_ERROR_MS // 2 else 0)
+            self._log(latest_ms if abs(latest_ms - epoch_ms) > MAX_EPOCH_ERROR_MS // 2 else 0)
 
     def _current_offset_ms(self) -> float:
         return self._replica.clock.now_ms() - 1000 * self._host.runtime.now()

@@ -60,6 +60,8 @@ class TimeBounds(NamedTuple):
     """Number of nodes whose wall clock is known."""
     has_majority: bool
     """Whether they are a majority of the members. If not, one of them must be correct."""
+    is_exact: bool
+    """Whether the local clock agrees with a majority, which rules out delayed samples."""
 
 
 class EpochSource(Protocol):
@@ -75,8 +77,8 @@ class EpochSource(Protocol):
         """Make later stamps at least ``stamp_us``."""
         ...
 
-    def bounds(self, logged_ms: int) -> TimeBounds:
-        """Return the time to compare with ``logged_ms``, the Unix time by a group's log."""
+    def bounds(self) -> TimeBounds:
+        """Return the time by which downtime is measured."""
         ...
 
     def epoch_ms(self, now_ms: int, logged_ms: int) -> int:

@@ -7,6 +7,7 @@ from collections.abc import Callable
 import pytest
 
 from raftcache.cache.ops import Condition, Count, Get, Match, Status
+from raftcache.cluster.messages import TimeRequest
 from raftcache.cluster.service import Consistency
 from raftcache.cluster.slots import SlotMap
 from tests.support.cluster.clocks import DAY_S, restart, step_all
@@ -178,3 +179,29 @@ def test_follower_reports_no_ttl_from_clock_of_snapshot() -> None:
     replica = stage.node(name).replicas[0]
     replica.clock.reset(replica.machine.time_ms)
     key.check(via=name)
+
+
+@pytest.mark.parametrize("size", [1, 3])
+def test_ttl_counts_outage_before_cluster_time_steps_back(size: int) -> None:
+    stage = Stage(size=size)
+    keys = [TimedKey(stage, stage.key_of(group)) for group in range(2)]
+    for step_s in (DAY_S, -DAY_S):
+        step_all(stage, step_s)
+        stage.wait(2)
+    for _ in range(2):
+        restart(stage, 100)
+        for key in keys:
+            key.check()
+        stage.wait(1)
+
+
+def test_delayed_clock_samples_do_not_shorten_ttl() -> None:
+    stage = Stage(groups=1)
+    key, leader = TimedKey(stage), stage.node(stage.leader(0))
+    stage.wait(1)
+    for name in stage.followers(0):
+        leader.clock.on_request(name, TimeRequest(0.0, leader.wall() - 5, leader.wall() - 5))
+    leader.replicas[0].update_time()
+    stage.wait(0.02)
+    restart(stage, 100)
+    key.check()
