@@ -18,7 +18,7 @@ WAIVERS: Final = {
     "timeout extended": "reference/redis-compatibility.md#large-commands",
     # Keys
     "group clock behind": "concepts/eviction.md#expiration",
-    "downtime unknown with a wrong clock": _INTOLERABLE,
+    "no majority of correct wall clocks": _INTOLERABLE,
     "majority of the wall clocks stepped": _INTOLERABLE,
     # Clients' observations
     "message of a script lost": "reference/redis-compatibility.md#exceptions",

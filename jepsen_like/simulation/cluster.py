@@ -655,6 +655,8 @@ class Cluster:
         """Wall-clock offset of each machine in seconds. It persists across restarts."""
         self.stepped_clocks: set[str] = set()
         """The machines whose wall clock has ever been stepped."""
+        self.lacked_correct_clocks = False
+        """Whether a serving leader has relied on those clocks, for lack of a majority of others."""
         self._cpu_costs = dict.fromkeys(machines, (0.0, 0.0))
         self.observer = Observer()
         self.counts: Counter[str] = Counter()

@@ -53,13 +53,25 @@ class MonotonicTimeChecker:
             self._majority_stepped = any(x.is_leader and x.majority <= count for x in rafts)
         return self._majority_stepped
 
+    def _lacks_correct_clocks(self, name: str) -> bool:
+        node, stepped = self._cluster.nodes[name], self._cluster.stepped_clocks
+        clocks = {name, *node.clock._samples}  # noqa: SLF001
+        return (
+            bool(clocks & stepped)
+            and 2 * len(clocks - stepped) <= max(len(clocks), len(node.peers.other_members) + 1)
+            and any(x.raft.is_leader and not x.clock.unverified for x in node.hosted.values())
+        )
+
     def check(self) -> None:
         """Check that no node's cluster time is too far behind the highest value so far."""
         scheduler = self._cluster.scheduler
         now, latest = scheduler.now, self._latest
         expected = latest + 2 * (now - self._checked_at)
         self._checked_at = now
-        self._has_majority_stepped()
+        if self._has_majority_stepped() or any(
+            map(self._lacks_correct_clocks, self._cluster.nodes)
+        ):
+            self._cluster.lacked_correct_clocks = True
         if not any(node.clock.known for node in self._cluster.nodes.values()):
             self._time_lost = True
             return
