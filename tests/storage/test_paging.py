@@ -65,4 +65,4 @@ def test_restarted_leader_applies_and_replicates_paged_entries() -> None:
     c.start("a")
     assert PAGED_OUT in [entry[0] for entry in c["a"].raft_log.entries]
     c.reconnect("c")
-    c.until(lambda: c["a"].state == c["c"].state == VALUES)
+    c.until(lambda: c["a"].state == c["c"].state == VALUES, limit_s=20.0)  # includes restart_wait

@@ -202,7 +202,7 @@ def test_skip_entry_rejects_unsafe_requests() -> None:
 
 
 def test_forced_skip_repairs_a_replica_that_applied_the_entry() -> None:
-    stage = Stage()
+    stage = Stage(restart_wait=0.5)  # a failed entry restarts the nodes while one is isolated
     stage.set(stage.key_of(1), b"old")
     healthy, others = stage.leader(1), stage.followers(1)
     index = fail_next_entry(stage, *others)

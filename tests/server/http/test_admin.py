@@ -99,7 +99,8 @@ async def test_force_recovery_passes_lost_members_and_groups(http: RunningServer
 async def test_head_matches_get_on_admin_endpoints(http: RunningServer, page: str) -> None:
     get, head = await http.send("GET", page), await http.send("HEAD", page)
     assert (get.code, head.code, head.body) == (200, 200, b"")
-    assert {**get.headers, "date": ""} == {**head.headers, "date": ""}
+    times = {"date": "", "raftcache-time": ""}
+    assert {**get.headers, **times} == {**head.headers, **times}
 
 
 @pytest.mark.parametrize("page", PAGES)

@@ -176,7 +176,7 @@ HTTP: Final = {
     "HEAD /v1/watch?prefix=<s>&cursor=": "get",
     f"GET /v1/keys/<s>?holder={'0' * 32}.n1": "get",
     "!GET /v1/leases": "lease",
-    "POST /v1/flush": "flushall",
+    "POST /v1/flush?locks=true": "flushall",
     _BATCH + '[{"op":"get","key":"own:1"},{"op":"get","key":"<s>"}]': "get",
     'POST /v1/batch?encoding=auto [{"op":"get","key_base64":"<s64>"}]': "get",
     _BATCH + '[{"op":"set","key":"<s>","value":"v"}]': "set",
