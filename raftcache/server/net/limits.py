@@ -322,7 +322,7 @@ class ConnectionLimiter:
         self._ticks += 1
         self._prune_established()
         for client, arrival in list(self._unestablished.items()):
-            if self._ticks - arrival.tick > self._login_ticks and not client.authenticated:
+            if self._ticks - arrival.tick > self._login_ticks and _is_late(client):
                 client.abort()
         for client, arrival in list(self._reserved.items()):
             if self._ticks - arrival.tick > RESERVED_TICKS and not _is_established(client):
@@ -338,6 +338,11 @@ class ConnectionLimiter:
                 reason=reason,
                 client=client,
             )
+
+
+def _is_late(client: ClientConnection) -> bool:
+    """A login that waits for the user table ends with an error after its own timeout."""
+    return not client.authenticated and (client.access.current or not client.busy)
 
 
 def _is_established(client: ClientConnection) -> bool:

@@ -101,6 +101,19 @@ def test_unauthenticated_client_is_closed_after_login_timeout(port: int) -> None
     assert not authenticated.closed
 
 
+def test_login_that_waits_for_the_user_table_gets_a_response() -> None:
+    server = ServedNode(3, password=PASSWORD.decode(), login_timeout=1, default_timeout=4)
+    cluster = server._stage.cluster
+    for name in [*cluster.nodes]:
+        cluster.crash(name, power=False)
+    cluster.start("n1")
+    server.wait(0.1)
+    server.ports[HTTP_PORT] = cluster.network.listeners("n1")[HTTP_PORT].factory
+    client, silent = connect_reader(server, HTTP_PORT, True), server.connect(HTTP_PORT)
+    server.wait(5.0)
+    assert client.data.startswith(b"HTTP/1.1 503") and silent.closed
+
+
 @pytest.mark.parametrize("port", READ)
 def test_idle_clients_stay_without_password(port: int) -> None:
     """Pools open connections before they need them. HTTP has its own timeout."""
