@@ -82,6 +82,7 @@ def test_wait_for_dead_holder_expires_and_is_logged(responded: bool) -> None:
     with capture_logs() as events:
         assert c.until(lambda: c.leader is not None) == pytest.approx(WAIT_S, abs=0.3)
     assert [x["unreachable"] for x in events if "restart_wait expired" in x["event"]] == [["a"]]
+    assert any(x["event"] == "waiting for peers after restart" for x in events) != responded
 
 
 @pytest.mark.parametrize("cause", ["network", "pause"])

@@ -43,6 +43,7 @@ from raftcache.runtime.buggify import mark
 if TYPE_CHECKING:
     from raftcache.raft.group import RaftGroup
 
+LOG_AFTER_S: Final = 1.0
 _WITHOUT_STATE: Final = (RecoveryPhase.QUERYING, RecoveryPhase.CATCHING_UP)
 _logger = structlog.get_logger()
 
@@ -91,10 +92,18 @@ class RestartCheck:
         """What the check waits for, without a subject, or None if it waits for no peer."""
         limit = f"restart_wait ({self._group.options.restart_wait_s:g} s)"
         if self.waiting and (missing := ", ".join(self._missing())):
-            return f"waits up to {limit} for {missing}, which may have newer writes"
+            first = (
+                "" if self._is_counting else "waits for a connection to another voter, and then "
+            )
+            return f"{first}waits up to {limit} for {missing}, which may have newer writes"
         if ahead := ", ".join(self._ahead()):
             return f"waits for the newer log of {ahead}, unless that is unreachable for {limit}"
         return None
+
+    @property
+    def _is_counting(self) -> bool:
+        voters = self._other_voters()
+        return not voters or any(map(self._network.connected, voters))
 
     def _ahead_of(self, last_term: int, last_index: int) -> list[str]:
         return [node for node, end in self._logs.items() if end > (last_term, last_index)]
@@ -139,8 +148,13 @@ class RestartCheck:
     def on_timer(self) -> None:
         """Repeat the queries, and disregard silent peers. Call while ``active``."""
         now, options, voters = self._now(), self._group.options, self._other_voters()
-        if not voters or any(map(self._network.connected, voters)):
+        before_s = self._elapsed_s
+        if self._is_counting:
             self._elapsed_s += min(now - self._ticked_at, options.election_timeout_s)
+        if before_s < LOG_AFTER_S <= self._elapsed_s and self.waiting:
+            _logger.info(
+                "waiting for peers after restart", group=self._group.id, peers=self._missing()
+            )
         self._ticked_at = now
         cutoff_s = self._elapsed_s - options.restart_wait_s - self._network.slack_s
         # A sole voter cannot campaign earlier, and members that it has forgotten may yet connect.
