@@ -24,9 +24,12 @@ from raftcache.cluster.replica.idle_times import IdleTimes
 from raftcache.runtime.buggify import mark
 
 MAX_WAIT_S: Final = 2.0
-"""Maximum time for which writes wait for a larger memory budget while the budget does not grow."""
+"""Maximum time for which writes wait for a larger memory budget to avoid evictions.
+
+Writes that would fail instead also wait for slow links, and again whenever the budget grows.
+"""
 RETRY_AFTER_S: Final = 30.0
-"""Time for which writes do not wait after a timeout, unless the allocation changes."""
+"""Time without waits after a timeout. For writes that would fail, a new allocation ends it."""
 PEAK_WINDOW_S: Final = 2.0
 """A group reports its peak demand for 1 to 2 times this long."""
 CHECKS_PER_BUDGET: Final = 32
@@ -113,8 +116,9 @@ class DemandTracker:
         """The memory needs of the most recent writes that had to wait for a larger memory budget.
         """
         self._requested_at = 0.0
-        self._deadline, self._held_budget = 0.0, 0
-        """The end of the wait (0 if there is none), and the budget when it began."""
+        self._held_since: float | None = None
+        self._held_budget = 0
+        """The budget when the wait began."""
         self._gave_up = -1, 0.0
         """The allocation revision at the last timeout, and when writes may wait again."""
         self._peaks, self._peak_at = [0, 0], 0.0
@@ -124,7 +128,7 @@ class DemandTracker:
     def reset(self) -> None:
         """Discard all state, because the replica is no longer the leader."""
         self.credit = self.report_below = self._admitted = 0
-        self.holding, self._deadline, self._request, self._idle_times = False, 0.0, None, None
+        self.holding, self._held_since, self._request, self._idle_times = False, None, None, None
 
     @property
     def limit(self) -> int:
@@ -187,27 +191,29 @@ class DemandTracker:
             # Before its first ``Configure``, a group has no limit and could store too much.
             if not budget or demand.needed > budget < budgets.expected_budget(self._group, demand):
                 self._request, self._requested_at = request, now
-                self.holding = self._may_wait(budget, now)
+                would_fail = not budget or demand.exact or demand.required > budget
+                self.holding = self._may_wait(budget, now, would_fail)
                 if earlier is None or (self.holding and request != earlier):
                     budgets.report_soon()
         self.credit = 0 if self.holding else max(0, min(free, budget // CHECKS_PER_BUDGET))
         if not self.holding:
-            self._deadline = 0.0
+            self._held_since = None
         if earlier is not None and self._request is None:
             budgets.report_soon()
         return self.holding
 
-    def _may_wait(self, budget: int, now: float) -> bool:
+    def _may_wait(self, budget: int, now: float, would_fail: bool) -> bool:
         revision = self._budgets.allocation.revision
-        if revision == self._gave_up[0] and now < self._gave_up[1]:
+        if now < self._gave_up[1] and (revision == self._gave_up[0] or not would_fail):
             return False
-        if not self._deadline or budget > self._held_budget:
+        if self._held_since is None or (would_fail and budget > self._held_budget):
             mark("writes wait for a larger memory budget")
-            self._deadline, self._held_budget = now + self._max_wait_s, budget
-        elif now >= self._deadline:
+            self._held_since, self._held_budget = now, budget
+        elif now - self._held_since >= (self._max_wait_s if would_fail else MAX_WAIT_S):
             mark("writes stop waiting for a larger memory budget")
-            self._gave_up = revision, now + RETRY_AFTER_S
-        return now < self._deadline
+            self._gave_up = revision if would_fail else -1, now + RETRY_AFTER_S
+            return False
+        return True
 
     def recheck(self) -> None:
         """Recheck the waiting writes after the budget or other groups' demand has changed."""

@@ -5,15 +5,19 @@ from __future__ import annotations
 from collections.abc import Iterable
 from itertools import islice
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
+from msgspec.structs import replace
 
 from raftcache.cache.ops import Set, Status
 from raftcache.cluster.control.budgets import APPLY_TIMEOUT_S, ELECTION_TIMEOUT_S
 from raftcache.cluster.control.reports import REPORT_TTL_S
 from raftcache.cluster.messages import RemoveRequest
-from raftcache.cluster.replica.demand import MAX_WAIT_S, PEAK_WINDOW_S
+from raftcache.cluster.replica.demand import MAX_WAIT_S, PEAK_WINDOW_S, DemandTracker
 from raftcache.compat.redis.server.replies import OK
+from tests.support.cache.operations import apply_ops
+from tests.support.cache.strategies import configured
 from tests.support.cluster.stage import Stage
 from tests.support.resp.simulated_client import Client
 from tests.support.resp.wire import strings
@@ -188,6 +192,22 @@ def test_writes_wait_only_once_for_an_unreachable_controller() -> None:
         assert stage.write(Set(b"{%b}%d" % (key, number), value)).status is Status.CREATED
         waits.append(stage.scheduler.now - started >= MAX_WAIT_S)
     assert waits == [True, False, False]
+
+
+def test_writes_that_can_evict_do_not_keep_waiting_for_a_creeping_budget() -> None:
+    machine, now, source = configured(budget=10 * len(VALUE)), 0, Mock()
+    apply_ops(machine, *(Set(b"%d" % number, VALUE) for number in range(20)))
+    source.limit.return_value, source.expected_budget.return_value = (MB, ""), MB
+    tracker, held = DemandTracker(0, lambda: now, source, lambda: machine, Mock(), 1.7), 0
+    for now in range(1, 20):
+        source.allocation.revision = now
+        machine.settings = replace(machine.settings, budget_bytes=machine.settings.budget_bytes + 1)
+        if tracker.admit(2 * len(VALUE)):
+            tracker.on_propose(())
+            tracker.on_entry_ended()
+        held += tracker.holding
+    assert held == MAX_WAIT_S
+    assert not tracker.admit(2 * len(VALUE), exact=True)
 
 
 def test_budget_grows_while_a_node_is_down() -> None:
