@@ -20,6 +20,8 @@ from raftcache.runtime.buggify import buggify
 MAX_COUNT: Final = 10_000
 MAX_BYTES: Final = 4 * 1024 * 1024
 """Approximate limits on the number and the total size of the keys that one ``Scan`` examines."""
+REPLY_S_PER_BYTE: Final = 2e-8
+"""Charged to the tick, so that large pages are not produced faster than they are sent."""
 KEYS_PER_TIME_CHECK: Final = 8
 """Time is checked because long keys and patterns can be 100 times slower to match."""
 
@@ -74,6 +76,7 @@ class Scans:
         while (result := next(steps)) is None:
             if self._runtime.tick.exhausted:
                 return False
+        self._runtime.tick.spend(REPLY_S_PER_BYTE * len(result.value or b""))
         batch.end_attempt(ProposalOutcome.APPLIED, Results([result]))
         return True
 
