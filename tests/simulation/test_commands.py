@@ -232,7 +232,19 @@ def normalize_json(fields: dict[str, Any]) -> dict[str, Any]:
 
 def test_http_responses_match_single_node(cluster: Stage) -> None:
     """A new endpoint needs a request in ``http_generator``, or a reason in its ``EXCLUDED``."""
-    compare(cluster, HttpTester, normalize_http)
+    leased: set[bytes] = set()
+
+    def accept(requests: list[HttpRequest]) -> bool:
+        """Remove transactions on leased keys, because an abort across groups may end the lease."""
+        keys = (x.key.decode() for x in requests if x.query.get("recache"))
+        leased.update(json.dumps(key).encode() for key in keys)
+        for request in requests[:]:
+            if b'"atomic": true' in request.body and any(key in request.body for key in leased):
+                requests.remove(request)
+        return bool(requests)
+
+    compared = compare(cluster, HttpTester, normalize_http, accept)
+    assert sum(b'"atomic": true' in request.body for request, _ in compared) >= 5
     nodes = cluster.cluster.nodes.values()
     ports = [port for node in nodes for port in node.metrics.front_ends if port.name == "http"]
     succeeded = {name for port in ports for name, status in port.requests if status < 300}

@@ -65,13 +65,17 @@ class HttpRequest(NamedTuple):
 
 
 class HttpGenerator(RequestGenerator[HttpRequest]):
+    _unvisited: frozenset[str] = frozenset()
+
     def requests(self) -> list[HttpRequest]:
         rng, roll = self._rng, self._rng.random()
         if roll < 0.05:  # its response needs another parser
             return [self._read()._replace(method="HEAD")]
         if roll < 0.15:
             paths = {x.path for x in ENDPOINTS if x.method == "GET" and not x.accesses_data}
-            return [HttpRequest("GET", rng.choice(sorted(paths - EXCLUDED.keys())), {})]
+            unvisited = self._unvisited or frozenset(paths - EXCLUDED.keys())
+            self._unvisited = unvisited - {path := rng.choice(sorted(unvisited))}
+            return [HttpRequest("GET", path, {})]
         if roll < 0.3:  # sent alone, because the rest of a pipeline would time out with it
             return [self._with_timeout()]
         kinds = self._read, self._write, self._batch, self._release, self._listing

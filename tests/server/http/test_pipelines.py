@@ -22,6 +22,7 @@ from tests.support.http.wire import request
 BATCH = json.dumps([{"op": "get", "key": "a"}, {"op": "incr", "key": "n"}]).encode()
 JSON = {"Content-Type": "application/json"}
 CHUNKED = b"PUT /v1/keys/a HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\n"
+TIMES = {"date": "", "raftcache-time": ""}
 REQUESTS = [
     request("GET", "/healthz", None, {}),
     request("GET", "/v1/cluster", None, {}),
@@ -80,7 +81,7 @@ async def run_pipelined(
     found = []
     for each in requests:
         response = await wire.read_response(is_head=each.startswith(b"HEAD"))
-        found.append((response.code, response.body, {**response.headers, "date": ""}))
+        found.append((response.code, response.body, {**response.headers, **TIMES}))
         if response.headers.get("connection") == "close":
             break
     if half_close or last_response_closes(found):
@@ -104,7 +105,7 @@ async def run_sequentially(http: RunningServer, requests: list[bytes]) -> object
         wire = await http.connect()
         wire.send(each)
         response = await wire.read_response(is_head=each.startswith(b"HEAD"))
-        found.append((response.code, response.body, {**response.headers, "date": ""}))
+        found.append((response.code, response.body, {**response.headers, **TIMES}))
         wire.close()
     return found, http.service.stored(b"a")
 
