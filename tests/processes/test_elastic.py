@@ -408,6 +408,10 @@ def test_cluster_grows_then_recovers_from_one_survivor(tmp_path: Path) -> None:
         assert forced.json == {"groups": [0, 1, 2]}
         assert http_client.request_node(url, "POST", path, timeout_s=20).status == 409
         wait_until(lambda: is_ready(url), "the survivor is ready")
+        wait_until(
+            lambda: all(x["leader"] and x["replicas"] == ["n3"] for x in _status(url)["placement"]),
+            "the survivor leads all groups",
+        )
         remove(url, "n1,n2?allow_under_replication=true")
         wait_until_settled(url, "n3")
         expected |= write(cluster, "later", url)

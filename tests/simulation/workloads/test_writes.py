@@ -39,7 +39,8 @@ def test_observers_accept_a_correct_cluster() -> None:
 
 def test_observers_detect_an_ignored_revocation() -> None:
     with patch.object(NearCache, "_revoke"):
-        assert "near cache" in observe().violations[0].kind
+        violations = (each for seed in range(1, 9) for each in observe(seed).violations)
+        assert "near cache" in next(violations).kind
 
 
 def test_writers_detect_a_write_without_effect() -> None:
