@@ -127,6 +127,11 @@ class Caller(Protocol):
 class Callers(Protocol):
     """The clients whose operations the fast path has put into one batch."""
 
+    @property
+    def timeout_ms(self) -> int:
+        """The timeout that the clients have specified, or 0 for the extensible default."""
+        ...
+
     def clients(self) -> Sequence[Caller]:
         """Return the client of each operation."""
         ...

@@ -134,6 +134,8 @@ static int enqueue_operation(FastPath *fastpath, uint32_t batch_index, Client *c
     if (*callers != NULL && ENSURE_CAPACITY((*callers)->callers, (*callers)->count, (*callers)->capacity)) {
         uint32_t count = (*batch)->count;
         size_t used = (*batch)->data.used;
+        if (count == 0)
+            (*callers)->timeout_ms = pipeline->timeout_ms;
         int added = op->object != NULL         ? batch_add_object(*batch, op->object, op->value.length)
             : pipeline->session.key.length > 0 ? batch_add_idempotent(*batch, &pipeline->session, op)
                                                : batch_add_operation(*batch, op);
@@ -162,16 +164,19 @@ static int enqueue_pipeline(FastPath *fastpath, Client *client, const Pipeline *
     for (op = pipeline->operations; op < end; op += 1 + op->parts) {
         uint32_t group = pipeline->sequenced ? 0 : op->group;
         uint32_t kind = pipeline->sequenced ? SEQUENCED_BATCH
+            : pipeline->timeout_ms          ? (writes[op->group] ? TIMED_WRITE_BATCH : TIMED_READ_BATCH)
             : !writes[op->group]            ? READ_BATCH
             : evaluated[op->group]          ? EVALUATED_BATCH
                                             : WRITE_BATCH;
         uint32_t batch_index = BATCH_KINDS * group + kind;
         CommandBatch *batch = fastpath->open_batches[batch_index].batch;
         /* All of a client's operations on a group go into one batch, so that its reads see its writes. */
-        int batch_full = batch != NULL
+        int needs_new_batch = batch != NULL
             && (batch_bytes(batch) > knobs.max_batch_bytes || batch->count > knobs.max_operations
-                || batch->changes > knobs.max_operations);
-        if (batch_full && !seen[group] && !submit_batch(fastpath, batch_index))
+                || batch->changes > knobs.max_operations
+                || llabs(fastpath->open_batches[batch_index].callers->timeout_ms - pipeline->timeout_ms)
+                    >= DEADLINE_TOLERANCE_MS);
+        if (needs_new_batch && !seen[group] && !submit_batch(fastpath, batch_index))
             return 0;
         seen[group] = 1;
         if (!enqueue_operation(fastpath, batch_index, client, pipeline, op))
@@ -201,6 +206,20 @@ static int stamp_unparsed(Client *client)
     return !PyErr_Occurred();
 }
 
+/* Deduct the wait for a request's body from its timeout. Returns 1, 0 if no time remains, or -1 on a Python error. */
+static int deduct_wait(Client *client, Pipeline *pipeline)
+{
+    double since = client->unparsed_since;
+    if (!stamp_unparsed(client))
+        return -1;
+    if (client->timeout_started) {
+        pipeline->timeout_ms -= (int64_t)((client->unparsed_since - since) * 1000);
+        client->unparsed_since = since;
+    }
+    client->timeout_started = pipeline->command_count == 0 || pipeline->timeout_ms <= 0;
+    return pipeline->timeout_ms > 0;
+}
+
 /* Enqueue as many commands as fit into one pipeline, and buffer the rest. Returns 1 on success, 0 if Python must handle
  * the data, or -1 on a Python error. */
 static int process_input(Client *client, PyObject *data)
@@ -210,7 +229,7 @@ static int process_input(Client *client, PyObject *data)
     pipeline.client = client, pipeline.command_count = pipeline.operation_count = pipeline.transaction = 0;
     pipeline.keys = (Buffer){0}, pipeline.plans = NULL, pipeline.snapshot_read = pipeline.confined = 0,
     pipeline.session.key.length = 0;
-    pipeline.sequenced = pipeline.awaits_value = 0;
+    pipeline.sequenced = pipeline.awaits_value = 0, pipeline.timeout_ms = 0;
     PyObject *scope = Py_XNewRef(client->session_scope); /* ``pipeline.session`` may point into it */
     int ok = parse_pipeline(fastpath, data, &pipeline) != FALLBACK;
     Py_ssize_t parsed_bytes = pipeline.end - pipeline.begin, rest = PyBytes_GET_SIZE(data) - parsed_bytes;
@@ -219,9 +238,11 @@ static int process_input(Client *client, PyObject *data)
         ok = 0; /* a long command or a very large value, whose chunks Python reassembles */
     if (ok && parsed_bytes > 0 && pipeline.operation_count == 0)
         ok = 0; /* without operations, nothing would trigger the replies */
-    if (ok && rest > 0)
+    if (ok && pipeline.timeout_ms && (parsed_bytes == 0 || client->timeout_started))
+        ok = deduct_wait(client, &pipeline);
+    if (ok > 0 && rest > 0)
         client->unparsed = parsed_bytes ? PyBytes_FromStringAndSize((const char *)pipeline.end, rest) : Py_NewRef(data);
-    if (ok && parsed_bytes > 0) {
+    if (ok > 0 && parsed_bytes > 0) {
         int reserved = reserve_pipeline(client, pipeline.command_count, pipeline.operation_count);
         if (reserved) {
             memcpy(client->commands, pipeline.commands, pipeline.command_count * sizeof(Command));
@@ -246,6 +267,15 @@ static int process_input(Client *client, PyObject *data)
     return ok > 0 && !account_unparsed(client) ? -1 : ok;
 }
 
+/* Make Python count the timeout of the next input from ``unparsed_since``. Returns false on a Python error. */
+static int record_arrival(Client *client)
+{
+    client->timeout_started = 0;
+    PyObject *result = PyObject_CallMethod((PyObject *)client, "record_arrival", "d", client->unparsed_since);
+    Py_XDECREF(result);
+    return result != NULL;
+}
+
 /* Pass the client's buffered input, followed by ``data``, to the Python protocol parser. */
 static PyObject *pass_to_python(Client *client, PyObject *data)
 {
@@ -255,7 +285,7 @@ static PyObject *pass_to_python(Client *client, PyObject *data)
         input = Py_NewRef(data);
     else if (data != NULL)
         PyBytes_Concat(&input, data);
-    if (input != NULL && account_unparsed(client))
+    if (input != NULL && account_unparsed(client) && (!client->timeout_started || record_arrival(client)))
         result = PyObject_CallMethod((PyObject *)client, "receive", "O", input);
     Py_XDECREF(input);
     return result;
@@ -408,10 +438,7 @@ static int continue_client(FastPath *fastpath, Client *client, int late)
     if (client->unparsed != NULL && client->fastpath_eligible && !late)
         return schedule_resume(fastpath, client);
     if (client->unparsed != NULL) {
-        result = late ? PyObject_CallMethod((PyObject *)client, "record_arrival", "d", client->unparsed_since)
-                      : Py_NewRef(Py_None);
-        Py_XDECREF(result);
-        result = result == NULL ? NULL : pass_to_python(client, NULL);
+        result = late && !record_arrival(client) ? NULL : pass_to_python(client, NULL);
         Py_XDECREF(result);
         if (result == NULL)
             return 0;
@@ -510,6 +537,7 @@ static PyObject *fastpath_finish(FastPath *fastpath, PyObject *args)
 static PySequenceMethods callers_as_sequence = {.sq_length = (lenfunc)callers_length};
 
 static PyMemberDef callers_members[] = {
+    {"timeout_ms", T_LONGLONG, offsetof(Callers, timeout_ms), READONLY, NULL},
     {"routed", T_UINT, offsetof(Callers, routed), READONLY, NULL},
     {NULL, 0, 0, 0, NULL},
 };
@@ -518,7 +546,7 @@ static PyMethodDef callers_methods[] = {
     {"clients", (PyCFunction)callers_clients, METH_NOARGS, NULL},
     {"pipeline_lengths", (PyCFunction)callers_pipeline_lengths, METH_NOARGS, NULL},
     {"select", (PyCFunction)callers_select, METH_O, NULL},
-    {"pipelines", (PyCFunction)callers_pipelines, METH_NOARGS, NULL},
+    {"summary", (PyCFunction)callers_summary, METH_NOARGS, NULL},
     {NULL, NULL, 0, NULL},
 };
 
@@ -682,6 +710,7 @@ static PyMemberDef fastpath_members[] = {
     {"led_groups", T_OBJECT, offsetof(FastPath, led_groups), READONLY, NULL},
     {"traces", T_BOOL, offsetof(FastPath, traces), 0, NULL},
     {"max_idempotency_key_bytes", T_PYSSIZET, offsetof(FastPath, max_idempotency_key_bytes), 0, NULL},
+    {"max_timeout_ms", T_DOUBLE, offsetof(FastPath, max_timeout_ms), 0, NULL},
     {"lease_until", T_DOUBLE, offsetof(FastPath, lease_until), 0, NULL},
     {"hosts", T_OBJECT, offsetof(FastPath, hosts), 0, NULL},
     {"date", T_OBJECT, offsetof(FastPath, date), 0, NULL},

@@ -22,7 +22,7 @@ FILES_WITHOUT_SHORTCUTS = {"bitops.h", "replies.h", "lua_watchdog.h"}
 EXPORTS_WITHOUT_RULE = {
     "bridge_begin",
     "bridge_end",
-    "callers_pipelines",
+    "callers_summary",
     "declare_command",
     "set_change_type",
     "set_overlay_types",

@@ -262,7 +262,8 @@ class Router:
         self.total_operations += count
         batch = Batch(owner_of(arc), kind, self._attempt_ended, deadline)
         batch.ops, batch.size, batch.arc = ops, size, None if kind is _SEQUENCE else arc
-        batch.extensible_until = deadline + self.limits.max_extension_s
+        if not callers.timeout_ms:
+            batch.extensible_until = deadline + self.limits.max_extension_s
         if kind in PIPELINED_KINDS:
             batch.pipelines = callers.pipeline_lengths()
         batch.parts.append(

@@ -106,6 +106,8 @@ typedef struct {
     PyObject *unparsed;
     /* Whether ``unparsed`` currently counts toward the client's memory. */
     char unparsed_accounted;
+    /* HTTP: whether ``unparsed`` is an incomplete request whose own timeout began at ``unparsed_since``. */
+    char timeout_started;
     double unparsed_since;
 } Client;
 
@@ -234,6 +236,8 @@ typedef struct {
     int awaits_value;
     /* If its key is not empty, the pipeline consists of one write with this idempotency session. */
     SessionId session;
+    /* HTTP: the timeout that all requests of the pipeline specify, or 0 for the default. */
+    int64_t timeout_ms;
     Command commands[MAX_COMMANDS];
     Operation operations[MAX_OPERATIONS];
     PyObject *plans;

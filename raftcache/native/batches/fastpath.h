@@ -9,8 +9,12 @@
 
 /* The kinds of batches. The leader evaluates the writes in an ``EVALUATED_BATCH`` and logs their effects.
  * Only group 0 has a ``SEQUENCED_BATCH``, for the pipelines with a cross-group write.
+ * Requests with their own timeout go into the ``TIMED`` batches, so that they do not divide those of other requests.
  * Must match ``_BATCH_KINDS`` in ``server.net.fastpath``. */
-enum { READ_BATCH, WRITE_BATCH, EVALUATED_BATCH, SEQUENCED_BATCH, BATCH_KINDS };
+enum { READ_BATCH, WRITE_BATCH, EVALUATED_BATCH, SEQUENCED_BATCH, TIMED_READ_BATCH, TIMED_WRITE_BATCH, BATCH_KINDS };
+
+/* See ``cluster.batches.DEADLINE_TOLERANCE_S``. */
+#define DEADLINE_TOLERANCE_MS 5
 
 /* A client that awaits one result. It is outside the ``CommandBatch``, which is sent to other nodes. */
 typedef struct {
@@ -25,6 +29,8 @@ typedef struct {
     uint32_t count, capacity;
     /* Number of operations from cluster-aware clients. */
     uint32_t routed;
+    /* ``Pipeline.timeout_ms`` of the first client, which applies to all. */
+    int64_t timeout_ms;
 } Callers;
 
 typedef struct {
@@ -67,6 +73,7 @@ typedef struct {
     /* Expiration time of the ACL lease on the ``now`` clock, as of the last ``Client.check_lease``. */
     double lease_until;
     size_t max_key_bytes, max_value_bytes, max_response_bytes, max_idempotency_key_bytes;
+    double max_timeout_ms;
     /* The open batches: ``BATCH_KINDS`` for each group. */
     struct {
         CommandBatch *batch;

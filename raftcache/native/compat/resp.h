@@ -399,19 +399,25 @@ static PyObject *first_command_args(const Client *client)
     return args;
 }
 
-/* Return the pipelines that this batch completes, as (client, first command, number of further commands). */
-static PyObject *callers_pipelines(Callers *callers, PyObject *unused)
+/* Describe the pipelines that this batch completes as (client, first command, number of other commands), or return None
+ * if there are none. The client is the likeliest cause of a delay: one with planned commands, then the longest input. */
+static PyObject *callers_summary(Callers *callers, PyObject *unused)
 {
-    PyObject *found = PyList_New(0);
-    for (uint32_t first = 0, end; found != NULL && first < callers->count; first = end) {
+    Client *chosen = NULL;
+    int64_t max_weight = 0;
+    int commands = 0;
+    for (uint32_t first = 0, end; first < callers->count; first = end) {
         Client *client = callers->callers[first].client;
         for (end = first + 1; end < callers->count && callers->callers[end].client == client; end++)
             ;
-        if (client->pending_operations == end - first && client->pipeline_data != NULL
-            && !append(found, Py_BuildValue("ONi", client, first_command_args(client), client->command_count - 1)))
-            Py_CLEAR(found);
+        if (client->pending_operations != end - first || client->pipeline_data == NULL)
+            continue;
+        int64_t weight = ((int64_t)(client->plans != NULL) << 32) + PyBytes_GET_SIZE(client->pipeline_data);
+        if (weight > max_weight)
+            chosen = client, max_weight = weight;
+        commands += client->command_count;
     }
-    return found;
+    return chosen == NULL ? Py_NewRef(Py_None) : Py_BuildValue("ONi", chosen, first_command_args(chosen), commands - 1);
 }
 
 /* -- replies */

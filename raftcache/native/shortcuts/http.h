@@ -276,8 +276,8 @@ static Span parse_query_value(Input *input)
     return (Span){begin, (size_t)(input->pos - begin)};
 }
 
-/* Parse the query. Returns false unless it has only ``ttl`` and ``by``, where the operation supports them. */
-static int parse_query(Input *input, Operation *op)
+/* Parse the query. Returns false unless it has only ``timeout``, ``ttl`` and ``by``, where they are supported. */
+static int parse_query(Input *input, Operation *op, int64_t *timeout_ms)
 {
     int64_t *ttl_ms = op->code == SET ? &op->number : op->code == INCR ? &op->initial_ttl_ms : NULL;
     int64_t *by = op->code == INCR ? &op->number : NULL;
@@ -290,6 +290,9 @@ static int parse_query(Input *input, Operation *op)
             if (!parse_int64(parse_query_value(input), by))
                 return 0;
             by = NULL;
+        } else if (*timeout_ms == 0 && consume_text(input, "timeout=", 8)) {
+            if (!parse_duration(parse_query_value(input), timeout_ms))
+                return 0;
         } else
             return 0;
     }
@@ -297,7 +300,7 @@ static int parse_query(Input *input, Operation *op)
 }
 
 /* Parse the request line into ``op``. Returns false if Python must handle the request. */
-static int parse_request_line(const FastPath *fastpath, Input *input, Buffer *keys, Operation *op)
+static int parse_request_line(const FastPath *fastpath, Input *input, Buffer *keys, Operation *op, int64_t *timeout_ms)
 {
     while (op->code < METHOD_COUNT && !consume_text(input, METHODS[op->code], strlen(METHODS[op->code])))
         op->code++;
@@ -310,8 +313,8 @@ static int parse_request_line(const FastPath *fastpath, Input *input, Buffer *ke
             return 0;
         op->key.length -= suffix, op->number = 1;
     }
-    return op->key.length > 0 && op->key.length <= fastpath->max_key_bytes && parse_query(input, op)
-        && consume_text(input, VERSION, sizeof VERSION - 1);
+    return op->key.length > 0 && op->key.length <= fastpath->max_key_bytes && parse_query(input, op, timeout_ms)
+        && (double)*timeout_ms <= fastpath->max_timeout_ms && consume_text(input, VERSION, sizeof VERSION - 1);
 }
 
 /* Parse one request. A request with an idempotency key forms a pipeline of its own, so that the router can retry it
@@ -321,16 +324,17 @@ static int parse_http(const FastPath *fastpath, Input *input, Pipeline *pipeline
     const uint8_t *begin = input->pos;
     Operation op = {.code = GET};
     SessionId session = {0};
-    int64_t length;
+    int64_t length, timeout_ms = 0;
     if (pipeline->session.key.length > 0)
         return DEFERRED;
-    if (!parse_request_line(fastpath, input, &pipeline->keys, &op)
+    if (!parse_request_line(fastpath, input, &pipeline->keys, &op, &timeout_ms)
         || !parse_fields(fastpath, pipeline->client, input, &op, &session, &length)
         || is_denied(pipeline->client, op.code)
         || (op.code == SET ? length < 0 || (size_t)length > fastpath->max_value_bytes : length > 0))
         return FALLBACK;
-    if (session.key.length > 0 && pipeline->command_count > 0)
+    if (pipeline->command_count > 0 && (session.key.length > 0 || timeout_ms != pipeline->timeout_ms))
         return DEFERRED;
+    pipeline->timeout_ms = timeout_ms;
     if (op.code == SET) {
         if (input->end - input->pos < length)
             return DEFERRED; /* many clients send the body in a separate write */

@@ -31,7 +31,10 @@ from raftcache.server.net.output_buffer import LazyReply
 
 REDIS, HTTP, MEMCACHED = range(3)
 """Values of ``Client.protocol``."""
-_BATCH_KINDS: Final = (BatchKind.READ, BatchKind.WRITE, BatchKind.EVALUATE, BatchKind.SEQUENCE)
+_BATCH_KINDS: Final = (
+    *(BatchKind.READ, BatchKind.WRITE, BatchKind.EVALUATE, BatchKind.SEQUENCE),
+    *(BatchKind.READ, BatchKind.WRITE),  # with a client's timeout
+)
 """The kinds of batches per group, in the order of ``native/batches/fastpath.h``."""
 RETRY_WITHIN_S: Final = 0.05
 """The fast path retries a cross-group read that fails within this time, with a full timeout. Python
@@ -172,16 +175,19 @@ class FastPath:
         """Submit one tick's operations for ``group``. ``kind`` indexes ``_BATCH_KINDS``."""
         service = self._service
         now, arc = service.now(), self._arcs[group]
-        finish = partial(self._finish, callers, now)
-        service.submit_batch(arc, ops, callers, now + self._timeout_s, finish, _BATCH_KINDS[kind])
+        timeout_s = callers.timeout_ms / 1000 or self._timeout_s
+        finish = partial(self._finish, callers, now, timeout_s)
+        service.submit_batch(arc, ops, callers, now + timeout_s, finish, _BATCH_KINDS[kind])
 
-    def _finish(self, callers: core.Callers, started: float, results: Sequence[Result]) -> None:
+    def _finish(
+        self, callers: core.Callers, started: float, timeout_s: float, results: Sequence[Result]
+    ) -> None:
         self.seconds = seconds = self._service.now() - started
         if type(results) is PartialResults:
             callers = callers.select(results.indexes)
         self.before_replies(callers)
-        self.deadline = deadline = final_deadline(results, started + self._timeout_s)
-        late = reached_deadline(results, deadline - started - seconds, self._timeout_s)
+        self.deadline = deadline = final_deadline(results, started + timeout_s)
+        late = reached_deadline(results, deadline - started - seconds, timeout_s)
         may_retry = seconds < RETRY_WITHIN_S and not late
         for kind, count in self.native.finish(callers, results, may_retry, late):
             self.count(kind, count, seconds)

@@ -334,6 +334,20 @@ def test_later_pipeline_gets_its_own_timeout() -> None:
     connection.connection_lost(None)
 
 
+def test_slowlog_has_one_entry_per_batch(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(SlowLog, "slower_than_s", 0.0)
+    stage, server = shared_server(True, 1)
+    (entries := server.backend.shared(SlowLog).entries).clear()
+    connections = {key: server.connection() for key in ("{a}", "{a}longest", "{a}b")}
+    for key, connection in connections.items():
+        connection.connection_made(cast(Any, Transport()))
+        connection.data_received(command("GET", key) * 2)
+    stage.wait(0.1)
+    assert [x.arguments for x in entries] == [[b"GET", b"{a}longest", b"... (5 more commands)"]]
+    for connection in connections.values():
+        connection.connection_lost(None)
+
+
 def test_slowlog_does_not_reparse_pipeline(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -49,6 +49,10 @@ targets = st.sampled_from(
         "/v1/keys/a?",
         "/v1/keys/a?ttl=9s&ttl=9s",
         "/v1/keys/a?by=2",
+        "/v1/keys/a?timeout=1m",
+        "/v1/keys/a?timeout=60001ms",
+        "/v1/keys/a?timeout=0",
+        "/v1/keys/a?timeout=9&timeout=9",
         "/v1/keys/a/incr",
         "/v1/keys/a/incr?by=-3&ttl=1h",
         "/v1/keys/a/incr?by=1&by=1",
@@ -156,8 +160,10 @@ class KeyRequest(NamedTuple):
 
 KEY_LINES = [
     *["GET {}", "PUT {}", "DELETE {}", "POST {}/incr"] * 2,
-    "PUT {}?ttl=2h",
-    "POST {}/incr?ttl=1h",
+    "GET {}?timeout=2s",
+    "DELETE {}?timeout=60",
+    "PUT {}?ttl=2h&timeout=1750ms",
+    "POST {}/incr?timeout=2s&ttl=1h",
     "POST {}/incr?ttl=1h&by=-7",
     "POST {}/incr?by=9223372036854775807",
 ]
@@ -287,6 +293,49 @@ def test_http_fast_path_retries_all_writes_after_leader_failure() -> None:
     assert b'{"value":2,' in plain.receive()
 
 
+def test_http_requests_of_one_tick_keep_their_own_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Only the default timeout is extended while the group works on a large command."""
+    stage = Stage(size=1, groups=1, durable=False, native=True)
+    server, router = create_server(stage, native=True), stage.node().router
+    queries = "?timeout=3s", "", "?timeout=3s", "", "?timeout=200ms"
+    clients = [HttpClient(stage, server) for _ in queries]
+    stage.node().replicas[0].proposer.pause()
+    monkeypatch.setattr(router.forwarder, "is_in_progress", lambda _: True)
+    for client, query in zip(clients, queries, strict=True):
+        client.send("POST", f"/v1/keys/n/incr{query}")
+    stage.wait(0.1)
+    assert sorted(len(batch.ops) for batch in router.outstanding) == [1, 2, 2]
+    for wait_s, pending in (0.3, [1, 1, 1, 1, 0]), (2.4, [1, 1, 1, 1, 0]), (0.4, [0, 1, 0, 1, 0]):
+        stage.wait(wait_s)
+        assert [each.connection.pending_operations for each in clients] == pending
+    stage.node().replicas[0].proposer.resume()
+    assert [int(each.receive().split()[1]) for each in clients] == [503, 200, 503, 200, 503]
+    assert stage.read(b"n").value == b"2"
+
+
+@pytest.mark.parametrize("released", [False, True])
+@pytest.mark.parametrize(
+    ("upload_s", "stall_s", "status"), [(0.1, 0, 201), (0.5, 0, 503), (0.3, 0.2, 503)]
+)
+def test_http_timeout_includes_the_wait_for_the_body(
+    upload_s: float, stall_s: float, status: int, released: bool
+) -> None:
+    stage = Stage(size=1, groups=1, durable=False, native=True)
+    client = HttpClient(stage, create_server(stage, native=True))
+    stage.node().replicas[0].proposer.pause()
+    client.send("PUT", "/v1/keys/k?timeout=400ms", "Content-Length: 1")
+    stage.wait(upload_s)
+    if released:
+        client.call(client.connection.release_input)
+    client.call(client.connection.data_received, b"v")
+    assert client.connection.pending_operations == (upload_s < 0.4 and not released)
+    stage.wait(stall_s)
+    stage.node().replicas[0].proposer.resume()
+    assert int(client.receive().split()[1]) == status
+    client.send("GET", "/v1/keys/k?timeout=50ms")
+    assert int(client.receive().split()[1]) == (200 if status == 201 else 404)
+
+
 def test_http_dated_write_has_one_record_on_both_paths() -> None:
     client = HttpClient(*shared_server(True))
 
@@ -297,7 +346,7 @@ def test_http_dated_write_has_one_record_on_both_paths() -> None:
 
     assert b"idempotency-time-rejected" in incr(10**17)
     time_us = int(re.findall(rb'"time_us":(\d+)', incr(1))[0])
-    for query in ("", "?timeout=1s", ""):
+    for query in ("", "?timeout=1.5s", "?timeout=1s"):
         assert b'{"value":1,' in incr(time_us, query)
 
 

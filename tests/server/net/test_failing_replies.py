@@ -14,7 +14,7 @@ from tests.support.server.connections import MEMCACHED_PORT, PortClient
 
 READS = {
     HTTP_PORT: (
-        b"GET /v1/keys/%b?timeout=1s HTTP/1.1\r\nHost: a\r\n\r\n",
+        b"GET /v1/keys/%b?consistency=linearizable HTTP/1.1\r\nHost: a\r\n\r\n",
         "raftcache.server.http.api.keys.flags_of",
         b"500 Internal Server Error",
     ),

@@ -86,9 +86,9 @@ class RedisFastPath(FastPath):
     def before_replies(self, callers: core.Callers) -> None:
         self._backend.counters.routed += callers.routed
         log, seconds = self._backend.shared(SlowLog), self.seconds
-        if seconds >= log.slower_than_s:
-            for connection, first, pipelined in callers.pipelines():
-                log.add(first, pipelined, seconds, connection.session)
+        if seconds >= log.slower_than_s and (summary := callers.summary()):
+            connection, first, others = summary
+            log.add(first, others, seconds, connection.session)
 
     def count(self, kind: int, count: int, seconds: float) -> None:
         counters, names = self._backend.counters, core.REDIS_COMMANDS

@@ -1,10 +1,10 @@
 """The C fast path for ``GET``, ``PUT``, ``DELETE`` and ``incr`` (see ``native/shortcuts/http.h``).
 
 A request qualifies if it has at most one condition, with ``*`` or one strong entity tag, and no
-query parameters other than ``ttl`` and ``by``. A write may have an idempotency key and a sequence
-number. Unrelated headers and their order do not matter. The fast path does not verify credentials.
-It therefore requires the ``Authorization`` header to equal the value that Python last accepted on
-the connection.
+query parameters other than ``timeout``, ``ttl`` and ``by``. A write may have an idempotency key and
+a sequence number or date. Unrelated headers and their order do not matter. The fast path does not
+verify credentials. It therefore requires the ``Authorization`` header to equal the value that
+Python last accepted on the connection.
 """
 
 from __future__ import annotations
@@ -44,6 +44,7 @@ class HttpFastPath(FastPath):
         "default_timeout": "timeout_of SingleRequestHandler.reset",
         "max_idempotency_key_bytes": "session_of",
         "max_key_bytes": "check_key SingleRequestHandler.__init__",
+        "max_timeout": "timeout_of",
         "max_value_bytes": "put",
         "requests": "FrontEndCounters.observe",
         "seconds": "FrontEndCounters.observe",
@@ -51,7 +52,6 @@ class HttpFastPath(FastPath):
     IRRELEVANT: ClassVar = {
         "draining": "long_lived HttpConnection.keeps_alive",  # disables the fast path
         "keepalive_timeout": "SingleRequestHandler.__init__",  # aiohttp's own timer
-        "max_timeout": "timeout_of",  # only with ?timeout
         "max_wait": "get read_blocking",  # only with ?recache or ?wait
         "recaches": "get _write",  # only with ?recache or ?recache_token
         "traces": "_record",  # only with a sampled traceparent
@@ -65,6 +65,7 @@ class HttpFastPath(FastPath):
         self.native.hosts = hosts.known
         self.native.errors = tuple(map(_problem_document, Status))
         self.native.max_idempotency_key_bytes = context.limits.max_idempotency_key_bytes
+        self.native.max_timeout_ms = context.limits.max_timeout * 1000
         self.native.traces = context.traces is not None
 
     def before_replies(self, callers: core.Callers) -> None:

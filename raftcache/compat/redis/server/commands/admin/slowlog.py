@@ -1,7 +1,8 @@
 """``SLOWLOG`` and ``LATENCY``: slow commands and latency histograms.
 
 A command's duration runs from its arrival to its reply. Unlike in Redis, it includes waiting time,
-which clients also observe. The commands of a pipeline are completed together and share one entry.
+which clients also observe. The commands of a batch are completed together and share one entry. On
+the fast path, a batch holds the pipelines of several clients.
 """
 
 from __future__ import annotations
@@ -71,7 +72,7 @@ class SlowLog:
         self.entries = deque(islice(self.entries, max_entries), maxlen=max_entries)
 
     def add(self, command: list[bytes], pipelined: int, seconds: float, session: Session) -> None:
-        """Log a slow pipeline, which consists of ``command`` and ``pipelined`` others."""
+        """Log a slow batch, which consists of ``command`` and ``pipelined`` others."""
         if seconds < self.slower_than_s:
             return
         if self._traces is not None and (name := command[0].upper()) in TABLE:
