@@ -42,7 +42,7 @@ _TUNING: Final = {
     "max_timeout": "Timeout that a request may specify. It is at least `default_timeout`.",
     "log_retention": "Log entries per node that are kept for disconnected replicas. It is at most"
     " 3/32 of `max_memory` or 6 MB, whichever is more.",
-    "max_in_flight": "Batches that the leader of a group replicates concurrently",
+    "max_in_flight": "Large batches that a group replicates concurrently across fast links",
     "max_apply_attempts": "Consecutive crashes at one log entry before the replica stops there",
     "state_check_interval": "Interval at which replicas compare digests of their state",
     "touch_interval": "Delay before reads affect the eviction order",

@@ -39,7 +39,7 @@ from raftcache.cluster.replica.interfaces import ReplicaHost, ReplicaState
 from raftcache.cluster.replica.settings_writer import SettingsWriter
 from raftcache.cluster.replica.touches import Recency
 from raftcache.raft.log.proposals import ProposalOutcome
-from raftcache.raft.replication.batching import LARGE_OPERATIONS, BatchLimits, InFlight
+from raftcache.raft.replication.batching import LARGE_OPERATIONS, SLOW_LINK_S, BatchLimits, InFlight
 from raftcache.runtime.buggify import buggify, mark
 from raftcache.runtime.callbacks import for_each
 from raftcache.runtime.tick import PROPOSE
@@ -167,8 +167,14 @@ class Proposer:
             evaluated: Number of operations that are waiting for evaluation.
             alone: Whether the entry must wait until no other entry is in flight.
         """
-        operations = sum(len(batch.ops) for batch in (*self._small, *self._large))
-        return self._in_flight.may_dispatch(operations + evaluated, alone=alone)
+        raft, queued = self._replica.raft, self._small + self._large
+        operations = sum([len(batch.ops) for batch in queued], evaluated)
+        pipelined = raft.replication.link_delay.seconds > SLOW_LINK_S
+        if pipelined or buggify("entry pipelined across a fast link"):
+            # Pipelined entries delay heartbeats and small writes no more than one entry can.
+            sent = sum([len(entry[0]) for entry in raft.log.entries_after(raft.applied_index)])
+            pipelined = sent + sum([batch.size for batch in queued]) <= MAX_ENTRY_BYTES
+        return self._in_flight.may_dispatch(operations, alone=alone, pipelined=pipelined)
 
     def _admit_next(self, evaluated: int = 0) -> list[Batch]:
         """Dequeue the next entry's batches. The first ``evaluated`` have had a memory check."""
@@ -207,7 +213,9 @@ class Proposer:
         applied = partial(replica.isolated, self._entry_ended, batches, count, now, raised_term)
         if replica.machine.settings.near_cache_prefixes:
             replica.leases.on_propose(ops)
-        self._in_flight.dispatch()
+        self._in_flight.dispatch(
+            pipelined=replica.raft.replication.link_delay.seconds > SLOW_LINK_S
+        )
         replica.demand.on_propose(touched)
         replica.raft.propose(entry, ops, applied)
 
@@ -444,7 +452,6 @@ class Proposer:
         if not evaluator.started:
             in_flight = self._in_flight.in_flight
             alone = not (in_flight and buggify("leader runs commands with log entries in flight"))
-            # A small batch would wait for the entries in flight in any case.
             operations = evaluator.operations if alone else LARGE_OPERATIONS
             if not self._may_propose(operations, alone):
                 return

@@ -3,6 +3,7 @@
 - ``batching``: scheduling of log entries and ReadIndex rounds.
 - ``replication``: sending and validating the engine's AppendEntries messages and their replies.
 - ``thrifty``: selection of the followers that receive new entries first.
+- ``link_delay``: detection of slow links.
 - ``progress``: per-follower flow control and health.
 - ``quiescence``: heartbeats of groups that have nothing to replicate.
 """

@@ -11,6 +11,9 @@ the added latency is small:
 - A small batch waits while a batch of any group has been in flight for less than 1 ms. With round
   trips that short, fewer and larger batches are faster.
 
+Across a slow link (see ``link_delay``), waiting for an entry in flight would add half a round trip.
+Entries are then *pipelined*: a group may exceed its limit by one more per ``PIPELINE_INTERVAL_S``.
+
 A group calls ``InFlight.may_dispatch``. If that returns False, a callback notifies the group when
 to retry. All groups on a node share one scheduler (``DispatchWindow``) for writes and one for
 reads. Their batches are therefore dispatched in the same event-loop iteration (tick) and share
@@ -40,6 +43,11 @@ SMALL_BATCH_WAIT_S: Final = 0.001
 """How long an in-flight batch may delay small ones. Saves 9% of the CPU time per read."""
 LARGE_OPERATIONS: Final = 64
 """A batch with at least this many operations is not delayed by ``SMALL_BATCH_WAIT_S``."""
+SLOW_LINK_S: Final = 0.002
+"""Link delay above which entries are pipelined."""
+PIPELINE_INTERVAL_S: Final = 0.003
+MAX_PIPELINED: Final = 32
+"""Entries in flight at which a group stops pipelining."""
 MAX_RANKINGS: Final = 256
 
 
@@ -94,6 +102,8 @@ class DispatchWindow:
         self._open = False
         """Whether this tick has dispatched a batch. Further batches can share its frames."""
         self._timer_armed = False
+        self.paced: set[InFlight] = set()
+        """The groups with slow links that have dispatched in this ``PIPELINE_INTERVAL_S``."""
 
     def ranking_for(self, nodes: Sequence[str]) -> PeerRanking:
         """Return the latency ranking shared by groups whose other replicas are ``nodes``."""
@@ -132,6 +142,16 @@ class DispatchWindow:
     def _close(self) -> None:
         self._open = False
 
+    def pace(self, group: InFlight) -> None:
+        """Add ``group`` to ``paced``. All groups share the interval, and thus their frames."""
+        if not self.paced:
+            self._runtime.call_later(PIPELINE_INTERVAL_S, self._end_interval)
+        self.paced.add(group)
+
+    def _end_interval(self) -> None:
+        self.paced.clear()
+        self._wake()
+
     def end(self, number: int, *, single: bool) -> None:
         """Complete a batch from tick ``number``, just before its responses are sent.
 
@@ -169,13 +189,17 @@ class InFlight:
     def in_flight(self) -> int:
         return len(self._dispatch_ticks)
 
-    def may_dispatch(self, operations: int = 1, *, alone: bool = False) -> bool:
+    def may_dispatch(
+        self, operations: int = 1, *, alone: bool = False, pipelined: bool = False
+    ) -> bool:
         """Return whether a batch may be sent now. If not, ``resume`` is called later.
 
         With ``alone``, the batch waits until no other is in flight.
         """
         large = operations >= LARGE_OPERATIONS or buggify("small batch dispatched as large")
         limit = self._limits.in_flight if large else self._limits.small_in_flight
+        if pipelined and self not in self._window.paced:
+            limit = max(limit, MAX_PIPELINED)
         if len(self._dispatch_ticks) < (1 if alone else limit) and self._window.may_dispatch(
             large=large
         ):
@@ -183,7 +207,9 @@ class InFlight:
         self._window.wait(self._resume)
         return False
 
-    def dispatch(self) -> None:
+    def dispatch(self, *, pipelined: bool = False) -> None:
+        if pipelined:
+            self._window.pace(self)
         self._window.dispatch()
         self._dispatch_ticks.append(self._window.number)
 

@@ -19,6 +19,7 @@ from msgspec.structs import astuple
 from raftcache.raft import messages as wire
 from raftcache.raft.log.configuration import decode_configuration
 from raftcache.raft.log.log_entries import COMMAND, CONFIGURATION, NO_OP, SKIP, Entry, decode_skip
+from raftcache.raft.replication.link_delay import LinkDelay
 from raftcache.raft.replication.progress import NEVER, PROBE, REPLICATE, SNAPSHOT, Progress
 from raftcache.raft.replication.thrifty import Thrifty
 from raftcache.runtime.buggify import buggify, mark
@@ -54,6 +55,7 @@ class Replication:
         # Leader state.
         self._followers = group.followers
         self._thrifty = Thrifty(group.followers, group.runtime, self._send_missing)
+        self.link_delay = LinkDelay(group.runtime)
         self._elected_at = NEVER
         self._handled_index = 0
         """The log's last index when ``send_new`` last ran or the term began."""
@@ -127,6 +129,7 @@ class Replication:
         """Initialize the leader state after winning an election."""
         for follower in self._followers.values():
             follower.begin_term()
+        self.link_delay = LinkDelay(self._group.runtime)
         self._elected_at, self._highest_ack = self._now(), 0
         self._handled_index, self._resumed = self._log.last_index, True
 
@@ -143,14 +146,14 @@ class Replication:
         if not self.has_work:
             return
         self._handled_index, self._resumed = last, False
-        if not self._followers.voters:
-            self.advance_commit()
+        if self._log.durable_index == last or not self._followers.voters:
+            self.advance_commit()  # a log in memory does not call ``on_durable``
         preferred: Sequence[str] = ()
         if last > handled_index:
             size = 0
             for entry in self._log.entries_after(handled_index):
                 size += len(entry[0])
-            preferred = self._thrifty.select_preferred(last, size)
+            preferred = self._thrifty.select_preferred(last, size, self.link_delay.seconds)
         for node in self._thrifty.ranking.nodes:
             follower = self._followers[node]
             if follower.sent_at == NEVER or (node in preferred and follower.can_pipeline):
@@ -233,9 +236,12 @@ class Replication:
     def advance_commit(self) -> None:
         """Advance the commit index if a quorum may have stored an uncommitted entry."""
         group = self._group
+        if not group.is_leader:
+            return
         limit = self._highest_ack if self._followers.voters else self._log.durable_index
-        if limit > group.commit_index and group.is_leader:
+        if limit > group.commit_index:
             self._engine.advance_commit()
+        self.link_delay.update(self._log.durable_index, group.commit_index)
 
     # -- leader: handling replies
 

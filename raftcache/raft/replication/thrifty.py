@@ -22,6 +22,8 @@ from raftcache.runtime.effects import Runtime
 RACE_INTERVAL_S: Final = 0.1
 MIN_REPLY_TIMEOUT_S: Final = 0.005
 MAX_REPLY_TIMEOUT_S: Final = 0.025
+MAX_LINK_DELAY_S: Final = 0.01
+"""Across slower links, nothing is deferred, because even the fastest follower could time out."""
 LARGE_BYTES: Final = 64 * 1024
 """Larger appends go to all followers immediately, because deferring them saves little."""
 
@@ -82,12 +84,12 @@ class Thrifty:
     def reconfigure(self, ranking: PeerRanking) -> None:
         self.ranking, self._needed = ranking, (len(ranking.nodes) + 1) // 2
 
-    def select_preferred(self, index: int, size: int) -> Sequence[str]:
+    def select_preferred(self, index: int, size: int, link_delay_s: float) -> Sequence[str]:
         """Return the followers to which ``size`` bytes of entries up to ``index`` go now."""
         nodes = self.ranking.nodes
         if buggify("entries deferred for all followers"):
             return ()
-        if size > LARGE_BYTES or self._needed >= len(nodes):
+        if size > LARGE_BYTES or link_delay_s > MAX_LINK_DELAY_S or self._needed >= len(nodes):
             return nodes
         now = self._runtime.now()
         if self.ranking.start_race_if_due(now):
