@@ -208,10 +208,10 @@ class LastingRun(LiveRun):
             with contextlib.suppress(Rejected, OutcomeUnknown):
                 await request()  # keeps the TLS handshakes out of the measurement
         await asyncio.sleep(MAX_PAUSE_S)  # the history needs writes that precede the fault
-        if not (leaders := await self._wait_for(self._two_leaders)):
-            raise StartError("the groups do not have different leaders")
+        if not (ends := await self._wait_for(self._leader_and_peer)):
+            raise StartError("a group has no leader")
         async with self._cleanup, asyncio.TaskGroup() as tasks:
-            description = await self._break(leaders, tasks)
+            description = await self._break(ends, tasks)
             self._onset_s = self.clock()
             probes = [
                 tasks.create_task(self._probe(node, name, request))
@@ -222,9 +222,9 @@ class LastingRun(LiveRun):
                 await self._observe(probes)
             self.faults.end()
 
-    async def _break(self, leaders: tuple[str, str], tasks: asyncio.TaskGroup) -> str:
+    async def _break(self, ends: tuple[str, str], tasks: asyncio.TaskGroup) -> str:
         """Start the fault, and return the nodes or links that it affects."""
-        system, faults, fault, victim = self.system, self.faults, self.system.fault, leaders[0]
+        system, faults, fault, victim = self.system, self.faults, self.system.fault, ends[0]
         if fault.startswith("dead"):
             zone = [x for x in system.nodes if system.zones[x] == system.zones[victim]]
             dead = zone if fault == "dead-zone" else [victim]
@@ -237,7 +237,7 @@ class LastingRun(LiveRun):
             if not await self._wait_for(partial(self._cannot_write, victim)):
                 self.violation("fault has no effect", f"{victim} still writes to its disk")
         else:
-            pairs = [*permutations(system.nodes if fault == "delay" else leaders, 2)]
+            pairs = [*permutations(system.nodes if fault == "delay" else ends, 2)]
             pairs = pairs[:1] if fault == "one-way-link" else pairs
             link = Link(delay_s=DELAY_S) if fault == "delay" else Link(CutMode.STALL)
             await self._cleanup.enter_async_context(faults.faulty_links(pairs, link))
@@ -245,13 +245,14 @@ class LastingRun(LiveRun):
         self._impaired = victim
         return victim
 
-    async def _two_leaders(self) -> tuple[str, str] | None:
+    async def _leader_and_peer(self) -> tuple[str, str] | None:
+        """Return a leader and another node, which is a leader too if there are several."""
         status = await self.system.status()
         leaders = [group["leader"] for group in status["placement"]] if status else []
         if not leaders or not all(leaders):
             return None
         first = leaders[self._group]
-        return next(((first, other) for other in leaders if other != first), None)
+        return first, next(other for other in (*leaders, *self.system.nodes) if other != first)
 
     async def _throttle(self, node: str) -> None:
         while not self.faults.finished:

@@ -76,7 +76,7 @@ SETTINGS: Final[Mapping[str, tuple[Any, ...]]] = {
         for scope in ("cache", "allkeys")
         for order in ("lru", "lfu", "s3fifo", "random")
     ),
-    "leader_placement": ("follow", "first", "spread"),
+    "leader_placement": ("follow", "spread"),
     "max_in_flight": (1, 3, 3, 20, 20),
     "touch_interval": (0.01, 0.2, 0.2, 1.0),
     # The cost of an idle cluster is inversely proportional to the interval.
@@ -201,7 +201,9 @@ def _lasting_options(seed: int, fault: str, explicit: Mapping[str, Any]) -> Opti
         clients=4,
         testers=(),
     )
-    return replace(options, **{**explicit, "lasting": fault})
+    placement = choice("leader_placement", SETTINGS["leader_placement"])
+    settings = {"leader_placement": placement, **dict(explicit.get("settings", ()))}
+    return replace(options, **{**explicit, "lasting": fault, "settings": tuple(settings.items())})
 
 
 def options_for_seed(seed: int, explicit: Mapping[str, Any]) -> Options:

@@ -171,6 +171,7 @@ class LoadReport(Message, tag=3):
     degraded: str | None = None
     broken_links: tuple[str, ...] = ()
     reachable: tuple[str, ...] = ()
+    spreads: bool = False
 
 
 class ScriptUpdate(Message, tag=4):

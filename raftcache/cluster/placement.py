@@ -1,10 +1,11 @@
-"""Initial replica placement: a pure function that gives the same result on every node.
+"""Initial replicas and shared leaders: pure functions that give the same result on every node.
 
 After bootstrap, ``control.planner`` moves replicas.
 """
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from functools import lru_cache
 
@@ -39,3 +40,55 @@ def place_groups(
         zone_load.update(zone_of[x] for x in replicas)
         placement[group] = tuple(x for x in ring if x in replicas)
     return tuple(placement[group] for group in range(groups))
+
+
+@lru_cache(maxsize=8)
+def shared_leaders(placement: tuple[tuple[str, ...], ...]) -> tuple[str, ...]:
+    """Return a leader for each group, such that groups with the same voters have the same one.
+
+    Balance takes precedence if there are several replica sets: a set is divided if its leader would
+    exceed an even share of the groups by more than one.
+    """
+    sets: dict[frozenset[str], list[int]] = {}
+    for group, voters in enumerate(placement):
+        sets.setdefault(frozenset(voters), []).append(group)
+    hosted = Counter(node for voters in placement for node in voters)
+    limit = len(placement) if len(sets) == 1 else math.ceil(len(placement) / len(hosted)) + 1
+    # Ignore the order of a set's voters, so that reordering one group does not move all.
+    shared = {
+        tuple(groups): tuple(sorted(nodes, key=lambda node: (hosted[node], node)))
+        for nodes, groups in sets.items()
+        if 1 < len(groups) <= limit
+    }
+    if shared:
+        rest = sorted({*range(len(placement))}.difference(*shared))
+        leaders = _assign(
+            shared | {(x,): placement[x] for x in rest}, len(placement) // len(hosted)
+        )
+        if max(Counter(leaders.values()).values()) <= limit:
+            return tuple(leaders[group] for group in range(len(placement)))
+    return tuple(voters[0] for voters in placement)  # the planner balances these
+
+
+def _assign(candidates: dict[tuple[int, ...], tuple[str, ...]], share: int) -> dict[int, str]:
+    """Assign each bundle of groups to one of its ``candidates``, aiming at ``share`` groups each.
+
+    A breadth-first search finds chains in which bundles of the same size make room for each other.
+    """
+    load, leaders = Counter[str](), dict[tuple[int, ...], str]()
+    for bundle in sorted(candidates, key=len, reverse=True):
+        chains = {node: {bundle: node} for node in candidates[bundle]}
+        reached = [*chains]
+        for node in reached:
+            if not load[node] or load[node] + len(bundle) <= share:
+                break
+            for moved in [x for x in leaders if leaders[x] == node and len(x) == len(bundle)]:
+                for other in candidates[moved]:
+                    if other not in chains:
+                        chains[other] = chains[node] | {moved: other}
+                        reached.append(other)
+        else:
+            node = min(reached, key=load.__getitem__)
+        leaders |= chains[node]
+        load[node] += len(bundle)
+    return {group: node for bundle, node in leaders.items() for group in bundle}

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from raftcache.cache.keyspace.ring import parent_of
 from raftcache.cluster.hint_file import HintFile
 from raftcache.cluster.messages import ClientAddresses
-from raftcache.cluster.placement import place_groups
+from raftcache.cluster.placement import place_groups, shared_leaders
 from raftcache.cluster.slots import SlotMap
 from raftcache.config import Member, split_address
 from raftcache.raft.log.configuration import Configuration
@@ -221,6 +221,12 @@ class Topology:
         return max(1, min(shares, default=self.me.memory_bytes // self.max_hosted))
 
     # -- leaders
+
+    @property
+    def shared_leaders(self) -> tuple[str, ...]:
+        # The additional voter during a move would change the leaders of other groups twice.
+        replication = self.member_list.replication or None
+        return shared_leaders(tuple(voters[:replication] for voters in self.placement))
 
     def set_leader(self, group: int, leader: str | None) -> None:
         """Record the leader of ``group`` and notify the listeners if it changed."""

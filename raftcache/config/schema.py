@@ -254,10 +254,8 @@ class SettingsSchema(BaseSettings, Limits):
     )
     leader_placement: LeaderPlacement = setting(
         "Raft",
-        "Placement of group leaders. `spread` distributes them evenly. `follow` does too, but"
-        " moves them to a node that has nearly all clients, which avoids forwarding. `first` is"
-        " like `follow` but starts on the first member, which is fastest if all nodes share a"
-        " machine.",
+        "Placement of group leaders. With `follow`, groups with the same replicas share a leader,"
+        " and leaders move to where the clients are. `spread` distributes them evenly.",
         default="follow",
     )
     reads: ReadMode = setting(

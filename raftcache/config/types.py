@@ -323,7 +323,7 @@ _Policy = Literal[
 ]
 Policy = Annotated[_Policy, BeforeValidator(_policy), ValueSyntax("POLICY", "an eviction policy")]
 """A name from ``cache.keyspace.eviction.RULES``. ``lru`` is short for ``cache-lru``."""
-LeaderPlacement = Literal["follow", "spread", "first"]
+LeaderPlacement = Literal["follow", "spread"]
 AuthClients = Literal["no", "optional", "yes"]
 ReadMode = Literal["quorum", "lease"]
 LogLevel = Literal["debug", "info", "warning", "error"]

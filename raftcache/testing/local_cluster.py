@@ -24,6 +24,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final
 
+from raftcache.cluster.placement import shared_leaders
 from raftcache.config import Settings
 from raftcache.config.tuning import Tuning
 from raftcache.testing.launcher import STOP_TIMEOUT_S, ServerProcess, log_tail
@@ -37,6 +38,8 @@ PYTHON: Final = (sys.executable, "-P")
 REDIS_PORT: Final = 6379
 MEMCACHED_PORT: Final = 11211
 START_TIMEOUT_S: Final = 60.0
+SETTLE_TIMEOUT_S: Final = 10.0
+"""Limits the wait for leaders to settle, because clients or faults can keep them elsewhere."""
 SECOND_SIGTERM_DELAY_S: Final = 1.0
 """Delay before a second SIGTERM, which ends a node's wait for its peers."""
 _POLL_INTERVAL_S: Final = 0.02
@@ -154,6 +157,7 @@ class LocalCluster:
         self.context: ssl.SSLContext | None = None
         """TLS context for clients, or None if TLS is disabled."""
         self._spec = spec
+        self._was_ready = False
         self._settings: dict[str, object] = {}
         self._members: list[tuple[str, ...]] = []
         self._bootstrapped = self.directory / "bootstrapped"
@@ -207,7 +211,6 @@ class LocalCluster:
         self._settings = {
             **({"memory": True} if self.memory else {}),
             "groups": groups,
-            "leader_placement": "first",
             "secret": secrets.token_urlsafe(32),
             **self._make_certificates(),
             **self._inherited_settings(),
@@ -387,9 +390,9 @@ class LocalCluster:
             self._check(deadline)
 
     def wait_until_ready(self, timeout_s: float = START_TIMEOUT_S) -> dict[str, Any]:
-        """Wait until every node is ready and every group has a leader.
+        """Wait until every node is ready and all agree on the leader of every group.
 
-        A new cluster is bootstrapped first.
+        A new cluster is bootstrapped first. The first call also waits for leader placement.
 
         Returns:
             The response to ``GET /v1/cluster``.
@@ -404,12 +407,23 @@ class LocalCluster:
         while pending:
             pending = [node for node in pending if not is_ready(node.url, self.context)]
             self._check(deadline)
+        settled_by = time.monotonic() + SETTLE_TIMEOUT_S
         while True:
             status = cluster_status(self.urls[0], self.context)
-            if status and all(x["leader"] for x in status["placement"]):
-                self.keep_directory = False
+            overdue = time.monotonic() > settled_by
+            if status and all(_leaders(status)) and (overdue or self._is_settled(status)):
+                self.keep_directory, self._was_ready = False, True
                 return status
             self._check(deadline)
+
+    def _is_settled(self, status: Mapping[str, Any]) -> bool:
+        placement = tuple(tuple(group["replicas"]) for group in status["placement"])
+        spread = self._settings.get("leader_placement") == "spread"
+        placed = tuple(voters[0] for voters in placement) if spread else shared_leaders(placement)
+        views = (cluster_status(url, self.context) for url in self.urls)
+        return (self._was_ready or _leaders(status) == placed) and all(
+            view and view["ready"] and _leaders(view) == _leaders(status) for view in views
+        )
 
     def _check(self, deadline: float) -> None:
         for node in self.nodes:
@@ -463,6 +477,10 @@ class LocalCluster:
             node.process.kill()
         for node in self.nodes:
             node.process.wait()
+
+
+def _leaders(status: Mapping[str, Any]) -> tuple[str | None, ...]:
+    return tuple(group["leader"] for group in status["placement"])
 
 
 def serve_command(config: Path, *extra_args: str) -> list[str]:

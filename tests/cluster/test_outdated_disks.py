@@ -30,7 +30,7 @@ def assert_kept_when_n1_returns(stage: Stage) -> None:
 
 
 def test_node_reports_the_holder_that_it_waits_for() -> None:
-    stage = Stage(groups=1, leader_placement="first")
+    stage = Stage(groups=1, leader_placement="follow")
     roll_back_n2(stage, stage.cluster.disks["n2"].contents())
     stage.wait(9)
     assert "waits up to restart_wait (10 s) for n1" in str(stage.node("n2").not_ready_reason())
@@ -39,7 +39,7 @@ def test_node_reports_the_holder_that_it_waits_for() -> None:
 
 
 def test_copy_from_before_split_loses_no_write_of_child() -> None:
-    stage = Stage(groups=1, leader_placement="first")
+    stage = Stage(groups=1, leader_placement="follow")
     copy = stage.cluster.disks["n2"].contents()
     stage.cluster.raise_groups(2)
     stage.until(lambda: stage.node().topology.member_list.owners == 2 and stage.ready())

@@ -126,8 +126,8 @@ def test_leaders_follow_when_another_link_breaks() -> None:
         assert stage.leader(0) == stage.leader(1) == connected
 
 
-def test_broken_link_overrides_operator_and_claim() -> None:
-    stage = Stage(leader_placement="first")
+def test_broken_link_overrides_operator_and_sharing() -> None:
+    stage = Stage(leader_placement="follow")
     stage.result(stage.node().balancer.transfer(1, "n2", stage.node().now() + 5))
     cut(stage, "n1", "n2")
     stage.wait(10)

@@ -1,18 +1,17 @@
-"""Leader placement: moves each group's leadership to its preferred leader, or to the node that most
-clients use.
+"""Leader placement. The first rule that applies selects a group's leader:
 
-Leaders are normally spread over all nodes. That is best when clients are spread too, or locate
-leaders themselves as Redis Cluster clients do. When nearly all non-cluster clients are connected to
-one node, however, every request for a group led elsewhere takes an extra hop. That node then
-*claims* leadership: it becomes the leader of all groups of which it has a replica, until the
-clients spread out again (CockroachDB calls this "follow the workload").
+1. A node that has nearly all clients *claims* the groups that it hosts, which saves their requests
+   a hop (CockroachDB calls this "follow the workload").
+2. While any node *spreads*, each group goes to its preferred leader. A node spreads if it is
+   configured to, or if many requests come from Redis Cluster clients, which connect to those nodes.
+3. Groups with the same voters (a *replica set*) go to their *shared leader*, so that they share
+   frames and disk writes (see ``placement.shared_leaders``).
 
-When all nodes share a machine, spreading gains nothing, whereas groups with the same leader share
-messages and disk writes. With ``leader_placement = "first"``, the first member therefore claims all
-groups from the start, and yields to any node that receives nearly all requests.
+If the selected node cannot take over and no node spreads, a group joins the leader of its *anchor*,
+the lowest group with the same voters and shared leader. The anchor stays, so this cannot oscillate.
 
-Every node broadcasts its client load once per second (see ``messages.LoadReport``). A node claims
-leadership only for itself, so two nodes never pass a group back and forth.
+Every node broadcasts its client load once per second (see ``messages.LoadReport``). A node decides
+only for itself whether it claims or spreads, so two nodes never pass a group back and forth.
 
 A degraded node (see ``health``) transfers its groups to much faster replicas, and no node transfers
 a group to a much slower one.
@@ -60,10 +59,12 @@ CLAIM_AFTER_INTERVALS: Final = 2
 """Consecutive intervals with nearly all client operations before a node claims leadership."""
 RELEASE_AFTER_INTERVALS: Final = 10
 """Longer than ``CLAIM_AFTER_INTERVALS``, because clients may only be idle for a moment."""
+SPREAD_AFTER_INTERVALS: Final = RELEASE_AFTER_INTERVALS
+"""Consecutive intervals before spreading starts or ends. A released group then moves only once."""
 FLAPPING_INTERVALS: Final = 30
 """Intervals in which balancing avoids a node that was deposed or had a broken link."""
 RETURN_INTERVALS: Final = 20
-"""Intervals after a claim ends in which ``CLUSTER SLOTS`` still lists the preferred leaders."""
+"""Intervals for which ``CLUSTER SLOTS`` lists the preferred leaders while groups return to them."""
 MIN_ADVERTISED_S: Final = 5.0
 """Minimum time for which ``CLUSTER SLOTS`` must have listed this node as a group's leader for the
 group to count as recently advertised.
@@ -84,27 +85,39 @@ _NO_REPORT: Final = LoadReport(0, 0, claims_all=False, ready=False)
 _log = structlog.get_logger()
 
 
+class _Debounced:
+    """A flag that changes only after consecutive intervals have called for the opposite value."""
+
+    def __init__(self, set_after: int, clear_after: int, *, value: bool = False) -> None:
+        self._set_after, self._clear_after, self.value = set_after, clear_after, value
+        self._streak = 0
+
+    def update(self, *, set_if: bool, clear_if: bool) -> None:
+        self._streak = self._streak + 1 if (clear_if if self.value else set_if) else 0
+        if self._streak >= (self._clear_after if self.value else self._set_after):
+            self.value, self._streak = not self.value, 0
+
+
 class PreferredLeaders:
     """This node's view of which node should lead each group."""
 
     def __init__(self, topology: Topology, placement: str) -> None:
         self._topology = topology
         self._follow = placement != "spread"
-        self._claims_by_default = placement == "first" and topology.node == next(
-            iter(topology.members)
+        self._claims = _Debounced(CLAIM_AFTER_INTERVALS, RELEASE_AFTER_INTERVALS)
+        self._spreads = _Debounced(
+            SPREAD_AFTER_INTERVALS, SPREAD_AFTER_INTERVALS, value=not self._follow
         )
         self._loads: dict[str, LoadReport] = {}
         """The latest report of this node and of each connected peer."""
         self._last_operations = self._last_routed = 0
         self._was_ready = False
-        self._contradictions = 0
-        """Consecutive intervals whose load called for the opposite value of ``claims_all``."""
         self._interval = 0
         self._flapping_until: dict[str, int] = {}
-        self._intervals_since_claim = RETURN_INTERVALS
-        """Intervals since any node last claimed leadership."""
-        self.claims_all = self._claims_by_default
-        """Whether this node claims the leadership of every group that it hosts."""
+        self._intervals_spread = RETURN_INTERVALS
+        """Intervals since a claim or a shared leader last displaced a preferred leader."""
+        self._shared: dict[int, tuple[str, int]] = {}
+        """The shared leader and the anchor of each group. Empty while a node spreads."""
 
     def on_interval(self, operations: int, routed: int, *, ready: bool = True) -> LoadReport:
         """Start the next interval and return the load report to broadcast.
@@ -117,33 +130,39 @@ class PreferredLeaders:
         plain = max(0, operations - self._last_operations - routed_now)
         self._last_operations, self._last_routed = operations, routed
         if self._follow:
-            self._update_claim(plain, routed_now)
+            self._follow_clients(plain, routed_now)
         if buggify("request to lead all groups toggled"):
-            self.claims_all = not self.claims_all
-        load = LoadReport(plain, routed_now, self.claims_all, ready or self._was_ready)
+            self._claims.value = not self._claims.value
+        load = LoadReport(plain, routed_now, self._claims.value, ready or self._was_ready)
+        load.spreads = self._spreads.value
         self._loads[self._topology.node], self._was_ready = load, ready
-        claimed = any(each.claims_all for each in self._loads.values())
-        self._intervals_since_claim = 0 if claimed else self._intervals_since_claim + 1
+        self._update_shared()
+        displaced = any(each.claims_all for each in self._loads.values()) or any(
+            leader != self._topology.placement[x][0] for x, (leader, _) in self._shared.items()
+        )
+        self._intervals_spread = 0 if displaced else self._intervals_spread + 1
         return load
 
-    def _update_claim(self, plain: int, routed: int) -> None:
-        """Update ``claims_all`` from the last interval's non-cluster and cluster operations."""
+    def _follow_clients(self, plain: int, routed: int) -> None:
         others = [each for node, each in self._loads.items() if node != self._topology.node]
         all_plain = plain + sum(each.plain for each in others)
         all_routed = routed + sum(each.routed for each in others)
-        # The first member ignores where the non-cluster clients are: a node that has nearly all of
-        # them makes its own claim (see ``on_load_report``).
-        local = all_plain if self._claims_by_default else plain
-        if self.claims_all:
-            contradicted = local < all_plain / 2 or all_routed > all_plain / 2
-        else:
-            contradicted = local >= all_plain * 0.8 and all_routed <= all_plain / 5
         significant = all_plain + all_routed >= MIN_OPERATIONS
-        self._contradictions = self._contradictions + 1 if contradicted and significant else 0
-        if self._contradictions >= (
-            RELEASE_AFTER_INTERVALS if self.claims_all else CLAIM_AFTER_INTERVALS
-        ):
-            self.claims_all, self._contradictions = not self.claims_all, 0
+        many_routed = significant and all_routed > all_plain / 2
+        few_routed = significant and all_routed <= all_plain / 5
+        self._spreads.update(set_if=many_routed, clear_if=few_routed)
+        self._claims.update(
+            set_if=few_routed and plain >= all_plain * 0.8,
+            clear_if=many_routed or (significant and plain < all_plain / 2),
+        )
+
+    def _update_shared(self) -> None:
+        self._shared = {}
+        if not any(each.spreads for each in self._loads.values()):
+            anchors: dict[tuple[str, frozenset[str]], int] = {}
+            for group, leader in enumerate(self._topology.shared_leaders):
+                voters = frozenset(self._topology.placement[group])
+                self._shared[group] = leader, anchors.setdefault((leader, voters), group)
 
     @handles(LoadReport)
     def on_load_report(self, node: str, load: LoadReport) -> None:
@@ -151,9 +170,7 @@ class PreferredLeaders:
         if load.broken_links:
             self.mark_flapping(node)
         if load.claims_all:
-            self._intervals_since_claim = 0
-            if self._claims_by_default:
-                self.claims_all, self._contradictions = False, 0
+            self._intervals_spread = 0
 
     @handles(NodeEvent.PEER_DOWN)
     def on_down(self, node: str) -> None:
@@ -185,25 +202,28 @@ class PreferredLeaders:
     def advertised_leader(self, group: int) -> str | None:
         """Return the node for ``CLUSTER SLOTS`` to name, or None for the actual leader.
 
-        During a claim, one node would otherwise own all slots. Clients such as ``redis-benchmark``
-        ignore nodes without slots, and fail if such a node acquires slots later.
+        A claimant or a shared leader would otherwise own all slots. Clients such as
+        ``redis-benchmark`` ignore nodes without slots, and fail if one acquires slots later.
         """
         preferred = self._topology.placement[group][0]
         usable = self.ready(preferred) and not self.report_of(preferred).degraded
-        return preferred if self._intervals_since_claim < RETURN_INTERVALS and usable else None
+        return preferred if self._intervals_spread < RETURN_INTERVALS and usable else None
 
     def leader_for(self, group: int) -> str:
         """Return the node that should lead ``group``."""
         nodes = self._topology.placement[group]
-        if self.claims_all and self._topology.node in nodes:
+        if self._claims.value and self._topology.node in nodes:
             return self._topology.node
         others = (node for node in nodes if node != self._topology.node)
         claimants = (node for node in others if self.report_of(node).claims_all)
-        return next(claimants, nodes[0])
+        return next(claimants, self._shared[group][0] if group in self._shared else nodes[0])
+
+    def anchor_of(self, group: int) -> int:
+        return self._shared[group][1] if group in self._shared else group
 
 
 class LeaderBalancer:
-    """Balancer that transfers leadership from this node to the preferred leaders."""
+    """Balancer that transfers leadership from this node to the selected leaders."""
 
     def __init__(
         self,
@@ -273,13 +293,15 @@ class LeaderBalancer:
             return
         while self._unchecked:
             group = self._unchecked.pop()
-            successor = self.preferred.leader_for(group)
-            replica = self._replicas.get(group)
-            if replica is not None and self._should_balance(replica, successor):
-                _log.info("transferring leadership to preferred leader", group=group, to=successor)
-                self._health.on_transfer()
-                replica.raft.transfers.begin(successor)
-                return
+            selected, replica = self.preferred.leader_for(group), self._replicas.get(group)
+            if replica is None or selected == self._topology.node:
+                continue
+            for successor in selected, self._topology.leaders[self.preferred.anchor_of(group)]:
+                if successor is not None and self._should_balance(replica, successor):
+                    _log.info("transferring leadership for placement", group=group, to=successor)
+                    self._health.on_transfer()
+                    replica.raft.transfers.begin(successor)
+                    return
 
     def _should_balance(self, replica: Replica, successor: str) -> bool:
         if replica.id in self._pinned or replica.target_voters is not None or replica.busy:
@@ -292,7 +314,7 @@ class LeaderBalancer:
         )
 
     def _transfer_to_healthier(self) -> None:
-        """Transfer all groups that have a healthier replica, spreading them over the best ones."""
+        """Transfer all groups that have a healthier replica, each together with its anchor."""
         for group, replica in self._replicas.items():
             broken = {
                 node: len(self.preferred.report_of(node).broken_links)
@@ -300,7 +322,7 @@ class LeaderBalancer:
                 if self._is_healthier(node) and self._can_take_over(node, replica)
             }
             if best := [node for node, count in broken.items() if count == min(broken.values())]:
-                successor = best[group % len(best)]
+                successor = sorted(best)[self.preferred.anchor_of(group) % len(best)]
                 _log.info("transferring leadership from degraded node", group=group, to=successor)
                 self._health.on_transfer()
                 replica.raft.transfers.begin(successor)
@@ -368,11 +390,7 @@ class LeaderBalancer:
         self._pinned.add(message.group)
 
     def advertised_leader(self, group: int) -> str | None:
-        """Return the node that ``CLUSTER SLOTS`` and ``MOVED`` name for ``group``.
-
-        While one node leads all groups, the preferred leader is named instead of the current one,
-        because some Redis Cluster clients ignore nodes without slots.
-        """
+        """Return the node that ``CLUSTER SLOTS`` and ``MOVED`` name for ``group``."""
         return self.preferred.advertised_leader(group) or self._topology.leaders[group]
 
     def advertised_groups(self, *, recently: bool = False) -> list[int]:

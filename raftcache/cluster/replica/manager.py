@@ -143,6 +143,8 @@ class ReplicaManager:
         replica.raft.election.awaits_all_voters = group != topology.member_list.child
         if replica.raft.recovery.active:
             configurations.on_committed(known)
+            if self._owner.settings.leader_placement == "follow":
+                replica.raft.election.first_candidate = topology.shared_leaders[group]
         newest = known if known.version > configurations.latest.version else configurations.latest
         self._set_serving(
             replica, topology.node in newest.voters and not replica.raft.fail_stop.stop

@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 CRASH_STAGGER_S: Final = 0.015
 """Interval between the followers' pre-votes after a leader crash, to avoid split votes."""
 BOOTSTRAP_STAGGER_S: Final = 0.15
-"""Interval between the first campaigns in a new group. The preferred leader starts first."""
+"""Interval between the first campaigns in a new group."""
 ELECTION_TIMEOUTS: Final = 6.0
 """Election timeouts without a leader after which requests stop waiting for one."""
 _NEVER: Final = -1e18
@@ -67,6 +67,8 @@ class Election:
 
         Otherwise a single crash could leave a majority without state, unless they skip recovery.
         """
+        self.first_candidate: str | None = None
+        """The voter that campaigns first in a new group, instead of the preferred leader."""
         self._leaderless_s = 0.0
         """Restarts on contact with a leader and when a quorum reconnects."""
         self._checked_at = self._now()
@@ -85,7 +87,8 @@ class Election:
     def bootstrap(self) -> None:
         """Schedule the first election of a new group, which has no lease to wait for."""
         self._promised_until = _NEVER
-        rank = self._group.voters.index(self._group.node)
+        order = sorted(self._group.voters, key=lambda node: node != self.first_candidate)
+        rank = order.index(self._group.node)
         self._deadline = self._now() + 0.005 + rank * BOOTSTRAP_STAGGER_S
 
     def reset_timer(self) -> None:

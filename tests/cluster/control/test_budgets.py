@@ -163,7 +163,7 @@ def test_impossible_write_evicts_nothing() -> None:
 
 @pytest.mark.slow
 def test_budgets_fit_into_the_smallest_node() -> None:
-    stage = start(groups=2, leader_placement="first")
+    stage = start(groups=2, leader_placement="follow")
     stage.cluster.crash("n3", power=False)
     stage.cluster.setting_overrides["n3"] = {"max_memory": CAPACITY, "confirm_max_memory": CAPACITY}
     stage.cluster.start("n3")

@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import random
 
-import pytest
-
 from raftcache.cluster.control.leader_balancer import (
     CLAIM_AFTER_INTERVALS,
     FLAPPING_INTERVALS,
     RELEASE_AFTER_INTERVALS,
     RETURN_INTERVALS,
+    SPREAD_AFTER_INTERVALS,
     PreferredLeaders,
 )
 from raftcache.cluster.placement import place_groups
@@ -25,7 +24,8 @@ def preferred_at(
     return PreferredLeaders(topology_of(nodes, node, groups=groups, replication=3), placement)
 
 
-SPREAD = [preferred_at("n1").leader_for(group) for group in range(4)]
+SPREAD = ["n1", "n2", "n3", "n1"]
+SHARED = ["n1"] * 4
 
 
 class Cluster:
@@ -34,6 +34,7 @@ class Cluster:
     def __init__(self, placement: str = "follow") -> None:
         self.preferred = {node: preferred_at(node, placement=placement) for node in NODES}
         self.operations = {node: [0, 0] for node in NODES}
+        self.step({})
 
     def step(self, plain: dict[str, int], routed: int = 0) -> None:
         """Add the given client operations and advance all nodes by one interval."""
@@ -55,18 +56,17 @@ class Cluster:
         return views[0]
 
 
-def test_leaders_stay_spread_while_clients_are_spread() -> None:
+def test_groups_share_a_leader_while_clients_are_spread() -> None:
     c = Cluster()
-    assert set(SPREAD) == set(NODES)
     for _ in range(10):
         c.step({"n1": 5000, "n2": 4000, "n3": 6000})
-        assert c.leaders == SPREAD
+        assert c.leaders == SHARED
 
 
-def test_leaders_follow_concentrated_clients_and_spread_again() -> None:
+def test_leaders_follow_concentrated_clients_and_return() -> None:
     c = Cluster()
     for _ in range(CLAIM_AFTER_INTERVALS):
-        assert c.leaders == SPREAD, "a burst must not move leaders"
+        assert c.leaders == SHARED, "a burst must not move leaders"
         c.step({"n2": 9000, "n3": 500})
     assert c.leaders == ["n2"] * 4
     for _ in range(20):
@@ -75,7 +75,7 @@ def test_leaders_follow_concentrated_clients_and_spread_again() -> None:
     for _ in range(RELEASE_AFTER_INTERVALS):
         assert c.leaders == ["n2"] * 4
         c.step({"n1": 4000, "n2": 3000, "n3": 4000})
-    assert c.leaders == SPREAD
+    assert c.leaders == SHARED
 
 
 def test_leaders_are_spread_for_cluster_clients() -> None:
@@ -89,27 +89,23 @@ def test_leaders_are_spread_for_cluster_clients() -> None:
     for _ in range(RELEASE_AFTER_INTERVALS):
         c.step({"n1": 1000}, routed=2000)
     assert c.leaders == SPREAD
+    for _ in range(SPREAD_AFTER_INTERVALS + 2):
+        c.step(dict.fromkeys(NODES, 1000))
+    assert c.leaders == SHARED
 
 
-def test_first_placement_yields_to_node_with_nearly_all_clients() -> None:
-    c = Cluster("first")
-    for _ in range(RELEASE_AFTER_INTERVALS + 1):
-        c.step({"n1": 4000, "n2": 5000, "n3": 6000})
-        assert c.leaders == ["n1"] * 4
-    c.step({"n2": 9000, "n3": 500})
-    assert c.leaders == ["n1"] * 4, "a burst must not move leaders"
-    for _ in range(CLAIM_AFTER_INTERVALS + 1):
-        c.step({"n2": 9000, "n3": 500})
-    assert c.leaders == ["n2"] * 4
-    for _ in range(RELEASE_AFTER_INTERVALS + CLAIM_AFTER_INTERVALS):
-        c.step({"n1": 4000, "n2": 3000, "n3": 4000})
-    assert c.leaders == ["n1"] * 4
+def test_bursts_of_cluster_clients_move_no_leader() -> None:
+    c = Cluster()
+    for interval in range(5 * SPREAD_AFTER_INTERVALS):
+        c.step(dict.fromkeys(NODES, 1000), routed=2000 * (interval % SPREAD_AFTER_INTERVALS < 5))
+        assert c.leaders == SHARED
 
 
-def test_first_placement_spreads_leaders_for_cluster_clients() -> None:
-    c = Cluster("first")
-    for _ in range(RELEASE_AFTER_INTERVALS):
-        c.step({}, routed=2000)
+def test_nodes_with_different_settings_agree() -> None:
+    c = Cluster()
+    c.preferred["n2"] = preferred_at("n2", placement="spread")
+    for _ in range(2):
+        c.step({})
     assert c.leaders == SPREAD
 
 
@@ -121,7 +117,7 @@ def test_claim_of_disconnected_node_is_dropped() -> None:
     c.preferred.pop("n3")
     for preferred in c.preferred.values():
         preferred.on_down("n3")
-    assert c.leaders == SPREAD
+    assert c.leaders == SHARED
 
 
 def test_load_report_carries_readiness() -> None:
@@ -161,11 +157,10 @@ def test_claim_covers_only_hosted_groups() -> None:
         assert preferred.leader_for(group) == ("n1" if "n1" in holders else holders[0])
 
 
-@pytest.mark.parametrize("leaders", ["follow", "first"])
-def test_leadership_never_ping_pongs(leaders: str) -> None:
+def test_leadership_never_ping_pongs() -> None:
     """For any client load and report order, the successor that a leader picks keeps the group."""
     rng = random.Random(7)
-    c = Cluster(leaders)
+    c = Cluster()
     for _ in range(2000):
         busy = rng.choice(NODES) if rng.random() < 0.8 else "n1"
         c.step({busy: rng.randint(0, 9000), "n2": rng.randint(0, 500)}, rng.randint(0, 300))
@@ -177,7 +172,7 @@ def test_leadership_never_ping_pongs(leaders: str) -> None:
                     assert third == successor or c.preferred[third].leader_for(group) == third
 
 
-def test_preferred_leader_is_advertised_during_claim() -> None:
+def test_preferred_leader_is_advertised_while_displaced() -> None:
     c = Cluster()
     preferred = c.preferred["n1"]
 
@@ -185,7 +180,7 @@ def test_preferred_leader_is_advertised_during_claim() -> None:
         return [preferred.advertised_leader(group) for group in range(4)]
 
     for _ in range(CLAIM_AFTER_INTERVALS):
-        assert advertised() == [None] * 4, "the actual leaders are advertised"
+        assert (c.leaders, advertised()) == (SHARED, SPREAD)
         c.step({"n2": 9000})
     c.step({"n2": 9000})
     assert (c.leaders, advertised()) == (["n2"] * 4, SPREAD)

@@ -29,7 +29,7 @@ class Full(Stage):
     """A full in-memory cluster that is about to split once. ``n1`` is the controller."""
 
     def __init__(self, size: int = 4, groups: int = 2, **settings: Any) -> None:
-        settings |= {"max_memory": 2 * MEMORY, "leader_placement": "first", "real_retention": True}
+        settings |= {"max_memory": 2 * MEMORY, "leader_placement": "follow", "real_retention": True}
         super().__init__(durable=False, size=size, groups=groups, replication=3, **settings)
         self.batch([Set(key, key) for key in LOCKS])
         self.batch([Set(b"%d" % n, bytes(1000 * (n % 4))) for n in range(1500)])

@@ -265,7 +265,7 @@ def test_founders_resume_after_power_failure_without_a_member(
 
 
 def test_founder_that_lost_its_disk_must_recover(monkeypatch: pytest.MonkeyPatch) -> None:
-    stage = filled(Stage(groups=1, leader_placement="first"))
+    stage = filled(Stage(groups=1, leader_placement="follow"))
     monkeypatch.setattr(stage.node().budgets, "is_settled", lambda _: False)
     stage.cluster.raise_groups(2)
     stage.until(lambda: STEPS["create"](stage))

@@ -37,7 +37,7 @@ class Scene(Stage):
     """One group with room for about 100 values."""
 
     def __init__(self, **settings: Any) -> None:
-        defaults = {"max_memory": "1mb", "policy": "cache-lru", "leader_placement": "first"}
+        defaults = {"max_memory": "1mb", "policy": "cache-lru", "leader_placement": "follow"}
         super().__init__(
             durable=False,
             near_cache_prefixes=("near:", "django:"),

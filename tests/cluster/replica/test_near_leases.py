@@ -66,7 +66,7 @@ def no_suspension(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture(scope="module")
 def shared_stage() -> Stage:
-    return start(leader_placement="first")
+    return start(leader_placement="follow")
 
 
 @pytest.fixture
@@ -163,7 +163,7 @@ def test_packed_transaction_waits_for_lease(stage: Stage, monkeypatch: pytest.Mo
 
 
 def test_lease_is_denied_while_a_write_is_in_flight() -> None:
-    stage = start(leader_placement="first")
+    stage = start(leader_placement="follow")
     key, leader = new_key(stage), stage.node()
     assert acquire(stage, new_key(stage))
     results, log = list[Result](), leader.journals[0]
@@ -179,7 +179,7 @@ def test_lease_is_denied_while_a_write_is_in_flight() -> None:
 
 
 def test_isolated_leader_grants_no_lease() -> None:
-    stage = start(leader_placement="first")
+    stage = start(leader_placement="follow")
     stage.isolate("n1")
     result = stage.submit(AcquireLease(new_key(stage).encode(), next(_holders), "n1", "ann"), 0)
     assert (result.status, result.parts) == (Status.UNAVAILABLE, ())
@@ -372,7 +372,7 @@ def test_find_prefixed_writes_rules_out_reads_and_other_keys() -> None:
 
 def test_settings_that_waited_for_a_lease_overtake_writes_that_wait_for_memory() -> None:
     """The settings carry the larger budget, so they must not queue behind those writes."""
-    stage = start(leader_placement="first", max_memory=4 * 2**20, max_value_bytes=2**21)
+    stage = start(leader_placement="follow", max_memory=4 * 2**20, max_value_bytes=2**21)
     replica, results = stage.node("n1").replicas[1], list[Result]()
     stage.wait(1.0)
     assert acquire(stage, new_key(stage, 1)) is not None
@@ -412,7 +412,7 @@ def test_pipeline_waits_one_lease_for_holders_that_renew(stage: Stage, line: str
 
 def test_new_holder_id_does_not_evade_the_suspension(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.undo()
-    stage = start(leader_placement="first")
+    stage = start(leader_placement="follow")
     for group in range(2):
         key = new_key(stage, group)
         assert acquire(stage, key) and acquire(stage, key)

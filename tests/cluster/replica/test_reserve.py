@@ -31,7 +31,7 @@ def small_reserve(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def make_stage(groups: int = 1, *, durable: bool = False) -> Stage:
-    settings = {"max_memory": 16 * MB, "leader_placement": "first"}
+    settings = {"max_memory": 16 * MB, "leader_placement": "follow"}
     stage = Stage(durable=durable, groups=groups, native=ENABLED, real_retention=True, **settings)
     for group in range(groups):
         stage.lead(group, "n1")

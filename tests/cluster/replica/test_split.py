@@ -38,7 +38,7 @@ def replica(stage: Stage, name: str, group: int) -> Replica:
 
 def splitting(*, durable: bool = True, groups: int = 2) -> Stage:
     """Return a cluster with ``KEYS`` whose only group is about to log ``Detach``."""
-    stage = Stage(durable=durable, groups=1, real_retention=True, leader_placement="first")
+    stage = Stage(durable=durable, groups=1, real_retention=True, leader_placement="follow")
     stage.batch([Set(key, key, ttl_ms=600_000) for key in KEYS])
     proposer = replica(stage, "n1", 0).proposer
     with pytest.MonkeyPatch.context() as patch:
@@ -295,7 +295,7 @@ def test_detach_waits_for_locks_and_delays_new_votes() -> None:
 def test_split_that_forced_recovery_discarded_is_rejected(
     groups: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    stage = Stage(groups=1, real_retention=True, leader_placement="first")
+    stage = Stage(groups=1, real_retention=True, leader_placement="follow")
     stage.set(MOVED[0], b"old")
     stage.wait(0.5)
     crash(stage, "n3")

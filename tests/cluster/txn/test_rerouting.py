@@ -70,7 +70,7 @@ GROUPS = {"a": PARENT, "b": CHILD, "c": OTHER}
 
 def new_stage(groups: int = 2, **options: Any) -> Stage:
     """Return a cluster in which n1 leads the parent, and ``key_of`` anticipates 3 groups."""
-    stage = Stage(groups=groups, durable=False, leader_placement="first", **options)
+    stage = Stage(groups=groups, durable=False, leader_placement="follow", **options)
     stage.lead(PARENT, "n1")
     stage.slots = SlotMap(3)
     return stage

@@ -42,7 +42,7 @@ class Splitting(Stage):
             start_all(cluster)
 
         with patch.object(Cluster, "start_all", start_checked):
-            super().__init__(groups=1, leader_placement="first", **settings)
+            super().__init__(groups=1, leader_placement="follow", **settings)
         self.marks = marks
         self.lead(0, "n1")
         self.batch([Set(key, b"0") for key in KEYS])

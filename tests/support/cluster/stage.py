@@ -53,6 +53,7 @@ class Stage:
         wall_errors: dict[str, float] | None = None,
         real_retention: bool = False,
         zones: dict[str, str] | None = None,
+        leader_placement: str = "spread",
         **settings: Any,
     ) -> None:
         """Start the cluster and wait until it is ready.
@@ -61,6 +62,8 @@ class Stage:
             native: Whether the nodes use the C extension. By default, some do.
             wall_errors: System clock offset in seconds, by node.
             real_retention: Whether the settings limit the logs, instead of a few kilobytes.
+            leader_placement: Unlike in production, groups have different leaders by default. That
+                is the harder case for most protocols, and the leaders stay where they were elected.
             settings: Additional settings for all nodes.
         """
         self.scheduler = Scheduler("stage")
@@ -70,7 +73,7 @@ class Stage:
             groups,
             durable_mode=durable,
             replication=replication,
-            settings=tuple(settings.items()),
+            settings=(("leader_placement", leader_placement), *settings.items()),
         )
         self.cluster.large_bytes = MAX_SHARED_BATCH_BYTES  # tests count log entries
         self.cluster.small_memory = False  # and may store any amount of data

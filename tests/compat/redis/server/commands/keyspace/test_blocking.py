@@ -575,7 +575,7 @@ POPS = {
 
 @pytest.mark.parametrize("fault", ["kill", "power", "freeze", "partition", "one-way partition"])
 def test_failed_node_takes_no_later_element(fault: str) -> None:
-    cluster = BlockingCluster(leader_placement="first")
+    cluster = BlockingCluster(leader_placement="follow")
     stage, survivors, pushes = cluster.stage, [], []
     for group in range(2):
         stage.lead(group, "n1")
