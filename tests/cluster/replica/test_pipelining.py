@@ -31,7 +31,7 @@ class Load:
         for disk in stage.cluster.disks.values():
             disk.sync_seconds = sync_s, sync_s
         self.results: list[Result] = []
-        self._latencies: list[float] = []
+        self.latencies: list[float] = []
         self.max_in_flight = 0
         self.warm_up()
 
@@ -51,21 +51,27 @@ class Load:
             self.max_in_flight = max(self.max_in_flight, in_flight)
 
     def _finish(self, started: float, results: Any) -> None:
-        self._latencies.append(self.stage.scheduler.now - started)
+        self.latencies.append(self.stage.scheduler.now - started)
         self.results += results
 
     def run(self, requests: list[list[Write]], via: str = "", rate: float = 300) -> float:
         """Return the median latency in round trips."""
         self.send(requests, via, rate)
-        self.stage.until(lambda: len(self._latencies) == len(requests))
+        self.stage.until(lambda: len(self.latencies) == len(requests))
         assert {each.status for each in self.results} <= {Status.OK, Status.CREATED}
-        return median(self._latencies) / self.round_trip_s
+        return median(self.latencies) / self.round_trip_s
 
 
 @pytest.mark.parametrize("durable", [True, False])
 @pytest.mark.parametrize(("round_trip_s", "limit"), [(0.01, 1.3), (0.03, 1.1), (0.2, 1.2)])
 def test_write_takes_about_one_round_trip(round_trip_s: float, limit: float, durable: bool) -> None:
     assert Load(round_trip_s, durable=durable).run([[SMALL]] * 120) < limit
+
+
+def test_nearest_follower_is_never_deferred() -> None:
+    load = Load(0.06)
+    load.run([[SMALL]] * 60)
+    assert max(load.latencies) < 1.15 * load.round_trip_s
 
 
 def test_forwarded_write_takes_about_two_round_trips() -> None:
