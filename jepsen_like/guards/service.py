@@ -15,33 +15,33 @@ from raftcache.cluster.batches import Batch
 from raftcache.cluster.metadata.clock import ClusterClock
 from raftcache.cluster.replica.proposer import Proposer
 from raftcache.compat.redis.server.connection import Connection
-from raftcache.raft import messages as wire
 from raftcache.raft.clock import GroupClock
 from raftcache.raft.group import RaftGroup
 from raftcache.raft.leadership.election import Election
 from raftcache.raft.log.proposals import Proposal, ProposalOutcome, Proposals
-from raftcache.raft.reads.follower_reads import FollowerReads
-from raftcache.raft.reads.read_index import LeaderReads, ReadCallback
+from raftcache.raft.reads.read_index import GroupReads, ReadCallback
 
 _notify_leadership = RaftGroup._notify_leadership
 _read = Machine.read
 
 
-def _confirm_without_quorum(self: LeaderReads, callback: ReadCallback) -> None:
-    callback(True)
-
-
-def _join_running_round(self: LeaderReads, callback: ReadCallback) -> None:
-    if self._rounds:
-        self._rounds[-1].waiting.append(callback)
+def _confirm_without_quorum(self: GroupReads, callback: ReadCallback) -> None:
+    if self._group.is_leader:
+        callback(True)
     else:
         self._wait(callback)
 
 
-def _reply_without_quorum(self: FollowerReads, node: str, message: wire.ReadIndex) -> None:
-    index = self._group.applied_index if self._group.is_leader else 0
-    self._replication.send_commit(node)
-    self._send(node, wire.ReadIndexReply(self._group.id, message.id, index))
+def _join_running_round(self: GroupReads, callback: ReadCallback) -> None:
+    if self._rounds:
+        self._rounds[-1].reads.append(callback)
+    else:
+        self._wait(callback)
+
+
+def _reply_without_quorum(self: GroupReads, node: str, round_id: int, term: int) -> int:
+    self._group.replication.send_commit(node)
+    return self._group.applied_index if self._group.is_leader else 0
 
 
 def _complete_ignoring_term(self: Proposal, executed: Any, discarded: int) -> None:
@@ -88,28 +88,28 @@ GUARDS: Final = (
         ("no-pre-vote",),
         (9,),
         "a leader that is unaware of being deposed serves stale reads",
-        ((LeaderReads, "confirm", _confirm_without_quorum),),
+        ((GroupReads, "confirm", _confirm_without_quorum),),
     ),
     Guard(
         "read-rounds",
         (),
         (9,),
         "a read joins a ReadIndex round that started before the read, and may return a stale value",
-        ((LeaderReads, "confirm", _join_running_round),),
+        ((GroupReads, "confirm", _join_running_round),),
     ),
     Guard(
         "own-term-reads",
         (),
         (9,),
         "a new leader serves reads before it knows what its predecessor committed",
-        ((LeaderReads, "_own_term_committed", lambda self: True),),
+        ((GroupReads, "_own_term_committed", lambda self: True),),
     ),
     Guard(
         "lease-drift",
         (),
         (9,),
         "a leader with a slow clock uses its lease after it has expired on the followers",
-        ((LeaderReads, "_lease_duration_s", lambda self: self._options.lease_s),),
+        ((GroupReads, "_lease_duration_s", lambda self: self._options.lease_s),),
     ),
     Guard(
         "lease-promise",
@@ -131,7 +131,7 @@ GUARDS: Final = (
         (),
         (9,),
         "the old leader serves lease reads after transferring leadership",
-        ((LeaderReads, "release_lease", noop),),
+        ((GroupReads, "release_lease", noop),),
     ),
     Guard(
         "follower-freshness",
@@ -139,7 +139,7 @@ GUARDS: Final = (
         (9,),
         "a deposed leader replies to a follower's ReadIndex request, and the follower serves"
         " stale reads",
-        ((FollowerReads, "on_request", _reply_without_quorum),),
+        ((GroupReads, "on_request", _reply_without_quorum),),
     ),
     Guard(
         "remaining-ttl",

@@ -34,7 +34,7 @@ from raftcache.cache import Machine
 from raftcache.cache.command_batch import CommandBatch, Results
 from raftcache.cache.keyspace.ring import arc_of, parent_of
 from raftcache.cache.ops import Decide, Fence, QueryVote, Result, Status
-from raftcache.cluster.batches import Batch
+from raftcache.cluster.batches import Batch, DirectRead
 from raftcache.cluster.messages import BatchKind, Demand, Forward, ForwardReply, Resolve
 from raftcache.cluster.placement import place_groups
 from raftcache.cluster.replica.interfaces import ReplicaHost, ReplicaOptions
@@ -206,6 +206,9 @@ class Observer:
     def on_message(self, node: SimNode, sender: str, message: wire.GroupMessage) -> None:
         """Handle a Raft message that ``node`` has received."""
 
+    def on_read_message(self, node: SimNode, sender: str, message: wire.ReadMessage) -> None:
+        """Handle a message of a ReadIndex round that ``node`` has received."""
+
     def on_forwarding(
         self, node: SimNode, sender: str, message: Forward | Resolve | ForwardReply
     ) -> None:
@@ -242,6 +245,10 @@ class SimReplica(Replica):
     def __init__(self, group: int, host: ReplicaHost, log: Log, options: ReplicaOptions) -> None:
         super().__init__(group, host, log, options)
         self.reader.serve = self._serve_read  # type: ignore[method-assign]
+        self.reader.submit_direct = self._submit_direct  # type: ignore[method-assign]
+        self.reader.serve_direct = self._serve_direct  # type: ignore[method-assign]
+        self._direct: dict[DirectRead, Batch] = {}
+        """The batch that represents each unconfirmed direct read to the observer."""
 
     def claim_memory(self, claimed: Callable[[], int]) -> None:
         """Report at least ``claimed()`` protected bytes, which the controller never reassigns.
@@ -264,15 +271,28 @@ class SimReplica(Replica):
             self.observer.on_batch(self.node, self.id, batch)
         super().submit(batch)
 
+    def _submit_direct(self, read: DirectRead) -> None:
+        batch = self._direct[read] = Batch(self.id, BatchKind.READ, lambda *_: None)
+        batch.ops = read.ops
+        self.observer.on_batch(self.node, self.id, batch)
+        Reader.submit_direct(self.reader, read)
+
+    def _serve_direct(self, read: DirectRead, started: float, fresh: bool) -> None:
+        serve = partial(Reader.serve_direct, self.reader, read, started, fresh)
+        self._observe_read(self._direct.pop(read), serve, fresh)
+
     def _serve_read(self, batch: Batch, now_ms: int) -> None:
+        self._observe_read(batch, partial(Reader.serve, self.reader, batch, now_ms))
+
+    def _observe_read(self, batch: Batch, serve: Callable[[], None], fresh: bool = True) -> None:
         if self.raft.fail_stop.stop or self.applying:
             error = AssertionError("a stopped replica or a partly applied entry served a read")
             with patch.object(self.machine, "query", side_effect=error):
-                Reader.serve(self.reader, batch, now_ms)
+                serve()
             return
-        if not self.raft.closed:
+        if fresh and not self.raft.closed:
             self.observer.on_serve_read(self.node, self.id, batch)
-        Reader.serve(self.reader, batch, now_ms)
+        serve()
 
     def advance(self, data: bytes | memoryview, decoded: list[CommandBatch] | None) -> bool:
         if self.applying:
@@ -339,6 +359,8 @@ class SimNode(Node):
         forwarder.on_resolve = partial(self._handle_forwarding, forwarder.on_resolve)  # type: ignore[method-assign]
         timed = partial(self._time_fragments, forwarder._forward_in_fragments)
         forwarder._forward_in_fragments = timed  # type: ignore[method-assign]
+        rounds = self.peers.read_rounds
+        rounds.on_message = partial(self._on_read_message, rounds.on_message)  # type: ignore[method-assign]
         cluster.observer.on_node(self)
 
     @property
@@ -584,23 +606,33 @@ class SimNode(Node):
             raft.on_message(node, message)
             sim.observer.on_message(self, node, message)
             if sim.duplication:
-                self._maybe_duplicate(raft, node, message)
+                self._maybe_duplicate(node, partial(raft.on_message, node, message), raft)
             if sim.on_snapshot_chunk is not None and isinstance(message, wire.SnapshotChunk):
                 sim.on_snapshot_chunk(self, node)
 
         return on_message
 
-    def _maybe_duplicate(self, raft: RaftGroup, node: str, message: wire.GroupMessage) -> None:
+    def _on_read_message(
+        self, handle: Callable[[str, wire.ReadMessage], None], node: str, message: wire.ReadMessage
+    ) -> None:
+        if self._sim.duplication:  # first, because sending a reply can close the connection
+            self._maybe_duplicate(node, partial(handle, node, message))
+        handle(node, message)
+        self._sim.observer.on_read_message(self, node, message)
+
+    def _maybe_duplicate(
+        self, node: str, deliver: Callable[[], None], raft: RaftGroup | None = None
+    ) -> None:
         rng = self._sim.rng
         if rng.random() < self._sim.duplication:
             connection = self.connection_changes[node]
 
             def redeliver() -> None:
-                if not self._sim.duplication or raft.closed:
+                if not self._sim.duplication or (raft is not None and raft.closed):
                     return  # otherwise a dead leader's messages could arrive after all faults end
                 if self.connection_changes[node] == connection and not self.balancer.stopping:
                     self._sim.counts["Raft messages duplicated"] += 1
-                    raft.on_message(node, message)
+                    deliver()
 
             self.runtime.call_later(rng.choice(DUPLICATE_DELAYS_S), redeliver)
 

@@ -14,6 +14,8 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Final, Protocol
 
+import msgspec
+
 from raftcache.cache.command_batch import CommandBatch, Results
 from raftcache.cache.engine.staging import change_bytes, has_large_part
 from raftcache.cache.keyspace.ring import Arc
@@ -383,6 +385,24 @@ class Batch:
             request.add_results(indexes, results)
             return
         for_each(self.parts, lambda part: part[0].add_results(part[1], results[part[2]]))
+
+
+class DirectRead(msgspec.Struct, eq=False):
+    """The fast path's ``Get`` operations for a local replica, without the cost of a ``Batch``.
+
+    They count toward the router's queue limits, and their values share the cache's memory. For
+    anything but a timely confirmation and a plain lookup, ``to_batch`` turns them into an
+    outstanding batch whose attempt is in progress. That batch keeps their place in the round.
+    """
+
+    arc: Arc
+    ops: CommandBatch
+    callers: Callers
+    deadline: float
+    finish: FinishCallback
+    deliver: Callable[[DirectRead, Results], None]
+    to_batch: Callable[[DirectRead], Batch]
+    batch: Batch | None = None
 
 
 def sub_batch(batch: Batch, indexes: Sequence[int], skipped_result: Result = _LOCKED) -> Batch:

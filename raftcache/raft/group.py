@@ -30,8 +30,7 @@ from raftcache.raft.log.log_entries import (
 from raftcache.raft.log.proposals import Proposal, ProposalCallback, ProposalOutcome, Proposals
 from raftcache.raft.options import RaftOptions
 from raftcache.raft.pysyncobj.engine import Engine
-from raftcache.raft.reads.follower_reads import FollowerReads
-from raftcache.raft.reads.read_index import LeaderReads, ReadCallback
+from raftcache.raft.reads.read_index import GroupReads, ReadCallback
 from raftcache.raft.reconfiguration import Reconfiguration
 from raftcache.raft.repair.fail_stop import FailStop
 from raftcache.raft.repair.recovery import Recovery
@@ -112,8 +111,7 @@ class RaftGroup:
         self.restart_check = RestartCheck(self)
         self.election = Election(self)
         self.replication = Replication(self)
-        self.reads = LeaderReads(self)
-        self.follower_reads = FollowerReads(self)
+        self.reads = GroupReads(self)
         self.snapshots = SnapshotTransfer(self)
         self.transfers = LeadershipTransfer(self)
         self.recovery = Recovery(self)
@@ -130,10 +128,6 @@ class RaftGroup:
             wire.Vote: self.election.on_vote,
             wire.TermNotice: self.election.on_term_notice,
             wire.TimeoutNow: self.election.on_timeout_now,
-            wire.LeaderCheck: self.reads.on_leader_check,
-            wire.LeaderCheckReply: self.reads.on_leader_check_reply,
-            wire.ReadIndex: self.follower_reads.on_request,
-            wire.ReadIndexReply: self.follower_reads.on_reply,
             wire.SnapshotChunk: self.snapshots.on_chunk,
             wire.SnapshotReply: self.snapshots.on_reply,
             wire.LastAcknowledged: self.recovery.on_last_acknowledged,
@@ -150,6 +144,7 @@ class RaftGroup:
             self.recovery.begin()
         else:
             self.restart_check.begin()
+        network.read_rounds.groups[group] = self.reads
 
     def _restore(self) -> int:
         """Restore the stored snapshot, if any, and return the index from which to resume."""
@@ -307,8 +302,6 @@ class RaftGroup:
             self.reads.confirm_by_lease(callback)
         else:
             self.reads.confirm(callback)
-        if not self.reads.idle:
-            self.schedule()
 
     def confirm_local_read(self, callback: ReadCallback) -> None:
         """Confirm a linearizable read on any replica.
@@ -316,11 +309,10 @@ class RaftGroup:
         ``callback`` receives True once the local state machine may be read, or False if no leader
         could be reached.
         """
-        if self.is_leader:
-            self.confirm_read(callback)
+        if self.is_leader and self.fail_stop.stop is not None:
+            callback(False)
         else:
-            self.follower_reads.confirm_linearizable(callback)
-            self.schedule()
+            self.reads.confirm(callback)
 
     def confirm_bounded_read(self, max_staleness_s: float, callback: ReadCallback) -> None:
         """Confirm a bounded-staleness read on any replica.
@@ -328,8 +320,7 @@ class RaftGroup:
         ``callback`` receives True once the local state is at most ``max_staleness_s`` seconds old,
         or False if no leader could be reached.
         """
-        self.follower_reads.confirm(max_staleness_s, callback)
-        self.schedule()
+        self.reads.confirm_bounded(max_staleness_s, callback)
 
     # -- network, disk and timer events
 
@@ -368,7 +359,7 @@ class RaftGroup:
         self.election.drop_held(node)
         self.replication.on_up(node)
         self.recovery.on_connection_change()
-        self.reads.resend_to(node)
+        self.reads.on_up(node)
         self.schedule()
 
     @aborts_on_error
@@ -378,7 +369,7 @@ class RaftGroup:
             self.reconfiguration.stop()
         self.replication.on_down(node)
         self.snapshots.stop(node)
-        self.follower_reads.on_down(node)
+        self.reads.on_down(node)
         self.recovery.on_connection_change()
         self.election.on_down(node)
         self.schedule()
@@ -407,12 +398,10 @@ class RaftGroup:
         if self.is_leader:
             self.snapshots.keep_alive()
             self.replication.on_timer()
-            self.reads.resend_checks()
             self.transfers.transfer_if_disk_full()
             if buggify("leadership transferred"):
                 self.transfers.begin(None)
-        else:
-            self.follower_reads.resend_requests()
+        self.reads.on_timer()
         self.fail_stop.on_timer()
         self.state_check.on_timer()
         self.snapshots.drop_outdated()
@@ -441,8 +430,7 @@ class RaftGroup:
             or self.leader != self._notified[0]
             or self.log.term != self._notified[1]
             or self.replication.has_work
-            or not self.reads.idle
-            or not self.follower_reads.idle
+            or bool(self.reads.waiting)
             or self.transfers.active
             or self.recovery.active
         )
@@ -462,8 +450,6 @@ class RaftGroup:
             self._apply()
         if self.recovery.active:
             self.recovery.advance()
-        if not self.follower_reads.idle:
-            self.follower_reads.advance()
         if not self.reads.idle:
             self.reads.advance()
         if self.transfers.active:
@@ -602,8 +588,7 @@ class RaftGroup:
             return
         self.closed, self.is_leader, self.leader = True, False, None
         self.proposals.complete_all()
-        self.reads.advance()
-        self.follower_reads.close()
+        self.reads.close()
         self.snapshots.close()
         self.state_check.cancel()
         self.log.close()

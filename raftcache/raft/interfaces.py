@@ -7,7 +7,8 @@ from typing import Any, Protocol
 
 from raftcache.raft import messages as wire
 from raftcache.raft.clock import GroupClock
-from raftcache.raft.replication.batching import Batching
+from raftcache.raft.reads.rounds import ReadRounds
+from raftcache.raft.replication.batching import DispatchWindow
 from raftcache.runtime.effects import Runtime
 
 
@@ -60,7 +61,10 @@ class Network(Protocol):
         ...
 
     @property
-    def batching(self) -> Batching: ...
+    def batching(self) -> DispatchWindow: ...
+
+    @property
+    def read_rounds(self) -> ReadRounds: ...
 
     def send(self, node: str, message: wire.Message) -> bool:
         """Queue a message for ``node``. Return False if the node is not connected."""

@@ -151,39 +151,10 @@ class TermNotice(GroupMessage, tag=7):
     term: int
 
 
-class LeaderCheck(GroupMessage, tag=8):
-    """Heartbeat of a ReadIndex round. A reply also promises not to vote for ``lease_ms``."""
-
-    term: int
-    round: int
-    lease_ms: int
-
-
-class LeaderCheckReply(GroupMessage, tag=9):
-    """Confirmation that the sender follows the receiver in ``term``."""
-
-    term: int
-    round: int
-
-
 class TimeoutNow(GroupMessage, tag=10):
     """Instruction to campaign immediately (Raft dissertation, section 3.10)."""
 
     term: int
-
-
-class ReadIndex(GroupMessage, tag=11):
-    """A follower's request for a read index. ``term`` is -1 while it may not vote."""
-
-    id: int
-    term: int = -1
-
-
-class ReadIndexReply(GroupMessage, tag=12):
-    """Reply to ``ReadIndex``. An ``index`` of 0 means that leadership was not confirmed."""
-
-    id: int
-    index: int
 
 
 class SnapshotChunk(GroupMessage, tag=13):
@@ -303,8 +274,40 @@ class Attachments(msgspec.Struct, array_like=True, gc=False, tag=18):
     items: list[tuple[int, int, int]]
 
 
-Message = GroupMessage | Payload | ClusterInfo | Attachments
-MESSAGE_TYPES: Final = (*GroupMessage.__subclasses__(), Payload, ClusterInfo, Attachments)
+@final
+class ReadRound(msgspec.Struct, array_like=True, gc=False, tag=8):
+    """The part of a node's ReadIndex round that concerns the receiver.
+
+    Attributes:
+        checks: (group, term, lease in milliseconds) for groups that the sender leads. A
+            confirmation also promises not to vote during the lease.
+        requests: (group, term) for groups that the receiver leads. The term is -1 while the sender
+            may not vote.
+    """
+
+    id: int
+    checks: list[tuple[int, int, int]]
+    requests: list[tuple[int, int]]
+
+
+@final
+class ReadRoundReply(msgspec.Struct, array_like=True, gc=False, tag=9):
+    """A reply to ``ReadRound``. A read index that is not known yet follows in another reply.
+
+    Attributes:
+        confirmed: (group, term) for the checks that the sender confirms.
+        indexes: (group, read index) for the requests. 0 rejects a request.
+    """
+
+    id: int
+    confirmed: list[tuple[int, int]]
+    indexes: list[tuple[int, int]]
+
+
+ReadMessage = ReadRound | ReadRoundReply
+Message = GroupMessage | ReadMessage | Payload | ClusterInfo | Attachments
+_NODE_MESSAGES: Final = (ReadRound, ReadRoundReply, Payload, ClusterInfo, Attachments)
+MESSAGE_TYPES: Final = (*GroupMessage.__subclasses__(), *_NODE_MESSAGES)
 
 
 class _Preamble(msgspec.Struct, array_like=True):

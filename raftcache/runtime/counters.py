@@ -147,7 +147,9 @@ class FrontEndCounters:
         if count:
             key = (operation, code)
             self.requests[key] = self.requests.get(key, 0) + count
-            self.seconds.setdefault(operation, Histogram(SECONDS)).observe(seconds, count)
+            if operation not in self.seconds:
+                self.seconds[operation] = Histogram(SECONDS)
+            self.seconds[operation].observe(seconds, count)
 
 
 class NearCacheCounters:

@@ -27,18 +27,19 @@ from typing import Any, Final
 from raftcache.runtime.buggify import buggify
 from raftcache.runtime.callbacks import for_each
 
-RESUME, GATHER, DISPATCH, PROPOSE, SEND, WRITE, APPLY = range(7)
+RESUME, GATHER, DISPATCH, PROPOSE, CONFIRM, SEND, WRITE, APPLY = range(8)
 """The phases that run, in this order, at the end of an event-loop iteration:
 
 - ``RESUME``: ``cache.engine.fiber`` continues the fibers that were woken or canceled.
 - ``GATHER``: ``server.net.fastpath`` collects a listener's commands into batches.
 - ``DISPATCH``: ``cluster.routing.router`` routes batches to replicas and other nodes.
 - ``PROPOSE``: ``cluster.replica.proposer`` turns write batches into a log entry.
+- ``CONFIRM``: ``raft.reads.rounds`` starts a ReadIndex round.
 - ``SEND``: ``raft.transport.peers`` sends messages to other nodes.
 - ``WRITE``: ``storage.wal`` writes the WAL to disk. This follows ``SEND``, because replication
   takes longer than the local write and should start first.
-- ``APPLY``: ``raft.group`` applies committed entries, which sends their replies, and confirms
-  leadership for pending reads.
+- ``APPLY``: ``raft.group`` applies committed entries, which sends their replies, and completes the
+  reads that have waited for them.
 """
 
 TICK_BUDGET_S: Final = 0.005

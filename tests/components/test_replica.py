@@ -32,8 +32,9 @@ from raftcache.raft.log.configuration import Configuration, decode_configuration
 from raftcache.raft.log.log_entries import COMMAND, CONFIGURATION, NO_OP
 from raftcache.raft.log.proposals import ProposalOutcome
 from raftcache.raft.options import RaftOptions
+from raftcache.raft.reads.rounds import ReadRounds
 from raftcache.raft.repair.recovery import RecoveryPhase
-from raftcache.raft.replication.batching import Batching
+from raftcache.raft.replication.batching import DispatchWindow
 from raftcache.runtime.buggify import simulated
 from raftcache.storage.group_log import GroupLog
 from raftcache.storage.wal import WriteAheadLog
@@ -115,12 +116,15 @@ class _Group:
 
     def open(self, runtime: SimRuntime, wal: WriteAheadLog) -> None:
         """Start the replica from the contents of the disk."""
-        network: Any = SimpleNamespace(node="node", runtime=runtime, batching=Batching(runtime))
+        network: Any = SimpleNamespace(
+            node="node", runtime=runtime, batching=DispatchWindow(runtime)
+        )
         self.connected = {*PEERS}
         network.send, network.connected = self._on_send, self.connected.__contains__
         network.connected_nodes = network.other_members = PEERS
         network.id_stored = network.incarnation_acked = network.may_bootstrap = True
         network.slack_s = 0.0
+        self.rounds = network.read_rounds = ReadRounds(runtime, self._on_send)
         network.incarnations, network.incarnation_of = {}, lambda name: 1
         network.merge_incarnations = network.incarnations.update
         self.process = runtime.process
@@ -145,8 +149,9 @@ class _Group:
             assert not self.raft.recovery.active, f"{message} was sent during recovery"
         if isinstance(message, wire.PreVoteGranted | wire.PreVote):
             assert self.raft.runtime.now() >= self.promised_until, "election during a lease"
-        if type(message) is wire.LeaderCheckReply:
-            assert message.term >= self.term and not self.lost, "a deposed leader was confirmed"
+        if type(message) is wire.ReadRoundReply:
+            ((_, term),) = message.confirmed
+            assert term >= self.term and not self.lost, "a deposed leader was confirmed"
         elif type(message) is wire.Vote:
             assert self.votes.setdefault(message.term, name) == name, "two votes in a term"
             self.term = max(self.term, message.term)
@@ -229,9 +234,10 @@ class _Group:
         fields = leader.term, start, leader.log[start - 1][1], leader.commit, entries, 0
         self._deliver(leader, wire.Append(self.id, *fields))
         lease_ms = rng.choice((0, 0, 0, 600))
-        self.sent.pop(wire.LeaderCheckReply, None)
-        self._deliver(leader, wire.LeaderCheck(self.id, leader.term, 1, lease_ms))
-        if lease_ms and wire.LeaderCheckReply in self.sent:
+        self.sent.pop(wire.ReadRoundReply, None)
+        checks = [(self.id, leader.term, lease_ms)]
+        self.rounds.on_message(leader.name, wire.ReadRound(1, checks, []))
+        if lease_ms and wire.ReadRoundReply in self.sent:
             self.promised_until = self.raft.runtime.now() + lease_ms / 1000
 
     def send_snapshot(self) -> None:
@@ -339,9 +345,10 @@ class _Group:
                     raft.on_message(
                         name, wire.AppendReply(self.id, term - age, index + 1, True, False)
                     )
-                    if check := self.sent.get(wire.LeaderCheck):
-                        round_ = check.round - (not current)
-                        raft.on_message(name, wire.LeaderCheckReply(self.id, term - age, round_))
+                    if check := self.sent.get(wire.ReadRound):
+                        round_ = check.id + (not current)
+                        reply = wire.ReadRoundReply(round_, [(self.id, term - age)], [])
+                        self.rounds.on_message(name, reply)
             if tick == 1:
                 for payload in PROPOSALS:
                     raft.propose(payload, None, partial(self._on_outcome, payload))

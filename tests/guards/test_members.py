@@ -266,7 +266,7 @@ def test_configuration_change_ends_lease(guarded: bool) -> None:
     lease_read = a.read(lease=True)
     c.until(lambda: bool(lease_read.confirmed))
     for name in "de":
-        c.drop("a", name, wire.LeaderCheck)
+        c.drop("a", name, wire.ReadRound)
     c.held.clear()
     c.set_target_voters("ade")
     c.until(lambda: c["d"].voters == c["e"].voters == "ade")
@@ -321,7 +321,7 @@ def test_learner_does_not_count_for_reads_or_check_quorum() -> None:
     c = cluster_with_learner()
     a = c["a"]
     reads = [a.read(), c["d"].read_local()]
-    (check, *_) = c.pending("a", "b", wire.LeaderCheck) + c.pending("a", "c", wire.LeaderCheck)
+    (check, *_) = c.pending("a", "b", wire.ReadRound) + c.pending("a", "c", wire.ReadRound)
     c["d"].receive("a", check)
     partition(c, "a", "d")
     c.until(lambda: not a.is_leader, ELECTION_WAIT_S)

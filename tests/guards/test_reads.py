@@ -69,7 +69,7 @@ def test_read_is_not_confirmed_by_earlier_round(guarded: bool) -> None:
     c.run_for(1.0)
     early = c["a"].read()
     c.deliver("a", "b")
-    replies = c.pending("b", "a", wire.LeaderCheckReply)
+    replies = c.pending("b", "a", wire.ReadRoundReply)
     for follower in "bc":
         c.disconnect_one_side(follower, "a")
     campaign(c, "c")

@@ -444,9 +444,9 @@ def test_recovering_node_does_not_vote_campaign_or_acknowledge() -> None:
         wire.PreVote(GROUP, term, last, term),
         wire.TimeoutNow(GROUP, term),
         wire.Append(GROUP, term, 1, 0, 0, [], 0),
-        wire.LeaderCheck(GROUP, term, 1, 100),
+        wire.ReadRound(1, [(GROUP, term, 100)], []),
     ):
-        c["c"].group.on_message("a", message)
+        c["c"].receive("a", message)
     c.run_for(2.0)
     kinds = {type(m) for s, _, m in c.sent if s == "c"}
     assert kinds <= {wire.RecoveryRequest, wire.RecoveryReply}

@@ -21,7 +21,7 @@ from jepsen_like.simulation.workloads.load import ClientLoad
 from raftcache import node
 from raftcache.cache.ops import Atomic, Idempotent, Read, Write
 from raftcache.raft.group import RaftGroup
-from raftcache.raft.reads.follower_reads import FollowerReads
+from raftcache.raft.reads.read_index import GroupReads
 from tests.support.jepsen.simulator import trace
 from tests.support.repetitions import nightly
 
@@ -108,10 +108,10 @@ def test_checker_detects_unconfirmed_stale_reads(
 ) -> None:
     """A bounded-staleness read must contact the leader unless the replica has done so recently."""
 
-    def confirm(self: FollowerReads, _: float, confirmed: Callable[[bool], None]) -> None:
+    def confirm(self: GroupReads, _: float, confirmed: Callable[[bool], None]) -> None:
         confirmed(True)
 
-    monkeypatch.setattr(FollowerReads, "confirm", confirm)
+    monkeypatch.setattr(GroupReads, "confirm_bounded", confirm)
     # The freshness checker would report the first such read before any client observes one.
     monkeypatch.setattr(FreshnessChecker, "on_serve_read", lambda *_: None)
     workloads = ["register", "stale"]
@@ -125,8 +125,11 @@ def test_checker_detects_unconfirmed_follower_reads(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """The follower may be lagging, or a new leader may have been elected."""
+    confirm = GroupReads.confirm
     monkeypatch.setattr(
-        FollowerReads, "confirm_linearizable", lambda self, confirmed: confirmed(True)
+        GroupReads,
+        "confirm",
+        lambda self, done: confirm(self, done) if self._group.is_leader else done(True),
     )
     options = Options(seconds=8.0, families=expand(["partition", "pause"]), testers=())
     assert find_violation("not linearizable", range(10), options) is not None

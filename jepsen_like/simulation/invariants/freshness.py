@@ -60,7 +60,7 @@ class FreshnessChecker:
         self._term_starts: list[dict[int, int]] = [{} for _ in range(MAX_GROUPS)]
         """Index of the first entry of each term that had a leader, by group."""
         self._requested_in: dict[tuple[str, str, int, int], int] = {}
-        """Term of each unanswered ``ReadIndex``, by (follower, leader, group, request ID)."""
+        """Term of each unanswered read index request, by (follower, leader, group, round)."""
         self._following: set[tuple[str, int, int]] = set()
         """Each (node, group, term) in which the node knows the leader."""
         self._transferred = [0] * MAX_GROUPS
@@ -110,15 +110,9 @@ class FreshnessChecker:
             self.probe(node, group)
 
     def on_message(self, node: SimNode, sender: str, message: wire.GroupMessage) -> None:
-        """Check a message about reads or leases that ``node`` has just handled."""
+        """Check a message about leadership that ``node`` has just handled."""
         group = message.group
         match message:
-            case wire.LeaderCheck() if message.lease_ms:
-                self._on_lease_granted(sender, group, message.lease_ms / 1000)
-                raft = node.hosted[group].raft if group in node.hosted else None
-                if raft and raft.may_vote and raft.follows(sender, message.term):
-                    until = self._scheduler.now + message.lease_ms / 1000 * (1 - DRIFT)
-                    self._grants[node.name, group] = message.term, until
             case wire.Vote() | wire.RequestVote():
                 term, until = self._grants.get((sender, group), (0, 0.0))
                 binding = self._transferred[group] < term < message.term
@@ -132,20 +126,37 @@ class FreshnessChecker:
             case wire.TimeoutNow():
                 self._transferred[group] = max(self._transferred[group], message.term)
                 self._check_no_lease(sender, group, message.term)
-            case wire.LeaderCheckReply() if message.term == self._transferred[group]:
-                self._check_no_lease(node.name, group, message.term)
-            case wire.ReadIndex() if group in node.journals:
-                term = min(message.term, node.journals[group].term)
-                self._requested_in.setdefault((sender, node.name, group, message.id), term)
-            case wire.ReadIndexReply():
-                term = self._requested_in.pop((node.name, sender, group, message.id), 0)
-                starts = (start for x, start in self._term_starts[group].items() if x >= term)
-                if 0 < message.index < (start := min(starts, default=0)):
-                    self._scheduler.violation(
-                        "read index from an earlier term",
-                        f"group {group}: {sender} returned the read index {message.index} in term"
-                        f" {term}, expected at least {start}",
-                    )
+
+    def on_read_message(self, node: SimNode, sender: str, message: wire.ReadMessage) -> None:
+        """Check a message of a ReadIndex round that ``node`` has just handled."""
+        if type(message) is wire.ReadRound:
+            self._on_round(node, sender, message)
+            return
+        for group, term in message.confirmed:
+            if term == self._transferred[group]:
+                self._check_no_lease(node.name, group, term)
+        for group, index in message.indexes:
+            term = self._requested_in.pop((node.name, sender, group, message.id), 0)
+            starts = (start for x, start in self._term_starts[group].items() if x >= term)
+            if 0 < index < (start := min(starts, default=0)):
+                self._scheduler.violation(
+                    "read index from an earlier term",
+                    f"group {group}: {sender} returned the read index {index} in term {term},"
+                    f" expected at least {start}",
+                )
+
+    def _on_round(self, node: SimNode, sender: str, message: wire.ReadRound) -> None:
+        for group, term, lease_ms in message.checks:
+            if lease_ms and group in node.hosted:
+                self._on_lease_granted(sender, group, lease_ms / 1000)
+                raft = node.hosted[group].raft
+                if raft.may_vote and raft.follows(sender, term):
+                    until = self._scheduler.now + lease_ms / 1000 * (1 - DRIFT)
+                    self._grants[node.name, group] = term, until
+        for group, term in message.requests:
+            if group in node.journals:
+                known = min(term, node.journals[group].term)
+                self._requested_in.setdefault((sender, node.name, group, message.id), known)
 
     def _is_forced(self, group: int, term: int, new_term: int) -> bool:
         """Return whether a forced election in ``group`` may have overridden a lease of ``term``."""

@@ -98,7 +98,6 @@ class InvariantChecker(Observer):
 
     def on_message(self, node: SimNode, sender: str, message: wire.GroupMessage) -> None:
         self._log_acks.on_message(node, sender, message)
-        self._rpc_replies.on_message(node, sender, message)
         if type(message) is wire.Append and message.commit > self._highest_commit[message.group]:
             self._scheduler.violation(
                 "uncommitted entry announced as committed",
@@ -110,6 +109,10 @@ class InvariantChecker(Observer):
         self.freshness.on_message(node, sender, message)
         if self._durability is not None:
             self._durability.on_message(node, sender, message)
+
+    def on_read_message(self, node: SimNode, sender: str, message: wire.ReadMessage) -> None:
+        self._rpc_replies.on_message(node, sender, message)
+        self.freshness.on_read_message(node, sender, message)
 
     def may_count_downtime(self) -> bool:
         """Suppress the documented early expiration, which all checkers would have to allow for."""

@@ -29,7 +29,7 @@ class RpcReplyChecker:
         self._confirmed: dict[tuple[int, int], dict[str, float]] = defaultdict(dict)
         """The time until which each follower has confirmed its leader, by (group, term).
 
-        This is when it received a ``LeaderCheck``, plus the duration of any lease that it granted.
+        This is when it received the leader's check, plus the duration of any lease that it granted.
         """
         self._pending_reads: dict[Batch, tuple[int, float, list[tuple[str, ...]]]] = {}
         """Each pending read's term, arrival time, and the group's voter sets since then."""
@@ -41,16 +41,19 @@ class RpcReplyChecker:
     def on_message(self, node: SimNode, sender: str, message: object) -> None:
         """Record a request, or check that a reply matches a request of this incarnation."""
         match message:
-            case wire.LeaderCheck():
-                confirmed = self._confirmed[message.group, message.term]
-                until = self._scheduler.now + message.lease_ms / 1000
-                confirmed[node.name] = max(until, confirmed.get(node.name, until))
-            case wire.ReadIndex():
-                self._requests[sender].add((node.name, message.group, message.id))
+            case wire.ReadRound():
+                for group, term, lease_ms in message.checks:
+                    if group in node.hosted and node.hosted[group].raft.may_vote:
+                        confirmed = self._confirmed[group, term]
+                        until = self._scheduler.now + lease_ms / 1000
+                        confirmed[node.name] = max(until, confirmed.get(node.name, until))
+                for group, _ in message.requests:
+                    self._requests[sender].add((node.name, group, message.id))
             case Forward() | Resolve():
                 self._requests[sender].add((node.name, -1, message.id))
-            case wire.ReadIndexReply():
-                self._on_reply(node, message, (sender, message.group, message.id))
+            case wire.ReadRoundReply():
+                for group, _ in message.indexes:
+                    self._on_reply(node, message, (sender, group, message.id))
             case ForwardReply():
                 self._on_reply(node, message, (sender, -1, message.id))
 

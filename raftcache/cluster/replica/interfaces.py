@@ -6,6 +6,7 @@ from collections.abc import Callable
 from typing import NamedTuple, Protocol
 
 from raftcache.cache import Machine
+from raftcache.cache.keyspace.ring import Arc
 from raftcache.cache.keyspace.table import DEFAULT_TABLE, AnyTable
 from raftcache.cache.ops import Configure
 from raftcache.cluster.batches import MAX_SHARED_BATCH_BYTES, Batch
@@ -142,6 +143,9 @@ class ReplicaState(Protocol):
     evaluator: Evaluator
     applying: bool
     target_voters: tuple[str, ...] | None
+
+    @property
+    def arc(self) -> Arc: ...
 
     @property
     def locked(self) -> bool:

@@ -39,7 +39,7 @@ from raftcache.cluster.replica.interfaces import ReplicaHost, ReplicaState
 from raftcache.cluster.replica.settings_writer import SettingsWriter
 from raftcache.cluster.replica.touches import Recency
 from raftcache.raft.log.proposals import ProposalOutcome
-from raftcache.raft.replication.batching import LARGE_OPERATIONS, SLOW_LINK_S, BatchLimits, InFlight
+from raftcache.raft.replication.batching import LARGE_OPERATIONS, SLOW_LINK_S, InFlight
 from raftcache.runtime.buggify import buggify, mark
 from raftcache.runtime.callbacks import for_each
 from raftcache.runtime.tick import PROPOSE
@@ -83,8 +83,7 @@ class Proposer:
         """Entries of small and large batches alternate."""
         self._plain_next = False
         """Whether the next log entry is reserved for writes that the leader need not evaluate."""
-        limits = BatchLimits(options.max_in_flight, small_in_flight=1)
-        self._in_flight = InFlight(host.peers.batching.writes, self.schedule, limits)
+        self._in_flight = InFlight(host.peers.batching, self.schedule, options.max_in_flight)
         """Flow control that decides when the next log entry may be proposed."""
         self.pauses = 0
         """Number of backups and split steps that have paused proposals."""

@@ -13,7 +13,7 @@ from typing import Final
 
 from raftcache.cache.command_batch import CommandBatch, Results
 from raftcache.cache.ops import Result, Status
-from raftcache.cluster.batches import Batch
+from raftcache.cluster.batches import Batch, DirectRead
 from raftcache.cluster.messages import BatchKind, Touches, payload
 from raftcache.cluster.replica.interfaces import ReplicaHost, ReplicaState
 from raftcache.cluster.replica.proposer import Proposer
@@ -66,11 +66,46 @@ class Reader:
             if not (replica.raft.is_leader or replica.clock.is_synced):
                 batch.end_attempt(ProposalOutcome.AT_LEADER)
                 return
-            count = len(batch.ops)
-            replica.metrics.read_seconds.observe(self._runtime.now() - started, count)
-            if not replica.raft.is_leader:
-                replica.metrics.follower_reads += count
+            self._count_confirmed(len(batch.ops), self._runtime.now() - started)
         self.serve(batch, replica.clock.now_ms())
+
+    def _count_confirmed(self, count: int, seconds: float) -> None:
+        replica = self._replica
+        replica.metrics.read_seconds.observe(seconds, count)
+        if not replica.raft.is_leader:
+            replica.metrics.follower_reads += count
+
+    def submit_direct(self, read: DirectRead) -> None:
+        """Like ``submit``, on a replica that is caught up."""
+        replica = self._replica
+        replica.raft.reads.confirm(
+            partial(replica.isolated, self.serve_direct, read, self._runtime.now())
+        )
+
+    def serve_direct(self, read: DirectRead, started: float, fresh: bool) -> None:
+        """Look up the keys, unless any of the special cases of a batch may apply."""
+        replica, raft = self._replica, self._replica.raft
+        if (
+            not fresh
+            or read.batch is not None
+            or raft.closed
+            or raft.fail_stop.stop is not None
+            or not (raft.is_leader or replica.clock.is_synced)
+            or read.arc != replica.arc
+            or replica.applying
+            or replica.locked
+        ):
+            mark("direct read continues as a batch")
+            self._on_read_confirmed(read.to_batch(read), started, fresh)
+            return
+        now = self._runtime.now()
+        now_ms = replica.clock.at_ms(now)
+        self._count_confirmed(len(read.ops), now - started)
+        results, needs_expiry = replica.machine.query(read.ops, now_ms, self._recency_tracker())
+        if needs_expiry:
+            self._commit_time(read.to_batch(read), now_ms)
+        else:
+            read.deliver(read, results)
 
     def serve(self, batch: Batch, now_ms: int) -> None:
         """Serve a read batch from the current state."""
@@ -102,14 +137,7 @@ class Reader:
         deferred = replica.machine.long_replies
         long_replies = deferred.take() if deferred.elements else ()
         if needs_expiry and batch.kind is not BatchKind.STALE_READ:
-            # A key has expired by the group clock, but no log entry has that time yet. One must
-            # be committed before a client sees the key as missing, or another replica could still
-            # return it.
-            if replica.raft.is_leader:
-                expired = partial(self._on_time_committed, batch, now_ms)
-                self._proposer.submit(Batch(replica.id, BatchKind.WRITE, expired))
-            else:
-                batch.end_attempt(ProposalOutcome.AT_LEADER)
+            self._commit_time(batch, now_ms)
         elif long_replies:
             replica.evaluator.complete_read(batch, results, long_replies)
         elif batch.kind is BatchKind.ACQUIRE:
@@ -117,6 +145,18 @@ class Reader:
             batch.end_attempt(ProposalOutcome.APPLIED, granted)
         else:
             batch.end_attempt(ProposalOutcome.APPLIED, results)
+
+    def _commit_time(self, batch: Batch, now_ms: int) -> None:
+        """Handle a key that has expired by the group clock, before any log entry has that time.
+
+        One must be committed before a client sees the key as missing, or another replica could
+        still return it.
+        """
+        if self._replica.raft.is_leader:
+            expired = partial(self._on_time_committed, batch, now_ms)
+            self._proposer.submit(Batch(self._replica.id, BatchKind.WRITE, expired))
+        else:
+            batch.end_attempt(ProposalOutcome.AT_LEADER)
 
     def _on_time_committed(
         self, batch: Batch, now_ms: int, _tick: Batch, outcome: ProposalOutcome, _results: Results

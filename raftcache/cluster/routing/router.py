@@ -81,6 +81,7 @@ from raftcache.cluster.batches import (
     Caller,
     Callers,
     ClientRequest,
+    DirectRead,
     ExtensibleDeadline,
     FinishCallback,
     SharedRequest,
@@ -117,6 +118,7 @@ _MULTI_KEY: Final = frozenset((Atomic, DeleteMany, Move, SetMany))
 """Types of the writes whose keys a replica does not check."""
 
 # Module-level aliases: looking up an enum member is about 10 times slower.
+_READ: Final = BatchKind.READ
 _WRITE: Final = BatchKind.WRITE
 _STALE_READ: Final = BatchKind.STALE_READ
 _SEQUENCE: Final = BatchKind.SEQUENCE
@@ -188,6 +190,8 @@ class Router:
         """
         self.outstanding: dict[Batch, None] = {}
         """All batches whose requests are awaiting results."""
+        self._direct_reads: dict[DirectRead, None] = {}
+        """These become batches before deadlines, revocations or a shutdown are enforced."""
         self._steps: dict[Batch, float] = {}
         """Creation time of each outstanding batch of steps that do not wait for locks."""
         self._parked: dict[int, list[Batch]] = {}
@@ -260,6 +264,31 @@ class Router:
             finish([_UNAVAILABLE] * count)
             return
         self.total_operations += count
+        self.operations += count
+        self.bytes += size
+        if kind is _READ and not (ops.heavy or self.revocations.draining):
+            replica = self._replicas.get(owner_of(arc))
+            if replica is not None and replica.raft.caught_up and arc == replica.arc:
+                read = DirectRead(
+                    arc, ops, callers, deadline, finish, self._deliver, self._to_batch
+                )
+                self._direct_reads[read] = None
+                replica.idle = False
+                replica.reader.submit_direct(read)
+                return
+        self._dispatch(self._add_shared(arc, ops, callers, deadline, finish, kind))
+
+    def _add_shared(
+        self,
+        arc: Arc,
+        ops: CommandBatch,
+        callers: Callers,
+        deadline: float,
+        finish: FinishCallback,
+        kind: BatchKind,
+    ) -> Batch:
+        """Return a new outstanding batch for operations that already count toward the limits."""
+        count, size = len(ops), ops.size
         batch = Batch(owner_of(arc), kind, self._attempt_ended, deadline)
         batch.ops, batch.size, batch.arc = ops, size, None if kind is _SEQUENCE else arc
         if not callers.timeout_ms:
@@ -269,7 +298,26 @@ class Router:
         batch.parts.append(
             (SharedRequest(count, deadline, finish, callers), range(count), slice(None))
         )
-        self._start(batch)
+        self.outstanding[batch] = None
+        return batch
+
+    def _deliver(self, read: DirectRead, results: Results) -> None:
+        del self._direct_reads[read]
+        self.operations -= len(read.ops)
+        self.bytes -= read.ops.size
+        read.finish(results)
+
+    def _to_batch(self, read: DirectRead) -> Batch:
+        if read.batch is None:
+            del self._direct_reads[read]
+            read.batch = self._add_shared(
+                read.arc, read.ops, read.callers, read.deadline, read.finish, _READ
+            )
+        return read.batch
+
+    def _batch_direct_reads(self) -> None:
+        for read in [*self._direct_reads]:
+            self._to_batch(read)
 
     def sequence(
         self,
@@ -301,7 +349,7 @@ class Router:
     def _full(self, count: int, size: int) -> bool:
         """Return whether a request would exceed the queue limits. An empty queue takes any."""
         limits = self.limits
-        return bool(self.outstanding) and (
+        return bool(self.outstanding or self._direct_reads) and (
             self.operations + count > limits.max_queued_operations
             or self.bytes + size > limits.max_queued_bytes
         )
@@ -416,7 +464,7 @@ class Router:
             return None
         if batch.kind is _STALE_READ:
             bound_s = batch.max_staleness_s
-            if bound_s is None or replica.raft.follower_reads.is_fresh(bound_s):
+            if bound_s is None or replica.raft.reads.is_fresh(bound_s):
                 return replica
         return None if batch.needs_leader or not replica.raft.nearly_caught_up else replica
 
@@ -676,6 +724,7 @@ class Router:
 
     def _cancel_revoked(self, give_up: bool) -> bool:
         """Drop or recall the revoked operations, and return whether there were any."""
+        self._batch_direct_reads()
         revoked = [batch for batch in self.outstanding if any(batch.revoked_flags())]
         for batch in revoked:
             if batch.finished:
@@ -755,6 +804,7 @@ class Router:
         self.leaders.on_timer()
         self.forwarder.on_timer()
         self.memory.on_timer()
+        self._batch_direct_reads()
         if self.outstanding:
             groups = {batch.group for batch in self.outstanding}
             leaderless_groups = {
@@ -772,6 +822,7 @@ class Router:
     @handles(NodeEvent.CLOSE)
     def close(self) -> None:
         """Fail all outstanding requests."""
+        self._batch_direct_reads()
         while self.outstanding:
             self._give_up(next(iter(self.outstanding)))
 

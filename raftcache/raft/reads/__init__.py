@@ -1,5 +1,5 @@
 """Reads that bypass the log (Raft dissertation, section 6.4).
 
-- ``read_index``: linearizable reads on the leader, using ReadIndex or a lease.
-- ``follower_reads``: linearizable and bounded-staleness reads on followers.
+- ``read_index``: the conditions under which one replica may serve or confirm a read.
+- ``rounds``: the ReadIndex rounds, which all groups of a node share.
 """

@@ -1,14 +1,17 @@
-"""Linearizable reads on the leader, using ReadIndex or a lease instead of log entries.
+"""One replica's part in the ReadIndex rounds of its node (Raft dissertation, section 6.4).
 
-ReadIndex (Raft dissertation, section 6.4) records the commit index, confirms leadership with a
-quorum, waits until that index is applied, and then reads. All reads pending at the start of a round
-share it. The leader must first commit an entry in its own term. Until then, its commit index may be
-lower than what earlier leaders have acknowledged.
+A read joins the next round, obtains a read index, and waits until that index is applied:
 
-A round initially contacts only the fastest replicas that are needed for a quorum (see ``thrifty``).
-If they are slow to reply, it contacts the rest.
+- The leader uses its commit index, once a quorum has replied to its *check*. It checks only the
+  fastest voters that form a quorum (see ``thrifty``).
+- A follower sends the leader a *request*. With a quorum of two, the follower's term in the request
+  replaces a check, and the leader replies at once. Otherwise the request joins the leader's round.
 
-A lease is a quorum's promise not to vote for ``lease_s`` seconds. A round requests one only if
+A round also completes the group's earlier rounds, whose reads began before it. Nothing is therefore
+resent: if replies are late, the group joins another round, in which a leader checks all voters.
+``docs/development/request-paths.md`` has the safety argument.
+
+A lease is a quorum's promise not to vote for ``lease_s`` seconds. A check requests one only if
 lease reads are pending. The lease starts when the round starts, and is shortened by the maximum
 clock drift. It ends when the configuration changes. Before a leadership transfer, the leader
 releases the lease for the rest of the term.
@@ -18,11 +21,16 @@ from __future__ import annotations
 
 import math
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from functools import partial
+from itertools import takewhile
 from typing import TYPE_CHECKING, Final
 
+import msgspec
+
 from raftcache.raft import messages as wire
-from raftcache.raft.replication.batching import BatchLimits, InFlight
+from raftcache.raft.replication.progress import NEVER
+from raftcache.raft.replication.thrifty import PeerRanking
 from raftcache.runtime.buggify import buggify, mark
 from raftcache.runtime.callbacks import for_each
 
@@ -30,104 +38,146 @@ if TYPE_CHECKING:
     from raftcache.raft.group import RaftGroup
 
 HEDGE_DELAY_S: Final = 0.005
-"""Delay before a ReadIndex round contacts all replicas."""
+"""Time without a quorum's replies after which a leader checks all voters."""
+MAX_ROUNDS: Final = 256
+"""Unconfirmed rounds at which new reads wait for a reply or a retry, so a lost group is cheap."""
 
 ReadCallback = Callable[[bool], None]
 """Callback that receives True when the state machine may be read, or False on failure."""
 
 
-class _Round:
-    """One ReadIndex round. ``index`` is the commit index at its start."""
+class _Round(msgspec.Struct):
+    """A group's reads in one round. Only a leader uses the fields with defaults."""
 
-    def __init__(
-        self, number: int, term: int, index: int, started: float, waiting: list[ReadCallback]
-    ) -> None:
-        self.number = number
-        self.term = term
-        self.index = index
-        self.started = started
-        self.waiting = waiting
-        self.contacted: set[str] = set()
-        self.voters: set[str] = set()
-        """Replicas that have confirmed the leadership."""
-        self.race = False
-        """Whether the round was sent to all replicas at once, to find the fastest."""
-        self.lease = False
-        """Whether replies also grant a lease."""
+    id: int
+    started: float
+    reads: list[ReadCallback]
+    index: int = 0
+    race: bool = False
+    """Whether all voters were checked, which shows the fastest."""
+    lease: bool = False
+    confirmed_by: tuple[str, ...] = ()
 
 
-class LeaderReads:
-    """ReadIndex and lease reads on the leader of one group."""
+class GroupReads:
+    """The linearizable, lease and bounded-staleness reads of one replica."""
 
     def __init__(self, group: RaftGroup) -> None:
         self._group = group
         self._log = group.log
         self._runtime = group.runtime
         self._options = group.options
-        self._send = group.network.send
-        self.idle = True
-        """Whether no reads are pending, in which case ``advance`` is a no-op."""
-        self._waiting: list[ReadCallback] = []
-        """Reads waiting for the next ReadIndex round to start."""
+        self._network = group.network
+        self._node_rounds = group.network.read_rounds
+        self._term, self._leader = 0, group.leader
+        """The leadership under which all pending reads began."""
+        self.waiting: list[ReadCallback] = []
+        """Reads for the next round."""
         self._rounds: deque[_Round] = deque()
-        """ReadIndex rounds that a quorum has not confirmed yet, oldest first."""
-        self._applying: deque[tuple[int, list[ReadCallback]]] = deque()
-        """Confirmed reads, with the read index that has yet to be applied."""
-        window = group.network.batching.reads
-        self._in_flight = InFlight(window, group.schedule, BatchLimits())
-        self._ranking = window.ranking_for(())
-        self._hedge_timer_armed = False
-        self._number = 0
-        self._lease_requested = False
-        self._lease = (0, -1e18)
+        """Unconfirmed rounds, oldest first."""
+        self._applying: deque[tuple[int, float, list[ReadCallback]]] = deque()
+        """The arguments of ``_finish_when_applied`` for the reads that wait there."""
+        self._failed: list[ReadCallback] = []
+        self._fresh_at = NEVER
+        """This replica has applied every entry committed before this monotonic time."""
+        self._voters: frozenset[str] = frozenset()
+        self._ranking = PeerRanking(())
+        self._retrying = self._lease_requested = False
+        self._lease = (0, NEVER)
         """Term of the last leader lease, and its expiration time on the monotonic clock."""
         self._lease_released_term = -1
         """Last term in which the lease was released. That term must not get another."""
+        self._disconnects: dict[str, int] = {}
+        """Number of closed connections per node, to recognize requests from earlier ones."""
         self.rounds = 0
+        """Number of rounds that this replica has joined as the leader."""
+
+    @property
+    def idle(self) -> bool:
+        return not (self.waiting or self._rounds or self._applying or self._failed)
 
     def reconfigure(self) -> None:
-        """Drop the lease, because the new quorum may not have granted it."""
-        self._ranking = self._group.network.batching.reads.ranking_for(self._group.other_voters)
-        self._lease = (0, -1e18)
+        """Adopt the new voters, and drop the lease, which their quorum may not have granted."""
+        voters = frozenset(self._group.other_voters)
+        shared = (x._ranking for x in self._node_rounds.groups.values() if x._voters == voters)
+        self._ranking = next(shared, PeerRanking(self._group.other_voters))
+        self._voters = voters
+        self._lease = (0, NEVER)
 
-    # -- read requests
+    # -- reads
 
     def confirm(self, callback: ReadCallback) -> None:
         """Confirm a read with the next round, or with the lease if ``lease_reads`` is set."""
-        if self._options.lease_reads:
+        if self._options.lease_reads and self._group.is_leader:
             self.confirm_by_lease(callback)
         else:
             self._wait(callback)
 
     def confirm_by_lease(self, callback: ReadCallback) -> None:
-        """Confirm a read with the lease, or with ReadIndex if the lease has expired.
+        """Confirm a read with the lease, or with a round if the lease has expired.
 
         The commit index must still be applied first, because followers may have applied it already.
         """
         if self.lease_valid():
-            self._confirm_applied(callback)
+            self._finish_when_applied(self._group.commit_index, self._runtime.now(), [callback])
         else:
-            self._lease_requested = True
             self._wait(callback)
+            self._lease_requested = True
 
-    def confirm_by_follower(self, node: str, callback: ReadCallback) -> bool:
-        """Confirm a follower's read without a round, or return False without calling back.
-
-        With a quorum of two, another leader needs a vote from this node or that follower, and
-        neither was in a later term when the request was sent or handled.
-        """
-        group = self._group
-        if group.majority > 2 or node not in group.other_voters or not self._may_confirm():
-            return False
-        self._confirm_applied(callback)
-        return True
-
-    def _confirm_applied(self, callback: ReadCallback) -> None:
-        if self._group.applied_index >= self._group.commit_index:
+    def confirm_bounded(self, max_staleness_s: float, callback: ReadCallback) -> None:
+        if self.is_fresh(max_staleness_s) and not buggify("fresh replica requests read index"):
             callback(True)
+        else:
+            self.confirm(callback)
+
+    def is_fresh(self, max_staleness_s: float) -> bool:
+        return self._runtime.now() - self._fresh_at <= max_staleness_s
+
+    def _wait(self, callback: ReadCallback) -> None:
+        self._check_leadership()
+        self.waiting.append(callback)
+        self._node_rounds.join(self)
+
+    def _finish_when_applied(self, index: int, fresh_at: float, reads: list[ReadCallback]) -> None:
+        """Complete ``reads`` at ``index``, which covers all commits before ``fresh_at``."""
+        if self._group.applied_index < index:
+            self._applying.append((index, fresh_at, reads))
             return
-        self.idle = False
-        self._applying.append((self._group.commit_index, [callback]))
+        self._fresh_at = max(self._fresh_at, fresh_at)
+        for callback in reads:
+            callback(True)
+
+    def advance(self) -> None:
+        """Resume the reads that have waited for the log, and report failures."""
+        self._check_leadership()
+        while self._applying and self._applying[0][0] <= self._group.applied_index:
+            self._finish_when_applied(*self._applying.popleft())
+        if self.waiting:
+            self._node_rounds.join(self)
+        if self._failed:
+            failed, self._failed = self._failed, []
+            for_each(failed, lambda callback: callback(False))
+
+    def _check_leadership(self) -> None:
+        """Fail the pending reads if the term or the leader has changed."""
+        if self._term != self._log.term or self._leader != self._group.leader:
+            self._term, self._leader = self._log.term, self._group.leader
+            self._fail_all()
+
+    def _fail_all(self) -> None:
+        self._failed += [each for _, _, reads in self._applying for each in reads]
+        self._failed += [each for round_ in self._rounds for each in round_.reads] + self.waiting
+        self.waiting, self._rounds, self._applying = [], deque(), deque()
+        self._retrying = self._lease_requested = False
+        if self._failed:
+            self._group.schedule()
+
+    def close(self) -> None:
+        del self._node_rounds.groups[self._group.id]
+        self._fail_all()
+        self.advance()
+
+    # -- leases
 
     def lease_valid(self) -> bool:
         term, expires_at = self._lease
@@ -141,7 +191,38 @@ class LeaderReads:
         if self._runtime.now() < self._lease[1]:
             mark("leader lease released for leadership transfer")
         self._lease_released_term = self._log.term
-        self._lease = (0, -1e18)
+        self._lease = (0, NEVER)
+
+    def _lease_duration_s(self) -> float:
+        """Return ``lease_s`` less the drift, because the followers' clocks may run faster."""
+        return self._options.lease_s * (1.0 - self._options.max_clock_drift)
+
+    # -- this node's rounds
+
+    def begin_round(self, round_id: int, now: float, messages: dict[str, wire.ReadRound]) -> None:
+        """Move the waiting reads into a round, and add this group to its ``messages``."""
+        self._check_leadership()
+        group, leader, retrying = self._group, self._leader, self._retrying
+        self._retrying = False
+        if not (self.waiting or self._rounds) or (group.is_leader and not self._may_confirm()):
+            return
+        if len(self._rounds) >= MAX_ROUNDS and not retrying:
+            return
+        round_, self.waiting = _Round(round_id, now, self.waiting), []
+        self._rounds.append(round_)
+        if group.is_leader:
+            round_.race = retrying or self._ranking.start_race_if_due(now)
+            self._add_checks(round_, messages)
+        elif leader is not None and self._network.connected(leader):
+            if leader not in messages:
+                messages[leader] = wire.ReadRound(round_id, [], [])
+            messages[leader].requests.append((group.id, self._term if group.may_vote else -1))
+        else:
+            self._fail_all()
+            self.advance()
+
+    def _may_confirm(self) -> bool:
+        return self._own_term_committed() and not self._group.machine.clock.unverified
 
     def _own_term_committed(self) -> bool:
         if self._log.term_at(self._group.commit_index) != self._log.term:
@@ -149,178 +230,167 @@ class LeaderReads:
             return False
         return True
 
-    def _may_confirm(self) -> bool:
-        return self._own_term_committed() and not self._group.machine.clock.unverified
-
-    # -- rounds
-
-    def _wait(self, callback: ReadCallback) -> None:
-        self.idle = False
-        self._waiting.append(callback)
-
-    def advance(self) -> None:
-        """Start a round for waiting reads, and complete those whose read index is applied."""
-        self._advance()
-        self.idle = not (self._waiting or self._rounds or self._applying)
-
-    def _advance(self) -> None:
-        if not self._group.is_leader:
-            if self._waiting or self._rounds or self._applying:
-                self._fail_all()
-            return
-        self._finish_applied()
-        term = self._log.term
-        while self._rounds and self._rounds[0].term != term:
-            self._reject(self._pop_round().waiting)
-        if not self._waiting or not self._may_confirm() or not self._in_flight.may_dispatch():
-            return
-        self._start(term)
-        # In a single-replica group, the round is already confirmed.
-        self._finish_applied()
-
-    def _pop_round(self) -> _Round:
-        self._in_flight.end()
-        return self._rounds.popleft()
-
-    def _finish_applied(self) -> None:
-        while self._applying and self._applying[0][0] <= self._group.applied_index:
-            for_each(self._applying.popleft()[1], lambda callback: callback(True))
-
-    def _start(self, term: int) -> None:
-        self._number += 1
-        self.rounds += 1
-        waiting, self._waiting = self._waiting, []
-        index, now = self._group.commit_index, self._runtime.now()
-        round_ = _Round(self._number, term, index, now, waiting)
-        round_.lease = self._lease_requested and self._lease_released_term != term
-        self._lease_requested = False
-        self._rounds.append(round_)
-        self._in_flight.dispatch()
-        round_.race = self._ranking.start_race_if_due(now)
-        if round_.race:
-            self._send_checks(round_, len(self._ranking.nodes))
-        else:
-            self._send_checks(
-                round_,
-                0 if buggify("leadership check for reads sent late") else self._group.majority - 1,
-            )
-            self._arm_hedge_timer(HEDGE_DELAY_S)
-        self._check_quorum(round_)
-
-    def _send_checks(self, round_: _Round, count: int) -> None:
-        """Send ``LeaderCheck`` to the ``count`` fastest replicas not yet contacted."""
-        for node in self._ranking.nodes:
-            if count <= 0:
-                return
-            if node not in round_.contacted and self._send_check(node, round_):
-                count -= 1
-
-    def _send_check(self, node: str, round_: _Round) -> bool:
-        """Send ``LeaderCheck`` to ``node``. Return False if it is not connected."""
-        lease_ms = math.ceil(self._options.lease_s * 1000) if round_.lease else 0
-        sent = self._send(
-            node, wire.LeaderCheck(self._group.id, round_.term, round_.number, lease_ms)
-        )
-        if sent:
-            round_.contacted.add(node)
-        return sent
-
-    def _arm_hedge_timer(self, delay_s: float) -> None:
-        if not self._hedge_timer_armed:
-            self._hedge_timer_armed = True
-            self._runtime.call_later(delay_s, self._hedge)
-
-    def _hedge(self) -> None:
-        """Contact all replicas for overdue rounds, and demote those that have not replied."""
-        self._hedge_timer_armed = False
-        now, term = self._runtime.now(), self._log.term
-        for round_ in self._rounds:
-            if round_.race or round_.term != term:
-                continue
-            remaining_s = round_.started + HEDGE_DELAY_S - now
-            if remaining_s > 0:
-                self._arm_hedge_timer(remaining_s)
-                return
-            slow = round_.contacted - round_.voters
-            self._ranking.demote(slow)
-            self._send_checks(round_, len(self._ranking.nodes))
-
-    def resend_to(self, node: str) -> None:
-        """Resend unanswered ``LeaderCheck`` messages to ``node``, which has just reconnected."""
-        for round_ in self._rounds:
-            missing = node in self._group.other_voters and node not in round_.voters
-            if missing and round_.term == self._log.term:
-                self._send_check(node, round_)
-
-    def resend_checks(self) -> None:
-        """Resend overdue checks, which a recovering replica may have ignored."""
-        cutoff = self._runtime.now() - self._options.heartbeat_s
-        for round_ in self._rounds:
-            if round_.started <= cutoff and round_.term == self._log.term:
-                for node in self._group.other_voters:
-                    if node not in round_.voters:
-                        self._send_check(node, round_)
-        if self._rounds:  # existing replies may form a quorum after a configuration change
-            self._check_quorum(self._rounds[0])
-
-    def on_leader_check(self, node: str, message: wire.LeaderCheck) -> None:
-        """Confirm that ``node`` is still the leader, and grant a lease if requested."""
-        if message.term < self._log.term:
-            self._send(node, wire.TermNotice(self._group.id, self._log.term))
-            return
-        if self._group.restart_check.waiting:
-            return
-        election = self._group.election
-        self._group.replication.follow(node, message.term)
-        election.reset_timer()
-        if message.lease_ms > 0:
-            election.promise(message.lease_ms / 1000.0)
-        self._send(node, wire.LeaderCheckReply(self._group.id, message.term, message.round))
-
-    def on_leader_check_reply(self, node: str, message: wire.LeaderCheckReply) -> None:
-        """Record that ``node`` still followed this leader after the ReadIndex round started."""
+    def _add_checks(self, round_: _Round, messages: dict[str, wire.ReadRound]) -> None:
         group = self._group
-        if message.term != self._log.term or not group.is_leader or node not in group.other_voters:
+        self.rounds += 1
+        round_.index = group.commit_index
+        round_.lease = self._lease_requested and self._lease_released_term != self._term
+        self._lease_requested = False
+        if not self._voters:
+            self._on_quorum(round_)
+            return
+        check = group.id, self._term, math.ceil(self._options.lease_s * 1000) if round_.lease else 0
+        for node in self._ranking.nodes if round_.race else self._preferred():
+            if node not in messages:
+                messages[node] = wire.ReadRound(round_.id, [], [])
+            messages[node].checks.append(check)
+        if not round_.race:
+            self._node_rounds.hedge_later(self)
+
+    def _preferred(self) -> Sequence[str]:
+        """Return the fastest healthy voters that complete a quorum, or else all voters."""
+        if buggify("leadership check for reads sent late"):
+            return ()
+        followers, needed = self._group.followers, self._group.majority - 1
+        healthy = [node for node in self._ranking.nodes if followers[node].healthy]
+        return healthy[:needed] if len(healthy) >= needed else self._ranking.nodes
+
+    def on_confirmed(self, node: str, round_id: int, term: int) -> None:
+        """Record that ``node`` was still in ``term`` after the round started."""
+        group, round_ = self._group, self._round_for_reply(node, round_id)
+        if round_ is None or not group.is_leader or term != self._term:
             return
         group.replication.record_reply(node)
+        round_.confirmed_by += (node,)
+        if len(self._voters.intersection(round_.confirmed_by)) + 1 >= group.majority:
+            self._on_quorum(round_)
+
+    def _on_quorum(self, round_: _Round) -> None:
+        if round_.race:
+            self._ranking.demote(self._voters.difference(round_.confirmed_by))
+        if round_.lease and self._lease_released_term != self._term:
+            self._lease = (self._term, round_.started + self._lease_duration_s())
+        self._finish_when_applied(round_.index, round_.started, self._pop_through(round_))
+
+    def on_index(self, node: str, round_id: int, index: int) -> None:
+        """Handle the leader's reply to a request."""
+        round_ = self._round_for_reply(node, round_id)
+        if round_ is None or node != self._leader:
+            return
+        if index > 0:
+            self._finish_when_applied(index, round_.started, self._pop_through(round_))
+        else:
+            self._failed += self._pop_through(round_)
+            self.advance()
+
+    def _round_for_reply(self, node: str, round_id: int) -> _Round | None:
+        self._check_leadership()
         for round_ in self._rounds:
-            if round_.number == message.round and round_.term == message.term:
-                if round_.race and not round_.voters:
-                    self._ranking.promote(node)
-                round_.voters.add(node)
-                self._check_quorum(round_)
-                return
+            if round_.id >= round_id:
+                return round_ if round_.id == round_id and not self._ignores(node) else None
+        return None
 
-    def _check_quorum(self, round_: _Round) -> None:
-        """If a quorum has confirmed ``round_``, complete it and all earlier rounds.
+    def _pop_through(self, last: _Round) -> list[ReadCallback]:
+        """Remove the rounds up to and including ``last``, and return their reads."""
+        reads: list[ReadCallback] = []
+        while self._rounds and self._rounds[0].id <= last.id:
+            reads += self._rounds.popleft().reads
+        if self.waiting:
+            self._node_rounds.join(self)
+        return reads
 
-        They can use its read index, because their reads started before it did.
-        """
-        if len(round_.voters.intersection(self._group.other_voters)) + 1 < self._group.majority:
+    # -- late replies
+
+    def hedge(self, now: float) -> float:
+        """Retry if the preferred voters are late. Return the time until they will be, or 0."""
+        unraced = [*takewhile(lambda each: not each.race, reversed(self._rounds))]
+        if unraced and self._group.is_leader:
+            if (remaining_s := unraced[-1].started + HEDGE_DELAY_S - now) > 0:
+                return remaining_s
+            self._retry()
+        return 0.0
+
+    def on_timer(self) -> None:
+        """Retry if the last round is overdue, because a recovering replica may have ignored it."""
+        rounds = self._rounds
+        if rounds and self._runtime.now() - rounds[-1].started >= self._options.heartbeat_s:
+            self._retry()
+
+    def on_up(self, node: str) -> None:
+        if node in self._voters and self._group.is_leader:
+            self._retry()
+
+    def on_down(self, node: str) -> None:
+        self._disconnects[node] = self._disconnects.get(node, 0) + 1
+        if node == self._leader:
+            self._fail_all()
+
+    def _retry(self) -> None:
+        if any(each.reads for each in self._rounds):
+            self._retrying = True
+            self._lease_requested |= any(each.lease and each.reads for each in self._rounds)
+            self._node_rounds.join(self)
+        else:
+            self._rounds.clear()
+
+    # -- the rounds of peers
+
+    def _ignores(self, node: str) -> bool:
+        recovery = self._group.recovery
+        return node in self._group.fenced or (recovery.active and recovery.ignores_messages)
+
+    def on_check(self, node: str, term: int, lease_ms: int) -> bool:
+        """Return whether this replica confirms ``node`` as leader, and grants any lease."""
+        group = self._group
+        if self._ignores(node):
+            return False
+        if term < self._log.term:
+            self._network.send(node, wire.TermNotice(group.id, self._log.term))
+            return False
+        if not group.may_vote:
+            return False
+        if not group.follows(node, term):
+            group.replication.follow(node, term)
+            group.schedule()
+        group.election.reset_timer()
+        if lease_ms > 0:
+            group.election.promise(lease_ms / 1000.0)
+        return True
+
+    def on_request(self, node: str, round_id: int, term: int) -> int | None:
+        """Return the read index for a follower, 0 to reject it, or None to reply separately."""
+        group = self._group
+        if not group.is_leader or self._ignores(node) or buggify("read index rejected"):
+            return 0
+        forms_quorum = group.majority == 2 and node in self._voters and term == self._log.term
+        confirmed = forms_quorum and self._may_confirm() and not buggify("follower's term unused")
+        if confirmed and group.applied_index >= group.commit_index:
+            group.replication.send_commit(node)
+            return group.applied_index
+        reply = partial(self._reply, node, round_id, self._disconnects.get(node, 0))
+        if confirmed:
+            self._check_leadership()
+            # The request may have been delayed, so it does not show that this replica is fresh.
+            self._finish_when_applied(group.commit_index, NEVER, [reply])
+        else:
+            mark("read index request waits for quorum check")
+            self.confirm(reply)
+        return None
+
+    def _reply(self, node: str, round_id: int, disconnects: int, ok: bool) -> None:
+        """Reply on the request's connection only, because a restarted node reuses round IDs."""
+        if buggify("read index reply delayed"):
+            self._runtime.call_later(0.2, self._reply_late, node, round_id, disconnects, ok)
             return
-        if round_.lease and self._lease_released_term != round_.term:
-            self._lease = (round_.term, round_.started + self._lease_duration_s())
-        if self._log.term != round_.term or not self._group.is_leader:
+        if self._disconnects.get(node, 0) != disconnects:
+            mark("read index reply dropped after reconnect")
             return
-        while self._rounds:
-            completed = self._pop_round()
-            self._applying.append((round_.index, completed.waiting))
-            if completed is round_:
-                break
-        self._finish_applied()
+        group = self._group
+        if ok:
+            group.replication.send_commit(node)
+        index = group.applied_index if ok else 0
+        self._network.send(node, wire.ReadRoundReply(round_id, [], [(group.id, index)]))
 
-    def _lease_duration_s(self) -> float:
-        """Return ``lease_s`` less the drift, because the followers' clocks may run faster."""
-        return self._options.lease_s * (1.0 - self._options.max_clock_drift)
-
-    def _fail_all(self) -> None:
-        callbacks: list[ReadCallback] = []
-        while self._rounds:
-            callbacks += self._pop_round().waiting
-        applying, self._applying = self._applying, deque()
-        waiting, self._waiting = self._waiting, []
-        callbacks += [callback for _, each in applying for callback in each]
-        self._reject([*callbacks, *waiting])
-
-    def _reject(self, waiting: list[ReadCallback]) -> None:
-        for_each(waiting, lambda callback: callback(False))
+    def _reply_late(self, node: str, round_id: int, disconnects: int, ok: bool) -> None:
+        if not self._group.closed:  # a closed group is not notified of disconnects
+            self._reply(node, round_id, disconnects, ok)

@@ -1,6 +1,6 @@
 """Log replication (Raft, section 5.3).
 
-- ``batching``: scheduling of log entries and ReadIndex rounds.
+- ``batching``: scheduling of log entries.
 - ``replication``: sending and validating the engine's AppendEntries messages and their replies.
 - ``thrifty``: selection of the followers that receive new entries first.
 - ``link_delay``: detection of slow links.

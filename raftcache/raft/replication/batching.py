@@ -1,4 +1,4 @@
-"""Dispatch scheduling for batches: log entries, ReadIndex rounds and forwarded requests.
+"""Dispatch scheduling for batches: log entries and forwarded requests.
 
 A round trip costs nearly the same for 1 request as for 50, so a batch waits for more requests when
 the added latency is small:
@@ -15,9 +15,9 @@ Across a slow link (see ``link_delay``), waiting for an entry in flight would ad
 Entries are then *pipelined*: a group may exceed its limit by one more per ``PIPELINE_INTERVAL_S``.
 
 A group calls ``InFlight.may_dispatch``. If that returns False, a callback notifies the group when
-to retry. All groups on a node share one scheduler (``DispatchWindow``) for writes and one for
-reads. Their batches are therefore dispatched in the same event-loop iteration (tick) and share
-network frames, which reduces wakeups of the receiving process.
+to retry. All groups on a node share one scheduler (``DispatchWindow``). Their batches are therefore
+dispatched in the same event-loop iteration (tick) and share network frames, which reduces wakeups
+of the receiving process.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from __future__ import annotations
 import operator
 from collections import deque
 from collections.abc import Callable, Sequence
-from typing import Final, NamedTuple
+from typing import Final
 
 from raftcache.raft.replication.thrifty import PeerRanking
 from raftcache.runtime.buggify import buggify
@@ -36,11 +36,10 @@ LINGER_TICKS: Final = 6
 """Ticks for which new batches linger.
 
 An idle tick takes about 20 us, and a request needs 3 to get from its socket to the router. With 50
-clients on loopback, lingering gives 17-32% more writes and 3-17% more reads. A value of 12 performs
-equally well, and 2-4 makes reads slower.
+clients on loopback, lingering gives 17-32% more writes. A value of 12 performs equally well.
 """
 SMALL_BATCH_WAIT_S: Final = 0.001
-"""How long an in-flight batch may delay small ones. Saves 9% of the CPU time per read."""
+"""How long an in-flight batch may delay small ones."""
 LARGE_OPERATIONS: Final = 64
 """A batch with at least this many operations is not delayed by ``SMALL_BATCH_WAIT_S``."""
 SLOW_LINK_S: Final = 0.002
@@ -49,14 +48,6 @@ PIPELINE_INTERVAL_S: Final = 0.003
 MAX_PIPELINED: Final = 32
 """Entries in flight at which a group stops pipelining."""
 MAX_RANKINGS: Final = 256
-
-
-class BatchLimits(NamedTuple):
-    """Per-group limits on the number of batches in flight."""
-
-    in_flight: int = 2
-    small_in_flight: int = 2
-    """The limit for sending a batch with fewer than ``LARGE_OPERATIONS`` operations."""
 
 
 class Linger:
@@ -87,7 +78,7 @@ class Linger:
 
 
 class DispatchWindow:
-    """Scheduler for the write or read batches of all groups on a node."""
+    """Scheduler for the write batches of all groups on a node."""
 
     def __init__(self, runtime: Runtime) -> None:
         self._runtime = runtime
@@ -174,14 +165,12 @@ class DispatchWindow:
 
 
 class InFlight:
-    """Limiter for the write batches or read batches that one group has in flight."""
+    """Limiter for a group's batches in flight: ``limit`` for a large batch, and 1 otherwise."""
 
-    def __init__(
-        self, window: DispatchWindow, resume: Callable[[], None], limits: BatchLimits
-    ) -> None:
+    def __init__(self, window: DispatchWindow, resume: Callable[[], None], limit: int) -> None:
         self._window = window
         self._resume = resume
-        self._limits = limits
+        self._limit = limit
         self._dispatch_ticks: deque[int] = deque()
         """``DispatchWindow.number`` of each in-flight batch, oldest first."""
 
@@ -197,7 +186,7 @@ class InFlight:
         With ``alone``, the batch waits until no other is in flight.
         """
         large = operations >= LARGE_OPERATIONS or buggify("small batch dispatched as large")
-        limit = self._limits.in_flight if large else self._limits.small_in_flight
+        limit = self._limit if large else 1
         if pipelined and self not in self._window.paced:
             limit = max(limit, MAX_PIPELINED)
         if len(self._dispatch_ticks) < (1 if alone else limit) and self._window.may_dispatch(
@@ -216,11 +205,3 @@ class InFlight:
     def end(self, *, single: bool = False) -> None:
         """Complete the oldest batch. ``single`` means that it had only one operation."""
         self._window.end(self._dispatch_ticks.popleft(), single=single)
-
-
-class Batching:
-    """A node's schedulers for write batches and read batches, shared by all its groups."""
-
-    def __init__(self, runtime: Runtime) -> None:
-        self.writes = DispatchWindow(runtime)
-        self.reads = DispatchWindow(runtime)

@@ -79,7 +79,7 @@ class Replication:
         group, old_followers = self._group, [*self._followers]
         self._engine.reconfigure(group.voters, learner)
         self._followers.reconfigure(group.other_voters, learner)
-        self._thrifty.reconfigure(group.network.batching.writes.ranking_for(group.other_voters))
+        self._thrifty.reconfigure(group.network.batching.ranking_for(group.other_voters))
         for node in old_followers:
             if node not in self._followers:
                 group.snapshots.stop(node)

@@ -179,6 +179,8 @@ class PeerLink(asyncio.Protocol):
         for message in messages:
             if type(message) is wire.Payload:
                 self._peers.events.on_message(node, message)
+            elif type(message) is wire.ReadRound or type(message) is wire.ReadRoundReply:
+                self._peers.read_rounds.on_message(node, message)
             elif type(message) is wire.ClusterInfo:
                 self._peers.on_cluster_info(node, message)
             elif type(message) is wire.Attachments:

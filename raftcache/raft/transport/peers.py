@@ -22,7 +22,8 @@ from raftcache.network_errors import describe_address_error
 from raftcache.raft import messages as wire
 from raftcache.raft.member_list import MemberList
 from raftcache.raft.messages import GroupMessage, Message, WireError
-from raftcache.raft.replication.batching import Batching
+from raftcache.raft.reads.rounds import ReadRounds
+from raftcache.raft.replication.batching import DispatchWindow
 from raftcache.raft.transport.addresses import AddressBook
 from raftcache.raft.transport.handshake import Handshake
 from raftcache.raft.transport.identity import Membership, MembershipState
@@ -179,7 +180,8 @@ class Peers:
         self._unacked_peers = set(self.other_members)
         self.groups: dict[int, Callable[[str, wire.GroupMessage], None]] = {}
         """Message handler of each local group. All other messages go to ``events``."""
-        self.batching = Batching(runtime)
+        self.batching = DispatchWindow(runtime)
+        self.read_rounds = ReadRounds(runtime, self._send_now)
         self._links: dict[str, PeerLink] = {}
         self._open_links: dict[PeerLink, None] = {}
         self._queues: dict[str, list[Message]] = {}
@@ -355,6 +357,11 @@ class Peers:
         else:
             queue.append(message)
         return True
+
+    def _send_now(self, node: str, message: Message) -> None:
+        """Send the queued messages and then ``message``, which saves a tick."""
+        if (link := self._links.get(node)) is not None:
+            link.write_messages([*self._queues.pop(node, ()), message])
 
     def _flush(self) -> None:
         queues, self._queues = self._queues, {}

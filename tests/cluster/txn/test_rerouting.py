@@ -186,7 +186,7 @@ def test_rerouted_mget_is_atomic(native: bool) -> None:
     stage = new_stage()
     client = Client(stage, "n2", front_end(stage, "n2", native))
     keys = stage.key_of(PARENT), stage.key_of(CHILD)
-    with delayed(stage.node("n2").router, "_dispatch"):
+    with delayed(stage.node("n2").router, "submit_batch" if native else "_dispatch"):
         # Python plans the ``MGET`` at once, but submits it only after the cross-group write.
         client.send(*[("MSET", keys[0], "0", stage.key_of(OTHER), "0")][native:], ("MGET", *keys))
         split(stage)

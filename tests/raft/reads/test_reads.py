@@ -11,7 +11,6 @@ import pytest
 from raftcache.raft import messages as wire
 from raftcache.raft.options import RaftOptions
 from raftcache.raft.reads.read_index import HEDGE_DELAY_S
-from raftcache.raft.replication.batching import SMALL_BATCH_WAIT_S
 from raftcache.raft.replication.thrifty import RACE_INTERVAL_S
 from tests.support.raft.harness import GROUP, Member, RaftCluster, Read
 
@@ -59,34 +58,24 @@ def test_read_waits_until_read_index_is_applied(monkeypatch: pytest.MonkeyPatch)
     assert read.seen == [b"x"]
 
 
-def test_pending_reads_share_round() -> None:
+def test_reads_of_one_tick_share_round() -> None:
     c = RaftCluster()
-    leader = c.elect()
-    rounds = leader.group.reads.rounds
-    c.sent.clear()
-    first = leader.read()
-    rest = [leader.read() for _ in range(100)]
-    c.until(lambda: all(read.confirmed for read in [first, *rest]))
-    assert leader.group.reads.rounds == rounds + 2, (
-        "one round in flight, and one for all other reads"
-    )
-    assert c.count_sent(leader.name, "b", wire.LeaderCheck) == 2
-
-
-def test_read_does_not_wait_for_slow_round() -> None:
-    """With high latency, a second round starts before the first completes."""
-    c = RaftCluster()
-    leader = c.elect()
-    rounds = leader.group.reads.rounds
-    reads = [leader.read()]
-    c.pass_time(2 * SMALL_BATCH_WAIT_S)
-    reads += [leader.read() for _ in range(10)]
-    c.pass_time(2 * SMALL_BATCH_WAIT_S)
-    assert leader.group.reads.rounds == rounds + 2, "10 reads share the second round"
-    reads += [leader.read() for _ in range(10)]
-    assert leader.group.reads.rounds == rounds + 2, "at most 2 rounds may be in flight"
+    leader = c.elect("a")
+    reads = [Read(leader) for _ in range(100)]
+    for read in reads:
+        leader.group.confirm_read(read)
     c.until(lambda: all(read.confirmed for read in reads))
-    assert leader.group.reads.rounds == rounds + 3
+    assert c.count_sent("a", "b", wire.ReadRound) == 1
+
+
+@pytest.mark.parametrize(("reader", "peer"), ["ab", "ba"])
+def test_read_does_not_wait_for_earlier_rounds(reader: str, peer: str) -> None:
+    c = RaftCluster("ab")
+    c.elect("a")
+    reads = [c[reader].read_local() for _ in range(10)]
+    c.deliver(reader, peer)
+    c.deliver(peer, reader)
+    assert all(read.confirmed for read in reads)
 
 
 def test_round_contacts_only_quorum() -> None:
@@ -97,7 +86,7 @@ def test_round_contacts_only_quorum() -> None:
     c.sent.clear()
     for _ in range(10):
         read_once(c, leader)
-    counts = [c.count_sent(leader.name, name, wire.LeaderCheck) for name in others]
+    counts = [c.count_sent(leader.name, name, wire.ReadRound) for name in others]
     assert sorted(counts) == [0, 0, 10, 10]
 
 
@@ -107,7 +96,7 @@ def test_slow_replica_is_demoted_until_it_wins_race() -> None:
     read_once(c, leader)
     c.sent.clear()
     read_once(c, leader)
-    (slow,) = [name for name in "bc" if c.count_sent(leader.name, name, wire.LeaderCheck)]
+    (slow,) = [name for name in "bc" if c.count_sent(leader.name, name, wire.ReadRound)]
     fast = "bc".replace(slow, "")
     c.held = {(slow, leader.name)}
     elapsed = read_once(c, leader)
@@ -116,14 +105,14 @@ def test_slow_replica_is_demoted_until_it_wins_race() -> None:
     )
     c.sent.clear()
     assert read_once(c, leader) < HEDGE_DELAY_S
-    assert c.count_sent(leader.name, slow, wire.LeaderCheck) == 0
+    assert c.count_sent(leader.name, slow, wire.ReadRound) == 0
     c.held = {(fast, leader.name)}
     c.pass_time(RACE_INTERVAL_S)
     assert read_once(c, leader) < HEDGE_DELAY_S, "a race contacts all replicas"
     c.held = set()
     c.sent.clear()
     read_once(c, leader)
-    assert c.count_sent(leader.name, fast, wire.LeaderCheck) == 0
+    assert c.count_sent(leader.name, fast, wire.ReadRound) == 0
 
 
 def test_round_skips_disconnected_replica() -> None:
@@ -143,24 +132,19 @@ def read_once(c: RaftCluster, leader: Member) -> float:
 
 
 def test_ignored_leader_checks_are_resent() -> None:
-    """A recovering replica ignores checks while its connection stays open.
-
-    Without retries, two lost rounds would block all reads forever. Regression test for simulator
-    seed 1300458.
-    """
+    """A recovering replica ignores checks while its connection stays open."""
     c = RaftCluster()
     leader = c.elect()
     others = [name for name in "abc" if name != leader.name]
     reads = [leader.read()]
-    c.pass_time(2 * SMALL_BATCH_WAIT_S)
     reads.append(leader.read())
     c.pass_time(2 * HEDGE_DELAY_S)
     for name in others:
-        assert len(c.drop(leader.name, name, wire.LeaderCheck)) == 2
+        assert c.drop(leader.name, name, wire.ReadRound)
     c.until(lambda: all(read.confirmed for read in reads), 0.2)
     c.sent.clear()
     c.run_for(0.2)
-    assert c.count_sent(leader.name, others[0], wire.LeaderCheck) == 0, (
+    assert c.count_sent(leader.name, others[0], wire.ReadRound) == 0, (
         "completed rounds are not resent"
     )
 
@@ -172,12 +156,12 @@ def test_read_does_not_join_earlier_round() -> None:
     c.held = {("b", "a"), ("c", "a")}
     early = c["a"].read()
     c.run_for(0.01)
-    replies = c.pending("b", "a", wire.LeaderCheckReply)
+    replies = c.pending("b", "a", wire.ReadRoundReply)
     assert len(replies) == 1
     late = c["a"].read()
     c.run_for(0.01)
-    assert len(c.pending("b", "a", wire.LeaderCheckReply)) == 2, "a second round must be in flight"
-    c["a"].group.on_message("b", replies[0])
+    assert len(c.pending("b", "a", wire.ReadRoundReply)) >= 2, "a second round must be in flight"
+    c["a"].receive("b", replies[0])
     c.run_pending()
     assert early.confirmed is True
     assert late.confirmed is None
@@ -188,7 +172,7 @@ def test_leader_check_is_resent_after_reconnect() -> None:
     assert c.elect().name == "a"
     c.held = {("a", "b"), ("a", "c")}
     read = c["a"].read()
-    assert c.pending("a", "b", wire.LeaderCheck)
+    assert c.pending("a", "b", wire.ReadRound)
     c.held = {("a", "c")}
     c.connect("a", "b")
     c.until(lambda: read.confirmed is True, limit_s=0.05)
@@ -220,11 +204,9 @@ def test_follower_read_needs_no_round_with_three_replicas() -> None:
     c.write(leader.name, b"x")
     rounds = leader.group.reads.rounds
     for follower in (name for name in "abc" if name != leader.name):
-        c.sent.clear()
         reads = [c[follower].read_local() for _ in range(5)]
         c.until(lambda reads=reads: all(read.confirmed for read in reads))
         assert all(read.seen == [b"x"] for read in reads)
-        assert c.count_sent(follower, leader.name, wire.ReadIndex) <= 2
     assert leader.group.reads.rounds == rounds
     read = leader.read_local()
     c.until(lambda: read.confirmed is True)
@@ -274,10 +256,10 @@ def test_read_index_from_other_term_does_not_confirm_leader(term_offset: int) ->
     leader = c.elect()
     term = leader.term + term_offset if term_offset else -1
     rounds = leader.group.reads.rounds
-    leader.group.on_message("b", wire.ReadIndex(GROUP, 77, term))
+    leader.receive("b", wire.ReadRound(77, [], [(GROUP, term)]))
     c.run_pending()
     assert leader.group.reads.rounds == rounds + 1
-    c.until(lambda: c.count_sent(leader.name, "b", wire.ReadIndexReply) == 1)
+    c.until(lambda: c.count_sent(leader.name, "b", wire.ReadRoundReply) == 1)
 
 
 def test_read_index_request_does_not_confirm_leader_reads() -> None:
@@ -286,7 +268,7 @@ def test_read_index_request_does_not_confirm_leader_reads() -> None:
     assert c.elect().name == "a"
     c.held = {("b", "a"), ("c", "a")}
     read = c["a"].read()
-    c["a"].group.on_message("b", wire.ReadIndex(GROUP, 77, c["b"].term))
+    c["a"].receive("b", wire.ReadRound(77, [], [(GROUP, c["b"].term)]))
     c.run_for(0.005)
     assert read.confirmed is None
 
@@ -329,12 +311,12 @@ def test_read_index_reply_is_dropped_after_reconnect(reconnected: bool) -> None:
     c.held = {(name, "a") for name in "cde"}
     c["b"].read_local()
     c.run_for(0.002)
-    assert c.count_sent("b", "a", wire.ReadIndex) == 1
+    assert c.count_sent("b", "a", wire.ReadRound) == 1
     if reconnected:
         c.connect("a", "b")
     c.held = set()
     c.run_for(0.1)
-    assert c.count_sent("a", "b", wire.ReadIndexReply) == (not reconnected)
+    assert c.count_sent("a", "b", wire.ReadRoundReply) == (not reconnected)
 
 
 def test_recovering_follower_does_not_confirm_leader() -> None:
@@ -376,9 +358,9 @@ def test_new_leader_defers_read_index_until_it_commits() -> None:
     (leader,) = [c[name] for name in "bc" if c[name].is_leader]
     assert leader.raft_log.term_at(leader.commit) != leader.term
     other = "c" if leader.name == "b" else "b"
-    leader.group.on_message(other, wire.ReadIndex(GROUP, 77, leader.term))
-    assert not c.count_sent(leader.name, other, wire.ReadIndexReply)
-    c.until(lambda: c.count_sent(leader.name, other, wire.ReadIndexReply) == 1)
+    leader.receive(other, wire.ReadRound(77, [], [(GROUP, leader.term)]))
+    assert not c.count_sent(leader.name, other, wire.ReadRoundReply)
+    c.until(lambda: c.count_sent(leader.name, other, wire.ReadRoundReply) == 1)
     assert leader.group.leader_ready
 
 
@@ -397,7 +379,7 @@ def test_lease_read_sends_no_messages() -> None:
     take_lease(c, leader)
     c.sent.clear()
     assert leader.read(lease=True).confirmed is True
-    assert not [m for _, _, m in c.sent if isinstance(m, wire.LeaderCheck)]
+    assert not [m for _, _, m in c.sent if isinstance(m, wire.ReadRound)]
 
 
 def test_lease_read_sees_committed_unapplied_entries() -> None:
@@ -433,7 +415,7 @@ def test_lease_reads_option_applies_to_all_reads() -> None:
     follower_read = c["b"].read_local()
     assert leader.read().confirmed is True, "the read must complete immediately"
     c.until(lambda: follower_read.confirmed is True)
-    assert not [m for _, _, m in c.sent if isinstance(m, wire.LeaderCheck)]
+    assert not [m for _, _, m in c.sent if isinstance(m, wire.ReadRound) and m.checks]
 
 
 def test_lease_is_shortened_by_clock_drift() -> None:
@@ -524,7 +506,7 @@ def test_bounded_read_within_bound_sends_no_messages() -> None:
     c.run_for(0.3)
     c.sent.clear()
     assert c["b"].read_bounded(0.5).confirmed is True
-    assert not c.count_sent("b", "a", wire.ReadIndex)
+    assert not c.count_sent("b", "a", wire.ReadRound)
     late = c["b"].read_bounded(0.1)
     assert late.confirmed is None
     c.until(lambda: late.confirmed is True)
@@ -533,8 +515,9 @@ def test_bounded_read_within_bound_sends_no_messages() -> None:
 def test_staleness_counts_from_the_read_index_request() -> None:
     c = RaftCluster()
     c.elect("a")
-    c.held = {("a", "b")}
+    c.held = {("a", "b"), ("b", "a")}
     delayed = c["b"].read_bounded(0.05)
+    c.deliver("b", "a")
     c.run_for(0.1)
     c.deliver("a", "b")
     assert delayed.confirmed is True

@@ -9,12 +9,10 @@ from raftcache.raft.replication.batching import (
     LARGE_OPERATIONS,
     LINGER_TICKS,
     SMALL_BATCH_WAIT_S,
-    BatchLimits,
     DispatchWindow,
     InFlight,
     Linger,
 )
-from tests.support.raft.harness import RaftCluster
 
 
 class ManualRuntime:
@@ -54,14 +52,14 @@ class ManualRuntime:
 class Node:
     """The dispatch window of one node. ``woken`` lists the groups whose retry callback ran."""
 
-    def __init__(self, limits: BatchLimits | None = None) -> None:
+    def __init__(self, limit: int = 2) -> None:
         self.runtime: Any = ManualRuntime()
         self.window = DispatchWindow(self.runtime)
-        self.limits = limits or BatchLimits()
+        self.limit = limit
         self.woken: list[str] = []
 
     def group(self, name: str) -> InFlight:
-        return InFlight(self.window, lambda: self.woken.append(name), self.limits)
+        return InFlight(self.window, lambda: self.woken.append(name), self.limit)
 
 
 def test_linger_duration_is_not_extended_by_repeated_begin() -> None:
@@ -157,7 +155,7 @@ def test_early_timer_still_releases_waiting_batches() -> None:
 
 
 def test_in_flight_limit_is_higher_for_large_batches() -> None:
-    node = Node(BatchLimits(in_flight=3, small_in_flight=1))
+    node = Node(limit=3)
     a = node.group("a")
     a.dispatch()
     assert not a.may_dispatch() and a.may_dispatch(LARGE_OPERATIONS)
@@ -176,45 +174,3 @@ def test_peer_ranking_is_shared_by_groups_with_same_replicas() -> None:
     window.ranking_for(["b", "c"]).promote("c")
     assert window.ranking_for(["c", "b"]).nodes == ["c", "b"]
     assert window.ranking_for(["b", "d"]).nodes == ["b", "d"]
-
-
-def test_read_waits_only_while_round_of_other_group_is_in_flight() -> None:
-    c = RaftCluster()
-    leader = c.elect("a")
-    c.run_for(0.5)
-    other_group = InFlight(leader.batching.reads, lambda: None, BatchLimits())
-    other_group.dispatch()
-    c.run_pending()
-    before = leader.group.reads.rounds
-    read = leader.read()
-    c.run_pending()
-    assert leader.group.reads.rounds == before and read.confirmed is None
-    other_group.end()
-    c.run_pending()
-    assert leader.group.reads.rounds == before + 1
-    c.until(lambda: read.confirmed is True)
-
-
-def test_read_does_not_wait_for_unresponsive_group() -> None:
-    c = RaftCluster()
-    leader = c.elect("a")
-    c.run_for(0.5)
-    InFlight(leader.batching.reads, lambda: None, BatchLimits()).dispatch()
-    c.run_pending()
-    read = leader.read()
-    assert c.until(lambda: read.confirmed is True) < 10 * SMALL_BATCH_WAIT_S
-
-
-def test_failed_round_does_not_block_other_groups() -> None:
-    c = RaftCluster()
-    leader = c.elect("a")
-    c.run_for(0.5)
-    c.isolate("a")
-    read = leader.read()
-    c.run_pending()
-    other = InFlight(leader.batching.reads, lambda: None, BatchLimits())
-    assert not other.may_dispatch()
-    leader.group.engine.step_down(leader.term + 1)
-    leader.group.schedule()
-    c.run_pending()
-    assert read.confirmed is False and other.may_dispatch()

@@ -26,7 +26,7 @@ def test_heartbeats_alone_keep_the_leader_and_the_group_clock(c: RaftCluster) ->
     c.run_for(2.0)
     assert (sent_by(c, "a"), sent_by(c, "b")) == ({wire.Heartbeat}, {wire.HeartbeatReply})
     assert c["a"].is_leader and not c["a"].group.reads.lease_valid()
-    assert not c["b"].group.follower_reads.is_fresh(1.0)
+    assert not c["b"].group.reads.is_fresh(1.0)
     assert abs(c["b"].clock.now_ms() - c["a"].clock.now_ms()) < 10
 
 

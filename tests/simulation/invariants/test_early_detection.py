@@ -17,7 +17,7 @@ from jepsen_like.simulation.run import run
 from raftcache.cache.ops import Set
 from raftcache.cluster.routing.forwarder import Forwarder
 from raftcache.raft.leadership.election import Election
-from raftcache.raft.reads.read_index import LeaderReads
+from raftcache.raft.reads.read_index import GroupReads
 from raftcache.runtime.disk import DataFile
 
 NO_FAULTS = Options(seconds=1.0, groups=1, families=(), testers=())
@@ -30,7 +30,7 @@ def violation_kinds(options: Options) -> set[str]:
 def test_unconfirmed_leader_read_is_detected_without_partition(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(LeaderReads, "lease_valid", lambda self: True)
+    monkeypatch.setattr(GroupReads, "lease_valid", lambda self: True)
     assert violation_kinds(NO_FAULTS) == {"read served without a quorum"}
 
 

@@ -30,8 +30,9 @@ from raftcache.raft.log.log import Log
 from raftcache.raft.log.log_entries import COMMAND
 from raftcache.raft.log.proposals import ProposalOutcome
 from raftcache.raft.options import RaftOptions
+from raftcache.raft.reads.rounds import ReadRounds
 from raftcache.raft.repair.recovery import reply_without_replica
-from raftcache.raft.replication.batching import Batching
+from raftcache.raft.replication.batching import DispatchWindow
 from raftcache.storage.group_log import GroupLog
 from raftcache.storage.wal import WriteAheadLog
 
@@ -152,7 +153,8 @@ class Member:
         self.slack_s = 0.0
         self.first_term = 1
         self.other_members = tuple(other for other in cluster.names if other != name)
-        self.batching = Batching(self.runtime)
+        self.batching = DispatchWindow(self.runtime)
+        self.read_rounds = ReadRounds(self.runtime, self.send)
         self.target_voters: tuple[str, ...] | None = None
         """Voter set that this node moves the group toward while it is the leader."""
         self.has_replica = False
@@ -198,7 +200,9 @@ class Member:
 
     def receive(self, node: str, message: wire.Message) -> None:
         """Deliver a message from ``node``. Without a replica, behave like ``ReplicaManager``."""
-        if self.has_replica:
+        if isinstance(message, wire.ReadMessage):
+            self.read_rounds.on_message(node, message)
+        elif self.has_replica:
             self.group.on_message(node, message)  # type: ignore[arg-type]
         elif isinstance(message, wire.RecoveryRequest):
             self.send(node, reply_without_replica(message, Configuration()))
