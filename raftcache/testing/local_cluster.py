@@ -24,7 +24,6 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final
 
-from raftcache.cluster.placement import shared_leaders
 from raftcache.config import Settings
 from raftcache.config.tuning import Tuning
 from raftcache.testing.launcher import STOP_TIMEOUT_S, ServerProcess, log_tail
@@ -417,6 +416,8 @@ class LocalCluster:
             self._check(deadline)
 
     def _is_settled(self, status: Mapping[str, Any]) -> bool:
+        from raftcache.cluster.placement import shared_leaders  # loads the C extension
+
         placement = tuple(tuple(group["replicas"]) for group in status["placement"])
         spread = self._settings.get("leader_placement") == "spread"
         placed = tuple(voters[0] for voters in placement) if spread else shared_leaders(placement)

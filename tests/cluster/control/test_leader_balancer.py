@@ -17,10 +17,10 @@ from tests.support.cluster.stage import Stage
 @pytest.mark.slow
 def test_balancer_transfers_many_groups_within_one_interval() -> None:
     """Groups are transferred back to back, not one per interval."""
-    stage = Stage(groups=12)
+    stage = Stage(groups=12, leader_placement="follow")
     stage.wait(3 * BALANCE_INTERVAL_S)
     replicas = stage.node("n2").replicas.values()
-    assert sum(replica.raft.is_leader for replica in replicas) < 6
+    assert not any(replica.raft.is_leader for replica in replicas)
 
     started = stage.scheduler.now
     while not all(replica.raft.is_leader for replica in replicas):

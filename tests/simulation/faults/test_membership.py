@@ -48,7 +48,7 @@ class ElasticStage(Stage):
             groups,
             durable_mode=durable,
             replication=replication,
-            settings=tuple(settings.items()),
+            settings=(("leader_placement", "spread"), *settings.items()),
         )
         self.cluster.small_memory = False
         self.invariants = InvariantChecker(self.cluster)
