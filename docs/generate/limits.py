@@ -198,6 +198,7 @@ _CONSTANTS: Final = {
         "server.acl.rules:MAX_RULES": "Rules in one change of a user",
         "server.acl.rules:MAX_NAME_BYTES": "Length of a user name",
         "server.acl.rules:MAX_PASSWORD_BYTES": "Length of a password",
+        "server.acl.passwords:MAX_WAITING": "Logins that wait for a password hash, per node",
         "server.acl.rules:MAX_PASSWORDS": "Passwords per user",
     },
 }

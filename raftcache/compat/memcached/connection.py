@@ -284,17 +284,17 @@ class MemcachedConnection(ClientConnection):
             self._backend.context.audit.login(self, name)
             self._send_reply(binary.auth_reply(frame, True) if frame else (b"STORED\r\n",))
         elif outcome is LoginFailure.INVALID_CREDENTIALS:
-            wait_s = self.record_auth_failure(name)
-            self._send_reply(binary.auth_reply(frame, False) if frame else (_AUTH_FAILED,), wait_s)
+            self.record_auth_failure(name)
+            self._send_reply(binary.auth_reply(frame, False) if frame else (_AUTH_FAILED,))
         else:
             error = _BUSY if outcome is LoginFailure.BUSY else UNAVAILABLE
             self._send_reply(
                 binary.error_reply(frame, error) if frame else (f"{error}\r\n".encode(),)
             )
 
-    def _send_reply(self, reply: Reply, wait_s: float = 0.0) -> None:
+    def _send_reply(self, reply: Reply) -> None:
         self.arrival.reset()
-        asyncio.get_running_loop().call_later(wait_s, self.reply, (b"".join(reply),))
+        asyncio.get_running_loop().call_soon(self.reply, (b"".join(reply),))
 
     def _defer_for_acls(self, accesses_data: bool) -> bool:
         """Return True if the connection must now wait for a current user table."""

@@ -7,7 +7,7 @@
 - ``categories``: command names and their ACL categories.
 - ``file``: loads ``users_file``.
 - ``passwords``: password hashing and its work queue.
-- ``throttle``: delays the replies to failed authentication attempts.
+- ``failures``: counts and logs failed authentication attempts.
 - ``audit``: the audit log and ``ACL LOG``.
 
 ``cluster.metadata.users`` replicates the users. ``compat.redis.server.permissions`` determines the

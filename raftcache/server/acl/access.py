@@ -14,9 +14,9 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING, NamedTuple
 
-from raftcache.server.acl.passwords import AuthAttempt, PasswordVerifier, digest_of
+from raftcache.server.acl.failures import FailureLog, network_of
+from raftcache.server.acl.passwords import MAX_HTTP_WAIT_S, AuthAttempt, PasswordVerifier, digest_of
 from raftcache.server.acl.rules import MAX_PASSWORD_BYTES, unpack_all
-from raftcache.server.acl.throttle import AuthThrottle, network_of
 from raftcache.server.acl.user import DEFAULT, DEFAULT_USER, User
 
 if TYPE_CHECKING:
@@ -29,7 +29,7 @@ class LoginFailure(enum.Enum):
     INVALID_CREDENTIALS = enum.auto()
     """The user does not exist or is disabled, or the password is incorrect."""
     BUSY = enum.auto()
-    """The password hashing queue is full."""
+    """The attempt was dropped from the password hashing queue."""
     UNAVAILABLE = enum.auto()
     """The credentials cannot be checked, because the node's user table may be out of date."""
 
@@ -49,7 +49,7 @@ class Login(NamedTuple):
         return self.user.covers(earlier.user) and (self.valid or not earlier.valid)
 
 
-class Access(AuthThrottle):
+class Access(FailureLog):
     """Authenticates the clients of one node.
 
     Args:
@@ -234,14 +234,13 @@ class Access(AuthThrottle):
         if (result := self.check_credentials(name, password)) is not None:
             done(result)
             return
+        wait_s = MAX_HTTP_WAIT_S if connection.front_end == "http" else math.inf
         attempt = AuthAttempt(
             digest_of(password),
             self.users[name].passwords,
             lambda: connection.transport is not None,
             # Check against the current user table: the password may have been removed meanwhile.
-            lambda: done(
-                self.check_credentials(name, password) or LoginFailure.INVALID_CREDENTIALS
-            ),
+            lambda: done(self.check_credentials(name, password) or LoginFailure.BUSY),
+            asyncio.get_running_loop().time() + wait_s,
         )
-        if not self._verifier.add((network_of(connection.host), name), attempt):
-            done(LoginFailure.BUSY)
+        self._verifier.add((network_of(connection.host), name), attempt)

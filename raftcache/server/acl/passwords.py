@@ -11,7 +11,7 @@ import asyncio
 import hashlib
 import hmac
 import re
-from collections import deque
+from collections import OrderedDict, deque
 from collections.abc import Callable, Hashable, Iterable, Sequence
 from functools import partial
 from typing import Any, Final, NamedTuple
@@ -22,9 +22,12 @@ SCRYPT: Final = {"n": 2**14, "r": 8, "p": 1, "dklen": 32}
 """scrypt parameters, which cost 16 MB and about 50 ms per hash. Stored hashes do not record them,
 so different parameters need a prefix other than ``scrypt:`` (see ``HASH``).
 """
-MAX_WAITING: Final = 1024
-MAX_WAITING_PER_SOURCE: Final = 256
-"""Limits the queued attempts of one client address for one user."""
+MAX_WAITING: Final = 2048
+"""Limits the queued attempts. Beyond it, the oldest one of the longest queue is dropped."""
+MAX_REMEMBERED: Final = 16_384
+"""Limits the unverified and wrong passwords that are recognized when they are sent again."""
+MAX_HTTP_WAIT_S: Final = 0.2
+"""Wait behind wrong passwords after which an HTTP request gets 503, before its client hedges."""
 FAILURE_PAUSE_S: Final = 0.1
 """Pause after a wrong password, which limits brute-force attempts to 33% of one CPU."""
 
@@ -57,75 +60,98 @@ class AuthAttempt(NamedTuple):
     """A queued comparison of a client's password digest with the user's stored hashes."""
 
     digest: bytes
-    hashes: Sequence[bytes]
+    hashes: tuple[bytes, ...]
     is_connected: Callable[[], bool]
     done: Callable[[], None]
+    """Called once ``check_cached`` has the result, or when the attempt is dropped."""
+    deadline: float
+    """Loop time after which a wrong password in the same queue drops the attempt."""
+
+
+class _Queue(deque[AuthAttempt]):
+    takes_newest = False
 
 
 class PasswordVerifier:
     """Verifies passwords against scrypt hashes, one at a time and off the event loop.
 
-    A correct password is hashed only once, because its SHA-256 digest is then cached. Each
-    combination of client address and user has its own queue of attempts. The queues are served
-    round-robin, so a brute-force attack barely delays other clients.
+    A password is hashed only once, whether it is correct or not. Each combination of client address
+    and user has its own queues, which are served round-robin. So that guesses cannot lock out a
+    client that shares their address, repeated passwords have a separate queue, and each queue is
+    served from both ends in turn.
     """
 
     def __init__(self, in_thread: InThread) -> None:
         self.in_thread = in_thread
         self._digests: dict[bytes, bytes] = {}
         """Digests of the verified passwords, by slow hash."""
-        self._queues: dict[Hashable, deque[AuthAttempt]] = {}
-        """Pending attempts by source (client address and user), in round-robin order."""
-        self._waiting = 0
+        self._is_wrong = OrderedDict[tuple[bytes, tuple[bytes, ...]], bool]()
+        """Whether a hash has shown a recent attempt to be wrong, by digest and stored hashes."""
+        self._queues: dict[Hashable, _Queue] = {}
+        """Pending attempts, in round-robin order."""
         self._busy = False
 
-    def check_cached(self, digest: bytes, hashes: Iterable[bytes]) -> bool | None:
+    def check_cached(self, digest: bytes, hashes: tuple[bytes, ...]) -> bool | None:
         """Return whether the password matches, or None if a slow hash must be computed first."""
         known = [self._digests.get(each, each) for each in hashes]
         if any(hmac.compare_digest(each, digest) for each in known):
             return True
-        return None if any(map(salt_of, known)) else False
+        is_open = any(map(salt_of, known)) and not self._is_wrong.get((digest, hashes))
+        return None if is_open else False
 
     def keep_only(self, hashes: Iterable[bytes]) -> None:
         """Prune the cache of verified passwords to those whose hash is in ``hashes``."""
         self._digests = {each: self._digests[each] for each in hashes if each in self._digests}
 
-    def add(self, source: Hashable, attempt: AuthAttempt) -> bool:
-        """Queue an attempt for hashing, or return False if the queue is full.
-
-        When ``attempt.done`` is called, ``check_cached`` returns True if the password was correct.
-        """
-        queued = len(self._queues.get(source, ()))
-        if queued >= MAX_WAITING_PER_SOURCE or (queued and self._waiting >= MAX_WAITING):
-            return False
-        if self._waiting >= 2 * MAX_WAITING:  # hard limit, even for a source's first attempt
-            return False
-        self._queues.setdefault(source, deque()).append(attempt)
-        self._waiting += 1
+    def add(self, source: Hashable, attempt: AuthAttempt) -> None:
+        is_repeated = attempt[:2] in self._is_wrong
+        self._remember(attempt, is_wrong=False)
+        self._queues.setdefault((source, is_repeated), _Queue()).append(attempt)
+        if sum(map(len, self._queues.values())) > MAX_WAITING:
+            longest = max(self._queues, key=lambda each: len(self._queues[each]))
+            asyncio.get_running_loop().call_soon(self._queues[longest].popleft().done)
+            if not self._queues[longest]:
+                del self._queues[longest]
         if not self._busy:
             self._next()
-        return True
+
+    def _remember(self, attempt: AuthAttempt, *, is_wrong: bool) -> None:
+        self._is_wrong[attempt[:2]] = is_wrong
+        if len(self._is_wrong) > MAX_REMEMBERED:
+            self._is_wrong.popitem(last=False)
 
     def _next(self) -> None:
         self._busy = True
         while self._queues:
             source = next(iter(self._queues))
             queue = self._queues.pop(source)
-            attempt = queue.popleft()
-            self._waiting -= 1
+            queue.takes_newest = not queue.takes_newest
+            attempt = queue.pop() if queue.takes_newest else queue.popleft()
             if queue:
                 self._queues[source] = queue
             if attempt.is_connected() and self.check_cached(attempt.digest, attempt.hashes) is None:
                 hashing = self.in_thread(partial(matching_hashes, attempt.digest, attempt.hashes))
-                hashing.add_done_callback(partial(self._on_hashed, attempt))
+                hashing.add_done_callback(partial(self._on_hashed, source, attempt))
                 return
             asyncio.get_running_loop().call_soon(attempt.done)
         self._busy = False
 
-    def _on_hashed(self, attempt: AuthAttempt, hashing: asyncio.Future[list[bytes]]) -> None:
+    def _on_hashed(
+        self, source: Hashable, attempt: AuthAttempt, hashing: asyncio.Future[list[bytes]]
+    ) -> None:
         if hashing.cancelled():
             return
-        matches = [] if hashing.exception() else hashing.result()
+        loop, matches = asyncio.get_running_loop(), [] if hashing.exception() else hashing.result()
         self._digests.update(dict.fromkeys(matches, attempt.digest))
-        asyncio.get_running_loop().call_later(0 if matches else FAILURE_PAUSE_S, self._next)
+        self._remember(attempt, is_wrong=not (matches or hashing.exception()))
+        for name, queue in [*self._queues.items()]:
+            for each in [queue.popleft() for _ in range(len(queue))]:
+                is_late = name == source and not matches and each.deadline < loop.time()
+                if is_late or each[:2] == attempt[:2]:
+                    loop.call_soon(each.done)
+                else:
+                    queue.append(each)
+            if not queue:
+                del self._queues[name]
+        loop.call_later(0 if matches else FAILURE_PAUSE_S, self._next)
         attempt.done()

@@ -68,7 +68,7 @@ async def _verify_credentials(request: web.Request, authorization: bytes) -> tup
             "Too many authentication attempts are pending. Nothing was applied; retry the request."
         )
         raise ProblemError(ProblemType.TOO_MANY_CLIENTS, text, headers={"Retry-After": "1"})
-    await asyncio.sleep(connection.record_auth_failure(name))
+    connection.record_auth_failure(name)
     challenge = _BEARER if authorization[:7].lower() == b"bearer " else _BASIC
     text = f"The user name or password is invalid, or the user is disabled. {_AUTH_HINT}"
     raise ProblemError(ProblemType.UNAUTHORIZED, text, headers={"WWW-Authenticate": challenge})

@@ -259,11 +259,11 @@ class ClientConnection(Client):
         self.log_in(self.access.implicit_user(self.certificate_names))
         self._logged_in = False
 
-    def record_auth_failure(self, name: bytes, info: str = "") -> float:
-        """Return the reply delay in seconds. ``info`` is the client's ``CLIENT LIST`` line."""
+    def record_auth_failure(self, name: bytes, info: str = "") -> None:
+        """``info`` is the client's ``CLIENT LIST`` line."""
         name = name if name in self.access.users else b""  # could be a password or a value
         self.server.context.audit.auth_failure(self, name, info)
-        return self.access.record_failure(self.front_end, self.host, self.now(), name)
+        self.access.record_failure(self.front_end, self.host, self.now())
 
     def check_lease(self) -> None:
         """Check the ACL lease, and pass its expiration time to the fast path."""

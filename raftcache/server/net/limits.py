@@ -25,7 +25,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 import structlog
 
 from raftcache.cluster.routing.client_memory import STALL_S, ClientMemory
-from raftcache.server.acl.throttle import network_of
+from raftcache.server.acl.failures import network_of
 
 if TYPE_CHECKING:
     from raftcache.server.net.connection import ClientConnection

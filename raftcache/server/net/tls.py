@@ -26,7 +26,7 @@ from raftcache.network_errors import describe_tls_failure
 from raftcache.runtime import tls
 from raftcache.runtime.effects import Cancellable, Runtime
 from raftcache.runtime.file_watcher import WatchedFiles
-from raftcache.server.acl.throttle import network_of
+from raftcache.server.acl.failures import network_of
 from raftcache.server.net.cross_protocol import TLS_HANDSHAKE_BYTE
 
 if TYPE_CHECKING:

@@ -8,13 +8,12 @@ from typing import Any
 
 import pytest
 
-from raftcache.config.limits import MAX_ATOMIC_OPERATIONS
 from raftcache.server.acl import Access, LoginFailure, passwords
 from raftcache.server.acl.rules import parse_file
-from raftcache.server.acl.throttle import ATTEMPT_INTERVAL_S, FREE_ATTEMPTS
 from tests.support.acl.simulated_client import OK, WRONGPASS, Client
 from tests.support.cluster.stage import Stage
-from tests.support.resp.wire import strings
+from tests.support.resp.wire import command, strings
+from tests.support.server.node import HTTP_PORT, RESP_PORT, ServedNode
 
 
 @pytest.fixture
@@ -63,7 +62,7 @@ def test_correct_password_is_hashed_once_for_many_clients(hashed: list[bytes]) -
 def test_brute_force_is_rate_limited_and_does_not_block_others(
     hashed: list[bytes], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(passwords, "MAX_WAITING_PER_SOURCE", 30)
+    monkeypatch.setattr(passwords, "MAX_WAITING", 30)
     stage = Stage(size=1, durable=False)
     assert Client(stage).call("ACL SETUSER app on >sesame") == OK
     guessers = [Client(stage, host="10.6.6.6") for _ in range(40)]
@@ -72,23 +71,51 @@ def test_brute_force_is_rate_limited_and_does_not_block_others(
         guesser.send(f"AUTH app guess{number}")
     stage.wait(1)
     assert 0 < len(hashed) <= 1 / passwords.FAILURE_PAUSE_S + 1
-    assert guessers[-1].reply().startswith(b"-TRYAGAIN")
+    assert guessers[3].reply().startswith(b"-TRYAGAIN")
     hashed.clear()
     assert Client(stage).call("AUTH app sesame") == OK
     assert len(hashed) <= 3
 
 
-@pytest.mark.parametrize("others", [0, MAX_ATOMIC_OPERATIONS])
-def test_failed_auth_in_transaction_is_throttled(others: int) -> None:
-    stage = Stage(size=1, durable=False, password="secret")
-    guesser = Client(stage, user="default")
-    guesses = [f"AUTH default guess{number}" for number in range(FREE_ATTEMPTS + 5)]
-    keys = " ".join(map(str, range(others + 1)))
-    guesser.pipeline("MULTI", "SET a 1", f"MGET {keys}", *guesses)
-    started = stage.scheduler.now
-    assert guesser.call("EXEC").startswith(b"-EXECABORT")
-    assert stage.scheduler.now - started >= ATTEMPT_INTERVAL_S / 2
-    assert guesser.call("EXISTS a") == b":0\r\n"
+def test_wrong_password_is_hashed_once_for_many_clients(hashed: list[bytes]) -> None:
+    stage = Stage(size=1, durable=False)
+    assert Client(stage).call("ACL SETUSER app on >new") == OK
+    hashed.clear()
+    clients = [Client(stage) for _ in range(20)]
+    for client in clients:
+        client.send("AUTH app old", "AUTH app old")
+    assert {(each.reply(), each.reply()) for each in clients} == {(WRONGPASS, WRONGPASS)}
+    assert len(hashed) == 1
+    assert Client(stage).pipeline("ACL SETUSER app >old", "AUTH app old") == [OK, OK]
+
+
+@pytest.mark.parametrize("is_displaced", [False, True])
+def test_guesses_do_not_lock_out_client_with_same_address(
+    hashed: list[bytes], monkeypatch: pytest.MonkeyPatch, is_displaced: bool
+) -> None:
+    monkeypatch.setattr(passwords, "MAX_WAITING", 10)
+    stage = Stage(size=1, durable=False)
+    client = Client(stage)
+    assert client.call("ACL SETUSER app on >sesame") == OK
+    hashed.clear()
+    for turn in range(3 if is_displaced else 1):
+        for number in range(15):
+            Client(stage).send(f"AUTH app guess{turn}-{number}")
+        if turn == 1:
+            assert client.reply().startswith(b"-TRYAGAIN")
+        if turn < 2:
+            client.send("AUTH app sesame")
+    assert client.reply() == OK
+    assert len(hashed) <= 4
+
+
+def test_http_request_does_not_wait_behind_guesses(hashed: list[bytes]) -> None:
+    server = ServedNode()
+    assert server.exchange(RESP_PORT, command("ACL", "SETUSER", "app", "on", ">sesame")) == OK
+    guess = b"GET /ui HTTP/1.1\r\nHost: localhost\r\nAuthorization: Bearer app:%d\r\n\r\n"
+    clients = [server.connect(HTTP_PORT, guess % number) for number in range(30)]
+    server.wait(0.5)
+    assert {each.data[9:12] for each in clients} == {b"401", b"503"}
 
 
 def test_password_replaced_right_after_hashing_is_rejected(

@@ -8,7 +8,6 @@ from typing import Any
 import pytest
 
 from raftcache.config.limits import Limits
-from raftcache.server.acl.throttle import FREE_ATTEMPTS
 from raftcache.server.http.endpoint import ENDPOINTS, Endpoint
 from raftcache.server.http.openapi import build_document
 from raftcache.server.http.query import Query
@@ -28,7 +27,6 @@ from tests.support.acl.http import body, http_request, status
 from tests.support.acl.oracle import ONLY_A, ModelPermissions
 from tests.support.acl.world import NATIVE_MODES, PASSWORD, Key, World, WorldConnection, world
 from tests.support.docs.pages import read
-from tests.support.resp.wire import command
 
 
 @pytest.fixture
@@ -283,21 +281,6 @@ def test_node_with_stale_acls_serves_no_keys_on_any_protocol() -> None:
     env.stage.wait(3)
     assert status(http.exchange(stale)) == 200
     assert b"VALUE" in memcached.exchange(b"get a:s\r\n")
-
-
-def test_auth_failures_are_throttled_per_user_across_addresses(env: World) -> None:
-    guesses = {
-        "http": request("GET", "/ui", "", basic("guessed", "guess")),
-        "resp": command("AUTH", "guessed", "guess"),
-        "memcached": text_login("guessed", "guess"),
-    }
-    env.set_user("guessed", [])
-    waited = []
-    for number, port in enumerate([*guesses] * 4):
-        started = env.stage.scheduler.now
-        WorldConnection(env, port, "n2", f"10.1.0.{number}").exchange(guesses[port])
-        waited.append(env.stage.scheduler.now - started > 0.3)
-    assert waited == [False] * FREE_ATTEMPTS + [True] * 2
 
 
 # -- key prefixes

@@ -6,7 +6,6 @@ The commands, paths and opcodes are taken from the server's own tables.
 from __future__ import annotations
 
 import tracemalloc
-from itertools import pairwise
 
 import pytest
 from structlog.testing import capture_logs
@@ -15,7 +14,6 @@ from jepsen_like.simulation.cluster import HTTP_PORT, RESP_PORT, SECRET
 from raftcache.compat.memcached.connection import COMMANDS
 from raftcache.compat.memcached.parser import FRAME
 from raftcache.compat.redis.server.dispatch import TABLE
-from raftcache.server.acl.throttle import FREE_ATTEMPTS, MAX_DELAY_S
 from raftcache.server.http.endpoint import ENDPOINTS
 from tests.support.resp.wire import command
 from tests.support.server.node import (
@@ -91,16 +89,12 @@ def test_unauthenticated_requests_are_all_rejected(port: int) -> None:
     server = node(False)
     assert server.ports.keys() == CALLS.keys(), "the test must cover all client ports"
     server.batches.clear()
-    calls = [*CALLS[port].items()]
-    for start in range(0, len(calls), FREE_ATTEMPTS):  # several clients share each wait
-        chunk = calls[start : start + FREE_ATTEMPTS]
-        clients = {name: server.connect(port, call) for name, call in chunk}
-        server.wait(MAX_DELAY_S)
-        for name, client in clients.items():
-            assert VALUE not in client.data, name
-            if name not in NO_AUTH_REQUIRED:
-                assert any(error in client.data for error in AUTH_ERRORS[port]), (name, client.data)
-            client.disconnect()
+    for name, call in CALLS[port].items():
+        client = server.connect(port, call)
+        assert VALUE not in client.data, name
+        if name not in NO_AUTH_REQUIRED:
+            assert any(error in client.data for error in AUTH_ERRORS[port]), (name, client.data)
+        client.disconnect()
     assert server.batches == []
 
 
@@ -118,27 +112,11 @@ GUESSES = {
 """A failed attempt for each authentication method."""
 
 
-@pytest.mark.parametrize(
-    ("first_method", "second_method"), [*pairwise([*GUESSES, next(iter(GUESSES))])]
-)
-def test_replies_are_delayed_after_ten_failed_attempts(
-    first_method: str, second_method: str
-) -> None:
-    """The limit applies across authentication methods and connections."""
-    server = ServedNode(password=PASSWORD.decode())
-    for _ in range(FREE_ATTEMPTS):
-        port, guess = GUESSES[first_method]
-        assert server.connect(port, guess).data, "the reply must be immediate"
-    port, guess = GUESSES[second_method]
-    delayed = server.connect(port, guess)
-    server.wait(0.5)
-    assert not delayed.data
-    server.wait(MAX_DELAY_S)
-    assert delayed.data
-    port = RESP_PORT
-    assert VALUE in server.connect(port, READ[port](VALID_CREDENTIALS[port])).data, (
-        "a correct password is not delayed"
-    )
+@pytest.mark.parametrize("method", GUESSES)
+def test_wrong_passwords_are_rejected_at_once_and_lock_nobody_out(method: str) -> None:
+    server, (port, guess) = ServedNode(password=PASSWORD.decode()), GUESSES[method]
+    assert all(server.connect(port, guess).data for _ in range(30))
+    assert VALUE in server.exchange(port, READ[port](VALID_CREDENTIALS[port]))
 
 
 LARGE_LENGTH = 60_000

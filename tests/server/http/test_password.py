@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import base64
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -10,7 +9,6 @@ from pathlib import Path
 import pytest
 
 from raftcache.server.acl import Access
-from raftcache.server.acl.throttle import FREE_ATTEMPTS
 from tests.support.http.fake_service import FakeService
 from tests.support.http.openapi import fuzz
 from tests.support.http.server import SMALL, RecordedMetrics, RunningServer, http_server, listening
@@ -71,24 +69,17 @@ async def test_authentication_conforms_to_openapi_document(
     assert ("other", 401) in observed.requests, "the fuzzer must also try without credentials"
 
 
-async def test_correct_password_is_not_delayed_by_throttling(
-    service: FakeService, observed: RecordedMetrics
+async def test_unauthenticated_connection_outlasts_one_public_request(
+    secured: RunningServer,
 ) -> None:
-    access = Access("sesame")
-    async with listening(http_server(service, SMALL, observed, access)) as port:
-        node = RunningServer(service, port, observed)
-        for _ in range(FREE_ATTEMPTS * 2):
-            access.record_failure("http", "127.0.0.1", service.now())
-        credentials = basic("default:open")
-        guess = asyncio.create_task(node.send("GET", "/v1/keys/a", Authorization=credentials))
-        assert (await node.send("GET", "/v1/keys/a")).code == 401
-        assert (await node.send("GET", "/ui", Authorization=basic("default:sesame"))).code == 200
-        assert not guess.done()
-        assert (await guess).code == 401
+    wire = await secured.connect()
+    for expected in None, "close":
+        wire.send(request("GET", "/healthz", None, {}))
+        assert (await wire.read_response()).headers.get("connection") == expected
+    wire.close()
 
 
-async def test_unauthenticated_connection_closes_after_one_response(secured: RunningServer) -> None:
-    """Otherwise an unauthenticated client could hold a slot by polling public endpoints."""
+async def test_unauthenticated_connection_closes_after_rejection(secured: RunningServer) -> None:
     for credentials, stays_open in (({}, False), ({"Authorization": basic(VALID[0])}, True)):
         wire = await secured.connect()
         wire.send(request("GET", "/v1/keys/a", None, credentials))

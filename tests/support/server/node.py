@@ -18,7 +18,6 @@ from jepsen_like.simulation.cluster import (
 )
 from raftcache.cache.ops import Set
 from raftcache.cluster.batches import Batch
-from raftcache.server.acl.throttle import MAX_DELAY_S
 from tests.support.cluster.stage import Stage
 from tests.support.resp.wire import command
 from tests.support.server.transport import Transport
@@ -99,7 +98,7 @@ class ServedNode:
     def exchange(self, port: int, *chunks: bytes) -> bytes:
         """Send ``chunks`` on a new connection and return the data received."""
         client = self.connect(port, *chunks)
-        self.wait(MAX_DELAY_S)  # replies to failed authentication may be delayed
+        self.wait(5)  # the default timeout of a request
         client.disconnect()
         return client.data
 

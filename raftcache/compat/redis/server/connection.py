@@ -53,7 +53,6 @@ from raftcache.compat.redis.server.commands.admin.slowlog import SlowLog
 from raftcache.compat.redis.server.commands.after_commit import PublishingPlan
 from raftcache.compat.redis.server.commands.pubsub import publish_messages, subscriptions_allowed
 from raftcache.compat.redis.server.commands.transactions import atomic_steps
-from raftcache.compat.redis.server.dispatch import delayed_error
 from raftcache.compat.redis.server.dispatch import plan as plan_of
 from raftcache.compat.redis.server.parser import Parser
 from raftcache.compat.redis.server.plans import (
@@ -75,7 +74,6 @@ from raftcache.compat.redis.server.replies import (
     QUEUED,
     TOO_MANY_CLIENTS,
     Confirmations,
-    DelayedError,
     ProtocolError,
     RedisError,
     Rendered,
@@ -640,8 +638,6 @@ class Connection(ClientConnection):
             step = steps.send(results)  # type: ignore[arg-type]  # ``None`` begins it
         except StopIteration as end:
             value = end.value
-        except DelayedError as exc:
-            value = delayed_error(exc)
         except RedisError as exc:
             value = error(str(exc))
         except Exception:
@@ -732,9 +728,6 @@ class Connection(ClientConnection):
             step = steps.send(results)  # type: ignore[arg-type]  # ``None`` begins it
         except StopIteration as end:
             self._run_exclusive(session, end.value)
-            return
-        except DelayedError as exc:
-            self._step(session, delayed_error(exc), None)
             return
         except RedisError as exc:
             self._finish_exclusive(error(str(exc)))

@@ -34,7 +34,6 @@ from raftcache.compat.redis.server.replies import (
     QUEUED,
     TOO_MANY_CLIENTS,
     UNAVAILABLE,
-    DelayedError,
     RedisError,
     checked,
     error,
@@ -126,8 +125,6 @@ def plan(
         if command.cross_group:
             planned = plan_standalone(session, args, planned)
         return command, across_groups(session, planned)
-    except DelayedError as exc:
-        return command, delayed_error(exc)
     except RedisError as exc:
         return command, error(str(exc))
     except Exception:
@@ -215,12 +212,6 @@ def _plan_after_cluster_version(session: Session, args: list[bytes]) -> Steps:
         session.dirty = session.queue is not None
         return error(UNAVAILABLE)
     return plan(session, args)[1]
-
-
-def delayed_error(exc: DelayedError) -> Steps:
-    """Wait ``exc.wait_s`` seconds, then return ``exc`` as an error reply."""
-    yield exc.wait_s
-    return error(str(exc))
 
 
 def _enqueue(session: Session, command: CommandSpec, args: list[bytes]) -> bytes:

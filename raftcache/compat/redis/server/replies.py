@@ -47,14 +47,6 @@ Reply = bytes | str | int | None | list["Reply"] | dict[str, "Reply"]
 """A reply as a Python value, for ``encode``: bulk strings, integers, null, arrays and maps."""
 
 
-class DelayedError(RedisError):
-    """An error that delays its reply, and the connection's later ones, by ``wait_s``."""
-
-    def __init__(self, text: str, wait_s: float) -> None:
-        super().__init__(text)
-        self.wait_s = wait_s
-
-
 class ProtocolError(RedisError):
     """An error that closes the connection, because the remaining input cannot be parsed."""
 

@@ -71,7 +71,7 @@ class HttpConnection(ClientConnection):
         """Called if the client closes its side of the connection while a request is in flight."""
         self._last_address = "unknown"
         """The client's address, saved when the connection is lost."""
-        self._close_after_request = False
+        self._close_after_request = self._has_responded = False
         self._charged_bytes = 0
 
     # -- authentication
@@ -254,7 +254,9 @@ class HttpConnection(ClientConnection):
         # A client that did not receive 100 Continue may omit the body, so the start of the next
         # request is unknown.
         body_pending = not handler.complete and handler.expectation is not None
-        return self.authenticated and not (
+        # A client may check the cluster with one public request before it sends credentials.
+        may_log_in = handler.status == 200 and not self._has_responded
+        return (self.authenticated or may_log_in) and not (
             body_pending
             or self._close_after_request
             or self._single_request
@@ -266,7 +268,7 @@ class HttpConnection(ClientConnection):
         """Queue the unsent ``output`` of the current response, and start the next request."""
         handler = self._handler
         assert handler is not None
-        self._charged_bytes = 0
+        self._charged_bytes, self._has_responded = 0, True
         # A stream may have begun before the node started to drain.
         self._close_after_request |= not keep_alive or self.server.draining
         if status not in _TIMEOUT_STATUSES and not self._timed_out(handler):

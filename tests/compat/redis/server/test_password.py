@@ -2,15 +2,10 @@
 
 from __future__ import annotations
 
-import asyncio
-import time
-
 import pytest
 
-from raftcache.compat.redis.server.commands.admin.slowlog import SlowLog
 from raftcache.compat.redis.server.parser import split_inline
 from raftcache.server.acl import Access
-from raftcache.server.acl.throttle import ATTEMPT_INTERVAL_S, FREE_ATTEMPTS
 from tests.support.resp.comparison import replies_match
 from tests.support.resp.server import Served
 from tests.support.resp.wire import Wire, command
@@ -88,25 +83,3 @@ async def test_command_pipelined_after_auth_is_accepted(protected: Served) -> No
     wire = await protected.connect()
     wire.writer.write(command("AUTH", PASSWORD) + command("SET", "a", b"x" * 90_000))
     assert [await wire.reply(), await wire.reply()] == [b"+OK\r\n", b"+OK\r\n"]
-
-
-async def test_auth_throttling_delay_is_excluded_from_slow_log(protected: Served) -> None:
-    guesser, started = await protected.connect(), time.monotonic()
-    replies = await guesser.pipeline(*[("AUTH", "wrong")] * (FREE_ATTEMPTS + 1))
-    assert all(reply.startswith(b"-WRONGPASS") for reply in replies)
-    assert time.monotonic() - started > 0.9 * ATTEMPT_INTERVAL_S
-    slow = protected.server.backend.shared(SlowLog).entries
-    assert all(entry.microseconds < 0.9e6 * ATTEMPT_INTERVAL_S for entry in slow)
-
-
-async def test_correct_password_is_not_throttled(protected: Served) -> None:
-    guesser, client = await protected.connect(), await protected.connect()
-    for _ in range(FREE_ATTEMPTS * 2):
-        protected.server.context.access.record_failure(
-            "resp", "127.0.0.1", protected.server.backend.now()
-        )
-    guess = asyncio.create_task(guesser.call("AUTH", "wrong"))
-    assert await client.call("PING") == b"-NOAUTH Authentication required.\r\n"
-    assert await client.call("AUTH", PASSWORD) == b"+OK\r\n"
-    assert not guess.done()
-    guess.cancel()

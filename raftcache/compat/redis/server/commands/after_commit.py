@@ -18,7 +18,7 @@ from raftcache.compat.redis.commands.rendering import REVOKED_ERROR
 from raftcache.compat.redis.scripting.outcomes import Outcome, complete_outcomes
 from raftcache.compat.redis.server.commands.pubsub import publish_messages
 from raftcache.compat.redis.server.plans import ChainedPlan, OpsPlan, Plan, Steps
-from raftcache.compat.redis.server.replies import DelayedError, RedisError, Rendered, error, integer
+from raftcache.compat.redis.server.replies import RedisError, Rendered, error, integer
 from raftcache.compat.redis.server.session import Session
 
 _REVOKED: Final = error(REVOKED_ERROR)
@@ -123,7 +123,5 @@ def _reply_of(steps: Steps) -> Generator[Any, Sequence[Result], bytes]:
             reply = yield from reply
     except RedisError as exc:
         reply = error(str(exc))
-        if isinstance(exc, DelayedError):
-            yield exc.wait_s
     assert isinstance(reply, bytes)
     return reply

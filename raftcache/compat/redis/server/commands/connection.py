@@ -38,7 +38,6 @@ from raftcache.compat.redis.server.replies import (
     OK,
     REDIS_VERSION,
     ZERO,
-    DelayedError,
     RedisError,
     array,
     bulk,
@@ -169,7 +168,8 @@ def _log_in(
             return on_success()
         if outcome is not LoginFailure.INVALID_CREDENTIALS:
             raise RedisError(_AUTH_BUSY if outcome is LoginFailure.BUSY else _ACLS_STALE)
-        raise DelayedError(_WRONG_PASSWORD, connection.record_auth_failure(name, describe(session)))
+        connection.record_auth_failure(name, describe(session))
+        raise RedisError(_WRONG_PASSWORD)
 
     def verify_password() -> Steps:
         outcomes: list[User | LoginFailure] = []

@@ -72,7 +72,6 @@ from raftcache.compat.redis.server.replies import (
     NULL_ARRAY,
     OK,
     OUT_OF_MEMORY,
-    DelayedError,
     RedisError,
     Rendered,
     array,
@@ -652,7 +651,7 @@ def _plan_queued_command(
 ) -> bytes | OpsPlan | PendingPlan:
     """Plan one command of a transaction, or postpone it with ``after``.
 
-    ``LimitError`` and ``DelayedError`` abort the transaction. Other errors become the reply.
+    ``LimitError`` aborts the transaction. Other errors become the reply.
     """
     if command.name in KEYSPACE_COMMANDS:
         return plan_keyspace_command(session, arguments)
@@ -662,8 +661,6 @@ def _plan_queued_command(
     except LimitError:
         raise
     except RedisError as exc:
-        if isinstance(exc, DelayedError) and exc.wait_s:
-            raise DelayedError(exec_abort_error(exc), exc.wait_s) from None
         return error(str(exc))
     finally:
         session.in_transaction = False
