@@ -8,6 +8,7 @@ import inspect
 import socket
 import threading
 import weakref
+from collections import OrderedDict
 from collections.abc import Callable, Coroutine, Hashable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
@@ -20,6 +21,46 @@ RECHECK_INTERVAL_S: Final = 0.5
 """Longest wait that an interruption can leave without a wakeup."""
 MAX_WAITING_THREADS: Final = 1024
 """Limits the sockets for which a client can wait at once if the loop lacks ``add_reader``."""
+BACKLOG_S: Final = 0.25
+"""Wait of the oldest request from which every other free slot goes to the newest one.
+
+New requests then do not wait for the backlog of a surge (Maurer, "Fail at Scale", 2015).
+"""
+
+
+class _Ticket:
+    wakeup: asyncio.Future[bool] | None = None
+
+
+class _Slots:
+    """The request slots of a loop.
+
+    Tickets are referenced weakly, so a slot is not lost if an exception from a signal handler
+    prevents its release.
+    """
+
+    def __init__(self, limit: int) -> None:
+        self.limit, self._took_newest = limit, False
+        self.held: set[weakref.ref[_Ticket]] = set()
+        self.waiting = OrderedDict[weakref.ref[_Ticket], float]()
+
+    def release(self, ticket: _Ticket) -> None:
+        self.held.discard(place := weakref.ref(ticket))
+        if self.waiting:
+            self.waiting.pop(place, None)
+            self.assign()
+
+    def assign(self) -> None:
+        waiting = self.waiting
+        while waiting and len(self.held) < self.limit:
+            oldest, newest = next(iter(waiting)), next(reversed(waiting))
+            has_backlog = waiting[newest] - waiting[oldest] > BACKLOG_S
+            self._took_newest = has_backlog and not self._took_newest
+            place = newest if self._took_newest else oldest
+            if (ticket := place()) is not None:
+                self.held.add(place)
+                _wake(ticket.wakeup)
+            del waiting[place]
 
 
 class AsyncioDriver(System):
@@ -66,34 +107,29 @@ class AsyncioDriver(System):
     async def admit(self, timeout: float) -> Callable[[], None] | None:
         loop, thread = asyncio.get_running_loop(), self._thread
         if getattr(thread, "loop", None) is not loop:
-            thread.queue, thread.loop = [], loop
-        # The first requests in the queue have the slots. Unlike with a semaphore, a slot is not
-        # lost if an exception from a signal handler prevents its release.
-        queue: list[weakref.ref[asyncio.Future[bool]]] = thread.queue
-        admitted, limit = loop.create_future(), self._max_requests
-
-        def release() -> None:
-            queue.remove(weakref.ref(admitted))
-            if len(queue) >= limit and (successor := queue[limit - 1]()) is not None:
-                _wake(successor)
-
-        if len(queue) >= limit and not timeout:
-            return None
-        queue.append(place := weakref.ref(admitted))
-        if len(queue) <= limit:
+            thread.slots, thread.loop = _Slots(self._max_requests), loop
+        slots: _Slots = thread.slots
+        place = weakref.ref(ticket := _Ticket(), slots.held.discard)
+        release = partial(slots.release, ticket)
+        if len(slots.held) < slots.limit:
+            slots.held.add(place)
             return release
-        deadline = loop.time() + timeout
+        if not timeout:
+            return None
         try:
-            while (remaining := deadline - loop.time()) > 0:
-                queue[:limit] = [each for each in queue[:limit] if each() is not None]
-                if place not in queue[:limit]:
-                    await asyncio.wait([admitted], timeout=min(remaining, RECHECK_INTERVAL_S))
-                if admitted.done() or place in queue[:limit]:
-                    return release
+            slots.waiting[place] = since = loop.time()
+            while place not in slots.held and (remaining := since + timeout - loop.time()) > 0:
+                ticket.wakeup = loop.create_future()
+                timer = loop.call_later(min(remaining, RECHECK_INTERVAL_S), _wake, ticket.wakeup)
+                await ticket.wakeup
+                timer.cancel()
+                slots.assign()
+            if place in slots.held:
+                return release
         except BaseException:
             release()
             raise
-        queue.remove(place)
+        release()
         return None
 
     def event(self) -> Event:
@@ -154,6 +190,6 @@ class AsyncioDriver(System):
         return asyncio.get_running_loop()
 
 
-def _wake(future: asyncio.Future[bool], is_ready: bool = False) -> None:
-    if not future.done():
+def _wake(future: asyncio.Future[bool] | None, is_ready: bool = False) -> None:
+    if future is not None and not future.done():
         future.set_result(is_ready)

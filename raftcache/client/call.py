@@ -1,8 +1,12 @@
 """The attempts of one request: failover, hedging and outages.
 
-An attempt is never abandoned before the deadline. The next one starts when the latest has failed,
-or when no data has moved for a while, and the first final response wins (hedged requests, in Dean
-and Barroso, "The Tail at Scale", 2013).
+A sent attempt is never abandoned before the deadline. The next one starts when the latest has
+failed, or when no data has moved for a while, and the first final response wins (hedged requests,
+in Dean and Barroso, "The Tail at Scale", 2013).
+
+Further attempts draw on the client's *retry budget*, as in gRPC's retry throttling (gRFC A6). One
+that succeeds earns two more, so all calls soon leave a failed node, while an overloaded cluster
+receives few duplicates.
 
 A timeout does not show whether the request or the cluster is at fault. After half of its timeout, a
 call therefore *probes* every node with ``GET /healthz``. If the call then fails, and either no node
@@ -20,7 +24,7 @@ from __future__ import annotations
 
 import math
 from functools import partial
-from typing import Final
+from typing import Final, cast
 
 from raftcache.client.connection import AttemptError, Connection, Node, Response, describe
 from raftcache.client.drivers import Driver, backoff_s, propagate_interruption
@@ -46,8 +50,9 @@ PROBE_WAIT_S: Final = 0.2
 """Silence after which a read stops waiting for its probes in an outage. Writes wait twice that."""
 PROBE_INTERVAL_S: Final = 1.0
 """Time after such a wait during which reads send no new probes to silent nodes."""
-SHARING_S: Final = 1.0
-"""Time after the response to a follow-up during which calls avoid opening connections."""
+MIN_POLL_INTERVAL_S: Final = 0.005
+ADOPTION_WAIT_S: Final = 10.0
+"""Duration of an outage after which silent nodes no longer keep a client from another cluster."""
 ELECTION_WAIT_S: Final = 2.0
 """Time after the return of a node or a group during which calls retry despite an outage."""
 
@@ -63,17 +68,22 @@ class Call:
         self.deadline = self.started_at + self._timeout + request.wait
         self.last_start = self.deadline - request.wait - min(HEDGE_AFTER_S / 4, self._timeout / 10)
         """A later attempt would only leave the request in doubt. Nodes also time out then."""
+        self.send_by = self.deadline - self._timeout / 2
+        """A call that is still waiting for a slot or a connection then fails as not applied."""
         self._attempts: list[Subtask] = []
         self._count = 0
         self._latest: Subtask | None = None
         self._progress_at, self._delay = self.started_at, 0.0
         """The next attempt is due ``_delay`` after the last start, failure or transfer of data."""
-        self._probe_all_at = self.deadline - self._timeout / 2
+        self._probe_all_at = self.send_by
         self._probes: list[Subtask] = []
         self._probed: set[Node] = set()
         self._inherited: list[Subtask] = []
         """Probes of earlier calls that this call does not wait for."""
         self._failures: dict[Node, AttemptError] = {}
+        self._lost: set[Node] = set()
+        """Nodes that this call has found to be failed, and not just silent."""
+        self._needs_budget = False
         self._lacks_group = False
         """Whether a node has returned ``unavailable``."""
         self._rejection = ""
@@ -105,34 +115,78 @@ class Call:
         is_known = self._lacks_group and self.started_at < self._pool.group_outage_until
         return (is_known or self._pool.outage_since is not None) and not self._request.is_essential
 
+    @property
+    def _tries_once(self) -> bool:
+        election_ends_at = self._pool.node_returned_at + ELECTION_WAIT_S
+        return self._fails_fast and self._driver.monotonic() >= election_ends_at
+
     def _schedule(self, now: float) -> float | None:
         """Start what is due. Return when more is due, or None if the call has failed."""
-        request = self._request
+        pool, request = self._pool, self._request
         if request.sent_on is not None:
             self._start(request.sent_on.node)
             return now
+        is_lost = self._lost.issuperset(pool.nodes)
+        if is_lost and (self._count >= FIRST_CONTACT_ROUNDS or self._fails_fast):
+            pool.adopt_other_cluster()
         can_retry = self._can_retry(now)
         if not (can_retry or self._attempts):
             return None
-        self._start_probes(now)
+        lacks_probes = not self._start_probes(now)
         wake_at = min(self.deadline, self._probe_all_at)
         if not can_retry:
             return wake_at
-        if not self._candidates():
+        if not (candidates := self._candidates()):
             if self._attempts:
                 return wake_at
             # A rare caller waits longer, or else a distant node could never respond in time.
             idle_s = self.started_at - self._process.probed_at
             wait_s = PROBE_WAIT_S * (1 if request.retry is Retry.READ else 2)
             until = self._progress_at + max(wait_s, min(idle_s / 10, HEDGE_AFTER_S))
-            return min(wake_at, until) if self._awaits_probes and now < until else None
-        if now >= self._progress_at + self._delay:
-            if self._latest is not None:
-                self._pool.demote(self._latest.node)
+            if now >= until or not (lacks_probes or self._awaits_probes):
+                return None
+            return min(wake_at, until, self._poll_at(now) if lacks_probes else until)
+        if now < self._due_at:
+            return min(wake_at, self._due_at)
+        latest = self._latest and self._latest.node
+        if latest and latest.responded_at < self._progress_at + self._delay / 2:
+            self._latest = None
+            pool.demote(latest)
+            candidates = self._candidates() or candidates
+        node = next((each for each in candidates if each is not latest), candidates[0])
+        if self._may_start(node, now):
             self._progress_at = now
-            for node in self._candidates()[:1]:
-                self._start(node)
-        return min(wake_at, self._progress_at + self._delay)
+            self._start(node)
+            return min(wake_at, self._due_at)
+        if now >= self.send_by and not self._count:
+            raise request.failure("All connections are busy waiting for the cluster.")
+        if self._needs_budget and self._tries_once and not self._attempts:
+            return None
+        return min(wake_at, self._poll_at(now))
+
+    @property
+    def _due_at(self) -> float:
+        """When the next attempt is due. A node's current latency does not count as silence."""
+        latency_s = 0.0
+        if self._latest is not None and not self._request.renewer:
+            node = self._latest.node
+            latency_s = max(0.0, node.latency_s - max(0.0, self.started_at - node.responded_at))
+        return self._progress_at + self._delay + min(latency_s, self._timeout / 2)
+
+    def _poll_at(self, now: float) -> float:
+        """Calls poll for connections and budget, because they may run in different threads."""
+        interval_s = max(MIN_POLL_INTERVAL_S, 2 * (now - self._due_at))
+        return now + backoff_s(self._driver, 10, min(interval_s, MAX_RETRY_INTERVAL_S))
+
+    def _may_start(self, node: Node, now: float) -> bool:
+        pool, request, process = self._pool, self._request, self._process
+        if request.is_essential or request.is_follow_up:
+            return True
+        shares_until = self.started_at + min(HEDGE_AFTER_S, self._timeout / 4) / 4
+        is_sharing = now < min(process.follow_up_until, shares_until) and not self._fails_fast
+        if not process.idle.get(node.url) and (is_sharing or not pool.may_connect(node)):
+            return False
+        return not self._needs_budget or pool.spend_retries(1)
 
     def _can_retry(self, now: float) -> bool:
         request, nodes = self._request, self._pool.nodes
@@ -144,19 +198,23 @@ class Call:
         if request.in_doubt and (self._rejection or request.retry is Retry.NEVER):
             return False
         if self._count >= FIRST_CONTACT_ROUNDS * len(nodes) and not request.in_doubt:
-            known = any(x.reached or not x.failure or x.failure.was_sent for x in nodes)
+            waits = request.retry is not Retry.NEVER  # for a node that starts behind a proxy
+            known = any(x.reached or not x.failure or (waits and x.failure.was_sent) for x in nodes)
             if not known or self._is_misconfigured():
                 return False
         return now < self.last_start
 
     def _candidates(self) -> tuple[Node, ...]:
         """Return the nodes that may receive the next attempt, in order of preference."""
-        responding = tuple(node for node in self._pool.nodes if not node.failure)
+        pool, request = self._pool, self._request
+        responding = tuple(node for node in pool.nodes if not node.failure)
         if not self._fails_fast:
-            if not self._count and (routed := self._request.node) and routed in responding:
-                return (routed,)
-            return responding if responding and not self._count else self._pool.nodes
-        if self._driver.monotonic() < self._pool.node_returned_at + ELECTION_WAIT_S:
+            if self._count or not responding:
+                return pool.nodes
+            is_routed = not (request.is_follow_up or request.is_essential)
+            routed = pool.route(request) if is_routed else request.node
+            return (routed,) if routed and routed in responding else responding
+        if not self._tries_once:
             return responding
         tried = [node for node, failure in self._failures.items() if failure.problem]
         return tuple(node for node in responding if node not in tried)
@@ -165,7 +223,9 @@ class Call:
         request = self._request
         self._latest = Subtask(self._driver, node, self._attempt)
         self._attempts.append(self._latest)
+        self._lost.discard(node)
         self._count += 1
+        self._needs_budget = not request.wait
         surplus = max(0, len(self._attempts) - min(2, len(self._pool.nodes)))
         self._delay = min(HEDGE_AFTER_S, self._timeout / 4) * HEDGE_GROWTH**surplus
         if request.retry is not Retry.NEVER:
@@ -176,8 +236,14 @@ class Call:
         """Advance all attempts and probes, and return the first final response."""
         request, pool = self._request, self._pool
         for attempt in self._attempts[:]:
+            was_unsent = not request.doubts
             try:
                 if response := attempt.step():
+                    first = self._attempts[0]
+                    if attempt is not first or self._failures:
+                        pool.spend_retries(-2)
+                    if first.node is not attempt.node:
+                        pool.demote(first.node)
                     return attempt.node, response
             except RejectedError as rejection:
                 self._attempts.remove(attempt)
@@ -185,22 +251,28 @@ class Call:
             except AttemptError as failure:
                 self._attempts.remove(attempt)
                 self._record(attempt.node, failure)
-                if attempt is self._latest:
-                    pool.demote(attempt.node)
+                if attempt is self._latest or not self._attempts:
+                    if not (failure.is_timeout and self._has_responded(attempt.node)):
+                        pool.demote(attempt.node)
                     self._latest, self._progress_at, self._delay = None, pool.monotonic(), 0
+                    is_failover = self._count < len(pool.nodes) and not failure.problem
+                    self._needs_budget = failure.was_sent and not is_failover
                     if self._count >= len(pool.nodes):
                         limit = min(MAX_RETRY_INTERVAL_S, self._timeout / 20)
                         self._delay = backoff_s(self._driver, self._count, limit)
-            if request.retry is Retry.NEVER and request.in_doubt:
+            if was_unsent and request.doubts:
                 for unsent in [each for each in self._attempts if each is not attempt]:
                     self._attempts.remove(unsent)
                     unsent.close()
-                self._latest = attempt
+                self._latest = attempt if self._attempts else None
                 break
         for probe in self._probes[:]:
             try:
-                if not probe.step():
+                if not (response := probe.step()):
                     continue
+                if response.status < 500 or not response.error().problem:
+                    pool.check_cluster(probe.node, response)
+                pool.put_idle(self._process, cast(Connection, response.stream))
                 previous, probe.node.failure = probe.node.failure, None
                 if previous and (
                     previous.is_timeout or (probe.node.reached and not previous.was_sent)
@@ -208,10 +280,19 @@ class Call:
                     pool.node_returned_at = pool.monotonic()
             except AttemptError as failure:
                 probe.node.failure = failure.detached()
+                if probe.node in self._probed and not failure.is_timeout:
+                    self._lost.add(probe.node)
             self._probes.remove(probe)
         return None
 
+    def _has_responded(self, node: Node) -> bool:
+        """Whether ``node`` has recently served another call, and so is at worst slow."""
+        return node.responded_at > max(self.started_at, self._pool.monotonic() - self._timeout / 2)
+
     def _record(self, node: Node, failure: AttemptError) -> None:
+        is_lasting = not failure.was_sent or node in self._failures  # not just one lost connection
+        if is_lasting and not (failure.is_timeout or self._has_responded(node)):
+            self._lost.add(node)
         failure = failure.detached()
         self._lacks_group |= failure.problem == "unavailable"
         if failure.is_timeout and self._driver.monotonic() >= self.deadline:
@@ -222,22 +303,28 @@ class Call:
 
     # -- outages
 
-    def _start_probes(self, now: float) -> None:
-        process, nodes, due = self._process, self._pool.nodes, []
+    def _start_probes(self, now: float) -> bool:
+        """Return whether all probes that are due have been started."""
+        pool, process, nodes, due = self._pool, self._process, self._pool.nodes, []
         if self._fails_fast:
             is_recent = now < process.probed_at + PROBE_INTERVAL_S
             skips_silent = is_recent and self._request.retry is Retry.READ
             due = [x for x in nodes if (f := x.failure) and not (f.is_timeout and skips_silent)]
         if now >= self._probe_all_at:
             self._probe_all_at = math.inf
-            if self._timeout >= self._pool.timeout and now >= process.may_probe_all_at:
-                due, process.may_probe_all_at = list(nodes), now + self._pool.timeout / 10
+            is_suspect = self._lacks_group or not any(map(self._has_responded, nodes))
+            if self._timeout >= pool.timeout and self._count:
+                if is_suspect and now >= process.may_probe_all_at:
+                    due, process.may_probe_all_at = list(nodes), now + pool.timeout / 2
+                self._probed.update(filter(self._has_responded, nodes))
         for node in due:
-            if node not in self._probed:
+            if node not in self._probed and (pool.may_connect(node) or not node.failure):
                 self._probed.add(node)
-                self._pool.update_credentials(node)
-                probe = partial(probe_node, deadline=self.deadline + self._pool.timeout)
+                pool.update_credentials(node)
+                deadline = self.deadline + pool.timeout
+                probe = partial(probe_node, deadline=deadline, pool_timeout=pool.timeout)
                 self._probes.append(Subtask(self._driver, node, probe))
+        return self._probed.issuperset(due)
 
     async def _inherit_probes(self) -> None:
         for node in self._pool.nodes:
@@ -254,7 +341,7 @@ class Call:
         """Whether no node is usable, and TLS was rejected at a URL that the application gave."""
         failures = [(node, node.failure) for node in self._pool.nodes]
         return all(failure for _, failure in failures) and any(
-            failure and failure.is_tls_failure and not node.cluster_id for node, failure in failures
+            failure and failure.is_tls_failure and node.is_seed for node, failure in failures
         )
 
     def _give_up(self) -> Error:
@@ -266,7 +353,7 @@ class Call:
         if self._awaits_probes:
             self._process.probed_at = now
         for probe in self._probes[:]:
-            if has_timed_out or probe.node.failure:
+            if probe.node.failure or (has_timed_out and not self._has_responded(probe.node)):
                 probe.node.failure = AttemptError("no response: timed out", is_timeout=True)
                 if self._process.probes.get(probe.node.url) is None:
                     self._probes.remove(probe)
@@ -288,6 +375,9 @@ class Call:
             pool.begin_outage(reason)
         if self._lacks_group and (is_conclusive or self._fails_fast):
             pool.extend_group_outage(reason)
+        since = pool.outage_since
+        if since is not None and now > since + ADOPTION_WAIT_S and self._probed >= down.keys():
+            pool.adopt_other_cluster()
         return request.failure(reason, Unavailable if connected else Unreachable)
 
     # -- attempts
@@ -297,6 +387,7 @@ class Call:
         pool, request = self._pool, self._request
         while True:
             head, has_timeout = node.head, request.accepts_timeout
+            sent_at = self.started_at if request.sent_on else driver.monotonic()
             response = await self._exchange(driver, node)
             time_us = response.accepted_time_us(is_batch=request.is_batch) if request.session else 0
             if time_us:
@@ -316,6 +407,9 @@ class Call:
                     raise AttemptError("the write's date was rejected", problem="time-rejected")
             else:
                 request.check_final(response)
+                node.responded_at = driver.monotonic()
+                if not (request.wait or request.retry is Retry.NEVER):
+                    node.latency_s = node.responded_at - sent_at
                 return response
 
     async def _exchange(self, driver: Driver, node: Node) -> Response:
@@ -341,8 +435,9 @@ class Call:
             response = await connection.receive(driver, deadline, stream=request.is_stream)
         except OSError as error:
             connection.close()
-            self._process.idle.pop(node.url, None)  # the others have probably failed too
             failure = describe(error, node, connected=True)
+            if not (failure.is_timeout and self._has_responded(node)):
+                self._process.idle.pop(node.url, None)  # the others have probably failed too
             if not (is_complete and failure.was_sent):
                 request.resolve_doubt()
             raise failure.detached() from None  # raising a local variable creates a cycle
@@ -351,8 +446,6 @@ class Call:
             raise
         if response.stream is None:
             connection.reusable &= is_complete
-            if request.is_follow_up and connection.reusable:
-                self._process.shares_until = driver.monotonic() + SHARING_S
             pool.put_idle(self._process, connection, request.renewer)
         return response
 
@@ -372,7 +465,6 @@ class Call:
             and len(pool.nodes) > 1
             and len(self._attempts) == 1  # otherwise, the cause of the silence may be latency
             and driver.monotonic() - connection.used_at > CHECK_AFTER_S
-            and (connection.used_at or node.tls is None)  # a handshake is as good as a check
         ):
             await get(driver, connection, node, b"/healthz", self.deadline)
         else:

@@ -8,6 +8,7 @@ request was sent.
 from __future__ import annotations
 
 import errno
+import math
 import os
 import socket
 from functools import partial
@@ -45,6 +46,7 @@ class AttemptError(Exception):
         was_sent: Whether the node may have received the request.
         is_tls_failure: Whether one side rejected the other's certificate or protocol.
         problem: The problem type, if a node has responded.
+        other_cluster: The digest of the cluster ID, if a node of another cluster has responded.
     """
 
     def __init__(
@@ -55,10 +57,11 @@ class AttemptError(Exception):
         is_tls_failure: bool = False,
         is_timeout: bool = False,
         problem: str = "",
+        other_cluster: bytes = b"",
     ) -> None:
         super().__init__(reason)
         self.was_sent, self.is_tls_failure = was_sent, is_tls_failure
-        self.is_timeout, self.problem = is_timeout, problem
+        self.is_timeout, self.problem, self.other_cluster = is_timeout, problem, other_cluster
 
     def detached(self) -> AttemptError:
         """Return a copy without the traceback, which would keep the client alive."""
@@ -66,12 +69,12 @@ class AttemptError(Exception):
 
 
 class Node:
-    """A node or a load balancer. ``cluster_id`` is set only for a discovered member."""
+    """A node or a load balancer. The URL of a *seed* comes from the application."""
 
     def __init__(
-        self, url: str, authorization: bytes, tls: ssl.SSLContext | None, cluster_id: str = ""
+        self, url: str, authorization: bytes, tls: ssl.SSLContext | None, is_seed: bool = True
     ) -> None:
-        self.url, self.cluster_id = url, cluster_id
+        self.url, self.is_seed = url, is_seed
         self.path = url.removeprefix("unix:") if url.startswith("unix:") else None
         parts = urlsplit("//localhost" if self.path else url)
         self.host = parts.hostname or ""
@@ -84,6 +87,11 @@ class Node:
         """Number of failed attempts, used to rotate through the addresses of the host name."""
         self.reached = False
         """Whether the node has ever responded."""
+        self.responded_at, self.latency_s = -math.inf, 0.0
+        """When the latest final response arrived, and how long it took."""
+        self.openings = self.prompt_opening = 0
+        """The number of connections begun, and the ordinal of the latest that opened promptly."""
+        self.opening_at, self.fastest_opening_s = -math.inf, math.inf
         self.rank = b""
         """A random position in the order of replicas for reads."""
         self.is_verified = False
@@ -106,7 +114,7 @@ class Response:
         self.status, self.headers, self.body = status, headers, body
         self._json: Any = None
         self.stream: Connection | None = None
-        """The connection on which the body follows, if the response is streamed."""
+        """The connection on which a streamed body follows, or which a probe has opened."""
 
     def json(self) -> Any:
         """Return the decoded body. Raise ``Error`` if it is not JSON."""
@@ -174,6 +182,8 @@ class Connection:
         """Time of the last response, on the monotonic clock."""
         self.reusable = False
         """Whether the last response is complete and permits another request."""
+        self.cluster = b""
+        """The digest of the cluster ID that the peer has reported, if any."""
         self.unread = b""
         """The start of a response that the client's fast path has read but not parsed."""
         self._headers: dict[bytes, bytes] = {}
@@ -354,7 +364,7 @@ def describe(error: OSError, node: Node, *, connected: bool) -> AttemptError:
     if connected:
         reason = f"no response: {error.strerror or error}"
         # The Redis and memcached ports disconnect without a reply, as does a node that crashes.
-        if isinstance(error, ConnectionError) and not node.reached and not node.cluster_id:
+        if isinstance(error, ConnectionError) and not node.reached and node.is_seed:
             reason += (
                 ". The address does not appear to speak HTTP. Unless the node is down, this is"
                 " probably the wrong port: use the HTTP port, not the Redis or memcached port."

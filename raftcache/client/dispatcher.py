@@ -2,8 +2,8 @@
 
 A caller's deadline can interrupt every call before it fails over, detects an outage or completes a
 handshake. An interrupted call therefore starts a *follow-up*: a background read that does these
-things for later calls. One runs at a time. Meanwhile and shortly afterwards, calls prefer waiting
-for an idle connection, because a flood of aborted handshakes keeps a node too slow for any of them.
+things for later calls. One runs at a time. Meanwhile, calls prefer waiting for an idle connection,
+because a flood of aborted handshakes keeps a node too slow for any of them.
 """
 
 from __future__ import annotations
@@ -24,8 +24,6 @@ from raftcache.client.request import Request
 
 if TYPE_CHECKING:
     from raftcache.client.near_listener import NearListener
-
-IDLE_POLL_INTERVAL_S: Final = 0.005
 
 
 class Dispatcher(Pool):
@@ -82,12 +80,10 @@ class Dispatcher(Pool):
             process, call, release = self.process(), Call(self, driver, request), None
             # A blocking read must not keep other requests waiting.
             if not (request.wait or request.is_essential or request.sent_on):
-                release = await driver.admit(max(0.0, call.last_start - self.monotonic()))
+                release = await driver.admit(max(0.0, call.send_by - self.monotonic()))
                 if release is None:
                     raise request.failure("All max_connections are busy waiting for the cluster.")
             try:
-                if not (request.is_follow_up or request.is_essential or request.sent_on):
-                    await self._wait_for_idle(driver, process, call, request)
                 node, response = await call.run()
             except BaseException as error:
                 self.follow_up(request, error)
@@ -113,17 +109,6 @@ class Dispatcher(Pool):
         if response.is_success:
             return response
         raise response.error()
-
-    async def _wait_for_idle(
-        self, driver: Driver, process: ProcessState, call: Call, request: Request
-    ) -> None:
-        """Route ``request``, and wait if a follow-up is opening a connection."""
-        self.route(request)
-        until = min(call.started_at + self.patience / 4, call.last_start - self.patience)
-        while self.monotonic() < min(until, max(process.follow_up_until, process.shares_until)):
-            if self.outage_since is not None or process.idle.get(self.route(request).url):
-                return
-            await driver.sleep(IDLE_POLL_INTERVAL_S)
 
     def follow_up(
         self, request: Request, error: BaseException, discover_from: Node | None = None

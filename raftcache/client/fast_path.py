@@ -97,8 +97,10 @@ def _receive(dispatcher: Dispatcher, request: Request, connection: Connection) -
         (missing, version, length), body = head.groups(), data[head.end() :]
         is_final = not session and b"problem:key-not-found" in body if missing else version
         if is_final and length and int(length) == len(body):
-            process, connection.used_at = dispatcher._process, dispatcher.monotonic()
-            if (idle := process.idle.get(connection.node.url)) is not None:
+            process, node, now = dispatcher._process, connection.node, dispatcher.monotonic()
+            node.latency_s = now - connection.used_at
+            node.responded_at = connection.used_at = now
+            if (idle := process.idle.get(node.url)) is not None:
                 idle.append(connection)
             if session:
                 process.sessions.append(session)

@@ -2,6 +2,9 @@
 
 The module takes no locks, so a ``fork`` or a ``KeyboardInterrupt`` cannot leave one held. Threads
 share only lists and dicts, whose ``pop`` is atomic, and values that are replaced as a whole.
+
+A client uses one cluster at a time. Every new connection begins with ``GET /healthz``, without
+credentials, and anything but a node of that cluster counts as a failed node.
 """
 
 from __future__ import annotations
@@ -10,7 +13,7 @@ import contextlib
 import math
 import os
 from collections.abc import Hashable, Iterable
-from typing import Any, Final
+from typing import Any, Final, cast
 
 from raftcache.client.connection import AttemptError, Connection, Node, Response
 from raftcache.client.credentials import Credentials
@@ -41,6 +44,20 @@ UNREACHED_INTERVAL_S: Final = 300.0
 """Replaces ``VERIFY_INTERVAL_S`` for a member that is probably behind a load balancer."""
 GROUP_OUTAGE_S: Final = 30.0
 """Time without a failed call after which a group outage ends, and the interval of its log event."""
+OPENINGS_PER_TIMEOUT_S: Final = 2
+"""Connections to a node that may be begun before one opens promptly, per second of the timeout.
+
+A connection costs far more than a request. Without a limit, a surge opens so many that all calls
+time out, which closes them again. *Promptly* is within 10% of the timeout of the fastest so far.
+"""
+OPENING_INTERVAL_S: Final = 1.0
+"""Interval between further connections."""
+RETRIES_PER_S: Final = 5
+RETRY_BURST: Final = 10
+_NO_CLUSTER: Final = b"e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855"
+"""The digest of the empty cluster ID, which a blank node reports."""
+_DIGEST: Final = b"raftcache-cluster-digest"
+_NO_CACHE: Final = b"Cache-Control: no-cache\r\n"
 
 
 class ProcessState:
@@ -60,8 +77,6 @@ class ProcessState:
         """Keeps concurrent slow calls from each opening a connection to every node."""
         self.follow_up_until = 0.0
         """Deadline of the running follow-up. An interruption could leave a flag set forever."""
-        self.shares_until = 0.0
-        """Time until which calls wait for the connections that follow-ups have opened."""
         self.sessions: list[tuple[bytes, int]] = []
         """Idempotency keys that no write is using, each with the date of its last write."""
         self.computations: dict[Hashable, Any] = {}
@@ -109,6 +124,24 @@ class Pool:
         self._process = ProcessState()
         self._routes: Routes | None = None
         self._unrouted = 0
+        self._cluster = b""
+        """The digest of the cluster ID, once it is known."""
+        self._seeds_report_cluster = False
+        """False as long as the seeds may be proxies that respond to ``/healthz`` themselves."""
+        self._budget_full_at = -math.inf
+
+    def spend_retries(self, count: int) -> bool:
+        """Take ``count`` from the retry budget, a token bucket, and return whether it sufficed."""
+        now = self.monotonic()
+        full_at = max(self._budget_full_at, now) + count / RETRIES_PER_S
+        if suffices := full_at <= now + RETRY_BURST / RETRIES_PER_S:
+            self._budget_full_at = full_at
+        return suffices
+
+    def may_connect(self, node: Node) -> bool:
+        if node.openings - node.prompt_opening < OPENINGS_PER_TIMEOUT_S * max(1, self.timeout):
+            return True
+        return self.monotonic() >= node.opening_at + OPENING_INTERVAL_S
 
     def route(self, request: Request) -> Node:
         """Set and return ``request.node``. A request never waits for a member's verification."""
@@ -159,9 +192,9 @@ class Pool:
         if self._discover_at != float("inf"):
             self._discover_at = self._discovered_at + MIN_DISCOVERY_INTERVAL_S
         nodes = [each for each in self.nodes if each is not node]
-        if node.cluster_id and not node.reached:
+        if not (node.is_seed or node.reached):
             # Behind a load balancer, no member may be reachable. Alternate with the seeds.
-            nodes.sort(key=lambda each: bool(each.cluster_id) and not each.reached)
+            nodes.sort(key=lambda each: not (each.is_seed or each.reached))
         self.nodes = (*nodes, node) if len(nodes) < len(self.nodes) else tuple(nodes)
 
     def begin_outage(self, reason: str) -> None:
@@ -201,11 +234,11 @@ class Pool:
         This precedes a write, whose date cannot be corrected once it may have been applied. Unlike
         discovery, it needs no permission.
         """
-        headers = b"Cache-Control: no-cache\r\n"
-        response = await get(driver, connection, connection.node, b"/healthz", deadline, headers)
-        if response.status >= 500:
-            connection.close()
-            raise AttemptError(str(response.error()), problem=response.error().problem)
+        response = await get(driver, connection, connection.node, b"/healthz", deadline, _NO_CACHE)
+        self.check_cluster(connection.node, response)
+        self._learn_time(response)
+
+    def _learn_time(self, response: Response) -> None:
         with contextlib.suppress(KeyError, ValueError):  # a proxy may have responded
             self.set_time(int(response.headers[b"raftcache-time"]))
             self.max_command_time = float(response.headers[b"raftcache-max-command-time"])
@@ -215,25 +248,54 @@ class Pool:
         self._epoch_s = time_us / 1e6 - self.monotonic()
 
     async def connect(self, driver: Driver, node: Node, deadline: float) -> Connection:
-        """Connect to ``node``, or raise ``AttemptError``.
-
-        A discovered address is verified: in the client's network, it may lead to another cluster.
-        """
+        """Connect to ``node`` if it belongs to the cluster, or raise ``AttemptError``."""
         self.update_credentials(node)
-        connection = await Connection.open(driver, node, deadline)
-        if node.cluster_id:
-            await _check(driver, connection, deadline)
-            if not connection.reusable:  # a node closes an unauthenticated connection
-                connection.close()
-                connection = await Connection.open(driver, node, deadline)
+        response = await probe_node(driver, node, deadline, self.timeout, _NO_CACHE)
+        connection = cast(Connection, response.stream)
+        self.check_cluster(node, response)
+        if self.needs_synchronization and b"raftcache-time" in response.headers:
+            self._learn_time(response)
+        if not connection.reusable:
+            connection.close()
+            connection = await Connection.open(driver, node, deadline)
         return connection
+
+    def check_cluster(self, node: Node, response: Response) -> None:
+        """Raise ``AttemptError`` unless the cluster has sent this response to ``/healthz``."""
+        digest = response.headers.get(_DIGEST, b"")
+        if response.status >= 500 and not digest:
+            raise AttemptError(str(response.error()), problem=response.error().problem)
+        cluster = b"" if digest == _NO_CLUSTER else digest
+        self._cluster = self._cluster or cluster
+        if cluster == self._cluster:
+            self._seeds_report_cluster |= node.is_seed and bool(cluster)
+        elif digest or self._seeds_report_cluster or not node.is_seed:
+            self._process.idle.pop(node.url, None)
+            reason = "not a member of this client's cluster"
+            raise AttemptError(reason, was_sent=False, other_cluster=cluster)
+
+    def adopt_other_cluster(self) -> None:
+        """Move to the cluster at a seed, if there is one and all nodes have failed."""
+        failures = {node: failure for node in self.nodes if (failure := node.failure)}
+        seed = next((x for x in failures if x.is_seed and failures[x].other_cluster), None)
+        if seed is None or len(failures) < len(self.nodes):
+            return
+        self._adopt(seed, failures[seed].other_cluster)
+
+    def _adopt(self, seed: Node, cluster: bytes) -> None:
+        log_warning("cluster replaced: no URL leads to the previous one; now using %s", seed.url)
+        self._cluster, self._routes, self._synchronized_at = cluster, None, -math.inf
+        self.nodes = (seed, *(x for x in self.nodes if x.is_seed and x is not seed))
+        self.node_returned_at, seed.failure = self.monotonic(), None
+        self._process.idle.clear()
+        self._process.reserved.clear()
 
     def update_credentials(self, node: Node) -> None:
         self._credentials.reload()
         node.use(self._credentials.authorization, self._credentials.tls)
 
-    def _node(self, url: str, cluster_id: str = "") -> Node:
-        node = Node(url, self._credentials.authorization, self._credentials.tls, cluster_id)
+    def _node(self, url: str, is_seed: bool = True) -> Node:
+        node = Node(url, self._credentials.authorization, self._credentials.tls, is_seed)
         node.rank = self.background.urandom(4)
         return node
 
@@ -256,6 +318,7 @@ class Pool:
         return await self.connect(driver, node, deadline)
 
     def put_idle(self, process: ProcessState, connection: Connection, renewer: int = 0) -> None:
+        connection.reusable &= connection.cluster in (self._cluster, b"")
         if renewer and connection.reusable and not self.closed:
             older, process.reserved[renewer] = process.reserved.pop(renewer, None), connection
             if older is None:
@@ -287,41 +350,47 @@ class Pool:
                 self._discover_at = now + DENIED_DISCOVERY_INTERVAL_S
                 self.discovery_error = str(response.error()) if response.status == 403 else ""
             return
-        self.discovery_error = ""
+        from hashlib import sha256
+
+        cluster = sha256(cluster_id.encode()).hexdigest().encode()
+        if self._cluster not in (cluster, b""):  # a proxy has changed its backend
+            if self._seeds_report_cluster:
+                process.idle.pop(source.url, None)
+                return
+            self._adopt(source, cluster)
+        self._cluster, self.discovery_error = cluster, ""
         self._discover_at = now + DISCOVERY_INTERVAL_S
         # The source comes last, because a seed probably reaches it under another name.
         members = sorted(status["members"], key=lambda member: member["self"])
         scheme = "https:" if self._credentials.tls else "http:"  # never downgrade to plaintext
         urls = [member["url"] for member in members if member["url"].startswith(scheme)]
-        nodes = [
-            node
-            for node in self.nodes
-            if not node.cluster_id or (node.url in urls and node.cluster_id == cluster_id)
-        ]
+        nodes = [node for node in self.nodes if node.is_seed or node.url in urls]
         known = {node.url for node in nodes}
         added = [url for url in dict.fromkeys(urls) if url not in known]
-        self.nodes = (*nodes, *(self._node(x, cluster_id) for x in added))
+        self.nodes = (*nodes, *(self._node(x, is_seed=False) for x in added))
         with contextlib.suppress(KeyError):  # the routes are optional
             self._routes = Routes(status, {node.url: node for node in self.nodes})
         for url in set(process.idle).difference(known, added):
             process.idle.pop(url, None)  # closes the connections to a former member
 
 
-async def probe_node(driver: Driver, node: Node, deadline: float) -> Response:
-    with contextlib.closing(await Connection.open(driver, node, deadline)) as connection:
-        return await _check(driver, connection, deadline)
-
-
-async def _check(driver: Driver, connection: Connection, deadline: float) -> Response:
-    """Check without the password that a node of this cluster responds."""
-    from hashlib import sha256
-
-    node = connection.node
-    response = await get(driver, connection, Node(node.url, b"", node.tls), b"/healthz", deadline)
-    digest = sha256(node.cluster_id.encode()).hexdigest().encode()
-    is_foreign = node.cluster_id and response.headers.get(b"raftcache-cluster-digest") != digest
-    if is_foreign or (response.status >= 500 and not response.error().problem):
-        connection.close()
-        reason = str(response.error()) if response.status >= 400 else "not a member of this cluster"
-        raise AttemptError(reason, was_sent=not is_foreign)
+async def probe_node(
+    driver: Driver, node: Node, deadline: float, pool_timeout: float, headers: bytes = b""
+) -> Response:
+    """Request ``/healthz`` on a new connection, without credentials."""
+    node.openings = ordinal = node.openings + 1
+    node.opening_at = started_at = driver.monotonic()
+    try:
+        connection = await Connection.open(driver, node, deadline)
+        anonymous = Node(node.url, b"", node.tls)
+        response = await get(driver, connection, anonymous, b"/healthz", deadline, headers)
+    except AttemptError as failure:
+        if not failure.is_timeout:
+            node.prompt_opening = max(node.prompt_opening, ordinal)
+        raise
+    elapsed_s = driver.monotonic() - started_at
+    node.fastest_opening_s = min(node.fastest_opening_s, elapsed_s)
+    if elapsed_s < node.fastest_opening_s + pool_timeout / 10:
+        node.prompt_opening = max(node.prompt_opening, ordinal)
+    response.stream, connection.cluster = connection, response.headers.get(_DIGEST, b"")
     return response

@@ -67,7 +67,7 @@ class Request:
     ignores_close = False
     """Whether the request is sent even if the client is closed."""
     is_essential = False
-    """Whether the request needs no slot, and uses its whole timeout even in a known outage."""
+    """Whether the request is exempt from limits on load, and from failing early in an outage."""
     is_follow_up = False
     node_timeout = 0.0
     """If nonzero, the ``timeout`` parameter of every attempt."""

@@ -6,6 +6,7 @@ A subtask suspends where it would wait for a socket, and advances only when its 
 
 from __future__ import annotations
 
+import socket
 import types
 from collections.abc import Callable, Coroutine, Generator, Iterable
 from typing import Any, Final, cast
@@ -72,9 +73,8 @@ class _SuspendingDriver:
     async def resolve(self, host: str, port: int, timeout: float) -> list[Any]:
         """Resolve a name in the background, because a DNS server can be silent too."""
         driver, deadline = self._driver, self.monotonic() + timeout
-        is_numeric = ":" in host or host.replace(".", "").isdecimal()
-        if is_numeric and driver.scope() is None:  # the blocking driver never suspends
-            return await driver.resolve(host, port, timeout)
+        if ":" in host or host.replace(".", "").isdecimal():
+            return socket.getaddrinfo(host, port, 0, socket.SOCK_STREAM, 0, socket.AI_NUMERICHOST)
         outcome: list[list[Any] | OSError] = []
 
         async def look_up() -> None:

@@ -142,7 +142,7 @@ def test_delete_prefix_timeout_is_not_capped_by_node_limit(stub: StubFactory) ->
 
 def test_discovery_closes_idle_connections_to_removed_member(stub: StubFactory) -> None:
     dispatcher = Dispatcher(stub(200, b'{"cluster_id": "own", "members": []}').url, {})
-    removed = Node("http://removed", b"", None, "own")
+    removed = Node("http://removed", b"", None, is_seed=False)
     dispatcher.nodes += (removed,)
     with socket.socket() as sock:
         dispatcher.process().idle[removed.url] = [Connection(removed, sock)]

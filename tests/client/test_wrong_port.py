@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from raftcache import Client, OutcomeUnknown
+from raftcache import Client, OutcomeUnknown, Unavailable
 from raftcache.compat.memcached import MemcachedServer
 from tests.support.cli.stub import StubFactory
 from tests.support.resp.server import Served, served
@@ -21,7 +21,7 @@ async def test_wrong_port_is_named_in_error(served: Served, protocol: str) -> No
     try:
         with (
             Client(f"http://127.0.0.1:{ports[protocol]}") as client,
-            pytest.raises(OutcomeUnknown, match=r"speak HTTP.*wrong port"),
+            pytest.raises(Unavailable, match=r"speak HTTP.*wrong port"),
         ):
             await asyncio.to_thread(client.command, "INCR", "k")
     finally:

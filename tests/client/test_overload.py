@@ -1,0 +1,91 @@
+"""The client neither multiplies the load of a slow cluster nor stays at a failed node."""
+
+from __future__ import annotations
+
+import pytest
+
+from raftcache import AsyncClient
+from raftcache.client.pool import RETRIES_PER_S, RETRY_BURST
+from tests.support.clients.model import Model
+
+CAPACITY = 100
+CALLS = 50
+
+
+def warm_up(model: Model, urls: int = 3) -> AsyncClient:
+    """Return a client with a connection for each of ``CALLS``."""
+    client, node = model.client(urls=urls), model.servers[0]
+    node.delay_s = 0.5
+    model.finish(*(client.get("k") for _ in range(CALLS)))
+    node.delay_s = node.requests = 0
+    model.run(1)
+    model.outcomes.clear()
+    return client
+
+
+@pytest.mark.parametrize(("timeout", "slots"), [(1, 64), (10, 8)])
+def test_surge_keeps_throughput_and_ends_with_its_cause(timeout: float, slots: int) -> None:
+    client = (model := Model(CAPACITY)).client(timeout, slots)
+    end = model.scheduler.now + 3
+    for rate in 5 * CAPACITY, CAPACITY // 4:
+        for _ in range(3 * rate):
+            model.begin(client.set("k", b""))
+            model.run(1 / rate)
+    counts = model.finish()
+    assert counts.keys() == {"ok", "Unavailable"}
+    assert model.requests == counts["ok"]
+    served = [x for x in model.outcomes if x.name == "ok" and x.started_at + x.seconds < end]
+    assert len(served) > 0.7 * 3 * CAPACITY
+    assert all(x.name == "ok" and x.seconds < 0.3 for x in model.outcomes if x.started_at > end + 2)
+
+
+@pytest.mark.parametrize("calls", [1, CALLS])
+def test_slow_responses_cause_duplicates_only_at_first(calls: int) -> None:
+    client = warm_up(model := Model())
+    for node in model.servers:
+        node.delay_s = 1.5
+    for _ in range(4):
+        assert model.finish(*(client.set("k", b"") for _ in range(calls))) == {"ok": calls}
+    assert model.requests <= 4 * calls + min(calls, RETRY_BURST + RETRIES_PER_S)
+
+
+def test_rejected_calls_share_the_retry_budget() -> None:
+    client = warm_up(model := Model())
+    for node in model.servers:
+        node.status = 503
+    assert model.finish(*(client.set("k", b"") for _ in range(CALLS))) == {"Unavailable": CALLS}
+    assert model.requests <= CALLS + RETRY_BURST + 10 * RETRIES_PER_S
+
+
+@pytest.mark.parametrize("fault", ["frozen", "rejecting", "closing", "frozen backend"])
+def test_all_calls_leave_a_failed_node(fault: str) -> None:
+    client = warm_up(model := Model(), urls=1 if fault == "frozen backend" else 3)
+    node = model.servers[0]
+    node.is_frozen, node.status = (
+        fault == "frozen",
+        {"rejecting": 503, "closing": 0}.get(fault, 200),
+    )
+    for connection in node.connections[::2]:
+        connection.is_frozen = fault == "frozen backend"
+    for _ in range(CALLS):
+        model.begin(client.set("k", b""))
+    for _ in range(20):
+        model.run(0.1)
+        model.begin(client.get("k"))
+    assert model.finish().keys() == {"ok"}
+    assert max(x.seconds for x in model.outcomes) < (1.2 if "frozen" in fault else 0.2)
+
+
+def test_calls_share_probes_during_outage() -> None:
+    client = (model := Model()).client(timeout=1)
+    for node in model.servers:
+        node.is_frozen = True
+    for _ in range(200):
+        model.begin(client.set("k", b""))
+        model.run(0.02)
+    assert "ok" not in model.finish()
+    assert model.connections < 30
+    for node in model.servers:
+        node.is_frozen = False
+    model.run(1)
+    assert model.finish(*(client.set("k", b"") for _ in range(CALLS))) == {"ok": CALLS}
