@@ -325,13 +325,16 @@ class TakeRefreshLease(msgspec.Struct, array_like=True, frozen=True, gc=False, t
     version: int
     ttl_ms: int
     """Duration of the lease."""
+    owner: int = 0
+    """If nonzero, the caller's ID. A repeated request is granted the same lease while it lasts."""
 
 
 class ReleaseRefreshLease(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=91):
-    """End the refresh lease on a key if it has ``token``, or in any case if ``token`` is 0."""
+    """End the refresh lease on a key if it has ``token`` or the nonzero ``owner``."""
 
     key: bytes
     token: int
+    owner: int = 0
 
 
 class RevokeRefreshLeases(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=38):

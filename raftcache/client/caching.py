@@ -9,6 +9,9 @@ Two rules ensure that a call never returns a value that was invalidated before t
 - A result reaches another caller only through the cluster.
 
 A caller that cannot obtain the lease, or has waited long enough, computes a value for itself.
+
+Each caller requests and releases the lease under its own random number, the *owner*. A repeated
+request thus receives the same lease, and no release, however late, ends that of another caller.
 """
 
 from __future__ import annotations
@@ -70,6 +73,7 @@ class _Claim:
         self.caller, self.done = driver.caller(), driver.event()
         self.until = driver.monotonic() + duration_s
         """When the claim expires, in case its caller hangs or an interruption leaves it behind."""
+        self.owner = 1 + (int.from_bytes(driver.urandom(8)) >> 2)
         self.token = 0
         """The token of the lease that the caller must still use or release."""
 
@@ -118,7 +122,7 @@ class Recaching:
                     claims.pop(slot, None)
                 own.done.set()
                 if own.token:
-                    self._release_in_background(name, own.token)
+                    self._release_in_background(own, name)
             # A recursive call or a signal handler must not wait for the call that it interrupted.
             if entry is not None or not waits_left or other.caller == own.caller:
                 break
@@ -136,8 +140,8 @@ class Recaching:
         while True:
             sent_at = driver.monotonic()
             response = await driver.shield(
-                self._request_lease(name, awaited),
-                functools.partial(self._decline, name),
+                self._request_lease(claim, name),
+                functools.partial(self._decline, claim, name),
             )
             claim.token = _token_of(response)
             pending = _pending_of(response)
@@ -152,26 +156,23 @@ class Recaching:
             if entry := entry_of(await keys._wait_for_change(name, 0, interval)):
                 return entry
 
-    async def _request_lease(self, name: bytes, awaited: int | None) -> Response:
-        """Read a key with ``recache``, and release a lease whose grant may have been lost.
-
-        ``awaited`` is the token of another client's lease, if an earlier request found one.
-        """
-        target = key_target(name, b"?recache=%dms" % self._lease_ms)
-        request = Request(Retry.REPEATABLE, b"GET", target)
+    async def _request_lease(self, claim: _Claim, name: bytes) -> Response:
+        """Read a key with ``recache``, and release a lease whose grant may have been lost."""
+        target = key_target(name, b"?recache=%dms&recache_owner=%d" % (self._lease_ms, claim.owner))
         try:
-            response = await self.keys._send(request)
+            response = await self.keys._send(Request(Retry.REPEATABLE, b"GET", target))
         except BaseException as error:
-            if awaited is None and not isinstance(error, NotApplied):
-                self._release_in_background(name, 0)
+            if not isinstance(error, NotApplied):
+                self._release_in_background(claim, name)
             raise
-        if request.is_repeated and (pending := _pending_of(response)) and pending != awaited:
-            await self.keys._send(_release_request(name, pending))
+        if response.headers.get(b"raftcache-recache") == b"granted" and not _token_of(response):
+            self._release_in_background(claim, name)
         return response
 
-    async def _decline(self, name: bytes, response: Response) -> None:
-        if token := _token_of(response):
-            self._release_in_background(name, token)
+    async def _decline(self, claim: _Claim, name: bytes, response: Response) -> None:
+        claim.token = _token_of(response)
+        if claim.token:
+            self._release_in_background(claim, name)
 
     async def _fill(
         self, claim: _Claim, name: bytes, function: Callable[[], Any], is_refresh: bool
@@ -215,15 +216,15 @@ class Recaching:
 
     async def _abandon(self, claim: _Claim, name: bytes) -> None:
         with contextlib.suppress(Error):
-            await self.keys._send(_release_request(name, claim.token))
+            await self.keys._send(_release_request(claim, name))
             claim.token = 0
 
-    def _release_in_background(self, name: bytes, token: int) -> None:
-        dispatcher, request = self.keys._dispatcher, _release_request(name, token)
+    def _release_in_background(self, claim: _Claim, name: bytes) -> None:
+        dispatcher, request = self.keys._dispatcher, _release_request(claim, name)
         request.is_essential = True  # otherwise, the lease would outlast a short outage
 
         async def release() -> None:
-            if not token:  # do not overtake the interrupted request for the lease
+            if not claim.token:  # do not overtake the interrupted request for the lease
                 await dispatcher.background.sleep(MAX_POLL_INTERVAL_S)
             with contextlib.suppress(Error):  # the lease expires instead
                 await dispatcher.send(dispatcher.background, request)
@@ -232,9 +233,8 @@ class Recaching:
             dispatcher.background.spawn(release())
 
 
-def _release_request(name: bytes, token: int) -> Request:
-    """Return the request that releases the lease with ``token``, or any lease for 0."""
-    target = key_target(name, b"/release?recache_token=%d" % token if token else b"/release")
+def _release_request(claim: _Claim, name: bytes) -> Request:
+    target = key_target(name, b"/release?recache_owner=%d" % claim.owner)
     request = Request(Retry.REPEATABLE, b"POST", target, body=b"")
     request.ignores_close = True
     return request

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import json
 import signal
 import threading
@@ -13,11 +14,12 @@ from typing import Any
 import pytest
 from cachetools import LRUCache
 
-from raftcache import OutOfMemory, Unavailable, Uncached
+from raftcache import Client, OutcomeUnknown, OutOfMemory, Unavailable, Uncached
 from raftcache.client.caching import MAX_WAITS
 from raftcache.client.dispatcher import Dispatcher
 from raftcache.testing.cluster import Cluster
 from tests.support.clients.interruptions import signal_handler
+from tests.support.lossy_proxy import LossyProxy
 from tests.support.waiting import WAIT_TIMEOUT_S, wait_until
 
 pytestmark = pytest.mark.integration
@@ -172,6 +174,42 @@ def test_interrupted_computation_ends_its_lease(
     with pytest.raises(error):
         keys.get_or_compute("k", lambda: "interrupted", lease=LONG)
     assert keys.get_or_compute("k", lambda: "v", lease=LONG) == b"v" == keys.get("k")
+
+
+def test_repeated_request_leaves_lease_of_another_caller(shared: Cluster, keys: Any) -> None:
+    def compute() -> str:
+        with LossyProxy(shared.node(1).http_url) as proxy:
+            other = Client(proxy.url, discover=False, timeout=WAIT_TIMEOUT_S)
+            proxy.lose(b"?recache=")
+            other.get_or_compute(keys._keys._name("k"), lambda: "other", lease=0.05)
+            assert proxy.lost == 1
+        return "v"
+
+    assert keys.get_or_compute("k", compute, lease=LONG) == b"v" == keys.get("k")
+
+
+@pytest.mark.parametrize("error", [KeyboardInterrupt, OutcomeUnknown])
+def test_failed_request_leaves_lease_of_another_caller(
+    connect: Any, keys: Any, monkeypatch: pytest.MonkeyPatch, error: type[BaseException]
+) -> None:
+    send, released = Dispatcher.send, threading.Event()
+
+    async def fail(dispatcher: Dispatcher, driver: Any, request: Any) -> Any:
+        response = await send(dispatcher, driver, request)
+        if b"?recache=" in request.target:
+            raise error
+        if b"/release" in request.target:
+            released.set()
+        return response
+
+    def compute() -> str:
+        monkeypatch.setattr(Dispatcher, "send", fail)
+        with contextlib.suppress(KeyboardInterrupt):
+            connect().get_or_compute("k", lambda: "other")
+        assert released.wait(WAIT_TIMEOUT_S)
+        return "v"
+
+    assert keys.get_or_compute("k", compute, lease=LONG) == b"v" == keys.get("k")
 
 
 @pytest.mark.parametrize("key", ["{a}:{b}:{rest}", lambda _, *args, **kwargs: f"{args}{kwargs}"])

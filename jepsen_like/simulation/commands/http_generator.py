@@ -36,6 +36,7 @@ FENCING_TOKEN: Final = b"raftcache-fencing-token"
 RECACHE_TOKEN: Final = b"raftcache-recache-token"
 VERSION_HEADERS: Final = (ETAG, FENCING_TOKEN, RECACHE_TOKEN)
 FLAGS: Final = (0, 0, 1, 2**32 - 2**16 - 1)
+LEASE_OWNERS: Final = (1, 2**63 - 1)
 INCREMENTS: Final = (1, -1, 2**62)
 IGNORED_HEADERS: Final = (
     "Accept: */*",
@@ -93,7 +94,10 @@ class HttpGenerator(RequestGenerator[HttpRequest]):
 
     def _read(self) -> HttpRequest:
         key = self._rng.choice(self.keys)
-        query = {"recache": f"{self._ttl_ms()}ms"} if self._rng.random() < 0.3 else {}
+        query = {}
+        if self._rng.random() < 0.3:
+            owner = self._rng.choice((None, *LEASE_OWNERS))
+            query = {"recache": f"{self._ttl_ms()}ms", "recache_owner": owner}
         return HttpRequest("GET", _path(key), query, self._headers(key), key=key)
 
     def _write(self) -> HttpRequest:
@@ -119,7 +123,8 @@ class HttpGenerator(RequestGenerator[HttpRequest]):
         return request._replace(headers=self._headers(key) + self._idempotency(key), key=key)
 
     def _release(self) -> HttpRequest:
-        return HttpRequest("POST", f"{_path(self._rng.choice(self.keys))}/release", {})
+        query = {"recache_owner": self._rng.choice(LEASE_OWNERS)}
+        return HttpRequest("POST", f"{_path(self._rng.choice(self.keys))}/release", query)
 
     def _listing(self) -> HttpRequest:
         limit, values = self._rng.choice((1, 2, 100)), self._rng.choice((None, "true"))

@@ -552,7 +552,7 @@ class Machine:
             case TakeRefreshLease():
                 return self.cache.refresh_leases.acquire(self.cache.table, op)
             case ReleaseRefreshLease():
-                self.cache.refresh_leases.release(op.key, op.token, self.cache.time_ms)
+                self.cache.refresh_leases.release(op, self.cache.time_ms)
                 return Result(Status.OK)
             case RevokeRefreshLeases():
                 self.cache.add_work(LEASE_WORK * len(self.cache.refresh_leases.table))

@@ -21,11 +21,11 @@ from typing import Final, NamedTuple
 from raftcache.cache.databases import database_of
 from raftcache.cache.keyspace.glob import MAX_PREFIX_BYTES
 from raftcache.cache.keyspace.table import AnyTable
-from raftcache.cache.ops import MAX_TTL_MS, Result, Status, TakeRefreshLease
+from raftcache.cache.ops import MAX_TTL_MS, ReleaseRefreshLease, Result, Status, TakeRefreshLease
 from raftcache.cache.types.hashing import hash_of
 
 MAX_LEASES: Final = 16_384
-"""Limit per group, at 350 to 600 bytes each. The oldest lease is dropped first."""
+"""Limit per group, at 400 to 650 bytes each. The oldest lease is dropped first."""
 LEASE_WORK: Final = 64
 """Work to compare one lease with a prefix."""
 
@@ -39,6 +39,7 @@ class RefreshLease(NamedTuple):
     """The lease's unique token, taken from the group's version counter."""
     key_prefix: bytes
     """The first ``MAX_PREFIX_BYTES`` bytes of the key, for revocation by prefix."""
+    owner: int
 
 
 class RefreshLeases:
@@ -60,6 +61,8 @@ class RefreshLeases:
         # If the value that the client read has expired since, grant a lease for the missing key.
         expired = not version and table.missing_since(op.key) == op.version
         current = self.token(op.key, table.time_ms) or 0
+        if current and self._is_owner(op):
+            return Result(Status.CREATED, number=current)
         if current or not (version == op.version or expired):
             return Result(Status.PRECONDITION_FAILED, number=current)
         key_hash = hash_of(op.key, self._seed)
@@ -68,7 +71,9 @@ class RefreshLeases:
             del self.table[next(iter(self.table))]
         table.version += 1
         until_ms = table.time_ms + op.ttl_ms
-        self.table[key_hash] = RefreshLease(until_ms, table.version, op.key[:MAX_PREFIX_BYTES])
+        self.table[key_hash] = RefreshLease(
+            until_ms, table.version, op.key[:MAX_PREFIX_BYTES], op.owner
+        )
         return Result(Status.CREATED, number=table.version)
 
     def token(self, key: bytes, now_ms: int) -> int | None:
@@ -76,10 +81,14 @@ class RefreshLeases:
         lease = self.table.get(hash_of(key, self._seed))
         return lease.token if lease is not None and now_ms < lease.until_ms else None
 
-    def release(self, key: bytes, token: int, now_ms: int) -> None:
-        """Apply ``ReleaseRefreshLease``, for a holder that has no value to store."""
-        if token in (0, self.token(key, now_ms)):
-            self.revoke(key)
+    def _is_owner(self, op: TakeRefreshLease | ReleaseRefreshLease) -> bool:
+        return op.owner != 0 and op.owner == self.table[hash_of(op.key, self._seed)].owner
+
+    def release(self, op: ReleaseRefreshLease, now_ms: int) -> None:
+        """End the lease of a holder that has no value to store."""
+        current = self.token(op.key, now_ms)
+        if current and (op.token == current or self._is_owner(op)):
+            self.revoke(op.key)
 
     def revoke(self, key: bytes) -> None:
         """End the lease on a key that a client has modified or deleted, if there is one."""

@@ -76,7 +76,7 @@ def test_every_command_and_endpoint_has_a_sample_call() -> None:
 def test_every_call_succeeds_with_sufficient_permissions() -> None:
     """Otherwise its rejection would prove nothing."""
     expected_failures = {"auth nobody nothing", "exec", "discard", "set <s> 0 0 HUGE"}
-    expected_failures |= {"GET /v1/keys/<none>?recache=5s", "GET /metrics"}
+    expected_failures |= {"GET /v1/keys/<none>?recache=5s&recache_owner=1", "GET /metrics"}
     expected_failures |= {"xreadgroup GROUP streams c STREAMS <x> >"}
     expected_failures |= {call for call in calls.MEMCACHED if "noreply" in call}
     expected_failures |= {

@@ -110,5 +110,21 @@ async def test_release_ends_only_lease_with_its_token(http: RunningServer) -> No
     for expected in ("granted", "pending"):
         assert (await http.send("POST", f"/v1/keys/k/release?recache_token={token}")).code == 204
         assert await recache_status(http) == (404, expected)
-    await http.send("POST", "/v1/keys/k/release")
-    assert await recache_status(http) == (404, "granted")
+    assert (await http.send("POST", "/v1/keys/k/release")).code == 400
+    assert (await http.send("PUT", f"/v1/keys/k?recache_token={token}", b"late")).code == 412
+    assert await recache_status(http) == (404, "pending")
+
+
+async def test_lease_is_repeated_and_released_only_for_its_owner(http: RunningServer) -> None:
+    async def token_for(owner: int) -> str | None:
+        response = await http.send("GET", f"/v1/keys/k?recache=10s&recache_owner={owner}")
+        return response.headers.get("raftcache-recache-token")
+
+    assert (first := await token_for(1))
+    await http.send("POST", "/v1/keys/k/release?recache_owner=2")
+    assert (await token_for(2), await token_for(1)) == (None, first)
+    await http.send("DELETE", "/v1/keys/k")
+    assert await token_for(1) not in (None, first)
+    await http.send("POST", "/v1/keys/k/release?recache_owner=1")
+    assert await token_for(2)
+    assert (await http.send("GET", "/v1/keys/k?recache_owner=2")).code == 400

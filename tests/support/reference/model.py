@@ -187,6 +187,7 @@ class PreparedTransaction(NamedTuple):
 class RefreshLease(NamedTuple):
     until_ms: int
     token: int
+    owner: int
 
 
 class ReferenceModel(SessionModel):
@@ -618,16 +619,22 @@ class ReferenceModel(SessionModel):
         lease = self.refresh_leases.get(key)
         return lease.token if lease is not None and self.time_ms < lease.until_ms else None
 
+    def _owns_lease(self, op: TakeRefreshLease | ReleaseRefreshLease) -> bool:
+        in_force = self._lease_token(op.key) is not None
+        return in_force and self.refresh_leases[op.key].owner == op.owner != 0
+
     def _take_lease(self, op: TakeRefreshLease) -> Result:
         if not 0 < op.ttl_ms <= MAX_TTL_MS:
             return Result(Status.INVALID)
         entry = self.entries.get(op.key)
         version = 0 if entry is None else entry.version
         expired = not version and self.absent_since(op.key) == op.version
+        if self._owns_lease(op):
+            return Result(Status.CREATED, number=self.refresh_leases[op.key].token)
         if self._lease_token(op.key) is not None or not (op.version == version or expired):
             return Result(Status.PRECONDITION_FAILED, number=self._lease_token(op.key) or 0)
         self.version += 1
-        self.refresh_leases[op.key] = RefreshLease(self.time_ms + op.ttl_ms, self.version)
+        self.refresh_leases[op.key] = RefreshLease(self.time_ms + op.ttl_ms, self.version, op.owner)
         return Result(Status.CREATED, number=self.version)
 
     def _use(self, key: bytes) -> None:
@@ -736,7 +743,7 @@ class ReferenceModel(SessionModel):
                         del self.refresh_leases[key]
                 return Result(Status.OK)
             case ReleaseRefreshLease():
-                if op.token in (0, self._lease_token(op.key)):
+                if op.token == self._lease_token(op.key) or self._owns_lease(op):
                     self.refresh_leases.pop(op.key, None)
                 return Result(Status.OK)
             case TakeRefreshLease():

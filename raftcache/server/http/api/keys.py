@@ -140,7 +140,7 @@ _RECACHE: Final[Json] = {
     RECACHE_PENDING: {
         "description": (
             "With `pending`, the token of the current lease, or 0 if the key has just changed. It"
-            " shows when another client takes over. Never store a value with it."
+            " shows when another client takes over. Never store or release with it."
         ),
         "schema": {"type": "integer", "minimum": 0},
     },
@@ -211,6 +211,14 @@ class ReadQuery(TimeoutQuery, frozen=True):
             description="Enables cache stampede protection. If the key is missing or expires"
             " within this duration, `Raftcache-Recache` designates one client to recompute it."
             " Its refresh lease lasts for this duration, but at most for `max_wait`."
+        ),
+    ] = None
+    recache_owner: Annotated[
+        Token | None,
+        Meta(
+            description="A random number that identifies one computation and makes `recache` safe"
+            " to retry. A request with the same number is granted the same refresh lease, without"
+            " extending it. Requires `recache`."
         ),
     ] = None
     wait: Annotated[
@@ -302,7 +310,11 @@ class ExpireQuery(WriteQuery, frozen=True, kw_only=True):
 class ReleaseQuery(TimeoutQuery, frozen=True):
     recache_token: Annotated[
         Token | None,
-        Meta(description="Release the lease only if it has this `Raftcache-Recache-Token`."),
+        Meta(description="Release the lease if it has this `Raftcache-Recache-Token`."),
+    ] = None
+    recache_owner: Annotated[
+        Token | None,
+        Meta(description="Release the lease if it was requested with this `recache_owner`."),
     ] = None
 
 
@@ -349,6 +361,8 @@ async def get(request: web.Request, query: ReadQuery) -> web.Response:
         early_ms = check_ttl(query.recache, zero_hint="omit recache to disable stampede protection")
         # otherwise a read-only user could take the refresh lease
         require_on_keys(request, "set", (key,))
+    elif query.recache_owner is not None:
+        raise bad_request("recache_owner requires recache.")
     if query.consistency == "stale":
         max_staleness_s = None if query.max_staleness is None else query.max_staleness / 1000
         result = await service.read(
@@ -366,9 +380,8 @@ async def get(request: web.Request, query: ReadQuery) -> web.Response:
         result = await execute(request, Get(key), deadline)
     if early_ms and _needs_recaching(result, early_ms):
         lease_ms = min(early_ms, int(server_of(request).limits.max_wait * 1000))
-        lease = await service.write(
-            TakeRefreshLease(key, result.version, lease_ms), deadline, caller=caller_of(request)
-        )
+        take = TakeRefreshLease(key, result.version, lease_ms, query.recache_owner or 0)
+        lease = await service.write(take, deadline, caller=caller_of(request))
         # If the write fails, it is better for two clients to recompute the value than none.
         another = lease.status is Status.PRECONDITION_FAILED
         headers[RECACHE] = "pending" if another else "granted"
@@ -501,7 +514,7 @@ async def expire(request: web.Request, query: ExpireQuery) -> web.Response:
     "releaseRefreshLease",
     "POST /v1/keys/{key}/release",
     acl_command="set",
-    examples={"key": EXAMPLE_KEY},
+    examples={"key": EXAMPLE_KEY, "recache_token": 17},
     responses={204: Content(None, "The lease was released, or had already ended")},
     problems=(*OPERATION_PROBLEMS, ProblemType.KEY_TOO_LARGE),
 )
@@ -509,9 +522,12 @@ async def release(request: web.Request, query: ReleaseQuery) -> web.Response:
     """Release a refresh lease.
 
     Lets the next read with `recache` obtain the lease, for example after a computation has failed.
-    The key does not change.
+    The key does not change. Requires `recache_token` or `recache_owner`.
     """
-    operation = ReleaseRefreshLease(key_of(request), query.recache_token or 0)
+    key, token, owner = key_of(request), query.recache_token or 0, query.recache_owner or 0
+    if not (token or owner):
+        raise bad_request("No lease was released. Pass its recache_token or recache_owner.")
+    operation = ReleaseRefreshLease(key, token, owner)
     result = await execute(request, operation, deadline_of(request, query))
     if result.status is not Status.OK:
         raise problem_for_result(result)
