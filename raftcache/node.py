@@ -617,7 +617,7 @@ class Node:
 
     def batch(
         self,
-        ops: Sequence[Get | Write],
+        ops: Sequence[Read | Write],
         deadline: float,
         *,
         atomic: bool = False,

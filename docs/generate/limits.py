@@ -126,6 +126,7 @@ _CONSTANTS: Final = {
         " `/v1/watch`",
         "server.http.api.keyspace:MAX_DELETIONS": "Concurrent deletions by prefix per node"
         " (`max_prefix_deletions`). Further ones get status 503.",
+        "server.http.api.multi_get:MAX_KEYS": "Keys in a request to `/v1/batch/get`",
         "server.http.json_limits:MAX_ELEMENTS": "JSON elements in the body of `/v1/batch` or"
         " `/v1/commands`",
     },

@@ -18,7 +18,7 @@ def trim_results(results: Sequence[Result], limit: int) -> Sequence[Result]:
 
     def trim(result: Result) -> Result:
         nonlocal remaining
-        if result.parts:
+        if result.parts and not result.value:  # the part of a value is its near cache lease
             return replace(result, parts=tuple(map(trim, result.parts)))
         if result.value:
             if remaining < min(limit, len(result.value)):

@@ -211,13 +211,13 @@ class NearCache:
             if "revoke" not in message:
                 return None
             listed = message["keys"]
-            keys = None if listed is None else [*map(binascii.a2b_base64, listed)]
+            keys = None if listed is None else {*map(binascii.a2b_base64, listed)}
         except (KeyError, TypeError) as error:
             raise ValueError(f"malformed message: {text[:200]}") from error
         self._revoke(keys)
         return json.dumps({"ack": message["revoke"]})
 
-    def _revoke(self, keys: list[bytes] | None) -> None:
+    def _revoke(self, keys: set[bytes] | None) -> None:
         """Drop the copies of ``keys``, or all copies, including those that are still in transit."""
         if keys is None:
             self._generation = object()

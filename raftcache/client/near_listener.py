@@ -92,8 +92,8 @@ class NearListener:
                 each.close()
         self._reset()
 
-    async def holder_for(self, driver: Driver, key: bytes) -> str | None:
-        """Return the client ID for requesting a lease on ``key``, or None for an uncached read."""
+    async def holder_for(self, driver: Driver, *keys: bytes) -> str | None:
+        """Return the client ID for requesting leases, or None if none of ``keys`` is cacheable."""
         if not (self._running.locked() or self._stopped or monotonic() < self._starting_until):
             self._starting_until = monotonic() + STARTUP_WAIT_S
             try:
@@ -104,7 +104,7 @@ class NearListener:
                 self._warn("thread", str(error))
         while monotonic() < self._starting_until:
             await driver.sleep(0.001)
-        return self.cache.holder if key.startswith(self.cache.prefixes) else None
+        return self.cache.holder if any(x.startswith(self.cache.prefixes) for x in keys) else None
 
     def close(self) -> None:
         """Drop all copies and release the leases, so that no writer waits for this client."""

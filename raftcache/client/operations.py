@@ -5,7 +5,9 @@ from __future__ import annotations
 import binascii
 import copy
 import re
+from bisect import bisect_right
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
+from itertools import accumulate
 from typing import (
     TYPE_CHECKING,
     Any,
@@ -40,8 +42,7 @@ from raftcache.client.options import Duration, integer, milliseconds, seconds
 from raftcache.client.request import MAX_NODE_TIMEOUT_S, Request, Retry
 
 if TYPE_CHECKING:
-    from raftcache.client.near import NearCache
-    from raftcache.client.near_listener import NearListener
+    from raftcache.client.near import Copy, NearCache
 
 Key: TypeAlias = str | bytes
 Json: TypeAlias = dict[str, Any]
@@ -52,9 +53,7 @@ K = TypeVar("K", bound=Key)
 
 BATCH_OPERATIONS: Final = 1000
 BATCH_BYTES: Final = 2 * 1024 * 1024
-"""Number of operations, and size of their values, at which a batch is split."""
-MAX_LEASE_READS: Final = 8
-"""Maximum number of keys that ``get_many`` reads individually, since batches cannot be cached."""
+"""Number of operations, and size of their keys and values, at which a batch is split."""
 MAX_CONFLICT_INTERVAL_S: Final = 0.05
 """Maximum delay before an update or a transaction is retried after a conflict."""
 DELETION_TIMEOUT_S: Final = 3600.0
@@ -172,18 +171,22 @@ def error_of(result: Json) -> Error | None:
     return error_for(code, problem, message, result.get("version", 0))
 
 
-def _split(operations: Iterable[Json]) -> Iterator[list[Json]]:
-    batch: list[Json] = []
-    size = 0
-    for operation in operations:
-        length = len(operation.get("value_base64", ""))
-        if len(batch) >= BATCH_OPERATIONS or (batch and size + length > BATCH_BYTES):
-            yield batch
-            batch, size = [], 0
-        batch.append(operation)
-        size += length
-    if batch:
-        yield batch
+def _split(items: list[T], sizes: Iterable[int]) -> Iterator[list[T]]:
+    """Divide ``items`` into batches. A larger item than ``BATCH_BYTES`` forms its own."""
+    offsets, start = [0, *accumulate(sizes)], 0
+    while start < len(items):
+        fitting = bisect_right(offsets, offsets[start] + BATCH_BYTES) - 1
+        stop = max(start + 1, min(fitting, start + BATCH_OPERATIONS))
+        yield items[start:stop]
+        start = stop
+
+
+def _get_many_request(names: list[bytes], holder: str | None) -> Request:
+    keys = b"".join(map(binascii.b2a_base64, names))[:-1].replace(b"\n", b'","')
+    target = b"/v1/batch/get" + (b"?holder=" + quote(holder.encode()) if holder else b"")
+    request = Request(Retry.READ, b"POST", target, _JSON, b'{"keys_base64":["%b"]}' % keys)
+    request.first_key = names[0]
+    return request
 
 
 def _key_list(keys: Iterable[K]) -> list[K]:
@@ -402,7 +405,9 @@ class Operations(Generic[V]):
             return True
 
     async def get_many(self, keys: Iterable[K]) -> dict[K, V]:
-        """Read several keys with `POST /v1/batch`, or from the near cache.
+        """Read several keys from the near cache, or with `POST /v1/batch/get`.
+
+        Sends one request for every 1,000 keys, 2 MB of keys or `max_response_bytes` of values.
 
         Each key is read linearizably, but the result is not a snapshot. For that, use a
         transaction.
@@ -413,35 +418,54 @@ class Operations(Generic[V]):
         Raises:
             WrongType: A key holds a collection.
         """
-        wanted, found = _key_list(keys), dict[K, V]()
+        wanted, found = _key_list(keys), dict[bytes, bytes]()
+        names = [*map(self._name, wanted)]
+        unread = [*dict.fromkeys(names)]
         if (listener := self._dispatcher.near) is not None:
-            wanted = await self._get_cacheable(listener, wanted, found)
-        operations = [{"op": "get", "key_base64": to_base64(self._name(key))} for key in wanted]
-        results: list[Json] = []
-        for batch in _split(operations):
-            results += (await self._send(batch_request(Retry.READ, batch))).json()["results"]
-        for key, result in zip(wanted, results, strict=True):
-            if result["status"] == "response_too_large":
-                if (entry := await self._read(self._name(key))) is not None:
-                    found[key] = self._decode(entry.value)
-            elif (error := error_of(result)) is not None:
-                raise error
-            elif result["code"] != 404:
-                found[key] = self._decode(binascii.a2b_base64(result.get("value_base64", "")))
-        return found
+            self._dispatcher.process()  # detects a fork
+            copies = {name: listener.cache.get(name) for name in unread}
+            unread = [name for name, each in copies.items() if each is None]
+            found = {
+                x.key: x.value for x in copies.values() if x is not None and x.value is not None
+            }
+        while unread:
+            batches, unread = _split(unread, map(len, unread)), []
+            for batch in batches:
+                unread += await self._read_batch(batch, found)
+        pairs = zip(wanted, names, strict=True)
+        return {key: self._decode(found[name]) for key, name in pairs if name in found}
 
-    async def _get_cacheable(self, near: NearListener, keys: list[K], found: dict[K, V]) -> list[K]:
-        """Read keys through the near cache into ``found``, and return the keys that remain."""
-        remaining, requests = [], 0
-        for key in keys:
-            if near.cache.get(name := self._name(key)) is None:
-                if requests >= MAX_LEASE_READS or not await near.holder_for(self._driver, name):
-                    remaining.append(key)
-                    continue
-                requests += 1
-            if (entry := await self._read(name)) is not None:
-                found[key] = self._decode(entry.value)
-        return remaining
+    async def _read_batch(self, names: list[bytes], found: dict[bytes, bytes]) -> list[bytes]:
+        """Add values to ``found``, and return the keys that did not fit into the response."""
+        near = holder = None
+        if (listener := self._dispatcher.near) is not None:
+            holder = await listener.holder_for(self._driver, *names)
+            near = listener.cache if holder else None
+        reads = [*map(near.begin_read, names)] if near else []
+        grants: dict[Copy, bytes] = {}
+        try:
+            body = (await self._send(_get_many_request(names, holder))).body
+            offset, omitted = body.find(b"\n") + 1, []
+            head = Response(200, {}, body[:offset]).json()
+            for name, length in zip(names, head["lengths"], strict=True):
+                if length == -1:
+                    omitted.append(name)
+                elif length is not None:
+                    found[name] = body[offset : offset + length]
+                    offset += length
+            for read, lease in zip(reads, head.get("leases", ()), strict=True):
+                if lease is not None:
+                    grant, read.version, ttl_ms = lease
+                    read.value, read.ttl = (
+                        found.get(read.key),
+                        None if ttl_ms < 0 else ttl_ms / 1000,
+                    )
+                    grants[read] = grant.encode()
+            return omitted
+        finally:
+            if near:
+                for read in reads:
+                    near.end_read(read, grants.get(read))
 
     # -- writes
 
@@ -637,7 +661,7 @@ class Operations(Generic[V]):
     async def delete_many(self, keys: Iterable[Key]) -> int:
         """Delete several keys, and return how many of them existed. The deletion is not atomic.
 
-        Sends `POST /v1/batch` for every 1,000 keys.
+        Sends `POST /v1/batch` for every 1,000 keys or about 2 MB.
 
         Raises:
             NotApplied: Nothing was deleted.
@@ -654,9 +678,10 @@ class Operations(Generic[V]):
         changed = 0
 
         def add_batches(keys: list[Any]) -> None:
-            named = ({**operations[key], "key_base64": to_base64(self._name(key))} for key in keys)
+            named = [{**operations[key], "key_base64": to_base64(self._name(key))} for key in keys]
+            sizes = (len(x["key_base64"]) + len(x.get("value_base64", "")) for x in named)
             unsent = iter(keys)
-            for batch in _split(named):
+            for batch in _split(named, sizes):
                 pending.append(([next(unsent) for _ in batch], batch_request(_WITH_KEY, batch)))
 
         async def send(keys: list[Any], request: Request) -> int:

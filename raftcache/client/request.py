@@ -116,9 +116,9 @@ class Request:
 
     def follow_up(self) -> Request:
         """Return a read without side effects, if possible of the same groups as this request."""
-        if self.is_batch and self.retry is Retry.READ:
+        if self.first_key and self.retry is Retry.READ:
             read = Request(Retry.READ, self.method, self.target, self.headers, self.body)
-            read.is_batch = True
+            read.is_batch = self.is_batch
         else:
             key = re.match(rb"/v1/keys/[^/?]+", self.target)
             target = key[0] if key else b"/v1/keys/raftcache:follow-up"

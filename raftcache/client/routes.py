@@ -16,7 +16,8 @@ from raftcache.client.connection import Node
 from raftcache.client.request import Request, Retry
 from raftcache.hash_tags import SLOTS, colocating
 
-_match_key: Final = re.compile(rb"/v1/keys/([^/?]+)(\?holder=|\?consistency=lease)?").match
+_match_key: Final = re.compile(rb"/v1/keys/([^/?]+)").match
+_find_lease: Final = re.compile(rb"\?holder=|\?consistency=lease").search
 
 
 class Routes:
@@ -37,9 +38,10 @@ class Routes:
         ]
 
     def node_for(self, request: Request) -> Node | None:
-        key, needs_leader = request.first_key, request.retry is not Retry.READ
+        key = request.first_key
+        needs_leader = request.retry is not Retry.READ or _find_lease(request.target)
         if found := _match_key(request.target):
-            key, needs_leader = unquote_to_bytes(found[1]), needs_leader or bool(found[2])
+            key = unquote_to_bytes(found[1])
         if not key:
             return None
         group = self._groups[crc_hqx(self._hashed_part(key), 0) % SLOTS]

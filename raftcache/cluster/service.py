@@ -16,7 +16,7 @@ from typing import Protocol
 
 from raftcache.cache.command_batch import CommandBatch
 from raftcache.cache.keyspace.ring import Arc, halves
-from raftcache.cache.ops import ARC_SPLIT, Atomic, Get, Idempotent, Read, Result, Write
+from raftcache.cache.ops import ARC_SPLIT, Atomic, Idempotent, Read, Result, Write
 from raftcache.cluster.backup.coordinator import BackupCoordinator
 from raftcache.cluster.batches import Caller, Callers, FinishCallback
 from raftcache.cluster.control.bootstrap import Bootstrap
@@ -116,7 +116,7 @@ class Service(Protocol):
 
     def batch(
         self,
-        ops: Sequence[Get | Write],
+        ops: Sequence[Read | Write],
         deadline: float,
         *,
         atomic: bool = False,

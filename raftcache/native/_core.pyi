@@ -416,6 +416,7 @@ class Callers:
 class FastPath:
     traces: bool
     max_idempotency_key_bytes: int
+    max_batch_bytes: int
     max_timeout_ms: float
     lease_until: float
     hosts: set[bytes]

@@ -710,6 +710,7 @@ static PyMemberDef fastpath_members[] = {
     {"led_groups", T_OBJECT, offsetof(FastPath, led_groups), READONLY, NULL},
     {"traces", T_BOOL, offsetof(FastPath, traces), 0, NULL},
     {"max_idempotency_key_bytes", T_PYSSIZET, offsetof(FastPath, max_idempotency_key_bytes), 0, NULL},
+    {"max_batch_bytes", T_PYSSIZET, offsetof(FastPath, max_batch_bytes), 0, NULL},
     {"max_timeout_ms", T_DOUBLE, offsetof(FastPath, max_timeout_ms), 0, NULL},
     {"lease_until", T_DOUBLE, offsetof(FastPath, lease_until), 0, NULL},
     {"hosts", T_OBJECT, offsetof(FastPath, hosts), 0, NULL},

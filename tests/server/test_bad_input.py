@@ -300,6 +300,10 @@ BODIES: Final = {
             b'[<{"op":"get","key":"%b"},>{"op":"get"}]' % (b"k" * LIMITS.max_key_bytes),
         ],
     ),
+    "/v1/batch/get": (
+        LIMITS.max_batch_bytes,
+        [b'{"<a>":1}', b'{"keys_base64":["<AAAA>"]}', b'{"keys_base64":[<"AAAA",>""]}'],
+    ),
     "/v1/commands": (
         LIMITS.max_batch_bytes,
         [

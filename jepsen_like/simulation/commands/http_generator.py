@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from base64 import b64encode
 from typing import Any, Final, NamedTuple
 from urllib.parse import quote, urlencode
 
@@ -79,9 +80,9 @@ class HttpGenerator(RequestGenerator[HttpRequest]):
             return [HttpRequest("GET", path, {})]
         if roll < 0.3:  # sent alone, because the rest of a pipeline would time out with it
             return [self._with_timeout()]
-        kinds = self._read, self._write, self._batch, self._release, self._listing
+        kinds = self._read, self._write, self._batch, self._get_many, self._release, self._listing
         size = rng.choice((1, 2, 5, 10))
-        requests = [generate() for generate in rng.choices(kinds, (6, 9, 4, 1, 1), k=size)]
+        requests = [generate() for generate in rng.choices(kinds, (6, 9, 4, 1, 1, 1), k=size)]
         if rng.random() < 0.5:  # a retry, if the request has an idempotency key
             requests.append(rng.choice(requests))
         return requests
@@ -149,6 +150,11 @@ class HttpGenerator(RequestGenerator[HttpRequest]):
         body = json.dumps({"atomic": atomic, "operations": operations}).encode()
         headers = "Content-Type: application/json", *self._idempotency(b"%d" % next(self._serial))
         return HttpRequest("POST", "/v1/batch", {}, headers, body)
+
+    def _get_many(self) -> HttpRequest:
+        keys = [b64encode(key).decode() for key in self._rng.choices(self.keys, k=3)]
+        body = json.dumps({"keys_base64": keys}).encode()
+        return HttpRequest("POST", "/v1/batch/get", {}, ("Content-Type: application/json",), body)
 
     def _operation(self, name: str) -> dict[str, Any]:
         rng, key = self._rng, self._rng.choice(self.keys)

@@ -117,8 +117,8 @@ class _Holder:
     def attach(self, dispatcher: Dispatcher) -> None:
         dispatcher.near = self  # type: ignore[assignment]
 
-    async def holder_for(self, _driver: object, key: bytes) -> str | None:
-        return self.cache.holder if key.startswith(self.cache.prefixes) else None
+    async def holder_for(self, _driver: object, *keys: bytes) -> str | None:
+        return self.cache.holder if any(x.startswith(self.cache.prefixes) for x in keys) else None
 
     def after_fork(self) -> None:
         """Ignore a fork of the simulator itself."""
@@ -254,7 +254,10 @@ class NearWorkload:
                     if rng.random() < 0.7:
                         value = await keys.get(key)
                     else:
-                        value = (await keys.get_many([key])).get(key)
+                        other = rng.choice(self._keys)
+                        values = await keys.get_many([other, key])
+                        self._writers.check_read(other, values.get(other), first)
+                        value = values.get(key)
                     self._writers.check_read(key, value, first)
             except (raftcache.NotApplied, raftcache.OutcomeUnknown):
                 self._requested = 0
@@ -296,6 +299,7 @@ class NearWorkload:
         self._requested += bool(leased)
         if (grant := response.headers.get(b"raftcache-lease")) is not None:
             self._check_ttl(path.removeprefix(b"/v1/keys/"), response, int(grant.split()[2]))
+        if grant is not None or (leased and path == b"/v1/batch/get"):
             if not holder.deaf and self._random.random() < 0.1:
                 await self._await_revocation(holder)
             if self._random.random() < 0.4:

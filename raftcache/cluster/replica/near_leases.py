@@ -199,7 +199,9 @@ class NearLeases:
         pairs = zip(ops, results, strict=True)
         return Results([self._grant(op, read, now_ms) for op, read in pairs])
 
-    def _grant(self, op: AcquireLease, read: Result, now_ms: int) -> Result:
+    def _grant(self, op: object, read: Result, now_ms: int) -> Result:
+        if type(op) is not AcquireLease:
+            return read
         mark("near cache lease requested")
         key, cache, now = op.key, self._replica.machine.cache, self._runtime.now()
         if read.status not in _CACHEABLE or not key.startswith(self.prefixes):

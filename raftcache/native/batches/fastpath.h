@@ -72,7 +72,7 @@ typedef struct {
     char traces;
     /* Expiration time of the ACL lease on the ``now`` clock, as of the last ``Client.check_lease``. */
     double lease_until;
-    size_t max_key_bytes, max_value_bytes, max_response_bytes, max_idempotency_key_bytes;
+    size_t max_key_bytes, max_value_bytes, max_response_bytes, max_idempotency_key_bytes, max_batch_bytes;
     double max_timeout_ms;
     /* The open batches: ``BATCH_KINDS`` for each group. */
     struct {

@@ -19,6 +19,7 @@ enum {
     SESSION_MISMATCH = 7,
     STALE_SEQUENCE = 8,
     ABORTED = 10,
+    RESPONSE_TOO_LARGE = 14,
     OUT_OF_MEMORY = 15,
     LOCKED = 16,
     WRONG_TYPE = 17,

@@ -1,6 +1,6 @@
-/* Fast path for HTTP requests that get, set, delete or increment one key (RFC 9112), in the form that common clients
- * send. ``server.http.api.keys`` defines the behavior. Any request that another parser or ``server.http`` could interpret
- * differently falls back to Python. */
+/* Fast path for HTTP requests (RFC 9112) that get, set, delete or increment one key, or get several, in the form that
+ * common clients send. ``server.http.api`` defines the behavior. Any request that another parser or ``server.http``
+ * could interpret differently falls back to Python. */
 
 #pragma once
 
@@ -9,8 +9,10 @@
 
 #define MAX_HEADER_FIELDS 64
 
-/* Methods by opcode, which for HTTP is also the command kind. */
-static const char *const METHODS[] = {[GET] = "GET", [SET] = "PUT", [DELETE] = "DELETE", [INCR] = "POST"};
+/* The command kind of a request for one key is its opcode. */
+enum { GET_MANY = INCR + 1 };
+static const char *const METHODS[] = {
+    [GET] = "GET", [SET] = "PUT", [DELETE] = "DELETE", [INCR] = "POST", [GET_MANY] = "POST"};
 enum { METHOD_COUNT = sizeof METHODS / sizeof *METHODS };
 /* The HTTP status codes of the responses that C renders, in the order of ``fastpath._STATUSES``. */
 enum { HTTP_200, HTTP_201, HTTP_204, HTTP_304, HTTP_404, HTTP_412, HTTP_STATUSES };
@@ -18,6 +20,8 @@ enum { HTTP_200, HTTP_201, HTTP_204, HTTP_304, HTTP_404, HTTP_412, HTTP_STATUSES
 #define HTTP_COUNTERS (METHOD_COUNT * HTTP_STATUSES)
 
 static const char PREFIX[] = " /v1/keys/", INCR_SUFFIX[] = "/incr", VERSION[] = " HTTP/1.1\r\n";
+static const char GET_MANY_START[] = "POST /v1/batch/get", KEYS_START[] = "{\"keys_base64\":";
+_Static_assert(MAX_OPERATIONS <= 1024, "the fast path would exceed multi_get.MAX_KEYS");
 
 /* Header fields that change the meaning of a request, which Python must then handle. Unknown fields are ignored. */
 static const char *const FALLBACK_FIELDS[] = {
@@ -200,7 +204,7 @@ static int parse_idempotency_key(const FastPath *fastpath, const Client *client,
 
 /* Parse the header fields. ``length`` is -1 without a Content-Length. Returns false to fall back to Python. */
 static int parse_fields(const FastPath *fastpath, const Client *client, Input *input, Operation *op, SessionId *session,
-                        int64_t *length)
+                        int64_t *length, int *is_json)
 {
     int hosts = 0, sequences = 0, seen[sizeof SINGLETON_FIELDS / sizeof *SINGLETON_FIELDS] = {0};
     Span authorization = {NULL, 0};
@@ -224,6 +228,8 @@ static int parse_fields(const FastPath *fastpath, const Client *client, Input *i
         } else if (equals_ignore_case(name, "content-length")) {
             if (*length >= 0 || !parse_decimal(value, length))
                 return 0;
+        } else if (equals_ignore_case(name, "content-type")) {
+            *is_json = equals_ignore_case(value, "application/json");
         } else if (fastpath->traces && equals_ignore_case(name, "traceparent")) {
             if (value.length != 55 || hex_digit(value.data[54]) & 1) /* sampled, or a later version */
                 return 0;
@@ -299,8 +305,8 @@ static int parse_query(Input *input, Operation *op, int64_t *timeout_ms)
     return 1;
 }
 
-/* Parse the request line into ``op``. Returns false if Python must handle the request. */
-static int parse_request_line(const FastPath *fastpath, Input *input, Buffer *keys, Operation *op, int64_t *timeout_ms)
+/* Parse the method and path of a request for one key into ``op``. Returns false if Python must handle the request. */
+static int parse_key_path(const FastPath *fastpath, Input *input, Buffer *keys, Operation *op)
 {
     while (op->code < METHOD_COUNT && !consume_text(input, METHODS[op->code], strlen(METHODS[op->code])))
         op->code++;
@@ -313,8 +319,63 @@ static int parse_request_line(const FastPath *fastpath, Input *input, Buffer *ke
             return 0;
         op->key.length -= suffix, op->number = 1;
     }
-    return op->key.length > 0 && op->key.length <= fastpath->max_key_bytes && parse_query(input, op, timeout_ms)
-        && (double)*timeout_ms <= fastpath->max_timeout_ms && consume_text(input, VERSION, sizeof VERSION - 1);
+    return op->key.length > 0 && op->key.length <= fastpath->max_key_bytes;
+}
+
+/* Parse the request line into ``op``. Returns the command kind, or -1 if Python must handle the request. */
+static int parse_request_line(const FastPath *fastpath, Input *input, Buffer *keys, Operation *op, int64_t *timeout_ms)
+{
+    int many = consume_text(input, GET_MANY_START, sizeof GET_MANY_START - 1);
+    if (!(many || parse_key_path(fastpath, input, keys, op)) || !parse_query(input, op, timeout_ms)
+        || (double)*timeout_ms > fastpath->max_timeout_ms || !consume_text(input, VERSION, sizeof VERSION - 1))
+        return -1;
+    return many ? GET_MANY : op->code;
+}
+
+static inline int base64_digit(uint8_t byte)
+{
+    if (is_letter_or_digit(byte))
+        return byte >= 'a' ? byte - 'a' + 26 : byte >= 'A' ? byte - 'A' : byte - '0' + 52;
+    return byte == '+' ? 62 : byte == '/' ? 63 : -1;
+}
+
+/* Decode a JSON string of canonical base64 (RFC 4648). ``keys`` must have space for the whole input. */
+static int parse_base64_key(Input *input, Buffer *keys, Span *key)
+{
+    uint8_t *out = (uint8_t *)keys->bytes + keys->used;
+    uint32_t pending = 0, bits = 0;
+    *key = (Span){out, 0};
+    if (!consume_byte(input, '"'))
+        return 0;
+    for (int digit; input->pos < input->end && (digit = base64_digit(*input->pos)) >= 0; input->pos++) {
+        pending = pending << 6 | (uint32_t)digit, bits += 6;
+        if (bits >= 8) {
+            bits -= 8;
+            out[key->length++] = (uint8_t)(pending >> bits);
+            pending &= (1u << bits) - 1;
+        }
+    }
+    keys->used += key->length;
+    return bits < 6 && pending == 0 && consume_text(input, "==", bits / 2) && consume_byte(input, '"');
+}
+
+/* Add a read of each key in the body of a ``GET_MANY``. A space may follow the colon and each comma. */
+static int add_reads(const FastPath *fastpath, Span body, Pipeline *pipeline)
+{
+    Input input = {body.data, body.data + body.length};
+    if (!consume_text(&input, KEYS_START, sizeof KEYS_START - 1)
+        || !(consume_byte(&input, '[') || consume_text(&input, " [", 2)))
+        return FALLBACK;
+    do {
+        Operation op = {.code = GET};
+        if (!parse_base64_key(&input, &pipeline->keys, &op.key) || op.key.length == 0
+            || op.key.length > fastpath->max_key_bytes)
+            return FALLBACK;
+        int outcome = add_operation(fastpath, pipeline, &op);
+        if (outcome != PARSED)
+            return outcome;
+    } while (consume_text(&input, ", ", 2) || consume_byte(&input, ','));
+    return consume_text(&input, "]}", 2) && input.pos == input.end ? PARSED : FALLBACK;
 }
 
 /* Parse one request. A request with an idempotency key forms a pipeline of its own, so that the router can retry it
@@ -327,15 +388,16 @@ static int parse_http(const FastPath *fastpath, Input *input, Pipeline *pipeline
     int64_t length, timeout_ms = 0;
     if (pipeline->session.key.length > 0)
         return DEFERRED;
-    if (!parse_request_line(fastpath, input, &pipeline->keys, &op, &timeout_ms)
-        || !parse_fields(fastpath, pipeline->client, input, &op, &session, &length)
-        || is_denied(pipeline->client, op.code)
-        || (op.code == SET ? length < 0 || (size_t)length > fastpath->max_value_bytes : length > 0))
+    int kind = parse_request_line(fastpath, input, &pipeline->keys, &op, &timeout_ms), is_json = 0;
+    size_t max_length = kind == SET ? fastpath->max_value_bytes : kind == GET_MANY ? fastpath->max_batch_bytes : 0;
+    if (kind < 0 || !parse_fields(fastpath, pipeline->client, input, &op, &session, &length, &is_json)
+        || is_denied(pipeline->client, (size_t)kind) || (length < 0 ? max_length > 0 : (size_t)length > max_length)
+        || (kind == GET_MANY && (!is_json || op.condition != ALWAYS)))
         return FALLBACK;
     if (pipeline->command_count > 0 && (session.key.length > 0 || timeout_ms != pipeline->timeout_ms))
         return DEFERRED;
     pipeline->timeout_ms = timeout_ms;
-    if (op.code == SET) {
+    if (max_length > 0) {
         if (input->end - input->pos < length)
             return DEFERRED; /* many clients send the body in a separate write */
         op.value = (Span){input->pos, (size_t)length};
@@ -344,9 +406,9 @@ static int parse_http(const FastPath *fastpath, Input *input, Pipeline *pipeline
     uint8_t condition = op.condition;
     if (op.code == GET)
         op.condition = ALWAYS; /* evaluated when the response is rendered */
-    int outcome = add_operation(fastpath, pipeline, &op);
-    if (outcome == PARSED
-        && (outcome = add_command(pipeline, op.code, begin, pipeline->operation_count - 1)) == PARSED) {
+    uint32_t first = pipeline->operation_count;
+    int outcome = kind == GET_MANY ? add_reads(fastpath, op.value, pipeline) : add_operation(fastpath, pipeline, &op);
+    if (outcome == PARSED && (outcome = add_command(pipeline, (uint8_t)kind, begin, first)) == PARSED) {
         Command *command = &pipeline->commands[pipeline->command_count - 1];
         command->condition = condition, command->version = op.version;
         pipeline->session = session;
@@ -370,6 +432,20 @@ static int http_status(const Command *command, const OpResult *res)
         && !condition_holds(command->condition, command->version, 1, res->version))
         return command->condition == IF_VERSION ? HTTP_412 : HTTP_304;
     return command->kind == DELETE ? HTTP_204 : command->kind == SET && res->status == CREATED ? HTTP_201 : HTTP_200;
+}
+
+/* Like ``http_status``, for a ``GET_MANY`` (see ``multi_get.failure_of``). */
+static int get_many_status(const Command *command, const ResultRef *refs)
+{
+    int status = -1;
+    for (uint16_t i = 0; i < command->count; i++) {
+        const OpResult *res = deref_result(&refs[i]);
+        if (res->status == OK || res->status == NOT_FOUND)
+            status = HTTP_200;
+        else if (res->status != RESPONSE_TOO_LARGE)
+            return -1;
+    }
+    return status;
 }
 
 static inline int is_problem(int status)
@@ -426,6 +502,30 @@ static int put_entry(Output *out, const Results *results, const OpResult *res)
         && put_length(text, result_value(results, res).length) && put_value(out, results, res);
 }
 
+/* Append the rest of the response to a successful ``GET_MANY``, omitting values as ``trim_results`` does. */
+static int put_values(Output *out, const ResultRef *refs, uint16_t count, size_t limit)
+{
+    uint8_t included[MAX_OPERATIONS];
+    Buffer head = {0};
+    size_t size = 0;
+    int ok = 1;
+    for (uint16_t i = 0; ok && i < count; i++) {
+        const OpResult *res = deref_result(&refs[i]);
+        size_t length = res->status == OK ? result_value(refs[i].results, res).length : 0;
+        included[i] = res->status == OK && (size == 0 || length == 0 || size + length <= limit);
+        size += included[i] ? length : 0;
+        ok = put_text(&head, i ? "," : "{\"lengths\":[")
+            && (included[i] ? put_decimal(&head, length) : put_text(&head, res->status == NOT_FOUND ? "null" : "-1"));
+    }
+    ok = ok && put_text(&head, "]}\n")
+        && put_text(&out->text, "\r\nContent-Type: application/octet-stream\r\nCache-Control: no-store")
+        && put_length(&out->text, head.used + size) && put_bytes(&out->text, head.bytes, head.used);
+    free_buffer(&head);
+    for (uint16_t i = 0; ok && i < count; i++)
+        ok = !included[i] || put_value(out, refs[i].results, deref_result(&refs[i]));
+    return ok;
+}
+
 /* Append the rest of the response to a successful increment. */
 static int put_counter(Buffer *out, const OpResult *res)
 {
@@ -449,7 +549,7 @@ static int put_http_reply(const FastPath *fastpath, const Command *command, cons
         [HTTP_404] = "HTTP/1.1 404 Not Found\r\nDate: ",  [HTTP_412] = "HTTP/1.1 412 Precondition Failed\r\nDate: ",
     };
     const OpResult *res = deref_result(ref);
-    int status = http_status(command, res);
+    int status = command->kind == GET_MANY ? get_many_status(command, ref) : http_status(command, res);
     PyObject *problem = !is_problem(status)
         ? NULL
         : error_text(fastpath, status == HTTP_404 ? NOT_FOUND : PRECONDITION_FAILED);
@@ -465,6 +565,8 @@ static int put_http_reply(const FastPath *fastpath, const Command *command, cons
         ok = ok && put_text(text, "\r\nCache-Control: no-cache") && put_etag(text, res) && put_text(text, "\r\n\r\n");
     else if (command->kind == GET)
         ok = ok && put_entry(out, ref->results, res);
+    else if (command->kind == GET_MANY)
+        ok = ok && put_values(out, ref, command->count, fastpath->max_response_bytes);
     else if (command->kind == SET)
         ok = ok && put_versions(text, res) && put_length(text, 0);
     else

@@ -14,6 +14,7 @@ from raftcache.server.http.api import (
     keys,  # noqa: F401
     keyspace,  # noqa: F401
     leases,  # noqa: F401
+    multi_get,  # noqa: F401
     watch,  # noqa: F401
 )
 from raftcache.server.http.endpoint import ENDPOINTS, Endpoint

@@ -16,6 +16,7 @@ from raftcache.cluster.batches import ExtensibleDeadline
 from raftcache.server.acl import RequiredPermissions, User
 from raftcache.server.acl.user import DEFAULT, denial_message
 from raftcache.server.http.endpoint import ENDPOINT
+from raftcache.server.http.json_limits import check_structure
 from raftcache.server.http.problems import (
     ProblemError,
     ProblemType,
@@ -25,6 +26,7 @@ from raftcache.server.http.problems import (
 )
 from raftcache.server.http.query import TimeoutQuery, parse_key
 from raftcache.server.http.transport.protocol import handler_of
+from raftcache.server.net.limits import SMALL_BYTES
 from raftcache.server.permissions import check_permissions, permissions_for_keys
 
 if TYPE_CHECKING:
@@ -221,6 +223,35 @@ async def read_body(
         # Nothing has been submitted, so the request can continue with the new permissions.
         connection.reset_revocation()
         authorize(request)
+    return body
+
+
+async def read_json(request: web.Request, query: TimeoutQuery, commands: Iterable[str]) -> bytes:
+    """Return the undecoded body of a batch that can run any of ``commands``.
+
+    ``application/json`` is required, because a web page can send some other content types without
+    a CORS preflight (see ``origins``). If the user may run none of the commands, only a small body
+    is read, so that the denial can name the command.
+    """
+    server, selectors = server_of(request), user_of(request).selectors
+    media_type = request.headers.get("Content-Type", "").partition(";")[0].strip().lower()
+    if media_type != "application/json":
+        raise ProblemError(
+            ProblemType.UNSUPPORTED_MEDIA_TYPE,
+            "The body must be JSON. Send Content-Type: application/json, for example with curl"
+            " --json.",
+            headers={"Accept": "application/json"},
+        )
+    is_large = request.content_length is None or request.content_length > SMALL_BYTES
+    if is_large and not any(each.allows(name) for name in commands for each in selectors):
+        require(request, RequiredPermissions("get"))
+    body = await read_body(
+        request, server.limits.max_batch_bytes, ProblemType.BATCH_TOO_LARGE, query
+    )
+    if len(body) > SMALL_BYTES:
+        await server.service.tick.pause()
+        await check_structure(body, server.service.tick)
+        await server.service.tick.pause()
     return body
 
 

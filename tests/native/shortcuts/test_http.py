@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import re
+from base64 import b64encode
 from collections import Counter
 from collections.abc import Callable
 from functools import partial
@@ -16,7 +18,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from multidict import CIMultiDict
 
-from raftcache.cache.ops import PLACEHOLDER, STALE, Set
+from raftcache.cache.ops import PLACEHOLDER, STALE, Execute, Set
+from raftcache.config.limits import Limits
+from raftcache.server.http.api.multi_get import MAX_KEYS, get_many
 from raftcache.server.http.endpoint import Endpoint
 from raftcache.server.http.transport.fastpath import ENDPOINTS
 from tests.support.cluster.stage import Stage
@@ -239,7 +243,9 @@ def test_http_key_requests_match_python_on_either_path(data: st.DataObject) -> N
         assert observe(True, name, steps) == observe(False, name, steps)
 
 
-@pytest.mark.parametrize("endpoint", ENDPOINTS, ids=lambda each: each.name)
+@pytest.mark.parametrize(
+    "endpoint", [x for x in ENDPOINTS if x is not get_many], ids=lambda x: x.name
+)
 def test_shortcut_endpoint_matches_python(endpoint: Endpoint) -> None:
     """Every form of the request meets a missing key, a number with a TTL, and a text."""
     lines = [each for each in dict.fromkeys(KEY_LINES) if each.startswith(endpoint.method)]
@@ -271,7 +277,8 @@ def test_shortcut_endpoint_knows_the_request_headers(
     spy = type("Spy", (CIMultiDict,), {each: recording(each) for each in methods})
     monkeypatch.setattr(web.BaseRequest, "headers", property(lambda request: spy(request._headers)))
     client.stage.write(Set(b"headers", b"1"))
-    client.send(endpoint.method, endpoint.path.format(key="headers"), body="")
+    body = key_list(b"headers") if endpoint is get_many else ""
+    client.send(endpoint.method, endpoint.path.format(key="headers"), JSON, body=body)
     assert client.receive().startswith(b"HTTP/1.1 20") and "If-Match" in used
     client.close()
     names = [name.lower() for name in (*used, *(x["name"] for x in endpoint.request_headers))]
@@ -279,6 +286,50 @@ def test_shortcut_endpoint_knows_the_request_headers(
     unknown = {x for x in names if f'"{x}"' not in source and not x.startswith("raftcache-")}
     with comparing(endpoint):
         assert not unknown, "add these headers to FALLBACK_FIELDS"
+
+
+JSON = "Content-Type: application/json"
+
+
+def key_list(*keys: bytes) -> str:
+    return json.dumps({"keys_base64": [b64encode(key).decode() for key in keys]})
+
+
+@pytest.mark.parametrize("forwarded", [False, True])
+def test_get_many_matches_python(forwarded: bool) -> None:
+    limits: Any = {"max_response_bytes": 5000, "max_batch_bytes": 20_000, "max_key_bytes": 300}
+    stage = Stage(durable=False, native=True, groups=2, replication=1, **limits)
+    name = stage.leader(stage.slots.group_of(b"a") ^ forwarded)
+    servers = [create_server(stage, native, name, Limits(**limits)) for native in (True, False)]
+    values = {b"a": b"1\n", b"bb": b"", b"{a}": b"x" * 2500, bytes(range(256)): b"y" * 5001}
+    for key, value in values.items():
+        stage.write(Set(key, value))
+    stage.write(Execute("sadd", b"set", (b"1",)))
+
+    def send(body: str, *fields: str, in_c: bool) -> bytes:
+        received = []
+        for server in servers:
+            client = HttpClient(stage, server)
+            client.send("POST", "/v1/batch/get?timeout=2s", *fields, body=body)
+            assert bool(client.connection.pending_operations) == (in_c and server is servers[0])
+            received.append(re.sub(rb"Date: [^\r]*", b"", client.receive()))
+            client.close()
+        with comparing(get_many):
+            assert received[0] == received[1]
+        return received[0]
+
+    for keys in product([*values, b"none", b"set"], repeat=2):
+        assert (b"wrong-type" in send(key_list(*keys), JSON, in_c=True)) == (b"set" in keys)
+    response = send(key_list(b"{a}", b"none", b"{a}", b"a", b"bb"), JSON, in_c=True)
+    assert response.endswith(b'\n{"lengths":[2500,null,2500,-1,0]}\n' + b"x" * 5000)
+    assert send(key_list(*[b"a"] * MAX_KEYS), JSON, in_c=True).endswith(b"1\n" * MAX_KEYS)
+    for keys in (b"a",) * (MAX_KEYS + 1), (b"k" * 301,), (b"k" * 300,) * 50:
+        assert b"-too-large" in send(key_list(*keys), JSON, in_c=False)
+    for items in '""', '"YQ"', '"YQ="', '"A==="', '"YQ==",', '"Y-=="', "1", '"YQ=="]}', '"YQ':
+        assert b"bad-request" in send(f'{{"keys_base64":[{items}]}}', JSON, in_c=False)
+    for headers in (), (JSON, "If-Match: *"), (JSON, "Idempotency-Key: a"):
+        assert send(key_list(b"a"), *headers, in_c=False).startswith(b"HTTP/1.1 4")
+    assert send(key_list(), JSON, in_c=False).endswith(b'{"lengths":[]}\n')
 
 
 def test_http_fast_path_retries_all_writes_after_leader_failure() -> None:

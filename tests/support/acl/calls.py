@@ -178,6 +178,8 @@ HTTP: Final = {
     "!GET /v1/leases": "lease",
     "POST /v1/flush?locks=true": "flushall",
     _BATCH + '[{"op":"get","key":"own:1"},{"op":"get","key":"<s>"}]': "get",
+    f'POST /v1/batch/get?holder={"0" * 32}.n1 {{"keys_base64":["b3duOjE=","<s64>"]}}': "get",
+    'POST /v1/batch/get {"keys_base64":["b3duOjE=","<s64>"]}': "get",
     'POST /v1/batch?encoding=auto [{"op":"get","key_base64":"<s64>"}]': "get",
     _BATCH + '[{"op":"set","key":"<s>","value":"v"}]': "set",
     _BATCH + '[{"op":"delete","key":"<s>"},{"op":"delete","key":"<n>"}]': "del",

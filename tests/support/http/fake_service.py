@@ -76,7 +76,7 @@ class FakeService:
         self.held: list[tuple[asyncio.Future[Result], Result]] | None = None
         self.reads: list[tuple[bytes, float, Consistency, float | None]] = []
         self.writes: list[tuple[Write, float]] = []
-        self.batches: list[tuple[list[Get | Write], bool]] = []
+        self.batches: list[tuple[list[Read | Write], bool]] = []
         self.transfers: list[tuple[int, str | None]] = []
         self.removal_requests: list[RemoveRequest] = []
         self.recoveries: list[tuple[Sequence[str], Sequence[int]]] = []
@@ -176,7 +176,7 @@ class FakeService:
 
     def batch(
         self,
-        ops: Sequence[Get | Write],
+        ops: Sequence[Read | Write],
         deadline: float,
         *,
         atomic: bool = False,

@@ -23,12 +23,14 @@ def shared_server(native: bool) -> tuple[Stage, HttpServer]:
     return stage, create_server(stage, native)
 
 
-def create_server(stage: Stage, native: bool, name: str = "n1") -> HttpServer:
+def create_server(
+    stage: Stage, native: bool, name: str = "n1", limits: Limits | None = None
+) -> HttpServer:
     """Create an HTTP server for the node ``name``, with or without the fast path."""
     node = stage.node(name)
     asyncio._set_running_loop(node.process.loop)
     try:
-        context = ServerContext(node, Limits(), native=native)
+        context = ServerContext(node, limits or Limits(), native=native)
         return HttpServer(context, node.metrics.front_end("http"))
     finally:
         asyncio._set_running_loop(None)

@@ -24,7 +24,6 @@ from raftcache.server.http.api.batch import (
     SMALL_TEXT_BYTES,
     TRANSACTION_PERMISSIONS,
     grows_in_json,
-    read_json,
 )
 from raftcache.server.http.api.operations import Base64
 from raftcache.server.http.endpoint import AUTHORIZED_BY_HANDLER, EXAMPLE_KEY, Content, endpoint
@@ -38,6 +37,7 @@ from raftcache.server.http.problems import (
 from raftcache.server.http.query import TimeoutQuery
 from raftcache.server.http.request import (
     connection_of,
+    read_json,
     reject_if_revoked,
     require,
     server_of,

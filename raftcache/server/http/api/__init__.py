@@ -1,6 +1,7 @@
 """The endpoints of the HTTP API.
 
-- ``keys``: one key. ``batch`` with ``operations``: several keys. ``keyspace``: prefixes.
+- ``keys``: one key. ``keyspace``: prefixes.
+- ``batch`` with ``operations``, and ``multi_get``: several keys.
 - ``watch``: streams of changes. ``leases``: near caches. ``backups``: backup and restore.
 - ``admin`` with ``dashboard``: cluster administration. ``discovery``: the index and ``/docs``.
 """

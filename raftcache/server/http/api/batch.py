@@ -6,7 +6,7 @@ input and once on output.
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
+from collections.abc import AsyncIterator, Iterator, Sequence
 from typing import Annotated, Any, Final, Literal
 
 import msgspec
@@ -37,7 +37,6 @@ from raftcache.server.http.api.operations import (
     parse,
 )
 from raftcache.server.http.endpoint import AUTHORIZED_BY_HANDLER, EXAMPLE_KEY, Content, endpoint
-from raftcache.server.http.json_limits import check_structure
 from raftcache.server.http.problems import (
     BODY_PROBLEMS,
     ProblemError,
@@ -50,7 +49,7 @@ from raftcache.server.http.request import (
     caller_of,
     connection_of,
     deadline_of,
-    read_body,
+    read_json,
     require,
     require_on_keys,
     sequence_of,
@@ -278,35 +277,6 @@ async def _chunks(count: int, tick: Tick) -> AsyncIterator[slice]:
         if start:
             await tick.pause()
         yield slice(start, start + CHUNK_OPERATIONS)
-
-
-async def read_json(request: web.Request, query: TimeoutQuery, commands: Iterable[str]) -> bytes:
-    """Return the undecoded body of a batch that can run any of ``commands``.
-
-    ``application/json`` is required, because a web page can send some other content types without
-    a CORS preflight (see ``origins``). If the user may run none of the commands, only a small body
-    is read, so that the denial can name the command.
-    """
-    server, selectors = server_of(request), user_of(request).selectors
-    media_type = request.headers.get("Content-Type", "").partition(";")[0].strip().lower()
-    if media_type != "application/json":
-        raise ProblemError(
-            ProblemType.UNSUPPORTED_MEDIA_TYPE,
-            "The body must be JSON. Send Content-Type: application/json, for example with curl"
-            " --json.",
-            headers={"Accept": "application/json"},
-        )
-    is_large = request.content_length is None or request.content_length > SMALL_BYTES
-    if is_large and not any(each.allows(name) for name in commands for each in selectors):
-        require(request, RequiredPermissions("get"))
-    body = await read_body(
-        request, server.limits.max_batch_bytes, ProblemType.BATCH_TOO_LARGE, query
-    )
-    if len(body) > SMALL_BYTES:
-        await server.service.tick.pause()
-        await check_structure(body, server.service.tick)
-        await server.service.tick.pause()
-    return body
 
 
 def _render(

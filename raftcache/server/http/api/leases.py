@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+from collections.abc import Iterable
 from typing import Annotated, Final
 
 import msgspec
@@ -163,19 +164,37 @@ async def _receive(
     return WSCloseCode.OK, ""
 
 
+def lease_requests(
+    request: web.Request, keys: Iterable[bytes], holder: str
+) -> list[AcquireLease | Get]:
+    """Return a read of each key, which requests a lease if the user may hold one."""
+    user = user_of(request)
+    node, name = holder.partition(".")[2], user.name.decode(errors="replace")
+
+    def may_hold(key: bytes) -> bool:
+        required = RequiredPermissions("lease", ((READ, (name_of(key),)),), (database_of(key),))
+        return user.denial(required) is None
+
+    return [
+        AcquireLease(key, holder, node, name) if user.unrestricted or may_hold(key) else Get(key)
+        for key in keys
+    ]
+
+
+def format_grant(result: Result) -> str:
+    """Return the value of ``Raftcache-Lease``."""
+    (grant,) = result.parts
+    return f"{grant.version} {grant.number} {grant.ttl_ms}"
+
+
 async def read_with_lease(
     request: web.Request, key: bytes, holder: str, deadline: float
 ) -> tuple[Result, dict[str, str]]:
     """Read ``key`` with a lease if the user may hold one. Return the result and the headers."""
-    user = user_of(request)
-    required = RequiredPermissions("lease", ((READ, (name_of(key),)),), (database_of(key),))
-    if not user.unrestricted and user.denial(required) is not None:
-        return await execute(request, Get(key), deadline), {}
-    op = AcquireLease(key, holder, holder.partition(".")[2], user.name.decode(errors="replace"))
+    (op,) = lease_requests(request, (key,), holder)
     result = await execute(request, op, deadline)
     # After a revalidation, a caching proxy would repeat the lease header of the stored response.
     headers = {"Cache-Control": "no-store"}
     if result.parts:
-        (grant,) = result.parts
-        headers[LEASE] = f"{grant.version} {grant.number} {grant.ttl_ms}"
+        headers[LEASE] = format_grant(result)
     return result, headers

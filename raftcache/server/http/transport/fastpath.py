@@ -1,4 +1,4 @@
-"""The C fast path for ``GET``, ``PUT``, ``DELETE`` and ``incr`` (see ``native/shortcuts/http.h``).
+"""The C fast path for the most common requests (see ``native/shortcuts/http.h``).
 
 A request qualifies if it has at most one condition, with ``*`` or one strong entity tag, and no
 query parameters other than ``timeout``, ``ttl`` and ``by``. A write may have an idempotency key and
@@ -14,16 +14,18 @@ from typing import Any, ClassVar, Final
 from raftcache.cache.ops import Result, Status
 from raftcache.native import core
 from raftcache.runtime.counters import FrontEndCounters
-from raftcache.server.http.api import keys
+from raftcache.server.http.api import keys, multi_get
 from raftcache.server.http.origins import AllowedHosts
 from raftcache.server.http.problems import problem_for_result
 from raftcache.server.http.responses import encode_response, format_date
 from raftcache.server.net.context import ServerContext
 from raftcache.server.net.fastpath import FastPath
 
-ENDPOINTS: Final = (keys.get, keys.put, keys.delete, keys.incr)
+ENDPOINTS: Final = (keys.get, keys.put, keys.delete, keys.incr, multi_get.get_many)
 """The endpoints that the fast path handles, indexed by the C extension's command kind."""
-_ENDPOINT_NAMES: Final = {each.method.encode(): each.name for each in ENDPOINTS}
+_ENDPOINT_NAMES: Final = {
+    each.method.encode(): each.name for each in ENDPOINTS if "{key}" in each.path
+}
 _STATUSES: Final = (200, 201, 204, 304, 404, 412)
 """The status codes of the responses that the C extension renders."""
 
@@ -42,8 +44,10 @@ class HttpFastPath(FastPath):
 
     HANDLED: ClassVar = {
         "default_timeout": "timeout_of SingleRequestHandler.reset",
+        "max_batch_bytes": "read_json",
         "max_idempotency_key_bytes": "session_of",
         "max_key_bytes": "check_key SingleRequestHandler.__init__",
+        "max_response_bytes": "get_many",
         "max_timeout": "timeout_of",
         "max_value_bytes": "put",
         "requests": "FrontEndCounters.observe",
@@ -65,6 +69,7 @@ class HttpFastPath(FastPath):
         self.native.hosts = hosts.known
         self.native.errors = tuple(map(_problem_document, Status))
         self.native.max_idempotency_key_bytes = context.limits.max_idempotency_key_bytes
+        self.native.max_batch_bytes = context.limits.max_batch_bytes
         self.native.max_timeout_ms = context.limits.max_timeout * 1000
         self.native.traces = context.traces is not None
 
@@ -76,8 +81,11 @@ class HttpFastPath(FastPath):
         self._counters.observe(ENDPOINTS[endpoint].name, _STATUSES[status], seconds, count)
 
     def render_reply(self, client: Any, text: bytes, results: list[Result]) -> bytes:
-        problem = problem_for_result(results[0])
+        result, name = results[0], _ENDPOINT_NAMES[text[: text.index(b" ")]]
+        if text.startswith(b"POST /v1/batch/get"):
+            result, name = multi_get.failure_of(results) or result, multi_get.get_many.name
+        problem = problem_for_result(result)
         problem.explain_unavailability(self._service.reporter.no_cluster_reason)
-        response, name = problem.response(), _ENDPOINT_NAMES[text[: text.index(b" ")]]
+        response = problem.response()
         self._counters.observe(name, response.status, self.seconds)
         return encode_response(response, format_date(int(self._service.wall())))
