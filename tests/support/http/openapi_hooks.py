@@ -40,6 +40,9 @@ def before_call(context: Any, case: Any, kwargs: Any) -> None:
         for name in ("If-Match", "If-None-Match"):
             if case.headers.get(name) == "0":
                 del case.headers[name]
+        # Generated requests nearly always have conditions that prevent the creation of a key.
+        if case.meta.phase.name == "examples" and case.operation.label == "PUT /v1/keys/{key}":
+            case.headers, case.query, case.path_parameters = {}, {}, {"key": "created"}
 
 
 @schemathesis.hook
