@@ -151,7 +151,7 @@ class Call:
         latest = self._latest and self._latest.node
         if latest and latest.responded_at < self._progress_at + self._delay / 2:
             self._latest = None
-            pool.demote(latest)
+            pool.demote(latest, may_be_slow=True)
             candidates = self._candidates() or candidates
         node = next((each for each in candidates if each is not latest), candidates[0])
         if self._may_start(node, now):
@@ -167,11 +167,13 @@ class Call:
     @property
     def _due_at(self) -> float:
         """When the next attempt is due. A node's current latency does not count as silence."""
-        latency_s = 0.0
-        if self._latest is not None and not self._request.renewer:
-            node = self._latest.node
-            latency_s = max(0.0, node.latency_s - max(0.0, self.started_at - node.responded_at))
-        return self._progress_at + self._delay + min(latency_s, self._timeout / 2)
+        latest = None if self._request.renewer else self._latest
+        latency_s = min(self._latency_s(latest.node), self._timeout / 2) if latest else 0.0
+        return self._progress_at + self._delay + latency_s
+
+    def _latency_s(self, node: Node) -> float:
+        """Return the node's latest response time, less its age when this call began."""
+        return max(0.0, node.latency_s - max(0.0, self.started_at - node.responded_at))
 
     def _poll_at(self, now: float) -> float:
         """Calls poll for connections and budget, because they may run in different threads."""
@@ -312,7 +314,8 @@ class Call:
             due = [x for x in nodes if (f := x.failure) and not (f.is_timeout and skips_silent)]
         if now >= self._probe_all_at:
             self._probe_all_at = math.inf
-            is_suspect = self._lacks_group or not any(map(self._has_responded, nodes))
+            slow = (self._has_responded(x) or self._latency_s(x) > pool.timeout / 4 for x in nodes)
+            is_suspect = self._lacks_group or not any(slow)
             if self._timeout >= pool.timeout and self._count:
                 if is_suspect and now >= process.may_probe_all_at:
                     due, process.may_probe_all_at = list(nodes), now + pool.timeout / 2

@@ -185,11 +185,11 @@ class Pool:
     def new_key(self) -> bytes:
         return self.background.urandom(16).hex().encode()
 
-    def demote(self, node: Node) -> None:
+    def demote(self, node: Node, *, may_be_slow: bool = False) -> None:
         """Record a failed or silent attempt at ``node``, and prefer all other nodes."""
         node.failures += 1
         self.is_healthy = node.is_verified = False
-        if self._discover_at != float("inf"):
+        if self._discover_at != float("inf") and not may_be_slow:
             self._discover_at = self._discovered_at + MIN_DISCOVERY_INTERVAL_S
         nodes = [each for each in self.nodes if each is not node]
         if not (node.is_seed or node.reached):

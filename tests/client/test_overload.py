@@ -49,6 +49,17 @@ def test_slow_responses_cause_duplicates_only_at_first(calls: int) -> None:
     assert model.requests <= 4 * calls + min(calls, RETRY_BURST + RETRIES_PER_S)
 
 
+def test_slow_calls_of_one_caller_open_no_further_connections() -> None:
+    client = (model := Model()).client(timeout=1)
+    for node in model.servers:
+        node.delay_s = 0.6
+    model.finish(client.get("k"))
+    before = model.connections
+    for _ in range(5):
+        assert model.finish(client.get("k")) == {"ok": 1}
+    assert model.connections == before
+
+
 def test_rejected_calls_share_the_retry_budget() -> None:
     client = warm_up(model := Model())
     for node in model.servers:
